@@ -51,7 +51,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "deliveries from {{ $labels.instance }} to another node do not move"
+          summary: "deliveries from {{ $labels.instance }} to another node are stalled"
           description: "`jabiru status` names the node. See whether it hangs, or the network between the two is broken."
 
       - alert: JabiruClockOff
@@ -98,7 +98,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "the store of {{ $labels.instance }} fails: it keeps no changes"
-          description: "`jabiru status` says why. Make room on the disk, or replace it; the node goes on by itself."
+          description: "`jabiru status` says why. Free space on the disk, or replace it; the node recovers automatically."
 
       - alert: JabiruDiskNearlyFull
         expr: jabiru_disk_free_bytes / jabiru_disk_size_bytes < 0.1
@@ -106,7 +106,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanizePercentage }} of the disk of {{ $labels.instance }} is free"
-          description: "Make room. [archive] keep and messages_max, and [upload] bytes_max limit what Jabiru keeps."
+          description: "Free disk space. [archive] keep and messages_max, and [upload] bytes_max limit what Jabiru keeps."
 
       - alert: JabiruMemoryNearlyUsedUp
         expr: jabiru_memory_available_bytes / jabiru_memory_size_bytes < 0.05

@@ -55,7 +55,7 @@ const BASELINE_TIME: Duration = Duration::from_secs(5);
 const JOIN_TIME_MAX: Duration = Duration::from_secs(900);
 
 /// What a node logs when it has all rows.
-const SYNCED_LOG_MESSAGE: &str = "this node has the durable rows that the others have";
+const SYNCED_LOG_MESSAGE: &str = "this node's durable tables are in sync with the other nodes";
 
 /// For each login or roster change of the clients: when it began, and how long it took.
 type Samples = Mutex<Vec<(Instant, Duration)>>;

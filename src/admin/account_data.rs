@@ -154,7 +154,9 @@ fn parse_subscription(word: &str) -> Result<SubscriptionState, ControlResponse> 
         "to" => Ok(SubscriptionState::To),
         "from" => Ok(SubscriptionState::From),
         "both" => Ok(SubscriptionState::Both),
-        _ => Err(failed(format!("{word:?} is no subscription: none, to, from or both"))),
+        _ => Err(failed(format!(
+            "{word:?} is not a subscription state: expected none, to, from or both"
+        ))),
     }
 }
 

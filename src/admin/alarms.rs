@@ -172,7 +172,8 @@ pub(super) fn directory_alarm(report: &NodeReport) -> Option<Alarm> {
 fn disk_alarm(node: &str, machine: &MachineResources) -> Option<Alarm> {
     let free = percent(machine.disk_free_bytes, machine.disk_bytes)?;
     let words = format!("only {free} % of the disk of {node} is free");
-    let cure = "make room; [archive] keep and messages_max, and [upload] bytes_max limit what the server keeps";
+    let cure = "free disk space; [archive] keep and messages_max, and [upload] bytes_max limit \
+        what the server keeps";
     (free < DISK_FREE_MIN).then(|| Alarm::new(node, words, cure))
 }
 
@@ -236,7 +237,7 @@ mod tests {
         };
         let fault = CertificateFault {
             file: "c.pem".into(),
-            words: "c.pem ends on 2027-01-01: renew it; the node reads a changed file by itself"
+            words: "c.pem expires on 2027-01-01: renew it; the node reads a changed file by itself"
                 .into(),
             has_ended: false,
         };
@@ -244,7 +245,7 @@ mod tests {
         let gone = [gone("c", None, ""), gone("d", Some(7), "stopped")];
         let alarms = all(Vec::new(), &gone, (&[line], &[]), std::iter::empty());
         let words: Vec<_> = alarms.iter().map(|alarm| &*alarm.words).collect();
-        let certificate = "the certificate c.pem ends on 2027-01-01";
+        let certificate = "the certificate c.pem expires on 2027-01-01";
         assert_eq!(words, ["d is gone (stopped)", "c is gone", certificate]);
         assert_eq!(alarms[2].cure, "renew it; the node reads a changed file by itself");
         assert!(alarms[0].cure.contains("`jabiru leave d`"), "{}", alarms[0].cure);

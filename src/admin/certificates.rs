@@ -126,9 +126,9 @@ impl CertificateWatch {
         let date = |time| utc(time).chars().take(DATE_CHARACTERS).collect::<String>();
         if now >= end {
             let date = date(end);
-            faults.push((format!("{file} ended on {date}, and clients refuse it: {cure}"), true));
+            faults.push((format!("{file} expired on {date}, and clients refuse it: {cure}"), true));
         } else if end.duration_since(now).is_ok_and(|left| left < soon) {
-            faults.push((format!("{file} ends on {}: {cure}", date(end)), false));
+            faults.push((format!("{file} expires on {}: {cure}", date(end)), false));
         } else if now < begin {
             let date = date(begin);
             faults.push((format!("{file} is not valid before {date}: check the clock"), false));
@@ -141,7 +141,10 @@ impl CertificateWatch {
                 }
             };
             faults.push((
-                format!("{file} leads to no authority that this system trusts, and some clients refuse it: {cure}"),
+                format!(
+                    "{file} does not chain to an authority that this system trusts, and some \
+                    clients refuse it: {cure}"
+                ),
                 false,
             ));
         }
@@ -379,7 +382,8 @@ mod tests {
         check(&["im.example"], 60, false, &[("is not valid for conference.im.example", false)]);
         check(&["x.example"], 60, false, &[("for im.example, conference.im.example", false)]);
         check(&both, 60, true, &[("put the whole chain into the file", false)]);
-        check(&["x.example"], -1, true, &[("ended", true), ("chain", false), ("valid for", false)]);
+        let all = [("expired", true), ("chain", false), ("valid for", false)];
+        check(&["x.example"], -1, true, &all);
     }
 
     #[test]

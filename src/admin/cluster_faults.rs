@@ -38,8 +38,9 @@ pub(super) fn faults(
     }
     for report in received.iter().map(|received| &received.report).chain([own]) {
         if let Some(failing) = &report.durable_failing {
-            let words = format!("{} cannot keep changes: {failing}", report.name);
-            let cure = "make room on its disk, or replace the disk; the node goes on by itself";
+            let words = format!("{} cannot store changes: {failing}", report.name);
+            let cure =
+                "free space on its disk, or replace the disk; the node recovers automatically";
             faults.push(Alarm { is_critical: true, ..Alarm::new(&report.name, words, cure) });
         }
     }
@@ -64,7 +65,7 @@ pub(super) fn faults(
             report.settings.iter().filter(differs).map(|(name, _)| name.as_str()).collect();
         if !differing.is_empty() {
             let names = differing.join(", ");
-            let words = format!("{name} has another configuration than {own_name}: {names}");
+            let words = format!("{name} has a different configuration from {own_name}: {names}");
             let cure = "give all nodes the same values there, and restart those that you change";
             faults.push(Alarm::new(name, words, cure));
         }
@@ -96,7 +97,7 @@ pub(super) fn stuck_delivery_alarms(
     let queues = reports().flat_map(|from| from.blocked.iter().map(move |queue| (from, queue)));
     let alarm = |(from, (to, seconds)): (&NodeReport, &(_, u64))| {
         let (from, to) = (&from.name, name(*to));
-        let words = format!("deliveries from {from} to {to} have not moved for {seconds} s");
+        let words = format!("deliveries from {from} to {to} have been stalled for {seconds} s");
         let cure = format!("see whether {to} hangs, or the network to it is broken");
         let since = Some(now_millis().saturating_sub(seconds.saturating_mul(1_000)));
         Alarm { is_critical: true, since, ..Alarm::new(&to, words, cure) }

@@ -215,7 +215,7 @@ pub async fn import(
         match part_results {
             Ok(part_results) => results.extend(part_results),
             Err(error) => {
-                return Err(format!("the import broke off: {error}"));
+                return Err(format!("the import was aborted: {error}"));
             }
         }
     }
@@ -258,7 +258,8 @@ async fn try_import_part(
     barrier: &mut WriteBarrier,
     (left, last_times): (&mut Vec<(usize, String)>, &mut LastTimes),
 ) -> Result<ImportOutcome, String> {
-    let jid = BareJid::parse(&part.account).map_err(|_| "its name is no address".to_owned())?;
+    let jid =
+        BareJid::parse(&part.account).map_err(|_| "its name is not a valid address".to_owned())?;
     let has_service = admin.modules.accounts.auth_service(&jid).is_some();
     if part.lacks_password && !(has_service && is_served(admin, &jid)) {
         return Ok(ImportOutcome::Unclaimed);
@@ -430,7 +431,7 @@ async fn account_outcome(
             let account = accounts.creation_change(jid, hashed);
             Ok((std::iter::once(account).chain(sha512_keys).collect(), ImportOutcome::Made))
         }
-        (None, None, None) => Err("it has no password that can be taken over".into()),
+        (None, None, None) => Err("it has no password that can be imported".into()),
     }
 }
 
@@ -456,7 +457,8 @@ fn parse_scram_keys(element: &Element) -> Result<(HashFunction, ScramKeys), &'st
         let child = element.elements().find(|child| child.name == name);
         child.map(Element::own_text).unwrap_or_default().trim().to_owned()
     };
-    let decoded = |name: &str| STANDARD.decode(text(name)).map_err(|_| "its keys are no base64");
+    let decoded =
+        |name: &str| STANDARD.decode(text(name)).map_err(|_| "its keys are not valid base64");
     let (mut stored_key, mut server_key) = (decoded("stored-key")?, decoded("server-key")?);
     let mut salt = decoded("salt")?;
     let hash_of = |key: &[u8]| {
@@ -475,10 +477,10 @@ fn parse_scram_keys(element: &Element) -> Result<(HashFunction, ScramKeys), &'st
     let iterations = text("iter-count").parse::<u32>().ok();
     let iterations = iterations.and_then(|number| Iterations::try_from(number).ok());
     let iterations =
-        iterations.ok_or("its password is hashed fewer than 4096 times, or too often")?;
+        iterations.ok_or("the iteration count of its password hash is below 4096, or too high")?;
     match server_key.len() == hash.length() && !salt.is_empty() {
         true => Ok((hash, ScramKeys { salt, iterations, stored_key, server_key })),
-        false => Err("its keys are not whole"),
+        false => Err("its SCRAM keys are incomplete"),
     }
 }
 

@@ -212,7 +212,7 @@ impl<'a> ImportConverter<'a> {
     /// Converts a subscription request that was not answered yet.
     fn convert_subscription_request(&mut self, presence: &Element) -> ConversionResult {
         if presence.attribute("type") != Some("subscribe") {
-            return left_out("only requests are kept of presence");
+            return left_out("presence other than subscription requests is not imported");
         }
         let parsed = Stanza::parse_bytes(presence.to_bytes(CLIENT)).ok();
         let Some((mut request, from)) =
@@ -231,7 +231,7 @@ impl<'a> ImportConverter<'a> {
 
     fn convert_offline_message(&mut self, message: &Element) -> ConversionResult {
         let Ok(mut stanza) = Stanza::parse_bytes(message.to_bytes(CLIENT)) else {
-            return left_out("a stored message is no stanza");
+            return left_out("a stored message is not a valid stanza");
         };
         let stamps = message.elements().filter(|child| child.is("delay", DELAY));
         // the last stamp was added by the server that stored the message
@@ -300,7 +300,7 @@ impl<'a> ImportConverter<'a> {
     }
 
     fn add_block(&mut self, address: &str) -> ConversionResult {
-        let Ok(jid) = Jid::parse(address) else { return left_out("a blocked address is none") };
+        let Ok(jid) = Jid::parse(address) else { return left_out("a blocked address is invalid") };
         let key = key_of(self.account.as_str(), jid.as_str().as_bytes());
         self.changes.push(DurableChange::put(Table::Blocked, key, ""));
         Ok(())

@@ -243,7 +243,7 @@ async fn leave_remote(admin: &Arc<Admin>, name: &NodeName) -> Result<String, Str
             }
             Some(Err(why)) => return Err(why),
             None if begin.elapsed() > ROWS_TIME_MAX => {
-                return Err(format!("{name} is there, and does not answer; stop it first"));
+                return Err(format!("{name} is connected, but does not answer; stop it first"));
             }
             // the node may be stopping
             None => sleep(POLL_INTERVAL).await,
@@ -441,7 +441,7 @@ impl Admin {
         spawn(async move {
             let result = leave_local(&admin).await;
             if let Err(error) = &result {
-                warn!(%error, "this node cannot leave, as another node asked");
+                warn!(%error, "cannot leave the cluster as requested by another node");
             }
             let is_over = result.is_ok();
             request.answer(serde_json::to_vec(&result).unwrap_or_default().into());

@@ -47,7 +47,7 @@ impl ConnectionHandler<C2sTransport> for C2sListener {
             let negotiation = Box::pin(client.run(Socket::Plain(tcp), &mut permit, drain.clone()));
             match negotiation.await {
                 Some(bound) => C2sStream::run(bound, drain).await,
-                None => debug!("no session"),
+                None => debug!("connection ended before a session was bound"),
             }
         }
         .instrument(span)

@@ -59,7 +59,7 @@ fn read_seed(text: &str) -> Result<String, String> {
 pub fn init(mut args: InitArgs) -> Exit {
     let path = args.folder.join("jabiru.toml");
     if path.exists() {
-        eprintln!("jabiru: {} is there already; nothing was changed", path.display());
+        eprintln!("jabiru: {} already exists; nothing was changed", path.display());
         return Exit::Failed;
     }
     if args.domains.is_empty() && !ask_for_domains(&mut args) {

@@ -458,7 +458,7 @@ fn read_password(args: &PasswordArgs, is_new: bool) -> Result<String, Exit> {
             return Ok(first);
         }
         let again = rpassword::prompt_password("once more: ")?;
-        if first == again { Ok(first) } else { Err(io::Error::other("the two are different")) }
+        if first == again { Ok(first) } else { Err(io::Error::other("the passwords differ")) }
     };
     read().map_err(|error| {
         eprintln!("jabiru: no password: {error}");

@@ -98,11 +98,16 @@ impl Cluster {
             }
             CoreAction::QueueBlocked { node, waiting, blocked } => {
                 crate::util::metrics::set(crate::util::metrics::QUEUES_BLOCKED, blocked);
-                warn!(node = %node.name, waiting, "deliveries to a node do not move: it has not acknowledged the first one, and the others wait behind it");
+                warn!(
+                    node = %node.name,
+                    waiting,
+                    "deliveries to a node are stalled: it has not acknowledged the first one, and \
+                     the others wait behind it"
+                );
             }
             CoreAction::QueueUnblocked { node, blocked } => {
                 crate::util::metrics::set(crate::util::metrics::QUEUES_BLOCKED, blocked);
-                info!(node = %node.name, "deliveries to a node move again");
+                info!(node = %node.name, "deliveries to a node have resumed");
             }
             CoreAction::Rows(rows) => self.events.send(ClusterEvent::Rows(rows)),
             CoreAction::Replaced { by } => self.events.send(ClusterEvent::Replaced { by }),

@@ -75,7 +75,7 @@ pub enum AdmissionVerdict {
     #[error("it is admitted")]
     Admitted,
     /// Another running node has the name of the dialing node.
-    #[error("another node of the cluster has this name, and runs")]
+    #[error("another running node of the cluster has this name")]
     NameTaken,
     /// The dialing node was removed from the cluster.
     #[error("this node was removed from the cluster")]
@@ -89,7 +89,7 @@ pub enum AdmissionVerdict {
     SameNode,
     /// The dialing node asked to rejoin after its removal from the cluster, but the listening node
     /// could not store that the removal is revoked.
-    #[error("the return of the node could not be stored; try again")]
+    #[error("the readmission of the node could not be stored; try again")]
     ReturnNotStored,
 }
 

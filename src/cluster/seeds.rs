@@ -60,7 +60,7 @@ pub enum SeedError {
     NotHostPort,
     /// The text is an IPv6 address without brackets, so it is unclear whether its last group is a
     /// port.
-    #[error("an IPv6 address stands in brackets before its port, as \"[2001:db8::1]:4369\"")]
+    #[error("an IPv6 address needs brackets before its port, as in \"[2001:db8::1]:4369\"")]
     Brackets,
 }
 

@@ -308,7 +308,7 @@ impl ComponentInstance {
                 Err(InstanceWriteError::Disconnected(self.unhandled(item.token)))
             }
             Err(OutboxError::Full(item)) => {
-                let text = "too much waits to be read";
+                let text = "too much unread data is queued";
                 let error = StreamError::new(StreamCondition::ResourceConstraint, text);
                 self.has_overflowed.store(true, Ordering::Relaxed);
                 let mut items = self.outbox.abort(error.last_words());

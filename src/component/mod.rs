@@ -152,7 +152,7 @@ impl ConnectionHandler<ListenerTlsMode> for ComponentListener {
             };
             match Box::pin(component.run(tcp, drain.clone())).await {
                 Some((stream, connection)) => Box::pin(stream.run(connection, drain)).await,
-                None => debug!("no component"),
+                None => debug!("connection ended before the component handshake completed"),
             }
         }
         .instrument(span)

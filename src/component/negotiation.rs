@@ -206,12 +206,12 @@ impl ComponentStreamMachine {
             None => (to, None),
         };
         if name.is_some_and(|name| !is_instance_name(name)) {
-            let text = "an instance has a name of at most 63 letters, digits, '.', '_' and '-'";
+            let text = "an instance name must have at most 63 letters, digits, '.', '_' and '-'";
             return Err(StreamError::new(StreamCondition::ImproperAddressing, text));
         }
         let domain = Domain::parse(domain).map_err(|_| StreamCondition::HostUnknown)?;
         if self.settings.local_domains.contains(&domain) {
-            let text = "a domain of this server itself";
+            let text = "this domain is served by the server itself";
             return Err(StreamError::new(StreamCondition::Conflict, text));
         }
         if !self.settings.secrets.contains_key(&domain) {

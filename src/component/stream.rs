@@ -283,7 +283,7 @@ impl ComponentStream {
         self.instance.sent.fetch_add(1, Ordering::Relaxed);
         self.listener.stanzas.increment(1);
         let (Some(from), Some(_)) = (&stanza.from, &stanza.to) else {
-            let text = "a component's stanza has `from` and `to`";
+            let text = "a component's stanza must have `from` and `to`";
             return Err(StreamError::new(StreamCondition::ImproperAddressing, text));
         };
         self.flow_control.count(self.listener.router.congestion(), from.domain(), raw.bytes.len());

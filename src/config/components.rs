@@ -120,7 +120,10 @@ fn check_component(domain: &Domain, component: &Component, faults: &mut Vec<Conf
             faults.push(("component.domains", text));
         }
         if name.is_empty() || name.len() > INSTANCE_NAME_BYTES_MAX * 2 {
-            faults.push(("component.domains", format!("{domain}: no instance is named {name:?}")));
+            faults.push((
+                "component.domains",
+                format!("{domain}: {name:?} is not a valid instance name"),
+            ));
         }
     }
 }

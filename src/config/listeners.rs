@@ -61,7 +61,10 @@ pub(super) fn faults(config: &Config) -> Vec<(&'static str, String)> {
             let port = address.port();
             faults.push((
                 *key,
-                format!("port {port} of {address} is that of {other_key} ({other}) already; give each listener a port of its own"),
+                format!(
+                    "port {port} of {address} is already used by {other_key} ({other}); give \
+                    each listener a port of its own"
+                ),
             ));
         }
     }

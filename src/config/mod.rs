@@ -400,7 +400,7 @@ impl Config {
         faults.extend(self.directory_groups.faults(&self.auth, &self.domains()));
         faults.extend(bounds::faults(self));
         if tracing_subscriber::EnvFilter::try_new(&self.log.level).is_err() {
-            faults.push(("log.level", format!("{:?} is no level", self.log.level)));
+            faults.push(("log.level", format!("{:?} is not a valid log level", self.log.level)));
         }
         faults.into_iter()
     }

@@ -126,7 +126,7 @@ impl PrivateXmlStorage {
         }
         if sizes.len() > self.elements_max || sizes.values().sum::<usize>() > self.bytes_max {
             return Err(StanzaError::from(StanzaCondition::ResourceConstraint)
-                .with_text("more than this server keeps for an account"));
+                .with_text("the account's storage limit is exceeded"));
         }
         cx.modules.durable.change(changes).await?;
         if elements.iter().any(is_bookmarks) {

@@ -70,7 +70,7 @@ impl Vcard {
         let vcard = super::child_of(request)?;
         if vcard.bytes.len() > self.bytes_max {
             return Err(StanzaError::from(StanzaCondition::NotAcceptable)
-                .with_text("this vCard is larger than this server keeps"));
+                .with_text("this vCard exceeds the server's size limit"));
         }
         let is_empty = vcard.head.children == 0;
         let change = match is_empty {

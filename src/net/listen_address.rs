@@ -15,7 +15,7 @@ pub enum ListenAddressError {
     #[error("{0:?} has no port: expected an address with a port, as \"[::]:5222\"")]
     Port(String),
     /// An IPv6 address without brackets: its last part could be meant as the port.
-    #[error("{0:?}: an IPv6 address stands in brackets before its port, as \"[::1]:5222\"")]
+    #[error("{0:?}: an IPv6 address needs brackets before its port, as in \"[::1]:5222\"")]
     Brackets(String),
     /// The address contains a host name. Names are refused, because a name might resolve to another
     /// machine, or might not resolve at all when the node starts.

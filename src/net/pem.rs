@@ -69,7 +69,7 @@ pub enum TlsError {
         path: PathBuf,
     },
     /// Certificate and key do not belong together, or rustls refuses them.
-    #[error("certificate {certificate} and key {key} do not make a pair")]
+    #[error("certificate {certificate} and key {key} do not match")]
     Pair {
         /// The certificate's file.
         certificate: PathBuf,
@@ -231,7 +231,7 @@ mod tests {
         }
         let (_, other) = chain();
         let error = read_texts(leaf.as_bytes(), other.as_bytes()).expect_err("another key");
-        assert!(error.to_string().contains("do not make a pair"), "{error}");
+        assert!(error.to_string().contains("do not match"), "{error}");
     }
 
     #[test]

@@ -150,10 +150,7 @@ impl ThrottledDomains {
         };
         throttle.meter.count(bytes, 1, now);
         if !std::mem::replace(&mut throttle.is_logged, true) {
-            info!(
-                domain,
-                "domain is read slowly for some seconds: its recipients' queues are full"
-            );
+            info!(domain, "throttling a domain for some seconds: its recipients' queues are full");
         }
         true
     }

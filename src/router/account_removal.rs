@@ -228,7 +228,7 @@ impl Router {
                         router.modules.accounts.incarnation(&account).unwrap_or_default();
                     if belongs_to_former_account(session.incarnation, bound_millis, incarnation) {
                         info!(%account, "closing a session: its account was deleted and created again");
-                        let reason = "the account has gone";
+                        let reason = "the account was removed";
                         let error = StreamError::new(StreamCondition::NotAuthorized, reason);
                         let resource = Some(session.jid.resource());
                         router.modules.sessions.end(&account, resource, &error);

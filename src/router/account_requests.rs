@@ -303,7 +303,7 @@ impl Router {
         let is_banned = self.modules.accounts.ban(account).is_ok_and(|ban| ban.is_some());
         let reason = match is_banned {
             true => "the account is disabled",
-            false => "the account has gone",
+            false => "the account was removed",
         };
         let error = StreamError::new(StreamCondition::NotAuthorized, reason);
         self.modules.sessions.end(account, None, &error);

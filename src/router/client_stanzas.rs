@@ -131,7 +131,7 @@ impl Router {
     ) -> Option<RouteContext> {
         let from = stanza.from.as_ref().map(Jid::as_str);
         if tries < TRIES_MAX {
-            warn!(from, tries, "handling a message failed; planned again");
+            warn!(from, tries, "handling a message failed; retrying");
             return Some(context);
         }
         warn!(

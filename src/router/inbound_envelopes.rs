@@ -35,7 +35,11 @@ impl Router {
             }
         };
         if ack_duty.tries() > 0 {
-            warn!(%from, tries = ack_duty.tries(), "handling a delivery from another node failed; planned again");
+            warn!(
+                %from,
+                tries = ack_duty.tries(),
+                "handling a delivery from another node failed; retrying"
+            );
         }
         if ack_duty.tries() >= TRIES_MAX {
             return self.give_up_envelope(&header, stanza, ack_duty);

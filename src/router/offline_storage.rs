@@ -163,7 +163,7 @@ impl Router {
             self.return_messages(failed, error.into());
         }
         let full = StanzaError::from(StanzaCondition::ResourceConstraint);
-        self.return_messages(refused, full.with_text("too many messages wait for this account"));
+        self.return_messages(refused, full.with_text("the account's offline storage is full"));
         if !unstored.is_empty() {
             self.report_waiting_messages(account, WaitingPlace::OfflineStore, || {
                 unstored.iter().map(|(stanza, _)| Cow::Borrowed(stanza))

@@ -203,12 +203,12 @@ impl SeedAdmission<'_> {
     async fn join(&self, seed: String) -> (ControlResponse, Option<AdmissionWait>) {
         let message = match self.request_admission_from(std::slice::from_ref(&seed), true).await {
             Ok(Admission::Admitted { by, .. }) => {
-                info!(%by, "this node is brought back");
+                info!(%by, "this node was readmitted to the cluster");
                 let message = format!("{by} takes this node back; it starts");
                 return (ControlResponse::Again { message }, Some(AdmissionWait::Readmitted(by)));
             }
             Ok(Admission::Refused { by, verdict }) => {
-                format!("{by} does not let this node in: {verdict}")
+                format!("{by} does not admit this node: {verdict}")
             }
             Ok(Admission::Alone) => format!("no other node answers at {seed}"),
             Err(error) => error.to_string(),

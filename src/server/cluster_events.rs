@@ -23,7 +23,8 @@ pub enum ProcessExitReason {
     NameConflict(NodeId),
     /// This node was removed from the cluster.
     #[error(
-        "this node was removed from the cluster; started again it waits until `jabiru join SEED` brings it back"
+        "this node was removed from the cluster; after a restart it waits until `jabiru join SEED` \
+         brings it back"
     )]
     Removed,
     /// The gossip protocol, which detects nodes that join or fail, has stopped. The value is the

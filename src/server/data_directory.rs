@@ -53,7 +53,7 @@ pub(super) fn check_data_directory(path: &Path) -> Result<(), ServerStartError> 
         }
     };
     if !metadata.is_dir() {
-        let text = format!("{} is no directory", folder.display());
+        let text = format!("{} is not a directory", folder.display());
         return Err(to_error(io::Error::new(io::ErrorKind::NotADirectory, text)));
     }
     Ok(())

@@ -66,7 +66,7 @@ pub enum ServerStartError {
     #[error("the host name is not a valid node name; set `[cluster] name`")]
     NodeName(#[source] NodeNameError),
     /// Another node refuses to let this node into the cluster.
-    #[error("{by} does not let this node in: {verdict}{}", advice(*verdict))]
+    #[error("{by} does not admit this node: {verdict}{}", advice(*verdict))]
     Refused {
         /// The address of the other node.
         by: std::net::SocketAddr,

@@ -74,7 +74,7 @@ impl RunningServer {
             }
             Err(errors) => {
                 for error in &errors {
-                    error!(%error, "the configuration cannot be reloaded, and nothing changes");
+                    error!(%error, "cannot reload the configuration; the old one stays in use");
                 }
                 failed(format!("nothing has changed: {}", errors.join("\n")))
             }

@@ -287,7 +287,7 @@ impl Congestion {
             let _order = self.lock_notices();
             // the recipient may have read its queue in the meantime
             if senders.is_waiting(&sender) {
-                debug!(number, ?sender, "an outbox is crowded; slowing down a sender");
+                debug!(number, ?sender, "an outbox is congested; slowing down a sender");
                 self.notify_sender(sender, true);
             }
         }
@@ -351,7 +351,7 @@ impl Congestion {
         while queue.is_half_full() {
             let is_stalled = last_progress.elapsed() >= STALL_TIME_MAX;
             if is_stalled != senders.is_stalled.swap(is_stalled, Ordering::Relaxed) && is_stalled {
-                debug!("an outbox is not read any more; its senders continue");
+                debug!("an outbox has stalled; its senders continue");
                 self.release_senders(senders);
             }
             for sender in senders.take_due(Instant::now()) {

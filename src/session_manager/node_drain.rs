@@ -322,7 +322,7 @@ impl NodeDrain {
             }
             let drained = self.move_all().await;
             if let Some(done) = done.take() {
-                info!(?drained, "the deadline of the drain is over");
+                info!(?drained, "the drain deadline has passed");
                 // this fails if the caller no longer waits for the result
                 let _ = done.send(drained);
             }
@@ -432,7 +432,7 @@ impl ClientEndpoint {
     /// client is only asked to connect again.
     fn redirect_error(&self) -> StreamError {
         let error = match &*self.address {
-            "" => StreamError::new(StreamCondition::Reset, "other nodes serve you; connect again"),
+            "" => StreamError::new(StreamCondition::Reset, "this node is draining; connect again"),
             address => StreamError::see_other_host(address),
         };
         if self.url.is_empty() { error } else { error.or_uri(&self.url) }

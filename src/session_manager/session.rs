@@ -426,5 +426,5 @@ fn is_archive_result(message: &[u8]) -> bool {
 }
 
 fn slow_client_error() -> StreamError {
-    StreamError::new(StreamCondition::ResourceConstraint, "too much waits to be read")
+    StreamError::new(StreamCondition::ResourceConstraint, "too much unread data is queued")
 }

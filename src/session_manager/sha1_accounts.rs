@@ -118,7 +118,7 @@ impl Sha1Accounts {
                 }
             }
             if !removals.is_empty() {
-                info!(accounts = removals.len(), "accounts have got SCRAM-SHA-256 keys");
+                info!(accounts = removals.len(), "accounts now have SCRAM-SHA-256 keys");
                 self.durable.change(removals).await?;
             }
             match next {

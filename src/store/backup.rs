@@ -83,7 +83,7 @@ pub enum BackupError {
         source: io::Error,
     },
     /// The file is not a backup.
-    #[error("{0} is no backup of Jabiru; nothing was changed")]
+    #[error("{0} is not a Jabiru backup; nothing was changed")]
     NotABackup(PathBuf),
     /// Another version of Jabiru has written the file, in a format that this version cannot read.
     #[error("{0} was written by another version of Jabiru; nothing was changed")]

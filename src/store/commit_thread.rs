@@ -133,7 +133,7 @@ impl CommitHandle {
     /// [`DurableEvent::Written`]. Fails if the queue is full.
     pub(super) fn submit(&self, number: u64, intent: Intent) -> Result<(), StoreError> {
         let full =
-            || StoreError { place: "queue".into(), reason: "too much waits to be written".into() };
+            || StoreError { place: "queue".into(), reason: "the write queue is full".into() };
         // hold the lock while queueing, so that intents are counted in queue order, as `flush`
         // assumes
         let mut submitted = self.submitted.lock().unwrap_or_else(PoisonError::into_inner);
@@ -318,7 +318,11 @@ impl CommitThread {
     }
 
     fn handle_failure(&mut self, error: &StoreError) {
-        error!(%error, "the store fails: until it works again, changes are stored on the other nodes, or refused if there are none; check the disk");
+        error!(
+            %error,
+            "the store has failed: until it works again, changes are stored on the other nodes, or \
+             refused if there are none; check the disk"
+        );
         self.health.record_failure(Instant::now(), error.clone());
         (self.retry_at, self.is_readable) = (Instant::now(), false);
     }

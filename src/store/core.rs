@@ -441,7 +441,9 @@ impl DurableCore {
                 (Some(PendingIntent::Change(origin)), result) => {
                     let error = match result {
                         Ok(IntentOutcome::Refused(error)) => error,
-                        Ok(_) => ChangeError::Store("the store did something else".into()),
+                        Ok(_) => {
+                            ChangeError::Store("the store returned an unexpected result".into())
+                        }
                         Err(error) => error.into(),
                     };
                     self.finish_change(origin, Err(error), out);

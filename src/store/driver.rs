@@ -238,7 +238,7 @@ impl DurableTables {
         };
         match message {
             DurableLogMessage::InSync => {
-                info!("this node has the durable rows that the others have")
+                info!("this node's durable tables are in sync with the other nodes")
             }
             DurableLogMessage::Fetched { from, rows } => {
                 info!(node = node_name(from), rows, "rows that were missed have been fetched");
@@ -246,7 +246,8 @@ impl DurableTables {
             DurableLogMessage::Discarded { from, rows } => warn!(
                 node = node_name(from),
                 rows,
-                "this node was away for longer than tombstones are kept: it has taken a fresh copy, and given up rows of its own that were removed meanwhile"
+                "this node was away for longer than tombstones are kept: it has taken a fresh \
+                 copy, and discarded rows of its own that were removed meanwhile"
             ),
             DurableLogMessage::FutureRowsRefused { from, rows } => {
                 if let Some(times) = lock(&self.future_rows_warning).record_event() {

@@ -246,7 +246,7 @@ pub enum DurableError {
     #[error(transparent)]
     Store(#[from] StoreError),
     /// The commit thread cannot be started.
-    #[error("no thread for commits: {0}")]
+    #[error("cannot start the commit thread: {0}")]
     Thread(#[from] std::io::Error),
 }
 

@@ -39,7 +39,7 @@ const NO_RATE_LIMITS: &str =
     "[c2s.per_account]\nbytes_per_second_max = \"0B\"\nstanzas_per_second_max = 0\n";
 
 /// Log message of a node that slows a server or a component.
-const LOG_PEER_SLOWED: &str = "read slowly for some seconds";
+const LOG_PEER_SLOWED: &str = "throttling a domain for some seconds";
 
 /// Log message of a node that slows a client, a server or a component.
 const LOG_SENDER_SLOWED: &str = "slowing down a sender";

@@ -262,9 +262,9 @@ fn node_with_a_nearly_full_disk_refuses_files() {
     sender.bind("romeo", "r0m30", "hall");
     let received = request_slot(&mut sender, 5, "b.txt", "");
     let expected =
-        ["type='wait'", "<resource-constraint ", "this server has no room for files now"];
+        ["type='wait'", "<resource-constraint ", "this server has no space for files now"];
     assert!(expected.iter().all(|text| received.contains(text)), "{received}");
-    assert!(nodes.list[2].log().contains("files are refused"));
+    assert!(nodes.list[2].log().contains("uploads are refused"));
 }
 
 #[test]

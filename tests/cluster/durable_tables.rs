@@ -87,7 +87,7 @@ fn full_disk_loses_no_changes_and_recovers() {
     wait_for("the node is not ready", || nodes.list[0].http("/readyz").starts_with("HTTP/1.1 503"));
     assert!(nodes.list[1].http("/readyz").starts_with("HTTP/1.1 200"));
     wait_for("the other node reports the failure", || {
-        nodes.list[1].verdict().is_some_and(|verdict| verdict.contains("n0 cannot keep changes"))
+        nodes.list[1].verdict().is_some_and(|verdict| verdict.contains("n0 cannot store changes"))
     });
     disk.free_space();
     wait_for("the node is ready again", || {
@@ -102,7 +102,7 @@ fn full_disk_loses_no_changes_and_recovers() {
         assert!(lost.is_empty(), "{} has lost {lost:?}", node.name);
     }
     let log = nodes.list[0].log();
-    assert!(log.contains("the store fails") && log.contains("the store works again"), "{log}");
+    assert!(log.contains("the store has failed") && log.contains("the store works again"), "{log}");
 }
 
 #[test]
@@ -143,7 +143,7 @@ fn backup_restores_missing_rows_and_optionally_older_values() {
     };
     for (bytes, error) in [
         (&backup[..backup.len() - 9], "damaged or not complete"),
-        (&b"a,b,c\n"[..], "no backup"),
+        (&b"a,b,c\n"[..], "not a Jabiru backup"),
         (&b"jabiru backup 7\nxxxx"[..], "another version"),
     ] {
         std::fs::write(&other, bytes).expect("writable");
@@ -250,7 +250,7 @@ fn node_away_for_too_long_drops_deleted_rows() {
     nodes.wait_until_all_agree();
     // the node must have compared its rows with others, or it would not count as away
     wait_for("the node has compared its rows with the others", || {
-        nodes.list[2].log().contains("has the durable rows that the others have")
+        nodes.list[2].log().contains("durable tables are in sync with the other nodes")
     });
     let old = nodes.list[2].folder.join("old");
     let data = nodes.list[2].folder.join("data");
@@ -272,7 +272,7 @@ fn node_away_for_too_long_drops_deleted_rows() {
             assert_eq!(node.accounts(), [format!("stays@{DOMAIN}")], "{}", node.name);
         }
         let log = nodes.list[2].log();
-        assert!(log.matches("given up rows of its own").count() >= round, "{log}");
+        assert!(log.matches("discarded rows of its own").count() >= round, "{log}");
         nodes.list[2].stop();
         let generation = std::fs::read(data.join("generation")).expect("a generation file");
         std::fs::remove_dir_all(&data).expect("removable");
@@ -285,7 +285,7 @@ fn node_away_for_too_long_drops_deleted_rows() {
     // by its wrong clock it was not away, but the other nodes know that it was
     nodes.list[2].placement.shift_clock("-1h");
     nodes.list[2].spawn();
-    let discard_count = || nodes.list[2].log().matches("given up rows of its own").count();
+    let discard_count = || nodes.list[2].log().matches("discarded rows of its own").count();
     wait_for("the node has discarded the removed rows", || discard_count() >= 3);
     wait_for("the wrong clock is counted", || {
         nodes.list[0].http("/metrics").lines().any(|line| line == "jabiru_cluster_clocks_off 1")

@@ -80,9 +80,7 @@ fn proxy_protocol_is_accepted_from_trusted_addresses_only() {
     );
     let untrusted = "jabiru_c2s_refused_total{reason=\"untrusted\"} 1";
     wait_for("the refusal is counted", || other.list[0].http("/metrics").contains(untrusted));
-    wait_for("the refusal is logged", || {
-        other.list[0].log().contains("connections were not served")
-    });
+    wait_for("the refusal is logged", || other.list[0].log().contains("connections were refused"));
 }
 
 /// Number of clients that chat.

@@ -353,7 +353,7 @@ fn second_node_with_the_same_name_is_refused() {
     let refused = run(&["serve", "-c", config.to_str().expect("a UTF-8 path")], "");
     let printed = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert_eq!(refused.status.code(), Some(1), "{printed}");
-    assert!(printed.contains("another node of the cluster has this name, and runs"), "{printed}");
+    assert!(printed.contains("another running node of the cluster has this name"), "{printed}");
     assert!(
         printed.contains("if its data directory is a copy, it needs an empty one"),
         "{printed}"
@@ -433,7 +433,7 @@ fn status_reports_different_configurations() {
     nodes.list.iter_mut().for_each(support::Node::start);
     wait_for("the difference is reported", || {
         let verdict = nodes.list[0].verdict().unwrap_or_default();
-        verdict == "2 nodes: n1 has another configuration than n0: register"
+        verdict == "2 nodes: n1 has a different configuration from n0: register"
     });
 }
 

@@ -61,7 +61,7 @@ fn panic_on_a_delivery_of_another_node_retries_it() {
     assert_eq!(received.matches("<body>boom").count(), 1, "{received}");
     assert_eq!(metric(&nodes, 0, "jabiru_delivery_abandoned_total"), 2.0);
     assert_eq!(metric(&nodes, 0, "jabiru_panics_total"), 2.0);
-    assert!(nodes.list[0].log().contains("planned again"));
+    assert!(nodes.list[0].log().contains("failed; retrying"));
 }
 
 #[test]

@@ -128,7 +128,7 @@ fn offline_user_is_notified_after_the_node_of_the_client_was_killed() {
     service.notified.clear();
     service.wait_for_counts(&[("n2", 1)]);
     wait_for("the registration is removed", || {
-        nodes.list[2].log().contains("a push service is given up")
+        nodes.list[2].log().contains("push registration removed")
     });
     romeo.send_chat("juliet@localhost", "Speak again");
     romeo.send_chat("juliet@localhost", "bright angel!");

@@ -225,7 +225,7 @@ fn invalid_certificates_and_blocked_servers_are_refused() {
         one().certificate(CertificateKind::Expired),
         Plan::new(B),
         timeout,
-        "your certificate does not speak for your domain",
+        "your certificate is not valid for your domain",
     );
     assert_refused(one().rules("block = ['b.example']"), Plan::new(B), "forbidden", "");
     assert_refused(one().rules("allow = ['c.example']"), Plan::new(B), "forbidden", "");

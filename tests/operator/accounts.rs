@@ -83,7 +83,7 @@ fn removed_account_leaves_nothing_behind() {
 
     check(n1, &["user", "remove", "romeo@localhost"], 0, "romeo@localhost removed (on 2 nodes)");
     let last = romeo.read_until_closed();
-    assert!(last.contains("<not-authorized") && last.contains("has gone"), "{last}");
+    assert!(last.contains("<not-authorized") && last.contains("was removed"), "{last}");
     let mut received = String::new();
     wait_for("juliet's subscription is cancelled", || {
         received += &juliet.read_available();

@@ -87,7 +87,7 @@ tests:
           - exp_labels: {severity: warning, instance: a}
             exp_annotations:
               summary: "9% of the disk of a is free"
-              description: "Make room. [archive] keep and messages_max, and [upload] bytes_max limit what Jabiru keeps."
+              description: "Free disk space. [archive] keep and messages_max, and [upload] bytes_max limit what Jabiru keeps."
 
   - interval: 1m
     input_series:

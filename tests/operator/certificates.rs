@@ -29,7 +29,7 @@ fn expired_certificate_is_reported() {
     let config = config.to_str().expect("text");
     let (exit, text) = run_command(&["check", "-c", config], "");
     assert_eq!(exit, 0, "the node can start: {text}");
-    assert!(text.contains("cert.pem ended on") && text.contains("not all is well"), "{text}");
+    assert!(text.contains("cert.pem expired on") && text.contains("not all is well"), "{text}");
 
     node.start();
     let (exit, text) = run_command(&["status", "--socket", &node.socket()], "");

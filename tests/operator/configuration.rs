@@ -48,12 +48,16 @@ fn listen_addresses_are_parsed_or_explained() {
         2,
         &format!("{location}\"im.example:5222\": expected an address"),
     );
-    check(&listen("::1:5222"), 2, "stands in brackets before its port");
+    check(&listen("::1:5222"), 2, "needs brackets before its port");
     check(&listen("192.0.2.1"), 2, "has no port");
     check("[cluster]\nseeds = ['tcp://node1.example:4369']", 0, "all is well");
     check("[cluster]\nseeds = ['2001:db8::1:4369']", 0, "all is well");
     check("[cluster]\nseeds = ['2001:db8::1']", 2, "jabiru.toml:7: cluster.seeds: \"2001");
-    check(&listen("[::]:5223"), 2, "c2s.direct_tls_listen: port 5223 of [::]:5223 is that of");
+    check(
+        &listen("[::]:5223"),
+        2,
+        "c2s.direct_tls_listen: port 5223 of [::]:5223 is already used by",
+    );
 }
 
 #[test]
@@ -68,7 +72,7 @@ fn unusable_data_directory_is_reported() {
     let (exit, text) = directory("cookie/data");
     assert!(exit == 2 && text.contains("cannot use the data directory cookie/data"), "{text}");
     let (exit, text) = directory("cookie");
-    assert!(exit == 2 && text.contains("cookie is no directory"), "{text}");
+    assert!(exit == 2 && text.contains("cookie is not a directory"), "{text}");
 }
 
 #[test]

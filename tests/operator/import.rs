@@ -289,8 +289,8 @@ fn skipped_data_is_reported_with_its_place() {
         &format!("a.xml:3: romeo@{DOMAIN}: there is such an account with another password"),
         &format!("a.xml:5: new@{DOMAIN}: <x xmlns='urn:x'/> is not supported"),
         "hashed in a way that is not supported",
-        &format!("a.xml:7: none@{DOMAIN}: it has no password that can be taken over"),
-        &format!("a.xml:8: a b@{DOMAIN}: its name is no address"),
+        &format!("a.xml:7: none@{DOMAIN}: it has no password that can be imported"),
+        &format!("a.xml:8: a b@{DOMAIN}: its name is not a valid address"),
     ] {
         assert!(text.contains(line), "{line} is not in {text}");
         assert!(fs::read_to_string(report).expect("readable").contains(line), "{line}");

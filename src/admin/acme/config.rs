@@ -123,11 +123,11 @@ impl Config {
                 !local.is_empty() && !host.is_empty() && !contact.contains(char::is_whitespace)
             });
             if !is_mail {
-                fault("acme.contact", &format!("{contact:?} is no mail address"));
+                fault("acme.contact", &format!("{contact:?} is not an email address"));
             }
         }
         for domain in self.domains.iter().filter(|domain| dns_name(domain).is_none()) {
-            fault("acme.domains", &format!("{domain} is no name in DNS"));
+            fault("acme.domains", &format!("{domain} is not a valid DNS name"));
         }
         faults
     }

@@ -311,7 +311,12 @@ impl Acme {
         });
         let silent = requests.collect::<JoinSet<_>>().join_all().await;
         for (node, error) in silent.into_iter().flatten() {
-            warn!(%node, %error, "a node does not know how to answer the certificate authority: if its request arrives there, the order fails");
+            warn!(
+                %node,
+                %error,
+                "a node did not receive the ACME challenge: the order fails if the certificate \
+                 authority connects to that node"
+            );
         }
     }
 

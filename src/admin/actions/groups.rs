@@ -195,7 +195,9 @@ pub async fn remove(modules: &Modules, name: &str) -> Result<ChangeConfirmation,
     if !shared_groups(modules).read_command_groups()?.contains_key(name) {
         return Err(match others.remove(name) {
             None => no_such_group(name),
-            Some(_) => ActionError::Refused(format!("the group {name:?} is one of the directory")),
+            Some(_) => {
+                ActionError::Refused(format!("the group {name:?} is defined in the LDAP directory"))
+            }
         });
     }
     change_commanded(modules, |groups| {

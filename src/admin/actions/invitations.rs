@@ -72,7 +72,7 @@ pub async fn create(
     if let (Some(account_domain), Some(domain)) = (&account_domain, &domain)
         && Domain::parse(account_domain) != Domain::parse(domain)
     {
-        return Err(ActionError::argument("domain", "the account is of another domain"));
+        return Err(ActionError::argument("domain", "the account belongs to another domain"));
     }
     if is_by_application && account.as_deref().is_some_and(|name| is_administrator(modules, name)) {
         let message = "the account of an administrator cannot be created through the API";

@@ -66,7 +66,7 @@ pub(super) fn convert(
                 Ok(jid) => valid.push(jid.as_str().into()),
                 Err(_) => {
                     result =
-                        Err(format!("an archive preference for {address}, which is no address"));
+                        Err(format!("an archive preference for the invalid address {address}"));
                 }
             }
         }
@@ -90,7 +90,7 @@ mod tests {
         let account = BareJid::parse("romeo@d").expect("an address");
         let mut changes = Vec::new();
         let why = convert(&account, &prefs, &mut changes).expect_err("an address is not valid");
-        assert_eq!(why, "an archive preference for @, which is no address");
+        assert_eq!(why, "an archive preference for the invalid address @");
         let [change] = &changes[..] else { panic!("{changes:?}") };
         assert_eq!(change.summary(), (Table::Archive, &b"romeo@d"[..], false));
         let stored = row_to_element(change.value().expect("a value")).expect("preferences");

@@ -8,7 +8,7 @@ use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::namespaces::{CLIENT, DELAY, FORWARD, MAM, MUC_USER, STANZA_ID};
 use crate::xmpp::stanza::Stanza;
 
-const INVALID: &str = "an archived message is no stanza";
+const INVALID: &str = "an archived message is not a valid stanza";
 
 /// Converts an archived message of a chat room to a row of the room's archive.
 ///

@@ -133,7 +133,7 @@ impl ExpectAuth {
         match self.registrations > REGISTRATIONS_MAX {
             true => Err(end_stream(StreamError::new(
                 StreamCondition::PolicyViolation,
-                "too many accounts were asked for",
+                "too many registration requests",
             ))),
             false => Ok(()),
         }

@@ -151,13 +151,19 @@ async fn put(
     let mut body = request.into_body();
     match body.size_hint().exact() {
         Some(size) if size == slot.size => {}
-        Some(_) => return Err((StatusCode::BAD_REQUEST, "the size is not that of the slot")),
+        Some(_) => {
+            return Err((
+                StatusCode::BAD_REQUEST,
+                "the file size differs from that of the upload slot",
+            ));
+        }
         None => return Err((StatusCode::LENGTH_REQUIRED, "the Content-Length header is missing")),
     }
     let mut upload = uploads.begin(&slot).await.map_err(refusal)?;
     while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
-        let frame =
-            frame.map_err(|_| (StatusCode::BAD_REQUEST, "the connection ended within the file"))?;
+        let frame = frame.map_err(|_| {
+            (StatusCode::BAD_REQUEST, "the connection closed before the file was complete")
+        })?;
         if let Some(bytes) = frame.data_ref() {
             progress.count_bytes(bytes.len());
             upload.write(bytes).await.map_err(|error| refusal(error.into()))?;
@@ -177,7 +183,7 @@ fn refusal(error: PutError) -> FileRefusal {
         PutError::Used => (StatusCode::CONFLICT, "the file was uploaded already"),
         PutError::DiskFull => (
             StatusCode::INSUFFICIENT_STORAGE,
-            "this server has no room for files now: try again later",
+            "this server has no space for files now: try again later",
         ),
         PutError::NoCopy => (StatusCode::INSUFFICIENT_STORAGE, "no other node can store the file"),
         PutError::Disk(error) => {

@@ -158,7 +158,10 @@ async fn register(
     let site = request.headers().get(FETCH_SITE);
     if site.is_some_and(|site| site != "same-origin") {
         let text = "Open the invitation again, and fill in the form there.";
-        return (StatusCode::FORBIDDEN, page::error_page("This form is of another site", text));
+        return (
+            StatusCode::FORBIDDEN,
+            page::error_page("This form was sent from another site", text),
+        );
     }
     let Ok(body) = to_bytes(Body::new(request.into_body()), FORM_BYTES_MAX).await else {
         return (StatusCode::PAYLOAD_TOO_LARGE, page::error_page("This is too long", ""));

@@ -55,7 +55,7 @@ pub(super) fn read(path: &Path, sink: &mut ImportSink<'_>) -> Result<(), ImportF
             Err(error) => {
                 let why = match error.into_kind() {
                     ErrorKind::Io(error) => return Err(ImportFileError::file(path)(error)),
-                    ErrorKind::Utf8 { .. } => "it is no UTF-8 text".to_owned(),
+                    ErrorKind::Utf8 { .. } => "it is not valid UTF-8".to_owned(),
                     other => format!("it cannot be read: {other:?}"),
                 };
                 return Err(ImportFileError::Content { origin: origin(line), why });
@@ -75,7 +75,7 @@ pub(super) fn read(path: &Path, sink: &mut ImportSink<'_>) -> Result<(), ImportF
             why: why.to_owned(),
         };
         let record = match (BareJid::parse(account), password) {
-            (Err(_), _) => skipped(account, "it is no address of an account"),
+            (Err(_), _) => skipped(account, "it is not a valid account address"),
             (Ok(jid), None) => skipped(jid.as_str(), "it has no password"),
             (Ok(jid), Some(password)) => ImportRecord::Account {
                 jid: jid.as_str().to_owned(),
@@ -133,8 +133,8 @@ mod tests {
         let expected = [
             "a@im \"1\"",
             "line 2: b@im: it has no password",
-            "line 3: romeo im: it is no address of an account",
-            "line 4: : it is no address of an account",
+            "line 3: romeo im: it is not a valid account address",
+            "line 4: : it is not a valid account address",
             "c@im \"5\"",
         ];
         assert_eq!(describe_records(|sink| read(&path, sink)), expected);

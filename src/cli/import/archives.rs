@@ -87,7 +87,7 @@ pub(super) fn read(
             skipped.entry(what).or_insert((origin, "the dump does not say whose they are"));
             return Ok(());
         };
-        let (what, why) = ("an archived message".into(), "it is no stanza".into());
+        let (what, why) = ("an archived message".into(), "it is not a valid stanza".into());
         let time = UNIX_EPOCH.checked_add(Duration::from_micros(micros));
         let element = message
             .zip(time)

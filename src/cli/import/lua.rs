@@ -212,7 +212,7 @@ impl<'a> LuaParser<'a> {
 
     fn value(&mut self, depth: usize) -> Result<LuaValue, LuaError> {
         match self.peek() {
-            Some(b'{') if depth >= DEPTH_MAX => Err(self.error("too many tables in one another")),
+            Some(b'{') if depth >= DEPTH_MAX => Err(self.error("tables are nested too deeply")),
             Some(b'{') => self.table(depth + 1).map(LuaValue::Table),
             Some(quote @ (b'"' | b'\'')) => self.quoted(quote).map(LuaValue::Text),
             Some(_) => match self.word() {
@@ -301,7 +301,7 @@ impl<'a> LuaParser<'a> {
         if digits > 0 {
             let number = std::str::from_utf8(rest.get(..digits).unwrap_or_default());
             let byte = number.ok().and_then(|number| number.parse::<u8>().ok());
-            out.push(byte.ok_or_else(|| self.error("no such character"))?);
+            out.push(byte.ok_or_else(|| self.error("invalid character escape"))?);
             self.at += digits;
             return Ok(());
         }

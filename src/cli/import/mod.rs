@@ -555,7 +555,7 @@ impl<'a> ImportDispatcher<'a> {
             lock_report(self.report).report_skipped(
                 origin,
                 &part.account,
-                "the file breaks off within it",
+                "the file ends in the middle of its data",
             );
         }
     }

@@ -114,7 +114,8 @@ fn host_domain(path: &Path) -> Result<Option<String>, ImportFileError> {
 
 fn read_host(path: &Path, sink: &mut ImportSink<'_>) -> Result<(), ImportFileError> {
     let Some(domain) = host_domain(path)? else {
-        let (what, why) = ("all data in this folder".into(), "its name is no domain".into());
+        let (what, why) =
+            ("all data in this folder".into(), "its name is not a valid domain".into());
         let origin = ImportOrigin { file: path.into(), line: 1 };
         return sink(origin, ImportRecord::Skipped { what, why });
     };
@@ -285,7 +286,7 @@ impl ProsodyAccount<'_, '_> {
                 Ok(None) => return Ok(()),
                 Ok(Some(item)) if store == ROOM_ARCHIVES && is_presence(&item) => continue,
                 Ok(Some(item)) => {
-                    let (what, why) = ("an entry".into(), "it is no stanza".into());
+                    let (what, why) = ("an entry".into(), "it is not a valid stanza".into());
                     let element = self.list_element(store, &item);
                     let skipped = ImportRecord::Skipped { what, why };
                     (reader.item_line(), element.map_or(skipped, ImportRecord::Data))

@@ -169,7 +169,8 @@ fn read_lists(
         });
         let shows_addresses = rooms_with_addresses.contains(&jid);
         let element = entry.and_then(|entry| entry.into_element(store, &jid, shows_addresses));
-        let (what, why) = (format!("an entry of the store {store}"), "it is no stanza".into());
+        let (what, why) =
+            (format!("an entry of the store {store}"), "it is not a valid stanza".into());
         let record = element.map_or(ImportRecord::Skipped { what, why }, ImportRecord::Data);
         let number = row.text("sort_id").parse().unwrap_or_default();
         let owner = if is_in_room { DataOwner::Room(jid) } else { DataOwner::Account(jid) };

@@ -116,8 +116,8 @@ impl Config {
     /// is wrong with its value.
     pub fn faults(&self) -> Vec<(&'static str, String)> {
         let exempt = self.exempt.iter().filter(|entry| BareJid::parse(entry).is_err());
-        let exempt =
-            exempt.map(|entry| ("abuse.exempt", format!("{entry:?} is no account or domain")));
+        let exempt = exempt
+            .map(|entry| ("abuse.exempt", format!("{entry:?} is not an account or a domain")));
         let lists = self.spammer_lists.iter().filter_map(|SpammerList { service, node }| {
             let fault = match Jid::parse(service) {
                 Err(_) => format!("{service:?} is not the address of a service"),

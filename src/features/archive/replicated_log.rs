@@ -438,7 +438,11 @@ impl ReplicatedLog {
         let is_complete = timeout(COMPLETION_TIME_MAX, self.fetch_missing(number, owner)).await;
         is_complete.unwrap_or_else(|_| {
             lock(&self.completions).remove(&number);
-            warn!(owner, "an archive is read without waiting longer for its latest messages: a disk or another node does not answer");
+            warn!(
+                owner,
+                "reading an archive without its latest messages: a disk or another node did not \
+                 answer in time"
+            );
             false
         })
     }
@@ -814,7 +818,7 @@ impl ReplicatedLog {
         let queued_write = QueuedWrite { write, records, bytes, is_foreign, flushed: None };
         if !has_capacity || self.writes.try_send(queued_write).is_err() {
             self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
-            let reason = "too much waits to be written".into();
+            let reason = "the write queue is full".into();
             let result = Err(StoreError { place: "queue".into(), reason });
             self.handle_event(ReplicationEvent::Written { write, result });
         }
@@ -864,7 +868,11 @@ impl ReplicatedLog {
 
     fn record_failure(&self, error: StoreError) {
         if self.health.error().is_none() {
-            error!(%error, "the log of archives fails: until it works again, messages are archived on the other nodes, or in the durable table if there are none; check the disk");
+            error!(
+                %error,
+                "the archive log has failed: until it works again, messages are archived on the \
+                 other nodes, or in the durable table if there are none; check the disk"
+            );
         }
         self.health.record_failure(Instant::now(), error);
     }
@@ -877,7 +885,7 @@ impl ReplicatedLog {
         match self.log.probe_disk() {
             Ok(()) => {
                 self.health.record_recovery(Instant::now());
-                info!("the log of archives works again");
+                info!("the archive log works again");
             }
             Err(error) => self.record_failure(error),
         }

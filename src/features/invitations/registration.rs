@@ -90,7 +90,7 @@ pub enum RegisterError {
     #[error(transparent)]
     Password(#[from] InvalidPassword),
     /// The invitation is unknown, used or expired, or does not allow registration on this domain.
-    #[error("the invitation is not valid, or no longer")]
+    #[error("the invitation is invalid or has expired")]
     Invitation,
     /// The invitation is for another username.
     #[error("the invitation is for another username")]
@@ -170,7 +170,7 @@ impl From<RegisterError> for StanzaError {
             }
             // XEP-0445 §4
             RegisterError::Invitation => Self::from(Condition::ItemNotFound)
-                .with_text("the invitation is not valid, or no longer"),
+                .with_text("the invitation is invalid or has expired"),
             RegisterError::OtherName => Self::from(Condition::NotAcceptable)
                 .with_text("the invitation is for another username"),
             RegisterError::Closed => invitation_needed(),
@@ -361,11 +361,11 @@ impl Invites {
         let progress = match self.add_contacts(invitation, &account).await {
             Ok(()) => Progress::Done,
             Err(error) if stored_use.content.may_be_repeated() => {
-                info!(%account, %error, "the inviter is not a contact yet; this is tried again");
+                info!(%account, %error, "cannot add the inviter as a contact yet; will retry");
                 Progress::Created
             }
             Err(error) => {
-                warn!(%account, %error, "the inviter does not become a contact: gave up");
+                warn!(%account, %error, "cannot add the inviter as a contact; no more retries");
                 Progress::Done
             }
         };
@@ -503,7 +503,7 @@ impl Invites {
                 continue;
             }
             if let Err(error) = self.remove_expired().await {
-                debug!(%error, "cannot tidy up the invitations");
+                debug!(%error, "cannot remove expired invitations");
             }
         }
     }
@@ -567,9 +567,9 @@ impl Invites {
             }
             Err(error) => {
                 let account = &used.used_by;
-                warn!(%account, %error, "registration given up: the account cannot be created");
+                warn!(%account, %error, "registration abandoned: the account cannot be created");
                 if let Err(error) = self.store_progress(stored_use, Progress::Void).await {
-                    info!(%account, %error, "cannot record that a registration was given up");
+                    info!(%account, %error, "cannot record that a registration was abandoned");
                 }
             }
         }

@@ -53,7 +53,7 @@ impl RoomHandler<'_> {
         let is_visible = |to: &FullJid| !to.resource().trim().is_empty();
         let Some(address) = address.filter(is_visible) else {
             return Err(StanzaError::from(StanzaCondition::JidMalformed)
-                .with_text("a room is entered under a nickname"));
+                .with_text("a nickname is required to enter a room"));
         };
         let presence = stanzas::without_room_elements(stanza)?;
         PRESENCE_LIMIT.check(presence.len())?;
@@ -165,7 +165,7 @@ impl RoomHandler<'_> {
         {
             return Err(StanzaError::from(StanzaCondition::ServiceUnavailable)
                 .with_type(ErrorType::Wait)
-                .with_text("too many are in the room"));
+                .with_text("the room has too many occupants"));
         }
         if self.state.locked_since.is_some() && affiliation != Affiliation::Owner {
             self.apply_change(RoomChange::Locked(None));

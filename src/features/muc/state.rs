@@ -146,11 +146,13 @@ impl RoomState {
             }
         }
         if row > row_less && self.sizes().row + row > ROW_BYTES_MAX + row_less {
-            return full("the room is full: its affiliations, settings and subject have 448 KiB");
+            return full(
+                "the room is full: its affiliations, settings and subject are limited to 448 KiB",
+            );
         }
         let (more, less) = (row + other, row_less + other_less);
         if more > less && self.sizes().total() + more > ROOM_BYTES_MAX + less {
-            return full("the room is full: all that is in it has 4 MiB");
+            return full("the room is full: its total state is limited to 4 MiB");
         }
         Ok(())
     }

@@ -158,7 +158,7 @@ impl Pep {
             let bytes = remaining_bytes(&items, node, &id, &removed) + payload.len();
             if bytes > self.limits.bytes_max.bytes() {
                 return Err(StanzaError::from(StanzaCondition::ResourceConstraint)
-                    .with_text("more than this server keeps for an account"));
+                    .with_text("the account's storage limit is exceeded"));
             }
             let time = next_item_time(&items, node, change.cx);
             rows.push(store.put_item(node, &id, &PepItem { time, payload: payload.clone() }));

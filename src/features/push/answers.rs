@@ -109,7 +109,11 @@ fn remove_registration(
         if !read_registrations(durable, &account).is_ok_and(|all| all.contains(&registration)) {
             return;
         }
-        info!(%account, service = %registration.key.service, "a push service is given up: registration removed");
+        info!(
+            %account,
+            service = %registration.key.service,
+            "push registration removed: its service keeps failing or has rejected it"
+        );
         if let Err(error) = store_changes(durable, &account, None, &[registration]).await {
             warn!(%error, "cannot remove a push registration");
         }

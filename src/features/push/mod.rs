@@ -97,7 +97,7 @@ impl Extension for Push {
                 (Kind::Iq(IqType::Set), "enable") => {
                     if service.resource().is_none() && cx.modules.serves(service.domain()) {
                         return Err(StanzaError::from(StanzaCondition::NotAcceptable)
-                            .with_text("this is no push service"));
+                            .with_text("this address is not a push service"));
                     }
                     // a service may have a single client, and no nodes (§5)
                     let key = PushKey { service, node: node.unwrap_or_default().into() };
@@ -166,7 +166,7 @@ impl Push {
     ) -> IqResult {
         if new.key.node.len() > NODE_BYTES_MAX || new.stored.options.len() > OPTIONS_BYTES_MAX {
             return Err(StanzaError::from(StanzaCondition::NotAcceptable)
-                .with_text("more than this server keeps for a push service"));
+                .with_text("the node name or the publish options are too long"));
         }
         let mut others = read_registrations(&cx.modules.durable, account)?;
         if others.iter().any(|registration| is_unchanged(registration, &new)) {

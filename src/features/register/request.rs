@@ -127,7 +127,7 @@ impl RegisterQuery {
                 Ok(Self::Set { username, password, invitation })
             }
             _ => Err(StanzaError::from(StanzaCondition::NotAcceptable)
-                .with_text("a username and a password are wanted")),
+                .with_text("a username and a password are required")),
         }
     }
 }

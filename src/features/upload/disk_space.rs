@@ -95,7 +95,7 @@ impl DiskSpace {
                 folder = %self.folder.display(),
                 free_megabytes = free >> 20,
                 refused,
-                "files are refused: the disk would have less free than [upload] free_bytes_min"
+                "uploads are refused: free disk space would fall below [upload] free_bytes_min"
             );
         }
         Err(ErrorKind::StorageFull.into())

@@ -104,7 +104,7 @@ pub enum PutError {
     #[error("no other node can store a copy")]
     NoCopy,
     /// The disk of this node is too full.
-    #[error("the disk has no room for files")]
+    #[error("the disk has no space for files")]
     DiskFull,
     /// Writing the file failed.
     #[error("the file cannot be written")]

@@ -84,7 +84,7 @@ impl Extension for Upload {
             }
             if !self.disk_space.has_space_for(size, FileOrigin::Upload).await {
                 let error = StanzaError::from(StanzaCondition::ResourceConstraint);
-                return Err(error.with_text("this server has no room for files now"));
+                return Err(error.with_text("this server has no space for files now"));
             }
             let account = from.bare().as_str().into();
             let media_type = element.attribute("content-type").unwrap_or(UNKNOWN_MEDIA_TYPE).into();

@@ -44,7 +44,7 @@ pub fn xml_stream_error(error: XmlError) -> StreamError {
         XmlError::UnsupportedVersion => StreamCondition::RestrictedXml.into(),
         XmlError::TextBetweenStanzas => StreamCondition::BadFormat.into(),
         XmlError::TooLarge => limit("too many bytes in one element"),
-        XmlError::TooDeep => limit("too many elements within one another"),
+        XmlError::TooDeep => limit("elements are nested too deeply"),
         XmlError::TooManyAttributes => limit("too many attributes in one tag"),
         XmlError::TooManyNamespaces => limit("too many namespace declarations in one tag"),
         XmlError::TooManyElements => limit("too many elements in one stanza"),

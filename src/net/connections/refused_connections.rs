@@ -31,7 +31,13 @@ impl RefusedConnections {
         debug!(whose = self.peer_kind, %address, %error, "connection refused");
         let mut log_limiter = self.log_limiter.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(count) = log_limiter.record_event() {
-            warn!(whose = self.peer_kind, count, last = %address, %error, "connections were not served");
+            warn!(
+                whose = self.peer_kind,
+                count,
+                last = %address,
+                %error,
+                "connections were refused"
+            );
         }
     }
 }

@@ -22,7 +22,7 @@ pub enum S2sLinkError {
     #[error("the TLS handshake failed")]
     Tls(#[source] Arc<io::Error>),
     /// The certificate does not match the domain's TLSA records.
-    #[error("its certificate is none of those that its domain names in DNS (DANE)")]
+    #[error("its certificate matches none of its domain's TLSA records (DANE)")]
     DaneMismatch,
     /// The XMPP stream has failed. For example, the other server violates the protocol, or rejects
     /// this server's authentication.
@@ -104,7 +104,7 @@ impl S2sLinkErrorKind {
                 .with_text("this server does not exchange messages with that domain"),
             Self::Full => StanzaCondition::ResourceConstraint.into(),
             Self::TooLarge => StanzaError::from(StanzaCondition::PolicyViolation)
-                .with_text("the server of that domain accepts nothing as large as this"),
+                .with_text("the stanza exceeds the size limit of that domain's server"),
         }
     }
 

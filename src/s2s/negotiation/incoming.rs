@@ -258,7 +258,7 @@ impl ExpectS2sHeader {
         let theirs = theirs.or_else(|| known.cloned());
         let policy = theirs.as_ref().map(|theirs| environment.policy(theirs));
         if policy == Some(None) {
-            let text = "this server does not speak with yours";
+            let text = "this server does not federate with yours";
             return Err(refuse(StreamError::new(StreamCondition::PolicyViolation, text)));
         }
         let version = if is_versioned { HeaderVersion::One } else { HeaderVersion::None };

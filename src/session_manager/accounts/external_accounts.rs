@@ -95,13 +95,15 @@ struct ExternalAccountRow {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ForwardError {
     /// The external service with this name cannot make the change.
-    #[error("the accounts of this domain live in another service ({0}): make the change there")]
+    #[error(
+        "the accounts of this domain are managed by another service ({0}): make the change there"
+    )]
     Unsupported(&'static str),
     /// The external service with this name refuses the change.
-    #[error("the service for the accounts of this domain ({0}) refuses the change")]
+    #[error("the authentication service of this domain ({0}) refuses the change")]
     Refused(&'static str),
     /// The external service has not answered.
-    #[error("the service for the accounts of this domain has not answered: {0}")]
+    #[error("the authentication service of this domain has not answered: {0}")]
     Service(#[from] ServiceError),
     /// The password is empty or too long. The service was not asked.
     #[error(transparent)]
@@ -175,7 +177,7 @@ impl AccountStore {
         let Some(service) = self.auth_service(account) else { return Ok(false) };
         let permit = timeout(LOOKUP_WAIT_MAX, self.external.lookups.acquire()).await;
         let _permit =
-            permit.map_err(|_| ServiceError::new("too many accounts are being sought"))?;
+            permit.map_err(|_| ServiceError::new("too many account lookups are in progress"))?;
         match service.ask(account, AuthOperation::Exists).await? {
             AuthAnswer::Yes => {
                 self.create_if_missing(account).await?;

@@ -279,7 +279,7 @@ fn check_section(section: &Config, faults: &mut Vec<(&'static str, String)>) {
         let message = "it must contain {dn} or {name}: it would let in every account";
         check("auth.ldap.group_filter", group.is_empty() || is_of_account, message);
         let has_both = ldap.bind_dn.is_empty() == ldap.password_file.is_none();
-        check("auth.ldap.bind_dn", has_both, "bind_dn and password_file belong together");
+        check("auth.ldap.bind_dn", has_both, "set both bind_dn and password_file, or neither");
     }
     if let Some(http) = http {
         let is_address = http.url.starts_with("https://") || http.url.starts_with("http://");

@@ -71,7 +71,7 @@ enum AnswerWord {
 impl HttpBackend {
     pub(super) fn new(section: &config::HttpAuthConfig) -> Result<Self, ServiceError> {
         let wrong = |what| ServiceError(format!("auth.http.url: {}: {what}", section.url));
-        let uri: Uri = section.url.parse().map_err(|_| wrong("this is no address"))?;
+        let uri: Uri = section.url.parse().map_err(|_| wrong("this is not a valid URL"))?;
         let host = uri.host().ok_or_else(|| wrong("it names no host"))?;
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         let is_secure = uri.scheme_str() == Some("https");
@@ -137,7 +137,7 @@ async fn start_http(
     let (sender, connection) = handshake(TokioIo::new(io)).await.map_err(io::Error::other)?;
     spawn(async move {
         if let Err(error) = connection.await {
-            debug!(%error, "a connection to the service for accounts has ended");
+            debug!(%error, "a connection to the authentication service has ended");
         }
     });
     Ok(sender)
@@ -170,7 +170,7 @@ impl AuthBackend for HttpBackend {
         if let Some(mut connection) = idle.filter(|_| !runs_once) {
             match connection.send_request(self.request(body.clone())).await {
                 Ok(response) => return read_answer(slot, connection, response).await,
-                Err(error) => debug!(%error, "the service for accounts has closed a connection"),
+                Err(error) => debug!(%error, "the authentication service has closed a connection"),
             }
         }
         let mut connection = self.connect().await.map_err(ServiceError::new)?;

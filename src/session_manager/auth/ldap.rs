@@ -106,7 +106,7 @@ impl LdapBackend {
         for (key, filter) in [("filter", &section.filter), ("group_filter", &section.group_filter)]
         {
             if !filter.is_empty() && parse_filter(fill_filter(filter, &values)).is_err() {
-                let words = "this is no LDAP filter (RFC 4515)";
+                let words = "this is not a valid LDAP filter (RFC 4515)";
                 return Err(ServiceError(format!("auth.ldap.{key}: {filter}: {words}")));
             }
         }

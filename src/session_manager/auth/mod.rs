@@ -416,7 +416,7 @@ impl AuthService {
         }
         let limit = self.timeout.saturating_mul(SEARCH_TIMEOUT_FACTOR);
         let found = timeout(limit, self.backend.search(search, scope)).await;
-        let none = || Err(ServiceError::new("this service is no directory"));
+        let none = || Err(ServiceError::new("this service is not a directory"));
         found.map_or_else(|_| Err(no_answer_within(limit)), |found| found.unwrap_or_else(none))
     }
 
@@ -443,7 +443,7 @@ impl AuthService {
         match &answer {
             Ok(_) => {
                 if let Some(seconds) = self.health().record_answer(now) {
-                    info!(service = self.name, seconds, "the service for accounts answers again");
+                    info!(service = self.name, seconds, "the authentication service answers again");
                 }
             }
             Err(error) => {
@@ -453,7 +453,8 @@ impl AuthService {
                         service = self.name,
                         %error,
                         seconds,
-                        "the service for accounts has not answered: accounts with a cached password can still log in"
+                        "the authentication service has not answered: accounts with a cached \
+                         password can still log in"
                     );
                 }
             }

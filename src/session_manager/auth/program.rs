@@ -73,7 +73,7 @@ impl ProgramBackend {
         let (Some(input), Some(output)) = (input, output) else {
             return Err(ServiceError::new("the program has no standard input or output"));
         };
-        info!(program, process = child.id(), "started a program that knows accounts");
+        info!(program, process = child.id(), "started the authentication program");
         Ok(ProgramProcess { child, input, output, is_new: true })
     }
 
@@ -96,7 +96,7 @@ impl ProgramBackend {
 }
 
 fn log_exit(status: ExitStatus) {
-    warn!(%status, "a program that knows accounts has ended");
+    warn!(%status, "the authentication program has exited");
 }
 
 impl ProgramProcess {
@@ -115,12 +115,15 @@ impl ProgramProcess {
                 };
                 match status {
                     Some(Ok(status)) => log_exit(status),
-                    _ => warn!(%error, "killing a program that knows accounts"),
+                    _ => warn!(%error, "killing the authentication program"),
                 }
                 Err(ServiceError(format!("the program has failed: {error}")))
             }
             Err(_) => {
-                warn!(process = self.child.id(), "killing a program that does not answer");
+                warn!(
+                    process = self.child.id(),
+                    "killing the authentication program: it does not answer"
+                );
                 Err(ServiceError(format!("the program has not answered within {limit:?}")))
             }
         }

@@ -94,14 +94,17 @@ impl DirectoryGroupsConfig {
             return faults;
         }
         if !auth::is_ldap_filter(&self.filter) {
-            faults.push(("directory_groups.filter", "this is no LDAP filter (RFC 4515)".into()));
+            faults.push((
+                "directory_groups.filter",
+                "this is not a valid LDAP filter (RFC 4515)".into(),
+            ));
         }
         let has_directory = |domain: &Domain| {
             let mut directories = services.iter().filter(|service| service.ldap.is_some());
             directories.any(|service| service.domains(served, services).contains(&domain))
         };
         if !served.iter().any(has_directory) {
-            let text = "the accounts of no domain are in a directory: that needs [auth.ldap]";
+            let text = "no domain has its accounts in a directory: that needs [auth.ldap]";
             faults.push(("directory_groups.filter", text.into()));
         }
         for name in &self.domains {
@@ -154,7 +157,7 @@ pub fn definitions(groups: &[GroupConfig]) -> GroupDefinitions {
 pub fn faults(groups: &[GroupConfig], served: &[Domain]) -> Vec<String> {
     let mut faults = Vec::new();
     if groups.len() > GROUPS_MAX {
-        faults.push(format!("{} groups are more than {GROUPS_MAX}", groups.len()));
+        faults.push(format!("{} groups exceed the limit of {GROUPS_MAX}", groups.len()));
     }
     let mut names = BTreeSet::new();
     for GroupConfig { name, label, members, sees } in groups {

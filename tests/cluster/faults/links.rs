@@ -16,7 +16,7 @@ fn blocked_deliveries_are_reported() {
         // instead
         scenario.network.cut_links(0, 1);
         scenario.network.cut_links(1, 0);
-        let problem = "deliveries from n0 to n1 have not moved for";
+        let problem = "deliveries from n0 to n1 have been stalled for";
         scenario.wait(problem, |scenario| reports_problem(scenario, 0, problem)).await;
         let status = scenario.nodes.list[0].status().expect("a status");
         assert_eq!(status["is_well"], false);
@@ -24,7 +24,7 @@ fn blocked_deliveries_are_reported() {
         assert!(
             scenario.nodes.list[0].http("/metrics").contains("jabiru_cluster_queues_blocked 1")
         );
-        assert!(scenario.nodes.list[0].log().contains("deliveries to a node do not move"));
+        assert!(scenario.nodes.list[0].log().contains("deliveries to a node are stalled"));
         scenario.heal();
         scenario.end().await;
     });

@@ -156,7 +156,7 @@ fn full_disk() {
         let begin = scenario.load.now();
         scenario
             .wait("the store of n1 fails", |scenario| {
-                reports_problem(scenario, 2, "n1 cannot keep changes")
+                reports_problem(scenario, 2, "n1 cannot store changes")
             })
             .await;
         // this node is the home node of a third of these accounts

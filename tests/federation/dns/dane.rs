@@ -91,7 +91,7 @@ fn tlsa_record_authenticates_a_self_signed_certificate() {
 fn certificate_without_a_matching_tlsa_record_is_refused() {
     let fixture = fixture(CertificateKind::Valid, "dane = true\ndialback = true", B);
     fixture.publish_tlsa("ca.pem");
-    fixture.assert_refused("none of those that its domain names in DNS");
+    fixture.assert_refused("matches none of its domain's TLSA records");
     let output = fixture.check("s2s");
     assert!(output.contains("it is not as any of the TLSA records wants it"), "{output}");
 }

@@ -98,7 +98,7 @@ fn ldap_accounts_log_in_on_all_nodes() {
     check(three, "bot", "b0t", SUCCESS);
     let refused = run(&["user", "add", "new@localhost", "--socket", &one.socket()], "x");
     let refused = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(refused.contains("live in another service (LDAP)"), "{refused}");
+    assert!(refused.contains("are managed by another service (LDAP)"), "{refused}");
 
     // the nurse has never logged in, so messages for her are stored
     let mut romeo = online(one, "romeo", "r0m30");
@@ -122,7 +122,7 @@ fn ldap_accounts_log_in_on_all_nodes() {
     slapd.stop();
     check(three, "romeo", "new", SUCCESS);
     check(two, "paris", "p4r1s", TEMPORARY_FAILURE);
-    assert!(two.log().contains("the service for accounts has not answered"), "{}", two.log());
+    assert!(two.log().contains("the authentication service has not answered"), "{}", two.log());
     nodes.list[0].kill();
     let [_, two, three] = &nodes.list[..] else { panic!("three nodes") };
     check(two, "romeo", "new", SUCCESS);
@@ -280,8 +280,8 @@ fn external_program_of_ejabberd() {
     wait_for("the program has started", can_log_in);
     check(node, "romeo", "wrong", NOT_AUTHORIZED);
     for (password, logged) in [
-        ("die", "a program that knows accounts has ended"),
-        ("hang", "killing a program that does not answer"),
+        ("die", "the authentication program has exited"),
+        ("hang", "killing the authentication program: it does not answer"),
         ("babble", "its answer is not understood"),
     ] {
         check(node, "romeo", password, TEMPORARY_FAILURE);

@@ -702,7 +702,10 @@ impl ArchiveLog {
         if damage == Damage::Unreadable {
             return Ok(true);
         }
-        info!(file = %path.display(), "the disk can read this file of the archives again: its messages are back");
+        info!(
+            file = %path.display(),
+            "this archive file is readable again: its messages are restored"
+        );
         fs::remove_file(path)?;
         Ok(true)
     }

@@ -134,7 +134,7 @@ impl ArchiveStore {
         let (message, micros) =
             message.zip(micros).ok_or("an archived message has no time or no content")?;
         let stanza = Stanza::parse_bytes(message.to_bytes(CLIENT))
-            .map_err(|_| "an archived message is no stanza")?;
+            .map_err(|_| "an archived message is not a valid stanza")?;
         let is_own = |jid: &Jid| jid.bare() == *owner;
         let sender = stanza.from.as_ref().filter(|from| !is_own(from));
         let with =

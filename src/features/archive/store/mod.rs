@@ -241,7 +241,11 @@ impl ArchiveStore {
         let (log, received, log_error): (Option<Arc<ReplicatedLog>>, _, _) = match opened {
             Some(Ok((log, received))) => (Some(log), Some(received), None),
             Some(Err(error)) => {
-                error!(%error, "cannot open the log of archives: messages in it are missing on this node until it is started again and can open the log; new ones go to the durable table");
+                error!(
+                    %error,
+                    "cannot open the archive log: messages in it are missing on this node until it \
+                     is restarted and can open the log; new ones go to the durable table"
+                );
                 modules.cluster.set_store_writable(STORE_NAME, false);
                 (None, None, Some(error))
             }

@@ -102,7 +102,7 @@ pub struct ArchivePage {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ArchivePageError {
     /// A message that the query refers to is not in the archive.
-    #[error("a message that was named is not in the archive")]
+    #[error("a message that the query refers to is not in the archive")]
     UnknownId,
     /// The archive cannot be read.
     #[error(transparent)]
@@ -386,7 +386,7 @@ mod tests {
         assert_eq!(result, expected, "{query_text:?}");
     }
 
-    const UNKNOWN: &str = "a message that was named is not in the archive";
+    const UNKNOWN: &str = "a message that the query refers to is not in the archive";
 
     #[test]
     fn archive_pages_follow_in_both_directions() {

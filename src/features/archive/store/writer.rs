@@ -206,7 +206,9 @@ impl ArchiveStore {
             }
             let all = async { while completions.join_next().await.is_some() {} };
             if timeout(COMPLETION_TIME_MAX, all).await.is_err() {
-                debug!("archives are continued without their last messages");
+                debug!(
+                    "timed out fetching the latest messages of archives; continuing without them"
+                );
             }
         }
         let store = Arc::clone(self);
@@ -255,7 +257,10 @@ fn write_to_log(
                 Vec::new()
             }
             Err(error) => {
-                debug!(%error, "the log has not taken messages: they go to the durable table");
+                debug!(
+                    %error,
+                    "the archive log did not accept messages: writing them to the durable table"
+                );
                 owners.into_values().collect()
             }
         }

@@ -226,7 +226,7 @@ impl MucService {
                 }
                 if !copy.apply_step((number, delivered_up_to), *step) {
                     drop(replica);
-                    warn!(room = %name, "a step of a room is missing; its copy is deleted");
+                    warn!(room = %name, "a room's replica missed an update and was deleted");
                     self.replicas.remove(&name);
                 }
             }

@@ -102,7 +102,7 @@ impl AcceptedS2sStream {
             }
             ("result" | "verify", DIALBACK) => {
                 // an answer without a request (CVE-2012-3525)
-                let text = "an answer to no question";
+                let text = "unsolicited dialback response";
                 return Err(StreamError::new(StreamCondition::PolicyViolation, text).into());
             }
             ("message" | "presence" | "iq", _) => {

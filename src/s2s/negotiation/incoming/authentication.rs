@@ -133,8 +133,8 @@ impl AcceptedS2sStream {
             .is_some_and(|policy| has_valid_certificate || policy.accepts_dialback(self.channel))
         {
             out.push(IncomingS2sAction::AuthFailed);
-            let invalid_certificate = "your certificate does not speak for your domain";
-            let tls_required = "TLS comes first";
+            let invalid_certificate = "your certificate is not valid for your domain";
+            let tls_required = "TLS is required";
             let text =
                 if self.channel == S2sChannel::Tls { invalid_certificate } else { tls_required };
             return Err(StreamError::new(StreamCondition::PolicyViolation, text).into());

@@ -48,7 +48,7 @@ fn dialback_requires_tls_and_permission() {
     let secured = |policy, certified_domains: &[&'static str]| {
         IncomingStreamTest::secured(policy, certified_domains).receive(KEY)
     };
-    let refused = "your certificate does not speak for your domain";
+    let refused = "your certificate is not valid for your domain";
     let refused = format!("failed, error policy-violation ({refused}), end");
     assert_eq!(secured(STRICT, &[]), refused);
     assert_eq!(secured(LENIENT, &[]), "ask b.example k");
@@ -137,7 +137,7 @@ fn several_domain_pairs_authenticate_on_one_stream() {
 
 #[test]
 fn unrequested_dialback_answers_end_the_stream() {
-    let expected = "error policy-violation (an answer to no question), end";
+    let expected = "error policy-violation (unsolicited dialback response), end";
     let result = "<db:result from='b.example' to='a.example' type='valid'/>";
     let verify = "<db:verify from='b.example' to='a.example' id='1' type='valid'/>";
     check_rows(

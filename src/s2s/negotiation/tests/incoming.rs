@@ -210,7 +210,7 @@ fn incoming_header_gets_features_or_an_error() {
     ] {
         opening(attributes, &format!("header, error {condition}, end"));
     }
-    let blocked = "policy-violation (this server does not speak with yours)";
+    let blocked = "policy-violation (this server does not federate with yours)";
     opening(
         "from='bad.example' to='a.example' version='1.0'",
         &format!("header, error {blocked}, end"),
@@ -240,7 +240,7 @@ fn incoming_stream_requires_tls_first() {
         &[
             (STARTTLS, "proceed, secure a.example"),
             (&auth("="), "failure encryption-required, failed"),
-            (KEY, "failed, error policy-violation (TLS comes first), end"),
+            (KEY, "failed, error policy-violation (TLS is required), end"),
             (MESSAGE, "error not-authorized, end"),
         ],
     );
