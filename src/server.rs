@@ -102,11 +102,11 @@ const STORE_FILE: &str = "store.redb";
 /// A running server, with the modules that are needed to reload its configuration and to stop it.
 struct RunningServer {
     config: Config,
-    /// The configuration that a reload compares with the new one to find changes. Unlike the field
-    /// `config`, this copy lacks the seed addresses that the node adds at startup.
+    /// The configuration in effect, as it was loaded. A reload compares the new configuration with
+    /// it. Unlike `config`, this copy lacks the seed addresses that the node adds at startup.
     ///
-    /// A reload updates this copy only with the settings that have taken effect. So the next reload
-    /// again reports the changes that need a restart.
+    /// A reload updates only the settings that have taken effect. So the next reload again reports
+    /// the changes that need a restart.
     configured: Config,
     origin: ConfigOrigin,
     set_log_level: SetLogLevel,
@@ -424,8 +424,8 @@ impl RunningServer {
     /// configuration on request. It also reloads the certificates and the cluster's shared secrets
     /// (cookies) when their files change.
     ///
-    /// `mesh` is the task that handles cluster events. If that task ends, the process has to exit.
-    /// `hang_up` receives SIGHUP, which requests a reload.
+    /// `mesh` is the task that handles the events from the connections to other nodes. If that task
+    /// ends, the process has to exit. `hang_up` receives SIGHUP, which requests a reload.
     async fn run(
         mut self,
         mut mesh: tokio::task::JoinHandle<Option<cluster_events::ProcessExitReason>>,

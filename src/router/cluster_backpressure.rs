@@ -8,14 +8,10 @@ use crate::cluster::handle::Cluster;
 use crate::session_manager::all_nodes;
 use crate::util::supervision::spawn;
 
-/// Number of bytes that are read from a stream between two confirmations.
+/// Number of bytes after which this node asks the other nodes to confirm that they have processed a
+/// stream's input. Without a confirmation, reading pauses after the same number of bytes again.
 ///
-/// After this many bytes, this node asks the other nodes to confirm that they have processed them.
-/// Meanwhile it reads on. If it reads this many bytes again and still has no confirmation, it
-/// pauses until the confirmation arrives.
-///
-/// This is an unmeasured default, chosen to be much less than another node can queue for one
-/// recipient.
+/// This is an unmeasured default, much less than another node can queue for one recipient.
 const UNCONFIRMED_BYTES_MAX: usize = 128 << 10;
 
 /// Counts the bytes from one stream that the other nodes may not have processed yet.
@@ -23,11 +19,11 @@ const UNCONFIRMED_BYTES_MAX: usize = 128 << 10;
 pub struct ClusterBackpressure {
     /// Bytes read since this node last asked the other nodes to confirm their progress.
     bytes: usize,
-    /// Shows whether the other nodes have yet to confirm that they have processed the stream's
-    /// bytes. `None` until they are first asked.
+    /// State of the latest request for confirmation to the other nodes. `None` before the first
+    /// one.
     ///
-    /// A task waits for the confirmation and holds a clone of the `Arc` until then. So a reference
-    /// count of 1 means that the confirmation has arrived.
+    /// A task holds a clone of the `Arc` while it waits for the confirmation. So a reference count
+    /// of 1 means that the confirmation has arrived.
     pending_confirmation: Option<Arc<()>>,
 }
 

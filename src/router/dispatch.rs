@@ -36,8 +36,8 @@ pub(crate) const HOPS_MAX: u8 = 2;
 pub(super) enum FailedRecipient {
     /// One session, which had ended.
     Session(SessionRef),
-    /// All sessions of a node that was lost before it acknowledged the stanza. The node may have
-    /// rejoined the cluster since then, with the same sessions.
+    /// All sessions of a node that was lost before it acknowledged the stanza. They count as failed
+    /// even if the node has rejoined the cluster since then.
     Node(NodeId),
 }
 
@@ -73,8 +73,8 @@ pub struct RouteContext {
     /// When the stanza was first sent to another node, in microseconds since 1970. It is 0 if the
     /// stanza has not been sent yet, or if the time is unknown.
     pub time: u64,
-    /// Whether the stanza is a request whose sender has just changed its own account. If so, the
-    /// request is passed to the account's home node, so that the answer reflects the change.
+    /// Whether the stanza is a request from a client that has just changed its account's data. If
+    /// so, the recipient's home node answers the request, so that the answer reflects the change.
     pub follows_account_change: bool,
     /// Whether the stanza has already waited for a connection to an external component. A stanza
     /// for a component waits only once.
@@ -198,11 +198,10 @@ impl Router {
         }
     }
 
-    /// Reroutes the stanzas that were still unsent when a session's connection closed. The caller
-    /// must already have removed the session from the session table.
+    /// Reroutes the messages and IQs that had not been written to a client when its connection
+    /// closed. The caller must already have removed the session from the session table.
     ///
-    /// Presence is dropped instead. The account's other sessions have already received it, and
-    /// would otherwise get a duplicate for each session that closes.
+    /// Presence is dropped, because the account's other sessions have already received it.
     pub fn reroute_unwritten(&self, items: Vec<OutboxItem<DeliveryToken>>) {
         for OutboxItem { bytes, token } in self.leave_in_offline_store(items) {
             if bytes.starts_with(b"<presence") {
@@ -266,8 +265,8 @@ impl Router {
         context.token.returned();
     }
 
-    /// Routes a stanza again after a failed delivery, unless it was also sent to another session
-    /// that still exists. That session would get the stanza twice.
+    /// Routes a stanza again after a failed delivery. Does not do so if another session that was
+    /// sent the stanza still exists, because that session would otherwise get a duplicate.
     ///
     /// `session_refs` lists all sessions that the stanza was sent to. `failed` says which of them
     /// the stanza did not reach.

@@ -12,15 +12,14 @@ use crate::session_manager::congestion::Congestion;
 #[derive(Debug, Default)]
 pub struct DomainFlowControl {
     backpressure: ClusterBackpressure,
-    /// The slowed domain that most recently sent a stanza on this stream. Its slowdown applies to
-    /// the whole stream, even if the stream also carries stanzas from other domains. The field
-    /// stays set after the slowdown has ended.
+    /// The domain of the last sender on this stream that had to be slowed down. While that slowdown
+    /// lasts, the whole stream is read slowly, including stanzas from other domains.
     slowed_domain: Option<Box<str>>,
 }
 
 impl DomainFlowControl {
     /// Counts a stanza of size `bytes` towards the limits for reading this stream. `domain` is the
-    /// sender's domain. If that domain is slowed, its slowdown then applies to this stream.
+    /// sender's domain. If senders of that domain must be slowed down, this stream is read slowly.
     pub fn count(&mut self, congestion: &Congestion, domain: &str, bytes: usize) {
         self.backpressure.count(bytes, &congestion.cluster);
         if congestion.throttled_domains.count_bytes(domain, bytes)
@@ -36,7 +35,7 @@ impl DomainFlowControl {
         congestion.throttled_domains.next_read_at(self.slowed_domain.as_deref()?)
     }
 
-    /// Checks whether reading must pause until other nodes have processed the stream's earlier
+    /// Checks whether reading must pause because other nodes are behind in processing this stream's
     /// stanzas. If so, returns the time at which to check again. Otherwise returns `None`.
     pub fn backpressure_until(&self) -> Option<Instant> {
         self.backpressure.must_pause().then(|| Instant::now() + THROTTLE_CHECK_INTERVAL)

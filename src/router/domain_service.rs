@@ -141,9 +141,8 @@ pub struct ReturnedEnvelope {
     pub token: EnvelopeToken,
 }
 
-/// Prepares a new routing attempt for the stanza in a returned envelope. `token` is the
-/// `EnvelopeToken` that came back with the envelope. It must be empty or contain a
-/// `StanzaEnvelopeToken`.
+/// Prepares a new routing attempt for the stanza in a returned envelope. `token` came back with the
+/// envelope. If `token` wraps a value, that value must be a `StanzaEnvelopeToken`.
 ///
 /// Returns the context for the new attempt, and the time at which the stanza was first sent (see
 /// [`RouteContext::time`]).

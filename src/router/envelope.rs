@@ -24,9 +24,11 @@ pub type SessionRefs = SmallVec<[SessionRef; 1]>;
 /// What the receiving node must do with the stanza in the envelope.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EnvelopeCommand {
-    /// Write the stanza to those of the listed sessions that are on the receiving node. The list
-    /// has all sessions that get the stanza, on any node. If a write fails, the stanza is routed
-    /// again only if none of the other listed sessions still exists.
+    /// Write the stanza to the listed sessions on the receiving node.
+    ///
+    /// The list also names the stanza's recipients on other nodes. If a write fails and another
+    /// listed session still exists, the stanza is not routed again: that session would get it
+    /// twice.
     Sessions(SessionRefs),
     /// Handle the stanza as the home node of the recipient's account:
     /// - If the stanza is a request to the account, answer it.
@@ -50,17 +52,16 @@ pub enum EnvelopeCommand {
     /// Answer the stanza, a presence probe, with the presence of the listed addresses. The
     /// receiving node answers only for its own sessions.
     AnswerProbe(Vec<Jid>),
-    /// Resend the presence of all the receiving node's sessions to the node that sent this
-    /// envelope. That node had lost its connection to the receiving node.
+    /// Send the presence of all sessions again. The envelope's sender asks for it after a lost
+    /// connection, and the receiving node answers for its own sessions.
     ResendPresence,
-    /// Fetch offline messages for the given session, which is on the receiving node. The messages
-    /// wait at the sending node.
+    /// Fetch the offline messages that wait at the envelope's sender. They are for the given
+    /// session, which is on the receiving node.
     FetchOffline(SessionRef),
     /// Close the receiving node's sessions of this account: it was removed or disabled.
     EndSessions(Jid),
-    /// Send presence probes to the given account, on behalf of a second account that wants its
-    /// presence. The stanza is a probe, and its `from` names the second account. The receiving node
-    /// probes once for each of its own available sessions of the second account.
+    /// Probe the given contact on behalf of a local user. The stanza is a probe from that user. The
+    /// receiving node sends one probe for each available session that the user has there.
     SendProbes(Jid),
     /// Write the stanza to this component instance on the receiving node.
     ComponentInstance(u64),
@@ -82,8 +83,8 @@ pub enum EnvelopeCommand {
         /// Who may read the PEP node.
         access: AccessModel,
     },
-    /// Record a remote contact's presence or capabilities, for PEP notifications. The stanza comes
-    /// from that contact, on another server. The receiving node is the recipient's home node.
+    /// As the home node of the stanza's recipient, record the sender's presence or capabilities for
+    /// PEP notifications. The sender is a contact on another server.
     RemotePepClient,
     /// Add this message to an account's archive. The receiving node is the account's home node. Its
     /// next step depends on whose archive it is:
@@ -112,8 +113,9 @@ pub enum EnvelopeCommand {
 }
 
 impl EnvelopeCommand {
-    /// Whether the envelope delivers a stanza to the one address in its `to`, unlike a presence
-    /// broadcast or a PEP event. If such a stanza cannot be delivered, its sender gets an error.
+    /// Whether the envelope is only for the address in the stanza's `to`. If so, the stanza's
+    /// sender gets an error when delivery fails. False for a presence broadcast or a PEP event, for
+    /// example.
     pub(super) fn has_single_recipient(&self) -> bool {
         matches!(
             self,
@@ -145,8 +147,8 @@ pub enum ArchiveParty {
 /// Maximum number of addresses in one envelope. That many addresses typically take about 50 KB.
 const ADDRESSES_MAX: usize = 1_000;
 
-/// Maximum total size of the addresses in one envelope. An address has up to 3 KiB, and the
-/// envelope must also hold a stanza of the largest size.
+/// Maximum total size of the addresses in one envelope. The limit leaves space for a stanza of the
+/// largest size. `ADDRESSES_MAX` alone would not, because one address can take 3 KiB.
 const ADDRESSES_BYTES_MAX: usize = 256 << 10;
 
 /// Splits a list of addresses into batches. Each batch fits into one envelope together with a
@@ -189,8 +191,8 @@ pub(super) struct StanzaEnvelopeToken {
     /// When the stanza was first sent to another node, in microseconds since 1970. Set only for a
     /// `<message/>`, otherwise 0.
     ///
-    /// Keeps messages in order if the envelope is returned and its message goes to the offline
-    /// store. The store uses this time to place the message before later ones from the same sender.
+    /// If the envelope is returned, the offline store uses this time to place the message before
+    /// later ones from the same sender.
     pub(super) time: u64,
 }
 

@@ -274,9 +274,8 @@ pub enum VisibleAccounts {
 pub enum WaitingPlace<'a> {
     /// The offline store. No client of the account has received the messages.
     OfflineStore,
-    /// The account's archive. Messages wait there for the clients that have no session. This place
-    /// is reported only if another client of the account is connected and gets the messages
-    /// directly.
+    /// The account's archive. One client has received the messages, and clients without a session
+    /// can fetch them later. If no client is connected, `OfflineStore` is reported instead.
     Archive,
     /// The queue of the session with this resource, whose client has lost its connection.
     Session(&'a str),
@@ -541,11 +540,11 @@ pub trait OfflineClientHooks {
         false
     }
 
-    /// Tells the extension that the client with this resource is connected, or was until a moment
-    /// ago. It is called:
-    /// - on the account's home node, when the client fetches its offline messages,
-    /// - on the node of the former session, when the client resumes that session,
-    /// - on the node of the session, when the client loses its connection.
+    /// Tells the extension that the client with this resource was online just now. The extension
+    /// can then treat the next waiting message as the first one. The hook runs when the client:
+    /// - fetches its offline messages (on the account's home node),
+    /// - resumes a session (on the node that had the session before),
+    /// - loses its connection (on the session's node).
     fn client_connected(&self, modules: &Modules, account: &BareJid, resource: &str) {
         let _ = (modules, account, resource);
     }
@@ -696,8 +695,8 @@ impl From<StoreError> for StanzaError {
     }
 }
 
-/// Converts an error of an external account service (`[[auth]]`) to a stanza error. Changes to the
-/// accounts that such a service manages are forwarded to it, and it may refuse them or fail.
+/// Converts an error of an external account service (`[[auth]]`) to a stanza error. The error
+/// arises when this server asks the service to change an account.
 impl From<ForwardError> for StanzaError {
     fn from(error: ForwardError) -> Self {
         let text = "the accounts of this domain are managed elsewhere";

@@ -227,10 +227,9 @@ impl Router {
         hooks.any(|hooks| hooks.wants_archived_messages(&self.modules, account))
     }
 
-    /// Tells the extensions that a message was archived for an account.
-    ///
-    /// Does nothing if no client of the account is connected. In that case the message also goes to
-    /// the offline store, and the extensions are told about it when it is stored there.
+    /// Tells the extensions that a message was archived for an account with a connected client.
+    /// Does nothing for other accounts: their messages are reported when they reach the offline
+    /// store.
     pub(crate) fn report_archived_message(&self, account: &BareJid, message: &Stanza) {
         if !are_all_disconnected(&self.modules.sessions.of(account.as_str())) {
             self.report_waiting_messages(account, WaitingPlace::Archive, || {
@@ -239,11 +238,10 @@ impl Router {
         }
     }
 
-    /// Tells this node's extensions that the client of `session` was recently online. Called when
-    /// the client has just lost its connection, or has just resumed the session.
+    /// Tells this node's extensions that the client of `session` was online just now. Called both
+    /// when the client resumes the session and when it loses its connection.
     ///
-    /// The push extension then resets its state for the client, so that the next waiting message
-    /// causes a notification at once.
+    /// The push extension then sends a notification for the next waiting message without delay.
     pub(super) fn report_connected_client(&self, session: &BoundSession) {
         for hooks in self.local_router.offline_client_hooks() {
             let (account, resource) = (session.jid.bare(), session.jid.resource());
@@ -276,9 +274,9 @@ impl Router {
             .is_some_and(|router| self.local_router.handle_host_stanza(&router, stanza))
     }
 
-    /// Passes an IQ response to the extension that sent the request. The response is addressed to
-    /// one of this server's domains. If the request was sent from another node, the response is
-    /// forwarded there. Returns `false` if the request did not come from an extension.
+    /// Passes an IQ response that arrived for one of this server's domains to the requesting
+    /// extension. If another node sent the request, the response is forwarded there. Returns
+    /// `false` if the request did not come from an extension.
     pub(super) fn handle_extension_answer(&self, answer: &Stanza) -> bool {
         let requester = answer.id.as_deref().and_then(|id| self.local_router.requester(id));
         let Some((extension, (node, number))) = requester else { return false };

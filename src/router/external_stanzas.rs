@@ -18,9 +18,8 @@ use crate::xmpp::stanza::Stanza;
 pub enum InboundOrder {
     /// The stanza need not wait.
     Independent,
-    /// The stanza's sender has just sent a subscription request to the same account, or an answer
-    /// to one. The subscription stanza must be handled first, because it decides who may see whose
-    /// presence.
+    /// The sender has just sent a subscription stanza to this stanza's recipient. The subscription
+    /// stanza must be handled first, because it decides who may see whose presence.
     AfterSubscription,
 }
 

@@ -30,17 +30,16 @@ use crate::xmpp::kind::PresenceType;
 /// Available sessions that were lost with their node, by account.
 type SessionsOfLostNode = HashMap<BareJid, Vec<FullJid>>;
 
-/// Maximum number of nodes in the set `nodes_to_announce_to`. These nodes have asked for the
-/// presence of this node's sessions, but do not count as cluster members yet. If the set is full,
-/// it is cleared before the next node is added. The limit equals the maximum size of a cluster.
+/// Maximum number of nodes that wait to become visible and then get the presence of this node's
+/// sessions (`nodes_to_announce_to`). A full set is cleared before the next node is added. The
+/// limit equals the maximum size of a cluster.
 const UNANNOUNCED_MAX: usize = 256;
 
-/// Time after the loss of a node during which its last changes may still be on their way to this
-/// node's disk. During this time, `wait_for_lost_node_changes` waits until all received changes are
-/// written.
+/// Time after the loss of a node during which changes made by that node may still reach this node's
+/// disk. During this time, `wait_for_lost_node_changes` waits for pending disk writes.
 ///
-/// This is an unmeasured default. It exceeds the timeout for forwarding a change to a home node. So
-/// after this time, no change that was forwarded to the lost node is still pending.
+/// This is an unmeasured default. It exceeds the timeout for asking a home node to make a change.
+/// So after this time, no such request to the lost node is still pending.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
 impl Router {

@@ -30,17 +30,12 @@ use crate::util::supervision::spawn;
 use crate::xmpp::jid::BareJid;
 use crate::xmpp::stanza::Stanza;
 
-/// Limit for the acknowledgements that this node owes to other nodes. Above the limit, this node
-/// makes offline copies even of messages that came from other nodes.
+/// Number of unacknowledged envelopes above which this node also copies messages from other nodes
+/// to the offline store. It can then acknowledge an envelope without waiting for the client.
 ///
-/// Normally, a message from another node is not copied, and its envelope is acknowledged only when
-/// the client has the message. With a copy, the envelope is acknowledged as soon as the copy is
-/// stored.
-///
-/// The copies keep slow clients from blocking other acknowledgements. An acknowledgement between
-/// nodes covers all envelopes up to a sequence number, with a list of unprocessed ones as
-/// exceptions. If that list is full, later envelopes cannot be acknowledged. `PENDING_ACKS_MAX` is
-/// a quarter of the list's capacity (`UNPROCESSED_MAX` in `cluster/inbound`).
+/// An acknowledgement between nodes covers all envelopes up to a sequence number, except for a list
+/// of unprocessed ones. Slow clients could fill that list, and so block all later acknowledgements.
+/// The value is a quarter of the list's capacity (`UNPROCESSED_MAX` in `cluster/inbound`).
 const PENDING_ACKS_MAX: usize = 256;
 
 /// Approximate maximum size of the messages in one request to store copies.

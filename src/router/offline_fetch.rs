@@ -39,9 +39,11 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const OUTBOX_SHARE: usize = 4;
 
 impl Router {
-    /// Tells sessions on other nodes to fetch their stored messages. A session is told when its row
-    /// in the session table is added or changed. Only the account's home node does this. In this
-    /// way, messages stored during a network split are delivered when the split ends.
+    /// Tells sessions on other nodes to fetch their stored messages when their rows in the session
+    /// table are added or changed. Only the home node of a session's account does this.
+    ///
+    /// When a network split ends, the rows of the other side reappear. So those sessions get
+    /// the messages that were stored during the split.
     pub(super) fn handle_session_rows(&self, changes: &[RowChange]) {
         for change in changes {
             if change.owner != self.me()

@@ -34,9 +34,8 @@ const UNSTORED_MAX: usize = 1_000;
 /// Messages of one account that wait to be stored, with their route contexts.
 pub(super) type UnstoredMessages = Vec<(Stanza, RouteContext)>;
 
-/// Makes sure that an account's waiting messages are routed again if the task that stores them
-/// fails. In that case this guard drops the messages and their delivery tokens. Dropping a token
-/// causes its message to be routed again.
+/// A guard for the task that stores an account's messages. If the task fails, the guard drops the
+/// delivery tokens of the waiting messages. The router then routes these messages again.
 struct UnstoredGuard<'a>(&'a Router, &'a BareJid);
 
 impl UnstoredGuard<'_> {
@@ -181,9 +180,9 @@ impl Router {
     }
 }
 
-/// Whether the sender of `stanza` may add another message to `unstored`, the messages waiting to be
-/// stored. Once the queue is half full, each sender is limited to a quarter of [`UNSTORED_MAX`]
-/// messages, so that one sender cannot fill the queue.
+/// Whether the sender of `stanza` may add a message to `unstored`, one account's queue of messages
+/// to be stored. Once the queue is half full, each sender is limited to a quarter of its capacity
+/// ([`UNSTORED_MAX`]). So one sender cannot fill the queue.
 fn leaves_space(unstored: &UnstoredMessages, stanza: &Stanza) -> bool {
     fn sender(stanza: &Stanza) -> Option<&str> {
         stanza.from.as_ref().map(|from| from.bare_str())

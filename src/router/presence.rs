@@ -95,8 +95,8 @@ impl Router {
     /// Sends unavailable presence for one of this node's sessions, after its removal from the
     /// session table. Each address that received presence from the session gets one stanza.
     ///
-    /// There is one exception: another available session may have taken over the same full JID. The
-    /// stanza then goes only to addresses that got directed presence, but no broadcast presence.
+    /// If another available session has taken over the full JID, nothing is broadcast. The stanza
+    /// then goes only to addresses that knew of `session` through directed presence alone.
     pub fn send_unavailable_presence(&self, session: &BoundSession) {
         let from = session.jid.as_jid().clone();
         self.end_presence(
@@ -156,9 +156,8 @@ impl Router {
         contacts.watchers(account, |contact| self.modules.is_online(contact))
     }
 
-    /// Whether the address `to` receives presence that is broadcast to the bare JID of `to`. When a
-    /// session ends, the caller checks this for recipients of the session's directed presence. A
-    /// recipient that gets the broadcast needs no separate unavailable presence.
+    /// Whether presence that is broadcast to an account also reaches `to`, an address of that
+    /// account. If so, `to` needs no separate unavailable presence when a session ends.
     ///
     /// True for:
     /// - a bare JID,

@@ -31,12 +31,10 @@ use crate::xmpp::stanza::Stanza;
 /// milliseconds, but with packet loss this can take seconds.
 const CHECK_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(5)];
 
-/// How long this node waits for missing presence to arrive before repairing it. This is an
-/// unmeasured default.
+/// How long this node waits for missing presence to arrive before repairing it.
 ///
-/// When a contact logs in on another node, this node may learn of the contact's session first.
-/// Presence then seems to be missing until that session's presence and probe arrive. The value is
-/// much longer than that gap usually lasts, even on a busy machine.
+/// This node may learn of a contact's new session before that session's presence and probe arrive.
+/// The value is an unmeasured default, much longer than that gap usually lasts on a busy machine.
 const ARRIVAL_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// The sessions with which a new session has exchanged presence.
@@ -111,11 +109,11 @@ impl Router {
         }
     }
 
-    /// Records the sessions of `accounts` as recipients of a new session's presence. `number`
-    /// identifies the new session. Must be called before the presence is sent.
+    /// Records the sessions of `accounts` as recipients of the presence of the new session
+    /// `number`. Only sessions on other nodes are recorded.
     ///
-    /// Skips recipients on this node. A session on another node is recorded only if this node knows
-    /// of it at the time of the call.
+    /// Call this before sending the presence. Otherwise a session that appears in between would be
+    /// recorded without having received the presence.
     pub(super) fn note_presence_sent_to_accounts(
         &self,
         number: SessionNumber,
@@ -213,13 +211,11 @@ impl Router {
             .collect()
     }
 
-    /// Whether a new session is known to have sent its presence to all available sessions of
-    /// `account`. If so, the presence need not be sent again. `number` identifies the new session.
+    /// Whether the new session `number` is known to have sent its presence to all available
+    /// sessions of the contact `account`. If so, the presence need not be sent again.
     ///
-    /// The result is always `false` in these cases:
-    /// - The account has no available session.
-    /// - The account has a session on this node. `note_presence_sent_to_accounts` records only
-    ///   recipients on other nodes, so it is unknown whether that session has the presence.
+    /// Always `false` if the contact has no available session. Also `false` if the contact has a
+    /// session on this node, because only recipients on other nodes are recorded.
     pub(super) fn has_sent_presence_to_all(
         &self,
         number: SessionNumber,

@@ -27,8 +27,9 @@ use crate::xmpp::jid::{BareJid, FullJid, Jid};
 use crate::xmpp::kind::{Kind, PresenceType};
 use crate::xmpp::stanza::Stanza;
 
-/// Time to wait after another node has connected, so that this node learns of the sessions there.
-/// Nodes compare their session tables once a second.
+/// Delay between another node's reconnection and resending presence to members of shared groups
+/// there. This node must first learn of that node's sessions. Nodes compare their session tables
+/// once a second.
 const ROWS_ARRIVAL_TIME: Duration = Duration::from_secs(2);
 
 impl Router {
@@ -87,13 +88,11 @@ impl Router {
         self.send_probes(viewer, probed.collect());
     }
 
-    /// Sends the presence of all sessions of `account` to `viewer`, by probing `account` on the
-    /// viewer's behalf.
+    /// Causes the presence of all sessions of `account` to be sent to `viewer`.
     ///
-    /// If `viewer` is the bare JID of a local account, the presence must not overtake stanzas that
-    /// this node has just sent to the viewer. So this node asks the viewer's nodes to probe
-    /// `account` themselves. The request reaches those nodes after the earlier stanzas, so the
-    /// presence arrives after the stanzas too.
+    /// If `viewer` is the bare JID of a local account, this node asks the viewer's nodes to probe
+    /// `account`. That request arrives behind this node's earlier stanzas to the viewer. After a
+    /// direct probe, the presence could come from a third node and overtake those stanzas.
     pub(super) fn show_presence(&self, account: &BareJid, viewer: &Jid) {
         if viewer.resource().is_some() || !self.modules.serves(viewer.domain()) {
             let hooks = self.local_router.presence_hooks();
@@ -146,8 +145,9 @@ impl Router {
         }
     }
 
-    /// Answers a probe from `viewer` with the presence of the sessions on this node that match
-    /// `addresses`. Accounts whose presence the viewer may not see are skipped.
+    /// Answers a probe from `viewer` with the presence of sessions on this node. `addresses` lists
+    /// the probed JIDs; a bare JID stands for all sessions of its account. Accounts whose presence
+    /// the viewer may not see are skipped.
     pub(super) fn answer_probe_here(&self, viewer: &Jid, addresses: &[Jid]) {
         for address in addresses {
             let account = address.bare();
@@ -195,12 +195,11 @@ impl Router {
         });
     }
 
-    /// Sends presence again to members of shared groups on the node `to`, which has just
-    /// reconnected. Each session of this node sends its presence to those members of its groups who
-    /// are online on that node.
+    /// Resends presence for shared groups after the node `to` has reconnected. Each session of this
+    /// node sends its presence to the members of its groups who are online on `to`.
     ///
-    /// A session on either node is skipped if it started after the reconnection. Such a session has
-    /// exchanged presence with its contacts at its login.
+    /// Sessions that started after the reconnection are skipped on both nodes, because they
+    /// exchanged presence at their login.
     async fn resend_presence_to_groups(self: Arc<Self>, to: NodeId) {
         let now = now_millis();
         let met_at = Instant::now();

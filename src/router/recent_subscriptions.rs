@@ -14,8 +14,8 @@ use crate::xmpp::stanza::Stanza;
 /// allowed for any change of an account to reach all nodes.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
-/// Maximum number of remembered subscription stanzas. When the limit is reached, the oldest stanza
-/// is forgotten, so later presence may overtake it. This is an unmeasured default.
+/// Maximum number of remembered subscription stanzas. This is an unmeasured default. At the limit,
+/// the oldest stanza is forgotten, so later presence may overtake it.
 const SUBSCRIPTIONS_MAX: usize = 256;
 
 /// The latest subscription stanzas on one stream: for each, when it arrived, its sender and its
@@ -24,10 +24,10 @@ const SUBSCRIPTIONS_MAX: usize = 256;
 pub struct RecentSubscriptions(VecDeque<(Instant, BareJid, BareJid)>);
 
 impl RecentSubscriptions {
-    /// Decides whether a stanza must wait for an earlier subscription stanza. Presence must wait if
-    /// its sender has recently sent a subscription stanza to the same account.
+    /// Decides whether a stanza must wait for an earlier subscription stanza.
     ///
-    /// A subscription stanza itself never waits. This method remembers it for later calls.
+    /// A subscription stanza never waits, and is remembered for later calls. Other presence must
+    /// wait if its sender has recently sent a subscription stanza to the same account.
     pub fn order(&mut self, stanza: &Stanza, now: Instant) -> InboundOrder {
         if self.0.is_empty() && !stanza.kind.is_subscription()
             || !matches!(stanza.kind, Kind::Presence(_))

@@ -37,12 +37,12 @@ use crate::util::unix_time::since_1970;
 use crate::xmpp::kind::Kind;
 use crate::xmpp::stanza::Stanza;
 
-/// How long a client may take to resume before it counts as disconnected. During this time its
-/// messages wait in memory and are not stored, so a client that merely switches networks receives
-/// everything in order.
+/// Time from the loss of a connection until the session is marked as disconnected. The client can
+/// still resume after that. Until then, its messages wait in memory and are not stored. So a client
+/// that merely switches networks receives everything in order.
 ///
-/// This is an unmeasured default, long enough for a handshake and a few round trips. It is below
-/// one second, because the server aims to acknowledge each message to its sender within a second.
+/// This is an unmeasured default, long enough for a handshake and a few round trips. The sender of
+/// a waiting message gets no acknowledgement during this time, and should get one within a second.
 pub const DISCONNECTED_AFTER: Duration = Duration::from_millis(500);
 
 /// How long the predecessor's node waits for late stanzas before it ends the handover. New messages
@@ -54,16 +54,16 @@ pub const DISCONNECTED_AFTER: Duration = Duration::from_millis(500);
 /// of 40 ms.
 const LATE_TIME_MAX: Duration = Duration::from_millis(100);
 
-/// Maximum number of stanzas in each of a former session's two `LateStanzas` queues. These queues
-/// hold stanzas that arrive after the session has ended. If a queue is full, a new stanza is routed
-/// like any other, and is not forwarded to the successor. This is an unmeasured default.
+/// Maximum number of stanzas that a former session holds for its successor in one `LateStanzas`
+/// queue. This is an unmeasured default. Further stanzas are routed again as after a failed
+/// delivery, so they may reach the client out of order.
 const LATE_STANZAS_MAX: usize = 1_000;
 
 /// A session of this node that has been replaced. Its successor may be on any node.
 ///
-/// If a client resumes twice in quick succession, this session has both a predecessor and a
-/// successor. Stanzas from the predecessor may still be on their way when this session ends. To
-/// keep the order, the successor is sent `from_predecessor` first, then `waiting`, then `late`.
+/// If a client resumes twice in quick succession, this session is the middle one of three. Stanzas
+/// from its predecessor may then still be on their way. To keep the order, the successor gets the
+/// stanzas of the field `from_predecessor` first, then those of `waiting`, then those of `late`.
 #[derive(Debug)]
 pub(super) struct FormerSession {
     session: Arc<BoundSession>,
@@ -78,26 +78,26 @@ pub(super) struct FormerSession {
     late: LateStanzas,
 }
 
-/// A queue of stanzas that reach a former session during the handover. They wait until earlier
-/// stanzas have been forwarded to the successor. Then the queue is set to `None`, and new stanzas
-/// are forwarded immediately.
+/// A queue of stanzas that reach a former session during the handover. They are forwarded to the
+/// successor after all earlier stanzas. The queue then becomes `None`, and new stanzas are
+/// forwarded immediately.
 type LateStanzas = Option<Vec<OutboxItem<DeliveryToken>>>;
 
-/// Timeout for each of these waits during a resumption:
-/// - The successor waits for the stanzas of its predecessor.
-/// - The predecessor's node waits to learn of the successor.
-///
-/// A former session is also remembered for this long after the handover. This is an unmeasured
-/// default, far longer than either wait normally takes.
+/// Timeout for each step of a handover. This is an unmeasured default, far longer than a step
+/// normally takes. It limits how long:
+/// - the successor waits for the stanzas of its predecessor,
+/// - the predecessor's node waits for the successor to appear in the session table,
+/// - a former session is remembered after the handover.
 const HANDOVER_TIME_MAX: Duration = Duration::from_secs(5);
 
 impl Router {
-    /// Marks a session as disconnected. Called when its client has not resumed within
-    /// [`DISCONNECTED_AFTER`].
+    /// Marks a session as disconnected once its client has been without a connection for
+    /// [`DISCONNECTED_AFTER`]. Until then, the session counts as connected, because the client may
+    /// resume at once.
     ///
-    /// If the account has no other connected client, the session's undelivered messages are copied
-    /// to the offline store (see `prepare_offline_copy`). These are the messages queued in the
-    /// session, and those in `uncertain`, which were written to the client but not acknowledged.
+    /// If the account has no other connected client, undelivered messages are copied to the offline
+    /// store. These are the messages queued in the session, and the unacknowledged ones in
+    /// `uncertain`.
     ///
     /// Returns the messages that this call did not copy. The caller passes them to
     /// [`Self::notify_disconnected_client`].
@@ -134,9 +134,9 @@ impl Router {
 
     /// Prepares a copy of a message for the offline store.
     ///
-    /// Returns `None` if no copy is needed:
+    /// Returns `None` in any of these cases:
     /// - The message is already stored.
-    /// - The account has another connected client (`is_alone` is `false`).
+    /// - `is_alone` is `false`: the account has another connected client, and so is not offline.
     /// - The offline store does not keep this kind of message.
     fn prepare_offline_copy(
         &self,
@@ -238,9 +238,9 @@ impl Router {
         Ok(())
     }
 
-    /// Forwards the contents of one queue of the former session `number` to its successor.
-    /// `select_queue` chooses the queue. Afterwards, stanzas that would have entered this queue are
-    /// forwarded immediately.
+    /// Forwards stanzas that arrived late for the former session `number` to its successor.
+    /// `select_queue` chooses the field of `FormerSession` that holds them. Afterwards, new stanzas
+    /// for that queue are forwarded immediately.
     fn forward_late_stanzas(
         &self,
         number: SessionNumber,
@@ -331,9 +331,8 @@ impl Router {
         }
     }
 
-    /// Holds back new messages to the client of `session` until the stanzas of the session's
-    /// predecessor have arrived. After that, the session fetches its offline messages. `session` is
-    /// a successor on this node.
+    /// Holds back new messages for `session`, a successor on this node, until it has received its
+    /// predecessor's stanzas. After that, the session fetches its offline messages.
     pub fn wait_for_predecessor(&self, session: &BoundSession) {
         let Some(router) = self.this.upgrade() else { return };
         let last = session.sent_presence().last.clone();
@@ -364,8 +363,8 @@ impl Router {
     /// Completes the handover that `begin_session_handover` has started. Ends `session`, and
     /// forwards the stanzas that still arrive for it to the successor, `to`.
     ///
-    /// If the successor has ended too, and no newer session has the same full JID, the stanzas are
-    /// routed again instead. Unavailable presence is then sent for `session`.
+    /// The successor may have ended too, leaving no session with this full JID. In that case, the
+    /// stanzas are routed again, and unavailable presence is sent for `session`.
     pub async fn finish_former_session(&self, session: &BoundSession, to: SessionRef) {
         self.report_connected_client(session);
         let _ = timeout(HANDOVER_TIME_MAX, session.ended()).await;
@@ -460,11 +459,13 @@ impl Router {
     }
 }
 
-/// Whether a message should go to the offline store rather than to a session.
+/// Whether a message should go to the offline store rather than to sessions that wait to be
+/// resumed.
 ///
-/// `entries` lists all sessions of the account. `indexes` gives the positions in `entries` of the
-/// sessions that routing chose for the message. Returns `true` if both of these hold:
-/// - No client that could receive the message is connected.
+/// `entries` lists all sessions of the account, and `indexes` selects those that routing chose for
+/// the message. Returns `true` if all of these hold:
+/// - All chosen sessions are disconnected.
+/// - The account has no other connected client that accepts messages.
 /// - The offline store keeps this kind of message.
 pub(super) fn is_better_stored(
     stanza: &Stanza,

@@ -78,9 +78,9 @@ pub(super) enum S2sConnectionEnd {
     /// This server ends the stream, usually because of an error. The closing bytes are already
     /// queued for writing, and no further elements from the peer are processed.
     Refused,
-    /// This server ends the stream through no fault of the peer, for example because this node is
-    /// stopping. Without stream management, stanzas that still arrive are routed. With stream
-    /// management, they are dropped, because the peer sends them again.
+    /// This server ends the stream although the peer made no error, for example because this node
+    /// is stopping. Stanzas that arrive while the stream closes are routed. With stream management
+    /// they are dropped instead, because the peer sends them again.
     Stopped,
     /// The connection failed.
     Lost(io::Error),

@@ -17,11 +17,10 @@ use crate::s2s::manager::received_stanza::{ReceivedS2sStanza, ReceivedS2sStanzas
 use crate::util::metrics;
 use crate::util::supervision::{catch_panic, spawn};
 
-/// How long routing may pause after each stanza from a link, to let other nodes catch up with the
-/// link's earlier stanzas. This is an unmeasured default, far longer than a healthy node needs to
-/// catch up.
+/// Maximum wait after routing a stanza, if other nodes are behind in processing the link's stanzas.
+/// This is an unmeasured default, far longer than a healthy node needs to catch up.
 ///
-/// During a longer pause, the link's channel to the router could fill up. That would block the
+/// During a longer wait, the link's channel to the router could fill up. That would block the
 /// link's task, which also sends the outgoing stanzas.
 const WAIT_TIME_MAX: Duration = Duration::from_millis(100);
 

@@ -16,10 +16,8 @@ impl S2sConnection<'_> {
     /// stream management. Does nothing if `id` is `None`, or if the peer has not authenticated by
     /// certificate.
     ///
-    /// This stream replaces all disconnected streams between the same domains, so they are
-    /// discarded. A node has only one link for a pair of domains. A discarded stream may therefore
-    /// have kept this stream from becoming the link. In that case, this stream can become the link
-    /// now.
+    /// Also discards all disconnected streams between the same domains. One of them may still have
+    /// been the link for these domains. So if this stream was refused as the link, it tries again.
     pub(super) fn enable_stream_management(&mut self, id: Option<String>) {
         let (Some(id), Some(pair)) = (id, self.machine.certified_pair()) else {
             return;

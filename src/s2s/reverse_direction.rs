@@ -59,8 +59,7 @@ pub(super) struct SuspendedS2sStream {
 pub(super) enum ReverseEvent {
     /// Stanzas from the link's queue, to be written now.
     ///
-    /// The outgoing rate limit can pause sending. An event with an empty list wakes the task when
-    /// that pause is over.
+    /// The list is empty if the event only reports the end of a pause for the outgoing rate limit.
     Stanzas(VecDeque<OutboxItem<TransitToken<DeliveryToken>>>),
     /// The link has to end, for example because another node has a link for the same domains. The
     /// stream stays open.
@@ -152,8 +151,8 @@ impl ReverseDirection {
         }
     }
 
-    /// Records whether reading from the stream is currently paused by the incoming rate limit. The
-    /// value is only shown to operators, in the link's status. It affects no timeout.
+    /// Records whether the stream is left unread at the moment because of the incoming rate limit.
+    /// The value is only shown to operators, in the link's status.
     pub(super) fn note_unread(&self, is_unread: bool) {
         if let Some(link) = &self.link {
             link.note_read_paused(is_unread);

@@ -62,8 +62,8 @@ pub struct Credentials {
     pub is_disabled: bool,
     /// The keys for SCRAM-SHA-512, if the account has any.
     ///
-    /// They are serialized separately, by [`Self::encode_sha512`], so that nodes that run the first
-    /// version of this server can still decode `Credentials`.
+    /// They are serialized separately, by [`Self::encode_sha512`]. So versions of the server
+    /// without SCRAM-SHA-512 can still decode `Credentials`.
     #[serde(skip)]
     sha512: Option<Box<ScramKeys>>,
 }
@@ -178,8 +178,8 @@ impl Credentials {
 
     /// Creates credentials from keys that were imported from another server.
     ///
-    /// Returns `None` if there are usable keys for neither SHA-1 nor SHA-256. Keys are usable if
-    /// they have a salt and the right length.
+    /// Returns `None` unless there are usable keys for SHA-1 or SHA-256. Keys are usable if they
+    /// have a salt and the right length.
     pub fn from_keys(keys: impl IntoIterator<Item = (HashFunction, ScramKeys)>) -> Option<Self> {
         let mut credentials = Self::without_keys();
         for (hash, keys) in keys {
@@ -250,9 +250,9 @@ impl Credentials {
     /// Returns the salt and the iteration count of the account's keys, or `None` if the account has
     /// no keys.
     ///
-    /// Keys for SCRAM-SHA-512 that are added later must use this salt and count. Decoy credentials
-    /// have the same salt and count for all mechanisms, so a difference would tell a client that
-    /// the account exists.
+    /// Keys for SCRAM-SHA-512 must use these values when they are added to the account. Decoy
+    /// credentials use the same values for all mechanisms. So values that differ between mechanisms
+    /// would tell a client that the account exists.
     pub fn salt(&self) -> Option<(&[u8], Iterations)> {
         self.main_keys().map(|keys| (&keys.salt[..], keys.iterations))
     }
@@ -423,10 +423,9 @@ pub fn check_password(password: &str) -> Result<(), InvalidPassword> {
 /// Normalises a password for hashing, in the same way as clients do.
 ///
 /// SASLprep (RFC 5802 §2.2) is tried first, because existing keys were made with it. But SASLprep
-/// refuses characters newer than Unicode 3.2. If SASLprep refuses the password, the fallback
-/// applies both of these steps in order:
-/// - `OpaqueString` (RFC 8265 §4.2), the successor of SASLprep.
-/// - Unicode NFKC, because many clients apply only NFKC.
+/// refuses characters newer than Unicode 3.2. A refused password goes through two steps instead:
+/// 1. `OpaqueString` (RFC 8265 §4.2), the successor of SASLprep, rejects forbidden characters.
+/// 2. Unicode NFKC makes the result match that of the many clients that apply only NFKC.
 fn prepare_password(password: &str) -> Result<Zeroizing<String>, InvalidPassword> {
     check_password_length(password)?;
     if let Ok(prepared) = stringprep::saslprep(password)

@@ -34,8 +34,8 @@ pub fn decode(text: &str) -> Result<Option<Vec<u8>>, SaslFailure> {
     }
 }
 
-/// Decodes the text of a SASL2 element. An empty element is an empty message (XEP-0388 §2.2). This
-/// differs from [`decode`], which treats an empty element as no message at all.
+/// Decodes the text of a SASL2 element. An empty element gives a SASL message of length zero
+/// (XEP-0388 §2.2), whereas [`decode`] returns `None` for it.
 ///
 /// # Errors
 /// As [`decode`].

@@ -84,9 +84,8 @@ impl PlainMessage {
         parse().ok_or(SaslFailure::MalformedRequest)
     }
 
-    /// Prepares the check of the password against the account's credentials. If keys for
-    /// SCRAM-SHA-512 should be added to the account after a successful check, pass its address as
-    /// `upgradable`.
+    /// Prepares the check of the password against the account's credentials. `upgradable` is the
+    /// account's JID if keys for SCRAM-SHA-512 should be added after a successful check.
     pub fn into_check(
         self,
         credentials: Credentials,

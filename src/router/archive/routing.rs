@@ -45,11 +45,11 @@ pub trait ArchiveRouting: fmt::Debug + Send + Sync {
     );
 
     /// Resends a message to the account's current home node, to be archived there. Called when the
-    /// node of the previous attempt is lost or has refused the message.
+    /// node that the message was sent to is lost or has refused it.
     ///
-    /// The message is sent at once, even if a former home node has not yet handled earlier messages
-    /// for the same archive. If nodes have already forwarded the message `HOPS_MAX` times, this
-    /// node archives it instead.
+    /// The message is sent at once, so it may overtake earlier messages that a former home node has
+    /// not handled yet. After `HOPS_MAX` forwards between nodes, this node archives the message
+    /// itself.
     fn resend_to_archive(
         &self,
         router: &Router,

@@ -29,8 +29,8 @@ pub struct ForgedStanzaId(pub Box<Stanza>);
 /// Removes the `<stanza-id/>` elements that claim to be from this account's archive (XEP-0359 §3).
 ///
 /// # Errors
-/// [`ForgedStanzaId`] if the message has such an element and cannot be split into its child
-/// elements to remove it.
+/// [`ForgedStanzaId`] if a forged element cannot be removed, for example because there is text
+/// between the message's child elements.
 pub fn without_forged_ids(message: Stanza, account: &BareJid) -> Result<Stanza, ForgedStanzaId> {
     if ![&message.payload, &message.extra].iter().any(|bytes| may_hold(bytes, &NAMESPACE)) {
         return Ok(message);

@@ -135,8 +135,8 @@ fn push_account_contacts(router: &dyn RouterHandle, account: &BareJid, update: &
 /// Sends a session the roster pushes for a change of shared groups.
 ///
 /// `changed` lists the affected contacts as the groups define them, before and after the change.
-/// `own` lists the contacts that the account has stored itself. The client sees both merged into
-/// one roster item. A contact gets no push if that item stays the same.
+/// `own` lists the contacts that the account has stored itself. A contact's entries in these two
+/// lists are merged into one roster item. No push is sent for an unchanged item.
 fn push_changed_contacts(
     router: &dyn RouterHandle,
     session: &BoundSession,
@@ -198,11 +198,11 @@ fn send_presence(router: &dyn RouterHandle, update: &GroupUpdate) {
 }
 
 /// Updates who sees the presence of one session, after shared groups have changed. `changed` lists
-/// the contacts that the change affects. Those that may now see the session get its presence. Those
-/// that may no longer see it get unavailable presence.
+/// the affected contacts. Those that may now see the session get its presence, unless they already
+/// have it. Those that may no longer see the session get unavailable presence.
 ///
-/// Returns how many online contacts have gained or lost the right to see the session, even if some
-/// of them needed no stanza. The caller uses the number to limit the rate of presence stanzas.
+/// Returns how many online contacts have gained or lost the right to see the session. The caller
+/// uses the number to limit the rate of presence stanzas.
 fn send_presence_of_session(
     router: &dyn RouterHandle,
     session: &BoundSession,

@@ -48,8 +48,8 @@ pub enum SubscriptionAttempt {
 /// request and notify the account's clients.
 ///
 /// # Errors
-/// If the store fails. The subscription is then unchanged, unless the failure came after the change
-/// was saved, while the roster push was built.
+/// If the store fails. If building the roster push fails, the change is already saved. Otherwise
+/// nothing has changed.
 pub async fn send_request(
     modules: &Modules,
     stanza: &Stanza,
@@ -121,8 +121,8 @@ pub async fn send_request(
 /// answer it if necessary, and notify the account's clients.
 ///
 /// # Errors
-/// If the store fails. The subscription is then unchanged, unless the failure came after the change
-/// was saved, while the roster push was built.
+/// If the store fails. If building the roster push fails, the change is already saved. Otherwise
+/// nothing has changed.
 pub async fn receive_request(
     modules: &Modules,
     config: &Config,
@@ -279,8 +279,8 @@ fn has_request_capacity(
     Ok(modules.contacts.roster_summary(account)?.requests < config.requests_max)
 }
 
-/// Serialises a subscription request, to be stored until the user answers it. If the request is
-/// larger than [`REQUEST_BYTES_MAX`], its child elements are left out.
+/// Serialises a `subscribe` stanza, to be stored until the user answers it. If the stanza is larger
+/// than [`REQUEST_BYTES_MAX`], its child elements are left out.
 fn stored_request(stanza: &Stanza) -> bytes::Bytes {
     let stored = stanza.write();
     if stored.len() <= REQUEST_BYTES_MAX {
@@ -320,9 +320,9 @@ fn push_if_changed(
     }
 }
 
-/// Returns effects that end all subscriptions of an account that is being removed (XEP-0077 §3.2).
-/// Contacts that come only from a shared group (one that an administrator defines) are skipped,
-/// because their clients are notified when the group changes.
+/// Returns effects that end the subscriptions stored in an account that is being removed
+/// (XEP-0077 §3.2). Subscriptions from shared groups need no effects: the removal changes those
+/// groups, and their members are notified of that change.
 ///
 /// # Errors
 /// If the store fails.

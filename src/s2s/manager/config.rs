@@ -82,9 +82,9 @@ pub struct Config {
     /// Maximum number of links in the whole cluster between one local and one remote domain. Each
     /// node has at most one of them.
     pub links_per_pair_max: usize,
-    /// Maximum number of links that this node may have open at a time. Links on streams that other
-    /// servers have opened do not count. Stanzas that would need an additional link are returned
-    /// with `resource-constraint`.
+    /// Maximum number of links that this node may have open at a time. Bidirectional connections
+    /// (XEP-0288) that other servers have opened do not count. Stanzas that would need an
+    /// additional link are returned with `resource-constraint`.
     pub links_per_node_max: usize,
     /// Maximum rate at which this node reads from one server, summed over all streams from that
     /// server. Above this rate, the streams are read more slowly.

@@ -152,16 +152,16 @@ struct TlsaHost {
 }
 
 impl S2sConnector {
-    /// Opens a stream to the remote domain, trying its hosts in order until one accepts this
-    /// server. The caller must apply a timeout.
+    /// Opens an authenticated stream to the remote domain, trying its hosts in order. The caller
+    /// must apply a timeout.
     ///
     /// If a host is slow, the next host is tried in parallel. A host is slow if it is not ready for
     /// authentication within `HOST_DELAY`, or has not answered the authentication within
-    /// `AUTHENTICATION_DELAY`. If a host refuses this server, violates the protocol or has no valid
+    /// `AUTHENTICATION_DELAY`. If a host refuses the stream, violates the protocol or has no valid
     /// certificate, no further hosts are tried.
     ///
     /// # Errors
-    /// The [`S2sLinkError`] of the host that refused this server, or else of the last host that
+    /// The [`S2sLinkError`] of the host that refused the stream, or else of the last host that
     /// failed.
     pub async fn connect<T: OutboxToken + Unpin>(
         &self,

@@ -55,9 +55,10 @@ pub enum DaneResult {
     /// A record names the server's own certificate or its key (DANE-EE). Then the names and the
     /// expiry in the certificate do not matter (RFC 7671 §5.1).
     EndEntityMatch,
-    /// A record matches the server's certificate or one of its issuers, and the certificate chain
-    /// is valid. The certificate is also valid for the server's domain, or for the host named in
-    /// the SRV record.
+    /// All of these hold:
+    /// - A record matches the server's certificate or one of its issuers.
+    /// - The certificate chain is valid.
+    /// - The certificate names the server's domain, or the host in the SRV record.
     ChainMatch,
     /// There are usable records, and the certificate satisfies none of them.
     NoMatch,
@@ -172,8 +173,8 @@ fn matches_trust_anchor(record: &Tlsa, presented: PresentedCertificate<'_>, now:
         && verify_chain(&anchors, presented.chain, presented.identity(), now, None).is_ok()
 }
 
-/// Returns the usable records, without those that have a weaker hash (RFC 7671 §9). A SHA-256
-/// record is left out if there is a SHA-512 record with the same usage and selector.
+/// Returns the records that are well-formed and have supported parameters. A SHA-256 record is left
+/// out if there is a SHA-512 record with the same usage and selector (RFC 7671 §9).
 fn usable_records(records: &[Tlsa]) -> Vec<&Tlsa> {
     let usable: Vec<&Tlsa> =
         records.iter().take(RECORDS_MAX).filter(|record| record.is_usable()).collect();

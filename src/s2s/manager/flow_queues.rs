@@ -160,9 +160,8 @@ impl<T> FlowQueues<T> {
         Self { queues, ready, new_count, waiting_bytes, flow_bytes_max, bytes_max, is_closed }
     }
 
-    /// Sends a stanza, or queues it if earlier stanzas of its flow must be sent first. If the queue
-    /// is full, the new stanza is refused. Dropping an older stanza instead would leave a gap in
-    /// the flow.
+    /// Sends a stanza, or queues it if earlier stanzas of its flow must be sent first. A full queue
+    /// refuses the new stanza and keeps the older ones.
     ///
     /// # Errors
     /// [`UnsentS2sStanza`]: the stanza, and why it was not sent.
@@ -204,7 +203,7 @@ impl<T> FlowQueues<T> {
     }
 
     /// Sends the waiting stanzas of a flow, until one has to wait again. Returns the stanzas that
-    /// cannot be sent, for example because there is no route.
+    /// have failed and left the queue, for example because there is no route.
     pub fn resume_flow(
         &self,
         flow: SourceFlow,

@@ -20,8 +20,8 @@ const KEEPALIVE_TIME: Duration = Duration::from_secs(300);
 /// Pause between two probes of TCP keepalive. The value is the same as in `net/listener`.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Connects to the first address that answers. Each attempt may take `connect_timeout`. TCP closes
-/// the connection if the peer does not acknowledge data for `write_timeout`.
+/// Connects to the first address that answers. Each attempt may take up to `connect_timeout`. TCP
+/// later closes the connection if the peer does not acknowledge sent data within `write_timeout`.
 ///
 /// # Errors
 /// The error of the last failed attempt.

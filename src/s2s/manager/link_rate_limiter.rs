@@ -40,7 +40,7 @@ impl S2sLinkRateLimiter {
     }
 
     /// How many stanzas may be taken from the link's queue at once. With a rate limit it is one, so
-    /// that the limit is checked after each stanza. Otherwise it is any number.
+    /// that the rate is checked after each stanza. Otherwise there is no limit.
     pub fn stanzas_max(&self) -> usize {
         if self.rate.is_unlimited() { usize::MAX } else { 1 }
     }

@@ -56,17 +56,14 @@ impl FlowId {
     }
 }
 
-/// Chooses the node whose link carries a flow. `rows` lists the links of all nodes for the flow's
-/// pair of domains. It also lists failed attempts to open a link.
+/// Chooses the node whose link carries a flow. `rows` lists all nodes' links and failed attempts
+/// for the flow's pair of domains.
 ///
-/// The flow goes to the candidate with the highest hash of flow and node. The candidates are:
-/// - The nodes that have a link. If more than `context.links_max` nodes have one, the surplus nodes
-///   are left out.
-/// - This node, if there are fewer than `context.links_max` other candidates. If chosen, this node
-///   opens a link. Failed attempts in `rows` can rule this node out (see `known_failure`).
-///
-/// A node that is about to leave the cluster is never a candidate. Its link is used only if there
-/// is no candidate.
+/// The flow goes to the candidate with the highest hash of flow and node. Nodes that are about to
+/// leave the cluster are chosen only as a last resort. Of the others, the candidates are:
+/// - Nodes with a link, up to `context.links_max`. Open links come first, then lower node ids.
+/// - This node, if that limit is not reached and no failed attempt rules it out (`known_failure`).
+///   If chosen, this node opens a link.
 ///
 /// # Errors
 /// No node has a link, and this node does not open one, because earlier attempts have failed.
@@ -103,8 +100,8 @@ fn known_failure(rows: &[TableEntry<S2sLinkRow>], me: NodeId) -> Option<S2sLinkE
     own.or(first.filter(|kind| *kind != S2sLinkErrorKind::Unreachable || second.is_some()))
 }
 
-/// Whether another node should try to reach a server that this node (`me`) could not reach. Returns
-/// `true` only if no other node has failed as well.
+/// Whether another node should try to reach a server that this node (`me`) could not reach. True if
+/// this node is the only one that has failed.
 pub fn needs_second_attempt(rows: &[TableEntry<S2sLinkRow>], me: NodeId) -> bool {
     rows.iter().all(|row| row.owner == me || link_failure(row).is_none())
 }
@@ -114,12 +111,12 @@ pub fn keeps_own_link(rows: &[TableEntry<S2sLinkRow>], context: LinkSelectionCon
     kept_link_owners(rows, context).contains(&context.me)
 }
 
-/// Returns the nodes whose links stay open, at most `links_max` of them.
+/// Returns the owners of the links that stay open, at most `context.links_max` nodes.
 ///
-/// Links that have not failed are ranked by these rules, the most important first:
-/// 1. Nodes that stay in the cluster come before nodes that are about to leave.
+/// Failed links are left out. The other links are ranked by these rules, the most important first:
+/// 1. Links of nodes that are about to leave the cluster come last.
 /// 2. Open links come before links that are still being opened.
-/// 3. Lower node ids come first.
+/// 3. Links of nodes with lower ids come first.
 fn kept_link_owners(
     rows: &[TableEntry<S2sLinkRow>],
     context: LinkSelectionContext<'_>,

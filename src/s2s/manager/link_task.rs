@@ -28,8 +28,8 @@ use crate::util::metrics;
 use crate::util::supervision::spawn;
 use crate::xmpp::domain_pair::DomainPair;
 
-/// Minimum lifetime of a healthy link. If a link is lost sooner and still has unsent stanzas, it
-/// counts as failed, and this node pauses before reopening it. This is an unmeasured default.
+/// How long a link must last to count as healthy. This is an unmeasured default. A link that is
+/// lost sooner with unsent stanzas counts as failed, and this node pauses before reopening it.
 const LINK_LIFETIME_MIN: Duration = Duration::from_secs(10);
 
 /// How long it may take to close a stream that was opened only to verify a dialback key. This is an
@@ -37,7 +37,7 @@ const LINK_LIFETIME_MIN: Duration = Duration::from_secs(10);
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// How long the authoritative server of a domain may take to verify a dialback key. This is an
-/// unmeasured default. The server that has sent the key usually waits longer for the result.
+/// unmeasured default, shorter than the originating server usually waits for this server's answer.
 const DIALBACK_TIME_MAX: Duration = Duration::from_secs(20);
 
 impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {

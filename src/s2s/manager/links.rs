@@ -56,12 +56,10 @@ const DIALBACKS_MAX: usize = 64;
 /// without a pause.
 const FAILED_MAX: usize = 10_000;
 
-/// Limit for the total size of this node's queued stanzas, as a multiple of the limit for one queue
-/// (`queue_bytes_max`). This is an unmeasured default.
-///
-/// Two totals each have this limit:
+/// Limit for each of two totals on this node, as a multiple of the limit for one queue
+/// (`queue_bytes_max`). This is an unmeasured default. The totals are:
 /// - The bytes in the queues of all links. At the limit, this node opens no new links.
-/// - The bytes in `flow_queues`.
+/// - The bytes in `flow_queues`. At the limit, those queues refuse new stanzas.
 const FULL_QUEUES_MAX: usize = 256;
 
 /// The links of this node to other servers.
@@ -285,11 +283,11 @@ impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
             .put_row(link.number, EphemeralRow::S2sLink(S2sLinkRow { ours, theirs, state }));
     }
 
-    /// Announces to all nodes that `link` is open, unless this node has already given it up.
+    /// Announces to all nodes that `link` is open, unless this node has already given it up in
+    /// favour of another node's link.
     ///
-    /// This node gives up a link that is still being opened if another node's link is preferred. If
-    /// it announced `link` anyway, the other node might give up its own link too, and neither would
-    /// remain.
+    /// Open links rank before links that are still being opened. So announcing an abandoned link
+    /// could make the other node give up its own link too, and neither would remain.
     pub(super) fn publish_open(&self, link: &Arc<S2sLink<TransitToken<T>>>) {
         // `close_if_redundant` decides under the same lock, and so either before this or after it
         let table = self.lock();
@@ -414,10 +412,8 @@ impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
         self.lock().is_stopping
     }
 
-    /// A measure of the sending that is left to do. A stopping node waits until this is 0.
-    ///
-    /// Each link that is draining or has queued stanzas counts as one. One more is added if any
-    /// stanzas wait in `flow_queues`.
+    /// Returns the number of links that have queued stanzas or are finishing their last ones. Adds
+    /// one if any stanzas wait in `flow_queues`. A stopping node waits until the result is 0.
     pub fn busy_count(&self) -> usize {
         let table = self.lock();
         let links = table.links.iter().filter(|link| !link.outbox.is_empty()).count();
@@ -533,11 +529,12 @@ impl<T> S2sLinkTable<T> {
 }
 
 impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
-    /// Reopens or removes a link whose connection has ended. `unwritten` holds the stanzas that the
-    /// peer may not have received. A reopened link sends them first, followed by its queue.
+    /// Reopens or removes a link whose connection has ended. `unwritten` holds the stanzas whose
+    /// delivery is unconfirmed. A reopened link sends them before its queue.
     ///
-    /// The link is reopened if it has stanzas to send, or if `resume` is set. Resuming is useful
-    /// even with nothing to send, because the peer may have stanzas to resend.
+    /// The link is reopened if it has stanzas to send, or if `resume` allows resuming its stream
+    /// (XEP-0198). Resuming is useful even with nothing to send: the peer may have stanzas to
+    /// resend.
     pub(super) fn reopen_link(
         self: &Arc<Self>,
         link: &Arc<S2sLink<TransitToken<T>>>,

@@ -51,8 +51,8 @@ impl OutboxToken for FlowSimToken {}
 struct FlowSimLink {
     items: VecDeque<OutboxItem<TransitToken<FlowSimToken>>>,
     state: State,
-    /// Flows that wait for this link to end, because it has refused one of their stanzas. These
-    /// flows count as in transit until then, so that they do not take another route too early.
+    /// Flows that offered a stanza while this link was ending. They wait until the link has ended,
+    /// so that they do not overtake its remaining stanzas on another route.
     waiting: Vec<Arc<FlowTransit>>,
 }
 

@@ -60,12 +60,11 @@ impl<T: OutboxToken> S2sStreamSender<T> {
         &self.outbox
     }
 
-    /// Makes room for stanzas in the outbox. Must be called before the stream carries a link's
-    /// stanzas.
+    /// Raises the outbox's size limit by several times `queue_bytes_max`, the capacity of the
+    /// link's queue. Must be called before the stream carries a link's stanzas.
     ///
-    /// `send_element` assumes that the peer has stopped reading if the outbox exceeds a size limit.
-    /// A normal backlog of stanzas must not reach that limit. So this function raises the limit by
-    /// several times `queue_bytes_max`, the capacity of the link's queue.
+    /// Above that limit, `send_element` assumes that the peer has stopped reading. A normal backlog
+    /// of stanzas must therefore stay below it.
     pub fn allow_stanzas(&mut self, queue_bytes_max: usize) {
         // the queue may exceed its limit, because it also has the stanzas that the previous link
         // put back
@@ -172,8 +171,8 @@ impl<T: OutboxToken> S2sStreamSender<T> {
 
     /// Adds data to the outbox. Does nothing if the stream has ended.
     ///
-    /// After the end of the stream, callers pass no new stanzas: those stay in the link's queue.
-    /// Unacknowledged stanzas stay in `window`. So ignoring the data loses no stanza.
+    /// No stanza is lost that way. After the end, callers pass only other elements, or copies of
+    /// stanzas that the sender keeps until they are acknowledged.
     fn write(&self, bytes: Bytes, token: T) {
         let _ = self.outbox.push(bytes, token);
     }

@@ -14,8 +14,8 @@ use crate::cluster::node::NodeId;
 use crate::net::ack_tracker::OutboxToken;
 use crate::s2s::manager::link_selection::FlowId;
 
-/// Identifies the stanzas of one flow that reach this node from the same source. A source is either
-/// this node's own clients or another node. Stanzas with the same `SourceFlow` are kept in order.
+/// Key for stanzas that this node keeps in order: those of one flow that came here by the same
+/// path. They come either from this node's own clients or from one other node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct SourceFlow {
     /// Identifies the flow by its sender and recipient.
@@ -25,9 +25,9 @@ pub struct SourceFlow {
     pub source: NodeId,
     /// The number of times the stanzas have been forwarded between nodes.
     ///
-    /// This field keeps a stanza from waiting for itself. A stanza that this node has forwarded may
-    /// be forwarded back to it, while it still counts as in transit here. With its higher `hops`,
-    /// it then belongs to a different `SourceFlow`.
+    /// A stanza may have to wait for those in transit with the same `SourceFlow`. Another node may
+    /// forward a stanza back here while it is still in transit. Without `hops` in the key, that
+    /// stanza could wait for itself.
     pub hops: u8,
 }
 
@@ -46,8 +46,8 @@ pub struct TransitToken<T> {
 #[derive(Debug)]
 pub(super) struct FlowTransit {
     pub(super) flow: SourceFlow,
-    /// Whether later stanzas of the flow wait for those in transit. If so, dropping this
-    /// `FlowTransit` adds the flow to `ready`, the list of flows that may send again.
+    /// Whether later stanzas of the flow wait for those in transit. If so, the flow is added to
+    /// `ready` when its last token is dropped. Flows in `ready` may send again.
     is_awaited: AtomicBool,
     /// Whether stanzas of the flow are coming back to this node, because forwarding them to another
     /// node has failed. For example, that node was lost.

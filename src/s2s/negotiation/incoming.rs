@@ -98,7 +98,7 @@ enum State {
 }
 
 /// State while waiting for the peer's stream header. After a stream restart, the optional fields
-/// hold what is already known from earlier on this connection.
+/// hold what the previous streams of this connection have established.
 #[derive(Debug)]
 pub(super) struct ExpectS2sHeader {
     pub(super) channel: S2sChannel,

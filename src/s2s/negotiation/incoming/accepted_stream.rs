@@ -28,8 +28,9 @@ pub(super) struct AcceptedS2sStream {
     pub(super) pairs: Vec<(DomainPair, DialbackState)>,
     pub(super) failures: u32,
     pub(super) is_challenged: bool,
-    /// Size in bytes of the largest stanza that the peer accepts from us. The field is set when the
-    /// peer requests a bidirectional stream (XEP-0288). [`Self::enable_bidi`] resets it to `None`.
+    /// The peer's pending request for a bidirectional stream (XEP-0288), if any. The value is the
+    /// size in bytes of the largest stanza that the peer accepts. [`Self::enable_bidi`] takes the
+    /// value and passes it on in an action.
     pub(super) accepted_bytes_max: Option<usize>,
     /// Number of stanzas received since the peer enabled stream management (XEP-0198), or `None` if
     /// it is not enabled.
@@ -208,12 +209,11 @@ impl AcceptedS2sStream {
         Ok(())
     }
 
-    /// Makes this stream bidirectional (XEP-0288), by adding the action `Bidirectional` to `out`.
-    /// The stream may then carry our stanzas for `pair`, which must be authenticated.
+    /// Grants the peer's request for a bidirectional stream (XEP-0288), if one is pending. Adds the
+    /// action `Bidirectional` to `out`. The domains in `pair` must already be authenticated.
     ///
-    /// Does nothing unless the peer has requested a bidirectional stream. Only the first call after
-    /// the request has an effect, because a stream carries our stanzas for only one pair of
-    /// domains.
+    /// The stream may then carry our stanzas for `pair`, and for no other pair of domains. So
+    /// further calls have no effect.
     pub(super) fn enable_bidi(&mut self, pair: DomainPair, out: &mut Vec<IncomingS2sAction>) {
         if let Some(bytes_max) = self.accepted_bytes_max.take() {
             out.push(IncomingS2sAction::Bidirectional(pair, bytes_max));
