@@ -69,13 +69,13 @@ pub struct AckSettings {
 /// interval between two reports.
 const ACK_OVERDUE_AFTER: Duration = Duration::from_millis(400);
 
-/// Factor by which [`AckSettings::bytes_max`] is raised while the server has paused reading from
-/// the connection.
+/// Factor that raises the limit for unacknowledged bytes ([`AckSettings::bytes_max`]) while the
+/// server has paused reading from the connection.
 ///
-/// This prevents a deadlock. Suppose that two clients send a lot of data to each other, and the
-/// server pauses reading from both. Their acknowledgements are then stuck behind up to 10 MB of
-/// unread data in socket buffers. With the normal limit, the server would stop writing to both
-/// clients, and could wait for those acknowledgements forever.
+/// This prevents a deadlock between two clients that send each other a lot of data. The server
+/// pauses reading from both until their outboxes drain. Their acknowledgements are then stuck
+/// behind up to 10 MB of unread data. With the normal limit, the outboxes could not drain without
+/// those acknowledgements.
 const UNREAD_FACTOR: usize = 16;
 
 /// Says which of the two time limits for answering `<r/>` the peer has missed.
@@ -95,10 +95,11 @@ pub(super) enum AckTimeout {
 #[derive(Debug)]
 pub(super) struct AckTracker<T> {
     settings: AckSettings,
-    /// Creates the empty token for an `<r/>` item, since every item needs a token.
+    /// Function that creates a placeholder token for an `<r/>` item. Every item needs a token,
+    /// through which its delivery is reported.
     ///
-    /// This field, `note_written` and `delivered` are pointers to functions of `T`. That way, `new`
-    /// is the only method that needs `T` to implement [`OutboxToken`].
+    /// This field, `note_written` and `delivered` point to functions of `T`. That way, only `new`
+    /// needs `T` to implement [`OutboxToken`].
     empty_token: fn() -> T,
     note_written: fn(&T),
     delivered: fn(T),
@@ -124,9 +125,9 @@ struct PendingAckRequest {
     reported_at: Option<Instant>,
     /// Whether a stanza was written after `reported_at`.
     has_newer_stanzas: bool,
-    /// Whether the peer has answered the latest `<r/>` without acknowledging anything new. The
-    /// request then stays pending: this server sends another `<r/>`, and the time limit keeps
-    /// running.
+    /// Whether the peer has answered the latest `<r/>` without acknowledging anything new. (Any
+    /// other answer ends the request.) This server then sends another `<r/>`, and neither of the
+    /// two waits restarts.
     is_answered: bool,
 }
 
@@ -190,9 +191,9 @@ impl<T> AckTracker<T> {
             }
     }
 
-    /// Records that an item was written. If the peer will acknowledge the item, the tracker keeps
-    /// it until then and returns `None`. Otherwise the item's token is returned, and the caller
-    /// must report it as delivered.
+    /// Records that an item was written. If the item is a stanza that the peer counts, keeps it
+    /// until its acknowledgement and returns `None`. Otherwise returns the item's token, on which
+    /// the caller must call `delivered`.
     pub(super) fn record_written(&mut self, item: OutboxItem<T>) -> Option<T> {
         match (self.settings.role)(&item.bytes) {
             AckRole::Counted if self.is_counting => {

@@ -14,8 +14,8 @@ pub struct AckWindow<I> {
     acknowledged: u32,
 }
 
-/// Error: the number in an acknowledgement is impossible. It is higher than the number of stanzas
-/// sent or, despite the name of this error, lower than in the previous acknowledgement.
+/// Error: the number in an acknowledgement is impossible. Either it exceeds the number of sent
+/// stanzas, or it is lower than in the previous acknowledgement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the peer acknowledged more stanzas than were sent, or fewer than before")]
 pub struct AckTooHigh;

@@ -8,13 +8,12 @@ use std::time::Duration;
 
 use tokio::time::{Instant, Sleep, sleep_until};
 
-/// Longest time between two consecutive answers for which a connection counts as busy. This is an
+/// Threshold for a busy connection: its answers arrive at most this far apart. This is an
 /// unmeasured default.
 ///
-/// On a busy connection, the Tokio timer (`AnswerTimer::sleep`) keeps running and is reused. That
-/// is faster, because setting or removing a Tokio timer takes a lock that all connections share. On
-/// a quiet connection, the Tokio timer is removed after each answer, so that it does not wake an
-/// idle process.
+/// A busy connection reuses its running Tokio timer (`AnswerTimer::sleep`), because setting or
+/// removing a timer takes a lock that all connections share. A quiet connection removes the timer
+/// after each answer, so that the timer does not wake an idle process.
 const BUSY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Tells when the answer of a peer is overdue.
@@ -22,9 +21,9 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(10);
 pub struct AnswerTimer {
     /// The underlying Tokio timer, or `None` if none is running.
     ///
-    /// On a busy connection, resetting the timer for each awaited answer would be slow. So the
-    /// timer keeps its old deadline and fires early. `poll` then restarts it with the current
-    /// deadline.
+    /// On a busy connection, resetting the timer for each answer would be slow. So the timer may
+    /// still be set for an earlier answer, and fire too early. `poll` then sets it for the answer
+    /// that is awaited.
     sleep: Option<Pin<Box<Sleep>>>,
     /// When the last answer arrived.
     answered_at: Option<Instant>,

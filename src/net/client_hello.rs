@@ -7,7 +7,7 @@ use std::io;
 use tokio::net::TcpStream;
 
 /// Maximum number of bytes of the ClientHello that are examined. The extension matters only for
-/// clients without TLS 1.3, which send a few hundred bytes.
+/// clients without TLS 1.3, and their ClientHello has only a few hundred bytes.
 const HELLO_BYTES_MAX: usize = 2_048;
 
 /// The TLS extension type `extended_master_secret` (RFC 7627 §5.1).

@@ -42,9 +42,8 @@ const SLICES_MAX: usize = 16;
 /// Event on a connection.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ConnectionEvent {
-    /// New bytes are in [`StreamConnection::buffer`]. This event also occurs without new bytes,
-    /// when the peer's acknowledgement is overdue. So the caller must also call
-    /// [`StreamConnection::take_overdue`].
+    /// New bytes are in [`StreamConnection::buffer`], or the peer's acknowledgement is overdue. The
+    /// caller must check both the buffer and [`StreamConnection::take_overdue`].
     Read,
     /// The peer has closed its sending direction: no more data will arrive.
     PeerClosed,
@@ -215,10 +214,10 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
     }
 
     /// Gives access to all unacknowledged items if an acknowledgement has become overdue since the
-    /// last call. Otherwise returns `None`. The call clears only the overdue flag. The items stay
-    /// with the connection, and the caller can store copies of them.
+    /// last call. Otherwise returns `None`. The items stay with the connection, and the caller can
+    /// store copies of them.
     ///
-    /// To be called after each [`ConnectionEvent::Read`], because that event also signals an
+    /// To be called after each [`ConnectionEvent::Read`], because that event can also mean an
     /// overdue acknowledgement.
     pub fn take_overdue(&mut self) -> Option<impl Iterator<Item = &mut OutboxItem<T>>> {
         let ack_tracker =
@@ -444,11 +443,11 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
         }
     }
 
-    /// Appends received bytes to `buffer` and returns their number. A result of 0 means that the
-    /// peer has closed its sending direction.
+    /// Appends received bytes to `self.buffer` and returns their number. A result of 0 means that
+    /// the peer has closed its sending direction.
     ///
-    /// The bytes are first read onto the stack and then copied. That way, `buffer` needs no memory
-    /// while the peer is silent.
+    /// Reads onto the stack first, so that `self.buffer` need not reserve memory while the peer is
+    /// silent.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         let mut chunk = [const { MaybeUninit::uninit() }; READ_BYTES];
         let mut read = ReadBuf::uninit(&mut chunk);

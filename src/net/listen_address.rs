@@ -17,8 +17,8 @@ pub enum ListenAddressError {
     /// An IPv6 address without brackets: its last part could be meant as the port.
     #[error("{0:?}: an IPv6 address needs brackets before its port, as in \"[::1]:5222\"")]
     Brackets(String),
-    /// The address contains a host name. Names are refused, because a name might resolve to another
-    /// machine, or might not resolve at all when the node starts.
+    /// The address contains a host name other than `localhost`. Such a name might resolve to
+    /// another machine, or not resolve at all when the node starts.
     #[error(
         "{0:?}: expected an address of this host, as \"192.0.2.1:5222\", or \"[::]:5222\" for all; names are not looked up"
     )]

@@ -30,12 +30,12 @@ const ITEMS_PER_WRITE_MAX: usize = 64;
 /// limit once they are taken.
 const BYTES_PER_WRITE_MAX: usize = 64 << 10;
 
-/// Ratio of the hard limit to the soft limit (`bytes_max`) in the outbox of a resumable stream. If
-/// the outbox allows bursts, the hard limit is also multiplied by [`BURST_FACTOR`].
+/// Factor by which the outbox of a resumable stream may grow beyond the size at which it is full.
+/// That size is `bytes_max`, or [`BURST_FACTOR`] times `bytes_max` if bursts are allowed.
 ///
-/// When the soft limit is exceeded, the server closes the connection but keeps the stream. Closing
-/// takes a moment, during which more items arrive. The outbox accepts them up to the hard limit,
-/// and the client gets them after it has resumed the stream.
+/// When the outbox is full, the server closes the connection but keeps the stream. Closing takes a
+/// moment, during which more items arrive. The outbox accepts them up to this hard limit, and the
+/// client gets them after resuming the stream.
 const OVERRUN_FACTOR: usize = 2;
 
 /// Factor by which an outbox from [`Outbox::with_bursts`] may briefly exceed its soft limit. A
@@ -43,11 +43,11 @@ const OVERRUN_FACTOR: usize = 2;
 /// get half a kilobyte of presence from each of 5,000 contacts.
 const BURST_FACTOR: usize = 3;
 
-/// How long an outbox may stay above its limit while the peer reads nothing. After that, the outbox
-/// counts as full.
+/// How long an outbox may stay above its soft limit while the peer reads nothing. After that, the
+/// outbox counts as full.
 ///
-/// This is an unmeasured default. It assumes that a phone that has lost its network either
-/// reconnects within this time or stays offline.
+/// This is an unmeasured default. It assumes that a phone with a network outage either continues
+/// reading within this time or stays offline.
 const BURST_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// An item to write, with its delivery token. The connection reports the token as delivered when
@@ -101,9 +101,9 @@ pub struct Outbox<T> {
     counted_bytes: AtomicUsize,
     /// Signal that tells the connection to end because the outbox is full.
     ///
-    /// Only a resumable stream has this signal, because its full outbox still accepts some items
-    /// for the next connection. For any other stream, a full outbox refuses the new item with
-    /// `OutboxError::Full` instead.
+    /// Only a resumable stream needs this signal. Its full outbox still accepts some items for the
+    /// next connection, so no error reveals the overflow. Any other full outbox refuses the new
+    /// item with `OutboxError::Full`.
     overrun_notify: OnceLock<Arc<Notify>>,
     /// Factor by which the outbox may briefly exceed `bytes_max`. It is 1 if the outbox allows no
     /// bursts.
@@ -116,9 +116,8 @@ struct OutboxQueue<T> {
     /// Items that wait until older ones are written: see [`Outbox::hold_back`].
     held_back: VecDeque<OutboxItem<T>>,
     hold_count: usize,
-    /// Whether held-back items are no longer released for writing, because the connection has
-    /// ended. They then stay in `held_back` until a caller takes them out. Set by
-    /// [`Outbox::take_separately`].
+    /// Whether the connection has ended and [`Outbox::take_separately`] was called. Held-back items
+    /// then stay in `held_back` until a caller takes them out.
     is_detached: bool,
     /// Total size in bytes of the items in `items` and `held_back`.
     bytes: usize,
@@ -127,9 +126,10 @@ struct OutboxQueue<T> {
     /// these items. Their size is included in `bytes`, but does not count towards the soft limit
     /// (`bytes_max`).
     returned_bytes: usize,
-    /// The time at which the outbox went above its soft limit (`bytes_max`). The outbox counts as
-    /// full `BURST_TIME_MAX` later. The field is reset to `None` whenever the connection takes
-    /// items, so only a peer that reads nothing reaches that deadline.
+    /// Start of the current burst. The outbox is full once the burst has lasted `BURST_TIME_MAX`.
+    ///
+    /// Cleared whenever the connection takes items, and set by the next item that exceeds
+    /// `bytes_max`. So only a peer that reads nothing reaches the deadline.
     over_limit_since: Option<Instant>,
     /// The limit was exceeded by too much or for too long: the connection has to end.
     is_overrun: bool,
@@ -184,9 +184,8 @@ impl<T> Outbox<T> {
         Self { burst_factor: BURST_FACTOR, ..Self::new(bytes_max) }
     }
 
-    /// Marks the stream as resumable. From now on, an outbox that exceeds its size limit ends only
-    /// the connection, not the stream. `overrun` is notified when the connection has to end for
-    /// this reason.
+    /// Marks the stream as resumable. From then on, an overflow of this outbox ends only the
+    /// connection, not the stream. The outbox notifies `overrun` to end the connection.
     pub fn set_resumable(&self, overrun: Arc<Notify>) {
         // a stream becomes resumable once
         let _ = self.overrun_notify.set(overrun);
@@ -302,9 +301,11 @@ impl<T> Outbox<T> {
         }
     }
 
-    /// Whether the outbox may grow beyond `bytes_max` to `counted_bytes`, as part of a burst.
-    /// Returns `true` if the outbox allows bursts, and this burst stays within `BURST_FACTOR` and
+    /// Whether the outbox may exceed `bytes_max` as part of a burst, within `BURST_FACTOR` and
     /// `BURST_TIME_MAX`. Starts timing the burst if it is a new one.
+    ///
+    /// `counted_bytes` is the outbox's size with the new item, but without items taken over from an
+    /// earlier connection.
     fn is_allowed_burst(&self, queue: &mut OutboxQueue<T>, counted_bytes: usize) -> bool {
         counted_bytes <= self.bytes_max.saturating_mul(self.burst_factor)
             && self.burst_factor > 1
@@ -356,12 +357,11 @@ impl<T> Outbox<T> {
         self.take_both_lists(&mut queue)
     }
 
-    /// Closes the outbox, and returns the items that have arrived since [`Self::take_separately`].
-    /// The first list has the items that were ready to be written, the second those that were held
-    /// back.
+    /// Closes the outbox, and returns its remaining items in two lists: those that were ready to be
+    /// written, and those that were held back.
     ///
-    /// [`Self::take_separately`] must be called first, because that call stops held-back items from
-    /// being released into the first list.
+    /// [`Self::take_separately`] must be called first. Otherwise held-back items could move to the
+    /// first list, and the caller could not tell them from the older items.
     pub fn close_separately(&self) -> [Vec<OutboxItem<T>>; 2] {
         let mut queue = self.lock();
         queue.state = OutboxState::Closed;
@@ -476,8 +476,8 @@ impl<T> OutboxQueue<T> {
         }
     }
 
-    /// Registers the current task to be woken when items arrive. If a different task was
-    /// registered, that task is woken now, because it would otherwise wait forever.
+    /// Registers the current task to be woken when items arrive. Only one task can be registered. A
+    /// task that this call replaces is woken at once, because it would otherwise wait forever.
     fn register_reader(&mut self, cx: &Context<'_>) {
         match &self.reader_waker {
             Some(reader) if reader.will_wake(cx.waker()) => {}

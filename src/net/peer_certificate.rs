@@ -183,15 +183,15 @@ pub fn verify_path(
         .map(drop)
 }
 
-/// Verifies that a server's certificate chain leads to one of the trust anchors. `chain` holds the
-/// certificates that the server has presented, its own first.
-///
-/// Does not check that the certificate names the server. [`matches_identity`] does that.
+/// Verifies that a server's certificate chain leads to one of the trust anchors. `chain` begins
+/// with the server's own certificate, the leaf.
 ///
 /// The authorities on the certification path must meet two further conditions:
 /// - If `tlsa_matcher` is given, at least one authority must satisfy a TLSA record (DANE).
-/// - If the certificate names the domain of `identity` only by SRV-ID or XmppAddr, the name
-///   constraints of every authority must permit that domain.
+/// - If the leaf names the domain of `identity` only by SRV-ID or XmppAddr, the name constraints of
+///   every authority must permit that domain.
+///
+/// A leaf for another domain passes too, so the caller must also call [`matches_identity`].
 pub(crate) fn verify_chain(
     anchors: &[TrustAnchor<'_>],
     chain: &[CertificateDer<'_>],

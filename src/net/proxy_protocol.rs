@@ -18,9 +18,9 @@ const SIGNATURE: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
 /// Length in bytes of the fixed part of version 2: signature, command, family, length (§2.2).
 const FIXED_BYTES: usize = 16;
 
-/// Maximum length in bytes of the addresses and TLVs of version 2; a longer header is refused. The
-/// format allows 65,535 bytes; what balancers send (TLS names, a checksum, a zone) takes a few
-/// hundred. This is an unmeasured default.
+/// Maximum length in bytes of the addresses and TLVs of version 2; a longer header is refused. This
+/// is an unmeasured default. The format allows 65,535 bytes, but load balancers send only a few
+/// hundred.
 const VARIABLE_BYTES_MAX: usize = 2_048;
 
 /// Result of parsing a header that may not have arrived completely.

@@ -93,13 +93,12 @@ fn add_debt(until: &mut Option<Instant>, count: u64, per_second: u64, now: Insta
     *until = start.checked_add(duration).or(Some(start));
 }
 
-/// Limits how often an action, such as opening a connection, is allowed. This is a token bucket:
-/// each action takes one token (a "use") from the bucket (the "quota"). A full quota can be spent
-/// at once, and refills gradually.
+/// Limits how often something, such as opening a connection, is allowed. Each time takes one use
+/// from a quota. A full quota can be spent at once, and refills gradually.
 ///
 /// This type holds only the settings, so one limit can serve many quotas, for example one per IP
-/// address. For each quota, the caller stores the time at which it will be full again, and passes
-/// that time to `try_use`.
+/// address. For each quota, the caller stores when it will be full again, and passes that time to
+/// `try_use`.
 #[derive(Debug, Clone, Copy)]
 pub struct UseRateLimit {
     /// Time that an empty quota takes to refill completely.

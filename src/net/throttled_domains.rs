@@ -23,13 +23,11 @@ pub const THROTTLE_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// (`session_manager::congestion`).
 const BYTES_PER_SECOND: Size = Size::kibibytes(32);
 
-/// Size of each domain's time budget for being slowed. Each second of slowing takes one second from
-/// the budget. Each second at full speed returns one, up to this size. When the budget is used up,
-/// the slowing ends.
+/// Longest time for which a domain is slowed without a break. The time is a budget: each slowed
+/// second uses up one second, and each second at full speed restores one.
 ///
-/// The value is meant to be shorter than the time after which other servers give up a connection
-/// (not measured). At [`BYTES_PER_SECOND`], 320 KiB arrive in this time, which fits into half of a
-/// recipient's queue.
+/// Other servers should tolerate a slow connection for this long (not measured). At
+/// [`BYTES_PER_SECOND`], 320 KiB arrive in this time, which fits into half of a recipient's queue.
 const THROTTLE_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Maximum number of tracked domains. Further ones are not slowed.
@@ -77,9 +75,11 @@ impl DomainThrottle {
         }
     }
 
-    /// Returns how much of [`THROTTLE_TIME_MAX`] the domain has used up. This amount grows while
-    /// the domain is slowed, and shrinks at the same rate while it is read at full speed. Must be
-    /// called only while the domain is not slowed.
+    /// Returns how much of [`THROTTLE_TIME_MAX`] is still used up by past slowing. Each second at
+    /// full speed has restored one second.
+    ///
+    /// Must not be called while the domain is slowed, because the result would include slowing that
+    /// is still to come.
     fn recent_throttle_time(&self, now: Instant) -> Duration {
         let slowed = self.time_before + self.until.duration_since(self.since);
         slowed.saturating_sub(now.duration_since(self.until))
@@ -97,14 +97,14 @@ impl DomainThrottle {
 }
 
 impl ThrottledDomains {
-    /// Slows a domain for the duration `time`. Returns `true` if the caller must tell the other
-    /// nodes that the domain is slowed.
+    /// Tries to start or prolong the slowing of a domain, for the duration `time`. Returns whether
+    /// it did. If so, the caller must tell the other nodes. `interval` is the minimum time between
+    /// two such notices.
     ///
-    /// The slowing ends early if the domain uses up its time budget. The budget allows
-    /// `THROTTLE_TIME_MAX` of slowing, and refills while the domain is not slowed.
+    /// The slowing ends early if the domain uses up its time budget (`THROTTLE_TIME_MAX`).
     ///
-    /// Returns `false`, and does not start or prolong the slowing, if:
-    /// - the domain is already slowed, and the nodes were told less than `interval` ago,
+    /// Returns `false` if:
+    /// - the domain is already slowed, and the last notice is more recent than `interval`,
     /// - the domain has used up its budget, or
     /// - the domain is not tracked yet, and `DOMAINS_MAX` others are.
     pub fn throttle(&self, domain: &str, time: Duration, interval: Duration) -> bool {

@@ -248,7 +248,7 @@ impl Certificates {
         self.acme_folder.as_deref().is_some_and(|folder| file.starts_with(folder))
     }
 
-    /// Answers to the challenges of certificate authorities.
+    /// Returns this node's answers to the ACME challenges of certificate authorities.
     pub fn challenges(&self) -> &AcmeChallenges {
         &self.challenges
     }
@@ -367,10 +367,9 @@ impl Certificates {
 impl LoadedCertificates {
     /// Reads the certificates and keys in `files` and `acme_files`.
     ///
-    /// When the configuration switches from certificate files to ACME, the node needs its old
-    /// certificates until it restarts. So `files` may include entries that are no longer
-    /// configured. `removed_keys` has the last loaded certificate and private key of each of those
-    /// entries. That pair is the fallback if the entry's files can no longer be read.
+    /// `files` may include entries that were removed from the configuration in a switch to ACME.
+    /// The node still needs them, because ACME starts only after a restart. If the files of a
+    /// removed entry are unreadable, its last certificate and key are taken from `removed_keys`.
     fn read(
         files: &[CertificateConfig],
         acme_files: &[CertificateConfig],
@@ -434,9 +433,9 @@ impl LoadedCertificates {
         self.find_own(domain).or_else(|| self.fallback()).cloned()
     }
 
-    /// Finds a certificate that is meant for `domain`. The first choice is the certificate whose
-    /// configuration lists the domain. Otherwise `find_valid` looks for a certificate that is
-    /// issued for the domain.
+    /// Finds a certificate for `domain`, without falling back to the default certificate. A
+    /// certificate that is configured for the domain has priority. Otherwise `find_valid` searches
+    /// by the names in the certificates.
     fn find_own(&self, domain: &str) -> Option<&Arc<CertifiedKey>> {
         let name = dns_name(domain);
         self.by_domain.get(&name).or_else(|| self.find_valid(&name))
@@ -448,12 +447,12 @@ impl LoadedCertificates {
         self.fallbacks.first().or(self.acme.first()).map(|certificate| &certificate.key)
     }
 
-    /// Finds a certificate that is issued for `name`, and prefers one that has not expired. The
-    /// candidates are the ACME certificates, and the certificates whose configuration lists no
-    /// domains. `name` must be in ASCII form, as [`dns_name`] returns it.
+    /// Chooses among several certificates one that is issued for `name`, preferably an unexpired
+    /// one. The candidates are the ACME certificates, and the certificates whose configuration
+    /// lists no domains. `name` must be in ASCII form, as [`dns_name`] returns it.
     ///
-    /// If there is only one candidate, returns `None` without checking it. `fallback` then supplies
-    /// that certificate for every name.
+    /// Returns `None` if there is only one candidate. That certificate needs no check, because
+    /// `fallback` supplies it for every name.
     fn find_valid(&self, name: &str) -> Option<&Arc<CertifiedKey>> {
         // a single certificate is used whatever names it contains
         if self.fallbacks.len() + self.acme.len() < 2 {

@@ -10,15 +10,15 @@ use smallvec::SmallVec;
 
 use crate::net::rate_limit::{TrafficMeter, TrafficRateLimit};
 
-/// Minimum number of meters for a sweep, which removes all unused meters. This is an
+/// Number of meters below which no sweep runs. A sweep removes all unused meters. This is an
 /// unmeasured default.
 ///
 /// A sweep also waits until the number of meters has doubled since the previous sweep. That keeps
 /// the average cost of adding a meter constant.
 const SWEEP_METERS_MIN: usize = 1_024;
 
-/// The meters for one direction of traffic: one for each remote domain or each account. All streams
-/// of the domain or the account share its meter.
+/// A table of meters for one direction of traffic, keyed either by remote domain or by account. All
+/// streams of a domain or account share its meter.
 #[derive(Debug, Default)]
 pub struct TrafficMeters {
     meters: Mutex<TrafficMeterTable>,
@@ -87,8 +87,8 @@ impl SharedTrafficMeter {
 }
 
 impl StreamRateLimiter {
-    /// Counts traffic in the meter of `domain`, whose rate limit is `rate`. The first call for a
-    /// domain gets the meter from `rates`, and later calls reuse it.
+    /// Counts traffic in the meter of `domain`. `rate` is the domain's rate limit. `rates` is the
+    /// table of all meters, which only the first call for a domain looks into.
     pub fn count(
         &mut self,
         rates: &TrafficMeters,

@@ -177,13 +177,11 @@ impl Router {
         }
     }
 
-    /// Starts a task that continues interrupted removals of accounts. The task handles only the
-    /// accounts that have this node as their home node. Called when this node starts and whenever
-    /// nodes join or leave.
+    /// Starts a task that continues interrupted removals of the accounts whose home node is this
+    /// node. Called when this node starts and whenever nodes join or leave.
     ///
-    /// The task searches this node's database for the accounts. A node that has just joined may
-    /// know of further removals. So the task searches again once the database rows of that node
-    /// have arrived.
+    /// The task searches this node's database for accounts that are marked as being removed. Other
+    /// nodes may have further marks, so the task searches again once their rows have arrived.
     pub fn finish_removals(&self) {
         let Some(router) = self.this.upgrade() else { return };
         spawn(async move {
@@ -317,8 +315,9 @@ impl Router {
 
     /// Queues the deletion of the rows that an earlier incarnation of `account` has left on disk.
     ///
-    /// The store hides these rows, because they do not belong to the current incarnation. But they
-    /// would become visible again if the current incarnation were removed too.
+    /// The store hides these rows by comparing them with the current incarnation. If that
+    /// incarnation were removed too, the store could not compare them, and reads would return them
+    /// again.
     fn queue_former_data_deletion(&self, account: BareJid) {
         let Some(router) = self.this.upgrade() else { return };
         let name = account.clone();

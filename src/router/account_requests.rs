@@ -87,12 +87,13 @@ impl Router {
         });
     }
 
-    /// Forwards a stanza to the home node of the sender's account, and returns `None`. A stanza
-    /// without a sender is dropped instead.
+    /// Forwards a stanza to the home node of the sender's account, unless this node must handle it.
     ///
-    /// Nothing is forwarded if this node is the home node, or if nodes have already forwarded the
-    /// stanza `HOPS_MAX` times. The function then returns the sender's account, the stanza and the
-    /// context. The caller must handle the stanza itself.
+    /// This node must handle the stanza if it is the home node, or if the stanza was already
+    /// forwarded `HOPS_MAX` times. The function then returns the sender's account, the stanza and
+    /// the context.
+    ///
+    /// Returns `None` if the stanza was forwarded, or dropped because it has no sender.
     fn forward_to_senders_home(
         &self,
         stanza: Stanza,
@@ -286,8 +287,8 @@ impl Router {
         }
     }
 
-    /// Closes all sessions of an account that was removed or disabled, on all nodes. All nodes are
-    /// notified, because a session that has just been bound may not be in this node's table yet.
+    /// Closes all sessions of a removed or disabled account. Notifies all other nodes, because this
+    /// node may not yet know of a session that was just bound elsewhere.
     fn end_sessions(&self, account: &BareJid) {
         self.end_sessions_here(account);
         for member in self.modules.cluster.members().others() {

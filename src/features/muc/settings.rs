@@ -39,9 +39,9 @@ pub struct RoomSettings {
 }
 
 impl RoomSettings {
-    /// Returns the status code that tells occupants that these settings have replaced the settings
-    /// `before` (XEP-0045 §10.2.1). The code is 172 or 173 if the room's anonymity has changed,
-    /// because that concerns privacy. For all other changes, it is 104.
+    /// Returns the status code that announces the change from `before` to `self`
+    /// (XEP-0045 §10.2.1). A change of the room's anonymity concerns privacy, and has the code 172
+    /// or 173. All other changes have 104.
     pub(super) fn status_code(&self, before: &Self) -> u16 {
         match (self.whois == before.whois, self.whois) {
             (true, _) => 104,

@@ -62,14 +62,14 @@ pub(super) fn row_bytes(room: &StoredRoom) -> usize {
 }
 
 /// Returns the accounts whose affiliations must be removed to keep the stored room within
-/// [`MERGED_ROW_BYTES_MAX`]. The result is empty if the room fits. A room can grow too large when
-/// its copies are merged after a network split.
+/// [`MERGED_ROW_BYTES_MAX`]. A room can grow too large when its copies are merged after a network
+/// split.
 ///
-/// Space goes to owners first, then to admins, then to outcasts, and last to members. So an admin
-/// who bans many users during the split cannot displace owners and admins.
+/// Members are removed first, then outcasts, then admins, and owners last. So many bans during the
+/// split cannot displace owners and admins.
 ///
-/// Among entries with the same affiliation, the order of their JIDs decides. All nodes therefore
-/// remove the same entries, and repeating a merge changes nothing.
+/// Within one affiliation, the order of the JIDs decides. All nodes therefore remove the same
+/// entries, and repeating a merge changes nothing.
 pub(super) fn excess_affiliations(room: &StoredRoom) -> Vec<BareJid> {
     // the estimated size is never less than the exact one
     if row_bytes(room) <= MERGED_ROW_BYTES_MAX || room.encode().len() <= MERGED_ROW_BYTES_MAX {

@@ -57,16 +57,13 @@ pub struct RoomState {
     /// Set if an earlier room had the same address and was closed by its owner.
     #[serde(skip)]
     pub closed: Option<ClosedRoom>,
-    /// The record of a pending merge, or `None` if no merge is pending.
-    ///
-    /// It is created when another node with a copy of the room is lost. If the cause is a network
-    /// split, the two copies must be merged later. The record describes the state that they had in
-    /// common.
+    /// The last state that this copy of the room had in common with the copy on a lost node, if
+    /// any. If a network split caused the loss, the later merge of the two copies needs this state.
     #[serde(skip)]
     pub fork: Option<Fork>,
-    /// Old values of the settings, affiliations and subject, as they were last replicated to
-    /// another node. Unchanged values are left out. A merge after a network split needs the old
-    /// values to find what both copies of the room had in common.
+    /// The former value of each setting, affiliation or subject that has changed since the last
+    /// replication. A merge after a network split needs these values to find what both copies of
+    /// the room had in common.
     #[serde(skip)]
     pub(super) unreplicated: PreviousValues,
 }

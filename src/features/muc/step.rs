@@ -147,20 +147,21 @@ pub struct RoomStep {
     /// What happens to the room's row in the table of rooms.
     #[serde(skip)]
     pub row_action: RoomRowAction,
-    /// The baseline for writing the room to its row in the table of rooms. Only the fields in which
-    /// the room differs from the baseline are written.
+    /// A made-up previous content of the room's database row. `Some` only if this step merges two
+    /// copies of the room.
     ///
-    /// `Some` only if this step merges two copies of the room. With `None`, the baseline is the row
-    /// as this node last read or wrote it.
+    /// A write stores only the fields that differ from the row's previous content. The made-up
+    /// content forces a write of every field in which either copy differs from the merged room.
     #[serde(skip)]
     pub row_before: Option<StoredRoom>,
-    /// The owner's request to turn the archive on (`true`) or off (`false`), if any. The request
-    /// comes in a configuration form, and the step then contains nothing else. The room service
-    /// stores the choice, and passes the form to the room again for the remaining fields.
+    /// The owner's choice in a configuration form to turn the archive on (`true`) or off (`false`).
+    /// If this field is `Some`, the step contains nothing else. The room service first stores the
+    /// choice. Then it passes the form to the room again, for the other settings.
     #[serde(skip)]
     pub archive_choice: Option<bool>,
-    /// What the results of an archive query show: the authors' real addresses, or only their
-    /// nicknames. `Some` only if the room has received an archive query and allows it.
+    /// Permission for the room service to answer an archive query. `Some` only if the room has
+    /// received a query and allows it. The value says whether the answer shows the authors' real
+    /// addresses or only their nicknames.
     #[serde(skip)]
     pub archive_access: Option<SenderVisibility>,
     /// A private message between occupants, which the room service adds to the archive of the
@@ -176,8 +177,9 @@ pub struct RoomStep {
     /// [`announce_vcard`](crate::features::muc::vcard::announce_vcard).
     #[serde(skip)]
     pub vcard_change: Option<Bytes>,
-    /// The record that replaces a persistent room on disk, if the owner has closed (destroyed) the
-    /// room. Later attempts to enter the room are answered from this record.
+    /// The record of the room's closing, if the owner closes (destroys) the room in this step. The
+    /// record replaces a persistent room on disk. Later attempts to enter get the error `gone`,
+    /// with the recorded reason and successor room.
     #[serde(skip)]
     pub closed: Option<ClosedRoom>,
 }

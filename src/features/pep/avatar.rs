@@ -30,8 +30,8 @@ use crate::xmpp::kind::{Kind, PresenceType};
 use crate::xmpp::namespaces::{AVATAR_DATA, AVATAR_METADATA, CLIENT, VCARD, VCARD_UPDATE};
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum size of the cache of avatar hashes. An account with an avatar hash counts as 2, and an
-/// account without one counts as 1. A full cache takes about 20 MB (not measured).
+/// Maximum number of entries in the cache of avatar hashes. Each account and each hash counts as
+/// one entry. A full cache takes about 20 MB (not measured).
 const CACHED_ACCOUNTS_MAX: usize = 100_000;
 
 /// The extension that tells clients that the server converts avatars. The conversion itself is done
@@ -142,10 +142,10 @@ fn presence_with_hash(presence: &Stanza, hash: &str) -> Option<Stanza> {
 }
 
 /// Returns the avatar hash to add to an account's presence. The hash is empty if the account has
-/// published that it has no avatar.
+/// explicitly disabled its avatar.
 ///
-/// Returns `None`, so that no hash is added, in either of these cases:
-/// - The account has not published an avatar that a vCard can contain.
+/// Returns `None`, so that no hash is added, in these cases:
+/// - The account has published nothing, or a picture that a vCard cannot contain.
 /// - The access model is neither `open` nor `presence`, so not every contact may see the avatar.
 ///
 /// # Errors

@@ -118,9 +118,9 @@ pub fn old_notification(store: &PepStore<'_>) -> Result<Effect, StoreError> {
     Ok(Effect::SendPepEvent { node: OLD_BOOKMARKS.into(), access: AccessModel::Whitelist, event })
 }
 
-/// Converts a stored XEP-0048 list into XEP-0402 items, and deletes the list. An import, for
-/// example, can leave a list in the PEP node `storage:bookmarks`. Does nothing if that PEP node is
-/// not stored.
+/// Converts the XEP-0048 list in the PEP node `storage:bookmarks` into XEP-0402 items, and deletes
+/// that PEP node. Does nothing if the PEP node is not stored. An import, for example, can create
+/// it.
 ///
 /// Must be called on the account's home node in the cluster, before any change to the bookmarks.
 ///

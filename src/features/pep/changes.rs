@@ -60,12 +60,12 @@ impl Pep {
         }
     }
 
-    /// Handles a request to change the PEP node with bookmarks in the old format (XEP-0048). Only
-    /// publish requests have an effect.
+    /// Handles a request to change the PEP node that holds bookmarks in the old format (XEP-0048).
+    /// Only publish requests have an effect.
     ///
-    /// That PEP node only mirrors the account's XEP-0402 bookmarks, which are private. So a request
-    /// to make the PEP node readable for other users is refused. Other requests, such as a
-    /// deletion, get an IQ result but change nothing.
+    /// That PEP node only mirrors the account's private XEP-0402 bookmarks. So a request to let
+    /// other users read it is refused. Other requests, such as a deletion, get an IQ result but
+    /// change nothing.
     async fn change_old_bookmarks(
         &self,
         cx: &IqContext<'_>,
@@ -337,9 +337,9 @@ fn surplus_items(items: &[PepItemMetadata], node: &str, id: &str, items_max: usi
     others.skip(items_max.saturating_sub(1)).map(|item| item.id.clone()).collect()
 }
 
-/// Returns the total size in bytes of the account's existing `items` that a publication leaves in
-/// place. The publication replaces the item `id` of `node`, and deletes the items `removed` from
-/// `node`. The new item is not counted.
+/// Returns the total size in bytes of the account's `items` that remain after a publication,
+/// without the new item. In the PEP node `node`, the publication replaces the item `id` and deletes
+/// the items listed in `removed`.
 fn remaining_bytes(items: &[PepItemMetadata], node: &str, id: &str, removed: &[String]) -> usize {
     let is_removed = |item: &&PepItemMetadata| {
         item.node == node && (item.id == id || removed.contains(&item.id))

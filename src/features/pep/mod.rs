@@ -262,10 +262,11 @@ impl PresenceHooks for Pep {
         self.notifier.require_remote_probe(account);
     }
 
-    /// Forgets which clients on other servers want PEP events.
+    /// Forgets, for all accounts, which clients on other servers want PEP events. An account's next
+    /// event triggers presence probes, which find these clients again.
     ///
-    /// Only an account's home node keeps track of these clients. Some accounts have just got a new
-    /// home node, so the records on this cluster node may be outdated.
+    /// Only an account's home node tracks these clients. So the records may be outdated after a
+    /// change of home nodes.
     fn home_nodes_changed(&self) {
         self.notifier.remote_clients.clear();
     }

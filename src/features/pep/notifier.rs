@@ -31,8 +31,8 @@ use crate::xmpp::jid::{BareJid, FullJid, Jid};
 use crate::xmpp::namespaces::{AVATAR_METADATA, OLD_BOOKMARKS};
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum size of the cache of PEP nodes: the number of cached accounts plus the number of their
-/// PEP nodes. A full cache takes about 30 MB (not measured).
+/// Maximum number of entries in the cache of PEP nodes. Each account and each of its PEP nodes
+/// counts as one entry. A full cache takes about 30 MB (not measured).
 const CACHED_ACCOUNTS_MAX: usize = 100_000;
 
 /// Delivers PEP events, and knows which clients want them.
@@ -55,9 +55,9 @@ pub(super) struct PepNotifier {
 /// Clients on other servers that get events from one account.
 #[derive(Debug, Default)]
 pub(super) struct RemotePepClients {
-    /// Whether the account's contacts have been sent presence probes, so that the next event needs
-    /// none. The answers to the probes add the contacts' online clients to `clients`. The flag is
-    /// set without waiting for the answers.
+    /// Whether presence probes were sent to the account's contacts, to find their online clients.
+    /// If not, the next event triggers the probes. The answers fill `clients`, but the flag is set
+    /// before they arrive.
     pub(super) is_complete: bool,
     /// The online clients, and the PEP nodes whose events they want.
     pub(super) clients: BTreeMap<FullJid, PepInterests>,
@@ -223,11 +223,12 @@ impl PepNotifier {
     }
 }
 
-/// Returns the accounts to notify of an event in one of the PEP nodes of `account`: the account
-/// itself, and those subscribers to its presence whom the node's access model, `access`, admits.
+/// Returns the accounts to notify of a PEP event of `account`. These are `account` itself, and its
+/// presence subscribers who may read the PEP node according to `access`.
 ///
-/// Shared roster groups can add thousands of contacts. A contact that comes only from such a group
-/// is therefore included only if `is_selected` returns `true` for it.
+/// Shared roster groups can add thousands of contacts. With `is_selected`, the caller picks those
+/// that it needs, for example the ones connected to this cluster node. Contacts in the account's
+/// own roster are not filtered by it.
 pub(super) fn notified_accounts(
     modules: &Modules,
     account: &BareJid,

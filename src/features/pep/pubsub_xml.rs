@@ -63,20 +63,20 @@ pub fn event(account: &BareJid, node: &str, event: PepEvent<'_>) -> Stanza {
     Stanza::new(Kind::Message(MessageType::Headline), from, None, out.into())
 }
 
-/// Answer to a publication (§7.1.2).
+/// Answer to a publication (XEP-0060 §7.1.2).
 pub fn publish_result(node: &str, id: &str) -> Bytes {
     let item = Element::new("item", PUBSUB).attr("id", id);
     let publish = Element::new("publish", PUBSUB).attr("node", node).child(item);
     Element::new("pubsub", PUBSUB).child(publish).to_bytes("")
 }
 
-/// Answer to a subscription (§6.1.2).
+/// Answer to a subscription (XEP-0060 §6.1.2).
 pub fn subscribe_result(node: &str, jid: &Jid) -> Bytes {
     Element::new("pubsub", PUBSUB).child(subscription(node, jid)).to_bytes("")
 }
 
-/// Builds the answer to a request for subscriptions (§5.6). Each entry of `all` is the name of a
-/// node and the address that is subscribed to it.
+/// Builds the answer to a request for subscriptions (XEP-0060 §5.6). Each entry of `all` is the
+/// name of a PEP node and a subscriber's address.
 pub fn subscriptions(all: &[(String, Jid)]) -> Bytes {
     let all = all.iter().map(|(node, jid)| subscription(node, jid));
     let list = all.fold(Element::new("subscriptions", PUBSUB), Element::child);

@@ -107,14 +107,14 @@ pub enum PubsubRequest {
     },
 }
 
-/// The page of a list that a client requests (XEP-0059 §2). `after` and `before` are item ids that
-/// bound the page. If both are `None`, the page is the whole list.
+/// The bounds of the page that a client requests from a list of items (XEP-0059 §2). The maximum
+/// number of items is given separately.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ItemPage {
-    /// Id of the item after which the page starts.
+    /// Id of the item just before the page. With `None`, the page has no lower bound.
     pub after: Option<String>,
-    /// Id of the item before which the page ends. An empty id stands for the end of the list. If
-    /// there are too many items for one page, those at the start are left out.
+    /// Id of the item just after the page. An empty id stands for the end of the list. If this
+    /// field is set and not all items fit into the page, those at the start are left out.
     pub before: Option<String>,
 }
 

@@ -20,9 +20,9 @@ const ITEMS: &str = "i";
 /// The part of a row's key that marks the row as a subscriber. It comes right after the account.
 const SUBSCRIBERS: &str = "s";
 
-/// Maximum number of rows that are removed in one transaction. A transaction is limited to 512 KiB
-/// (`CHANGE_BYTES_MAX`), and the keys of the removed rows take less than 200 KiB. The rest is
-/// enough to store an item of the default maximum size.
+/// Maximum number of rows that one transaction removes. Their keys take less than 200 KiB of the
+/// 512 KiB that a transaction may have (`CHANGE_BYTES_MAX`). So the same transaction can also store
+/// an item of the default maximum size.
 pub const BATCH_MAX: usize = 32;
 
 /// A published item.

@@ -20,9 +20,9 @@ use crate::xmpp::stanza::Stanza;
 /// service will give the same answer to a later notification.
 const PENDING_ANSWERS_MAX: usize = 100_000;
 
-/// Age at which this node may forget an unanswered notification. An answer that arrives later is
-/// then ignored. Notifications are forgotten only when [`PENDING_ANSWERS_MAX`] is reached. This is
-/// an unmeasured default, chosen to be longer than it takes to connect to another server.
+/// Age at which this node forgets an unanswered notification, but only if [`PENDING_ANSWERS_MAX`]
+/// is reached. An answer to a forgotten notification is ignored. This is an unmeasured default,
+/// longer than it takes to connect to another server.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(120);
 
 /// Prefix of the ids of notifications to push services.

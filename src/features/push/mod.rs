@@ -51,12 +51,11 @@ const NODE_BYTES_MAX: usize = 1_023;
 /// contains only the secrets that the service requires.
 const OPTIONS_BYTES_MAX: usize = 4 << 10;
 
-/// Age at which a stored registration is due to be written again. Clients repeat their registration
-/// whenever they connect. To save writes, the server skips an unchanged registration until the
-/// stored one has this age.
+/// Age below which a stored registration is not written again when the client repeats it unchanged.
+/// This saves writes, because clients register whenever they connect.
 ///
-/// The stored time of registration can therefore be out of date. That is harmless: it is only used
-/// to find an account's oldest registration.
+/// The stored time of registration can therefore be out of date. That is harmless: the time is only
+/// used to find an account's oldest registration.
 const FRESH_TIME_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Manages push registrations and sends notifications.

@@ -55,9 +55,9 @@ pub(super) struct SentPushNotification {
 }
 
 impl PushNotifier {
-    /// Adds `messages` to the number of messages that wait for a client. Returns the delay after
-    /// which the caller must send a notification. Returns `None` if a notification is already
-    /// scheduled, or if `ACCOUNTS_MAX` leaves no room for this account.
+    /// Increases the count of messages that wait for a client by `messages`. Returns the delay
+    /// after which the caller must send a notification. Returns `None` if a notification is already
+    /// scheduled, or if this node cannot track another account (`ACCOUNTS_MAX`).
     fn add_messages(&self, account: &BareJid, key: &PushKey, messages: usize) -> Option<Duration> {
         if self.rate_limiters.len() >= ACCOUNTS_MAX && !self.rate_limiters.contains_key(account) {
             self.rate_limiters
@@ -73,8 +73,8 @@ impl PushNotifier {
 
     /// Calls `update` with the rate limiter of the registration `key`, and returns the result.
     ///
-    /// Returns `None` if there is no rate limiter. Either no messages have waited for the client
-    /// since it was last connected, or the rate limiter was removed to make room (`ACCOUNTS_MAX`).
+    /// Returns `None` if there is no rate limiter. That happens if no messages have waited since
+    /// the client was last connected, or if the rate limiter was evicted (`ACCOUNTS_MAX`).
     pub(super) fn with_rate_limiter<T>(
         &self,
         account: &BareJid,
@@ -126,10 +126,9 @@ impl PushNotifier {
     }
 
     /// Resets a client's rate limiter, so that the next message causes a notification at once.
-    /// `client` is the client's resource.
+    /// `client` is the resource part of the client's JID.
     ///
-    /// Called when the client has just been active. A lost connection counts as activity too,
-    /// because the client was connected until then.
+    /// Called when the client is active, and when it has just lost its connection.
     pub(super) fn reset_push_state(&self, modules: &Modules, account: &BareJid, client: &str) {
         if !self.rate_limiters.contains_key(account) {
             return;

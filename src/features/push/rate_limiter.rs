@@ -11,8 +11,8 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// Longest pause between two notifications. Each pause is twice as long as the previous one, up to
 /// this limit.
 ///
-/// This is an unmeasured default. It should be long enough that a busy chat room does not ring a
-/// phone all night, and short enough that the phone soon shows the right number of messages.
+/// This is an unmeasured default. A shorter pause lets a busy chat room ring a phone more often.
+/// With a longer one, the phone shows an outdated number of messages for longer.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// How long notifications for a client may keep failing before its registration is removed. This is
@@ -71,8 +71,10 @@ impl PushRateLimiter {
     }
 
     /// Resets the message count and the pauses, and cancels a scheduled notification. The next
-    /// message causes a notification at once. Called when the client fetches its stored messages,
-    /// resumes its session or loses its connection.
+    /// message causes a notification at once.
+    ///
+    /// Called on each sign that the client has been connected: it fetches its stored messages,
+    /// resumes its session, or has just lost its connection.
     pub(super) fn reset(&mut self) {
         *self = Self { failing_since: self.failing_since, ..Self::default() };
     }

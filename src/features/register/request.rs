@@ -175,8 +175,8 @@ const INSTRUCTIONS: &str = "Choose a username and a password.";
 /// this field to the person.
 const INVITATION_FIELD: &str = "invitation";
 
-/// Payload of the answer to a client that requests the registration form after it has logged in
-/// (XEP-0077 §3.1.1). `username` is the name of its account.
+/// Builds the registration form for a client that has already logged in (XEP-0077 §3.1.1).
+/// `username` is the local part of the client's JID. With `None`, the username field stays empty.
 pub fn registered_fields(username: Option<&str>) -> Bytes {
     query_element(Element::new("registered", REGISTER), username, false)
 }

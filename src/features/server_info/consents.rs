@@ -108,9 +108,8 @@ impl ServerInfoConsents {
         }
     }
 
-    /// Records whether the server `theirs` allows publishing its name. `answer` is `None` if that
-    /// server did not answer, or returned an error. In both cases, the server's previous answer
-    /// remains valid.
+    /// Records whether the server `theirs` allows publishing its name. If `answer` is `None` (no
+    /// answer, or an error), that server's previous answer remains valid.
     fn note_answer(&self, theirs: &str, answer: Option<bool>, now: Instant) {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         let last_answer = known.get(theirs).is_some_and(|known| known.has_consented);

@@ -115,12 +115,12 @@ fn parse_row(rest: &[u8], row: &[u8]) -> Option<AccountFile> {
     Some(AccountFile { file: FileId::from_file_name(name)?, bytes: from_bytes(row).ok()? })
 }
 
-/// Checks whether a new file of size `bytes` fits into an account's quota of `bytes_max`. `files`
-/// are the account's existing files, of which only those that have not expired by `now` count. If
-/// none counts, the new file is accepted whatever its size.
+/// Checks whether an account may store a new file of size `bytes`. Together with the account's
+/// unexpired `files`, the new file must fit into the quota `bytes_max`. An account without
+/// unexpired files may store one file of any size.
 ///
-/// If the new file does not fit, returns `Err(time)`. By that time, enough files will have expired
-/// to make room for it. Times are in seconds since 1970.
+/// If the new file is refused, returns `Err(time)`. By that time, enough files will have expired to
+/// accept it. Times are in seconds since 1970.
 pub(super) fn check_quota(
     files: &[AccountFile],
     (bytes, bytes_max): (u64, u64),

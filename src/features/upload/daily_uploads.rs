@@ -17,7 +17,8 @@ pub(super) struct DailyUploads {
 }
 
 impl DailyUploads {
-    /// Counts a file for which a slot is requested at `now`, in seconds since 1970.
+    /// Adds a file's size to the account's total for the current day. `now` is in seconds since
+    /// 1970.
     ///
     /// # Errors
     /// Fails if the file would exceed the account's limit. The error is the time at which the next

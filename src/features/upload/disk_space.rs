@@ -28,8 +28,9 @@ pub enum FileOrigin {
     /// A file that a client uploads to this node. It must leave all of the reserved space free. A
     /// refusal loses no data, because the client still has the file.
     Upload,
-    /// This node's copy of a file that was uploaded to another node. Users expect to download that
-    /// file, so the copy may use up to half of the space that is otherwise kept free.
+    /// This node's copy of a file that another node has already received. Users expect to download
+    /// that file, so a refusal is worse than for a new upload. The copy may therefore use up to
+    /// half of the reserved space.
     Copy,
 }
 

@@ -116,8 +116,8 @@ impl UploadFiles {
     }
 
     /// Starts writing a file that a client uploads. The client may start a second upload for the
-    /// same slot while the first one hangs. A third one is refused with `StorageFull`, because each
-    /// upload reserves disk space. Other errors are as for [`UploadFiles::begin`].
+    /// same slot while the first one hangs. A third one fails with `StorageFull`, to limit the disk
+    /// space that one slot can reserve. Other errors are as for [`UploadFiles::begin`].
     pub(super) async fn begin_upload(&self, file: FileId) -> io::Result<PartialFile> {
         let final_path = self.path(file);
         if tokio::fs::try_exists(&final_path).await? {

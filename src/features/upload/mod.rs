@@ -56,19 +56,19 @@ const TRANSFERS_MAX: usize = 2_000;
 /// an unmeasured default.
 const FETCHES_MAX: usize = 8;
 
-/// Maximum total size of an account's profile files, such as avatars. A profile file that would
-/// exceed this limit is accepted, but expires like an ordinary upload. This is an
-/// unmeasured default, chosen to be enough for a few avatars, each in several formats.
+/// Limit for the total size of an account's profile files, such as avatars. These files are kept
+/// longer than ordinary uploads. A profile file beyond the limit is stored as an ordinary upload.
+/// This is an unmeasured default, enough for a few avatars in several formats.
 const PROFILE_BYTES_MAX: u64 = 16 << 20;
 
 /// How often expired files are removed.
 const TIDY_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The period in which the server checks whether a slot was used, in seconds after the slot was
-/// granted. If no node has the slot's file, the slot stops counting against the account's quota.
+/// Range of a slot's age, in seconds, in which the server checks whether the slot was used. If no
+/// node has the slot's file, the slot stops counting against the account's quota.
 ///
-/// The period begins an hour after the deadline for starting the upload, so that even the slowest
-/// upload has ended. It lasts half an hour, so that [`Uploads::remove_expired_files`] can try again
+/// The range begins an hour after the deadline for starting the upload, so that even the slowest
+/// upload has ended. It spans half an hour, so that [`Uploads::remove_expired_files`] can try again
 /// if a node did not answer.
 const UNUSED_AFTER: Range<u64> =
     UPLOAD_START_SECONDS_MAX + 3_600..UPLOAD_START_SECONDS_MAX + 3_600 + 1_800;
@@ -204,8 +204,8 @@ impl Uploads {
         Ok(self.disk_space.reserve(partial, slot.size, FileOrigin::Upload).await?)
     }
 
-    /// Stores a completely received file on this node. Then has another node store a copy, if one
-    /// is reachable.
+    /// Stores a completely received file on this node. Then asks another node, if one is reachable,
+    /// to store a copy.
     ///
     /// # Errors
     /// [`PutError`]: why the file is not accepted. The file is then removed.

@@ -33,8 +33,8 @@ mod topic {
     pub(super) const GRANT_PROFILE: u8 = 63;
 }
 
-/// Maximum size of the part of a file in one answer. This is an unmeasured default: a part of this
-/// size delays stanzas by two milliseconds on a gigabit link.
+/// Maximum size of one part of a file. Each answer carries one part. This is an unmeasured default:
+/// by calculation, one part delays stanzas by two milliseconds on a gigabit link.
 const PART_BYTES: u64 = 256 << 10;
 
 /// Time limit for the answer to a request. This is an unmeasured default.
@@ -131,12 +131,12 @@ impl Uploads {
         others.into_iter().map(|(_, _, node)| node).collect()
     }
 
-    /// Asks other nodes, one after the other, to store a copy of the slot's file, until one does.
-    /// Also succeeds if no node answers.
+    /// Tries to store a copy of the slot's file on one other node, asking the nodes in turn. If
+    /// none answers, the call still succeeds, so that uploads work on an isolated node.
     ///
     /// Fails with `PutError::Used` if an asked node already has a file for the slot. This detects a
-    /// client that uses one slot to upload to two nodes. The detection works because all nodes use
-    /// the same order when they ask for a copy of that file.
+    /// client that uploads to two nodes with one slot. Both nodes ask the others in the same order,
+    /// so their requests meet.
     pub(super) async fn store_remote_copy(&self, slot: &UploadSlot) -> Result<(), PutError> {
         let timeout = ANSWER_TIME_MAX + Duration::from_secs(slot.size / FETCH_BYTES_PER_SECOND_MIN);
         let (others, request) = (self.copy_nodes(slot.file), (slot.file, slot.size));

@@ -61,8 +61,8 @@ pub enum AddressRefusal {
     Blocked,
 }
 
-/// Limits how many connections, file transfers or large requests each address has at a time. There
-/// is a separate quota for each of the three.
+/// Limits how many of one resource each address holds at a time. One instance counts either
+/// connections, file transfers or large requests.
 #[derive(Debug)]
 struct AddressQuota {
     count_max: u32,
@@ -173,8 +173,8 @@ impl AddressLimiter {
         }
     }
 
-    /// Counts an attempt to register an account. No address is exempt: a gateway that hides many
-    /// clients also hides spammers.
+    /// Counts an attempt to register an account. This limit also applies to addresses that are
+    /// exempt from the other limits, such as NAT gateways. Spammers can be behind those too.
     ///
     /// # Errors
     /// [`AddressRateError`]: the client must wait.
@@ -186,11 +186,11 @@ impl AddressLimiter {
         self.registrations.acquire(address, now)
     }
 
-    /// Lowers the cost of a failed registration to a fraction of a new account.
-    /// [`Self::admit_registration`] has counted the attempt as a whole account.
+    /// Gives back most of the quota that [`Self::admit_registration`] took for a registration that
+    /// has failed.
     ///
-    /// If failures were free, a client could find out which accounts exist by trying any number of
-    /// names.
+    /// The refund is only partial. Otherwise a client could try any number of names to find out
+    /// which accounts exist.
     pub fn refund_registration(&self, address: IpAddr) {
         self.registrations.refund(address, FAILED_REGISTRATIONS_PER_ACCOUNT);
     }

@@ -16,8 +16,9 @@ use crate::net::rate_limit::UseRateLimit;
 /// the caller gets [`AddressRateError::TableFull`].
 const ADDRESSES_MAX: usize = 100_000;
 
-/// Minimum time between two sweeps of a full table. A sweep removes the addresses whose quota has
-/// refilled completely, and takes about a millisecond (not measured).
+/// Minimum time between two sweeps. A sweep removes the addresses whose quota has refilled
+/// completely. It runs only when `ADDRESSES_MAX` is reached, and takes about a millisecond (not
+/// measured).
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Limits how many uses each address has per interval. A use is an event that the caller counts.
@@ -52,10 +53,9 @@ impl AddressRateLimiter {
 
     /// Takes one use from the address's quota.
     ///
-    /// The quota can hold fractions of a use, and the call succeeds if more than half a use is
-    /// left. This tolerance is needed because [`Self::refund`] returns slightly less than a whole
-    /// use. Without it, an address that is allowed one registration could not retry at once after a
-    /// failure.
+    /// Succeeds if more than half a use is left, because [`Self::refund`] gives back slightly less
+    /// than a whole use. If a whole use were required, an address with a quota of one could not
+    /// retry at once after a failure.
     ///
     /// # Errors
     /// [`AddressRateError`]. In that case, the quota is unchanged.

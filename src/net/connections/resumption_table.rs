@@ -21,8 +21,9 @@ const TAKE_OVER_TIME_MAX: Duration = Duration::from_secs(5);
 pub struct ResumptionTable<K, R> {
     slots: Mutex<HashMap<String, ResumptionSlot<K, R>>>,
     changed: Notify,
-    /// Maximum number of streams in the table. A stream that is not in the table cannot be resumed:
-    /// after a lost connection, its peer logs in again and repeats unacknowledged stanzas.
+    /// Maximum number of streams in the table. Further streams are not added, and cannot be
+    /// resumed. After a lost connection, their peers log in again and repeat unacknowledged
+    /// stanzas.
     streams_max: usize,
 }
 
@@ -99,9 +100,11 @@ impl<K: PartialEq, R> ResumptionTable<K, R> {
         }
     }
 
-    /// Calls `read` with the state of a stream and returns the result, leaving the state in the
-    /// table. If the stream still has a connection, that connection is ended first. Returns `None`
-    /// if `owner` has no such stream, or if the old connection does not end in time.
+    /// Ends a stream's connection, if any, and returns the result of calling `read` with the
+    /// stream's state. The table has that state only after the connection has ended, and keeps it
+    /// after this call.
+    ///
+    /// Returns `None` if `owner` has no such stream, or if the connection does not end in time.
     pub async fn read_state<T>(&self, id: &str, owner: &K, read: impl Fn(&R) -> T) -> Option<T> {
         self.disconnect(id, owner).await;
         match self.lock().get(id) {
@@ -193,9 +196,9 @@ where
         &self.id
     }
 
-    /// Stores the state of a stream that has lost its connection. The stream can be resumed until
-    /// the future `until` is ready. If it has not been resumed by then, it is removed, and its
-    /// state is passed to `end`.
+    /// Stores the state of a stream that has lost its connection. The stream can be resumed as long
+    /// as `until` is pending. If `until` completes first, the stream is removed, and its state is
+    /// passed to `end`.
     pub fn store_state(
         self,
         stored: R,

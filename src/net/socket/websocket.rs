@@ -28,9 +28,9 @@ use crate::xml::error::XmlError;
 /// messages.
 const BUFFER_BYTES: usize = 1024;
 
-/// Maximum number of bytes that are read from the underlying socket at once. This is more than
-/// tungstenite's read buffer holds. The excess waits in `WebSocket::received`, which frees its
-/// memory when it is empty.
+/// Maximum number of bytes that are read from the underlying socket at once. tungstenite's read
+/// buffer is smaller, to keep idle connections small. The excess waits in `WebSocket::received`,
+/// which frees its memory when empty.
 const READ_BYTES: usize = 8 * 1024;
 
 /// Limit for the outgoing frames that wait to be written, in bytes. This is an unmeasured default,

@@ -122,8 +122,8 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         None
     }
 
-    /// Starts to copy all archived messages of `node`, which is about to leave the cluster, to this
-    /// node. [`Self::has_caught_up_with`] returns `true` when this node has them.
+    /// Starts to fetch all archived messages from the peer `node`, which is about to leave the
+    /// cluster. [`Self::has_caught_up_with`] returns `true` once this node has them.
     fn start_catch_up(&self, node: NodeId) {
         let _ = node;
     }
@@ -135,24 +135,24 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         true
     }
 
-    /// Reports archived messages that replication has copied from other nodes. Must be called
-    /// whenever such messages are copied into this node's durable tables. `keys` are their database
-    /// keys.
+    /// Reports archived messages that replication has copied into this node's durable tables. Must
+    /// be called after each such copy. `keys` are the messages' database keys.
     ///
-    /// A copied message can arrive after clients have already fetched newer messages. These clients
-    /// would never fetch it, so the late message gets a new position at the end of its archive.
+    /// Clients fetch only what follows the last message that they know. They would miss an older
+    /// message that arrives late, so that message moves to the end of its archive.
     fn note_replicated_messages(self: Arc<Self>, keys: &[Vec<u8>]) {
         let _ = keys;
     }
 
-    /// Calls `handle` once, while a room's archive is locked. `handle` processes a stanza that was
-    /// sent to the room, and can reserve a position in the archive for it.
+    /// Locks a room's archive and calls `handle` once. `handle` processes a stanza that was sent to
+    /// the room.
     ///
-    /// If the room is archived, `handle` gets the next free position ([`RoomArchiveState::On`]). It
-    /// returns that position to reserve it, or `None` if the stanza is not to be archived.
+    /// If the room is archived, `handle` gets the archive's next free position
+    /// ([`RoomArchiveState::On`]). `handle` returns that position to reserve it for the stanza, or
+    /// `None` to leave the stanza unarchived.
     ///
-    /// The message is not stored here. The caller stores it afterwards, with
-    /// [`Self::archive_room_message`].
+    /// This method stores nothing. Call [`Self::archive_room_message`] afterwards to store the
+    /// message.
     fn with_room_archive(
         &self,
         room: &BareJid,
@@ -198,9 +198,9 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         Box::pin(ready(Ok(())))
     }
 
-    /// Reads the position of the last message in a room's archive from the disk, so that new
-    /// messages follow it. Must be called when this node becomes the room's home node, because
-    /// other nodes may have added or removed messages in the meantime.
+    /// Looks up the last message of a room's archive on disk, so that new messages follow it. Must
+    /// be called when this node becomes the room's home node, because earlier home nodes may have
+    /// changed the archive.
     fn take_over_room(&self, room: &BareJid) {
         let _ = room;
     }
@@ -296,11 +296,10 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         Box::pin(ready(Ok((Vec::new(), None))))
     }
 
-    /// Stores imported messages. `rows` are the messages as converted by [`Self::import_message`].
-    /// May be called at any node.
+    /// Stores those imported messages that the archive's own storage can take, and returns the
+    /// rest. The caller must write the returned rows to the durable tables.
     ///
-    /// Rows that belong in the durable tables are not stored by this method. They are returned, and
-    /// the caller must write them to those tables.
+    /// `rows` are the results of [`Self::import_message`]. May be called at any node.
     fn store_imported<'a>(
         &'a self,
         account: &'a BareJid,
@@ -316,8 +315,8 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
     /// `with` is the other party of the conversation or, for a room, the real address of the
     /// sender. If `with` is `None`, the address is taken from the message.
     ///
-    /// `last` is the position of the previously converted message, or the default value for the
-    /// first message. This method updates `last` to the position of the new row.
+    /// `last` keeps the messages in order: it holds the time and sequence number of the previous
+    /// message. Start with the default value; each call updates it.
     ///
     /// # Errors
     /// The reason why the message cannot be imported.

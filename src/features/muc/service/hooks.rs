@@ -91,8 +91,8 @@ impl DomainService for MucService {
         self.check_rooms(members);
     }
 
-    /// After a client has resumed its stream, announces its new session to each room that it is in.
-    /// Until then, these rooms know only the previous session.
+    /// Tells each of the client's rooms about the new session after a stream resumption. Until
+    /// then, the rooms know only the previous session.
     fn session_resumed(&self, session: &BoundSession) {
         self.probe_rooms(session, |_| true);
     }

@@ -118,12 +118,11 @@ pub struct MucService {
     rooms_max_warning: Mutex<LogRateLimiter>,
 }
 
-/// The token for a stanza on its way to a room's home node. The sending node keeps it until the
-/// home node has processed the stanza.
+/// The state that the sending node keeps until a room's home node has processed a stanza.
 ///
 /// The first field is the stanza's delivery token. The second is a guard that keeps the room's
-/// stanzas in order. While the guard exists, later stanzas go to the same node (see
-/// [`MucService::routes`]).
+/// stanzas in order: while it exists, later stanzas follow this stanza's route
+/// ([`MucService::routes`]).
 #[derive(Debug)]
 struct RoomEnvelopeToken(
     DeliveryToken,
@@ -495,15 +494,14 @@ impl MucService {
         (owned >= config.rooms_per_account_max).then(|| limit_error("you own too many rooms"))
     }
 
-    /// Counts the rooms whose home node is this one, to check the limits on room creation. The
-    /// result has two fields:
+    /// Counts rooms for the limits on room creation. Both counts cover only the rooms whose home
+    /// node is this node:
     ///
-    /// - `total` counts the rooms in memory.
-    /// - `owned` counts the rooms that `account` owns, in memory or only on disk.
+    /// - `total`: the rooms in memory, of any owner.
+    /// - `owned`: the rooms of `account`, including those that are only on disk.
     ///
-    /// A whole domain can own a room too, but that room does not count for the domain's accounts.
-    /// Otherwise one user could make a domain the owner of many rooms, and so use up the limit of
-    /// all its accounts.
+    /// `owned` leaves out rooms that only the account's domain owns. Otherwise one user could give
+    /// many rooms to a domain, and so use up the limit of all its accounts.
     fn count_rooms(&self, account: &BareJid) -> RoomCount {
         self.update_stored_room_counts();
         let (mut temporary, mut persistent) = (RoomCount::default(), RoomCount::default());

@@ -41,9 +41,9 @@ use crate::xmpp::stanza::Stanza;
 /// is within the limit of 2 MiB for messages between nodes.
 const ENVELOPE_BYTES: usize = 256 << 10;
 
-/// Maximum number of recipients that an envelope lists for one stanza. If there are more, the
-/// stanza is included again, with the next recipients. A session number takes up to ten bytes, so
-/// the list takes at most 40 KiB.
+/// Maximum length of one list of recipients in an envelope. A stanza with more recipients is
+/// repeated with further lists, in the same envelope or a later one. Each recipient takes up to ten
+/// bytes, so a list takes at most 40 KiB.
 const RECIPIENTS_MAX: usize = 4_096;
 const RECIPIENT_BYTES: usize = 10;
 
@@ -84,8 +84,9 @@ struct OccupantDeliveries {
 
 /// The stanzas that one event sends to one node, split into envelopes.
 ///
-/// The split must be deterministic. After a failover, the room's new home node resends recent
-/// envelopes, and each must have the same deduplication id as before.
+/// The split must be deterministic, because the envelopes' deduplication ids depend on it. After a
+/// failover, the room's new home node splits and sends recent stanzas again, and must get the same
+/// ids.
 #[derive(Default)]
 struct NodeEnvelopes {
     full: Vec<Vec<OccupantStanza>>,
@@ -115,8 +116,8 @@ impl NodeEnvelopes {
     }
 
     /// Removes and returns the full envelopes. Set `is_last` in the last call for a step, to get
-    /// the partly filled envelope too. Each envelope has its own deduplication id, counted up from
-    /// `dedup_id`.
+    /// the partly filled envelope too. The envelopes' deduplication ids count up from `dedup_id`,
+    /// across all calls for the step.
     fn take_envelopes(
         &mut self,
         is_last: bool,
@@ -345,12 +346,11 @@ impl MucService {
         self.modules.cluster.deliver_with_token(node, header.pack(&body.into()), envelope_token);
     }
 
-    /// Resends or drops an envelope that came back undelivered. `by` is the node it was sent to.
+    /// Handles an envelope that came back undelivered from the node `by`.
     ///
-    /// The envelope is dropped, and the recipients miss its stanzas, in these cases:
-    /// - The queue to that node was full.
-    /// - The envelope is too large.
-    /// - That node is no longer a cluster member.
+    /// Resends the envelope if that node is a cluster member again. Otherwise drops the envelope,
+    /// so the recipients miss its stanzas. Also drops the envelope if it was too large, or if the
+    /// queue to the node was full.
     pub(super) fn handle_returned_occupant_envelope(
         &self,
         (by, reason): (NodeId, ReturnReason),

@@ -24,9 +24,9 @@ const RECENT_STEPS_MAX: usize = 512;
 /// they are larger, only the latest are included.
 const RECENT_STEPS_BYTES_MAX: usize = 4 << 20;
 
-/// Time after which the backup node assumes that a change ([`RoomStep`]) has reached all occupants.
-/// If an occupant's node has not accepted the change by then, that node has failed or is about to.
-/// This is an unmeasured default, far longer than delivery takes.
+/// Age after which the backup node no longer redelivers a change ([`RoomStep`]). By then, every
+/// working node should have received the change. This is an unmeasured default, far longer than
+/// delivery takes.
 const RECENT_STEP_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The replica of a room on this node.
@@ -82,8 +82,7 @@ pub(super) struct BackupReplica {
 pub(super) struct KnownRoomRow {
     /// The content of the row, or `None` if this node has neither read nor written it.
     pub(super) content: Option<StoredRoom>,
-    /// Timestamp of the latest version of the row that is applied, if any. A version is applied if
-    /// the room in memory already includes its content.
+    /// Timestamp of the latest row version that the room in memory already includes, if any.
     stamp: Option<RowTimestamp>,
 }
 
@@ -94,8 +93,8 @@ impl KnownRoomRow {
         self.stamp.is_some_and(|known| known >= stamp)
     }
 
-    /// Records a version of the row that this node has just read from disk. `room` is its content,
-    /// and `stamp` its timestamp.
+    /// Records a version of the row that this node has just read from disk. `room` and `stamp` are
+    /// the row's content and timestamp.
     ///
     /// Returns:
     /// - `Some(previous)` if the version is new. `previous` is the content recorded before, if any.
@@ -113,12 +112,12 @@ impl KnownRoomRow {
         Some(self.content.replace(room.clone()))
     }
 
-    /// Records that this node has written the content `room` to the row. `stored` is the row as
-    /// read back from disk after the write.
+    /// Records that this node has written `room` to the row. `stored` is the row as read from disk
+    /// afterwards.
     ///
-    /// `stored` and `room` can differ after a disk failure, or if another node has also written the
-    /// row. If they are equal, the row's timestamp is recorded too. This node then does not merge
-    /// its own write back into the room in memory.
+    /// If the two are equal, also records the row's timestamp, so that the write is not mistaken
+    /// for another node's change. They can differ after a disk failure, or if another node has also
+    /// written the row.
     pub(super) fn record_written(
         &mut self,
         room: StoredRoom,
@@ -165,8 +164,8 @@ impl HomeReplica {
         }
     }
 
-    /// Remembers a change of the room (`step`) while it is being delivered to the occupants.
-    /// `delivery_token` tracks that delivery: it ends once all occupants have received the change.
+    /// Remembers a change of the room (`step`) until all occupants have received it.
+    /// `delivery_token` ends at that point.
     pub(super) fn record_step(
         &mut self,
         (number, step): (u64, &RoomStep),
@@ -228,10 +227,9 @@ impl BackupReplica {
         Self { is_unconfirmed: true, ..Self::new(snapshot, home_node) }
     }
 
-    /// Returns the home node for which this node keeps the backup copy.
-    ///
-    /// Returns `None` if this node has handed the room to a new home node that has not confirmed
-    /// receipt yet. Until the confirmation arrives, this replica counts as the room itself.
+    /// Returns the room's home node, or `None` while a handover of the room to that node is
+    /// unconfirmed. `None` tells other nodes to treat this replica as the room itself, not as a
+    /// backup copy.
     pub(super) fn copy_of(&self) -> Option<NodeId> {
         (!self.is_unconfirmed).then_some(self.home_node)
     }

@@ -24,8 +24,8 @@ const UNSPLIT_BYTES_MAX: usize = ENVELOPE_BYTES_MAX - HEADER_BYTES;
 /// [`UNSPLIT_BYTES_MAX`].
 const PART_BYTES: usize = 512 << 10;
 
-/// Maximum size of a message in bytes. If a room's snapshot is larger, the room has no backup copy.
-/// The limit is twice the expected maximum of a snapshot: 4 MiB of room state plus 4 MiB of recent
+/// Maximum size of a message in bytes. A room that does not fit into one message has no backup
+/// copy. The limit is twice the 8 MiB expected at most: 4 MiB of room state and 4 MiB of recent
 /// changes.
 pub(super) const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
@@ -64,9 +64,8 @@ pub(super) struct PartialReplicaMessages(DashMap<(NodeId, Box<str>), Vec<u8>>);
 
 /// Encodes a message about the room `name`.
 ///
-/// If the message is a `Snapshot` of a room with a pending merge, the room's `Fork` is appended to
-/// the bytes. A `Fork` holds the room's state from before a network split. Older versions of the
-/// server ignore the appended bytes.
+/// For a `Snapshot`, also appends the room's `Fork`, if any. A `Fork` holds the room's state from
+/// before a network split. Older versions of the server ignore the appended bytes.
 pub(super) fn encode_message(name: &str, message: &ReplicaMessage) -> Bytes {
     let fork = match message {
         ReplicaMessage::Snapshot(snapshot) => snapshot.state.fork.as_ref(),

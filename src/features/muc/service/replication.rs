@@ -68,9 +68,8 @@ impl MucService {
     /// Brings the backup node's copy of the room up to date, and waits until the backup node has
     /// accepted the update.
     ///
-    /// `step` is the room's latest change, or `None` if the room has not changed. If the copy is
-    /// otherwise current, only `step` is sent. If the copy is missing or outdated, the whole room
-    /// is sent.
+    /// `step` is the room's latest change, or `None` if the room has not changed. If the copy lacks
+    /// only `step`, only `step` is sent. If the copy is older or missing, the whole room is sent.
     pub(super) async fn replicate_room(&self, name: &BareJid, step: Option<&RoomStep>) {
         for _ in 0..TRIES_MAX {
             let members = self.modules.cluster.members();
@@ -233,8 +232,9 @@ impl MucService {
         }
     }
 
-    /// Handles a replication message that did not reach the node `by`. If `by` is the room's backup
-    /// node, the room is marked as having no backup, so that the next update sends the whole room.
+    /// Handles a replication message that did not reach its destination node (`by`). If that node
+    /// is the room's backup node, marks the room as having no backup. The next update then sends
+    /// the whole room.
     pub(super) fn handle_undelivered_replica_message(&self, by: NodeId, body: &Bytes) {
         let Ok((name, _)) = postcard::from_bytes::<(Box<str>, ReplicaMessage)>(body) else {
             return;

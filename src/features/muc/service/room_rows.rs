@@ -17,9 +17,9 @@ use crate::store::fields::{with_field_times_of, without_field_times};
 use crate::util::unix_time::now_seconds;
 use crate::xmpp::jid::BareJid;
 
-/// Decodes a room's row. The row holds either a persistent room or a `ClosedRoom`, the record that
-/// the room was closed. So at most one element of the returned pair is `Some`. Both are `None` if
-/// the `ClosedRoom` has expired.
+/// Decodes a room's row. The row holds either a persistent room or a `ClosedRoom`, a temporary
+/// record that the room was closed. Returns `(None, None)` if that record has expired, or if the
+/// row cannot be decoded.
 pub(super) fn decode_row(row: &[u8]) -> (Option<ClosedRoom>, Option<StoredRoom>) {
     let row = without_field_times(row);
     let closed = ClosedRoom::decode(row, now_seconds());
@@ -95,9 +95,9 @@ impl MucService {
 
     /// Applies changes that another node has made to the room's row, and informs the occupants.
     ///
-    /// A data import can store a persistent room while a temporary room with the same name is in
-    /// use. In that case the temporary room is turned into the persistent one. This prevents the
-    /// imported archive from being deleted when the temporary room ends.
+    /// A data import can store a persistent room and its archive under the name of a running
+    /// temporary room. The temporary room then becomes the persistent one. Otherwise the end of the
+    /// temporary room would delete the imported archive.
     pub(super) async fn apply_stored_row(&self, name: &BareJid) {
         let changes = self.modules.durable.write_count_of_owner(Table::Rooms, name.as_str());
         match self.replicas.get_mut(name.as_str()).as_deref_mut() {
