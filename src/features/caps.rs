@@ -66,11 +66,11 @@ impl ClientCaps {
     }
 }
 
-/// Checks that a client's features match the hash that it has announced.
+/// Whether a client's features match the hash that the client has announced. Returns `false` if the
+/// hash algorithm is unknown.
 ///
-/// `text` describes the features, and comes from [`hash_input`]. `name` holds the announced
-/// algorithm and hash, and comes from [`ClientCaps::name()`]. Returns `false` if the algorithm is
-/// unknown.
+/// `text` is the client's disco#info answer, flattened by [`hash_input`]. `name` is the algorithm,
+/// a space and the hash ([`ClientCaps::name()`]).
 pub fn has_hash(text: &str, name: &str) -> bool {
     match name.split_once(' ') {
         Some(("sha-1", hash)) => STANDARD.encode(Sha1::digest(text)) == hash,
@@ -82,9 +82,9 @@ pub fn has_hash(text: &str, name: &str) -> bool {
 /// Returns the PEP nodes for which a client wants notifications. `text` is the client's disco#info
 /// answer, flattened by [`hash_input`].
 ///
-/// The nodes are read from the text, not from the answer's XML, because the hash protects only the
-/// text. Different answers can flatten to the same text, so an attacker could forge an answer that
-/// has the right hash but other features.
+/// The nodes are read from the text, because the hash protects only the text. Reading them from the
+/// XML would be unsafe: an attacker can forge XML that has other features but flattens to the same
+/// text.
 pub fn notified_nodes(text: &str) -> BTreeSet<Box<str>> {
     let mut bytes_left = NOTIFIED_BYTES_MAX;
     let nodes = text.split('<').filter_map(|part| part.strip_suffix(NOTIFY));

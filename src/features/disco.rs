@@ -101,8 +101,8 @@ pub fn host_info(extensions: &[Box<dyn Extension>]) -> Element {
 
 /// Builds the disco#info answer for a subdomain that an extension serves.
 ///
-/// The answer omits the server's own identity. Some clients read only the first identity, and would
-/// otherwise miss the identity of the subdomain.
+/// The answer has the extension's identity but not the server's, because some clients read only the
+/// first identity.
 fn subdomain_info(extensions: &[Box<dyn Extension>]) -> Element {
     let mut info = Element::new("query", DISCO_INFO);
     for about in extensions.iter().map(|extension| extension.about()) {
@@ -126,8 +126,7 @@ fn form_type(form: &Element) -> Option<&Element> {
 /// Adds the features of components to the disco#info answer `info` (XEP-0355 §7.2).
 ///
 /// A component that handles a delegated namespace has features for the server and for accounts.
-/// Each feature is stored as a line that begins with `h` (the server) or `a` (accounts). Only the
-/// lines that begin with `prefix` are added.
+/// `prefix` selects which are added: `h` for the server (host), or `a` for accounts.
 ///
 /// The server's capabilities hash omits these features, so that it does not depend on which
 /// components are connected.

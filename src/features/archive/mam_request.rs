@@ -22,12 +22,11 @@ const IDS_MAX: usize = PAGE_MAX;
 /// Maximum total number of addresses in the `always` and `never` lists of an account's preferences.
 /// More are refused with `resource-constraint`.
 ///
-/// A client sends the complete lists with every change, so the limit has two constraints:
-/// - It must be high enough for lists imported from another server, or the client could not change
-///   them. On the other server, the lists also had to fit into one stanza (256 KiB by default). So
-///   they rarely exceed this limit.
-/// - It must be below the maximum number of elements in a stanza (`Limits::client`). The server
-///   closes the stream if a stanza has more.
+/// A client sends the complete lists in one stanza with every change. So the limit must be:
+/// - high enough for lists imported from another server, or the client could not change them. Those
+///   lists came in one stanza too, and 256 KiB (the default) rarely holds more addresses;
+/// - below the maximum number of elements in a stanza (`Limits::client`). The server closes the
+///   stream if a stanza has more.
 const ADDRESSES_MAX: usize = 8_000;
 
 /// A parsed archive query.
@@ -46,7 +45,7 @@ pub struct MamQuery {
 /// # Errors
 ///
 /// - `bad-request` if the query is malformed, or names too many ids.
-/// - `item-not-found` if an id cannot be in any archive.
+/// - `item-not-found` if an id does not have the format of this server's archive ids.
 /// - `feature-not-implemented` for an unknown form field, or for paging by `<index/>`.
 pub fn parse_query(element: &Element) -> Result<MamQuery, StanzaError> {
     let mut query = ArchiveQuery { max: PAGE_DEFAULT, ..ArchiveQuery::default() };

@@ -75,9 +75,9 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// [`ExpiryClock`] checks the system clock.
 const GARBAGE_INTERVAL: Duration = Duration::from_secs(3_600);
 
-/// Largest tolerated forward jump of the system clock, measured against the monotonic clock between
-/// two checks. After a larger jump, the system clock is assumed to have been changed and is not
-/// trusted.
+/// Largest tolerated forward jump of the system clock within an hour, measured against the
+/// monotonic clock. After a larger jump, `ExpiryClock` stops, so that a wrong time does not make
+/// records expire.
 const CLOCK_LEAP_MAX: Duration = Duration::from_secs(60);
 
 /// How far the newest record may be ahead of the clock when the log is opened, in microseconds.
@@ -87,8 +87,8 @@ const CLOCK_LEAP_MAX: Duration = Duration::from_secs(60);
 /// be wrong, and does not affect new positions.
 const CLOCK_BACK_MICROS_MAX: u64 = 86_400_000_000;
 
-/// Time for which new messages still go to the durable table after an old node is lost. An old node
-/// runs a version of the server that has no archive log.
+/// How long new messages still go to the durable table after the loss of a node whose version has
+/// no archive log.
 ///
 /// That node may return with the same version, and could then read only the durable table. The
 /// period ends at once if the node returns upgraded. This is an unmeasured default, chosen to be
@@ -154,9 +154,9 @@ pub trait RetentionPolicy: Send + Sync {
     /// may discard records with smaller ids.
     ///
     /// This is a cheaper variant of [`Self::first_kept`], because maintenance asks about many
-    /// owners. It reads from the disk only if a deletion in this archive is already known. It can
-    /// therefore miss a deletion and return a smaller id. The deleted records then stay on the disk
-    /// for longer.
+    /// owners. It checks the disk only for owners that have a deletion in this node's cache. For
+    /// other owners it can miss a deletion, and the deleted records then stay on the disk for
+    /// longer.
     fn first_stored(&self, owner: &str) -> RecordId;
 }
 
@@ -208,11 +208,12 @@ struct ExpiryClock {
     checked_at: Instant,
     /// The time of the system clock at `checked_at`, in microseconds since 1970.
     time: u64,
-    /// The time against which expiry is measured, in microseconds since 1970.
+    /// The time against which expiry is measured, in microseconds since 1970. It is 0 at first, so
+    /// nothing expires.
     ///
-    /// The system clock is read once an hour. A reading is stored here only an hour later, and only
-    /// if the clock has not jumped forward in that hour. A clock that is briefly wrong therefore
-    /// deletes no messages. Until a reading is stored, this field is 0 and nothing expires.
+    /// The system clock is read once an hour, and this field gets the smaller of the last two
+    /// readings. A single reading that is too far ahead therefore deletes no messages. If the clock
+    /// has jumped forward between the readings, the field stays unchanged.
     trusted_time: u64,
 }
 
@@ -283,9 +284,8 @@ impl ExpiryClock {
         Self { checked_at: now, time, trusted_time: 0 }
     }
 
-    /// Checks the system clock, at most once an hour. A reading is trusted only at the next check,
-    /// and only if the clock has not jumped forward in between. The trusted reading is stored in
-    /// `trusted_time`.
+    /// Takes a reading of the system clock, at most once an hour. Sets `trusted_time` to the
+    /// smaller of the last two readings, unless the clock has jumped forward between them.
     ///
     /// Must be called regularly. `time` is the current system time, in microseconds since 1970.
     fn update(&mut self, now: Instant, time: u64) {
@@ -824,8 +824,8 @@ impl ReplicatedLog {
         }
     }
 
-    /// Writes the records of all writes in `batch` to the disk, with a single sync. Then reports
-    /// the result to the state machine, once for each write.
+    /// Appends all records in `batch` to the log, with a single sync. Then reports the result to
+    /// the state machine, once for each entry of `batch`.
     fn write_batch(&self, batch: Vec<QueuedWrite>) {
         let (mut records, mut received) = (Vec::new(), ReceivedRecords::new());
         let (mut writes, mut flushed, mut bytes) = (Vec::new(), Vec::new(), 0);

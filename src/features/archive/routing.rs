@@ -35,9 +35,9 @@ use crate::xmpp::error::StanzaCondition;
 use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum number of resent messages that wait per account, while this node checks whether they are
-/// already archived. Further messages are refused. This is an unmeasured default, chosen to exceed
-/// the number of messages in flight to one archive when a node is lost.
+/// Limit for one account's queue of resent messages. They wait there while this node checks whether
+/// they are already archived. Further messages are refused. This is an unmeasured default, chosen
+/// to exceed the number of messages in flight to one archive when a node is lost.
 const ARCHIVE_RETRIES_MAX: usize = 10_000;
 
 /// Maximum time that a message is held back after its account's home node has changed. The wait
@@ -65,16 +65,15 @@ impl ArchiveParty {
 }
 
 /// Routes messages to the archives of accounts. It tracks the messages that are on their way to
-/// home nodes, and queues the resent messages that this node has received.
+/// home nodes, and checks whether resent messages are already archived.
 #[derive(Debug)]
 pub(super) struct ArchiveRouter {
     this: Weak<Self>,
-    /// Keeps each account's messages in order when its home node changes. It records the node to
-    /// which the account's messages are in flight.
+    /// For each account, the node to which its messages are in flight. Keeps the messages in order
+    /// when the account's home node changes.
     ///
-    /// After a change, new messages are held back until the earlier ones have reached the former
-    /// home node. If that node has died, they are held back until the earlier ones have been resent
-    /// to the new home node.
+    /// After a change, new messages wait until the earlier messages have reached the former home
+    /// node. If that node has died, the earlier messages are first resent to the new home node.
     transfers: Arc<FlowOrder<BareJid, NodeId>>,
     /// For each account, the resent messages that this node has received. They wait here until this
     /// node checks whether they are already archived.
@@ -252,8 +251,9 @@ impl ArchiveRouter {
     /// Handles a message that cannot be archived because a queue is full. The outcome depends on
     /// whose archive it is (`party`):
     /// - `Recipient`: the message is not delivered, and its sender gets an error.
-    /// - `Sender`, or `RoomReader` (an occupant of a chat room): that archive lacks the message,
-    ///   but delivery is not affected.
+    /// - `Sender`: the message is delivered, but is missing from the sender's archive.
+    /// - `RoomReader`: a chat room has delivered the message to a user, but it is missing from that
+    ///   user's own archive.
     fn refuse_archive(
         &self,
         router: &Router,
@@ -363,7 +363,7 @@ impl ArchiveRouter {
     /// Adds a message to the archive of `party`, and then delivers it as follows:
     /// - `Recipient`: the message goes to the recipient.
     /// - `Sender`: copies go to the sender's other sessions.
-    /// - `RoomReader`: the message is from a chat room, and is only archived here.
+    /// - `RoomReader`: nothing is sent, because a chat room has already delivered the message.
     ///
     /// For a message that is already archived, the caller passes the archive id as `known`. The
     /// message is then not added again.

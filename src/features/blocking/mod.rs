@@ -274,14 +274,12 @@ fn pushes(modules: &Modules, account: &BareJid, change: &Element) -> Vec<Effect>
     interested.filter_map(push).collect()
 }
 
-/// Returns the contacts that are blocked by the longer list (`more`) but not by the shorter list
-/// (`less`).
+/// Returns the addresses that a change of the block list blocks or unblocks, each with the contact
+/// that it belongs to. An address is the contact's bare JID, or a full JID if only some of the
+/// contact's resources are affected.
 ///
-/// The two lists differ by the addresses in `changed`. When addresses are blocked, `more` is the
-/// new list. When they are unblocked, `more` is the old list.
-///
-/// Each entry of the result is a contact and the affected address, normally the contact's bare JID.
-/// If only some full JIDs of a contact are affected, there is one entry for each of those JIDs.
+/// `more` is the block list with the addresses in `changed`, and `less` is the list without them.
+/// So `more` is the new list when blocking, and the old list when unblocking.
 fn newly_covered(
     modules: &Modules,
     account: &BareJid,

@@ -44,9 +44,8 @@ use crate::xmpp::jid::{BareJid, Domain};
 /// First part of an invitation's key in the settings table; the invitation's id follows.
 const NAME: &str = "invitations";
 
-/// Limit for the number of invitations in the cluster. At this limit, users cannot create more. For
-/// operators, the limit is twice as high. All invitations are cached in memory, which takes about 3
-/// MB (not measured).
+/// Number of invitations in the cluster at which users cannot create more. Operators can go on to
+/// twice as many. All invitations are cached in memory; 10,000 take about 3 MB (not measured).
 const INVITATIONS_MAX: usize = 10_000;
 
 /// Maximum lifetime of an invitation.
@@ -56,10 +55,10 @@ pub const LIFETIME_MAX: Duration = Duration::from_secs(366 * 86_400);
 /// This is an unmeasured default.
 const EXPIRED_RETENTION_SECONDS: u64 = 7 * 86_400;
 
-/// How long a client may repeat a registration, counted from its first use of the invitation.
+/// How long a client may repeat a registration with an invitation that it has already used. The
+/// time counts from the first use, and is an unmeasured default.
 ///
-/// If the client's node is killed during the registration, the client gets no result and tries
-/// again with the same invitation. This is an unmeasured default.
+/// A client has to try again if its node is killed during the registration.
 const REPEATABLE_SECONDS: u64 = 3_600;
 
 /// Assumed maximum clock difference between two nodes, in seconds.
@@ -265,8 +264,8 @@ impl Invites {
 
     /// Returns whether registration currently accepts or requires an invitation.
     ///
-    /// - `Off`: no invitation can create an account. Either the configuration forbids it, or no
-    ///   unexpired invitation allows it. Registration without an invitation may still be open.
+    /// - `Off`: invitations for new accounts are turned off, or no unexpired one exists.
+    ///   Registration without an invitation may still be open.
     /// - `Optional`: people can register with or without an invitation.
     /// - `Required`: people can register only with an invitation.
     pub fn registration_mode(&self) -> InvitationRequirement {
@@ -279,9 +278,9 @@ impl Invites {
         }
     }
 
-    /// Returns the rules for the names and passwords of new accounts. Returns `None` if
-    /// registration is impossible even with an invitation. Pass the result of
-    /// [`Self::registration_mode`] as `invitations`.
+    /// Returns the rules for the names and passwords of new accounts, or `None` if registration is
+    /// impossible even with an invitation. `invitations` says whether registration accepts
+    /// invitations, and comes from [`Self::registration_mode`].
     pub fn rules(&self, invitations: InvitationRequirement) -> Option<RegistrationRules> {
         let is_possible = self.policy.is_open || invitations != InvitationRequirement::Off;
         is_possible.then(|| self.policy.rules.clone())

@@ -40,12 +40,11 @@ use crate::xmpp::jid::BareJid;
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Age in seconds at which an invited user's unfinished registration counts as abandoned. The
-/// maintenance task then finishes it. A registration stays unfinished if the node that began it was
+/// maintenance task then tries to complete it. A registration stays unfinished if its node was
 /// killed, or could not reach the home node of the new account.
 ///
-/// The constant has a second use, for invitations to become the inviter's contact. The invited user
-/// sends a subscription request, which the server approves automatically. For this long afterwards,
-/// the server also approves a repetition of the request. Later, the inviter has to approve it.
+/// The same time limits the automatic approval of subscription requests. For this long after using
+/// an invitation, the invited user may repeat the request. Later, the inviter has to approve it.
 const ABANDONED_SECONDS: u64 = 60;
 
 /// Maximum number of expired rows (invitations, their uses, or registrations) that are removed in
@@ -440,9 +439,10 @@ impl Invites {
     /// `contact` has sent the request to `account`, and has included `token`. The token must belong
     /// to an invitation from `account` that has `adds_contact` set. A further condition depends on
     /// the invitation's purpose:
-    /// - `Contact`: the invitation must still be usable, or `contact` must have just used it. This
-    ///   call records the use.
-    /// - `Account`: `contact` must be the account that was just registered with the invitation.
+    /// - `Contact`: the invitation is unused, and this call uses it up. Or `contact` has used it
+    ///   within the last `ABANDONED_SECONDS`.
+    /// - `Account`: `contact` was registered with the invitation within the last
+    ///   `ABANDONED_SECONDS`, or that registration is still unfinished.
     pub async fn approves_subscription(
         &self,
         token: &str,
@@ -580,16 +580,15 @@ impl Invites {
         BareJid::parse(account).is_ok_and(|account| self.accounts.exists(&account).unwrap_or(true))
     }
 
-    /// Whether the user appears to have changed the password while the registration `used` was
-    /// unfinished.
+    /// Whether an unfinished registration (`used`) appears to have created its account, whose
+    /// password has changed since.
     ///
-    /// A registration can be interrupted after it has created the account. The user can then log in
-    /// and change the password, so the account no longer has the credentials in `used`. Without
-    /// this check, the resumed registration would fail with "username taken".
+    /// A registration can be interrupted after it has created the account, and the user can then
+    /// change the password. Without this check, the resumed registration would find other
+    /// credentials and fail with "username taken".
     ///
-    /// The check relies on the account's creation time. An account that was created after the
-    /// registration began is assumed to belong to this user. An older account belongs to another
-    /// person, so the result is `false`.
+    /// The account is assumed to be this user's only if it was created after the registration
+    /// began.
     fn has_new_password(&self, used: &InvitationUse) -> Result<bool, StoreError> {
         let (Some(credentials), Ok(account)) = (&used.credentials, BareJid::parse(&used.used_by))
         else {

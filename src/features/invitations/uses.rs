@@ -30,8 +30,8 @@ use crate::xmpp::jid::BareJid;
 pub(super) const NAME: &str = "uses of invitations";
 
 /// Maximum number of void uses ([`Progress::Void`]) of an invitation. At this limit, the invitation
-/// is refused. For a reusable invitation, the limit applies to each account separately. This is an
-/// unmeasured default, chosen to be far more than would happen by accident.
+/// is refused. For a reusable invitation, the uses are counted separately for each requested
+/// username. This is an unmeasured default, chosen to be far more than would happen by accident.
 const FAILED_USES_MAX: u8 = 16;
 
 /// Progress of one use of an invitation.
@@ -114,13 +114,12 @@ impl Invites {
     /// Claims an invitation for an account (`by`), and stores the use. A single-use invitation is
     /// refused if another account has already used it.
     ///
-    /// For a registration, `by` is the new account. Its `credentials` are stored until the account
-    /// exists. Pass `None` if `by` is an existing account that only becomes a contact of the
-    /// inviter.
+    /// For a registration, `by` is the new account, and `credentials` are stored with the use until
+    /// that account exists. `credentials` is `None` if `by` already exists and only becomes a
+    /// contact of the inviter.
     ///
     /// # Errors
-    /// [`ChangeError`]: it is unknown whether the invitation was used. The same account may try
-    /// again.
+    /// [`ChangeError`]: this use may or may not have been stored. The same account may try again.
     pub(super) async fn claim(
         &self,
         (invitation, token): (&Invitation, &InvitationToken),

@@ -266,8 +266,8 @@ impl RoomHandler<'_> {
         }
     }
 
-    /// Answers one `<item/>` of a request for a list. Returns the occupants that have the item's
-    /// role, or the accounts that have its affiliation. Fails if the sender may not see the list.
+    /// Lists the occupants with the role, or the accounts with the affiliation, that one `<item/>`
+    /// of an admin query asks for. Fails if the sender may not see them.
     fn list_items(&self, item: &Element) -> Result<Vec<Element>, StanzaError> {
         let own = self.state.affiliation(&self.account());
         let requester = self.state.occupant_by_jid(&self.from);

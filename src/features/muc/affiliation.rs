@@ -54,9 +54,9 @@ impl Role {
     /// Returns an occupant's new role after a change of its affiliation. `self` is the current
     /// role, `from` the old affiliation and `to` the new one.
     ///
-    /// The occupant normally gets the initial role of the new affiliation. But it keeps a higher
-    /// role unless the affiliation was lowered: for example, a moderator without an affiliation
-    /// remains a moderator after becoming a member.
+    /// If the affiliation was lowered, the result is the initial role of the new affiliation.
+    /// Otherwise it is the higher of that role and the current role. For example, a moderator
+    /// without an affiliation remains a moderator after becoming a member.
     pub fn after_affiliation_change(
         self,
         from: Affiliation,
@@ -69,9 +69,9 @@ impl Role {
 }
 
 /// Whether a moderator may kick an occupant, or revoke the occupant's voice or moderator role
-/// (§8.2, §8.4, §9.7). `actor` is the moderator's affiliation, and `other` is the occupant's.
+/// (§8.2, §8.4, §9.7). `actor` is the moderator's affiliation, and `other` is the target's.
 ///
-/// Only an owner may do this to an admin or owner. For any other occupant, `actor` must be at least
+/// If the target is an admin or owner, `actor` must be `Owner`. Otherwise `actor` must be at least
 /// as high as `other`.
 pub fn may_demote(actor: Affiliation, other: Affiliation) -> bool {
     match other {

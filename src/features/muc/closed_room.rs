@@ -54,8 +54,8 @@ impl ClosedRoom {
         [empty_row, closed].concat()
     }
 
-    /// Decodes the record in a row of the table of rooms; `None` if the row has none, or if the
-    /// record has expired. `now` is in seconds since 1970.
+    /// Reads the record of a closed room from the room's stored row. Returns `None` if the room is
+    /// not closed, or if the record has expired. `now` is in seconds since 1970.
     pub fn decode(stored: &[u8], now: u64) -> Option<Self> {
         let (room, rest) = postcard::take_from_bytes::<StoredRoom>(stored).ok()?;
         let (closed, _) = postcard::take_from_bytes::<Self>(rest).ok()?;

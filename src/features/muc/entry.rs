@@ -35,12 +35,12 @@ const ID_DIGITS: usize = 32;
 /// [`RoomHandler::send_presence`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SelfPresence {
-    /// One of the occupant's sessions is entering the room. Only the occupant's other sessions get
-    /// the presence from `send_presence`. The entering session gets it as part of
+    /// One of the occupant's sessions is entering the room. `send_presence` sends the occupant's
+    /// own presence only to the other sessions. The entering session gets that presence in
     /// [`RoomOutput::Welcome`].
     InWelcome,
-    /// All of the occupant's sessions get the presence from `send_presence`. Used when no session
-    /// is entering the room.
+    /// `send_presence` sends the occupant's own presence to all of the occupant's sessions. Used
+    /// when no session is entering the room.
     Separate,
 }
 

@@ -80,7 +80,7 @@ impl RoomHandler<'_> {
     /// Handles a presence probe, by which a cluster node asks whether one of its sessions is still
     /// in the room.
     ///
-    /// If the session is in the room, the room records its current node and session number, and
+    /// If the session is in the room, the room records the session's current node and number, and
     /// sends no answer. Otherwise the room tells the session that it is not an occupant.
     pub(super) fn handle_probe(&mut self) {
         // senders without a session in this cluster get no answer: it would reveal who is in the

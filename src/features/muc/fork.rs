@@ -16,22 +16,21 @@ use crate::features::muc::sizes::{ENTRY_BYTES, affiliation_bytes};
 use crate::features::muc::step::RoomChange;
 use crate::xmpp::jid::BareJid;
 
-/// Maximum total size of the affiliations in a fork, in bytes. A fork stores the previous value of
-/// each affiliation that has changed. The limit is enough even if nearly all affiliations of a full
-/// room change.
+/// Maximum total size of the affiliations in a fork, in bytes. A fork grows with each affiliation
+/// that changes, because it saves the former value. The limit is enough even if a room has as many
+/// affiliations as allowed, and nearly all change.
 ///
-/// A fork that exceeds the limit discards everything that it has saved of the room's state:
-/// affiliations, settings and subject. The merge then uses the fork from the other side of the
-/// split.
+/// A fork that exceeds the limit discards all its saved values: affiliations, settings and subject.
+/// The merge then uses the fork from the other side of the split.
 ///
-/// If both forks have exceeded the limit, the node that merges the copies keeps its own settings,
-/// affiliations and subject. For a persistent room, that node still picks up the other side's
-/// changes from the room's row on disk.
+/// If both forks have exceeded the limit, the merging node's values win in a temporary room. A
+/// persistent room also gets the other side's changes, from the room's row on disk.
 const AFFILIATION_BYTES_MAX: usize = MERGED_ROW_BYTES_MAX;
 
-/// A byte that precedes an encoded [`Fork`] to mark it as incomplete: the fork has exceeded
-/// `AFFILIATION_BYTES_MAX` and forgotten the room's former state. Older server versions fail to
-/// decode such a fork, and merge nothing.
+/// A byte that precedes an encoded [`Fork`] to mark it as incomplete. An incomplete fork has
+/// discarded the room's former state, because too many affiliations have changed
+/// (`AFFILIATION_BYTES_MAX`). Older versions of the server fail to decode it. That is harmless,
+/// because an incomplete fork has nothing to merge.
 ///
 /// A complete fork cannot start with this byte. It starts with the length of a node name, which is
 /// at most 63.
@@ -84,16 +83,16 @@ pub(super) struct PreviousValues {
     is_incomplete: bool,
 }
 
-/// The approximate number of bytes that a fork needs to remember one affiliation. `before` is the
-/// affiliation that `account` had at the time of the fork, or `None` if it had none.
+/// The approximate size, in bytes, of one saved affiliation in a fork. `before` is the affiliation
+/// that `account` had at the time of the fork, or `None` if it had none.
 fn previous_bytes(account: &BareJid, before: Option<&AffiliationEntry>) -> usize {
     let without_entry = || account.as_str().len() + ENTRY_BYTES;
     before.map_or_else(without_entry, |before| affiliation_bytes(account, before))
 }
 
 impl PreviousValues {
-    /// Reconstructs the former state of a room from its `current` state. Returns `None` if too many
-    /// affiliations have changed for the former values to be remembered.
+    /// Reconstructs the room's state at the time of the fork from its `current` state. Returns
+    /// `None` if so many affiliations have changed that the former values were discarded.
     pub(super) fn restore(&self, current: &StoredRoom) -> Option<StoredRoom> {
         if self.is_incomplete {
             return None;

@@ -66,12 +66,12 @@ pub(super) fn merge_changes(
     changes
 }
 
-/// Builds a made-up previous row ([`RoomStep::row_before`]) for writing the room `merged` after a
-/// network split. `ours` and `theirs` are the rows of the two sides.
+/// Builds a fake previous row ([`RoomStep::row_before`]) that forces the result of a merge to be
+/// written. `merged` is that result. `ours` and `theirs` are the rows of the two sides of the
+/// network split.
 ///
-/// A write stores only the fields that differ from the previous row. But every field in which
-/// `ours` or `theirs` differs from `merged` must be overwritten. The function therefore makes the
-/// returned row differ from `merged` in all those fields.
+/// A write stores only the fields that differ from the previous row. So the fake row differs from
+/// `merged` in every field in which `ours` or `theirs` does.
 pub(super) fn row_to_overwrite(
     merged: &StoredRoom,
     ours: &StoredRoom,
@@ -138,9 +138,8 @@ pub fn merge_row(
     rewrite_if_different(state, step, row)
 }
 
-/// Turns a temporary room into the persistent room that is stored in `row`. This is needed if,
-/// while the temporary room was in use, a persistent room with the same address was imported or was
-/// created on another node.
+/// Turns a temporary room into the persistent room that is stored in `row`. While a temporary room
+/// is in use, an import or another node can create a persistent room at the same address.
 pub fn become_stored_room(state: &mut RoomState, row: &StoredRoom, dedup_id: DedupId) -> RoomStep {
     let was_persistent = state.stored.settings.is_persistent;
     let mut step = RoomStep { dedup_id, ..RoomStep::default() };

@@ -20,9 +20,9 @@ use crate::xmpp::kind::{IqType, Kind};
 use crate::xmpp::namespaces::{CLIENT, DATA, MUC_OWNER, MUC_USER};
 
 impl RoomState {
-    /// Closes the room: removes all occupants and clears the flag `is_persistent`. An empty room
-    /// without that flag no longer exists. `destroy` is the element that tells the occupants why
-    /// the room is closed and which room replaces it.
+    /// Closes (destroys) the room. It removes all occupants and clears `is_persistent`, so the room
+    /// ceases to exist. `destroy` is the element that tells the occupants why the room is closed
+    /// and which room replaces it.
     ///
     /// Returns the notification for the occupants, or `None` if the room was empty. Also returns
     /// the list of changes, which have already been applied to `self`.

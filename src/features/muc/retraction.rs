@@ -166,9 +166,9 @@ impl RoomHandler<'_> {
     /// Replaces the history message that has this id with its tombstone. Returns `false` if the
     /// history has no such message.
     ///
-    /// Nodes of older versions cannot edit a message in the history. They can only remove the
-    /// oldest messages and append new ones. So the whole history is rotated once: each message is
-    /// removed and appended again, and the retracted one is appended as a tombstone.
+    /// The node with the room's backup copy must apply the same changes, and may run an older
+    /// version of the server. Those versions can only remove the oldest messages and append new
+    /// ones. So each message is removed and appended again, the retracted one as a tombstone.
     fn retract_from_history(&mut self, id: &str, retracted: &Element) -> bool {
         let room = self.state.jid.clone();
         let is_requested = |past: &HistoryMessage| has_stanza_id(&past.message, &room, id);

@@ -93,8 +93,8 @@ impl StoredRoom {
     }
 
     /// Parses a persistent room from a server's XML export, which contains the configuration form,
-    /// the affiliations and the subject. The second return value says whether the owner has turned
-    /// the archive on or off. It is `None` if the form has no field for archiving.
+    /// the affiliations and the subject. The second return value is the form's archive setting
+    /// (`true` for on), or `None` if the form has no such field.
     ///
     /// # Errors
     /// The error that an owner would get on submitting the exported form.
@@ -137,8 +137,8 @@ impl StoredRoom {
     /// Whether the two rooms share an owner, or both have no owner.
     ///
     /// An imported room may have the address of an existing room. The import treats them as the
-    /// same room only if this check passes. Otherwise the owner of one room could read the archive
-    /// of the other.
+    /// same room only if this check passes. Without the check, the owner of one room could read the
+    /// archive of the other.
     pub fn has_common_owner(&self, other: &Self) -> bool {
         let is_owner = |account: &BareJid| self.owners().any(|owner| owner == account);
         let is_without_owner = |room: &Self| room.owners().next().is_none();

@@ -59,9 +59,9 @@ pub(super) const WANTED_OWNERS: usize = 256;
 /// Maximum number of records that are read from the log at a time.
 const READ_RECORDS: usize = 256;
 
-/// Number of records in the first read of a range, when a node builds an answer. The number is
-/// small because a few large records may already fill the answer. It doubles with each further
-/// read, up to `READ_RECORDS`.
+/// Number of records in the first disk read of a range, when a node builds an answer. It is small
+/// because a few large records may fill the answer. Each further read takes twice as many records,
+/// up to `READ_RECORDS`.
 const FIRST_RECORDS: usize = 4;
 
 /// Number of ranges that get a digest of their own in a request for missing records.
@@ -77,11 +77,10 @@ pub const STORED: Bytes = Bytes::new();
 /// The answer to [`LogRequest::Store`] if the records could not be stored.
 pub const NOT_STORED: Bytes = Bytes::from_static(b"not stored");
 
-/// The empty answer that a node sends if it cannot serve a request or has nothing to report. It
-/// saves the requesting node from waiting for a timeout.
+/// The empty answer, which saves the requesting node from waiting for a timeout. A node sends it if
+/// it cannot serve a request or has nothing to report.
 ///
-/// It must not be sent for [`LogRequest::Store`], because [`STORED`] is empty too. For all other
-/// requests, it cannot be mistaken for a result.
+/// Never send it for [`LogRequest::Store`]: there, an empty answer means success ([`STORED`]).
 pub const NO_ANSWER: Bytes = Bytes::new();
 
 /// A request to another node.
@@ -121,9 +120,8 @@ pub struct ExportRequest {
     pub owner: Box<str>,
     /// The first wanted id in the archive of `owner`.
     pub from: RecordId,
-    /// A share whose archives are sent after the archive of `owner`. They are sent in the order of
-    /// their owners' names, beginning after the name in `owner`. If this field is `None`, only the
-    /// archive of `owner` is sent.
+    /// The share to continue with, or `None` to send only the archive of `owner`. The answer
+    /// continues with the share's archives whose owners sort after `owner`, in that order.
     pub share: Option<ArchiveShare>,
 }
 
@@ -142,9 +140,8 @@ pub struct ExportedRecords {
 pub struct CountRequest {
     /// The share whose archives are searched for old records.
     pub share: ArchiveShare,
-    /// The name of the first owner whose old records are counted. The answering node goes through
-    /// the owners in the order of their names. If the name is empty, counting starts at the
-    /// beginning.
+    /// The name of the owner at which counting starts. Owners are visited in the order of their
+    /// names, so an empty name includes all owners.
     pub first: Box<str>,
     /// The first id that is not old.
     pub before: RecordId,

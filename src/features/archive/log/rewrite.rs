@@ -33,8 +33,8 @@ pub(super) struct JournalStream {
     /// several times as long. If the file could not be read in one piece, this is `None` and each
     /// record is read separately.
     content: Option<Bytes>,
-    /// The owners that still have records to be read, in reverse order: the last one is read next.
-    /// Each comes with the id of its next record.
+    /// The owners that have unread records, each with the id of its next record. The list is sorted
+    /// backwards, so the owner at its end is read next.
     owners: Vec<(Box<str>, RecordId)>,
     has_damage: bool,
 }

@@ -309,11 +309,11 @@ impl SegmentFile {
         Ok(garbage_bytes as f64 / self.bytes.max(1) as f64)
     }
 
-    /// Calls `on_part` for each part in ascending order, until `on_part` returns `false`.
+    /// Calls `on_part` for the parts from the record (`owner`, `from`) onwards, until `on_part`
+    /// returns `false`.
     ///
-    /// `owner` and `from` name the first record that the caller needs. The scan includes all parts
-    /// of the index frame that covers this record. `on_part` must therefore skip the parts that
-    /// come before the record.
+    /// The scan starts at the beginning of an index frame, so `on_part` may first get some earlier
+    /// parts. It must skip those.
     fn visit_parts(
         &self,
         owner: &str,

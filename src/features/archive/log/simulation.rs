@@ -327,8 +327,8 @@ impl ArchiveRun {
         }
     }
 
-    /// Applies one random change while the other machines keep running. It removes a machine, wipes
-    /// a machine's disk, deletes some of a machine's records, or adds a new machine.
+    /// Changes the running cluster in one random way: removes a machine, wipes its disk, deletes
+    /// some of its records, or adds a new machine.
     fn replace_or_damage(&mut self) {
         let live: Vec<usize> =
             (0..self.machines.len()).filter(|machine| !self.machines[*machine].is_gone).collect();

@@ -58,29 +58,25 @@ const JOURNAL_MEMORY_MICROS: u64 = 30_000_000;
 /// in-memory index, which takes about 32 bytes per record.
 const JOURNAL_RECORDS_MAX: usize = 500_000;
 
-/// Number of full journals that may wait to be rewritten before writers are slowed down. Without a
-/// limit, the indexes of these journals could fill the memory.
-///
-/// Journals are counted by their records: every [`JOURNAL_RECORDS_MAX`] records count as one full
-/// journal. Before each batch, a writer pauses for one [`CATCH_UP_PAUSE`] per journal over the
-/// limit.
+/// Limit for the backlog of journals that wait to be rewritten, in units of [`JOURNAL_RECORDS_MAX`]
+/// records. Above the limit, writers are slowed down ([`CATCH_UP_PAUSE`]). Otherwise the indexes of
+/// the journals could fill the memory.
 const FULL_JOURNALS_MAX: usize = 5;
 
-/// Unit of the pause that slows writers down while too many full journals wait to be rewritten.
-/// Before each batch, a writer pauses for this time multiplied by the number of journals above
-/// [`FULL_JOURNALS_MAX`].
+/// Pause of a writer before each batch, if the backlog is one journal over [`FULL_JOURNALS_MAX`].
+/// Each further journal adds the same pause again.
 ///
-/// This is an unmeasured default. With batches of 8 MiB, a pause of one unit limits writes to 80
-/// MiB a second.
+/// This is an unmeasured default. With batches of 8 MiB, one pause limits writes to 80 MiB a
+/// second.
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(100);
 
 /// Maximum pause of a writer before a batch. Writers pause so that the rewriting of full journals
 /// can keep up. With a longer pause, writes would be so slow that the disk would count as failing.
 const CATCH_UP_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Number of segments at which the segments of the current time span are merged (see
-/// `partition_micros`). A smaller number would rewrite records more often. A larger number would
-/// make reads search more files.
+/// Threshold for merging the segments of the current time span: they are merged when there are this
+/// many. A smaller number would rewrite records more often. A larger number would make reads search
+/// more files.
 const MERGED_SEGMENTS: usize = 16;
 
 /// Threshold for merging the segments of a past time span. They are merged when there are at least
@@ -107,8 +103,8 @@ const GARBAGE_SHARE_MAX: f64 = 0.5;
 /// records.
 const READ_RECORDS: usize = 256;
 
-/// Maximum number of [`Epoch`]s that the log remembers. If another node asks what has changed since
-/// a position in a forgotten epoch, all archives are reported as changed.
+/// Maximum number of [`Epoch`]s that the log remembers. Other nodes ask which archives have changed
+/// since some point in an epoch. If that epoch is forgotten, the log reports all archives.
 const EPOCHS_MAX: usize = 1_024;
 
 /// Disk space that must remain free when files are rewritten, in bytes. This is an unmeasured
@@ -186,11 +182,11 @@ struct MarksState {
 enum LossState {
     #[default]
     None,
-    /// Records were lost or are about to be lost, and the module `replication` has not been told
-    /// yet. No marks are saved in this state.
+    /// Damage has destroyed records, and the module `replication` has not been told yet. Its marks
+    /// still claim that this node has those records, so no marks are saved.
     Unreported,
-    /// The module `replication` has been told that records were lost. The next marks that are saved
-    /// take the loss into account. The file that records the loss ([`LOSS_FILE`]) is deleted then.
+    /// The module `replication` has been told of the loss, so its new marks no longer claim the
+    /// lost records. [`LOSS_FILE`] is deleted as soon as new marks are saved.
     Reported,
 }
 
@@ -551,8 +547,9 @@ impl ArchiveLog {
     }
 
     /// Saves a version of the marks to the disk. `number` is the sequence number of that version.
-    /// Does nothing if a later version has been saved, or if `marks` were made before a loss of
-    /// records.
+    ///
+    /// Does nothing if a later version has been saved. After a loss of records, also does nothing
+    /// until [`Self::accept_marks`] is called, because the old marks still claim the lost records.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -573,16 +570,18 @@ impl ArchiveLog {
     /// Allows marks to be saved again after a loss of records. Call this method after
     /// [`Self::take_loss`] has returned `true` and the old marks have been discarded.
     ///
-    /// The caller gives each version of the marks a sequence number, and `number` is that of the
-    /// first version after the loss. [`Self::save_marks`] still refuses earlier versions, because
-    /// they say that this node has the lost records.
+    /// `number` is the sequence number of the first version of the marks after the loss.
+    /// [`Self::save_marks`] refuses earlier versions, because they wrongly claim that this node has
+    /// the lost records.
     pub fn accept_marks(&self, number: u64) {
         *lock(&self.marks) = MarksState { first_number: number, loss: LossState::Reported };
     }
 
-    /// Creates the file that records a loss of records (`LOSS_FILE`), and stops marks from being
-    /// saved. Must be called before a damaged file is replaced: otherwise the loss would be
-    /// forgotten after a crash.
+    /// Notes on the disk that records are lost (`LOSS_FILE`). Also stops the saving of marks,
+    /// because they still claim those records.
+    ///
+    /// Call this before replacing a damaged file. Otherwise the loss would be forgotten after a
+    /// crash.
     fn begin_loss(&self) -> io::Result<()> {
         lock(&self.marks).loss = LossState::Unreported;
         create_loss_file(&self.folder)
@@ -914,11 +913,11 @@ impl ArchiveLog {
         StoreError { place: Arc::clone(&self.place), reason: error.to_string().into() }
     }
 
-    /// Whether `position` lies in this log's history. Other nodes send a position to ask what has
-    /// changed since then.
+    /// Whether this log knows `position`, a point in its history of writes. Other nodes send a
+    /// position to ask for the changes after that point.
     ///
-    /// The history covers the last `EPOCHS_MAX` epochs, so an older position is unknown. A position
-    /// can also be unknown if this log's files have been replaced by an older copy.
+    /// A position is unknown if it is older than the last `EPOCHS_MAX` epochs. It can also be
+    /// unknown if the log's files were replaced by an older copy.
     fn is_known(&self, position: &StorePosition) -> bool {
         let at = self.epochs.iter().position(|epoch| epoch.id == position.epoch);
         let Some(at) = at else { return false };
@@ -926,11 +925,11 @@ impl ArchiveLog {
         position.journal < next
     }
 
-    /// Splits an owner's records in `range` into smaller ranges that do not overlap, and returns
-    /// the digest of each, sorted by id.
+    /// Splits `range` into smaller ranges that do not overlap. Returns a digest of the owner's
+    /// records for each range, in ascending order.
     ///
-    /// The split follows the files. In a journal, each record is a range of its own. In a segment,
-    /// each block of records is a range. Ranges that would overlap are merged into one.
+    /// Each record in a journal and each block of records in a segment forms one range. Overlapping
+    /// ranges are merged.
     fn disjoint_digests(
         &self,
         owner: &str,
@@ -1088,15 +1087,13 @@ fn partition_start(micros: u64, retention: &Retention<'_>) -> u64 {
     }
 }
 
-/// Chooses segments to merge. Segments qualify if they cover the same time span and have about the
-/// same size. Returns `None` if there are not enough such segments.
+/// Chooses segments to merge: they cover the same time span and have about the same size. Returns
+/// `None` if there are too few.
 ///
-/// A segment's name contains the range of journal numbers that its records came from. The merged
-/// segment gets one range that spans the ranges of all chosen segments.
-///
-/// The chosen segments must therefore be neighbours in the order of their ranges. At the next
-/// start, a skipped segment between them would be mistaken for a leftover of the merge and deleted
-/// (see `SegmentName::is_part_of`).
+/// A segment's name contains the range of journal numbers that its records came from. The chosen
+/// segments must be neighbours in the order of these ranges. Otherwise the merged segment's range
+/// would include a skipped segment. The next start would delete the skipped segment as a leftover
+/// of the merge (see `SegmentName::is_part_of`).
 fn segments_to_merge(segments: &[Arc<SegmentFile>], now: u64) -> Option<Vec<Arc<SegmentFile>>> {
     let mut sorted: Vec<&Arc<SegmentFile>> = segments.iter().collect();
     sorted.sort_unstable_by_key(|segment| segment.name);
@@ -1136,15 +1133,16 @@ fn bytes_of(segments: &[Arc<SegmentFile>]) -> u64 {
     segments.iter().map(|segment| segment.bytes).sum()
 }
 
-/// Deletes redundant files, whose records are all in other files too. A crash can leave such files
+/// Deletes the files whose records are all in other files too. A crash can leave these duplicates
 /// behind. Returns the remaining segments.
 ///
-/// `journals` has the number and the salt of each journal. Deleted journals are removed from this
+/// `journals` has the number and the salt of each journal. Deleted journals are removed from the
 /// list.
 ///
-/// The file names alone show which files are redundant, because maintenance follows two rules. It
-/// rewrites journals in the order of their numbers, and it deletes a journal before it merges that
-/// journal's segments with others.
+/// A segment's name shows which journals its records came from. Comparing names is enough, because
+/// maintenance follows two rules:
+/// - Journals are rewritten in the order of their numbers.
+/// - A journal's segments are merged only after the journal is deleted.
 fn remove_superseded(
     folder: &Path,
     journals: &mut Vec<(u64, u32)>,
@@ -1216,9 +1214,11 @@ fn create_journal(folder: &Path, number: u64) -> io::Result<Arc<JournalFile>> {
 /// Adds an [`Epoch`] for this run of the log to the epochs file, and returns all epochs.
 /// `last_journal` is the highest journal number so far, or 0 if there was no journal.
 ///
-/// If the epochs file is damaged, only the new epoch is returned. If the disk is full, the new
-/// epoch is not saved, but the function succeeds so that the log can still be read. The unsaved
-/// epoch is forgotten at the next start, and other nodes then compare all archives.
+/// If the epochs file is damaged, only the new epoch is returned.
+///
+/// If the disk is full, the epoch is not saved, but the function succeeds so that the log can be
+/// read. After the next start, the log then cannot tell what has changed since that epoch. Other
+/// nodes must compare all archives, not only the changed ones.
 fn begin_epoch(folder: &Path, last_journal: u64) -> io::Result<Vec<Epoch>> {
     let path = folder.join(EPOCHS_FILE);
     let stored = read_state_file(&path)?.unwrap_or_default();

@@ -55,11 +55,11 @@ impl ArchiveStore {
     /// - all rows, if the account was removed and created again;
     /// - the messages from before a room was closed, if the room was created again.
     ///
-    /// In the last two cases, the log may have deleted messages with the same ids. A deletion in
-    /// the log is final, so it would hide the imported messages too.
+    /// In the last two cases, the log may contain removals for the same ids. A removal in the log
+    /// is final, and would hide the imported messages too.
     ///
-    /// Repeating an import does not change the log, and does not restore messages that were deleted
-    /// from it.
+    /// In all other cases, repeating an import changes nothing: messages that were deleted from the
+    /// log stay deleted.
     ///
     /// # Errors
     /// [`ChangeError`]; some of the messages may be stored.

@@ -30,8 +30,9 @@ use crate::store::{DurableTables, Table, key_of};
 /// An id begins with a timestamp, and every timestamp is smaller than this prefix. Marks therefore
 /// sort after all messages of their owner.
 ///
-/// Older server versions know no marks. They do not return a mark as a message, because its key is
-/// too long. But they read a mark's value when they remove old messages: see `mark_value`.
+/// Older versions of the server know no marks. They do not return a mark to clients, because its
+/// key is too long for a message. `mark_value` explains why a mark does not make them delete
+/// messages.
 const MARK_PREFIX: [u8; 8] = [u8::MAX; 8];
 
 /// Number of rows that are read at a time to find the latest mark. A small number is enough,
@@ -44,12 +45,10 @@ pub(super) struct DeletionMarks {
     durable: Arc<DurableTables>,
     /// How long messages are kept, in microseconds.
     kept: u64,
-    /// In-memory copy of the marks: for each owner, the first id to keep. It has the marks found by
-    /// the last scan of the table, and those that this node has written since.
-    ///
-    /// A removed account gets an entry too, once its messages are deleted from the log, so that
-    /// they are not deleted again. Ids begin with a timestamp, and the id in that entry is the time
-    /// of the removal.
+    /// For each owner, the first id to keep, as far as this node knows. The entries come from:
+    /// - the marks that the last scan of the table found, or that this node has written since;
+    /// - removed accounts whose messages are already deleted from the log. Their entry is the first
+    ///   id at the time of the removal, and tells later scans to skip the account.
     known: RwLock<HashMap<Box<str>, RecordId>>,
 }
 
@@ -62,10 +61,9 @@ pub(super) fn mark_key(owner: &str, first_kept: RecordId) -> Vec<u8> {
 /// Encodes the value of a mark's row. `is_room_closed` says whether the messages are deleted
 /// because their chat room was closed.
 ///
-/// The value looks like a message with the sequence number 0, so that older versions of the server
-/// do not empty the archive. Those versions mistake a mark for the archive's newest message. They
-/// trim an archive by removing the messages whose numbers are far below the newest number. No
-/// number is below 0, so they remove nothing.
+/// Older versions of the server mistake a mark for the archive's newest message. They number an
+/// archive's messages, and remove those whose number is far below the newest. So the value looks
+/// like a message with the number 0, which makes them remove nothing.
 pub(super) fn mark_value(is_room_closed: bool) -> Vec<u8> {
     let with = if is_room_closed { "closed" } else { "" }.into();
     ArchiveRecord { number: 0, archived_millis: 0, with, message: Bytes::new() }.encode()
@@ -85,8 +83,8 @@ impl DeletionMarks {
     /// Returns the id of the first message to keep in the log for `owner`. Normally this is the id
     /// in the owner's mark.
     ///
-    /// If the owner is an account that was removed and not created again, no message from before
-    /// the removal is kept. The result may then be greater than the id in the mark.
+    /// For a removed account, the result also excludes all messages from before the removal. If the
+    /// account is created again, readers filter out those messages themselves.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -105,8 +103,9 @@ impl DeletionMarks {
         Ok(self.latest(owner)?.map_or(RecordId::MIN, |(first_kept, _)| first_kept))
     }
 
-    /// Returns the id in the latest mark of `room`, if that mark was written because the room was
-    /// closed. Otherwise returns [`RecordId::MIN`].
+    /// Returns the first id after the messages that were deleted when `room` was closed
+    /// (destroyed). Returns [`RecordId::MIN`] if the room has no mark, or if the mark that applies
+    /// was written for another reason.
     ///
     /// # Errors
     /// [`StoreError`].

@@ -143,8 +143,8 @@ fn failed(error: JoinError) -> ChangeError {
 }
 
 impl ArchiveStore {
-    /// Looks for late messages among those that replication has copied from other nodes to the
-    /// durable table. `keys`: the row keys of the copied messages.
+    /// Checks messages that other nodes have replicated to the durable table, and queues the late
+    /// ones to be moved. `keys` are the row keys of the messages.
     pub fn note_replicated_messages(&self, keys: &[Vec<u8>]) {
         for key in keys {
             let owner = owner_of(key);
@@ -168,11 +168,11 @@ impl ArchiveStore {
         }
     }
 
-    /// Checks a message that another node has archived. If it is late, or duplicates a message that
-    /// this node has archived, it is queued for [`Self::order_late_messages`].
+    /// Queues a message from another node for [`Self::order_late_messages`], if the message is late
+    /// or a duplicate.
     ///
-    /// Usually the call does nothing, because only the account's current or recent home node has
-    /// the state that the check needs.
+    /// Does nothing unless this node has the end of the archive in memory (`tails`). Normally only
+    /// the account's current or recent home node has it.
     fn note_replicated(&self, owner: &str, id: ArchiveId) {
         let Some(tail) = self.tails.get(owner).map(|tail| Arc::clone(&tail)) else { return };
         let mut tail = lock(&tail);
@@ -223,9 +223,9 @@ impl ArchiveStore {
         Ok(())
     }
 
-    /// Finds all copies of the late or duplicate messages, and plans which copies are moved or
-    /// removed. The search begins `RECENT_MICROS` (ten minutes) before the earliest of these
-    /// messages.
+    /// Finds all copies of the messages in `late` and `copies`, and plans which to move or remove.
+    /// A duplicate can have an earlier position, so the search begins `RECENT_MICROS` (ten minutes)
+    /// before the earliest of these messages.
     fn plan_order(
         &self,
         owner: &BareJid,
@@ -271,8 +271,8 @@ impl ArchiveStore {
         Ok(plan)
     }
 
-    /// Whether a message in the log was imported. Such a message does not count as late, although
-    /// it may come from another node after newer ones.
+    /// Whether a message in the log was imported from another server's export. Imported messages
+    /// keep their old positions, but do not count as late.
     fn is_imported(&self, owner: &BareJid, id: ArchiveId) -> Result<bool, StoreError> {
         let Some(log) = &self.log else { return Ok(false) };
         let id = record_id(id);
@@ -374,15 +374,13 @@ impl ArchiveStore {
         Ok((rows, records))
     }
 
-    /// Whether this node is responsible for moving an account's late messages.
+    /// Whether this node is responsible for moving an account's late messages. `followed_since` is
+    /// the time since which this node has watched the archive for them.
     ///
     /// This node is responsible in two cases:
     /// - It is the account's home node.
-    /// - It is the previous home node, and the current one started after the time `followed_since`.
-    ///   A newly started node cannot tell which messages are late.
-    ///
-    /// `followed_since` is the time since which this node has watched the archive for late
-    /// messages.
+    /// - It is the previous home node, and the current home node's process started after
+    ///   `followed_since`. A newly started node cannot tell which messages are late.
     fn is_ordering_node(&self, account: &BareJid, followed_since: u64) -> bool {
         let (members, key) = (self.durable.cluster().members(), account.as_str().as_bytes());
         let (me, home) = (members.me(), members.home_node(key));

@@ -74,13 +74,12 @@ const TAILS_MAX: usize = 100_000;
 /// written to disk yet, so the [`Tail`] of its archive is not evicted from memory.
 const RECENT_MICROS: u64 = 600_000_000;
 
-/// Maximum number of recently assigned ids that this node remembers per archive
-/// ([`Tail::own_ids`]).
+/// Maximum length of [`Tail::own_ids`], the list of ids that this node has recently assigned in an
+/// archive.
 ///
-/// That list is the only place to find the id of a message that is not on disk yet. So the limit is
-/// chosen to exceed the usual number of unwritten messages of one archive. If the list is full, it
-/// may have dropped the id of an unwritten message, and [`ArchiveStore::recent_ids`] first waits
-/// for pending writes to finish.
+/// Only that list has the ids of messages that are not on disk yet, so the limit exceeds their
+/// usual number. A full list may have dropped some of these ids. [`ArchiveStore::recent_ids`] then
+/// waits for pending writes before it reads the disk.
 const OWN_IDS_MAX: usize = 1_024;
 
 /// Capacity of the cache of [`OwnerSettings`], in items. The cache counts a key and its value as
@@ -88,10 +87,10 @@ const OWN_IDS_MAX: usize = 1_024;
 /// (not measured).
 const CACHED_SETTINGS_MAX: usize = 100_000;
 
-/// Average size allowed per archived message, in bytes. An archive's size limit is this number
-/// times `archive.messages_max`. If an archive exceeds the limit, its oldest messages are removed,
-/// so that a few thousand very large messages cannot fill the disks. This is an unmeasured default,
-/// about ten times the size of a message encrypted for several devices.
+/// Factor for an archive's size limit, in bytes: the limit is this number times
+/// `archive.messages_max`. Above the limit, the oldest messages are removed, so that a few thousand
+/// very large messages cannot fill the disks. This is an unmeasured default, about ten times the
+/// size of a message encrypted for several devices.
 const MESSAGE_BYTES: usize = 16 << 10;
 
 /// Maximum time that a query waits for the archive's latest messages to be written to disk. All
@@ -114,17 +113,17 @@ pub struct ArchiveStore {
     /// Whether this node has log files on its disk but does not use them, because archives are
     /// turned off or opening the log failed.
     ///
-    /// The files may hold messages of any chat room. So when a room is closed, its messages must
-    /// still be marked as deleted (see `deletions`). Otherwise they would reappear the next time
-    /// the log is opened.
+    /// The files may hold messages of any chat room. So destroying a room must write a deletion
+    /// mark (see `deletions`), although no log is in use. Otherwise the room's messages would
+    /// reappear when the log is next opened.
     has_closed_log: bool,
     /// The channel that reports log records received from other nodes. `None` if there is no log,
     /// or after [`Self::start_tasks`] has taken the channel.
     received: Mutex<Option<mpsc::Receiver<ReceivedRecords>>>,
     deletions: Arc<DeletionMarks>,
     late_messages: LateMessages,
-    /// Cache of the settings of accounts and rooms. The cache stores lists, so the settings of each
-    /// account or room are a list with one entry.
+    /// Cache of the settings of accounts and rooms. `AccountRowCache` holds a list for each owner;
+    /// here each list has one entry.
     settings: AccountRowCache<OwnerSettings>,
     contacts: Arc<ContactStore>,
     offline: Arc<OfflineStore>,
@@ -153,15 +152,16 @@ struct OwnerSettings {
 pub struct Tail {
     /// The latest position that this node has assigned or has seen in a replicated message.
     last_position: u64,
-    /// The latest position that clients may already have received.
+    /// The latest position that clients may already have received, whichever node assigned it.
     ///
-    /// During a network split, a second node can act as home node and assign positions too. Its
-    /// messages reach this node later, by replication. Clients may have missed those whose position
-    /// is not greater than `last_assigned` (see `late_messages`).
+    /// Clients ask only for messages after the last one that they have seen. So they may miss a
+    /// message that arrives from another node with this or an earlier position (see
+    /// `late_messages`).
     last_assigned: u64,
-    /// The ids of the messages that this node has recently added to this archive. Another node may
-    /// write one of these messages to disk on this node's behalf and then replicate it back. The
-    /// list lets this node recognise such a message as its own.
+    /// The ids of the messages that this node has recently added to this archive.
+    ///
+    /// If this node's disk fails, other nodes store these messages and replicate them back. The
+    /// list keeps this node from mistaking its own messages for late ones.
     own_ids: VecDeque<ArchiveId>,
     /// The latest sequence number assigned in this archive. Sequence numbers count the messages of
     /// one archive. A room's message gets its number together with its position. An account's
@@ -173,9 +173,9 @@ pub struct Tail {
     is_numbered: bool,
     /// The sequence number of the oldest message that is still in the archive.
     first_number: u64,
-    /// The place of this archive's latest message in the write queue, or 0 if none was queued. All
-    /// archives on this node share the queue, which numbers its messages from 1. Readers of this
-    /// archive wait until the queue has been written to disk up to this place.
+    /// The number that the write queue gave to this archive's latest message, or 0 if none was
+    /// queued. The queue counts the messages of all archives from 1. Readers of this archive wait
+    /// until the messages up to this number are on disk.
     queued_count: u64,
     /// The size of the messages that this node has written since it last checked the size of the
     /// archive.
@@ -183,17 +183,17 @@ pub struct Tail {
     /// Where this archive's messages begin in the durable table. `None` if that has not been read
     /// yet.
     table_start: Option<TableStart>,
-    /// The lower bound for detecting late messages: only messages with a greater position are
-    /// checked. A message is late if it arrives after newer messages that clients may already have
-    /// received (see `late_messages`).
+    /// The position since which this node has watched the archive for late messages (see
+    /// `late_messages`). Messages up to this position never count as late, because this node cannot
+    /// tell whether clients have missed them.
     ///
-    /// It is `None` while this node is still catching up with the other nodes. Afterwards it is set
-    /// once, to the position that the archive's last message has at that time.
+    /// It is set once, to the archive's last position, when this node has caught up with the other
+    /// nodes. Until then it is `None`, and no message counts as late.
     followed_since: Option<u64>,
 }
 
-/// The cached position at which an archive begins in the durable table. Reads start there, because
-/// skipping over the rows of removed messages can be slow.
+/// The cached position at which an archive begins in the durable table. Removed messages leave
+/// tombstones in the table, and starting at this position saves a slow scan over them.
 #[derive(Debug, Clone, Copy)]
 struct TableStart {
     /// A lower bound for the positions of the archive's messages in the durable table.
@@ -213,8 +213,8 @@ enum ReplicatedPlace {
     /// The message has arrived out of order: clients may already have received messages with
     /// greater positions. It is therefore moved to the end of the archive.
     Late,
-    /// The replicated message is a duplicate: this node has archived it too, at a different
-    /// position. This happens if a message is resent after its home node was lost.
+    /// The message is a duplicate: this node has archived it too, at a different position. This
+    /// happens if the account's home node is lost and the message is resent.
     Copy,
 }
 
@@ -408,8 +408,9 @@ impl ArchiveStore {
         self.write_queue.flush().await;
     }
 
-    /// Waits until this node can read the whole archive. The steps are:
-    /// - wait, with a time limit, until this node has fetched the durable rows that it lacks;
+    /// Waits for the messages of an archive that this node cannot read yet. The waits have time
+    /// limits, so messages may still be missing afterwards. The steps are:
+    /// - wait until this node has fetched the durable rows that it lacks;
     /// - wait, for at most `STORED_TIME_MAX`, until the archive's queued messages are on disk;
     /// - fetch the messages that only other nodes have in their logs.
     pub async fn wait_until_complete(&self, owner: &BareJid) {
@@ -444,9 +445,9 @@ impl ArchiveStore {
         }
     }
 
-    /// Returns a lower bound for the position of a new message: normally the current time. If this
-    /// node's log has a later message in any archive, the result is one microsecond after the
-    /// newest one. `now_millis` is the current time in milliseconds since 1970.
+    /// Returns a lower bound for the position of a new message. This is the current time, or one
+    /// microsecond after the newest message in this node's whole log, whichever is later.
+    /// `now_millis` is the current time in milliseconds since 1970.
     fn new_position(&self, now_millis: u64) -> u64 {
         let last = self.log.as_ref().map_or(0, |log| log.last_micros());
         now_millis.saturating_mul(1_000).max(last + 1)
@@ -594,9 +595,8 @@ impl Tail {
         self.last_number = self.last_number.max(position.number);
     }
 
-    /// Remembers the id of a message that this node has added to the archive. Another node may
-    /// write the message to disk on this node's behalf and then replicate it back. This node must
-    /// then recognise the message as its own.
+    /// Adds the id of a message that this node has archived to `own_ids`, and drops old ids. If
+    /// another node replicates the message back, this node will then not treat it as late.
     fn remember_own_id(&mut self, id: ArchiveId) {
         let is_old = |first: &ArchiveId| first.micros.saturating_add(RECENT_MICROS) < id.micros;
         while self.own_ids.len() >= OWN_IDS_MAX || self.own_ids.front().is_some_and(is_old) {

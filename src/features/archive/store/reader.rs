@@ -173,8 +173,9 @@ impl ArchiveStore {
 
     /// Returns the next page of an archive for an export. The page starts after the id `after`, or
     /// at the beginning if `after` is `None`. An empty list means that there are no more messages.
-    /// Can be called on any node, because messages in the log are requested from the account's home
-    /// node.
+    ///
+    /// Works on any node: it reads the local durable table, and asks the account's home node for
+    /// the messages in the log.
     ///
     /// # Errors
     /// [`StoreError`], also if the home node does not answer.
@@ -253,10 +254,11 @@ impl ArchiveStore {
         Ok(())
     }
 
-    /// Returns a reader for the messages of an account. The reader skips:
-    /// - messages that are older than `archive.keep`, even if they have not been removed yet;
-    /// - messages in the durable table from before `start`, in microseconds since 1970. Pass 0 for
-    ///   no such limit.
+    /// Returns a reader for the messages of an account. The reader skips messages that are older
+    /// than `archive.keep`, even if they have not been removed yet.
+    ///
+    /// `start` is the position at which reading of the durable table begins, or 0 to read all rows.
+    /// It only saves time on old or removed rows, and does not apply to the log.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -316,8 +318,8 @@ impl ArchiveReader<'_> {
     }
 
     /// Reads the next batch of messages from the durable table, oldest first, starting at the id
-    /// `first`. Reading continues past removed rows, so an empty list means that the table has no
-    /// more messages of this archive.
+    /// `first`. If a batch has only removed rows, the next batch is read. So an empty list means
+    /// that the table has no more messages of this archive.
     fn rows_from(&self, first: ArchiveId, limit: usize) -> Result<EntryList, StoreError> {
         let (mut from, mut limit) = (first.key(), limit.max(READ_ROWS_MIN));
         loop {

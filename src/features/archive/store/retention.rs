@@ -31,8 +31,9 @@ use crate::util::aligned_sleep::aligned_sleep;
 use crate::util::supervision::lock;
 use crate::xmpp::jid::BareJid;
 
-/// How often all archives are checked against their limits. This is an unmeasured default. Expired
-/// messages are hidden from clients anyway, so it does not matter when they are removed.
+/// How often all archives are checked against their limits. This is an unmeasured default. It can
+/// be long: expired messages are hidden from clients anyway, and an archive that grows far too
+/// large is trimmed without waiting for this check.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// Page size for listing the archives in the log.
@@ -65,9 +66,9 @@ fn failed(error: JoinError) -> ChangeError {
 /// Finds where to cut an archive so that only its newest `messages_max` messages remain. `first`
 /// and `last` are the ids of the archive's oldest and newest message.
 ///
-/// The messages of an archive are numbered consecutively, so the caller can compute the `number` of
-/// the oldest message to keep. A binary search finds that message. The numbers may turn out to be
-/// out of order, as after an import. The function then counts back from the newest message instead.
+/// Messages are normally numbered consecutively, so the caller computes the `number` of the oldest
+/// message to keep. A binary search finds that message. If the numbers are out of order, as after
+/// an import, the function counts back from the newest message instead.
 ///
 /// Returns the time of the oldest message to keep, in microseconds since 1970. Returns `None` if
 /// counting finds fewer than `messages_max` messages.
@@ -240,17 +241,16 @@ impl ArchiveStore {
         }
     }
 
-    /// Deletes a removed account's messages from the log. Ids are ordered by time, and `removed_at`
-    /// is the id for the time of the removal. All messages with lower ids are deleted.
+    /// Deletes a removed account's messages from the log: all those with ids below `removed_at`,
+    /// the id for the time of the removal.
     ///
-    /// The account's tombstone hides the messages only for a limited time. Without this deletion,
-    /// the messages would reappear in backups. They could also pass for messages of an account with
-    /// the same name in an external service, such as LDAP. This server cannot tell the two accounts
-    /// apart until the external one is first used.
+    /// The account's tombstone hides the messages only for a limited time. After that, they would
+    /// reappear in backups. They could also pass for the messages of a new user with the same name
+    /// in an external service, such as LDAP.
     ///
     /// Returns `true` if nothing is left to do. Returns `false`, and deletes nothing, if this node
-    /// is not the account's home node. The caller must then try again later, because this node may
-    /// become the home node.
+    /// is not the account's home node. The caller must then try again later, because the home node
+    /// may be lost before it has deleted the messages.
     async fn delete_removed_account(
         self: &Arc<Self>,
         name: &str,
@@ -406,9 +406,9 @@ impl ArchiveStore {
         Ok(rows + usize::try_from(logged).unwrap_or(usize::MAX))
     }
 
-    /// Removes from the durable table the account's messages that are older than `since`
-    /// (microseconds since 1970). Stops early once it has removed at least `enough` messages.
-    /// Returns the number of removed messages.
+    /// Removes an account's old messages from the durable table, and returns their number. `since`
+    /// is the start of the period to keep, in microseconds since 1970. Stops early once at least
+    /// `enough` messages are removed.
     async fn remove_rows(
         &self,
         account: &BareJid,

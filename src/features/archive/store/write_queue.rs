@@ -57,7 +57,7 @@ pub(super) struct ArchiveWrite {
     /// the write.
     pub(super) record: ArchiveRecord,
     /// A number that distinguishes the account from earlier accounts of the same name
-    /// (`AccountIncarnation::tag`).
+    /// (`AccountIncarnation::tag`). For a room, the number is 0.
     ///
     /// `None` if the number could not be read. The message is then written to the durable table
     /// rather than to the log, and the number is looked up during that write.
@@ -75,8 +75,8 @@ impl ArchiveWrite {
 
     /// Converts the message to a record of the log.
     ///
-    /// `owner` must equal [`Self::owner`]. The caller supplies it so that all records of one
-    /// archive can share one `Arc`.
+    /// `owner` is the archive's account or room, and must equal [`Self::owner`]. The caller
+    /// supplies it so that all records of one archive can share one `Arc`.
     pub(super) fn to_logged(&self, owner: &Arc<str>) -> OwnedRecord {
         let value = encode_logged(self.incarnation.unwrap_or_default(), &self.record);
         let record = LogRecord { id: record_id(self.id), value: Some(value.into()) };

@@ -48,9 +48,11 @@ const BATCH_MAX: usize = 256;
 /// The pause before a failed write is repeated.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// How long a newly started node waits for other nodes to send it the latest messages of an
-/// archive, before it writes new messages to that archive. Without the latest messages it would
-/// reuse sequence numbers, and clients would see wrong counts.
+/// How long a newly started node waits for an archive's latest messages from other nodes, before it
+/// writes to that archive.
+///
+/// An archive numbers its messages, and queries count messages by these numbers. Without the wait,
+/// the node would reuse numbers, and the counts would be wrong.
 const COMPLETION_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// A map from an archive's owner (an account or a room) to the messages to write, oldest first.
@@ -127,9 +129,10 @@ impl ArchiveStore {
 
     /// Writes messages to the durable table. Different archives are written concurrently.
     ///
-    /// Call this only after all earlier messages are on disk. Otherwise another node could receive
-    /// these messages before an earlier one. That node would treat the earlier message as late, and
-    /// move it to the end of the archive (see `late_messages`).
+    /// Call this only after all earlier batches are on disk. The log and the table are replicated
+    /// separately, so these messages could otherwise overtake an earlier one in the log. Another
+    /// node would then treat the earlier message as late, and move it to the end of the archive
+    /// (see `late_messages`).
     async fn write_all_rows(&self, owners: Vec<Vec<ArchiveWrite>>) {
         let mut tasks = JoinSet::new();
         for writes in owners {
@@ -158,8 +161,8 @@ impl ArchiveStore {
         }
     }
 
-    /// Assigns sequence numbers to new messages of one archive. Adds the archive to `oversized` if
-    /// it is possibly too large. Returns `true` if the numbers were assigned.
+    /// Assigns sequence numbers to new messages of one archive, and returns `true` if it did. If
+    /// the archive may be too large, adds it to `self.oversized` to be trimmed.
     ///
     /// The numbers continue from the archive's last message. If that message has not been read from
     /// the log yet, `is_forced` decides what happens:

@@ -36,8 +36,9 @@ use crate::xmpp::jid::BareJid;
 /// Maximum number of rooms in a page.
 pub const PAGE_MAX: usize = 1_000;
 
-/// Maximum total size, in bytes, of the addresses and names in a page of rooms. The page is sent
-/// between nodes as JSON, and such an answer is limited to 1 MiB.
+/// Maximum total size, in bytes, of the addresses and names in a page of rooms. Nodes send each
+/// other pages as JSON, in messages of at most 1 MiB. The rest of that size is left for other
+/// fields and for escaping.
 const PAGE_BYTES_MAX: usize = 256 << 10;
 
 /// Number of rows that are read from the disk at a time.

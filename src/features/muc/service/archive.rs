@@ -25,9 +25,9 @@ use crate::xmpp::jid::BareJid;
 use crate::xmpp::kind::{IqType, Kind};
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum number of pending archive requests. Further requests are refused, and their clients may
-/// retry. This is an unmeasured default, chosen so that all occupants of a large room can reconnect
-/// at once.
+/// Maximum number of clients' archive queries that may be pending on this node, for all rooms
+/// together. Further queries are refused, and their clients may retry. This is an unmeasured
+/// default, chosen so that all occupants of a large room can reconnect and query at once.
 const WAITING_MAX: usize = 1_000;
 
 /// Maximum number of archive requests that are answered at a time. The limit saves memory: each
@@ -37,9 +37,8 @@ const READING_MAX: usize = 32;
 /// The longest time that a room waits for its archive: for writes to catch up (`wait_for_disks`),
 /// or for a message to be read (`find_retracted_message`).
 ///
-/// If writes take longer, the room continues at the risk of losing messages. Until a message is
-/// written, the room's backup node keeps a copy in case this node fails. The number of copies is
-/// limited, so the backup node drops the oldest if writes fall too far behind.
+/// If writes take longer, the room continues. Its backup node keeps only a limited number of
+/// unwritten messages, so the oldest can then be lost if this node fails.
 const DISK_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Pause between attempts to delete an archive if the disks fail.
@@ -80,8 +79,8 @@ impl MucService {
         step
     }
 
-    /// Turns the archive of a room on or off, as the owner asks in `request`. Returns the room's
-    /// resulting state changes and the stanzas to send.
+    /// Turns the archive of a room on or off, as the owner asks in `request`. Returns the changes
+    /// to the room's state, and the stanzas to send.
     ///
     /// # Errors
     /// The stanza error to send to the owner, if the setting could not be stored. The request then

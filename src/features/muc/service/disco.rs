@@ -149,9 +149,9 @@ impl MucService {
         names
     }
 
-    /// Deletes the expired records of closed rooms from the database. `keys` are the addresses of
-    /// the rooms. Each deletion runs in the room's queue, so that it cannot race with the creation
-    /// of a new room at the same address.
+    /// Deletes the expired records of closed (destroyed) rooms from the database. `keys` are the
+    /// addresses of the rooms. Each deletion runs in the room's queue, so that it cannot race with
+    /// the creation of a new room at the same address.
     fn remove_expired_closed_rooms(&self, keys: Vec<Vec<u8>>) {
         let (members, me) = (self.modules.cluster.members(), self.router.me());
         for key in keys.into_iter().filter(|key| members.home_node(key) == me) {

@@ -25,8 +25,8 @@ use crate::features::muc::service::topic::{HAND_OVER, SNAPSHOT_PART};
 use crate::util::supervision::spawn;
 use crate::xmpp::jid::BareJid;
 
-/// How long to wait for another node to send a room, or a part of it. The loss of that node is
-/// detected sooner than this. This is an unmeasured default.
+/// How long to wait for another node to send a room, or a part of it. The limit matters only for a
+/// slow node, because a lost node is detected sooner. This is an unmeasured default.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Maximum number of attempts to request a room from a node that is still a cluster member but does
@@ -65,10 +65,11 @@ const IN_PARTS: u8 = 2;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct HandedOverReplica {
     pub(super) snapshot: RoomSnapshot,
-    /// For a backup copy, the home node whose room was copied. `None` for the room itself.
+    /// If the replica is a backup copy, the home node that it was copied from. `None` if the
+    /// replica is the original.
     ///
-    /// The replica that an old home node keeps counts as the room itself until the new home node
-    /// has confirmed the hand-over.
+    /// An old home node's replica counts as the original until the new home node has confirmed the
+    /// hand-over.
     pub(super) copy_of: Option<NodeId>,
 }
 
@@ -209,8 +210,8 @@ impl MucService {
         request.answer([&[IN_PARTS][..], &offer].concat().into());
     }
 
-    /// Hands a room over to the node `to`, its new home node, and returns the replica to send
-    /// there. Returns `None` if this node has no replica.
+    /// Begins the hand-over of a room to its new home node, `to`. Returns the replica that the
+    /// caller must send there, or `None` if this node has no replica.
     ///
     /// This node keeps a copy of the room until the new home node confirms the hand-over. After
     /// that, this node either serves as the backup node or is told to delete the copy.

@@ -36,9 +36,9 @@ use crate::xmpp::kind::PresenceType;
 
 /// Pause before this node repeats its search for occupants whose node is lost.
 ///
-/// A node that has just joined can look lost: other nodes report a link with it, but it is not
-/// visible yet. Occupants on such a node stay in the room, and are checked again after this pause.
-/// This is an unmeasured default.
+/// A node that has just joined is not visible yet, so it looks lost. If other nodes report a link
+/// with it, its occupants stay in the room and are checked again after this pause. This is an
+/// unmeasured default.
 const AWAITED_NODE_PAUSE: Duration = Duration::from_secs(1);
 
 /// How long to wait before asking a node for its replica again, if the node did not answer.
@@ -108,10 +108,11 @@ impl MucService {
         }
     }
 
-    /// Stores a fork in `state` if the node `other` was just lost. Otherwise does nothing.
+    /// Stores a fork in `state` if the node `other` was lost since the last call of `check_rooms`.
+    /// `other` is the node that has the room's second replica.
     ///
-    /// A fork is the last state that the replicas on this node and on `other` had in common. It is
-    /// the base for a later merge (`features::muc::fork`).
+    /// A fork is the last state that the two replicas had in common. It is the base for a later
+    /// merge (`features::muc::fork`).
     pub(super) fn record_fork(&self, state: &mut RoomState, other: NodeId) {
         if self.modules.cluster.members().contains(other) {
             return;
@@ -122,12 +123,11 @@ impl MucService {
         }
     }
 
-    /// Checks that this node's sessions are still in the rooms whose home node was lost. The
-    /// arguments are the cluster members before and after the loss.
+    /// Sends presence probes on behalf of this node's sessions to their rooms, if a room's home
+    /// node was lost. The arguments are the cluster members before and after the loss.
     ///
-    /// For each session in such a room, a presence probe is sent to the room's new home node. If
-    /// the room's backup node was lost too, the list of occupants is gone. The answer to the probe
-    /// then tells the client that it is no longer in the room.
+    /// If the room's backup node was lost too, the list of occupants is gone. The new home node
+    /// then answers the probe, and tells the client that it is no longer in the room.
     fn probe_new_home_nodes(&self, before: Arc<ClusterMembers>, now: Arc<ClusterMembers>) {
         let Some(service) = self.this.upgrade() else { return };
         tokio::task::spawn_blocking(move || {
@@ -167,7 +167,7 @@ impl MucService {
         }
     }
 
-    /// Checks what this node must do with a room after the cluster's members have changed.
+    /// Does what a change of the cluster's members requires for one room.
     ///
     /// - If this node is the room's home node, it takes over the room and merges other replicas
     ///   into it. It also removes the sessions of lost nodes.
@@ -232,7 +232,7 @@ impl MucService {
     /// room's home node about this node's replica.
     ///
     /// `replica_node` names another node that may have a replica. If that node is lost during the
-    /// pause, the check is skipped.
+    /// pause, the check is skipped, because the loss starts a check of its own.
     pub(super) fn check_room_later(
         &self,
         name: &BareJid,
@@ -308,12 +308,12 @@ impl MucService {
         self.replicas.insert(name.as_str().into(), RoomReplica::Home(home));
     }
 
-    /// Asks all other nodes for their replicas of a room, and adds `own`, this node's replica. In
-    /// the result, replicas from home nodes come before backup copies, and newer states come before
-    /// older ones.
+    /// Collects the replicas of a room from all other nodes. The result also includes `own`, this
+    /// node's replica. A backup copy is left out if the node that it was copied from has answered,
+    /// because that node knows the latest state.
     ///
-    /// Each backup copy was made from the room on some home node. If that home node has answered,
-    /// the copy is left out, because the home node knows the room's latest state.
+    /// Originals come before backup copies, and newer states before older ones. After a network
+    /// split, there can be several originals.
     async fn find_room_replicas(
         &self,
         name: &BareJid,
@@ -446,8 +446,9 @@ impl MucService {
         self.carry_out_step(name, step, DeliveryToken::default()).await;
     }
 
-    /// Returns whether the room must still be merged with the replica of a lost node, and whether
-    /// that node is back. If several nodes with a replica were lost, only the first is tracked.
+    /// Returns the status of a node that was lost while it had a replica of the room. That node may
+    /// have kept running across a network split, so its return requires a merge. If several such
+    /// nodes were lost, only the first is tracked.
     fn separated_node(&self, name: &BareJid, members: &ClusterMembers) -> SeparatedNode {
         let lost: NodeName = {
             let replica = self.replicas.get(name.as_str());
