@@ -114,11 +114,10 @@ enum AdmissionWait {
 }
 
 impl SeedAdmission<'_> {
-    /// Asks the seeds for admission until the node may start or the operator stops it. Returns an
-    /// error if the node must not start.
+    /// Asks the seeds whether this node may start. If this node was removed from the cluster, waits
+    /// until it is readmitted or the operator stops it. Any other refusal is returned as an error.
     ///
-    /// A node that was removed from the cluster has to wait until it is readmitted.
-    /// `close_listeners` is called once, when that wait begins.
+    /// `close_listeners` is called once, when the wait begins.
     async fn decide(
         &self,
         control: &UnixListener,

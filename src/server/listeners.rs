@@ -157,25 +157,21 @@ pub(super) fn serve_connections<P, H>(
     }
 }
 
-/// A future that completes once this node has taken too long to join the cluster. The caller must
-/// drop the future when the node has joined.
+/// A timer for the time that this node may take to join the cluster. The timer keeps running after
+/// the join, so it must be dropped then.
 ///
-/// The output tells whether this node knows the address of another node and can redirect clients
-/// there.
+/// The output is `true` if this node knows another node's address, and so can redirect clients.
 type SlowJoin = Pin<Box<dyn Future<Output = bool> + Send>>;
 
 /// Spawns a task that accepts connections on one listener.
 ///
-/// Normally the task starts accepting once this node has joined the cluster. Until then,
-/// connections wait in the kernel's backlog. There are two exceptions:
-/// - The join takes too long, and clients can be redirected to another node. The task then stops
-///   waiting and accepts connections, so that the clients get the redirect.
-/// - The join takes too long and clients cannot be redirected, or this node cannot join at all. The
-///   port is then closed until this node has joined, so that clients and load balancers use other
-///   nodes.
+/// Until this node has joined the cluster, connections wait in the kernel's backlog, except:
+/// - If the timer `slow_join` expires with `true`, the task accepts clients to redirect them.
+/// - If the timer expires with `false`, or if this node needs an operator's help to join, the port
+///   is closed until the join. Clients and load balancers then use other nodes.
 ///
-/// The future `slow_join` completes once the join has taken too long. Its output tells whether
-/// clients can be redirected. The port is also closed whenever `closed` is true.
+/// The port is also closed while `closed` is true. A draining node sets `closed` if it cannot
+/// redirect clients.
 fn serve_unless_closed<P, H>(
     (closed, slow_join): (watch::Receiver<bool>, SlowJoin),
     (listener, transport, address_source): BoundListener<P>,

@@ -17,11 +17,10 @@ use crate::store::readiness::wait_until_joined;
 /// The environment variable with the address of the service manager's socket.
 const SOCKET: &str = "NOTIFY_SOCKET";
 
-/// Waits until this node serves clients, and then tells the service manager that startup is
-/// complete.
+/// Tells the service manager when startup is complete. That is when this node serves clients, or
+/// when it turns out to need an operator's help.
 ///
-/// If the node cannot serve clients without an operator's help, startup is reported as complete at
-/// once, with the reason as the status. The status is updated when the node serves clients.
+/// In the second case, the service's status text shows the reason until this node serves clients.
 pub(super) async fn report_start(cluster: Arc<Cluster>) {
     tokio::select! {
         () = wait_until_joined(&cluster) => {}

@@ -43,11 +43,11 @@ const FAULT_DISCONNECT_TIME_MAX: Duration = Duration::from_secs(1);
 /// How often a stopping node checks whether it still has work to finish.
 const IDLE_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Disconnects clients, waits until their stanzas are delivered, and leaves the cluster. Returns a
-/// summary for the operator.
+/// Disconnects clients, delivers the stanzas that this node still has, and leaves the cluster.
+/// Returns a summary for the operator.
 ///
-/// `is_well` is false if the node is no longer part of the cluster. Such a node cannot deliver
-/// stanzas, so the shutdown does not wait for that.
+/// `is_well` is false after a fault that has excluded this node from the cluster. The node then
+/// cannot deliver stanzas, and skips that step.
 pub(super) async fn stop(server: RunningServer, is_well: bool) -> String {
     let sessions = server.sessions.count();
     info!(sessions, "stopping");

@@ -44,9 +44,8 @@ pub(super) fn answer_key_request(
     None
 }
 
-/// Keeps the other nodes' ticket keys up to date on this node. The keys of a new node are fetched
-/// immediately, and the keys of all nodes are refreshed every [`REQUEST_INTERVAL`]. Returns when
-/// this node has left the cluster.
+/// Fetches the other nodes' ticket keys: at once from a new node, and from all nodes every
+/// [`REQUEST_INTERVAL`]. Returns when this node has left the cluster.
 pub(super) async fn fetch_keys(certificates: Arc<Certificates>, cluster: Arc<Cluster>) {
     let mut members = cluster.watch_members();
     let mut known: HashSet<NodeId> = HashSet::new();

@@ -181,9 +181,9 @@ impl ClientTokens {
         self.lock().is_unanswered
     }
 
-    /// Ends the delay of an acknowledgement, after the timeout. Returns the number of stanzas to
-    /// acknowledge: all those before the first one that is not safe. Returns `None` if no request
-    /// is waiting for an answer.
+    /// Returns the number of stanzas to acknowledge when a delayed answer has timed out. The number
+    /// covers all stanzas before the first one that is not safe. The client's request then counts
+    /// as answered. Returns `None` if no request is waiting.
     pub fn overdue_ack(&self) -> Option<u32> {
         let mut count = self.lock();
         count.is_unanswered.then(|| count.acknowledge())
@@ -255,8 +255,8 @@ impl ClientToken {
     /// The message's deduplication id, by which a session recognises a message that arrives twice.
     /// The id stays the same if the router routes the message again after a failure.
     ///
-    /// Hash tables use the id as it is, without hashing it. So its bits must be evenly distributed,
-    /// which the mixing step of SplitMix64 ensures.
+    /// The id is computed from the stanza's number with SplitMix64. That distributes the bits
+    /// evenly, so hash tables can use the id as its own hash.
     pub fn dedup_id(&self) -> DedupId {
         let mut id =
             self.client_tokens.seed.wrapping_add(self.number.wrapping_mul(0x9e37_79b9_7f4a_7c15));

@@ -24,8 +24,8 @@ use crate::store::value_cache::ValueCache;
 use crate::store::{DurableTables, Table, key_of};
 use crate::util::unix_time::now_millis;
 
-/// Prefix of the row key under which the secret is stored in the table `settings`. The rest of the
-/// row key is the time of writing and a random number.
+/// Prefix of the secret's row key in the table `settings`. The text refers to decoy accounts, one
+/// use of the secret. The rest of the key is the time of writing and a random number.
 const NAME: &str = "made-up accounts";
 
 /// Size of the cluster secret, in bytes.
@@ -67,11 +67,9 @@ impl ClusterSecret {
 
     /// Creates the secret if the cluster has none yet. Returns once the secret is stored.
     ///
-    /// Only one node may write the secret: the cluster member whose name sorts first. Before it
-    /// writes, it receives the table rows of all other members, in case they already have a secret.
-    ///
-    /// All other members wait for the secret to arrive. They do not take over while the writer is
-    /// still joining the cluster, because all nodes may simply have started at the same time.
+    /// Only the cluster member whose name sorts first may write the secret. It first fetches the
+    /// rows of all other members, in case they already have a secret. The other members wait, even
+    /// if that member is still joining. Otherwise nodes that start together could each write one.
     pub async fn create_if_missing(self: Arc<Self>) {
         wait_until_joined(self.durable.cluster()).await;
         loop {

@@ -75,14 +75,14 @@ const NOTICE_INTERVAL: Duration = Duration::from_millis(400);
 const READ_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Maximum number of senders that are tracked for one crowded outbox. Further senders are not
-/// slowed down: with so many senders, each one can have sent only a little.
+/// slowed. An outbox has a limited size, so with this many senders, most have added only a little.
 const SENDERS_MAX: usize = 1_024;
 
-/// Limit for what all senders together may add to a crowded outbox: 1 / `SHARE` of the free space.
+/// Divisor for the free space of a crowded outbox: all senders together may fill 1 / `SHARE` of it.
+/// This is an unmeasured default.
 ///
-/// Each sender gets an equal part, and must wait once it has added more. The rest of the space
-/// stays free for stanzas that are already on their way from other nodes. This is an unmeasured
-/// default.
+/// That amount is divided equally among the senders, and a sender that exceeds its part must wait.
+/// The remaining space is for stanzas that are already on their way from other nodes.
 const SHARE: usize = 4;
 
 /// Number of bytes that each sender may add to a crowded outbox without having to wait, even if the
@@ -94,10 +94,10 @@ const FREE_BYTES: usize = 64 << 10;
 pub struct Congestion {
     /// Sends requests to the other nodes.
     pub cluster: Arc<Cluster>,
-    /// The domains of this server's accounts and chat rooms. When a sender fills a crowded outbox,
-    /// the sender's domain decides who is slowed:
-    /// - In these domains, only the sending client is slowed. A chat room is never slowed.
-    /// - In any other domain, all senders of that domain are slowed.
+    /// The domains of this server's accounts and chat rooms. They decide who is slowed when a
+    /// sender fills a crowded outbox:
+    /// - If the sender's domain is in this set, only that client is slowed. A chat room never is.
+    /// - Otherwise all senders of the sender's domain are slowed.
     own_domains: BTreeSet<Box<str>>,
     /// For each crowded outbox, the senders that are filling it. The key is the number of the
     /// session or server link that owns the outbox. Sessions and links never share a number.
@@ -140,12 +140,11 @@ enum StanzaSource {
 #[derive(Debug, Default)]
 struct OutboxSenders {
     senders: Mutex<HashMap<StanzaSource, SenderUsage>>,
-    /// Whether flow control is turned off for this outbox, so that no sender is slowed. The flag is
-    /// set in two cases:
-    /// - The recipient has read nothing for `STALL_TIME_MAX`. The flag is cleared when the
-    ///   recipient reads again.
-    /// - The outbox is no longer crowded, and this `OutboxSenders` is being discarded. Without the
-    ///   flag, a concurrent `Congestion::note_stanza` could slow a sender after the final release.
+    /// Whether flow control is off for this outbox, so that no sender is slowed.
+    ///
+    /// The flag is set after the recipient has read nothing for `STALL_TIME_MAX`, until it reads
+    /// again. It is also set when the outbox stops being crowded. Otherwise a concurrent
+    /// `Congestion::note_stanza` could slow a sender that no task would release.
     is_stalled: AtomicBool,
 }
 
@@ -262,15 +261,12 @@ impl Congestion {
         congestion
     }
 
-    /// Counts a stanza that is added to the crowded outbox `queue`, and slows the stanza's sender
-    /// if necessary.
+    /// Counts a stanza that is added to the crowded outbox `queue`, and slows the sender if
+    /// necessary. Must be called for each such stanza. `number` identifies the session or server
+    /// link that owns the outbox.
     ///
-    /// Each sender's bytes are summed from the time when the outbox became crowded. A sender is
-    /// slowed once the sum exceeds both `FREE_BYTES` and the sender's part of the outbox's free
-    /// space (see `SHARE`).
-    ///
-    /// Must be called for each stanza that is added to a crowded outbox of this node. `number`
-    /// identifies the session or server link that owns the outbox.
+    /// A sender's bytes are summed from when the outbox became crowded. The sum may reach a fixed
+    /// allowance (`FREE_BYTES`) or a fraction of the free space (see `SHARE`), whichever is more.
     pub fn note_stanza(
         self: &Arc<Self>,
         (number, queue): (u64, Arc<impl OutboxLevel + 'static>),
@@ -441,10 +437,10 @@ impl Congestion {
         }
     }
 
-    /// Slows down or releases a domain on this node, as the given notice says.
+    /// Slows or releases another server or a component on this node, as the notice says.
     ///
-    /// Returns `true` if the domain's wait has started, was extended or has ended. If this node
-    /// created the notice, the caller must then send the notice to the other nodes.
+    /// Returns whether a wait was started, extended or ended. If so, and if this node created the
+    /// notice, the caller must send the notice to the other nodes.
     fn apply_domain_notice(
         &self,
         DomainThrottleNotice { domain, waits }: &DomainThrottleNotice,

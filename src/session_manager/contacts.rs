@@ -66,12 +66,10 @@ impl PresenceContacts {
         self.merge_shared_accounts(account, Contact::is_subscriber, shared, is_selected)
     }
 
-    /// Returns everyone whose presence goes to `account`:
+    /// Returns the addresses whose presence goes to `account`, the owner of these contacts:
     /// - `account` itself.
-    /// - The account's own contacts, if the account is subscribed to them.
-    /// - The contacts that the account sees through shared groups, if `is_selected` accepts them.
-    ///
-    /// `self` must hold the contacts of `account`.
+    /// - Those own contacts to which the account is subscribed.
+    /// - Those contacts from shared groups that the account sees and `is_selected` accepts.
     pub fn watched(
         &self,
         account: &BareJid,
@@ -250,8 +248,8 @@ impl ContactStore {
         }
     }
 
-    /// Returns the record of `contact` that results from the account's shared groups. Returns
-    /// `None` if neither of the two sees the other's presence through a shared group.
+    /// Returns `contact` as the shared groups define it for `account`. Returns `None` if no shared
+    /// group lets `account` see the presence of `contact`, or the reverse.
     pub fn shared_contact(&self, account: &BareJid, contact: &BareJid) -> Option<Contact> {
         self.groups.view(account)?.contact(contact)
     }
@@ -284,8 +282,8 @@ impl ContactStore {
         })
     }
 
-    /// Changes one of the account's own contacts, and stores it. `before` is the old contact, and
-    /// `after` is the new one.
+    /// Stores a change to one of the account's own contacts. `before` and `after` are the contact's
+    /// old and new state.
     ///
     /// Call this only on the account's home node, from a job in the account's queue
     /// (`router::account_queues`), because changes to an account must not overlap.

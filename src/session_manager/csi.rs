@@ -114,12 +114,11 @@ impl CsiBuffer {
     }
 }
 
-/// Returns who wrote a message, and whether the message contains only a chat state. For a carbon
-/// copy, both results describe the message inside the copy.
+/// Returns a key for the source of a message, and whether the message contains only a chat state. A
+/// later chat state replaces an earlier one with the same key.
 ///
-/// The first result identifies the sender, so that a later chat state from the same sender replaces
-/// an earlier one. Normally this result is the `from` address. For a `sent` carbon copy, the `to`
-/// address is appended, because the user may have a different chat state in each conversation.
+/// The key is the `from` address. For a carbon copy, both results describe the inner message. For a
+/// `sent` copy, the key also includes `to`, because each conversation has its own chat state.
 fn author(message: &Stanza) -> Option<(Box<str>, bool)> {
     let from = message.from.as_ref()?.as_str();
     let contains = |ns: &str| memmem::find(&message.payload, ns.as_bytes()).is_some();

@@ -51,9 +51,9 @@ impl DedupWindow {
 
     /// Forgets the id of a message, so that the message is accepted if it arrives again.
     ///
-    /// When a client resumes its stream, the old session forwards its undelivered messages to the
-    /// new session. If forwarding fails, a message may be routed to the old session again. The old
-    /// session must not drop that message as a duplicate.
+    /// Called before a session forwards its undelivered messages to the session that resumes its
+    /// stream. If forwarding fails, a message may come back before the old session has ended. It
+    /// must not be dropped as a duplicate then.
     pub fn remove(&mut self, dedup_id: DedupId) {
         if let Ok(found) = self.lookup.find_entry(dedup_id, |id| *id == dedup_id) {
             found.remove();

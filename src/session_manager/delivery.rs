@@ -58,9 +58,8 @@ pub fn plan(
     }
 }
 
-/// Whether the server handles a stanza of this kind itself, on behalf of the account, even if the
-/// stanza is addressed to an existing session: subscription stanzas and presence probes (RFC 6121
-/// §3 and §4.3).
+/// Whether the server handles this kind of stanza on behalf of the account, even if the stanza is
+/// addressed to a session. True for subscription stanzas and presence probes (RFC 6121 §3, §4.3).
 fn is_for_account(kind: Kind) -> bool {
     kind == Kind::Presence(PresenceType::Probe) || kind.is_subscription()
 }

@@ -65,8 +65,8 @@ struct SharedToken {
     awaited_events: AtomicU8,
 }
 
-/// What a delivery token notifies when it ends. This is either a node, client or store that is
-/// waiting for the delivery of the message, or a wrapped token, which then ends too.
+/// What a delivery token notifies when it ends. Some duties notify a waiting node, client or store.
+/// Others wrap another token, which then ends too.
 #[derive(Debug)]
 pub enum Duty {
     /// The duty to acknowledge the message to the sending node. That node keeps the message until
@@ -90,12 +90,11 @@ pub enum Duty {
     /// messages for that archive may have to wait, so that they stay in order. When the token with
     /// this duty ends, the guard is dropped and the wrapped token ends.
     RecipientArchive(FlowGuard<BareJid, NodeId>, DeliveryToken),
-    /// A copy of the message is on its way to the sender's archive. The original goes to the
-    /// recipient separately, and does not wait for the archive.
+    /// The duty of a copy of the message that is on its way to the sender's archive. The
+    /// `FlowGuard` keeps the messages for that archive in order.
     ///
-    /// The `FlowGuard` keeps the messages for that archive in order. The wrapped `DeliveryToken`
-    /// makes the copy one more holder of the original's token. Both fields are kept until the
-    /// copy's own token ends.
+    /// The wrapped token makes the copy one more holder of the original's token. So the sender's
+    /// acknowledgement waits for the archive, but the delivery to the recipient does not.
     SenderArchive(FlowGuard<BareJid, NodeId>, DeliveryToken),
     /// This node is adding the message to the recipient's archive. The wrapped token ends when that
     /// is done.
@@ -216,10 +215,11 @@ impl DeliveryToken {
         }
     }
 
-    /// Ends the token early, so that the sending client or node need not wait for the delivery. The
-    /// result is a new token that has the same deduplication id but notifies nothing.
+    /// Ends the token as `forwarded`, unless it must notify the offline store. The sending client
+    /// or node then need not wait for the delivery.
     ///
-    /// A token that must notify the offline store does not end, and is returned unchanged.
+    /// Returns the token itself if it has not ended. Otherwise returns a new token that has the
+    /// same deduplication id and notifies nothing.
     pub fn without_sender_duty(self) -> Self {
         let is_of_store =
             |duty: &Duty| matches!(duty, Duty::OfflineStore(_) | Duty::OfflineCopy(_));
@@ -263,12 +263,12 @@ impl DeliveryToken {
         }
     }
 
-    /// Creates another handle to this token, for an archive on this node. The archive must end its
-    /// handle once the message is stored.
+    /// Makes an archive on this node one more holder of this token. The archive must end the
+    /// returned token once the message is stored.
     ///
-    /// The sender is not acknowledged until the archive has stored the message. It is not enough
-    /// that a session on another node has the message too: that node would not archive the message
-    /// if this node crashed.
+    /// Normally the sender gets its acknowledgement once two nodes have the message. Here it also
+    /// waits for the archive, because the other node would not archive the message if this node
+    /// crashed.
     pub fn share_with_archive(&self) -> Self {
         match &self.0 {
             Some(token)
@@ -347,13 +347,12 @@ impl Drop for DeliveryToken {
 }
 
 impl SharedToken {
-    /// Records one of the events that allow this node to acknowledge a message before its delivery.
-    /// The events are:
+    /// Records one of the events that must all occur before a message is acknowledged early:
     /// - Two nodes have the message.
     /// - An archive can no longer lose the message. This event occurs once for each archive.
     ///
-    /// Once all events are recorded, a token with `Duty::Client` acknowledges the message to the
-    /// sending client. A token that wraps another token reports the progress to the wrapped token.
+    /// After the last event, this token acknowledges the message to the sending client
+    /// (`Duty::Client`), or notifies the token that it wraps.
     fn note_awaited_event(&self) {
         // if two events occur at the same time, only one call continues, because the wrapped token
         // must not count the same event twice

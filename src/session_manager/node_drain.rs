@@ -215,13 +215,13 @@ impl NodeDrain {
         self.state().deadline
     }
 
-    /// Waits until this node counts as slow to join the cluster. The wait ends `JOIN_WAIT_MAX`
-    /// after this node first sees another serving node. If this node joins meanwhile, the caller
-    /// must drop the future, because the function does not notice the join.
+    /// Waits until another node serves, and then for `JOIN_WAIT_MAX`. If this node has not joined
+    /// the cluster by then, its join counts as slow. The caller must drop the future if this node
+    /// joins earlier.
     ///
     /// Returns whether new clients can be redirected, which requires the address of another node.
-    /// If they cannot, the caller should close the client port: a client that cannot connect tries
-    /// another node at once.
+    /// If they cannot, the caller should close the client port, so that clients try another node at
+    /// once.
     pub async fn wait_for_slow_join(self: &Arc<Self>) -> bool {
         *self.can_redirect.get_or_init(|| self.find_endpoints_after_slow_join()).await
     }
@@ -241,8 +241,8 @@ impl NodeDrain {
     }
 
     /// Repeatedly asks the other nodes where they accept clients, until this node has joined.
-    /// Asking once is not enough, because the addresses are stored by node id, and a restarted node
-    /// gets a new id.
+    /// Asking once is not enough: another node may restart meanwhile, and no address is known for
+    /// its new node id.
     async fn refresh_until_joined(self: Arc<Self>) {
         while self.is_joining() {
             sleep(REFRESH_INTERVAL).await;

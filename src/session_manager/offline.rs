@@ -48,20 +48,22 @@ pub(super) const BATCH_MESSAGES_MAX: usize = 256;
 /// stored alone.
 const BATCH_BYTES_MAX: usize = 256 << 10;
 
-/// Limit for the clock difference between nodes, in microseconds. The home node replaces a sending
-/// time that appears to be off by more than this limit. This is an unmeasured default.
+/// Assumed maximum difference between the clocks of nodes, in microseconds. This is an unmeasured
+/// default.
 ///
-/// Two messages from one sender can be stored in the wrong order only if both conditions hold:
-/// - The messages got their sending times from different nodes.
-/// - The second message is sent within this time of the first.
+/// If a sending time is further than this limit in the future, the home node places the message
+/// last. It does the same if a first attempt is that far behind the latest stored message.
+///
+/// So two messages from one sender can be swapped only if different nodes set their sending times,
+/// less than this limit apart.
 const CLOCK_SKEW_MAX: u64 = 100_000;
 
-/// Age limit for ordering a repeated message by its sending time, in microseconds. An older message
-/// is placed after all stored messages instead. The age is measured from the sending time to the
-/// time of the latest stored message.
+/// Limit for how far a repeated message's sending time may be before the latest stored message, in
+/// microseconds. Within the limit, the message is ordered by its sending time. Otherwise it is
+/// placed last.
 ///
-/// If a home node does not answer, a message may need 10 seconds to reach the new home node
-/// (`CoreSettings::unreachable_max`). The limit must be longer than those 10 seconds.
+/// The limit must exceed the 10 seconds that a message may need to reach a new home node
+/// (`CoreSettings::unreachable_max`).
 const RETURN_TIME_MAX: u64 = 15_000_000;
 
 /// Maximum number of entries in each of the two maps of [`ReassignedTimes`]. Two full maps take
@@ -116,8 +118,8 @@ pub struct OfflineStore {
     pub(super) recovery: RecoverySender,
     /// The last result of [`OfflineStore::next_sent_time`].
     last_sent_time: AtomicU64,
-    /// The times that this node, as home node, has put into row keys instead of the sending times.
-    /// Needed to find the existing row if a message is repeated.
+    /// The timestamps that this node has given to messages whose sending times were unsuitable for
+    /// ordering. Needed to find the existing row if such a message is repeated.
     reassigned_times: Mutex<ReassignedTimes>,
 }
 
@@ -310,19 +312,16 @@ impl OfflineStore {
         batch
     }
 
-    /// Starts to track the offline copy of a message that is being written to a client. An offline
-    /// copy is a row that preserves the message in case the client never acknowledges it. While the
-    /// copy is tracked, the offline store does not send it to that client as a second message.
+    /// Starts to track an offline copy in memory, for a message that is being written to `client`.
+    /// Once stored, the copy preserves the message in case the client never acknowledges it. The
+    /// offline store does not send a tracked copy to that client.
     ///
-    /// `token` is the responsibility for the message. The returned [`OfflineCopy`] holds it until
-    /// the copy is on disk.
-    ///
-    /// This function stores nothing. There are two cases for the caller:
-    /// - Normally, the caller must ask the home node to store the copy. `time` is the sending time
-    ///   for the copy's row key.
-    /// - If another node may already have stored a copy, the caller must not request a second one.
-    ///   The caller passes 0 as `time`, and calls [`OfflineCopy::note_failed`] with
-    ///   `CopyStage::Unknown`.
+    /// The result holds the message's `token` until the copy is on disk. The caller does one of two
+    /// things:
+    /// - Normally it asks the home node to store the copy, with `time` as the sending time.
+    /// - If another node may already have stored a copy, it must not request a second one. It
+    ///   passes 0 as `time`, and sets the stage `CopyStage::Unknown` with
+    ///   [`OfflineCopy::note_failed`].
     pub fn add_copy(
         &self,
         client: &FullJid,
@@ -334,11 +333,10 @@ impl OfflineStore {
         copy
     }
 
-    /// Tracks an already stored message until the client acknowledges it. Called when the message
-    /// is being written to `client`.
+    /// Tracks a message from the offline store, so that its row is removed when `client`
+    /// acknowledges it. Called when the message is being written to the client.
     ///
-    /// The message's existing row serves as the "offline copy", which preserves the message in case
-    /// the client never acknowledges it. So the caller need not store a copy.
+    /// The row preserves the message until then, so the caller need not store a copy.
     pub fn add_stored_copy(
         &self,
         client: &FullJid,
@@ -509,7 +507,7 @@ impl OfflineStore {
 }
 
 /// A cache of which quota applies to each sender of offline messages to one account. A contact has
-/// a quota of its own. All other senders share one quota per domain.
+/// a quota of its own. Other senders share a quota if they are from the same domain.
 #[derive(Debug)]
 pub struct SenderQuotas<'a> {
     account: &'a BareJid,
@@ -549,11 +547,11 @@ impl<'a> SenderQuotas<'a> {
 /// Chooses the time for a message's key. Normally this is the sending time `sent`, so that the
 /// message gets the same key whichever node stores it.
 ///
-/// In these cases, the message gets a new time that places it after all stored messages:
-/// - The sending time is unknown (0), or too far in the future.
-/// - The message is too late: a stored message is newer by `delay_max` or more.
-/// - An earlier message was given a new time ([`OfflineUsage::latest_assigned`]), and `sent` is not
-///   after that time. With `sent`, this message could overtake the earlier one.
+/// The message gets a new time, after all stored messages, in these cases:
+/// - `sent` is unknown (0), or too far in the future.
+/// - `sent` is at least `delay_max` before the latest stored message.
+/// - `sent` is not after the new time of an earlier message ([`OfflineUsage::latest_assigned`]).
+///   Keeping `sent` could swap the two messages.
 fn time_for(sent: u64, delay_max: u64, now: u64, usage: &OfflineUsage) -> u64 {
     let is_plausible = sent != 0 && sent <= now.saturating_add(CLOCK_SKEW_MAX);
     match is_plausible

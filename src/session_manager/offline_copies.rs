@@ -25,8 +25,8 @@ use crate::xmpp::jid::{BareJid, FullJid};
 /// unacknowledged messages.
 pub const TOPIC: u8 = 19;
 
-/// The copies of messages that were written to sessions of this node, by deduplication id. Each
-/// session of an account has a copy of its own.
+/// The copies of messages that were written to sessions of this node, by deduplication id. A
+/// message that went to several sessions has one copy for each.
 #[derive(Debug, Default)]
 pub struct OfflineCopies(DashMap<DedupId, Vec<Weak<OfflineCopy>>>);
 
@@ -53,9 +53,9 @@ struct State {
     /// timestamp is part of the row key, and orders the account's stored messages.
     time: u64,
     token: Option<DeliveryToken>,
-    /// The stored rows of the copy, if the home node has handed them out to this node. The rows are
-    /// removed when the client acknowledges the message. There are several only if the copy was
-    /// stored under different timestamps.
+    /// The stored rows of the copy, if the home node has handed them out to this node. They are
+    /// removed when the client acknowledges the message. There are several only if the message was
+    /// stored more than once, with different timestamps.
     rows: Vec<OfflineDelivery>,
     /// Whether the client has acknowledged the message, or the client's session has ended.
     is_over: bool,
@@ -93,8 +93,8 @@ pub struct OfflineCopyRequest {
 pub struct MessageToCopy {
     /// The message's deduplication id.
     pub dedup_id: DedupId,
-    /// When the copy was created, in microseconds since 1970. The home node normally uses this
-    /// timestamp to order the copy among the account's stored messages.
+    /// The proposed timestamp for ordering the copy among the stored messages, in microseconds
+    /// since 1970. The home node replaces a timestamp that is too old or too far ahead.
     pub time: u64,
     /// The serialised stanza.
     pub message: Bytes,
@@ -236,13 +236,12 @@ impl OfflineCopy {
         state.stage == CopyStage::Unknown && state.token.as_ref().is_some_and(check)
     }
 
-    /// Acknowledges the message to the sending client or node, if the stage is
-    /// `CopyStage::Unknown`. Does nothing in other stages.
+    /// Acknowledges the message to the sending client or node, but only if it is unknown whether
+    /// the copy was stored (`CopyStage::Unknown`).
     ///
-    /// In that stage, the home node is not expected to confirm the copy any more. Without this
-    /// call, the sender would have to wait until the receiving client acknowledges the message.
-    /// After this call, the message may be lost if this node fails (see
-    /// [`DeliveryToken::release_sender`]).
+    /// That happens, for example, if the home node has not answered. The sender would otherwise
+    /// have to wait for the receiving client. After this call, the message may be lost if this node
+    /// fails (see [`DeliveryToken::release_sender`]).
     pub(super) fn release_sender(&self) {
         self.check_token(|token| {
             token.release_sender();
@@ -250,9 +249,11 @@ impl OfflineCopy {
         });
     }
 
-    /// Ends the delivery token early, if the message came from another node that still waits for an
-    /// acknowledgement. That node then need not keep the message. This happens even though no copy
-    /// is stored and the client has not acknowledged the message.
+    /// Acknowledges the message to the node that sent it, by ending the delivery token early. Does
+    /// nothing if no node waits for an acknowledgement.
+    ///
+    /// Called if the offline store has refused the copy, and too many acknowledgements between
+    /// nodes are pending. The message may then be lost if this node fails.
     pub fn acknowledge_sender(&self) {
         let token = {
             let mut state = self.lock();
@@ -293,12 +294,11 @@ impl OfflineCopy {
     }
 
     /// Stops tracking the copy. Returns `(rows, token, key)` for the caller to clean up:
-    /// - `rows`: the stored rows of the copy, if the home node has handed them out to this node.
-    ///   Normally there is at most one.
+    /// - `rows`: the message's rows that the home node has handed out to this node. There are
+    ///   several only if the message was stored more than once.
     /// - `token`: the message's delivery token.
-    /// - `key`: the key for removing the copy from the offline store when `rows` is empty. It is
-    ///   `None` if `rows` is not empty, if the home node has refused the copy, or if the key is
-    ///   unknown.
+    /// - `key`: the key of a row that may be stored but was not handed out. Present only if `rows`
+    ///   is empty, the copy has a timestamp, and the home node has not refused the copy.
     fn end(&self) -> (Vec<OfflineDelivery>, DeliveryToken, Option<Vec<u8>>) {
         let mut state = self.lock();
         state.is_over = true;
@@ -310,9 +310,9 @@ impl OfflineCopy {
 }
 
 impl Drop for OfflineCopy {
-    /// Makes sure that the message is not lost if neither `note_acknowledged` nor `keep` was
-    /// called. If the copy is on disk, the router is told to fetch it for a session. Otherwise the
-    /// delivery token is dropped too, and so the router routes the message again.
+    /// Prevents the loss of the message if neither `note_acknowledged` nor `keep` was called. If
+    /// the copy is on disk, the router is told to fetch it for a session. Otherwise dropping the
+    /// delivery token signals a failure, and the router routes the message again.
     fn drop(&mut self) {
         let Some(offline) = self.offline.upgrade() else { return };
         let are_dropped =

@@ -141,7 +141,6 @@ impl OfflineDelivery {
     }
 
     /// The timestamp that orders the message in the offline store, in microseconds since 1970.
-    /// Normally it tells when a node first sent the message to the home node.
     pub fn time(&self) -> u64 {
         time_in(&self.key)
     }
@@ -171,8 +170,8 @@ impl OfflineStore {
         postcard::from_bytes(&answer.ok()?).ok()
     }
 
-    /// Counts a failed delivery of a message. Returns whether the delivery may be tried again.
-    /// Without a limit, a message whose delivery always fails would be fetched for ever.
+    /// Counts a failed delivery of a message, and returns whether it has failed fewer than
+    /// `TRIES_MAX` times. The limit keeps an undeliverable message from being fetched for ever.
     fn may_retry(&self, key: &[u8]) -> bool {
         if self.failed_deliveries.len() >= FAILED_DELIVERIES_MAX {
             self.failed_deliveries.clear();
@@ -185,9 +184,8 @@ impl OfflineStore {
     /// Starts the delivery of the stored message with this key. Returns `None` if this node is
     /// already delivering the message.
     ///
-    /// `page` is the sending end of a channel, and is dropped once the message is written to the
-    /// client. To wait for several messages, pass a clone of `page` with each one, and wait until
-    /// the channel closes.
+    /// `page` lets the caller wait until a whole page is written to the client. Pass a clone with
+    /// each message of the page. The channel closes when all those messages are written.
     pub fn begin_delivery(&self, key: &[u8], page: mpsc::Sender<()>) -> Option<OfflineDelivery> {
         let offline = self.me.upgrade()?;
         self.delivering.insert(key.to_vec()).then(|| OfflineDelivery {
@@ -302,8 +300,8 @@ impl OfflineStore {
     /// Removes this node's records of which messages were handed out, for accounts that now have
     /// another home node. The messages stay stored.
     ///
-    /// Must be called when the members of the cluster change. Deliveries are reported only to the
-    /// new home node, so this node would otherwise keep the records forever.
+    /// Must be called when the members of the cluster change. A record is normally removed when the
+    /// delivery is reported, but those reports go to the new home node.
     pub fn home_nodes_changed(&self, members: &ClusterMembers) {
         let me = self.cluster.me().id;
         self.handed_out.retain_accounts(|account| members.home_node(account.as_bytes()) == me);

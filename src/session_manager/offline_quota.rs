@@ -85,12 +85,10 @@ pub struct OfflineUsage {
     by_owner: HashMap<QuotaOwner, Amount>,
     /// The timestamp of the newest stored message, in microseconds since 1970.
     pub latest: u64,
-    /// The latest timestamp that the home node has assigned to a message, in microseconds since
-    /// 1970.
+    /// The latest replacement timestamp among the account's messages, in microseconds since 1970.
     ///
-    /// Stored messages are normally ordered by their sending times. But the home node assigns a new
-    /// timestamp to some messages, for example to very late ones. Messages that arrive afterwards
-    /// must get a later timestamp, so that they stay in order.
+    /// The home node replaces a sending time that is unsuitable for ordering, for example after a
+    /// long delay. Messages that arrive afterwards must get a later timestamp, to stay in order.
     pub latest_assigned: u64,
     counted: Instant,
 }
@@ -148,8 +146,7 @@ impl OfflineQuotas {
     }
 
     /// Takes an account's usage (how much is stored for it) out of the cache. If it is not cached,
-    /// `count` computes it. After storing its messages, the caller must return the updated usage
-    /// with [`Self::put_back`].
+    /// `count` computes it. The caller must return the updated usage with [`Self::put_back`].
     ///
     /// The cache stays correct for two reasons. Only the home node stores messages, one call at a
     /// time. And every removal of messages calls [`Self::invalidate`].
@@ -173,8 +170,8 @@ impl OfflineQuotas {
     }
 
     /// Puts an account's usage back into the cache. `usage` is the result of [`Self::take_usage`],
-    /// plus the messages that the caller has stored since. Does nothing if messages of the account
-    /// were removed in the meantime.
+    /// plus the messages stored since. If messages of the account were removed meanwhile, `usage`
+    /// is outdated and is discarded. The next caller then counts again.
     pub fn put_back(&self, account: &BareJid, usage: OfflineUsage) {
         if let Some(mut cached) = self.cached.get_mut(account.as_str()) {
             *cached = CachedUsage::Counted(usage);
@@ -187,8 +184,8 @@ impl OfflineQuotas {
     }
 
     /// Whether one more message of size `bytes` fits into the account's space, and into the
-    /// sender's quota. `usage` is what is stored for the account, and `owner` identifies the
-    /// sender's quota.
+    /// sender's quota. `usage` is what is stored for the account. `owner` is the sender: a contact,
+    /// or the strangers of one domain.
     pub fn fits(&self, usage: &OfflineUsage, owner: &QuotaOwner, bytes: usize) -> bool {
         let own = usage.by_owner.get(owner).copied().unwrap_or_default();
         let half =

@@ -58,10 +58,11 @@ pub struct AbandonedMessage {
     pub token: DeliveryToken,
 }
 
-/// A guard inside a delivery token that keeps a copy of a queued message. The guard is needed if no
-/// client or other node would send the message again.
+/// A guard that keeps a copy of a message while the message waits in any queue of this node. If the
+/// guard is dropped before [`Self::done`] is called, the router routes the copy again.
 ///
-/// If the guard is dropped before [`Self::done`] is called, the router routes the copy again.
+/// The guard is put into the delivery token if no client or other node would resend the message
+/// after a failure.
 #[derive(Debug)]
 #[must_use]
 pub struct QueueDuty {
@@ -95,9 +96,9 @@ impl QueueDuty {
         self.dedup_id
     }
 
-    /// Discards the copy, so that the router does not route the message again. Called when the
-    /// message has been handled, or when another task, node or server has become responsible for
-    /// it.
+    /// Discards this guard's copy of the message, so that the router does not route it again.
+    /// Called when the message has been handled, or when another task, node or server has become
+    /// responsible for it.
     pub fn done(mut self) {
         self.stanza = None;
     }

@@ -29,8 +29,9 @@ pub struct RosterSummary {
     sum: u64,
 }
 
-/// Cache of the roster summaries, by account. Each summary is stored with the account's counters of
-/// roster changes. The summary is outdated once a counter has increased.
+/// Cache of the roster summaries, by account. Each account has two change counters, for its roster
+/// and for its subscriptions. A summary is cached with the counters' values, and is valid until
+/// either counter increases.
 #[derive(Debug, Default)]
 pub(super) struct RosterSummaries(
     DashMap<Box<str>, (RosterChangeCounters, RosterSummary), DefaultHashBuilder>,
@@ -114,14 +115,12 @@ impl RosterSummaries {
         self.0.insert(account.into(), (counters, summary));
     }
 
-    /// Updates the account's cached summary after a change to one contact.
+    /// Updates the account's cached summary after a change to one contact. `before` and `after` are
+    /// the contact's old and new state. `from` and `to` are the old and new values of the account's
+    /// change counters.
     ///
-    /// `before` and `after` are the contact's old and new state. `from` and `to` count the changes
-    /// to the account's roster and subscriptions: `from` excludes this change, and `to` includes
-    /// it.
-    ///
-    /// Does nothing unless the summary was cached with the counts in `from`. Other counts mean that
-    /// another task or node has changed the roster too.
+    /// Does nothing if the summary was cached with other values than `from`. In that case, another
+    /// task or node has changed the roster too.
     pub(super) fn change(
         &self,
         account: &str,

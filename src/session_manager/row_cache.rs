@@ -83,8 +83,8 @@ impl<T> AccountRowCache<T> {
     /// Applies one change to the account's cached rows, so that they need not be read again. `from`
     /// is the old value of the account's change counter, and `to` is the new one.
     ///
-    /// Does nothing unless the rows were cached with the counter value `from`. Any other value
-    /// means that another node or task has changed the rows too.
+    /// Does nothing if the rows were cached with another counter value than `from`. In that case,
+    /// another node or task has changed the rows too.
     pub fn change(
         &self,
         account: &str,

@@ -46,10 +46,10 @@ pub const BLOCKING: u8 = 4;
 /// store instead. This applies only to the kinds of messages that the offline store keeps.
 pub const DISCONNECTED: u8 = 8;
 
-/// Maximum number of addresses to which a session may send directed presence. Presence to any
-/// further address is refused with `resource-constraint`. The same limit applies to the number of
-/// senders of directed presence that a session remembers. This is an unmeasured default, chosen to
-/// be higher than the number of chat rooms that a user joins.
+/// Limit for a session's directed presence, in each direction. This is an unmeasured default,
+/// chosen to be higher than the number of chat rooms that a user joins.
+/// - Outgoing: presence to any further address is refused with `resource-constraint`.
+/// - Incoming: presence from any further sender is delivered, but the sender is not remembered.
 pub const DIRECTED_MAX: usize = 1_000;
 
 /// How long a client's queries go to the account's home node after the client has changed the
@@ -79,13 +79,13 @@ pub struct BoundSession {
     pub jid: FullJid,
     /// The network address that the client connects from.
     pub address: SocketAddr,
-    /// Identifies the session's account. If that account is removed and another one is created with
-    /// the same name, the new account has a different value. `None` if the value is unknown.
+    /// An id that distinguishes the session's account from other accounts that had the same name.
+    /// `None` if reading the id failed, or if an older version of the server created the account.
     pub incarnation: Option<AccountIncarnation>,
     outbox: Arc<Outbox<DeliveryToken>>,
     row: Mutex<SessionRow>,
     sent_presence: Mutex<SentPresence>,
-    /// Sessions of this server's domains that have sent directed presence to this session.
+    /// This server's sessions, on any node, that have sent directed presence to this session.
     ///
     /// Lock order: take this lock before locking `lost_sessions`, and before writing to this
     /// session.
@@ -102,14 +102,14 @@ pub struct BoundSession {
     csi_buffer: Mutex<CsiBuffer>,
     unmanaged_tokens: OnceLock<Arc<ClientTokens>>,
     bound: Instant,
-    /// When the client last sent a stanza that changed its account's data. 0 means never. Any other
-    /// value is 1 plus the milliseconds from `bound` to that stanza.
+    /// When the client last sent a stanza that changed its account's data, in milliseconds since
+    /// the session was bound. The value is increased by 1, so that 0 can mean never.
     account_changed: AtomicU64,
     is_moving: AtomicBool,
 }
 
-/// A guard that holds back new messages for a session until it is dropped, so that the messages
-/// from the offline store are delivered first.
+/// A guard that holds back a session's new messages, so that messages from the offline store are
+/// delivered first. Dropping the guard releases the new messages.
 #[derive(Debug)]
 #[must_use]
 pub struct MessageHold(Arc<Outbox<DeliveryToken>>);
@@ -199,9 +199,9 @@ impl BoundSession {
         lock(&self.pep_interests)
     }
 
-    /// Returns the object that issues delivery tokens for this client's messages if the client does
-    /// not use stream management (XEP-0198). The first call runs the closure `new` to create the
-    /// object.
+    /// Returns the issuer of delivery tokens for this client's messages. Only clients without
+    /// stream management (XEP-0198) use this issuer. The first call creates it with the closure
+    /// `new`.
     pub fn unmanaged_tokens(&self, new: impl FnOnce() -> Arc<ClientTokens>) -> &Arc<ClientTokens> {
         self.unmanaged_tokens.get_or_init(new)
     }
@@ -416,8 +416,9 @@ impl BoundSession {
     }
 }
 
-/// Whether a message is a result of an archive query (XEP-0313 §4.2). Such a message must not be
-/// held back, because it has to reach the client before the IQ result that ends the query.
+/// Whether a message is a result of an archive query (XEP-0313 §4.2). Unlike other new messages, a
+/// result does not wait while offline messages are delivered (`MessageHold`). It must reach the
+/// client before the IQ result that ends the query.
 ///
 /// Only the first child of the message is checked, because a `<result/>` is always the only child.
 fn is_archive_result(message: &[u8]) -> bool {

@@ -27,8 +27,8 @@ pub struct SessionHandover {
     pub directed_to: BTreeSet<Jid>,
     /// Sessions that have sent directed presence to this session.
     pub directed_from: BTreeSet<FullJid>,
-    /// The full JIDs of sessions that disappeared because their node was lost. The client has been
-    /// told that they are unavailable. A JID is listed only until its session is available again.
+    /// The full JIDs that were reported to this client as unavailable because their node was lost.
+    /// A JID is removed when the client gets available presence from it again.
     pub lost_sessions: BTreeSet<FullJid>,
     /// Ids of the latest messages that the session has received, used to detect duplicates. The
     /// successor drops further copies of these messages.

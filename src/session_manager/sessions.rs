@@ -294,9 +294,8 @@ impl SessionRegistry {
         self.local.len()
     }
 
-    /// Checks whether the remote sessions in `changes` conflict with sessions of this node. A
-    /// session of this node is closed if a newer session has the same full JID, or if its account
-    /// has too many sessions.
+    /// Closes the sessions of this node that conflict with the remote sessions in `changes`. A
+    /// conflict is a newer session with the same full JID, or too many sessions for one account.
     pub fn check_changes(&self, changes: &[RowChange]) {
         for change in changes {
             if let Some(EphemeralRow::Session(row)) = &change.new
@@ -308,17 +307,15 @@ impl SessionRegistry {
         }
     }
 
-    /// Checks all sessions of this node for conflicts. A session is closed if a newer session has
-    /// the same full JID, or if its account has too many sessions. This is needed when this node
-    /// reconnects to other nodes, because they may have sessions with the same full JIDs.
+    /// Closes all sessions of this node that have a conflict, as in `check_changes`. Needed when
+    /// this node reconnects to other nodes, because they may have sessions with the same full JIDs.
     pub fn close_all_conflicting(&self) {
         let accounts: Vec<_> = self.local.iter().map(|entry| entry.jid.bare()).collect();
         accounts.iter().for_each(|account| self.close_conflicting(account));
     }
 
-    /// Checks the account's sessions on this node for conflicts. A session is closed if a newer
-    /// session has the same full JID, or to bring the account down to `sessions_per_user_max`
-    /// sessions.
+    /// Closes the account's sessions on this node that have a conflict. A conflict is a newer
+    /// session with the same full JID, or more than `sessions_per_user_max` sessions.
     fn close_conflicting(&self, account: &BareJid) {
         let mut entries = self.cluster.tables().sessions.find(account.as_str());
         conflict::sort_latest_first(&mut entries);

@@ -24,8 +24,8 @@ use crate::cluster::node::NodeId;
 /// Measured: usually under 0.1 s, and 1.2 s for 400 rows on a machine with two busy cores.
 const REQUEST_TIME_MAX: Duration = Duration::from_millis(2_500);
 
-/// Maximum time to wait for the rows of one node, shared by all requests for offline messages. This
-/// is an unmeasured default, chosen to allow three attempts to fetch the rows.
+/// Maximum total time, over all requests for offline messages, to wait for the rows of one node.
+/// This is an unmeasured default, chosen to allow three attempts to fetch the rows.
 const NODE_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// How often the home node checks whether the rows of the other nodes have arrived.

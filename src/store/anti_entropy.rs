@@ -201,11 +201,11 @@ impl DurableCore {
         Some(ComparisonAction::FetchRows)
     }
 
-    /// Returns how up to date this node's rows are. Two nodes compare their results to find out
-    /// whether one of them was away for longer than tombstones are kept.
+    /// Returns how up to date this node's rows are. Nodes exchange this value to find out whether
+    /// one of them was away for longer than tombstones are kept.
     ///
-    /// The length of this node's absence must never be underestimated. So it is measured by the
-    /// clock that is furthest ahead (`ClusterClock::latest`).
+    /// Underestimating that absence could bring removed rows back. So the current time is taken
+    /// from the node whose clock is furthest ahead (`ClusterClock::latest`).
     fn freshness(&mut self, at: ClockReading) -> NodeFreshness {
         let (now, tombstones_kept) = (self.clock.latest(at), self.settings.tombstones_kept);
         self.history.judge_downtime(now.saturating_sub(at.steady), tombstones_kept);

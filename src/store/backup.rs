@@ -156,7 +156,7 @@ impl BackupRow {
 }
 
 impl DurableTables {
-    /// Writes a backup of the durable tables and of `further_rows`.
+    /// Writes a backup of the durable tables and of the archived messages (`further_rows`).
     ///
     /// If `file` is given, the backup is written to it, and `path` is used only in errors and in
     /// the log. Otherwise the backup is written to a new file at `path`, which replaces any
@@ -324,8 +324,7 @@ fn write_backup(
 /// Whether a row is a login token or the stored answer of an authentication service. Backups leave
 /// such rows out.
 ///
-/// Both kinds are stored in `Table::Last`. The function returns `true` for all rows of that table
-/// except these:
+/// They are recognised by exclusion, as the rows of `Table::Last` that hold none of the following:
 ///
 /// - an account's last activity,
 /// - the addresses that an account has written to,

@@ -46,9 +46,9 @@ impl DurableTables {
         self.core.lock().unwrap_or_else(PoisonError::into_inner).has_caught_up()
     }
 
-    /// Returns the nodes whose clocks are too far from cluster time. Such nodes exchange no rows
-    /// with this node. Each node is paired with the milliseconds by which its clock is ahead of the
-    /// local clock.
+    /// Returns the other nodes whose clocks are too far from cluster time. They exchange no rows
+    /// with this node. Each comes with the milliseconds by which it is ahead of this node's clock
+    /// (not of cluster time).
     pub fn clock_deviations(&self) -> Vec<(NodeId, i64)> {
         self.core.lock().unwrap_or_else(PoisonError::into_inner).clock.deviations()
     }

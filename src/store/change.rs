@@ -69,8 +69,8 @@ pub struct DurableChange {
     pub(super) key: Vec<u8>,
     pub(super) value: Option<Bytes>,
     pub(super) precondition: Precondition,
-    /// The value that the caller read before it computed the new one. Only the fields that differ
-    /// between the two values are changed.
+    /// The row's value as the caller read it, before computing the new value. Only the fields that
+    /// differ between the two values are changed.
     ///
     /// [`Self::based_on`] sets it, and [`Self::record_changed_fields`] consumes it.
     #[serde(skip)]
@@ -153,8 +153,8 @@ impl DurableChange {
         Self { fails_on_conflict: true, ..self }
     }
 
-    /// Compares the new value with the old value that was passed to [`Self::based_on`], and appends
-    /// field times that mark the differing fields. Does nothing if `based_on` was not called.
+    /// Appends field times to the row's new value. Each field that differs from the value given to
+    /// [`Self::based_on`] gets the time of this change. Does nothing if `based_on` was not called.
     ///
     /// `now` is the time of the change, in the format of
     /// [`RowTimestamp::time`](super::row::RowTimestamp::time).

@@ -42,10 +42,9 @@ pub(super) struct ChangeReplication {
     pub(super) members: Arc<ClusterMembers>,
 }
 
-/// Whether the timeout [`ACKNOWLEDGE_TIME_MAX`] has expired for rows that were sent at `since`.
-///
-/// Until the timeout, a change normally waits for all nodes. After the timeout, it waits only for
-/// the minimum number of disks.
+/// Whether [`ACKNOWLEDGE_TIME_MAX`] has passed since the rows were sent. `since` is the time of
+/// sending, and `at` is the current time. After this timeout, a change waits only for the minimum
+/// number of disks.
 pub(super) fn has_waited(at: ClockReading, since: u64) -> bool {
     Duration::from_millis(at.steady.saturating_sub(since)) >= ACKNOWLEDGE_TIME_MAX
 }
@@ -53,16 +52,16 @@ pub(super) fn has_waited(at: ClockReading, since: u64) -> bool {
 impl ChangeReplication {
     /// Whether the callers of the changes can get their answers. Two conditions must hold.
     ///
-    /// First, the write to the local disk must have finished, because the next change to a row
-    /// reads the row from that disk. If this node has stopped being a home node
-    /// (`has_lost_home_role`), it is enough that another node has stored the rows.
+    /// First, the local write has finished, because the next change to a row reads it from the
+    /// local disk. A node that is no longer a home node (`has_lost_home_role`) may rely on another
+    /// node's write instead.
     ///
-    /// Second, each other node must have answered or be exempt. A node is exempt in these cases:
+    /// Second, each other node has answered or is exempt. A node is exempt in these cases:
     ///
-    /// - `ACKNOWLEDGE_TIME_MAX` has passed, and enough disks have the rows (see `disks_min`).
-    /// - The node was recently late (`slow_nodes`), and enough disks have the rows.
-    /// - The node is still joining the cluster, and at least two disks (`DISKS_MIN`) have the rows.
-    ///   One disk is not enough here, because the joining node may have the only other disk.
+    /// - It is late: `ACKNOWLEDGE_TIME_MAX` has passed, or the node was recently late
+    ///   (`slow_nodes`). Two disks must have the rows, or one if no other node has a working disk.
+    /// - It is still joining the cluster. Here two disks must always have the rows, because the
+    ///   joining node may have the only other disk.
     pub(super) fn has_ended(
         &self,
         at: ClockReading,
@@ -93,9 +92,8 @@ impl ChangeReplication {
     /// How many disks must have the rows before the change is confirmed. This is `DISKS_MIN`, or
     /// the number of working disks if that is lower.
     ///
-    /// The local disk always counts as working. The disk of another node counts unless that node
-    /// reports the state `Joining`. Both joining nodes and nodes with a failing disk report that
-    /// state.
+    /// The local disk always counts as working. Another node's disk counts unless that node reports
+    /// the state `Joining`. A node with a failing disk also reports that state.
     fn disks_min(&self) -> u32 {
         let has_working_disk = |member: &&ClusterMember| member.state != NodeState::Joining;
         let others = self.members.others().filter(has_working_disk).count();

@@ -12,8 +12,8 @@ use std::time::Duration;
 use crate::cluster::node::NodeId;
 use crate::store::row::hlc_from_millis;
 
-/// How far a row's timestamp may be ahead of cluster time. Rows that are further ahead are refused,
-/// because new changes could not replace them.
+/// How far a row's timestamp may be ahead of cluster time. Rows that are further ahead are refused.
+/// In a conflict the later timestamp wins, so such a row would override newer changes.
 pub const AHEAD_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// Threshold for replacing a timestamp that lies in the future. This is an unmeasured default.
@@ -83,9 +83,9 @@ impl ClusterClock {
         self.offsets_millis.retain(|node, _| is_member(*node));
     }
 
-    /// Returns cluster time in milliseconds since 1970: the median of the nodes' clocks, ignoring
-    /// outliers. With only two clocks, the earlier time is used, because timestamps that are too
-    /// early do no harm.
+    /// Returns cluster time in milliseconds since 1970: the median of the clocks that roughly
+    /// agree. If their number is even, the earlier of the two middle clocks is used. Nodes may
+    /// refuse a row whose timestamp is too late, but not one whose timestamp is too early.
     pub fn now(&self, at: ClockReading) -> u64 {
         at.wall.saturating_add_signed(median(&self.agreeing_offsets()))
     }

@@ -162,12 +162,12 @@ impl<'a> CommitOverlay<'a> {
         }
     }
 
-    /// Does the bookkeeping for replacing or removing the row under `key`. Updates the checksum of
+    /// Does the bookkeeping for replacing or erasing the row under `key`. Updates the checksum of
     /// the row's bucket. If the old row is a tombstone, also removes it from the index of
     /// tombstones.
     ///
-    /// `new` is the encoded new row, or `None` if the row is being removed. Returns `true` if there
-    /// was no old row.
+    /// `new` is the encoded new row, which may be a tombstone. It is `None` if the row is erased
+    /// without a tombstone. Returns `true` if there was no old row.
     fn remove_from_indexes(&mut self, key: &[u8], new: Option<&[u8]>) -> Result<bool, StoreError> {
         let old = self.stored(key)?;
         let bucket = bucket_of(key);

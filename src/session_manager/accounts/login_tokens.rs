@@ -125,8 +125,9 @@ impl DeviceTokens {
     /// Finds the token that matches `proof`, and records its use. The first use of a new token
     /// invalidates the previous token.
     ///
-    /// `count` is the client's login counter. `password` is the fingerprint of the account's
-    /// current credentials. `now` is the time in seconds since 1970.
+    /// If the client sends a `count`, it must increase with each use of the token, to prevent
+    /// replays. `password` is the fingerprint of the account's current credentials. `now` is in
+    /// seconds since 1970.
     fn find(
         &mut self,
         proof: &TokenProof,

@@ -108,9 +108,8 @@ impl AccountStore {
 /// Builds the row change that stores an account's keys for SCRAM-SHA-512. Returns `None` if
 /// `credentials` has no such keys.
 ///
-/// For a new account, apply this change only after the account has been created, in a later
-/// transaction. The store tags each row with the account's incarnation at the time of the write. So
-/// the new account would not see a row that was written too early.
+/// For a new account, apply this change in a later transaction than the account's creation. An
+/// account sees only rows that carry its incarnation, and a row written earlier would not.
 pub fn sha512_keys_change(account: &BareJid, credentials: &Credentials) -> Option<DurableChange> {
     let keys = credentials.encode_sha512();
     (!keys.is_empty()).then(|| DurableChange::put(Table::Last, key(account), keys))
@@ -131,8 +130,8 @@ fn key(account: &BareJid) -> Vec<u8> {
     key_of(account.as_str(), SHA512_KEYS)
 }
 
-/// Returns the row key under which a login stores SCRAM-SHA-512 keys. The row key contains the
-/// fingerprint of `credentials`, so each password has its own row.
+/// Returns the key of the row for SCRAM-SHA-512 keys that were obtained during a login. Each
+/// password has its own row, identified by the fingerprint of `credentials`.
 fn login_key(account: &BareJid, credentials: &Credentials) -> Vec<u8> {
     key_of(account.as_str(), &[SHA512_KEYS, b" ", &credentials.fingerprint()].concat())
 }

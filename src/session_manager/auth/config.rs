@@ -216,7 +216,7 @@ pub fn shared(section: &Config) -> impl Serialize + use<> {
 
 /// Validates all `[[auth]]` sections, and returns a configuration key and a message for each error.
 /// `served` lists the domains of this server. `is_plain_allowed` tells whether the SASL mechanism
-/// PLAIN is enabled. Accounts of external services need PLAIN to log in.
+/// PLAIN is enabled. Every section requires PLAIN, which gives this server the password to check.
 pub fn faults(
     sections: &[Config],
     served: &[Domain],

@@ -34,12 +34,13 @@ use crate::xmpp::jid::{BareJid, Domain};
 /// than 1, so that one slow answer does not stop all logins.
 const FAILURES_MAX: u32 = 3;
 
-/// Length of the first pause in the requests to a failing service. Each further pause is twice as
-/// long as the previous one. During a pause, logins fail at once instead of waiting for the
-/// timeout. This is an unmeasured default.
+/// Length of the first pause, in which this node sends no requests to a failing service. This is an
+/// unmeasured default.
+///
+/// Each further pause is twice as long. During a pause, logins fail at once instead of timing out.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 
-/// Maximum length of a pause in the requests to a failing service. This is an unmeasured default.
+/// Maximum time for which this node stops asking a failing service. This is an unmeasured default.
 const PAUSE_MAX: Duration = Duration::from_secs(15);
 
 /// Minimum interval between two log lines about the same outage of a service.
@@ -197,8 +198,8 @@ pub struct AuthService {
 /// pauses its requests to the service, and when it logs an outage.
 #[derive(Debug, Default)]
 struct ServiceHealth {
-    /// Number of consecutive failed requests; `FAILURES_MAX` of them pause the requests. A failed
-    /// request does not count if the service has answered another one in the meantime.
+    /// Number of consecutive failed requests. At `FAILURES_MAX`, this node stops asking for a
+    /// while. A request does not count if the service answered another while it was pending.
     failures: u32,
     last_answer: Option<Instant>,
     /// Start of the current outage: the time of the first failure since the service last answered.

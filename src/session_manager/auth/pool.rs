@@ -51,8 +51,8 @@ impl<T> PoolSlot<T> {
         idle.pop().map(|(_, item)| item)
     }
 
-    /// Returns a connection or process to the pool after use, so that the next caller can take it.
-    /// If it cannot be used again, the caller drops it instead.
+    /// Returns a connection or process to the pool for reuse. If `item` cannot be used again, drop
+    /// it instead of calling this function.
     pub(super) fn put_back(self, item: T) {
         let mut idle = self.pool.idle.lock().unwrap_or_else(PoisonError::into_inner);
         idle.push((Instant::now(), item));

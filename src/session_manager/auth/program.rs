@@ -35,8 +35,8 @@ pub(super) struct ProgramBackend {
     pool: Arc<Pool<ProgramProcess>>,
 }
 
-/// A running process of the program. Dropping this value kills the process, so that a late answer
-/// is not taken for the answer to the next question.
+/// A running process of the program. Dropping this value kills the process. It is dropped when a
+/// question times out, so that a late answer is not taken for the answer to the next question.
 #[derive(Debug)]
 struct ProgramProcess {
     child: Child,

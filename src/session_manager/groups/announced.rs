@@ -18,11 +18,11 @@ use crate::xmpp::jid::BareJid;
 pub struct AnnouncedGroups {
     /// The latest state that every client of this node knows.
     known_to_all: RwLock<Arc<GroupSnapshot>>,
-    /// The state that each session's client received with its last roster request. A session has an
-    /// entry only if that state is newer than `known_to_all`.
+    /// The state of the groups in the roster that a session last fetched. Lists only the sessions
+    /// for which that state is newer than the one that all clients know (`known_to_all`).
     roster_snapshots: SessionGroupSnapshots,
-    /// For each session, the state that was used to choose the recipients of its presence. A
-    /// session has an entry only if that state is newer than `known_to_all`.
+    /// The state of the groups that determined who receives a session's presence. Lists only the
+    /// sessions for which that state is newer than the one that all clients know (`known_to_all`).
     presence_snapshots: SessionGroupSnapshots,
 }
 
@@ -91,9 +91,8 @@ impl AnnouncedGroups {
         update.diff_for_session(&self.roster_snapshots, session)
     }
 
-    /// Returns how the groups have changed since the recipients of the session's presence were
-    /// chosen. The changes in `update` are included. Returns `None` if the recipients are already
-    /// up to date.
+    /// Returns the group changes that are not yet applied to the recipients of the session's
+    /// presence, or `None` if there are none. The changes lead to the new state in `update`.
     pub fn presence_diff(
         &self,
         update: &GroupUpdate,
@@ -125,7 +124,7 @@ impl SharedGroups {
     }
 
     /// Records the current state of the groups for a session that is sending its first presence.
-    /// That state is needed later, to find who gains or loses the presence when the groups change.
+    /// After a change, that state shows who starts or stops receiving the session's presence.
     pub fn note_first_presence(&self, session: u64) {
         if let Some(groups) = self.unannounced() {
             self.announced.note_presence(session, groups);

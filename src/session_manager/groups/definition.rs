@@ -104,9 +104,9 @@ impl GroupDefinition {
         }
     }
 
-    /// Merges `other` into `self`. Both define the same group, for example one in the configuration
-    /// and one in an LDAP directory. The result has the members of both. If both set `label`,
-    /// `sees` or the name of the same member, the value in `self` is kept.
+    /// Adds the members and settings of `other`, a definition of the same group from another
+    /// source. Where both have a value, `self` wins. This applies to the fields `label` and `sees`,
+    /// and to each member's display name.
     pub fn merge(&mut self, other: Self) {
         if self.label.is_empty() {
             self.label = other.label;

@@ -37,12 +37,12 @@ const RETRY_MIN: Duration = Duration::from_secs(5);
 /// directory, or may run a version of the server without this feature.
 const TAKEOVER_INTERVALS: u32 = 3;
 
-/// How long the stored groups are kept when no node reads the directory any more. After this time,
-/// the home node removes the groups if its configuration has no `[directory_groups]`.
+/// How long the stored groups are kept after the last read of the directory. The home node then
+/// removes them, but only if its own configuration has no `[directory_groups]`.
 ///
-/// Other nodes may still have that section, and need time to take over. They start reading when the
-/// last successful read is [`TAKEOVER_INTERVALS`] configured intervals old. An interval is at most
-/// one day, so the takeover needs at most three days.
+/// Another node may still have that section. Such a node starts to read in place of the home node
+/// after three intervals ([`TAKEOVER_INTERVALS`]) of at most one day each. This time must be
+/// longer.
 const ABANDONED_TIME: Duration = Duration::from_secs(4 * 86_400);
 
 /// Why this node cannot read the groups of the directory.
@@ -149,13 +149,13 @@ impl SharedGroups {
         Some(since_1970(SystemTime::now()).saturating_sub(read_at))
     }
 
-    /// Reads the groups from the directory, and stores those that have changed. Logs a warning
-    /// about groups and members that had to be left out. `logged_omissions` holds the warnings from
-    /// the previous call, so that they are not logged again.
+    /// Reads the groups from each domain's directory, and stores those that have changed. Warns
+    /// about groups and members that were left out. `logged_omissions` holds the previous call's
+    /// warnings, which are not repeated.
     ///
     /// # Errors
-    /// [`DirectoryUpdateError`]. If only some domains fail, the members from the other domains
-    /// are still stored.
+    /// [`DirectoryUpdateError`]. If one domain's directory cannot be read, the members from the
+    /// other directories are still stored.
     async fn update_from_directory(
         &self,
         logged_omissions: &mut BTreeSet<String>,

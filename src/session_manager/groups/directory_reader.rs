@@ -15,15 +15,16 @@ use crate::session_manager::groups::definition::{
 };
 use crate::xmpp::jid::{BareJid, Domain};
 
-/// Maximum number of members of all groups together. If the directory has more, reading fails.
-/// There is a limit because every node stores a row for each member. This is an unmeasured default.
+/// Maximum number of group memberships in all directories together. An account in three groups
+/// counts three times. Reading fails above the limit, because every node stores a row for each
+/// membership. This is an unmeasured default.
 const MEMBERSHIPS_MAX: usize = 100_000;
 
-/// Maximum number of directory requests for finding nested groups.
+/// Maximum number of requests for nested groups, each time that a domain's directory is read. This
+/// is an unmeasured default: this many requests take a few seconds.
 ///
-/// A group may list a member that is neither a known account nor a known group. It takes one
-/// request to find out whether that member is a nested group. Members beyond this limit are left
-/// out. This is an unmeasured default: this many requests take a few seconds.
+/// A member that is neither a known account nor a known group may be a nested group. Checking takes
+/// one request. Once the limit is reached, further unknown members are left out.
 const LOOKUPS_MAX: usize = 1_000;
 
 /// Maximum number of follow-up requests for one group, if the directory returns the member list in
@@ -68,11 +69,11 @@ struct DirectoryIndex {
     groups: HashMap<String, Vec<String>>,
 }
 
-/// Reads the groups of all domains whose accounts are in a directory.
+/// Reads the groups of all domains whose accounts are in a directory. A partial failure is not an
+/// error: [`DirectoryReading::failures`] lists the directories that could not be read.
 ///
 /// # Errors
-/// [`ServiceError`]: no directory could be read, or reading takes too long. If only some of the
-/// domains could not be read, the reasons are in [`DirectoryReading::failures`].
+/// [`ServiceError`]: no directory could be read, or reading takes too long.
 pub async fn read_groups(
     section: &DirectoryGroupsConfig,
     services: &AuthServices,

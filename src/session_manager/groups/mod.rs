@@ -48,12 +48,11 @@ const SEARCH_PAUSE_FACTOR: u32 = 50;
 /// Minimum pause between two account searches: see [`SEARCH_PAUSE_FACTOR`].
 const SEARCH_PAUSE_MIN: Duration = Duration::from_millis(100);
 
-/// Time allowed for telling all clients about a change of the groups. This is an unmeasured
-/// default, chosen to be enough for a change of a large group.
+/// How long the server omits the version from roster pushes after a change of the groups. This is
+/// an unmeasured default, chosen to be enough for announcing a change of a large group.
 ///
-/// During this time, a client's roster may still lack the change. Roster pushes for other changes,
-/// such as an edited contact, then carry no roster version. A version would tell the client that
-/// its roster is up to date.
+/// A client may not know the change yet. A version would wrongly tell the client that its roster is
+/// up to date.
 const SETTLE_TIME: Duration = Duration::from_secs(60);
 
 /// Where groups and their members are defined.
@@ -87,8 +86,7 @@ pub struct SharedGroups {
     directory_groups: StoredGroups,
     directory: DirectoryGroupsConfig,
     directory_fault: Mutex<Option<DirectoryFault>>,
-    /// The state of this node's loaded copy of the LDAP groups. Used to detect that the copy must
-    /// be loaded from the store again.
+    /// Tracks when this node must reload the LDAP groups from the store.
     directory_rows: Mutex<RowsInUse>,
     configured: RwLock<Arc<GroupDefinitions>>,
     /// Number of times that a reload of the configuration has replaced `configured`.
@@ -121,8 +119,8 @@ struct CurrentGroups {
 #[derive(Debug, Default)]
 struct DomainMemberSearch {
     domain_accounts: DomainAccounts,
-    /// Domains whose accounts are left out, because the domain has more than [`MEMBERS_MAX`]
-    /// accounts. They are recorded so that each domain is logged only once.
+    /// Domains with more than [`MEMBERS_MAX`] accounts, whose accounts are therefore missing from
+    /// `domain_accounts`. They are recorded so that each domain is logged only once.
     large_domains: BTreeSet<Box<str>>,
     /// Number of writes to the table `accounts` at the time of the last search. If the number has
     /// changed, accounts may have been created or removed, and a new search is needed.
@@ -187,9 +185,8 @@ impl SharedGroups {
         self.command_groups.read()
     }
 
-    /// Stores a change of the groups that operators define with commands. Only the differences
-    /// between `before` and `after` are written. `before` must be the result of
-    /// [`Self::read_command_groups`].
+    /// Stores changes to the command-defined groups, by writing the differences between `before`
+    /// and `after`. `before` must be the result of [`Self::read_command_groups`].
     ///
     /// # Errors
     /// [`ChangeError`]. Some of the groups may have been changed nevertheless.
@@ -264,9 +261,9 @@ impl SharedGroups {
         self.compute(&mut search)
     }
 
-    /// Returns the current groups. Unlike [`Self::snapshot`], this function also picks up changes
-    /// in the LDAP groups, and accounts that were created or removed. It may have to scan all
-    /// accounts and read all groups, so it must be called on a thread that may block.
+    /// Returns the current groups. Unlike [`Self::snapshot`], this function also reloads changed
+    /// LDAP groups from the store, and runs an account search if one is due. Both can be slow, so
+    /// call it on a thread that may block.
     pub fn snapshot_with_accounts(&self) -> Arc<GroupSnapshot> {
         let snapshot = self.snapshot();
         let mut search = self.search.lock().unwrap_or_else(PoisonError::into_inner);
@@ -339,11 +336,11 @@ impl SharedGroups {
             && search.next_search.is_none_or(|time| time <= now)
     }
 
-    /// A counter that increases when the configuration or a command changes a group. It tells
-    /// [`Self::snapshot`] when to recompute the groups.
+    /// A counter that increases when the configuration or a command changes a group.
+    /// [`Self::snapshot`] recomputes the groups when the counter has changed.
     ///
-    /// Changes of LDAP groups are not counted. LDAP groups can be numerous and slow to load, so
-    /// only [`Self::snapshot_with_accounts`] reloads them.
+    /// Changes of LDAP groups are not counted, because loading those groups can be too slow for
+    /// `snapshot`. [`Self::snapshot_with_accounts`] checks for them separately.
     fn version(&self) -> u64 {
         let configured = self.configured_changes.load(Ordering::Acquire);
         self.command_groups.changes().wrapping_add(configured)

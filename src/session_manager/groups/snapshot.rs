@@ -85,14 +85,13 @@ struct ClassPosition {
     index: usize,
 }
 
-/// The relation between a view's account and the members of one class, called the "target class".
-/// The relation says whether the account sees those members, and whether they see the account.
+/// The relation between one account and the members of one class: whether the account sees those
+/// members, and whether they see the account.
 struct ClassRelation {
-    /// The labels of the groups through which the view's account sees the members of the target
-    /// class. Clients show these labels as roster groups. Empty if the account does not see those
-    /// members.
+    /// The roster groups in which the account's clients show the members of the class. Each is the
+    /// label of a shared group. Empty if the account does not see those members.
     groups: BTreeSet<String>,
-    /// Whether the members of the target class see the view's account.
+    /// Whether the members of the class see the account.
     is_subscriber: bool,
 }
 
@@ -103,8 +102,8 @@ struct RosterItemCache {
     bytes: usize,
 }
 
-/// The roster items that the accounts of one class have in common. The listed contacts may belong
-/// to several classes, and the items are grouped by those classes.
+/// The roster items that the accounts of one class have in common. Each item describes a contact.
+/// Items are adjacent if their contacts are in the same groups.
 #[derive(Debug, Default)]
 struct ClassRosterItems {
     bytes: Vec<u8>,
@@ -228,9 +227,9 @@ impl GroupSnapshot {
         })
     }
 
-    /// Sets the sequence number of this snapshot, which is 0 at first. Called only if this snapshot
-    /// replaces the previous one. If the groups are unchanged, the previous snapshot stays in use,
-    /// with its number.
+    /// Sets the sequence number of this snapshot. Every snapshot has the number 0 until this call.
+    /// Called only if the groups have changed, because otherwise the previous snapshot stays in
+    /// use.
     pub(super) fn with_number(self, number: u64) -> Self {
         Self { number, ..self }
     }

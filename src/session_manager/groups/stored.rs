@@ -23,12 +23,12 @@ use crate::xmpp::jid::{BareJid, Domain};
 /// (`CHANGE_BYTES_MAX`).
 const BATCH_ROWS_MAX: usize = 128;
 
-/// Key prefix for groups that operators define with commands. It is followed by the name of the
-/// group. The key of a member's row also has the member's address at the end.
+/// Key prefix for groups that operators define with commands. A key consists of the prefix, the
+/// group's name and, in a member's row, the member's address.
 pub(super) const COMMANDS: &str = "shared groups";
 
-/// Key prefix for groups that were read from the LDAP directory. It is followed by the name of the
-/// group. The key of a member's row also has the member's address at the end.
+/// Key prefix for groups from the LDAP directory. A key consists of the prefix, the group's name
+/// and, in a member's row, the member's address.
 pub(super) const DIRECTORY: &str = "groups of the directory";
 
 /// Key of the row that contains the time at which a node last read the LDAP directory.
@@ -55,8 +55,10 @@ struct GroupMemberRow {
     name: String,
 }
 
-/// The row with the time of the last reading of the LDAP directory. The reading node writes this
-/// row last, after all rows of the groups. New fields are only ever added at the end.
+/// The row that records when the LDAP directory was most recently read. It is written after the
+/// rows of the groups, and so marks an update as complete.
+///
+/// To keep the stored format compatible, add new fields only at the end of the struct.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct DirectoryReadRow {
     /// When the node read the directory, in seconds since 1970.
@@ -108,11 +110,10 @@ impl DirectoryWriteCounts {
     }
 }
 
-/// The state of this node's loaded copy of the LDAP groups. Used to decide when to load the groups
-/// from the store again.
+/// Tracks when this node must reload the LDAP groups from the store.
 ///
-/// The node that reads the directory stores an update in many transactions. A half-written update
-/// should not be used. So this node keeps the old groups until one of these things happens:
+/// An update of the groups arrives in many transactions, and should not be used while it is
+/// incomplete. So this node keeps the old groups until one of these things happens:
 /// - The last row of the update, the `DirectoryReadRow`, arrives in this node's store.
 /// - No further row has arrived for [`READ_TIME_DELAY_MAX`].
 #[derive(Debug, Default)]
@@ -120,9 +121,9 @@ pub(super) struct RowsInUse {
     /// The store's write counters for the LDAP groups, as they were when this node last loaded the
     /// groups. `None` before the first load.
     counts: Option<DirectoryWriteCounts>,
-    /// The latest value of the groups' write counter, and the time when this node first saw that
-    /// value. The time shows for how long no further row has arrived. `None` unless the store has
-    /// changes that this node has not loaded yet.
+    /// The stored update that this node has not loaded yet, if any. Holds the number of writes to
+    /// the groups' rows, and when this node first saw that number. If the number stays the same for
+    /// `READ_TIME_DELAY_MAX`, this node loads the update even if it is incomplete.
     unused: Option<(u64, Instant)>,
 }
 
@@ -141,8 +142,9 @@ impl RowsInUse {
         counts.readings != present.readings || now.duration_since(since) >= READ_TIME_DELAY_MAX
     }
 
-    /// Records that this node has loaded the LDAP groups from the store. The caller must read the
-    /// write counters, `counts`, before loading. A write during the load then causes another load.
+    /// Records that this node has loaded the LDAP groups from the store. `counts` are the numbers
+    /// of writes to the groups' rows, and must be read before loading. A write during the load then
+    /// makes `counts` outdated, so the groups are loaded again.
     pub(super) fn set_read(&mut self, counts: DirectoryWriteCounts) {
         *self = Self { counts: Some(counts), unused: None };
     }
