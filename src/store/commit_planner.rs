@@ -26,25 +26,20 @@ use crate::store::row::{DurableRow, RowTimestamp};
 use crate::store::row_owners::account_times;
 use crate::store::{Table, owner_of};
 
-/// Interval, in commits, at which the checksums of one group of buckets are saved. This is an
-/// unmeasured default.
+/// Number of commits between two saves of checksums. Each save covers only the next group of
+/// buckets. This is an unmeasured default.
 ///
-/// Saving all checksums (half a MiB) in a single commit would delay other changes. At this
-/// interval, all 256 groups are saved within 1,024 commits. So a starting node reads at most about
-/// 1,024 journal entries.
+/// Saving all checksums (half a MiB) at once would delay other changes. All 256 groups are saved
+/// within 1,024 commits, so a starting node reads at most about 1,024 journal entries.
 const COMMITS_PER_GROUP: u64 = 4;
 
-/// Size limit for the rows in one answer to a peer, in bytes.
-///
-/// If a peer sends outdated rows, this node answers with its newer versions. Rows beyond the limit
-/// are listed by key only. The first row is always sent in full.
+/// Size limit in bytes for the newer rows with which this node answers a peer's outdated rows.
+/// After the first row, rows beyond the limit are listed by key only.
 const LATER_ROWS_BYTES: usize = 256 << 10;
 
-/// Threshold for range scans, in rows. This is an unmeasured default.
-///
-/// The planner must find out which rows of a received batch are new. If the batch has at least this
-/// many rows and is sorted by key, the planner scans the store. That is faster than looking up each
-/// key.
+/// Minimum number of rows in a received, sorted batch for using a range scan. To find out which
+/// rows are new, scanning the batch's key range is faster than looking up each key. This is an
+/// unmeasured default.
 const RANGE_ROWS_MIN: usize = 16;
 
 /// Plans commits, and keeps the state that is needed from one commit to the next.
@@ -58,13 +53,13 @@ pub struct CommitPlanner {
     /// Whether the store is empty or has an older on-disk format. If so, the next commit writes the
     /// number of the current format.
     has_old_layout: bool,
-    /// The latest timestamp of any changed row that this node has sent to other nodes. Rows are
-    /// sent before they are written to the local disk. If that write fails,
-    /// [`Self::record_unwritten`] makes all new timestamps later than this one, so that no
-    /// timestamp is used twice.
+    /// The latest timestamp of any changed row that this node has sent to other nodes. If the local
+    /// write of a sent row fails, [`Self::record_unwritten`] raises `time_min` above this value.
     sent_time_max: u64,
-    /// Lower bound for the timestamps that this node assigns. A row may reach other nodes although
-    /// the local write fails. The bound keeps that row's timestamp from being used again.
+    /// Lower bound for the timestamps that this node assigns.
+    ///
+    /// A new timestamp normally only has to exceed the row's timestamp on disk. But after a failed
+    /// local write, other nodes may have a later one. The bound keeps it from being used twice.
     time_min: u64,
 }
 
@@ -87,8 +82,8 @@ pub struct CommitPlan {
 impl CommitPlan {
     /// Takes the changed rows out of the plan, so that they can be sent to other nodes.
     ///
-    /// The caller identifies intents by number: `numbers[i]` is its number for the i-th intent of
-    /// the plan. For each intent that changed rows, the result contains that number and the rows.
+    /// `numbers` has one number for each intent of the plan, in the same order. Returns the number
+    /// and the rows of each intent that changed rows.
     pub fn take_changed_rows(&mut self, numbers: &[u64]) -> Vec<(u64, StoredRows)> {
         let outcomes = numbers.iter().zip(&mut self.outcomes);
         let made = outcomes.filter_map(|(number, outcome)| match outcome {
@@ -142,11 +137,9 @@ impl CommitPlanner {
         Self { field_codecs, ..self }
     }
 
-    /// Sets the retention period for field times to `tombstones_kept`, the retention period for the
-    /// records of removed rows. The period is at least `FIELD_TIMES_KEPT_MIN`.
-    ///
-    /// A field time is the time of the last write to one field of a row. After a network split,
-    /// these times decide which side's value of a field wins.
+    /// Sets how long a row remembers when each field was last written: for `tombstones_kept`, or
+    /// for `FIELD_TIMES_KEPT_MIN` if that is longer. After a network split, the times of these
+    /// writes decide which value of a field wins.
     #[must_use]
     pub fn with_tombstones_kept(self, tombstones_kept: Duration) -> Self {
         Self { field_times_kept: tombstones_kept.max(FIELD_TIMES_KEPT_MIN), ..self }

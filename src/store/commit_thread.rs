@@ -43,19 +43,17 @@ const BATCH_INTENTS_MAX: usize = 2_048;
 
 /// Approximate maximum size of the rows in one commit, in bytes.
 ///
-/// The limit is high because a joining node writes many rows. Each commit rewrites disk pages
-/// throughout the store's index (`layout`). A few large commits therefore cause fewer disk writes
-/// than many small ones.
+/// The limit is high because a joining node writes many rows. Rows in the same commit share the
+/// writes to the store's index (`layout`), so large commits need fewer disk writes.
 const BATCH_BYTES: usize = 16 << 20;
 
 /// Minimum pause between two attempts to use a failing store.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The pause between attempts to recover a failing store is at least this many times as long as the
-/// last attempt took.
+/// Minimum ratio of the pause after a recovery attempt to the duration of that attempt.
 ///
-/// An attempt on a large store takes seconds, in which the thread cannot handle changes from other
-/// nodes. The pause leaves most of the thread's time for those changes.
+/// An attempt to recover a large store blocks the thread for seconds. The pause leaves most of the
+/// thread's time for changes from other nodes.
 const RETRY_PAUSE_FACTOR: u32 = 10;
 
 /// The size in bytes of a test write that must succeed before a store that failed is used again.
@@ -368,8 +366,8 @@ impl CommitThread {
         Ok(())
     }
 
-    /// Opens the store again after an error. Also reads the planner's state and the checksums
-    /// again, because it is unknown whether the last commit was made.
+    /// Opens the store again after an error. Also reloads the state that this thread keeps in
+    /// memory, because the last commit may or may not have reached the disk.
     fn reopen(&mut self) -> Result<(), StoreError> {
         self.is_readable = false;
         self.store.reopen()?;

@@ -93,8 +93,8 @@ pub(super) fn announce_new_rows(comparison: &mut Comparison, out: &mut Vec<Durab
 
 /// Tells other modules that this node has fetched the rows with these `keys`.
 ///
-/// Only rows that hold messages matter. The server then delivers offline messages to clients, and
-/// moves archived messages that arrived late to the end of their archive.
+/// The modules react only to rows with messages. They deliver offline messages to clients, and move
+/// late archived messages to the end of their archive.
 pub(super) fn announce_keys(keys: Vec<Vec<u8>>, out: &mut Vec<DurableAction>) {
     if !keys.is_empty() {
         out.push(DurableAction::AnnounceNewRows(keys));

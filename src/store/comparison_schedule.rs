@@ -15,10 +15,10 @@ use crate::store::table_copy::TableCopy;
 /// The pause before a failed comparison is retried, in milliseconds. This is an unmeasured default.
 pub(super) const RETRY_PAUSE_MILLIS: u64 = 1_000;
 
-/// Maximum pause, in milliseconds, between comparisons after this node has refused rows.
+/// Upper limit in milliseconds for the interval between comparisons. It applies only after this
+/// node has refused rows with timestamps in the future.
 ///
-/// This node refuses a row if its timestamp is in the future. The row may soon become acceptable,
-/// so the pause is short. This is an unmeasured default.
+/// The limit is low because those rows may soon become acceptable. This is an unmeasured default.
 pub(super) const REFUSED_PAUSE_MILLIS: u64 = 10_000;
 
 /// The schedule of this node's comparisons. It records when the next comparison with each other
@@ -41,8 +41,10 @@ pub(super) struct ComparisonSchedule {
     /// member leaves the cluster and returns. A new comparison with the member is then due.
     arrivals: BTreeMap<NodeId, u64>,
     /// Whether this node has refused rows with timestamps in the future. If so, comparisons run
-    /// more often, because the rows become acceptable as time passes. Becomes `false` again when
-    /// the cluster membership changes.
+    /// more often, because the rows become acceptable as time passes.
+    ///
+    /// A membership change may shift the cluster's clock. It therefore makes all comparisons due at
+    /// once, and clears this flag.
     pub(super) has_refused: bool,
     /// Whether this node has been in sync with the other nodes at least once since it started.
     /// Ensures that `DurableLogMessage::InSync` is logged only once.

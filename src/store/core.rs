@@ -39,9 +39,10 @@ use crate::store::sync_history::SyncHistory;
 /// to store the change (`SECOND_DISK_TIME_MAX`).
 const HOME_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// Timeout of a request for checksums, which the other node answers from memory. It is short
-/// because only one comparison runs at a time, so a lost request delays all others. This is an
-/// unmeasured default, chosen to be much longer than a round trip.
+/// Timeout of a request for checksums, which the other node answers from memory.
+///
+/// The timeout is short because a lost request delays all other comparisons: only one runs at a
+/// time. This is an unmeasured default, much longer than a round trip.
 pub(super) const QUICK_ANSWER_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Timeout of a request for a page of rows, which the other node reads from its disk. Only one
@@ -50,10 +51,9 @@ pub(super) const PAGE_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// Divisor for computing how far a node's clock may be from cluster time.
 ///
-/// The allowed difference is the setting `tombstones_kept` divided by this number, but at least
-/// `AHEAD_MAX`. The default settings allow 42 hours. If a node's clock is further off, the node
-/// exchanges no rows with other nodes. With such a clock, removed rows could be mistaken for new
-/// ones.
+/// The limit is the setting `tombstones_kept` divided by this number, but at least `AHEAD_MAX` (42
+/// hours with the default settings). A node beyond the limit exchanges no rows. Records of removals
+/// expire by the clock, so a wrong clock could bring removed rows back.
 const CLOCK_DEVIATION_DIVISOR: u32 = 4;
 
 /// Timeout of two kinds of requests to other nodes:
@@ -64,12 +64,12 @@ const CLOCK_DEVIATION_DIVISOR: u32 = 4;
 /// The timeout can be long, because these requests do not hold up any comparison.
 pub(super) const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Maximum number of retries for a change that has a single row. The first attempt is not counted.
-/// `tries_max` allows more retries for more rows.
+/// Maximum number of retries for a change to a single row, not counting the first attempt. Each
+/// further row allows one more retry.
 ///
 /// A change is retried if the home node does not answer, or if another node has a newer version of
-/// the row. This node makes the last retry itself, without the home node. If another node has a
-/// newer version even then, the change fails.
+/// the row. The last retry bypasses the home node. If it also finds a newer version, the change
+/// fails.
 const RETRIES_MAX: u32 = 5;
 
 /// What one node knows about the replication of its durable tables: other nodes, their clocks, and
@@ -280,12 +280,11 @@ impl DurableCore {
         }
     }
 
-    /// Returns the node that makes changes to `owner`'s rows. This is normally the owner's home
-    /// node.
+    /// Returns the node that makes changes to `owner`'s rows, normally the owner's home node.
     ///
-    /// If the home node's clock is too far from cluster time, other nodes would refuse its rows.
-    /// The owner's backup node then makes the changes. If there is no backup node, or its clock is
-    /// too far off as well, this node makes them.
+    /// A node is skipped if its clock is too far from cluster time, because its rows would be
+    /// refused. The second choice is the node with the second highest rendezvous hash. The last
+    /// resort is the local node.
     fn home_node(&self, owner: &[u8]) -> NodeId {
         let deviations = self.clock.deviations();
         let is_in_sync = |home: &NodeId| deviations.iter().all(|(node, _)| node != home);
@@ -305,9 +304,9 @@ impl DurableCore {
         self.members.announced_state() != state
     }
 
-    /// Takes the changes that are waiting for the local disk, and forwards them to their new home
-    /// nodes. Called when this node stops being a home node, because the local disk may then be
-    /// unresponsive for a long time.
+    /// Forwards the changes that are waiting for the local disk to their new home nodes. Called
+    /// when this node stops being a home node. The cause may be a hanging disk, which would delay
+    /// the changes for a long time.
     fn reroute_waiting_changes(&mut self, at: ClockReading, out: &mut Vec<DurableAction>) {
         let is_elsewhere = |change: &CallerChange| {
             let owner = change.changes.first().map(|first| owner_of(&first.key));
@@ -361,10 +360,11 @@ impl DurableCore {
         self.send_request(request, home, topic::CHANGE, body, HOME_TIME_MAX, out);
     }
 
-    /// Handles the home node's answer to a forwarded change.
+    /// Handles the home node's answer to a forwarded change. `answer` is `None` if forwarding
+    /// failed.
     ///
-    /// If `answer` is `None`, the request has failed. This node then makes the change itself, or
-    /// forwards it to the new home node if there is one.
+    /// After a failure, if the owner has a new home node, the change is forwarded there. Otherwise
+    /// this node makes the change itself.
     fn handle_change_answer(
         &mut self,
         at: ClockReading,
@@ -519,15 +519,15 @@ impl DurableCore {
 /// Returns the maximum number of retries for a change: [`RETRIES_MAX`], plus one for each row after
 /// the first.
 ///
-/// A change is retried when another node answers with newer versions of its rows. Answers have a
-/// size limit, so in the worst case each attempt brings the newer version of only one row.
+/// A retry is needed when another node answers with newer versions of the changed rows. Answers
+/// have a size limit, so each attempt may bring only one of those versions.
 fn tries_max(change: &CallerChange) -> u32 {
     let further_rows = change.changes.len().saturating_sub(1);
     RETRIES_MAX.saturating_add(u32::try_from(further_rows).unwrap_or(u32::MAX))
 }
 
-/// The error for a change that cannot replace another node's version of a row. The timestamp of
-/// that version is too far in the future.
+/// The error for a change that cannot replace another node's version of a row, because that
+/// version's timestamp is too far in the future.
 fn future_row_error() -> ChangeError {
     ChangeError::Store(
         "another node has a row with a timestamp in the future: check the clocks of all nodes"

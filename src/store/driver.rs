@@ -211,9 +211,8 @@ impl DurableTables {
         self.handle_event(DurableEvent::Answer { request, answer });
     }
 
-    /// Notifies the rest of the server of messages that have arrived from other nodes, so that
-    /// clients receive them. `keys` are the store keys of all new rows. One event lists the
-    /// accounts that have new offline messages. Another lists the keys of new archived messages.
+    /// Sends events about the offline and archived messages among newly fetched rows, so that
+    /// clients receive those messages. `keys` are the store keys of all new rows.
     fn announce_new_rows(&self, keys: &[Vec<u8>]) {
         let keys_of = |table: Table| {
             let keys = keys.iter().filter_map(|key| key.split_first());

@@ -192,8 +192,8 @@ pub enum DurableLogMessage {
     Restamped {
         /// The node that refused the rows.
         by: NodeId,
-        /// How many rows the node `by` has refused for being far in the future. Each row gets a new
-        /// timestamp unless it has changed in the meantime.
+        /// How many rows are to get a new timestamp. Rows that have changed since the refusal are
+        /// counted, but will be skipped.
         rows: usize,
     },
     /// This node has found a damaged row, and has asked the other nodes for an intact copy.

@@ -23,9 +23,9 @@ const READ_ROWS: usize = 256;
 /// Discards the rows in `range` that other nodes removed while this node was away. Returns the
 /// number of discarded rows.
 ///
-/// `received_keys` lists the bucket and key of each row that the other node has in `range`. A local
-/// row is discarded if it is missing from that list and is older than `range.horizon`. Such a row
-/// is old enough for its tombstone to have expired at the other node, so it counts as removed.
+/// `received_keys` lists the bucket and key of each row that a peer has in `range`. A local row is
+/// discarded if the peer lacks it and it is older than `range.horizon`. The peer would have
+/// received so old a row long ago. So the row was removed there, and its tombstone has expired.
 pub(super) fn discard_stale_rows(
     overlay: &mut CommitOverlay<'_>,
     received_keys: &BTreeSet<(u16, Vec<u8>)>,

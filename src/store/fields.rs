@@ -42,9 +42,9 @@ use crate::store::row::DurableRow;
 /// Minimum period for which a row keeps a separate time for each changed field. The actual period
 /// is the setting `tombstones_kept`, if that is longer.
 ///
-/// Fields whose last change is older than the period share one time: the latest of their times. So
-/// an old value can look newer than it is. If a node returns after being away for longer than the
-/// period, such a value may win over a later change that was made on that node.
+/// After the period, old fields share the latest of their times, so a value can look newer than it
+/// is. That matters if a node changes a field and is then cut off for longer than the period. When
+/// the node returns, its change may lose to the older value.
 pub(super) const FIELD_TIMES_KEPT_MIN: Duration = Duration::from_secs(14 * 86_400);
 
 /// Maximum number of separate field times per row.
@@ -58,8 +58,7 @@ pub(super) const FIELD_TIMES_KEPT_MIN: Duration = Duration::from_secs(14 * 86_40
 pub(super) const TIMES_MAX: usize = 16_384;
 
 /// Salt for the checksum that follows the field times. A valid checksum shows that a value has
-/// field times. The salt keeps other data at the end of a value from being mistaken for field
-/// times.
+/// field times. Without the salt, other data that ends in the same kind of checksum could pass.
 pub(super) const CHECKSUM_SALT: u64 = 0x6a61_6269_7275_2e66;
 
 /// Size in bytes of the footer that follows the field times. The footer holds their length and
@@ -74,23 +73,23 @@ pub type FieldValues = BTreeMap<Vec<u8>, Vec<u8>>;
 pub struct FieldCodec {
     /// The table whose values are split.
     pub table: Table,
-    /// Splits a value into its fields. If a newer server version has appended unknown bytes to the
+    /// Splits a value into its fields. If a newer server release has appended unknown bytes to the
     /// value, they must be kept in one of the fields.
     ///
-    /// Returns `None` if the value cannot be parsed. The two versions of the row are then not
-    /// merged, and the later version wins.
+    /// Returns `None` if the value cannot be parsed. A merge then keeps the later row as a whole.
     pub split: fn(&[u8]) -> Option<FieldValues>,
     /// Builds a value from fields, which may come from different versions of the row. Must be
     /// deterministic, so that all nodes get the same value.
     ///
-    /// Returns `None` if the fields cannot be joined. The two versions of the row are then not
-    /// merged, and the later version wins.
+    /// Returns `None` if the fields cannot be joined. A merge then keeps the later row as a whole.
     pub join: fn(&FieldValues) -> Option<Vec<u8>>,
 }
 
 /// When each field of a row was written, in the format of
-/// [`RowTimestamp::time`](super::row::RowTimestamp::time). This struct is stored after the row's
-/// value. New members may be added only at its end, where older server versions ignore them.
+/// [`RowTimestamp::time`](super::row::RowTimestamp::time). Stored after the row's value.
+///
+/// Extend this struct only at its end, so that server versions without the extension can still
+/// decode it.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FieldTimes {
     /// When the row was created; 0 if a version of the program without field times created it.
@@ -103,14 +102,14 @@ pub(super) struct FieldTimes {
     /// which any such field was written.
     pub(super) default_time: u64,
     pub(super) fields: BTreeMap<Vec<u8>, u64>,
-    /// The time of the edit, if these field times are part of an edit. Otherwise 0, as in every
-    /// stored row.
+    /// The time that marks the changed fields in an edit. An edit is a request to change only some
+    /// fields of a row. Those fields have this time as their entry in `fields`.
     ///
-    /// An edit is a request to change only some fields of a row. To mark a field as changed, the
-    /// edit sets the field's entry in `fields` to `edit_time`.
+    /// Always 0 in a stored row.
     pub(super) edit_time: u64,
-    /// A time at which this row is known to have existed. It protects the row in a merge with an
-    /// older tombstone: a removal before this time must refer to a former row with the same key.
+    /// A time at which this row is known to have existed. It decides a merge with a tombstone if an
+    /// incarnation is unknown. The row survives any removal from before this time, because that
+    /// removal applied to a former row with the same key.
     pub(super) existed_at: u64,
 }
 
@@ -129,11 +128,11 @@ pub fn without_field_times(value: &[u8]) -> &[u8] {
     split_field_times(value).0
 }
 
-/// Copies the field times from a row's current value (`stored`), and returns `content` with those
-/// times appended.
+/// Returns `content` followed by the field times of `stored`, the row's current value.
 ///
-/// [`based_on`](super::change::DurableChange::based_on) needs a base value with field times. If you
-/// have kept the base value without its field times, pass it as `content` to add them.
+/// Use this if you have kept a base value without the field times that
+/// [`based_on`](super::change::DurableChange::based_on) needs. The current times will do, because
+/// changed fields are found by comparing values.
 pub fn with_field_times_of(stored: &[u8], content: &[u8]) -> Bytes {
     let times = &stored[split_field_times(stored).0.len()..];
     [content, times].concat().into()
@@ -155,10 +154,10 @@ pub(super) fn split_field_times(value: &[u8]) -> (&[u8], Option<FieldTimes>) {
 
 impl FieldTimes {
     /// Whether `row` belongs to the current account rather than to a removed account of the same
-    /// name. `self` must be the field times of the current account's own row.
+    /// name. `self` must come from the current account's entry in the table `accounts`.
     ///
-    /// Rows written by older server versions do not say which account they belong to. Such a row is
-    /// attributed to the current account if it was written after that account was created.
+    /// Rows written by older server versions do not say which account they belong to. They count as
+    /// the current account's if they were written after its creation.
     pub(super) fn owns(&self, row: &DurableRow) -> bool {
         let tag = change_id_tag(row.change_id);
         let is_former = || tag == 0 || self.former_tags.contains(&tag);
@@ -190,8 +189,8 @@ impl FieldTimes {
     /// Caps all field times at `time`, which must be the row's timestamp. A field time can exceed
     /// that timestamp if the timestamp was in the future and has since been corrected.
     ///
-    /// Also clears `edit_time`, which marks a change that is not applied yet. A stored row must not
-    /// have that mark.
+    /// Also clears `edit_time`, which is set only in requests to change a row, never in stored
+    /// rows.
     pub(super) fn no_later_than(mut self, time: u64) -> Self {
         self.edit_time = 0;
         self.default_time = self.default_time.min(time);
@@ -248,8 +247,8 @@ impl LiveRow {
     /// Merges two versions of a row by taking the newer value of each field. If the row was removed
     /// and created again between the two versions, all fields come from the later incarnation.
     ///
-    /// At most [`TIMES_MAX`] fields of the result keep their own time. Beyond that limit, the least
-    /// recently written fields share one time.
+    /// The result has at most [`TIMES_MAX`] separate field times. Any older fields share the latest
+    /// of their times.
     pub(super) fn merged(&self, other: &Self) -> Self {
         let (one, other) = (self.with_incarnation_of(other), other.with_incarnation_of(self));
         match one.times.incarnation.cmp(&other.times.incarnation) {
@@ -276,11 +275,10 @@ impl LiveRow {
         Self { times, field_values, has_no_times }
     }
 
-    /// Returns a copy of this row. If an older version of the server wrote this row as an update of
-    /// `other`, the copy gets the incarnation of `other`. Otherwise the copy is unchanged.
+    /// Returns a copy of this row, with a missing incarnation filled in from `other`.
     ///
-    /// Older versions write no field times, and so no incarnation. A row without field times counts
-    /// as an update of `other` if it was written after `other` was created.
+    /// Older server versions write no field times, and so no incarnation. Their row gets the
+    /// incarnation of `other` only if it was written after `other` was created.
     pub(super) fn with_incarnation_of(&self, other: &Self) -> Self {
         let mut row = self.clone();
         if row.has_no_times && row.times.default_time > other.times.incarnation {

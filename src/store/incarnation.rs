@@ -2,8 +2,11 @@
 //!
 //! The **incarnation** of an account is the time when it was created. Each change to rows has a
 //! 64-bit **change id**, which is stored in the rows that the change writes. The high bits of the
-//! id are the **tag**, a hash of the account's incarnation. So an account that is removed and
-//! created again does not see the old account's rows.
+//! id are the **tag**, a hash of the account's incarnation. The low bits are random. Because of the
+//! tag, an account that is removed and created again does not see the old account's rows.
+//!
+//! The exception is a **removal id**, the id of a change that removes an account. It consists of
+//! the account's creation time, followed by a checksum of that time.
 //!
 //! Older server versions do not know about incarnations. Accounts that they created have the
 //! incarnation 0. These versions preserve the change ids of existing rows, but choose the ids of
@@ -19,18 +22,14 @@ use crate::store::row::{hlc_from_millis, millis_from_hlc};
 /// increments from overflowing into the tag.
 const RANDOM_BITS: u32 = 40;
 
-/// Width of the checksum in a **removal id**, in bits. A removal id is the id of a change that
-/// removes an account. It consists of the account's creation time, followed by a checksum of that
-/// time. The checksum distinguishes removal ids from other change ids.
+/// Width in bits of the checksum in a removal id. The checksum distinguishes removal ids from other
+/// change ids.
 const CHECK_BITS: u32 = 16;
 
-/// Limit for the account creation time in a removal id, in milliseconds since 1970. The limit lies
-/// in the year 2109.
+/// Limit for the creation time in a removal id, in milliseconds since 1970 (the year 2109).
 ///
-/// A removal id is the id of a change that removes an account. It consists of the account's
-/// creation time and a checksum of that time. The limit helps to tell removal ids from the random
-/// ids that older versions of the server choose. Only one random id in 4 million has both a time
-/// within the limit and a valid checksum.
+/// The limit helps to tell removal ids from the random ids of older server versions. Only one
+/// random id in 4 million has both a time within the limit and a valid checksum.
 const CREATED_MILLIS_MAX: u64 = (1 << 42) - 1;
 
 /// Returns the tag of an incarnation: a hash of the time when the account was created. The id of
@@ -51,9 +50,8 @@ pub(super) fn change_id(incarnation: u64, random: u64) -> u64 {
     u64::from(incarnation_tag(incarnation)) << RANDOM_BITS | random & ((1 << (RANDOM_BITS - 1)) - 1)
 }
 
-/// Returns the change id for removing the account with this incarnation. Such an id has no random
-/// bits. It contains the incarnation itself rather than its tag, so [`removed_incarnation`] can
-/// extract it.
+/// Returns the removal id for the account with this incarnation. [`removed_incarnation`] reads the
+/// incarnation back from the id.
 pub(super) fn removal_change_id(incarnation: u64) -> u64 {
     let millis = millis_from_hlc(incarnation);
     millis << CHECK_BITS | stable_hash(&millis.to_be_bytes()) >> (u64::BITS - CHECK_BITS)

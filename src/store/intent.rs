@@ -15,13 +15,12 @@ use crate::store::sync_history::SyncHistory;
 pub enum Intent {
     /// A change made at this node.
     Change {
-        /// Lets a retry recognise the rows that an earlier attempt at the same change has written.
-        /// The first row of `changes` is stored with this id, and each further row with the next
-        /// higher one.
+        /// The id of the change, by which a retry recognises the rows that are already written. The
+        /// first row of `changes` is stored with this id, the second with the id plus 1, and so on.
         change_id: u64,
         /// Lower bound for the timestamps of the written rows, in the format of
-        /// [`RowTimestamp::time`]. The bound is the time at which the current attempt at the change
-        /// began.
+        /// [`RowTimestamp::time`]. It is the time when the change was requested or last retried. So
+        /// a delayed change does not win over writes that other nodes have made meanwhile.
         time_min: u64,
         /// The rows to write or remove.
         changes: Vec<DurableChange>,
@@ -32,15 +31,15 @@ pub enum Intent {
     /// Gives a new timestamp to rows that another node refused because their timestamps were in the
     /// future. Skips rows that no longer have the refused timestamp.
     Restamp {
-        /// The rows that get a new timestamp. Each entry has the row's key in the store, and the
-        /// timestamp that another node refused as too far in the future.
+        /// The store key and the old, refused timestamp of each row.
         rows: Vec<(Vec<u8>, RowTimestamp)>,
         /// The new timestamp of the rows, in the format of [`RowTimestamp::time`].
         time: u64,
     },
     /// Removes expired tombstones.
     Expire {
-        /// The time before which tombstones have expired, in the format of [`RowTimestamp::time`].
+        /// The expiry cutoff, in the format of [`RowTimestamp::time`]: older tombstones have
+        /// expired.
         horizon: u64,
     },
     /// Stores the record of when this node was running, and when it last had the same rows as other
@@ -56,14 +55,13 @@ pub struct IncomingRows {
     /// Maximum for the timestamps of the rows, in the format of [`RowTimestamp::time`]. Rows with
     /// later timestamps are refused.
     pub time_max: u64,
-    /// The time before which tombstones have expired, in the format of [`RowTimestamp::time`]. An
-    /// incoming tombstone from before this time is ignored, unless this node has a row with the
-    /// same key.
+    /// The expiry cutoff, in the format of [`RowTimestamp::time`]: older tombstones have expired.
+    /// An expired incoming tombstone is ignored, unless this node still has a row for it to remove.
     pub horizon: u64,
     /// Whether the sending node was away for longer than tombstones are kept.
     ///
-    /// Such a node may send rows that were removed while it was away. So this node ignores an
-    /// unknown row if the row dates from before `horizon`, the expiry cutoff for tombstones.
+    /// If so, it may send rows that were removed meanwhile. This node therefore ignores a row that
+    /// is older than `horizon` and missing locally.
     pub is_sender_stale: bool,
     /// The range in which to discard outdated local rows. Set only if this node was away for longer
     /// than tombstones are kept.
@@ -72,10 +70,9 @@ pub struct IncomingRows {
 
 /// A range of local rows to check for removals that this node has missed.
 ///
-/// After being away for longer than tombstones are kept, this node may have rows that the other
-/// nodes have removed. To find them, it fetches a peer's rows, one range at a time. A local row is
-/// discarded if the peer lacks it and it was written before `horizon`. The peer's tombstones from
-/// before that time have expired.
+/// After a long absence, this node fetches a peer's rows, one range at a time. If the peer lacks a
+/// local row from before `horizon`, the row counts as removed and is discarded. Newer rows stay,
+/// because the peer would still have their tombstones.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiscardRange {
     /// The buckets in which this node looks for rows to discard, in ascending order. This node has
@@ -86,8 +83,8 @@ pub struct DiscardRange {
     /// The position at which the next range begins, and so the exclusive end of this range. `None`
     /// if this range extends to the end of the last bucket.
     pub next: Option<BucketCursor>,
-    /// The time before which tombstones have expired on the peer that sent the rows. It has the
-    /// format of [`RowTimestamp::time`].
+    /// The peer's expiry cutoff, in the format of [`RowTimestamp::time`]: older tombstones have
+    /// expired there.
     pub horizon: u64,
 }
 
@@ -123,11 +120,11 @@ pub struct MergeOutcome {
     /// The rows that were refused because their timestamps are too far in the future: their keys in
     /// the store, and the timestamps.
     pub future_rows: Vec<(Vec<u8>, RowTimestamp)>,
-    /// Newer versions of the received rows, to be sent back to their sender. Each is either this
+    /// Newer versions of the received rows, to be sent back to the other node. Each is either this
     /// node's own version or the result of merging both versions.
     ///
-    /// Once the list reaches a size limit, further rows are sent as a key with empty bytes. Such an
-    /// entry tells the sender only that its row is outdated.
+    /// Beyond a size limit, entries have a key and empty bytes. They tell the other node only that
+    /// its row is outdated.
     pub later_rows: StoredRows,
     /// How many rows of this node were discarded, because other nodes had removed them while this
     /// node was away.

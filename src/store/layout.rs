@@ -40,10 +40,10 @@ pub const FORMAT_KEY: &[u8] = &[METADATA, b'f'];
 /// The key of this node's [`SyncHistory`](super::sync_history::SyncHistory).
 pub const HISTORY_KEY: &[u8] = &[METADATA, b'm'];
 
-/// The key under which the total number of rows in the store is saved, tombstones included.
+/// The key of the store's row count, which includes tombstones.
 ///
-/// Commits are numbered. The total is followed by the number of the first commit that has not been
-/// counted yet.
+/// The count is not saved in every commit. So the stored value has two parts: the count, and the
+/// sequence number of the first commit that it does not include.
 pub const COUNT_KEY: &[u8] = &[METADATA, b'c'];
 
 /// The key of a test row. After a failure, the store is used again only if this row can be written
@@ -53,12 +53,8 @@ pub const PROBE_KEY: &[u8] = &[METADATA, b'p'];
 /// The version of the store's layout that this program writes.
 pub const FORMAT: u8 = 2;
 
-/// The layout versions that this program can read.
-///
-/// - Version 1 saves the checksums of all buckets in a single commit.
-/// - Version 2 saves them one group of buckets at a time.
-///
-/// In both versions, the journal says how the checksums have changed since they were saved.
+/// The layout versions that this program can read. They differ in how checksums are saved: version
+/// 1 saves all in one commit, and version 2 spreads them over many commits.
 pub const READABLE_FORMATS: std::ops::RangeInclusive<u8> = 1..=FORMAT;
 
 /// A row's key in the store: the table's prefix, and the row's key in the table.

@@ -26,11 +26,11 @@ const DAMAGED_ROWS_MAX: usize = 1_024;
 /// [`DurableEvent::Tick`]: super::events::DurableEvent::Tick
 const BUSY_TICK_INTERVAL_MAX: Duration = Duration::from_millis(100);
 
-/// Maximum interval between [`DurableEvent::Tick`]s while this node is idle. Idle means that it
-/// waits neither for other nodes to acknowledge a change nor for its own disk.
+/// Maximum interval between [`DurableEvent::Tick`]s while this node waits neither for
+/// acknowledgements of a change nor for its own disk.
 ///
-/// It equals the time that a change waits for slow nodes (`ACKNOWLEDGE_TIME_MAX`). So if a change
-/// begins in an idle period, the next tick comes no later than the end of that wait.
+/// The interval equals `ACKNOWLEDGE_TIME_MAX`, a change's timeout for slow nodes. So even if a
+/// change begins just after a tick, the next tick comes in time to detect the timeout.
 ///
 /// [`DurableEvent::Tick`]: super::events::DurableEvent::Tick
 pub(super) const TICK_INTERVAL_MAX: Duration = Duration::from_secs(1);
@@ -105,13 +105,10 @@ impl DurableCore {
         self.submit_intent(PendingIntent::Housekeeping, Intent::Expire { horizon }, out);
     }
 
-    /// Prepares rows from another node for the commit thread.
+    /// Bundles rows from another node with the time limits that decide which of them are stored.
     ///
-    /// The result assumes that neither node was away for longer than tombstones are kept.
-    /// Otherwise, the caller must adjust it:
-    ///
-    /// - If the other node was away for that long, set `is_sender_stale`.
-    /// - If this node was away for that long, set `discard`.
+    /// If either node was away for longer than tombstones are kept, the caller must adjust the
+    /// result: set `is_sender_stale` if it was the other node, or `discard` if it was this node.
     pub(super) fn incoming_rows(&self, at: ClockReading, rows: StoredRows) -> IncomingRows {
         IncomingRows {
             rows,

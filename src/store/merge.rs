@@ -93,17 +93,16 @@ fn survivor(
     Some(survives.then_some(live))
 }
 
-/// Returns a tombstone's cutoff time. The tombstone applies to a row only if the row was created at
-/// or before this time. When two tombstones are merged, the later cutoff wins.
+/// Returns a tombstone's cutoff time. In a merge, the tombstone removes the row only if the row was
+/// created at or before this time. Of two tombstones, the one with the later cutoff wins.
 fn removal_covers_until(removed: &DurableRow) -> u64 {
     removed_incarnation(removed.change_id).unwrap_or_else(|| removed_at(removed))
 }
 
 /// Returns the time of the removal that the tombstone `row` records.
 ///
-/// A tombstone's timestamp consists of a time and a node id. Normally the timestamp has the time of
-/// the removal. But a merge may overwrite that time with a later one. The merge then saves the
-/// original time in place of the node id (see `removal_node`).
+/// Normally this is the time in the row's timestamp. But a tombstone that results from a merge has
+/// a later timestamp, and keeps the removal time in a fake node id (`removal_node`).
 fn removed_at(row: &DurableRow) -> u64 {
     let time = row.stamp.node.generation;
     match row.stamp.node == removal_node(time, row.change_id) {
@@ -112,13 +111,11 @@ fn removed_at(row: &DurableRow) -> u64 {
     }
 }
 
-/// Builds a fake node id that preserves the time of a removal (`time`) in a merged tombstone.
+/// Builds a fake node id that holds the time of a removal (`time`).
 ///
-/// A tombstone's timestamp consists of a time and a node id. A merge may overwrite the time with a
-/// later one, so the original time is saved in place of the node id.
-///
-/// The fake id also contains a checksum of `time` and the tombstone's `change_id`. By this
-/// checksum, `removed_at` tells a fake id from a real one.
+/// A merge may give a tombstone a later timestamp. Later merges still need the removal time, so it
+/// is saved in the timestamp's node id. A checksum of `time` and `change_id` distinguishes the fake
+/// id from a real one.
 fn removal_node(time: u64, change_id: u64) -> NodeId {
     let random = stable_hash(&[CHECKSUM_SALT, time, change_id].map(u64::to_le_bytes).concat());
     NodeId::new(time, random)
@@ -127,10 +124,8 @@ fn removal_node(time: u64, change_id: u64) -> NodeId {
 /// Merges two versions of a row that belongs to an account, such as a roster item.
 ///
 /// An account can be removed and created again with the same name. If only one version belongs to
-/// the existing account, that version wins. Otherwise the later version wins.
-///
-/// `account` is the field times of the existing account. They include the account's creation time,
-/// which distinguishes it from removed accounts of the same name.
+/// the existing account, that version wins. Otherwise the later version wins. `account` identifies
+/// the existing account by its creation time.
 pub(super) fn merge_owned(
     account: &FieldTimes,
     one: &DurableRow,
@@ -162,18 +157,18 @@ fn merged_live_row(value: Bytes, change_id: u64, last: RowTimestamp) -> DurableR
     DurableRow { stamp, change_id, value: Some(value) }
 }
 
-/// Maximum number of existing field times that are sent to the home node with a change. If a row
-/// has more, only the times of the changed fields are sent.
+/// Limit for sending all field times of a row to the home node with a change. If the row has more
+/// times, only those of the changed fields are sent, to keep the change small.
 ///
-/// Only a home node that runs the server's first release needs the existing times. That release
-/// overwrites its stored times with the received ones, and so loses any omitted times. This loss is
-/// accepted to keep changes small.
+/// The omission matters only if the home node runs the server's first release. That release
+/// replaces its stored times with the received ones, and so loses the omitted times.
 const SENT_TIMES_MAX: usize = 1_024;
 
 /// Encodes a change to individual fields, to be sent to the home node. `base_value` is the value
-/// that the caller has read, and `new` is the value to write. The result is `new`, followed by
-/// field times that mark the fields in which the two values differ (`FieldTimes::edit_time`).
-/// Returns `None` if either value cannot be parsed.
+/// that the caller has read, and `new` is the value to write.
+///
+/// The result is `new` followed by field times. The home node recognises each changed field by its
+/// time, which equals `FieldTimes::edit_time`. Returns `None` if either value cannot be parsed.
 pub(super) fn encode_edit(
     codec: &FieldCodec,
     base_value: &[u8],

@@ -133,13 +133,13 @@ tables! {
     Vcard = 6,
     /// Blocked addresses (XEP-0191). Key: account, address.
     Blocked = 7,
-    /// The last activity of each account. Key: account.
+    /// The last activity and other small data of each account.
     ///
-    /// The table also holds other data of the account, under longer keys:
-    /// - its login tokens (XEP-0484),
+    /// The key of the last activity is the account. Longer keys hold:
+    /// - the account's login tokens (XEP-0484),
     /// - the addresses that it has written to,
     /// - the stored answer of an authentication service,
-    /// - its credentials for SCRAM-SHA-512.
+    /// - the account's credentials for SCRAM-SHA-512.
     Last = 8,
     /// The nodes of this cluster by name: members, and nodes that were removed.
     Nodes = 9,
@@ -147,15 +147,16 @@ tables! {
     /// tokens and issued certificates. Key: a name that the feature chooses, and for some rows a
     /// further part.
     Settings = 10,
-    /// PEP nodes, their items and their subscribers. Key: account, a letter for the kind of row,
-    /// PEP node, and for some rows the id of the item or the address of the subscriber.
+    /// PEP nodes, their items and their subscribers. Key: (account, letter, PEP node). The letter
+    /// gives the kind of row. Items add their id to the key, and subscribers their address.
     Pubsub = 11,
-    /// Archiving preferences, and some archived messages.
+    /// Archiving preferences, some archived messages, and marks that delete old messages.
     /// - Key of the preferences: account.
-    /// - Key of a message: account or chat room, position in the archive and a random number.
+    /// - Key of a message: (owner, position in the archive, random number).
     ///
-    /// Most archived messages are kept in a separate log (`features::archive::store`). This table
-    /// holds the rest, such as messages from older server versions and from backups.
+    /// The owner is an account or a chat room. Most messages are in a separate log
+    /// (`features::archive::store`). This table holds the rest, such as messages from older server
+    /// versions and from backups.
     Archive = 12,
     /// Persistent chat rooms. Key: the room's address.
     Rooms = 13,

@@ -32,8 +32,8 @@ const CHECK_PAUSE: Duration = Duration::from_millis(250);
 /// Maximum pause between two checks of this node's own address. If the address has changed, this
 /// node updates its row in the table `nodes`.
 ///
-/// The task that checks the address also watches that table for removed nodes. Any write to the
-/// durable tables could be a removal, so each write wakes the task early.
+/// A commit to any durable table ends the pause early, because the same task also watches for
+/// removed nodes. The notification of a commit does not say which table has changed.
 const REST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time between two attempts to add this node to the table of nodes.

@@ -85,11 +85,10 @@ pub(super) enum PendingIntent {
         request: u64,
         from: NodeId,
     },
-    /// Stores rows that supersede changes made at this node. This node has sent its changed rows to
-    /// the other nodes, and some have answered with still newer versions.
+    /// Stores the newer rows with which other nodes have answered this node's changes.
     ///
-    /// Contains the requester of each superseded change. Once the newer versions are stored, each
-    /// of these changes is retried or fails.
+    /// Contains the requester of each superseded change. These changes are normally retried
+    /// afterwards. They fail if a newer row's timestamp is too far in the future.
     StoreLaterRows(Vec<ChangeOrigin>),
     /// Stores a page of rows that this node has fetched from another one, because a comparison has
     /// shown that the two nodes have different rows.

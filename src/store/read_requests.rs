@@ -21,9 +21,8 @@ const PART_BYTES: usize = 256 << 10;
 /// size is reached. The request can set a lower target with a [`PageLimit`].
 const RANGES_PART_BYTES: usize = 512 << 10;
 
-/// Upper limit in bytes for the rows in an answer. A row that does not fit is left for the next
-/// answer. The first row of an answer is always included, whatever its size. An answer at this
-/// limit fits into
+/// Size limit in bytes for an answer with more than one row. A row that does not fit is left for
+/// the next answer. An answer at this limit fits into
 /// [`NODE_REQUEST_BYTES_MAX`](crate::cluster::node_request::NODE_REQUEST_BYTES_MAX).
 const ANSWER_BYTES_MAX: usize = 896 << 10;
 
@@ -114,10 +113,8 @@ fn bucket_rows(
     Ok(BucketRowsAnswer { rows, next: None })
 }
 
-/// Reads the rows in `ranges`, one range after the other, until the answer is full.
-///
-/// `part_bytes` is the target size of the answer, which the last row may exceed.
-/// [`ANSWER_BYTES_MAX`] is the hard limit: a row that does not fit is left for the next answer.
+/// Reads the rows in `ranges`, in order, until their total size reaches `part_bytes`. Stops earlier
+/// if a further row would make the answer exceed [`ANSWER_BYTES_MAX`].
 fn rows_in_ranges(
     reader: &dyn StoreReader,
     ranges: Vec<KeyRange>,

@@ -28,17 +28,16 @@ use crate::util::supervision::spawn;
 /// assumes that there are none. Measured: gossip finds other nodes in 0.3 to 0.5 s.
 const ALONE_AFTER: Duration = Duration::from_secs(2);
 
-/// How long a starting node waits for the rows of all other members. After this time, the node
-/// serves without the missing rows. A new node still needs the rows of at least one member.
+/// How long a starting node waits for the rows of all other members before it serves without them.
+/// Exception: a new node keeps waiting until it has the rows of one member.
 ///
 /// This is an unmeasured default: a million rows take a few seconds to transfer.
 const ROWS_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// How long a starting node waits for connections to the nodes that its peers already see. If it
-/// served clients without seeing one of those nodes, it would assume that the sessions there are
-/// lost.
+/// How long a starting node waits to be connected to all members of the cluster. Without a
+/// connection to a member, the node would assume that the member's sessions are lost.
 ///
-/// This is an unmeasured default, far longer than a node needs to connect to the whole cluster.
+/// This is an unmeasured default, far longer than connecting takes.
 const UNSEEN_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Time between two checks whether this node may serve clients.
@@ -156,11 +155,11 @@ fn clock_obstacle(others: &[PeerView], deviations: &[(NodeId, i64)]) -> String {
     )
 }
 
-/// Whether this new node may begin a cluster, or has already joined one. In both cases it may serve
-/// clients. `others` are the other members that it sees.
+/// Whether this new node may serve clients. `others` are the other members that it sees. The node
+/// may serve in two cases:
 ///
-/// - It has joined a cluster if one of `others` is already serving.
-/// - It may begin a cluster if a survey of the seeds shows no sign of an existing one.
+/// - One of `others` is already serving, so this node has joined a cluster.
+/// - A survey of the seeds shows no sign of a cluster, so this node may begin one.
 async fn may_begin_cluster(cluster: &Cluster, surveyor: &Surveyor, others: &[PeerView]) -> bool {
     let mut is_first = cluster.readiness.is_first.subscribe();
     if others.iter().any(|other| other.state != NodeState::Joining) {
@@ -190,12 +189,12 @@ async fn may_begin_cluster(cluster: &Cluster, surveyor: &Surveyor, others: &[Pee
     may_serve
 }
 
-/// Returns the reason that prevents this new node from forming a cluster, as a message for the
-/// operator. Returns `None` if the `survey` of the seeds has found no obstacle.
+/// Returns why this new node may not form a cluster, as a message for the operator. Returns `None`
+/// if the `survey` of the seeds has found no obstacle.
 ///
-/// `others` is the number of other new nodes that this node has found. If there are any, the only
-/// possible obstacle is a seed that has refused this node's connection. That seed might belong to
-/// an existing cluster with a different cookie (shared secret).
+/// `others` is the number of other new nodes found. New nodes may form a cluster together, unless a
+/// node at a seed has rejected the handshake. That node might belong to an existing cluster with a
+/// different cookie. A lone node must pass the stricter `Survey::may_begin_cluster`.
 fn survey_obstacle(survey: &Survey, others: usize) -> Option<String> {
     let may_begin = match others {
         0 => survey.may_begin_cluster(),

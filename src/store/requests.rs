@@ -72,9 +72,8 @@ pub enum ChangeAnswer {
     Made(ChangeConfirmation),
     /// The change was not made.
     Refused(ChangeError),
-    /// The change was made, but one of its rows turned out to have a later version elsewhere in the
-    /// cluster. The answering node has now stored that later version. The requesting node must
-    /// retry the change.
+    /// The change was written, but lost to a later version of one of its rows from another node.
+    /// The answering node has stored that version. The requesting node must retry the change.
     Superseded,
 }
 

@@ -49,15 +49,12 @@ pub struct RestoreSummary {
     pub left_out: BTreeMap<&'static str, u64>,
 }
 
-/// Returns a description of the rows of `table` if a restore skips them by default, or `None` if it
-/// restores them. The description is used as a key in [`RestoreSummary::left_out`].
+/// Returns a name for the rows of `table` if a restore skips them by default, and `None` otherwise.
+/// The name is a key in [`RestoreSummary::left_out`].
 ///
-/// Rows are skipped if users may have read or deleted them since the backup. Examples are offline
-/// messages and blocked addresses.
-///
-/// `missing_were_removed` says whether rows that are in the backup but not in the cluster were
-/// removed on purpose. It is `false` if the cluster has lost its data. Then only offline messages
-/// are skipped.
+/// Offline messages are skipped because they may have been delivered since the backup. Some other
+/// tables, such as blocked addresses, are probably outdated too. They are skipped only if
+/// `missing_were_removed` is true, which means that the cluster has not lost its data.
 fn skipped_rows_name(table: Table, missing_were_removed: bool) -> Option<&'static str> {
     match table {
         Table::Accounts
@@ -89,9 +86,11 @@ enum RestoreDecision {
 }
 
 impl DurableTables {
-    /// Restores the rows of the backup `file`. If `file` is `None`, opens the file at `path`. By
-    /// default, existing rows keep their values, and removed rows stay removed. Each row is
-    /// restored by an ordinary change to the durable tables.
+    /// Restores the rows of the backup at `path`, by ordinary changes to the durable tables. `file`
+    /// is the backup, if the caller has already opened it.
+    ///
+    /// By default, only rows that the cluster has lost are restored. Existing rows keep their
+    /// values, and removed rows stay removed.
     ///
     /// # Errors
     /// [`BackupError`]. A damaged file changes nothing.
@@ -186,8 +185,8 @@ impl DurableTables {
 
     /// Whether this node still has `backup_row`, with the same timestamp as in the backup.
     ///
-    /// A single such row proves that the cluster has not lost its data since the backup. Rows of
-    /// the backup that are missing in the cluster must then have been removed.
+    /// A row that was lost and written again would have a new timestamp. So one match proves that
+    /// the cluster has not lost its data, and that missing rows were removed on purpose.
     fn is_same_as_backup(&self, backup_row: &BackupRow) -> Result<bool, StoreError> {
         let row = self.row(backup_row.table, &backup_row.key)?;
         Ok(row.is_some_and(|row| {

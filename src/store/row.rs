@@ -33,9 +33,9 @@ pub struct DurableRow {
     /// When and by which node the row was written.
     pub stamp: RowTimestamp,
     /// The id of the change that wrote the row. It has two uses:
-    /// - A change that is retried recognises the rows that it has already written.
-    /// - The id shows whether the row belongs to the current account or to a removed account of the
-    ///   same name (see `row_owners`).
+    /// - A retried change recognises the rows that it has already written.
+    /// - The id contains a hash of the account's creation time. So rows of a removed account can be
+    ///   told from those of a new account with the same name (`row_owners`).
     pub change_id: u64,
     /// The content; `None` for a tombstone.
     pub value: Option<Bytes>,

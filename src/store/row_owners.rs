@@ -36,9 +36,11 @@ impl AccountIncarnation {
     }
 }
 
-/// Extracts from `stored`, the encoded row of an account, the time when each of its fields was last
-/// written (see `fields`). Returns `None` if the account does not exist. Also returns `None` if the
-/// row was written by an older version of the program, which does not record these times.
+/// Returns when each field of an account was last written (see `fields`). `stored` is the account's
+/// encoded row.
+///
+/// Returns `None` if the account does not exist, or if an older server version wrote the row
+/// without these times.
 pub(super) fn account_times(stored: Option<Vec<u8>>) -> Option<FieldTimes> {
     split_field_times(&DurableRow::decode(&stored?)?.value?).1
 }
@@ -46,23 +48,20 @@ pub(super) fn account_times(stored: Option<Vec<u8>>) -> Option<FieldTimes> {
 /// Cache for checking whether rows belong to the current account or to a removed one of the same
 /// name.
 ///
-/// It holds the creation time and other metadata (`FieldTimes`) of the last account, so that the
-/// account is not read again for each row. One entry is enough, because an account's rows are read
-/// consecutively.
+/// It holds the metadata (`FieldTimes`) of the most recently looked-up account. One entry is
+/// enough, because an account's rows are read consecutively.
 #[derive(Debug, Default)]
 pub(super) struct RowOwnerCache {
     last_account: Option<(Vec<u8>, Option<FieldTimes>)>,
 }
 
 impl RowOwnerCache {
-    /// Whether a row belongs to the current account and not to a removed account of the same name.
-    /// `stored_key` is the row's key in the store.
+    /// Checks a row against the existing account that has its owner's name. Returns `false` only if
+    /// the row is left over from an earlier account of that name. `stored_key` is the row's key in
+    /// the store.
     ///
-    /// Also returns `true` if there is no account creation time to check the row against:
-    ///
-    /// - The table's rows are not owned by accounts.
-    /// - The account does not exist. The row's owner may be a chat room, for example.
-    /// - An older version of the server wrote the account without that time.
+    /// Returns `true` if there is nothing to check against: the owner is not an existing account,
+    /// or the account's creation time is unknown.
     pub(super) fn is_owned(
         &mut self,
         reader: &dyn StoreReader,
@@ -111,14 +110,12 @@ impl DurableTables {
 
     /// Chooses the id of a change. The id is stored in every row that the change writes.
     ///
-    /// The rows have an owner: an account or a chat room. The id records when that owner was
-    /// created, so that a later owner of the same name does not see the rows. There are three kinds
-    /// of ids:
+    /// The rows have an owner: an account or a chat room. Where possible, the id hides the rows
+    /// from a later owner of the same name (see `incarnation`):
     ///
-    /// - Normally the high bits are a hash of the owner's creation time. The low bits are random.
-    /// - If the change only removes the owner's own row, the id contains the creation time itself
-    ///   instead of a hash (see the module `incarnation`).
-    /// - If the local store has no row for the owner, the whole id is random.
+    /// - Normally the id consists of a hash of the owner's creation time, and random bits.
+    /// - If the change only removes the account or room itself, the id holds the creation time.
+    /// - If the local store does not have the owner, the whole id is random.
     pub(super) fn new_change_id(&self, changes: &[DurableChange]) -> u64 {
         let random = rand::random();
         let Some(first) = changes.first() else { return random };

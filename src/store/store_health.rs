@@ -37,8 +37,9 @@ struct State {
     commit_started: Option<Instant>,
     /// Whether the running commit has taken longer than [`COMMIT_TIME_MAX`].
     is_hanging: bool,
-    /// The time at which the store recovered from a failure or from a hanging commit. For a while
-    /// after that time, this node cannot be a home node. `None` outside that waiting period.
+    /// When the store recovered from a failure or a hanging commit. While this is set, this node is
+    /// not yet a home node: the store might fail again, and may lack rows. Cleared after
+    /// `TRUSTED_AFTER` at the earliest, and `CATCH_UP_TIME_MAX` at the latest.
     recovered_at: Option<Instant>,
     /// Whether the last report to the cluster was that the store does not accept changes.
     is_reported_down: bool,

@@ -19,17 +19,18 @@ use crate::store::row::hlc_from_millis;
 /// one time. When the maximum is reached, a new name replaces the oldest one.
 const KNOWN_MAX: usize = 1_024;
 
-/// Number of steps into which the retention period is divided. Tombstones expire in batches, one
-/// batch at each step. With a period of a week, a step is one hour.
+/// Number of steps into which the retention period is divided. With a period of a week, a step is
+/// one hour.
 ///
-/// Because of the batches, nodes remove the same tombstones even if their clocks differ slightly.
+/// The expiry cutoff for tombstones is rounded down to a whole step. So nodes with slightly
+/// different clocks usually remove the same tombstones.
 const EXPIRY_STEPS: u64 = 168;
 
-/// Factor by which an isolated node may extend the retention period of its tombstones. The
-/// resulting limit is approximate. This is an unmeasured default.
+/// Approximate maximum number of retention periods for which a node keeps tombstones. This is an
+/// unmeasured default.
 ///
-/// An isolated node keeps tombstones longer than usual, because the other nodes might not know of
-/// the removals yet.
+/// A node that reaches no other node keeps tombstones longer than usual, because the others might
+/// not know of the removals yet.
 const ISOLATED_KEPT_FACTOR: u64 = 10;
 
 /// The on-disk record of when this node last ran, and when it was last in sync with other nodes.
@@ -47,9 +48,10 @@ pub struct SyncHistory {
     pub downtime: Option<Downtime>,
     /// Hashes of the names of the nodes that this node has been in sync with, oldest first.
     pub known_nodes: Vec<u64>,
-    /// When this node last ran before the current process started. If the clock is corrected,
-    /// [`Self::judge_downtime`] needs this time to recompute how long the node was stopped. `None`
-    /// if no recomputation is needed.
+    /// When this node last ran before the current process started. After a correction of the clock,
+    /// [`Self::judge_downtime`] uses this time to recompute how long the node was stopped.
+    ///
+    /// `None` if that length does not matter, for example after a sync with another node.
     #[serde(skip)]
     pub last_running_before_start: Option<u64>,
 }
@@ -91,8 +93,7 @@ pub enum FreshnessRank {
 }
 
 /// Says which of two nodes must discard old rows, because it was away for longer than the retention
-/// period. If both nodes were away that long, the node with the worse [`FreshnessRank`] discards
-/// rows.
+/// period. If both were away that long, it is the node with the greater (worse) [`FreshnessRank`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StaleNode {
     /// Neither node discards rows: their rows are equally current, or the nodes were never in the
@@ -100,13 +101,13 @@ pub enum StaleNode {
     Neither,
     /// This node was away for longer than the retention period.
     ///
-    /// When this node compares rows with a peer, it discards old rows that the peer lacks. The peer
-    /// may have removed those rows so long ago that its tombstones have expired.
+    /// It discards rows that the peer lacks, if they are older than that period. The reason is that
+    /// the peer may have removed them, and their tombstones may have expired.
     Local,
-    /// The peer in a comparison of rows was away for longer than the retention period.
+    /// The peer was away for longer than the retention period.
     ///
-    /// If the peer sends old rows that this node lacks, this node ignores them. This node may have
-    /// removed those rows so long ago that its tombstones have expired.
+    /// This node ignores rows that only the peer has, if they are older than that period. The
+    /// reason is that this node may have removed them, and their tombstones may have expired.
     Remote,
 }
 
@@ -124,13 +125,12 @@ impl SyncHistory {
         history
     }
 
-    /// Checks whether this node's last downtime was longer than the retention period. If so, sets
-    /// the field `downtime`. Otherwise clears that field.
+    /// Records this node's last downtime in the field `downtime` if it exceeded the retention
+    /// period. Otherwise clears the field. Does nothing after [`Self::record_sync`], because a sync
+    /// makes the downtime irrelevant.
     ///
-    /// The downtime ended at `started`, the start time of this process. The caller computes
-    /// `started` as the current time minus the uptime. A correction of the clock therefore changes
-    /// `started`, so the caller repeats the check. After [`Self::record_sync`], this method does
-    /// nothing.
+    /// `started` is the start time of this process: the current time minus the uptime. Call this
+    /// method regularly, because a correction of the clock changes `started`.
     pub fn judge_downtime(&mut self, started: u64, tombstones_kept: Duration) {
         if let Some(last_running) = self.last_running_before_start {
             let is_down = has_elapsed(last_running, started, tombstones_kept);
@@ -138,11 +138,8 @@ impl SyncHistory {
         }
     }
 
-    /// Records `synced_at` as the time when this node last had the same rows as other nodes. `None`
-    /// means never.
-    ///
-    /// After a sync, the length of this node's last downtime no longer matters. Later calls of
-    /// `judge_downtime` therefore do nothing.
+    /// Records `synced_at` as the time when this node last had the same rows as other nodes
+    /// (`None`: never). After any call of this method, `judge_downtime` does nothing.
     pub fn record_sync(&mut self, synced_at: Option<u64>) {
         self.last_in_sync = synced_at;
         self.last_running_before_start = None;
@@ -184,12 +181,9 @@ impl SyncHistory {
     /// `now` is the cluster's time in milliseconds. To allow for clock differences, tombstones are
     /// kept one eighth longer than `tombstones_kept`.
     ///
-    /// In two cases, tombstones are kept longer still, because other nodes might not know of the
-    /// removals yet:
-    /// - This node was stopped for longer than the retention period (`downtime` is set).
-    /// - This node has been alone for a retention period.
-    ///
-    /// Even then, tombstones expire after about `ISOLATED_KEPT_FACTOR` retention periods.
+    /// If this node was stopped or alone for longer than the retention period, it may not have
+    /// passed on its last removals. It then keeps tombstones for up to about `ISOLATED_KEPT_FACTOR`
+    /// retention periods.
     pub fn horizon(&self, now: u64, tombstones_kept: Duration) -> u64 {
         let kept = millis(tombstones_kept);
         let step = (kept / EXPIRY_STEPS).max(1);

@@ -19,11 +19,10 @@ use crate::util::metrics;
 static FAILED_TASK: LazyLock<watch::Sender<Option<&'static str>>> =
     LazyLock::new(|| watch::Sender::new(None));
 
-/// Reports the panic of a critical task or thread. Contains the task's name.
+/// Guard that makes the process end if a critical task or thread panics. Contains the task's name.
 ///
-/// The task owns this guard. Dropping the guard during a panic makes the report. A cancelled task
-/// drops it without a report, because cancellation is normal when the runtime or the parent task
-/// ends.
+/// The task owns the guard, so a panic drops it. Dropping it without a panic does nothing, because
+/// tasks are routinely cancelled when the runtime or the parent task ends.
 struct CriticalTaskGuard(&'static str);
 
 impl Drop for CriticalTaskGuard {

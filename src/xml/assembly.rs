@@ -13,11 +13,11 @@ use crate::xml::limits::Limits;
 use crate::xml::namespaces::Scope;
 use crate::xml::tag::{self, EndOfTag, Kind, Next, QName, Reader};
 
-/// Maximum length in bytes of a namespace that is compared to detect duplicate attributes. Two
-/// attributes with the same local name, such as `a:x` and `b:x`, are duplicates if their prefixes
-/// have the same namespace. Comparing long namespaces in every tag could take seconds for one
-/// stanza. So if either namespace is longer, the attributes count as duplicates, and the tag is
-/// rejected.
+/// Maximum length in bytes of a namespace that is compared to detect duplicate attributes.
+///
+/// `a:x` and `b:x` are duplicates if `a` and `b` have the same namespace. If either namespace
+/// exceeds this limit, the tag is rejected without a comparison. Comparing long namespaces could
+/// take seconds for one stanza.
 ///
 /// This is an unmeasured default, well above the length of any known namespace.
 const COMPARED_NS_BYTES_MAX: usize = 256;
@@ -33,9 +33,9 @@ pub(super) struct Assembly {
     end: EndOfTag,
     head: Option<Head>,
     elements: u32,
-    /// A namespace prefix that the element uses, but that only the stream header declares. It is
-    /// set when reading fails on that prefix. [`Self::inherit`] then copies the declaration into
-    /// the element.
+    /// A namespace prefix that the element uses, but that only the stream header declares. Reading
+    /// stops at this prefix. [`Self::inherit`] then copies the declaration into the element, and
+    /// reading starts over.
     inherited: Option<Box<str>>,
 }
 
@@ -73,9 +73,9 @@ impl Assembly {
     /// the beginning of the first-level element.
     ///
     /// # Errors
-    /// [`XmlError`]. One error is recoverable: the element uses a prefix that only the stream
-    /// header declares. So after any error, the caller must call [`Self::inherit`], which repairs
-    /// that case. If it returns `true`, the element is read again. Otherwise the stream is invalid.
+    /// [`XmlError`]. After any error, call [`Self::inherit`], which can repair a prefix that only
+    /// the stream header declares. If `inherit` returns `true`, call `step` again. Otherwise the
+    /// stream is invalid.
     pub(super) fn step(
         &mut self,
         bytes: &[u8],
@@ -272,13 +272,11 @@ impl Assembly {
 
     /// Resolves the namespace of an element's name.
     ///
-    /// Fails if the name's prefix is not declared within the first-level element. There is one
-    /// exception: the first-level element's own name may use the stream header's prefix for the
-    /// stream or dialback namespace.
+    /// Returns an error if the first-level element does not declare the prefix. If the stream
+    /// header declares it, the framer recovers with [`Self::inherit`].
     ///
-    /// The failure is not final if the stream header declares the prefix. The framer then calls
-    /// [`Self::inherit`] to copy the declaration into the first-level element, and parses that
-    /// element again.
+    /// The name of the first-level element itself, such as `stream:features` or `db:result`, may
+    /// use the header's stream or dialback prefix directly.
     fn namespace(&mut self, name: QName, bytes: &[u8], root: &Root) -> Result<Ns, XmlError> {
         let prefix = name.prefix.of(bytes);
         let of_stream = || self.open.is_empty().then(|| root.meaning(prefix)).flatten();
@@ -377,8 +375,8 @@ impl Assembly {
         }
     }
 
-    /// Removes the element from the buffer, and resets the state for the next one. To be called
-    /// after [`ElementProgress::Complete`]; otherwise the result may be `None`.
+    /// Takes the element out of the buffer and returns it. Resets the state for the next element.
+    /// Call this only after [`ElementProgress::Complete`].
     pub(super) fn take_element(&mut self, buffer: &mut BytesMut) -> Option<Raw> {
         let bytes = buffer.split_to(self.read_bytes).freeze();
         self.read_bytes = 0;

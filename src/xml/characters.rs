@@ -6,9 +6,9 @@ use crate::xml::error::XmlError;
 /// than for 16.
 const CHUNK_BYTES: usize = 32;
 
-/// Returns the number of leading bytes of a text or attribute value that need no further check. The
-/// run ends at the first control character (including tabs and line breaks), `<`, `&`, `]`, or
-/// non-ASCII byte.
+/// Counts the plain bytes at the start of a text or attribute value. Plain bytes need no further
+/// check. Counting stops at a control character (including tabs and line breaks), `<`, `&`, `]`, or
+/// a non-ASCII byte.
 pub fn plain_run(bytes: &[u8]) -> usize {
     // bytes outside ASCII are negative as signed numbers
     let is_printed = |byte: u8| byte.cast_signed() >= 0x20;
@@ -31,9 +31,9 @@ pub fn run_until(bytes: &[u8], stops: impl Fn(u8) -> bool) -> usize {
     before + here.iter().position(|byte| stops(*byte)).unwrap_or(here.len())
 }
 
-/// Returns the last [`CHUNK_BYTES`] bytes of a text, so that they can be checked together. A
-/// shorter text is padded to that length by repeating some of its bytes. Returns `None` if the text
-/// has fewer than 8 bytes; the caller then checks the bytes one by one.
+/// Returns the last [`CHUNK_BYTES`] bytes of a text, so that they can be checked together. A text
+/// of 8 to 31 bytes is padded by repeating some of its bytes. Returns `None` for fewer than 8
+/// bytes.
 #[inline]
 fn last_chunk(bytes: &[u8]) -> Option<[u8; CHUNK_BYTES]> {
     const HALF: usize = CHUNK_BYTES / 2;

@@ -11,10 +11,10 @@ use quick_xml::name::{NamespaceResolver, ResolveResult};
 
 use crate::xml::escape::{attribute_value, escape_text, unescape, write_attribute};
 
-/// Maximum length of a declared namespace in characters. Longer namespaces are truncated. Each
-/// element holds a copy of its namespace, so without a limit, thousands of elements with a long
-/// namespace could take gigabytes. This is an unmeasured default, well above the length of any
-/// namespace that this server knows.
+/// Maximum number of characters in a namespace. Longer namespaces are truncated.
+///
+/// Each element holds a copy of its namespace, so thousands of long ones could take gigabytes. This
+/// is an unmeasured default, well above the length of any known namespace.
 const NS_CHARS_MAX: usize = 1_000;
 
 /// An element with its content.

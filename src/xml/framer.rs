@@ -96,8 +96,8 @@ impl Framer {
     }
 
     /// Resets the framer for a stream restart, so that it reads a new header next
-    /// (RFC 6120 §4.3.3). The caller decides whether to keep or to discard the bytes that are still
-    /// in its buffer.
+    /// (RFC 6120 §4.3.3). The caller owns the input buffer, and decides whether to keep the unread
+    /// bytes.
     pub fn restart(&mut self) {
         *self = Self { state: State::Again, ..Self::new(self.limits) };
     }

@@ -24,10 +24,11 @@ const BYTE_ORDER_MARK: &[u8] = b"\xEF\xBB\xBF";
 /// default.
 const DECLARATION_BYTES_MAX: usize = 256;
 
-/// Limits how much a stanza can grow when the header's declarations are copied into it. This is the
-/// maximum total size in bytes of the copied prefixes and namespaces. Declarations beyond the limit
-/// are not copied, and stanzas that need them are rejected. This is an unmeasured default: clients
-/// declare only one or two prefixes.
+/// Maximum total size in bytes of the prefixes and namespaces that are remembered from one header.
+/// It limits how much a stanza grows by inheriting them.
+///
+/// A declaration that does not fit is ignored, and stanzas that need it are rejected. This is an
+/// unmeasured default: clients declare only one or two prefixes.
 const INHERITED_BYTES_MAX: usize = 1_024;
 
 /// Information from the root tag that is needed to read stanzas.
@@ -45,8 +46,8 @@ pub struct Root {
 pub enum Prolog {
     /// More bytes are needed.
     Cut,
-    /// The byte order mark and the XML declaration are complete or absent. The number is their
-    /// combined length in bytes, which is 0 if the stream has neither.
+    /// The byte order mark and the XML declaration, if any, have been read. Contains their combined
+    /// length in bytes.
     Ends(usize),
 }
 
@@ -69,19 +70,17 @@ impl Root {
         }
     }
 
-    /// Returns a copy of `prefix` if the header declares that prefix, and `None` otherwise.
-    ///
-    /// Elements can inherit only a limited amount of declarations (`INHERITED_BYTES_MAX`). A prefix
-    /// beyond that limit counts as undeclared.
+    /// Returns a copy of `prefix` if stanzas can inherit its declaration from the header. They can
+    /// inherit the header's declarations up to a total size of `INHERITED_BYTES_MAX`.
     pub(super) fn declared(&self, prefix: &str) -> Option<Box<str>> {
         self.declared.iter().find(|(known, _)| **known == *prefix).map(|(known, _)| known.clone())
     }
 
-    /// Builds the `xmlns:` attributes that an element inherits from the header. The result always
-    /// declares the prefix `used`, which the element uses without declaring it.
+    /// Builds the `xmlns:` attributes that an element inherits from the header.
     ///
-    /// The element may use more of the header's prefixes, so the result declares all the others
-    /// too, except:
+    /// `used` is a prefix that the element uses without declaring it. The result always declares
+    /// that prefix. In case the element needs more, it also declares the header's other prefixes,
+    /// except:
     /// - the prefixes in `own`, which the element declares itself,
     /// - the stream prefix and the dialback prefix.
     pub(super) fn declarations(&self, used: &str, own: &[&str]) -> String {
@@ -96,8 +95,9 @@ impl Root {
         wanted.map(declaration).collect()
     }
 
-    /// Creates a `Root` for reading the content of an element instead of a stream. `declared` lists
-    /// the prefixes that the element declares, each with its namespace as written in the XML.
+    /// Creates a `Root` in which an element takes the place of the stream header, for parsing that
+    /// element's children. `declared` lists the element's prefixes, each with its namespace as
+    /// written in the XML.
     pub(super) fn declaring<'a>(declared: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
         let mut root = Self::default();
         declared.for_each(|(prefix, uri)| root.declare(prefix, uri));

@@ -35,12 +35,12 @@ impl Limits {
         }
     }
 
-    /// Limits for the first parsing of input from WebSocket and BOSH clients. That input is parsed
-    /// again later, with the configured limits.
+    /// Loose limits for input that is checked again later with the configured limits. Used for
+    /// WebSocket and BOSH clients.
     ///
-    /// The only limits are 256 attributes and 256 namespace declarations per tag. They are needed
-    /// because the time to parse a tag grows with the cube of these numbers. WebSocket and BOSH
-    /// clients therefore cannot exceed 256, even if the configured limits are higher.
+    /// The only limits are 256 attributes and 256 namespace declarations per tag, because parsing
+    /// time grows with the cube of these numbers. These clients cannot exceed 256, even if the
+    /// configured limits are higher.
     pub const fn checked_again() -> Self {
         Self { attributes_max: 256, namespaces_max: 256, ..Self::passed() }
     }

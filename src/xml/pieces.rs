@@ -9,9 +9,8 @@ use crate::xml::framer::{Frame, Framer};
 use crate::xml::head::Raw;
 use crate::xml::limits::Limits;
 
-/// Maximum number of children into which an element's namespace declarations are copied. If the
-/// element has more children, the function [`children`] copies no declarations at all. It then
-/// fails if a child needs one.
+/// Maximum number of children that an element may have for [`children`] to copy its namespace
+/// declarations into them. With more children, none of them gets a copy.
 ///
 /// Copying is costly: each child that gets the declarations grows by up to 1 KiB, and causes one
 /// copy of the payload. This is an unmeasured default: stanzas have few children.
@@ -27,9 +26,10 @@ pub fn pieces(payload: &Bytes) -> Result<Vec<Raw>, XmlError> {
     split_elements(payload, Framer::inside(Limits::passed()))
 }
 
-/// Splits the content of `parent` into its child elements, as [`pieces`] does. If a child uses a
-/// prefix that `parent` declares, the declaration is copied into the child. No declarations are
-/// copied if there are more than `INHERITING_MAX` children.
+/// Splits the content of `parent` into its child elements, as [`pieces`] does.
+///
+/// A child may use a prefix that only `parent` declares. With up to `INHERITING_MAX` children, the
+/// declaration is copied into that child. With more children, the function fails.
 ///
 /// # Errors
 /// As [`pieces`].

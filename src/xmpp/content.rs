@@ -23,9 +23,8 @@ pub enum Depth {
     /// stanzas from components, because the namespace of a component's stream must never reach a
     /// recipient.
     All,
-    /// Replaces the declarations in an element only if the element and all its ancestors are in the
-    /// stream's content namespace. For example, a stanza inside `<forwarded/>` keeps its
-    /// declaration, because `<forwarded/>` has another namespace (XEP-0297 §3.2).
+    /// Replaces no declarations in or below an element of another namespace than the one being
+    /// replaced. For example, a stanza inside `<forwarded/>` keeps its declaration (XEP-0297 §3.2).
     Content,
 }
 
@@ -45,12 +44,12 @@ pub fn taken(mut stanza: Stanza, from: &str, depth: Depth) -> Stanza {
     stanza
 }
 
-/// Replaces declarations of the namespace `from` with declarations of `to`. `depth` says whether
-/// this also applies within elements of other namespaces.
+/// Translates declarations of the namespace `from` to the namespace `to`. `depth` says whether this
+/// also applies within elements of other namespaces.
 ///
-/// If an element can inherit the new namespace from the stream, its `xmlns` attribute is removed
-/// rather than replaced. Incomplete XML is returned unchanged (the stream parser never lets it
-/// through).
+/// If an element and all its ancestors are in `from`, its `xmlns` attribute is removed. The element
+/// then inherits the stream's namespace. Incomplete XML is returned unchanged (the stream parser
+/// never lets it through).
 pub fn translated(bytes: &Bytes, from: &str, to: &str, depth: Depth) -> Bytes {
     if memchr::memmem::find(bytes, from.as_bytes()).is_none() {
         return bytes.clone();

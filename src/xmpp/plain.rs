@@ -67,10 +67,11 @@ pub(super) fn parts(text: &str) -> Option<PlainJidParts> {
     Some(PlainJidParts { local: at.unwrap_or(0), bare })
 }
 
-/// Checks one part of a plain address. `class` is the flag of that part, such as `LOCAL`. Every
-/// byte must have this flag in `CLASSES`, and the part must be neither empty nor too long.
+/// Checks one part of a plain address. `class` says which: `LOCAL`, `DOMAIN` or `RESOURCE`. Returns
+/// `None` if the part is empty, is too long, or has a byte that is not allowed there.
 ///
-/// Returns `None` if the check fails. Otherwise returns the flags of all bytes, combined with OR.
+/// Otherwise returns the union of the bytes' flags in `CLASSES`. The flag `HYPHEN` tells the caller
+/// whether the part contains a hyphen.
 fn byte_classes(bytes: &[u8], class: u8) -> Option<u8> {
     let both = |(all, any): (u8, u8), byte: &u8| {
         let of = CLASSES.get(usize::from(*byte)).copied().unwrap_or(0);

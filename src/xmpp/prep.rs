@@ -151,10 +151,9 @@ fn lowercase(text: &str) -> Cow<'_, str> {
     }
 }
 
-/// Normalises `text` with `prepare`, and checks that the result is stable. A result is stable if
-/// normalising it again does not change it. An unstable address could name two different users.
-///
-/// Returns `None` if the text is invalid or the result is unstable.
+/// Normalises `text` with `prepare`. Returns `None` if the text is invalid, or if normalising the
+/// result again would change it. Such an address could name different users, depending on how often
+/// it was normalised on its way.
 fn normalise_once<'a>(
     text: &'a str,
     prepare: impl Fn(&str) -> Option<Cow<'_, str>>,

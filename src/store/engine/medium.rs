@@ -145,10 +145,10 @@ struct WriteOverlay {
     blocks: BTreeMap<u64, Vec<u8>>,
     len: u64,
     /// Number of bytes at the start of the real file that are still valid. The real file must not
-    /// be changed, so a truncation is simulated by ignoring all later bytes.
+    /// be changed, so [`WriteOverlay::set_len`] simulates a truncation by lowering this number.
     ///
-    /// [`WriteOverlay::set_len`] lowers this number and never raises it. So if the length grows
-    /// again, the bytes that were cut off read as zeros.
+    /// The number never rises. If the simulated file grows again, the truncated bytes read as
+    /// zeros.
     valid_len: u64,
 }
 
@@ -177,9 +177,8 @@ impl WriteOverlay {
         Ok(block)
     }
 
-    /// Splits a read or write of `length` bytes at `offset` at the block boundaries. Each piece
-    /// consists of the block number, the offset within that block, and the piece's range in the
-    /// caller's buffer.
+    /// Splits the byte range of a read or write into one piece for each block. A piece consists of
+    /// the block number, the offset within that block, and the range in the caller's buffer.
     fn split_into_blocks(
         offset: u64,
         length: usize,
