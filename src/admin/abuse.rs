@@ -63,9 +63,11 @@ pub(super) fn duration_text(duration: Option<Span>) -> String {
     duration.map_or_else(String::new, |duration| format!(" for {duration}"))
 }
 
-/// Blocks `target`: a server, an account on another server, or the IP address or network of
-/// clients. The block ends after `duration`. If `duration` is `None`, the block lasts until it is
-/// removed. Returns the parsed `target`.
+/// Blocks `target` for `duration`, or until the block is removed if `duration` is `None`. Returns
+/// the parsed `target`.
+///
+/// The target can be a server, an account on another server, or an IP address or network from which
+/// clients connect.
 ///
 /// # Errors
 ///

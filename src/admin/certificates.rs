@@ -21,11 +21,11 @@ use crate::util::unix_time::since_1970;
 use crate::xmpp::date::utc;
 use crate::xmpp::jid::Domain;
 
-/// Remaining validity below which a certificate is reported as a fault. For a certificate from
-/// ACME, the threshold is at most a quarter of the certificate's lifetime.
+/// Remaining validity below which a certificate is reported as a fault. For an ACME certificate, a
+/// quarter of its lifetime is used if that is shorter.
 ///
-/// Automatic renewal normally happens a month before expiry. So if a certificate falls below the
-/// threshold, its renewal must have failed.
+/// Automatic renewal normally happens well before this point, so the fault means that the renewal
+/// has failed.
 const EXPIRY_WARNING_TIME: Duration = Duration::from_secs(14 * 86_400);
 
 /// Interval at which a node checks its certificates.
@@ -151,16 +151,13 @@ impl CertificateWatch {
         faults
     }
 
-    /// Whether `chain` leads to none of this system's trusted root certificates. The usual cause is
-    /// a missing intermediate certificate.
+    /// Whether `chain` seems to lack an intermediate certificate. Two conditions must hold:
+    /// - The chain leads to none of this system's trusted roots.
+    /// - Its last certificate has a download URL for the issuer's certificate, as is usual with
+    ///   public authorities.
     ///
-    /// A chain is checked only if its last certificate has a URL for downloading its issuer's
-    /// certificate, as those from public authorities usually do. For other chains the result is
-    /// `false`.
-    ///
-    /// `at` is the time for which the chain is verified. Pass a time within the leaf certificate's
-    /// validity period, rather than the current time. Otherwise, an expired leaf certificate would
-    /// fail verification for an unrelated reason.
+    /// `at` is the time for which the chain is verified. It must be within the leaf certificate's
+    /// validity period, so that expiry does not affect the result.
     fn lacks_intermediate(&self, chain: &[CertificateDer<'_>], at: SystemTime) -> bool {
         let Some(Ok((_, last))) = chain.last().map(|last| parse_x509_certificate(last)) else {
             return false;

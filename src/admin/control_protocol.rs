@@ -296,7 +296,7 @@ pub enum ControlRequest {
         /// Only the certificate of this domain.
         domain: Option<String>,
     },
-    /// Run a command with the arguments and the output of `ejabberdctl`.
+    /// Run an `ejabberdctl` command. Arguments and output have the same format as in ejabberd.
     Ctl {
         /// Name of the command, then its arguments.
         words: Vec<String>,
@@ -335,8 +335,8 @@ pub enum ControlResponse {
     },
     /// The command has not finished yet: send the same request again to get the result.
     ///
-    /// Only a node that was removed from the cluster gives this response, and only to `Join`. It
-    /// means that the cluster has admitted the node again, but the node has not started yet.
+    /// Only a node that was removed from the cluster gives this response, and only to `Join`. The
+    /// cluster has admitted the node again, and the node's process now continues its start-up.
     Again {
         /// Description of the progress.
         message: String,
@@ -808,8 +808,7 @@ pub struct S2sStreamInfo {
     /// How the server that opened the stream authenticated: `certificate` or `dialback`.
     pub proof: Option<String>,
     /// Whether the other server's certificate is valid for the remote domain. `None` if the stream
-    /// is not open. Also `None` for a one-way incoming stream (`direction` is `from`), where
-    /// `proof` says how the other server authenticated.
+    /// is not open, or if it is a one-way incoming stream (`direction == "from"`).
     pub is_certain: Option<bool>,
     /// TLS version and cipher suite.
     pub tls: Option<String>,
@@ -935,10 +934,10 @@ pub struct ComponentInstanceInfo {
     /// Title of the instance in service discovery; may be empty.
     pub title: String,
     /// The state of the instance:
-    /// - `serving`: the instance gets its share of the domain's stanzas.
-    /// - `draining`: the instance gets only stanzas that no other instance can take.
-    /// - `standing by`: the domain's senders or recipients are divided into groups ("buckets"), and
-    ///   all buckets are assigned to other instances.
+    /// - `serving`: it gets its share of the domain's stanzas.
+    /// - `draining`: it gets only stanzas that no other instance can take.
+    /// - `standing by`: it gets no stanzas, because all buckets (groups of addresses) are assigned
+    ///   to other instances.
     pub state: String,
     /// When the instance connected, in milliseconds since 1970.
     pub since: u64,

@@ -52,29 +52,26 @@ const BATCH_BYTES_MAX: usize = CHANGE_BYTES_MAX / 2;
 
 const UNSUPPORTED_HASH: &str = "its password is hashed in a way that is not supported";
 
-/// Computes tickets. A ticket proves that an import may add more data to an account (see
-/// [`ImportPart::ticket`]). It is a keyed hash of the account's address. Each process has its own
-/// random key, so tickets cannot be forged, and they become invalid when the process ends.
+/// Hasher that computes an account's ticket ([`ImportPart::ticket`]) from its address. The key is
+/// random, so tickets cannot be forged. They become invalid when this node restarts.
 static TICKET_HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
 /// Settings that apply to all accounts of an import request.
 struct ImportSettings {
     /// Whether this is a dry run, which writes nothing and only reports what would be done.
     is_dry: bool,
-    /// A node of the cluster that still runs the first version of the server, if there is one. An
-    /// account with only SCRAM-SHA-1 keys could fail to log in at that node. The import therefore
-    /// refuses those accounts while this field is set.
+    /// A node that is too old to reliably log in accounts with only SCRAM-SHA-1 keys. While the
+    /// cluster has such a node, the import refuses those accounts.
     older_node: Option<ClusterNode>,
 }
 
-/// Barrier that delays writing an account until all accounts of the import request are ready, so
-/// that they are written together. Otherwise each account would be written as soon as its password
-/// is hashed, which would cost every node a separate commit per account.
+/// One account's handle to a barrier that all accounts of an import request share. The barrier
+/// makes them wait for each other, so that they are written together. Otherwise each account would
+/// be written as soon as its password is hashed, at the cost of a separate commit on every node.
 struct WriteBarrier {
     accounts: Arc<watch::Sender<()>>,
-    /// Guard that keeps all accounts of the import request from being written. It is dropped when
-    /// this account is ready to be written, or is refused. The channel `accounts` closes once every
-    /// account has dropped its guard.
+    /// Guard that each account holds until it is ready to be written, or is refused. Dropping the
+    /// last guard closes the channel `accounts`, which lets all accounts be written.
     unready: Option<watch::Receiver<()>>,
 }
 
@@ -95,9 +92,9 @@ pub struct ImportPart {
     pub is_continued: bool,
     /// Number of archived messages that the earlier parts of this account's import contained.
     pub archived: u64,
-    /// Proof that this import may add data to the existing account. The ticket is copied from the
-    /// result of an earlier part, and is `None` in the first part. It keeps imported data out of
-    /// another person's account that happens to have the same name.
+    /// Proof that the node has accepted this account's first part. Copy it from the result of an
+    /// earlier part; it is `None` in the first part. The ticket keeps later parts out of another
+    /// person's account that happens to have the same name.
     #[serde(default)]
     pub ticket: Option<String>,
     /// Timestamps of the last archived message and the last offline message that were imported so
@@ -137,13 +134,12 @@ pub struct ImportResult {
 pub enum ImportOutcome {
     /// The account or chat room was created.
     Made,
-    /// The account or chat room already existed, and any missing data was added.
+    /// This server already knew the account or chat room. There are two cases:
+    /// - It exists and matches the imported one. Any missing data was added.
+    /// - It is a room that was destroyed on this server. The room was not restored.
     ///
-    /// An existing account must have the same password as the imported one, unless an external
-    /// service checks the password. An existing room must share an owner with the imported one. An
-    /// account or room that does not match gets the outcome `Refused`.
-    ///
-    /// A room that was destroyed on this server also gets the outcome `Known`, but is not restored.
+    /// Accounts match if they have the same password, or if an external service checks the
+    /// password. Rooms match if they share an owner. A mismatch gives `Refused`.
     Known,
     /// The part was not the first one of the account or chat room, and its data was added.
     Continued,
@@ -156,15 +152,15 @@ pub enum ImportOutcome {
 }
 
 impl WriteBarrier {
-    /// Adds one account to the barrier. The other accounts are then not written until this account
-    /// has been checked and converted to rows, or has been refused. All accounts of an import
-    /// request must use the same channel `accounts`.
+    /// Creates the handle for one account. All accounts of an import request must use the same
+    /// channel `accounts`. None of them is written until every handle has called `wait` or has been
+    /// dropped.
     fn new(accounts: &Arc<watch::Sender<()>>) -> Self {
         Self { accounts: Arc::clone(accounts), unready: Some(accounts.subscribe()) }
     }
 
-    /// Marks this account's data as ready to be written. Then waits until every other account in
-    /// the same call of `import` is also ready, or has been refused.
+    /// Marks this handle's account as ready to be written. Then waits until all other accounts of
+    /// the import request are ready or refused, so that they can be written together.
     async fn wait(&mut self) {
         self.unready = None;
         self.accounts.closed().await;
@@ -335,10 +331,10 @@ async fn try_import_part(
     Ok(outcome)
 }
 
-/// Checks whether a chat room may be imported, and returns the outcome to report. Writes nothing.
+/// Returns the outcome that importing a chat room would have. Writes nothing.
 ///
-/// The outcome is `Made` for a new room, and `Known` for an existing one. A room that was destroyed
-/// on this server is also `Known`, and is not restored. If the room is refused, the error says why.
+/// The outcome is `Known` if the room exists on this server or was destroyed here, and `Made`
+/// otherwise. If the room is refused, the error says why.
 fn room_outcome(admin: &Admin, jid: &BareJid, room: &StoredRoom) -> Result<ImportOutcome, String> {
     let text = |error: StoreError| error.to_string();
     match stored_room(admin, jid).map_err(text)? {

@@ -94,8 +94,8 @@ impl ProcessStop {
         self.requested.notify_one();
     }
 
-    /// Passes `message`, the result of the stop, to the commands that are waiting for it. Then
-    /// waits up to `LAST_ANSWERS_TIME_MAX` until all commands have been answered.
+    /// Tells the waiting `stop` commands how the shutdown ended (`message`). Then waits up to
+    /// `LAST_ANSWERS_TIME_MAX` until all commands have been answered.
     pub async fn report(&self, message: String) {
         self.result.send_replace(Some(message));
         // the socket always holds one permit for the next command

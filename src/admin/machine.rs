@@ -142,9 +142,8 @@ fn memory() -> Option<u64> {
     bytes_in_line(&fs::read_to_string("/proc/self/status").ok()?, "VmRSS:")
 }
 
-/// Finds the line of `text` that begins with `name`, such as `VmRSS: 1234 kB`, and returns its
-/// value in bytes. Returns `None` if there is no such line. The kernel writes "kB" for KiB
-/// (proc(5)).
+/// Returns the size in bytes from the line of `text` that begins with `name`, if there is one. A
+/// line looks like `VmRSS: 1234 kB`, where "kB" means KiB (proc(5)).
 fn bytes_in_line(text: &str, name: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(name))?;
     line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1 << 10)

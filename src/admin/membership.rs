@@ -32,9 +32,8 @@ use crate::util::supervision::spawn;
 /// unmeasured default, chosen because a million rows take only seconds.
 const ROWS_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// Time limit for a leaving node to stop after it has handed over its rows. During this time its
-/// clients move to other nodes. The limit is longer than any sensible value of
-/// `[server] stop_time_max`.
+/// How long `leave` waits for a node to stop after the node has handed over its rows. The wait
+/// should outlast the node's shutdown, so it exceeds any sensible `[server] stop_time_max`.
 const STOP_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// How long `leave` waits for the removed node's process to close its database and exit. `leave`
@@ -363,8 +362,8 @@ const START_MILLIS_MAX: u64 = 10_000;
 /// Merges the records that several nodes have made of the same event. Short stalls (periods in
 /// which a node's process did not run) are left out. `events` must be sorted, the oldest first.
 pub fn merge_events(events: Vec<NodeEvent>) -> Vec<MergedEvent> {
-    /// Returns the key for recognising records of the same event: the kind of event, and the name
-    /// of the node that it is about. Returns `None` for the kinds of events that are never merged.
+    /// Returns the key by which different nodes' records of one event are matched: the event's
+    /// kind, and the node that it is about. Returns `None` if each record must stay separate.
     fn key(what: &ClusterHistoryEvent) -> Option<(&'static str, &str)> {
         match what {
             ClusterHistoryEvent::Joined { node, .. } => Some(("joined", node)),
@@ -451,9 +450,9 @@ impl Admin {
         });
     }
 
-    /// Fetches the data of a leaving node at that node's request, so that no data is lost. Answers
-    /// as soon as this node has all durable rows and archived messages of the leaving node. Gives
-    /// no answer if that takes longer than `ROWS_TIME_MAX`.
+    /// Handles a leaving node's request to copy its data to this node. Answers once this node has
+    /// all of the leaving node's durable rows and archived messages. Gives no answer if that takes
+    /// longer than `ROWS_TIME_MAX`.
     pub(super) fn answer_catch_up_request(self: &Arc<Self>, request: NodeRequest) {
         let (admin, node, begin) = (Arc::clone(self), request.from, Instant::now());
         spawn(async move {

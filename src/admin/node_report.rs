@@ -58,8 +58,8 @@ pub struct NodeReport {
     pub durable_rows: u64,
     /// Digest of all durable rows; equal on nodes with the same data.
     pub durable_digest: u64,
-    /// For each other node, the number of durable writes that the other node acknowledged late or
-    /// never. Only writes by this node count, since this node's start.
+    /// For each peer, the number of this node's durable writes that the peer acknowledged late or
+    /// never. The counts begin when this node starts.
     pub durable_late: Vec<(NodeId, u64)>,
     /// The error that keeps this node from using its durable tables or message archives. `None` if
     /// both work.

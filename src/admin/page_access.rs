@@ -94,8 +94,8 @@ pub(super) fn check_without_token(
     }
 }
 
-/// Whether the request comes from the status page itself, or from a program that is not a browser.
-/// `own_authority` is the host and port to which the request is addressed.
+/// Returns `true` for requests from the status page itself, and also for requests from programs
+/// other than browsers. `own_authority` is the host and port to which the request is addressed.
 fn is_from_page(headers: &HeaderMap, own_authority: Option<&Authority>) -> bool {
     let site =
         headers.get(FETCH_SITE_HEADER).is_none_or(|site| site == "same-origin" || site == "none");

@@ -23,21 +23,21 @@ use crate::cluster::protocol::Protocol;
 use crate::util::metrics;
 use crate::util::unix_time::now_millis;
 
-/// How long a node must be unreachable before the status lists it as `silent`. Until then, the
-/// status does not list the node.
+/// How long a node must be unreachable before the status lists it as `silent`. That state is for
+/// nodes that have lost their connections, but still send gossip.
 ///
-/// The node may simply have died, and dead nodes are not listed. The delay gives gossip time to
-/// detect a death, which takes at most 0.75 s.
+/// A node that has just died looks the same until gossip detects its death, which takes at most
+/// 0.75 s. The delay keeps dead nodes from being listed as `silent`.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
 
 /// How often each node compares the clocks of all nodes. This is an unmeasured default.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Size of the largest cluster that checks its clocks every [`CLOCK_CHECK_INTERVAL`]. A cluster of
-/// up to twice this size checks half as often, and so on.
+/// Step in cluster size at which clock checks become rarer. Up to 8 nodes check every
+/// [`CLOCK_CHECK_INTERVAL`], up to 16 every second interval, and up to 24 every third.
 ///
-/// Large clusters check less often because each node has to ask all others. This is an unmeasured
-/// default.
+/// The step is an unmeasured default. Large clusters check less often because each node has to ask
+/// all others.
 const CLOCK_CHECK_NODES: usize = 8;
 
 /// Maximum number of faulty links that a status lists. The limit keeps the status small when the
@@ -53,9 +53,8 @@ pub struct ClusterStatus {
     pub nodes: Vec<NodeStatus>,
     /// Summary in one line.
     pub verdict: String,
-    /// Whether the cluster is healthy. All nodes must be running, and either serve clients or be
-    /// about to. Their reports must show no fault of the cluster, and no certificate may have
-    /// expired.
+    /// Whether the cluster is healthy. True if all nodes run and serve clients (or are about to),
+    /// their reports show no cluster-wide fault, and no certificate has expired.
     pub is_well: bool,
     /// Nodes that belong to the cluster but do not run.
     #[serde(default)]
@@ -136,9 +135,9 @@ pub struct NodeStatus {
     /// is not draining, or if its drain has no deadline.
     #[serde(default)]
     pub draining_for: Option<u64>,
-    /// Seconds for which the described node has failed to acknowledge another node's messages. If
-    /// several nodes are waiting for acknowledgements, this is the longest wait. Null if the
-    /// described node acknowledges all messages.
+    /// How long another node has been waiting for the described node to acknowledge cluster
+    /// traffic, in seconds. If several nodes are waiting, this is the longest wait. Null if no node
+    /// is blocked.
     #[serde(default)]
     pub deliveries_blocked: Option<u64>,
     /// Rates, queues and resources of the node; null if it does not answer, or runs an older

@@ -53,10 +53,10 @@ pub fn stored_on(ChangeConfirmation { nodes, late }: ChangeConfirmation) -> Stri
     }
 }
 
-/// Adds a warning to a successful `response` if some nodes are too old to apply the change. The
-/// warning names those nodes, which run the first version of the server.
+/// Adds a warning to a successful `response` that names the nodes with the oldest version of the
+/// server, if there are any.
 ///
-/// Call it after a change that the old nodes store but ignore, such as blocking an IP address or
+/// Call it after a change that those nodes store but ignore, such as blocking an IP address or
 /// creating a shared group.
 pub fn name_older_nodes(cluster: &Cluster, response: ControlResponse) -> ControlResponse {
     let older_nodes = cluster.first_release_nodes();

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 /// Maximum number of samples for the last hour, one every 10 s.
 const HOUR_SAMPLES: usize = 360;
 
-/// Maximum number of samples for the last day, one every 5 min. With 32 nodes, the whole history
-/// takes 130 kB, including the finer samples for the last hour.
+/// Maximum number of samples for the last day, one every 5 min. With 32 nodes, these samples and
+/// the `HOUR_SAMPLES` together take 130 kB.
 const DAY_SAMPLES: usize = 288;
 
 /// Milliseconds between two samples of the last day.

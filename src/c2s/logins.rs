@@ -29,9 +29,9 @@ const ACCOUNT_CHARACTERS_MAX: usize = 256;
 /// Counts the logins of all clients of this node, and logs the failed ones.
 #[derive(Debug, Default)]
 pub(super) struct Logins {
-    /// Limits the log lines about password guesses: wrong passwords and unknown accounts. Failures
-    /// of other kinds have their own limiter, `others`, because they are cheap to cause. With a
-    /// shared limiter, an attacker could use them to keep the guesses out of the log.
+    /// Limiter for log lines about password guesses: wrong passwords and unknown accounts. Other
+    /// failures use `others`, so that an attacker cannot hide guesses behind a flood of other
+    /// failures.
     guesses: Mutex<LoginLogLimiter>,
     others: Mutex<LoginLogLimiter>,
     /// The latest failed logins of each account, for operators. Logins to accounts that do not

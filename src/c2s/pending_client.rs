@@ -517,8 +517,8 @@ impl PendingClient<'_> {
         self.close(Some(connection), ClientNegotiationFailure::Refused).await;
     }
 
-    /// Finishes a connection that did not lead to a session. If the connection carries a file
-    /// transfer or BOSH requests, serves it to its end. Closes any other connection.
+    /// Handles a connection that did not lead to a session. If it carries a file transfer or BOSH
+    /// requests, serves it to its end. Otherwise closes it.
     ///
     /// `connection` is `None` if there is no stream left to close.
     pub(super) async fn close(

@@ -128,7 +128,7 @@ impl C2sStream<'_> {
     /// Only a stream with resumption enabled is suspended, and only in these cases:
     ///
     /// - The connection was lost, or the client closed it without closing the stream.
-    /// - The client resumes the stream on another connection.
+    /// - The client is already asking to resume the stream on another connection.
     /// - Too much data is queued for the client.
     async fn suspend_or_end(
         mut guard: C2sStreamGuard<'_>,
@@ -379,7 +379,7 @@ impl C2sStream<'_> {
         Ok(())
     }
 
-    /// Answers `stanza` and returns `true` if it is one of the two requests that bypass the router:
+    /// Answers the two requests that bypass the router. Returns whether `stanza` was one of them.
     ///
     /// - A request to start a session (RFC 3921 §3), which only old clients send, is confirmed.
     /// - A request to bind a second resource is refused.
@@ -424,10 +424,11 @@ impl C2sStream<'_> {
     }
 }
 
-/// Waits until this connection must give up its stream. `takeover` is notified in two cases:
+/// Waits until the stream must be detached from this connection and suspended. `takeover` is
+/// notified in two cases:
 ///
-/// - The client resumes the stream on another connection.
-/// - Too much data is queued in the outbox.
+/// - The client asks to resume the stream on another connection.
+/// - The outbox is full. The client can then resume the stream later.
 ///
 /// If `takeover` is `None`, waits forever.
 async fn wait_for_takeover(takeover: Option<Arc<Notify>>) {

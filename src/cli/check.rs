@@ -50,7 +50,7 @@ pub struct CheckArgs {
     pub(super) command: Option<CheckCommand>,
 }
 
-/// What is checked besides the configuration.
+/// Subcommands of `jabiru check`.
 #[derive(Debug, Subcommand)]
 pub enum CheckCommand {
     /// Show where the servers of a domain are, according to DNS or the configuration.

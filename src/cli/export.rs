@@ -33,8 +33,8 @@ pub struct ExportArgs {
 
 /// Why an export ended early.
 enum ExportError {
-    /// A request to the node has failed, or an argument is not an account. The error has already
-    /// been printed, and the command ends with this exit code.
+    /// A request to the node has failed, or an account address on the command line is malformed.
+    /// The error has already been printed, and the command ends with this exit code.
     Node(Exit),
     /// The output cannot be written.
     Write(io::Error),

@@ -77,9 +77,9 @@ struct RulesArgs {
     /// group.
     #[arg(long, value_name = "TEXT")]
     label: Option<String>,
-    /// A group whose members appear in the rosters of the edited group's members. Repeat the option
-    /// for several groups. By default, members see only their own group. An empty value restores
-    /// the default.
+    /// A group that the edited group sees in its rosters. Repeat the option for several groups. The
+    /// list replaces the previous one, so include the edited group if its members are to see each
+    /// other. An empty value restores the default: the group sees only itself.
     #[arg(long = "sees", value_name = "GROUP")]
     sees: Vec<String>,
 }

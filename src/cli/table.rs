@@ -55,10 +55,8 @@ pub fn status(status: &ClusterStatus) -> String {
     format!("{}\n{}", format_columns(&rows), lines.collect::<Vec<_>>().join("\n"))
 }
 
-/// Returns one line for each entry of `status.notes`, the remarks that are not faults.
-///
-/// Some remarks are also listed in `status.alarms`, together with advice for the operator. That
-/// advice is appended to the line.
+/// Returns one line for each entry of `status.notes`. If `status.alarms` has advice for the
+/// operator about a note, the advice is appended to the line.
 fn notes(status: &ClusterStatus) -> impl Iterator<Item = String> {
     status.notes.iter().map(|note| {
         let alarm = status.alarms.iter().find(|alarm| alarm.words == *note);

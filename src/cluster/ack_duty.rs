@@ -35,8 +35,7 @@ pub struct AckDuty {
     /// Sequence number of the `ClusterEvent` that passed this delivery to upper modules, or 0 while
     /// the event is still queued. [`ClusterEvents`] numbers its events from 1.
     ///
-    /// `acknowledge` uses the number to tell whether the delivery was processed immediately, before
-    /// upper modules asked for the next event.
+    /// If that event is still the current one, `acknowledge` sends the acknowledgement at once.
     pub(super) event: u64,
     is_done: bool,
     /// Whether [`Self::release`] was called: the sending node no longer keeps the delivery,
@@ -63,12 +62,11 @@ impl AckDuty {
 
     /// Acknowledges the delivery after it was processed, so that the sending node may forget it.
     ///
-    /// The acknowledgement is sent at once if upper modules have not yet asked for the next
-    /// `ClusterEvent`. The reason is that the sending node may be waiting. For example, a chat room
-    /// waits until its backup node has a copy of each change.
+    /// If the delivery was processed immediately (before upper modules asked for the next
+    /// `ClusterEvent`), the acknowledgement is sent at once. The sending node may be waiting for
+    /// such a delivery: for example, a chat room waits until its backup node has each change.
     ///
-    /// If upper modules have already asked for the next event, the acknowledgement is not urgent.
-    /// It may then wait a few milliseconds to be sent with others.
+    /// Otherwise the acknowledgement may wait a few milliseconds to be sent with others.
     pub fn acknowledge(mut self) {
         self.is_done = true;
         self.queue_ack(self.event == self.cluster.events.current());

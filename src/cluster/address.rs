@@ -19,11 +19,10 @@ use crate::cluster::handle::Cluster;
 use crate::cluster::history::ClusterHistoryEvent;
 use crate::cluster::seeds;
 
-/// Shortest interval between two checks that this host still has the announced address. This is an
-/// unmeasured default: about the time that other nodes need to notice a lost connection.
+/// Shortest interval between two checks that this host still has the announced address. While all
+/// other nodes respond, `REST_INTERVAL` is added.
 ///
-/// The interval applies while another node is silent or lost. Otherwise the checks are
-/// `CHECK_INTERVAL` plus `REST_INTERVAL` apart.
+/// This is an unmeasured default: about the time that other nodes need to notice a lost connection.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Pause that is added to `CHECK_INTERVAL` between two address checks while all other nodes are
@@ -31,10 +30,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// to be long because each check costs several system calls.
 const REST_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Dummy destination, used to ask the kernel for the local address of the default route. This node
-/// normally announces the local address from which it reaches a seed or another node. If that
-/// search finds nothing or only a loopback address, this node announces the address of the default
-/// route.
+/// Dummy destination, used to find the local address that this host uses on its default route. This
+/// node announces that address if it has no route to a seed or another node, other than loopback.
 ///
 /// The destination is reserved for documentation (RFC 5737), so only the default route matches it.
 /// No packet is sent there.

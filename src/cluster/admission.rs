@@ -107,12 +107,12 @@ async fn ask_seeds(
     admission
 }
 
-/// Combines the answers of the seeds by precedence. `current` is the result so far, and `verdict`
-/// is a new answer from the seed at the address `by`. Returns whichever has the higher precedence.
+/// Returns the stronger of two answers: `current`, the result so far, or `verdict`, a seed's new
+/// answer. `by` and `name` are that seed's address and name.
 ///
-/// `NameTaken` (another node has this node's name) has the highest precedence, because perhaps only
-/// one seed knows the other node. `Admitted` takes precedence over `Removed`, because a seed may
-/// not know yet that the removal was revoked.
+/// `NameTaken` outweighs all other answers, because the other seeds may not know the node that has
+/// this node's name. `Admitted` outweighs `Removed`, because a seed may not know yet that the
+/// removal was revoked.
 fn stronger_answer(
     current: Admission,
     by: SocketAddr,

@@ -255,11 +255,11 @@ impl ClusterCore {
         self.membership.has_pending_members()
     }
 
-    /// Returns the nodes that gossip must probe, because they may have failed or may be new.
-    /// Returns `None` if no probing is needed.
+    /// Returns `Some` if gossip must actively check which nodes are alive. The set holds the nodes
+    /// that may have failed or may be new.
     ///
-    /// An empty set means that gossip must probe some nodes of its own choice. This happens when no
-    /// particular node is in doubt, but some members have no link with each other.
+    /// The set is empty if the only sign of trouble is a missing link between two members. Gossip
+    /// then chooses the nodes to probe.
     pub fn needs_gossip(&self, now: Moment) -> Option<BTreeSet<NodeId>> {
         self.membership.needs_gossip(now).then(|| self.membership.doubtful(now))
     }
@@ -325,8 +325,8 @@ impl ClusterCore {
     }
 
     /// Emits an action for each outgoing queue of envelopes that has become blocked
-    /// ([`CoreAction::QueueBlocked`]) or unblocked since the last call. A queue is blocked if its
-    /// first envelope has gone unconfirmed for `blocked_after`.
+    /// ([`CoreAction::QueueBlocked`]) or unblocked since the last call. A queue is blocked if the
+    /// peer has not confirmed receipt of the first envelope within `blocked_after`.
     fn report_blocked_queues(&mut self, now: Moment, out: &mut Vec<CoreAction>) {
         // a longer step means that this process was stalled and could not read acknowledgements, or
         // that nothing was under way until now

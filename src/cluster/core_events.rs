@@ -42,8 +42,8 @@ pub enum CoreEvent {
     /// Time has passed: the core does the periodic work that is due. The driver must send this
     /// event at the time that [`next_tick`](super::core::ClusterCore::next_tick) returns.
     ///
-    /// The driver may also send ticks earlier. Up to half a `tick_interval` early, a tick has its
-    /// full effect. An even earlier tick acts only as a [`CoreEvent::Flush`].
+    /// The driver may also send ticks earlier. A tick that is more than half a `tick_interval`
+    /// early acts only as a [`CoreEvent::Flush`].
     Tick,
     /// The driver has no more events at the moment: the core sends the collected row changes and
     /// envelopes.

@@ -45,21 +45,18 @@ pub struct CoreSettings {
     /// A link on which nothing was received for this long is closed. On a slow link the limit is
     /// higher, up to `envelope_age_max`. Default: twice `fresh_max`.
     pub silence_max: Duration,
-    /// Length of the silence in gossip that confirms a peer's death. It applies when the peer's
-    /// host has refused a connection. This node then declares the peer dead once gossip has heard
-    /// nothing from the peer for this long. The default is one and a half gossip intervals (not
-    /// measured).
+    /// How long a peer must be silent in gossip to count as dead after its host has refused a
+    /// connection. The default is one and a half gossip intervals (not measured).
     ///
-    /// The silence is required only if this node has no neighbour besides the peer. Otherwise the
-    /// neighbours serve as confirmation: if the peer were alive, they would report a link with it.
+    /// Only a node without other neighbours waits for this silence. Any other node relies on its
+    /// neighbours, which would report a link with a live peer.
     pub death_confirmation: Duration,
     /// Shortest gap between two events, including timer events, that counts as a stall: a time in
     /// which this process did not run.
     ///
-    /// The value plus 1.25 heartbeat intervals must be less than `fresh_max`, the silence after
-    /// which a link no longer counts as working. The reason is that heartbeats normally arrive up
-    /// to 1.25 intervals apart. A stall too short to be detected can delay a heartbeat by almost
-    /// `stall_min` more.
+    /// `stall_min` plus 1.25 heartbeat intervals (the longest normal gap between heartbeats) must
+    /// be less than `fresh_max`. Otherwise an undetected stall could make a working link look
+    /// silent.
     pub stall_min: Duration,
     /// After its own process was stalled, this node waits this long before it declares any other
     /// node dead. The default is three heartbeat intervals.
@@ -81,16 +78,14 @@ pub struct CoreSettings {
     /// Longest pause between two attempts to connect to another node. Until their connection is
     /// restored, the two nodes communicate through a third node. This is an unmeasured default.
     pub redial_max: Duration,
-    /// How long this node waits for a peer to confirm receipt of envelopes before it sends a probe.
+    /// Timeout after which this node sends a probe for envelopes that may have been lost. It
+    /// applies only while a third node relays the envelopes, or while an earlier probe is
+    /// unanswered.
+    ///
+    /// A probe is a copy of the oldest envelope whose receipt the peer has not confirmed. The
+    /// peer's reply shows which envelopes have arrived.
+    ///
     /// This is an unmeasured default, chosen to be longer than a round trip on a fast link.
-    ///
-    /// A probe is a copy of the oldest unconfirmed envelope. The peer's reply shows which envelopes
-    /// have arrived.
-    ///
-    /// The timeout causes a probe only if envelopes may have been lost:
-    ///
-    /// - A third node relays the envelopes.
-    /// - Or an earlier probe (sent after a new connection, for example) is still unanswered.
     pub probe_after: Duration,
     /// Maximum number of other nodes; further ones are refused and counted in
     /// [`CoreCounts::nodes_refused`]. The gossip library has its own limit of about 1,180 nodes.

@@ -155,9 +155,9 @@ impl ClusterThread {
     /// Sends goodbye frames to tell the other nodes that this node is stopping. Waits at most two
     /// seconds for the frames to be written.
     ///
-    /// Other nodes take a closed port ("connection refused") as proof that this process has ended.
-    /// If `keeps_port` is true, the listening port stays open until the process has really ended.
-    /// Otherwise the port is closed now.
+    /// If `keeps_port` is true, the listening port stays open until the process ends. Pass `true`
+    /// if this node was removed from the cluster. The node that removed it waits for the process to
+    /// end, and takes a closed port as proof.
     pub async fn leave(mut self, keeps_port: bool) {
         match keeps_port {
             true => std::mem::forget(self.listener),

@@ -12,18 +12,17 @@ use std::time::Duration;
 use super::core_settings::CoreSettings;
 use super::moment::Moment;
 
-/// Longest round-trip time at which a link counts as fast.
+/// Longest round-trip time for which a link needs no increase of the age limit.
 ///
-/// Round trips are measured with heartbeats. The peer does not answer a heartbeat at once: the
-/// answer is its own next heartbeat. The value must therefore allow for one heartbeat interval in
-/// addition to the network delay.
+/// A round trip lasts from this node's heartbeat until the peer's next regular heartbeat arrives.
+/// The value therefore allows for one heartbeat interval in addition to the network delay.
 const QUICK_ANSWER: Duration = Duration::from_millis(150);
 
 /// Multiplier for the round-trip time of the slowest link. The product is added to the age limit of
 /// envelopes if that round trip is longer than `QUICK_ANSWER`.
 ///
-/// The extra time allows for the retransmission of lost packets. It also allows for relaying
-/// through a third node: each of the two hops may take only half of the limit.
+/// The factor leaves time to retransmit lost packets, even for a relayed envelope, which gets only
+/// half of the limit for each hop.
 const AGE_LIMIT_FACTOR: u32 = 4;
 
 /// Length of the time window over which [`RoundTrip`] takes the minimum of the measured round-trip
@@ -53,9 +52,8 @@ impl RoundTrip {
     /// Returns how long the link may be silent before it is closed. A slow link gets enough time
     /// for two TCP retransmissions.
     ///
-    /// Until a round trip has been measured, the link gets as much time as the slowest link could
-    /// get (normally `envelope_age_max`). The reason is that the peer's first heartbeat may take a
-    /// whole round trip to arrive.
+    /// Until a round trip has been measured, the result is the highest possible value, because the
+    /// peer's first heartbeat may take a whole round trip to arrive.
     pub(super) fn silence_max(&self, settings: &CoreSettings) -> Duration {
         if self.window_start.is_none() {
             return settings.silence_max.max(settings.envelope_age_max);
@@ -72,9 +70,8 @@ impl RoundTrip {
 
 /// Maximum age of the envelopes that this node accepts.
 ///
-/// The limit changes over time, and an envelope is judged by the limit that its sender knew. To
-/// tell which limit that was, each envelope comes with an `echo`: the stamp of the latest heartbeat
-/// that the sender had received from this node.
+/// The limit changes over time. Each envelope is checked against the limit that the peer knew when
+/// it sent the envelope.
 #[derive(Debug)]
 pub(super) struct EnvelopeAgeLimit {
     /// Current age limit in milliseconds.
@@ -82,9 +79,9 @@ pub(super) struct EnvelopeAgeLimit {
     /// The previous age limit in milliseconds. It still applies to envelopes that were sent before
     /// their sender learned of the current limit.
     announced_before: u64,
-    /// Stamp of the first heartbeat that announced the current limit. Each envelope comes with the
-    /// stamp of the latest heartbeat that its sender had received. If that stamp is older than
-    /// `since`, the previous limit applies.
+    /// Stamp of this node's first heartbeat with the current limit. With each envelope, the peer
+    /// echoes the latest stamp that it has received. If the echo is older than `since`, the
+    /// previous limit applies.
     since: u64,
 }
 
@@ -122,8 +119,8 @@ impl EnvelopeAgeLimit {
 
     /// Whether a received envelope is recent enough to be accepted.
     ///
-    /// `echo` comes from the envelope's frame. It is the stamp of the latest heartbeat that the
-    /// frame's sender had received from this node. The envelope's age is counted from that stamp.
+    /// The age is counted from `echo`, a time on this node's own clock. The peer has copied it from
+    /// this node's latest heartbeat into the envelope's frame.
     ///
     /// `hops` is 1 if the envelope travels directly to its receiver, and 2 if a third node relays
     /// it. A relayed envelope is allowed half of the age limit on each hop.
@@ -133,12 +130,11 @@ impl EnvelopeAgeLimit {
     }
 }
 
-/// Age of the oldest envelope that a peer may still accept. The value comes from the limits that
-/// the peer has announced.
+/// Upper bound for the age of the envelopes that a peer accepts, based on its announced limits.
 ///
-/// If the peer raises its limit, this value follows at once. If the peer lowers its limit, it still
-/// accepts envelopes that were sent under the old one. This node therefore keeps the old limit for
-/// the time `CoreSettings::envelope_age_max`, counted from the last announcement of the old limit.
+/// If the peer raises its limit, the bound follows at once. If the peer lowers its limit, it still
+/// accepts envelopes that were sent under the old one. The bound therefore stays until those
+/// envelopes are too old by any limit (`CoreSettings::envelope_age_max`).
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct PeerAgeLimit {
     millis_max: u64,

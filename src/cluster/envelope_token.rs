@@ -15,7 +15,7 @@ use std::sync::Arc;
 ///
 /// - The receiving node has processed the delivery: `on_processed` is called.
 /// - The delivery has failed: the sending module gets it back, together with the observer.
-/// - The delivery is abandoned: the observer is just dropped.
+/// - This node discards the delivery, for example at shutdown: the observer is just dropped.
 ///
 /// The methods may be called while the mutex in `Cluster` is locked, so they must not call methods
 /// of `Cluster`.

@@ -28,11 +28,11 @@ pub struct SessionRow {
     pub bound: u64,
 }
 
-/// A component's stream. The component is connected to the node that owns the row.
+/// The row for one component instance. The instance is connected to the node that owns the row.
 ///
-/// On the wire and in the table, the row has only two fields, because nodes of old versions know
-/// only `domain` and `instance`. The other fields are appended to the text of `instance`. An old
-/// node treats that whole text as the instance name.
+/// Nodes of old versions know only `domain` and `instance`. On the wire and in the table, this
+/// struct's other fields are therefore appended to the text of `instance`. An old node treats that
+/// whole text as the instance name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "WireComponentRow", into = "WireComponentRow")]
 pub struct ComponentRow {

@@ -132,8 +132,8 @@ impl<R: PackableRow> EphemeralTable<R> {
 
     /// Returns the current version of the table.
     ///
-    /// To find out later whether rows that you have read are still current, call this before you
-    /// read them. If you call it afterwards, you miss changes that happened while you were reading.
+    /// Call this before reading rows, not afterwards. The rows are then current for as long as
+    /// later calls return the same version.
     pub fn version(&self) -> TableVersion {
         (self.changes.load(Ordering::Acquire), self.owners.visibility_changes())
     }
@@ -204,11 +204,10 @@ impl<R: PackableRow> EphemeralTable<R> {
     }
 
     /// Appends one part of a snapshot to `out`, as pairs of row number and row. `slot` identifies
-    /// the owner of the rows. The rows are ordered by position (the hash of their key), starting at
-    /// `from`.
+    /// the owner of the rows. The rows are ordered by position, starting at `from`.
     ///
     /// Each row's size is subtracted from `bytes_left`, and the part ends when that reaches 0. The
-    /// part may be somewhat larger, because rows with the same key hash stay in one part.
+    /// part may exceed `bytes_left` somewhat, because rows with the same position stay together.
     ///
     /// Returns the position at which the next part begins, or `None` if no rows are left.
     pub(super) fn snapshot_part(
@@ -277,9 +276,8 @@ impl<R: PackableRow> EphemeralTable<R> {
 }
 
 impl EphemeralTable<SessionRow> {
-    /// Whether `account` has another session with the bit `flag` set in [`SessionRow::flags`]. The
-    /// argument `except` is the full JID of the session to ignore. Sessions count only if their
-    /// node is a member of the cluster.
+    /// Whether `account` has a session other than `except` (a full JID) with the bit `flag` set in
+    /// [`SessionRow::flags`]. Sessions count only if their node is a member of the cluster.
     pub fn has_other_with_flag(&self, account: &str, flag: u8, except: &str) -> bool {
         let position = self.position_of(stable_hash(account.as_bytes()));
         let shard = self.read(position);

@@ -120,8 +120,8 @@ impl ClusterEventSender {
     /// Sequence number of the event that upper modules are currently handling or waiting for,
     /// starting at 1.
     ///
-    /// [`AckDuty::acknowledge`] compares this number with the number of a delivery's event. If they
-    /// are equal, the event is still being handled, and the acknowledgement is sent at once.
+    /// [`AckDuty::acknowledge`] uses the number to recognise deliveries that were processed
+    /// immediately. Only their acknowledgements are sent without delay.
     pub(super) fn current(&self) -> u64 {
         self.backlog.current.load(Ordering::Relaxed)
     }

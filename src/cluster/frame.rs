@@ -67,10 +67,10 @@ pub enum MeshFrame {
     Goodbye,
     /// Payload for the node at the other end of the link.
     Direct {
-        /// The [`Heartbeat::stamp`] of the latest heartbeat that came in the opposite direction.
+        /// The latest [`Heartbeat::stamp`] that this frame's sender has got from the receiver.
         ///
-        /// The stamp is a time on the clock of this frame's receiver, and the frame cannot have
-        /// been sent earlier. The receiver thus has an upper bound for the frame's age.
+        /// The stamp is a time on the receiver's own clock, and the frame was sent after that time.
+        /// The receiver thus has an upper bound for the frame's age.
         echo: u64,
         /// The payload.
         payload: FramePayload,
@@ -78,9 +78,8 @@ pub enum MeshFrame {
     /// Payload between two nodes that have no link with each other. A third node, which has links
     /// with both, relays it.
     Relay {
-        /// The [`Heartbeat::stamp`] of the latest heartbeat that came in the opposite direction on
-        /// this link. It gives the next node an upper bound for the time that the frame has spent
-        /// on this hop. The relaying node sets a new value for the second hop.
+        /// Same as the `echo` of a `Direct` frame, but for the current hop only. The third node
+        /// sets a new value when it relays the frame.
         echo: u64,
         /// The node that sent the payload.
         from: NodeId,
@@ -118,10 +117,9 @@ pub struct Heartbeat {
     /// or 0 if none has come yet.
     pub echo: u64,
     /// Age limit for envelopes, in milliseconds. The node that sends this heartbeat refuses older
-    /// envelopes.
+    /// envelopes. It counts an envelope's age from the `echo` in the envelope's frame.
     ///
-    /// The limit applies to the envelopes that the peer sends after receiving this heartbeat. Their
-    /// frames carry this heartbeat's `stamp`, or a later one, in the field `echo`.
+    /// The limit applies to the envelopes that the peer sends after receiving this heartbeat.
     pub age_millis_max: u64,
     /// Version of the sender's own ephemeral rows: the number of changes to them since it started.
     pub version: u64,
@@ -182,8 +180,8 @@ pub struct Envelope {
     pub base: u64,
     /// The delivered message, or empty if the envelope is a placeholder.
     ///
-    /// A message that is too large for a frame is returned to the module that sent it. The receiver
-    /// accepts no gap in the envelope numbers, so a placeholder is sent with that message's number.
+    /// A placeholder replaces a message that already had a number when it proved too large for a
+    /// frame. The receiver would not accept a gap in the numbers.
     pub body: Bytes,
 }
 
@@ -191,8 +189,8 @@ pub struct Envelope {
 /// processed, except those in `unprocessed`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EnvelopeAck {
-    /// All envelopes up to this number have been received. Envelopes that their sender no longer
-    /// keeps (see `Envelope::base`) count as received, even if they never arrived.
+    /// Number up to which no envelope is missing. An envelope below `Envelope::base` is never
+    /// missing, because it will not be sent again.
     pub received: u64,
     /// The list `unprocessed` is complete up to this envelope number. Later envelopes may be
     /// unprocessed even though they are not listed.

@@ -99,11 +99,11 @@ pub fn check(config: &Config) -> Result<(), String> {
     key.transpose().map(drop)
 }
 
-/// Reads the state of all certificates from the files in the data directory. Use this function when
-/// the node is not running.
+/// Reads the state of the ACME certificates from the files in the data directory. Use this function
+/// when the node is not running.
 ///
-/// The result covers the names in `config.domains`. If none are configured, it covers the argument
-/// `domains`: the names at which clients and other servers reach this server.
+/// `config` says which names need certificates. If it lists no names, `domains` is used instead:
+/// the names at which clients and other servers reach this server.
 pub fn installed_certificates(
     config: &Config,
     domains: &[Domain],

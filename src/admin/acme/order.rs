@@ -39,8 +39,8 @@ use crate::util::error_chain::error_chain;
 /// certificate.
 const POLLS: RetryPolicy = RetryPolicy::new().timeout(Duration::from_secs(120));
 
-/// How long to wait for the results of the other names after one name of an order has failed
-/// validation. The authority may still be checking them. This is an unmeasured default.
+/// How long to wait for the authority to check the remaining names of a failed order. The wait lets
+/// the error list every name that fails. This is an unmeasured default.
 const OTHERS_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Pause between two polls of the authority after one name of an order has failed validation. This
@@ -368,8 +368,8 @@ pub(super) fn read_external_key(file: &Path) -> Result<Zeroizing<Vec<u8>>, Strin
     key.map(Zeroizing::new).map_err(|_| named(&"expected the key as base64url"))
 }
 
-/// Waits until the authority has checked all names, but not longer than `OTHERS_TIME_MAX`. Returns
-/// the names that have failed the check, each with the reason.
+/// Returns the names that the authority has refused in a failed order, each with the reason. Waits
+/// up to `OTHERS_TIME_MAX` for names that the authority is still checking.
 async fn refused_names(order: &mut Order) -> Vec<(String, String)> {
     let begin = Instant::now();
     loop {

@@ -18,18 +18,17 @@ use crate::cluster::node::NodeId;
 use crate::store::engine::StoreError;
 use crate::store::{DurableTables, Table, key_of};
 
-/// Common prefix of the keys of all rows in this module. The prefix determines the rows' home node,
-/// which is the node that orders the certificates.
+/// Key prefix of all rows in this module. The prefix determines their home node, which requests the
+/// certificates from the ACME authority.
 pub(super) const OWNER: &str = "ACME";
 
-/// Middle part of the key of a row that holds a certificate. The key consists of [`OWNER`], this
-/// text and the certificate's domain.
+/// Key tag for certificates. The full key is [`OWNER`], this tag and the certificate's domain.
 const CERTIFICATE: &str = "certificate ";
-/// Middle part of the key of a row that holds an [`OrderAttempt`]. The key consists of [`OWNER`],
-/// this text and the certificate's domain.
+/// Key tag for [`OrderAttempt`] rows. The full key is [`OWNER`], this tag and the certificate's
+/// domain.
 const ATTEMPT: &str = "attempt ";
-/// Middle part of the key of the row that holds the cluster's ACME account. The key consists of
-/// [`OWNER`], this text and the URL of the authority's directory.
+/// Key tag for the cluster's ACME account. The full key is [`OWNER`], this tag and the URL of the
+/// authority's directory.
 #[cfg(feature = "acme")]
 const ACCOUNT: &str = "account ";
 

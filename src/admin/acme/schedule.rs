@@ -159,9 +159,10 @@ impl Acme {
     }
 
     /// Whether this node is responsible for placing an order. The home node always is. The backup
-    /// node is also responsible once the order has been due for longer than `HOME_NODE_TIME_MAX`.
+    /// node is too, once an order has been due for longer than `HOME_NODE_TIME_MAX`.
     ///
-    /// `due` is how long the order has been due, or `None` if it is not due.
+    /// `due` is how long the order has been due, or `None` if it is not due. On the backup node,
+    /// the caller counts only urgent orders as due.
     fn is_responsible(&self, due: Option<Duration>) -> bool {
         let members = self.durable.cluster().members();
         let home = members.home_node(OWNER.as_bytes());
@@ -177,12 +178,11 @@ impl Acme {
             && self.keyring.open(domain, &issued.key).is_some()
     }
 
-    /// Whether a certificate for `names` may be ordered now. `attempt` is the previous attempt, if
-    /// any. Normally, the new order must wait until [`OrderAttempt::retry_at`]. There is no wait in
-    /// two cases:
-    /// - The names or the configured authority have changed since the previous attempt.
-    /// - The previous attempt was the first since the last success, and a crash of its node
-    ///   interrupted it.
+    /// Whether a certificate for `names` may be ordered now. Normally, an order must wait until
+    /// [`OrderAttempt::retry_at`] of the previous `attempt`. There is no wait in two cases:
+    /// - The names or the configured authority have changed.
+    /// - A node's crash interrupted `attempt`, and `attempt` was not itself a retry. The second
+    ///   condition keeps a node that crashes repeatedly from ordering at each start.
     ///
     /// `is_alive` returns whether a node is still in the cluster.
     fn may_order(
@@ -419,19 +419,16 @@ fn reason(
     }
 }
 
-/// Whether an order is urgent enough for the backup node to place it. An order is urgent in three
-/// cases:
+/// Whether an order is urgent. The backup node places only urgent orders, because its settings may
+/// differ from the home node's. The two nodes could otherwise keep replacing each other's
+/// certificates.
+///
+/// An order is urgent if any pause after the last `attempt` is over, and one of these holds:
 /// - There is no certificate.
 /// - The certificate has at most a sixth of its lifetime left.
 /// - An operator has requested a new certificate.
 ///
-/// No order is urgent during the pause that follows a failed attempt.
-///
-/// The backup node places no other orders, because its settings may differ from the home node's.
-/// The two nodes could otherwise keep replacing each other's certificates.
-///
-/// `leaf` is the current certificate, whichever authority issued it. `attempt` is the last attempt
-/// to order a certificate.
+/// `leaf` is the current certificate, whichever authority issued it.
 fn is_overdue(leaf: Option<&LeafCertificate>, attempt: Option<&OrderAttempt>) -> bool {
     let is_young = leaf.is_some_and(|leaf| now_seconds() < leaf.latest_renewal());
     match attempt {

@@ -63,11 +63,10 @@ pub struct GroupSettings {
     /// The label that rosters show for the group. With an empty string, rosters show the group's
     /// name. `None` keeps the current label.
     pub label: Option<String>,
-    /// The groups that this group sees. This group's members have the members of those groups in
-    /// their rosters.
+    /// The groups that this group sees: their members appear in this group's rosters.
     ///
-    /// To let its members see each other, the group must list itself. An empty set restores the
-    /// default: the group sees only itself. `None` keeps the current setting.
+    /// `None` keeps the current setting. An empty set restores the default: the group sees only
+    /// itself. Any other set must include this group if its members are to see each other.
     pub sees: Option<BTreeSet<String>>,
 }
 

@@ -35,11 +35,11 @@ const BATCH_MAX: usize = 100;
 /// Maximum number of rows that are read from the store at a time.
 const PAGE_ROWS_MAX: usize = 256;
 
-/// Prefix of the position ([`PurgeResult::next`]) during the second phase of an archive purge. No
-/// address of an account or room begins with this character.
+/// Prefix that marks [`PurgeResult::next`] as belonging to the second phase of an archive purge. In
+/// the first phase, `next` is a plain account or room address, which never has this prefix.
 ///
-/// In the first phase, [`purge_messages`] searches the durable table `Table::Archive`. In the
-/// second phase, it searches the messages that are stored elsewhere, in the archive log.
+/// [`purge_messages`] first searches the durable table `Table::Archive`, and then the messages that
+/// are stored elsewhere, in the archive log.
 const ELSEWHERE: char = '\u{2}';
 
 /// Which messages are deleted.

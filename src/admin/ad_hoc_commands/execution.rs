@@ -36,17 +36,15 @@ use crate::xmpp::namespaces::COMMANDS;
 /// because the size of a stanza is limited.
 const LISTED_MAX: usize = 1_000;
 
-/// Name of a form value. The value tells the next call of a purge command where to continue
-/// (`PurgeOptions::from`). [`purge_outcome`] sets it.
+/// Name of the form value that tells the next call of a purge command where to continue
+/// (`PurgeOptions::from`). [`purge_outcome`] sets the value.
 const NEXT_FROM: &str = "next-from";
-/// Name of a form value. The value tells the next call of `purge-messages` at which part to
-/// continue, as an index into the list from [`purge_parts`].
+/// Name of the form value that tells the next call of `purge-messages` at which part to continue.
+/// The value is an index into the list from [`purge_parts`].
 const NEXT_PART: &str = "next-part";
-/// Name of a form value. The value counts the accounts or messages deleted so far, over all calls
-/// of a purge command.
+/// Name of the form value that counts the accounts or messages deleted by all calls so far.
 const PURGED_COUNT: &str = "purged-count";
-/// Name of a form value. The value lists the accounts and rooms purged so far, over all calls of a
-/// purge command.
+/// Name of the form value that lists the accounts and rooms purged by all calls so far.
 const PURGED_OWNERS: &str = "purged-owners";
 
 impl AdHocCommand {
@@ -234,8 +232,10 @@ fn room_domains<'a>(
     muc_domains.iter().map(|name| &**name).filter(belongs).collect()
 }
 
-/// Divides the work of the command `purge-messages` into parts. Each part is one kind of message in
-/// one domain. `messages` says which kinds the user chose to delete, for example `archives`.
+/// Divides the work of the command `purge-messages` into parts.
+///
+/// `messages` is the user's choice in the form. For example, `archives` gives one part for the
+/// accounts of `domain`, and one for each chat room domain in `room_domains`.
 fn purge_parts(
     messages: &str,
     domain: &str,
@@ -256,10 +256,11 @@ fn purge_parts(
     }
 }
 
-/// Deletes old messages, working through `parts` in order (see [`purge_parts`]). Starts at the
-/// index `first_part`. Stops early if [`purge::purge_messages`] runs out of time in a part.
+/// Deletes old messages, working through `parts` from the index `first_part`. Stops early if
+/// [`purge::purge_messages`] runs out of time.
 ///
-/// Returns what was deleted, and the index of the part at which the work stopped.
+/// Returns what was deleted, and the index of the last part that was started. That part is
+/// unfinished if the result's `next` is set.
 async fn purge_messages(
     (modules, archive): (&Modules, &dyn MessageArchive),
     parts: Vec<(StoredMessageKind, String)>,

@@ -55,8 +55,8 @@ pub(super) fn base_document() -> utoipa::openapi::OpenApi {
     head
 }
 
-/// Adds the common error responses to each operation of the API. Call it after all paths were
-/// added. Returns the description as JSON, and the scope that each operation needs.
+/// Returns `document` as JSON, with the common error responses added to each operation. Also
+/// returns the scope that each operation needs. `document` must already contain all paths.
 pub(super) fn complete(document: &utoipa::openapi::OpenApi) -> (Value, RequiredScopes) {
     let mut document = serde_json::to_value(document).unwrap_or_default();
     let mut scopes = RequiredScopes::new();

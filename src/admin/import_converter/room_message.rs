@@ -13,8 +13,8 @@ const INVALID: &str = "an archived message is not a valid stanza";
 /// Converts an archived message of a chat room to a row of the room's archive.
 ///
 /// `result` is the `<result/>` element that a moderator would get from the other server's archive
-/// (XEP-0313 §6.1.2). It may contain the sender's real address. Not all readers may see that
-/// address, so it is stored separately from the message.
+/// (XEP-0313 §6.1.2). It may contain the sender's real address. That address is stored separately,
+/// because not all users are allowed to see it.
 ///
 /// `last` is the archive position of the previous message. It is advanced to the position of the
 /// new row.

@@ -82,9 +82,9 @@ pub(in crate::c2s) struct BoshExchange {
     /// Number of stanzas that were queued for the client since the session began.
     stanzas: u64,
     confirmations: AnswerConfirmations,
-    /// Whether to answer the held HTTP request early. This is set when the server's XMPP stream
-    /// asks whether the client has received its stanzas (XEP-0198). The early answer makes the
-    /// client send a new request, which is the only way to confirm earlier answers.
+    /// Whether to answer the held HTTP request early, because the server wants an acknowledgement
+    /// of its stanzas (XEP-0198). Only a new request can confirm earlier answers, and the early
+    /// answer makes the client send one.
     is_ack_requested: bool,
     /// Start of the inactivity timeout: the last time that a request was answered or lost its HTTP
     /// connection. If no new request arrives within `idle_max` of this time, the session ends.
@@ -405,8 +405,8 @@ impl BoshExchange {
         self.idle_since = now;
     }
 
-    /// How long a pending request may wait for its answer. The first request of a session may wait
-    /// longer, because its answer contains the stream features.
+    /// How long a pending request may wait for its answer. For the first request of a session, the
+    /// result is at least `FEATURES_TIME_MAX`, so that the answer can include the stream features.
     fn wait_time_max(&self) -> Duration {
         if self.session_attributes.is_empty() {
             self.wait

@@ -23,11 +23,11 @@ use crate::xmpp::namespaces::FRAMING;
 /// an unmeasured default.
 const STREAM_END_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// How long the task waits for the XMPP stream to close if the stream has not yet read all the
-/// client's data. The wait begins when the BOSH session ends.
+/// How long the task waits for the XMPP stream to close if the BOSH session has ended with client
+/// data still unread. This is an unmeasured default.
 ///
-/// It is longer than `STREAM_END_TIME_MAX` because the stream may read slowly, for example if the
-/// account exceeds its rate limit. This is an unmeasured default.
+/// The value is high because the stream may read slowly, for example if the account exceeds its
+/// rate limit.
 const STREAM_DRAIN_TIME_MAX: Duration = Duration::from_secs(75);
 
 /// Limit for the client's data that waits to be written to the stream, in bytes. At the limit, the
@@ -66,7 +66,7 @@ impl BoshSession {
     }
 
     /// Transfers data between the client's requests and `stream` until the session ends. `entry` is
-    /// a guard that removes the session from the node's session table at the end.
+    /// a guard that then removes the session from this node's table of BOSH sessions.
     pub(in crate::c2s) async fn run(
         mut self,
         stream: DuplexStream,

@@ -279,8 +279,8 @@ impl ExpectAuth {
     /// Returns the channel bindings that were offered to the client. The result is empty if no
     /// offered mechanism uses channel binding.
     ///
-    /// SCRAM needs them to detect a downgrade. A client's flag `y` means "I support channel
-    /// binding, but the server does not seem to", so it is valid only if none were offered
+    /// SCRAM needs the result to detect a downgrade. With the flag `y`, a client claims that the
+    /// server offered no channel binding. SCRAM must refuse the login if that is untrue
     /// (RFC 5802 §6).
     fn bindings(&self, cx: &ClientStreamContext<'_>) -> ChannelBindings {
         messages::offered_bindings(&self.channel, &self.domain, cx.settings)

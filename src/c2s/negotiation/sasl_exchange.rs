@@ -71,7 +71,8 @@ pub(super) struct ClaimedIdentity {
     pub(super) name: String,
     pub(super) is_disabled: bool,
     /// The account's credentials, kept for the upgrade task that adds SCRAM-SHA-512 keys to them
-    /// (XEP-0480). `None` if the account already has such keys, or if the server stores none.
+    /// (XEP-0480). `None` if the account already has such keys, or if the configuration disables
+    /// them.
     ///
     /// Only SCRAM logins use this field. With PLAIN, the server gets the password and can derive
     /// the keys itself.

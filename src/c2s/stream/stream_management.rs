@@ -215,9 +215,8 @@ impl C2sListener {
         (StreamManagementState::new(client_tokens, entry), enabled)
     }
 
-    /// Builds the description of a client for [`ClientTokens`], which tracks the client's stanzas.
-    /// The description holds the session's JID, the stream's `xml:lang` (`lang`), and a channel for
-    /// returning undelivered messages to the router.
+    /// Collects what [`ClientTokens`] needs to count and track a client's stanzas. `lang` is the
+    /// stream's `xml:lang`.
     pub(in crate::c2s) fn counted_client(
         &self,
         session: &BoundSession,
@@ -227,9 +226,8 @@ impl C2sListener {
         CountedClient { jid, lang: lang.map(Into::into), recovery }
     }
 
-    /// Returns the settings for requesting acknowledgements from a client. A BOSH client
-    /// (`is_bosh`) gets a longer timeout, because the BOSH session itself detects when the client
-    /// is gone.
+    /// Returns the settings for requesting acknowledgements from a client. A BOSH client gets more
+    /// time to acknowledge, because it may pause between two HTTP requests.
     pub(in crate::c2s) fn ack_settings(&self, is_bosh: bool) -> AckSettings {
         let timeout = self.config.acknowledgement_timeout.get();
         AckSettings {

@@ -53,8 +53,7 @@ mod topic {
     /// Notice that a client has disconnected before its forwarded request was answered.
     pub(super) const LOST: u8 = 36;
     /// One part of a long HTTP answer, sent back to the node that forwarded the client's request.
-    /// All parts but the last are sent this way. The last part is the response to the forwarded
-    /// request.
+    /// The last part does not use this topic: it travels in the normal reply to that node.
     pub(super) const PART: u8 = 37;
 }
 
@@ -100,8 +99,8 @@ const REQUESTS_MAX: usize = 8;
 enum BoshRequestSource {
     /// Directly from the client, whose address is given.
     Client(SocketAddr),
-    /// From a node that accepts no new clients, for example because it drains. That node asks this
-    /// one to start the session for the client with the given address.
+    /// From a node that accepts no new clients, for example because it is being drained. This node
+    /// is to start the session instead. The field is the client's IP address and port.
     Draining(SocketAddr),
     /// From another node, for a session on this node.
     Node,
@@ -486,9 +485,9 @@ impl<'a> ForwardedBoshRequest<'a> {
         Self { listener, node, number, is_answered: false }
     }
 
-    /// Marks the request as finished, and returns the parts of its answer that arrived separately
-    /// (`topic::PART`), concatenated. The caller must append the last part. The result is empty if
-    /// the answer was not split.
+    /// Marks the request as finished, and returns all parts of its answer but the last,
+    /// concatenated. The caller must append the last part, which comes in the other node's reply.
+    /// The result is empty if the answer was not split.
     fn end(&mut self) -> BytesMut {
         self.is_answered = true;
         let parts = self.listener.bosh.answer_parts.remove(&self.number);

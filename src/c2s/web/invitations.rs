@@ -112,7 +112,8 @@ fn show(
 /// Returns the invitation for `token`, and whether it can still be used. If the invitation is
 /// unknown, has expired or cannot be read, the error is the page to show.
 ///
-/// A used invitation is not an error, because a browser may submit the same form twice.
+/// A used invitation is not an error: if a browser submits the same form twice, the second
+/// submission should get the success page too.
 fn find_invitation(
     listener: &C2sListener,
     token: Option<&InvitationToken>,

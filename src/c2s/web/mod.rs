@@ -81,10 +81,8 @@ impl HttpConnectionUse {
         }
     }
 
-    /// Waits until this node shuts down, so that the caller can close an idle BOSH connection.
-    ///
-    /// When the shutdown begins, the function checks the connection once. It returns only if the
-    /// connection is used for BOSH and has no unanswered request. Otherwise it waits forever.
+    /// Completes if this is an idle BOSH connection at the moment when the node begins to shut
+    /// down. Otherwise never completes. Idle means that no request is waiting for an answer.
     async fn stopped_while_idle(&self, bosh: &BoshSessions) {
         bosh.stopped().await;
         if !self.is_bosh.load(Ordering::Relaxed) || self.progress.waits_for_server() {
@@ -94,12 +92,11 @@ impl HttpConnectionUse {
 }
 
 impl PendingClient<'_> {
-    /// Answers the first HTTP request of a connection. Returns `Ok` only if the request starts a
-    /// WebSocket, on which the XMPP negotiation then goes on.
+    /// Answers the first HTTP request of a connection. Returns `Ok` if XMPP negotiation follows,
+    /// which is the case only if the request starts a WebSocket.
     ///
-    /// Every other request gives `Err`, even if it succeeds, because no XMPP negotiation follows.
-    /// The caller then calls [`PendingClient::close`]. Despite its name, that function keeps
-    /// serving connections for file transfers and BOSH. All other connections are closed.
+    /// `Err` thus need not mean failure. After `Err`, the caller calls [`PendingClient::close`].
+    /// That function goes on serving a file transfer or BOSH, and otherwise closes the connection.
     pub(super) async fn serve_http(
         &mut self,
         connection: &mut Option<StreamConnection<DeliveryToken>>,

@@ -57,12 +57,12 @@ pub(super) const TABLES_BYTES_MAX: usize = 4 << 30;
 /// The data of one account or chat room.
 #[derive(Default)]
 struct EjabberdAccount {
-    /// Where the dump defines the account or chat room. `None` if the dump has data that belongs to
-    /// the account, but does not define the account itself.
+    /// The place in the dump that defines the account or chat room. `None` if the dump has only
+    /// data for the account, but no definition.
     origin: Option<ImportOrigin>,
     password: Option<String>,
-    /// The account's data, each record with a sort key. An offline message is sorted by the column
-    /// `seq`, or by `timestamp` if the table has no `seq`. Other records have the key 0.
+    /// The account's data, each record with a sort key. The key of an offline message is its column
+    /// `seq`, or `timestamp` if the table has no `seq`. Other records have the key 0.
     records: Vec<(u64, ImportOrigin, ImportRecord)>,
     contacts: BTreeMap<String, (ImportOrigin, Element)>,
     /// The roster groups of each contact.

@@ -126,10 +126,8 @@ struct ImportRunReport {
     /// Accounts that are skipped because no client could log in to them. The files contain data for
     /// such an account but no password, and the node has no external authentication service for it.
     unclaimed_accounts: HashSet<String>,
-    /// Domains that are exempt from the summary's warning about missing passwords. The warning is
-    /// for domains whose accounts are all in `unclaimed_accounts`. So a domain is exempt once any
-    /// of its accounts has a different outcome. A domain that the node does not serve is exempt
-    /// too.
+    /// Domains for which the summary gives no warning about missing passwords. Each has at least
+    /// one account outside `unclaimed_accounts`, or is not served by the node.
     settled_domains: HashSet<String>,
     progress_shown_at: Instant,
 }
@@ -139,9 +137,8 @@ struct ImportRunReport {
 struct ImportDispatcher<'a> {
     worker_queues: Vec<(SyncSender<ImportBatch>, ImportBatch)>,
     current_account: Option<(ImportPart, Vec<ImportOrigin>, usize)>,
-    /// Elements of the current account that are held back while its first part waits for the SCRAM
-    /// keys. The first part must contain the keys, so it cannot be sent yet even if it is full. The
-    /// elements that do not fit into it wait here.
+    /// Elements of the current account that do not fit into its first part, and cannot be sent yet.
+    /// The first part must contain the SCRAM keys, which may come later in the file.
     waiting: Vec<ImportElement>,
     waiting_bytes: usize,
     /// All accounts and chat rooms that were read so far, each with the number of its archived
@@ -348,12 +345,12 @@ fn send_batches(
 /// - The times of the last imported messages, which keep messages in order across parts.
 type ImportTickets = HashMap<String, (String, LastTimes)>;
 
-/// Prepares the parts of a batch for sending. Each part gets two values from `tickets`: the
-/// permission to add more data to the account, and the times of the last imported messages. The
-/// node returned these values for the account's previous part.
+/// Prepares the parts of a batch for sending, and returns them with their `origins` (places in the
+/// files).
 ///
-/// If the node has rejected an account, the account's later parts are dropped. `is_left_out` says
-/// whether an account was rejected.
+/// Each part gets its `ticket` and `last_times` from `tickets`, which holds what the node returned
+/// for the account's previous part. If the node has rejected an account (`is_left_out`), the
+/// account's later parts are dropped.
 fn parts_to_send(
     parts: Vec<ImportPart>,
     origins: Vec<Vec<ImportOrigin>>,

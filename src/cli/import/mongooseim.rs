@@ -124,8 +124,9 @@ fn expand_address(short: &str, account: &BareJid) -> String {
     }
 }
 
-/// One account's archive preferences, as rows of `mam_config`. Each row has an address and a letter
-/// that says when to archive: `A` (always), `N` (never) or `R` (roster contacts only).
+/// One account's archive preferences, as rows of `mam_config`. Each row has a contact's address and
+/// a letter that says when to archive: `A` (always) or `N` (never). The row with an empty address
+/// gives the default, which can also be `R` (roster contacts only).
 pub(super) type PreferenceRows = Vec<(String, String)>;
 
 /// Converts an account's rows of `mam_config` to a `<prefs/>` element (XEP-0441). Each row gives

@@ -369,9 +369,8 @@ impl ProsodyListEntry {
     }
 }
 
-/// Returns the records with which the import of an account begins: an `Account` record, followed by
-/// a `Data` record if the account has SCRAM keys. `account` is the account's table in the store
-/// `accounts`.
+/// Returns the first records of an account: an `Account` record, then a `Data` record if there are
+/// SCRAM keys. `account` is the user's Lua table from Prosody's store `accounts`.
 pub(super) fn account_records(jid: String, account: &LuaTable) -> Vec<ImportRecord> {
     let password = account.get("password").and_then(LuaValue::text).map(ToOwned::to_owned);
     let keys = scram_credentials(account).map(ImportRecord::Data);
@@ -441,8 +440,8 @@ fn roster_elements(roster: &LuaTable) -> Vec<Element> {
     elements
 }
 
-/// Encodes the name of a store as Prosody does for the name of its folder: all bytes except ASCII
-/// letters, digits and `_` are written like `%2e`.
+/// Encodes a store's name as Prosody does for its folder. All bytes except ASCII letters, digits
+/// and `_` are percent-encoded in lower case: `.` becomes `%2e`.
 fn encode_store(name: &str) -> String {
     let part = |byte: u8| match byte {
         b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'_' => char::from(byte).to_string(),

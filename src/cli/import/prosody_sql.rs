@@ -134,8 +134,10 @@ impl ProsodyValues {
 }
 
 /// Reads the messages and published items in the dump or database at `path`, and passes them to
-/// `sink`. Each unsupported store is reported once per host. `rooms_with_addresses` lists the chat
-/// rooms whose occupants see each other's real addresses.
+/// `sink`. Each unsupported store is reported once per host.
+///
+/// A room message keeps its sender's real address only if the room is in `rooms_with_addresses`
+/// (the non-anonymous rooms).
 fn read_lists(
     path: &Path,
     rooms_with_addresses: &BTreeSet<String>,

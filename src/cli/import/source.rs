@@ -28,25 +28,28 @@ pub(super) struct ImportOrigin {
     pub(super) line: u64,
 }
 
-/// One item that a reader has found. The records of an account come in this order:
-/// [`Self::Account`] or [`Self::AccountData`], then the account's data, then [`Self::AccountEnd`].
-/// A chat room is represented as an account without a password.
+/// One item that a reader has found.
+///
+/// An account's records are an opening record, any number of `Data` records, and
+/// [`Self::AccountEnd`]. The opening record is [`Self::Account`], which defines the account, or
+/// [`Self::AccountData`], which only names it. A chat room is represented as an account without a
+/// password.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum ImportRecord {
-    /// An account or a chat room. A reader may produce this record several times for one account.
-    /// The data that follows each record is added to the account.
+    /// The definition of an account or chat room. The `Data` records that follow belong to it. A
+    /// reader may define the same account several times.
     Account {
         /// The bare JID of the account, as the other server writes it.
         jid: String,
         /// The password, if the other server stores it as text.
         password: Option<String>,
     },
-    /// The start of data that belongs to an account. Unlike [`Self::Account`], this record does not
-    /// define the account, and has no password.
+    /// The start of an account's data. Unlike [`Self::Account`], this record only names the
+    /// account.
     ///
-    /// Normally an earlier `Account` record has defined the account. If there was none, the import
-    /// concludes that the other server has no password for the account. Either an external service
-    /// checks the account's logins, or the account was removed.
+    /// If no earlier `Account` record has defined the account, the other server has no password for
+    /// it. This happens if that server used an external authentication service, or kept the data of
+    /// a removed account.
     AccountData {
         /// The bare JID of the account, as the other server writes it.
         jid: String,
@@ -55,9 +58,8 @@ pub(super) enum ImportRecord {
     Data(Element),
     /// The start of a chat room's archived messages. [`Self::AccountEnd`] follows the last message.
     ///
-    /// The room itself is defined like an account, by an earlier [`Self::Account`] record. Without
-    /// that record the messages are not imported, because the old server may have kept the archives
-    /// of rooms that no longer exist.
+    /// If no earlier [`Self::Account`] record has defined the room, the room no longer exists on
+    /// the other server. The import then skips the messages.
     RoomArchive {
         /// The address of the room.
         jid: String,

@@ -50,10 +50,8 @@ impl SqlRow<'_> {
         self.values.iter().flatten().map(String::len).sum()
     }
 
-    /// Reports invalid UTF-8 in this row to `sink`. Does nothing if all values were valid.
-    ///
-    /// The row itself is imported, with U+FFFD in place of the invalid bytes. Only those bytes are
-    /// reported as skipped.
+    /// Warns `sink` if this row contains invalid UTF-8. The row is still imported, with U+FFFD in
+    /// place of the invalid bytes.
     pub(super) fn report_damage(
         &self,
         origin: &ImportOrigin,

@@ -107,11 +107,10 @@ pub(super) const MOVED_FOLDERS: &[(&str, &str)] = &[
     ("jabiru::upload", "jabiru::features::upload"),
 ];
 
-/// Present log targets that have taken over the debug messages of a former module, but also log
-/// unrelated messages. In `jabiru::component` and `jabiru::s2s`, the unrelated messages come from
-/// submodules, which count as part of the target.
+/// Log targets of this version that mix a former module's debug messages with unrelated messages.
+/// In `jabiru::component` and `jabiru::s2s`, the unrelated messages come from submodules.
 ///
-/// A directive with the former module's name applies to these targets only if it enables debug
-/// messages. Otherwise `FORMER=error` would hide unrelated warnings.
+/// A directive that names the former module applies to these targets only if it enables debug
+/// messages. Without this rule, a directive with the level `error` would hide unrelated warnings.
 pub(super) const MIXED_TARGETS: [&str; 4] =
     ["jabiru::component", "jabiru::login", "jabiru::s2s", "jabiru::session_manager::sessions"];
