@@ -31,11 +31,11 @@ const CLUSTER: &str = "jabiru";
 /// that address. A node with a longer address is ignored.
 const VALUE_BYTES_MAX: usize = 1024;
 
-/// Interval of gossip while no node seems to be lost or new. Once per interval, chitchat sends its
-/// messages, and this node reads from chitchat which nodes are alive.
+/// Interval of gossip while no node seems lost or new. Once per interval, chitchat sends its
+/// messages, and this node checks which nodes are alive.
 ///
-/// This node skips the rest of the interval and reads at once when a link is lost. It does the same
-/// when an unknown node sends a message, or when this node's state changes.
+/// This node checks early if it loses a link, hears from an unknown node, or changes its own
+/// `NodeState`.
 pub(super) const REST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Release number that this node announces under [`key::RELEASE`]. The number itself has no effect:
@@ -47,13 +47,13 @@ const RELEASE: u32 = 2;
 /// report on them. This is an unmeasured default.
 const DOUBTFUL_ASKED_MAX: usize = 32;
 
-/// Number of live nodes that this node contacts in each gossip interval in addition to the nodes
-/// that seem lost. A live node may have heard from a node that seems lost.
+/// Number of live nodes that `Gossip::ask` contacts in addition to the nodes that seem lost or new.
+/// Live nodes are asked because they may have news of those nodes.
 const OTHERS_ASKED: usize = 3;
 
 mod key {
-    /// Gossip key under which a node announces a number for its version of the server. The first
-    /// version does not announce this key, and is recognised by its absence.
+    /// Name of the gossip entry that holds a node's release number. The first version of the server
+    /// does not send the entry, and is recognised by that.
     pub(super) const RELEASE: &str = "release";
     pub(super) const MESH: &str = "mesh";
     /// Gossip key whose value is the node's state, such as `serving`. Only older versions of the
@@ -125,9 +125,8 @@ impl Gossip {
 
     /// Returns all other nodes that are alive according to gossip.
     ///
-    /// A node counts as dead if this node has probed it for too long without a sign of life. This
-    /// node probes (with `ask`) only when in doubt, for example after a link has fallen silent.
-    /// `asked_for` is the time spent probing since the previous call of `peers`.
+    /// `asked_for` is the time that this node has spent asking for signs of life (`ask`) since the
+    /// previous call. A node counts as dead if it has given none during a long time of asking.
     pub(super) async fn peers(&self, asked_for: Duration) -> Vec<GossipPeer> {
         let chitchat = self.chitchat.chitchat();
         let chitchat = chitchat.lock().await;
@@ -204,9 +203,8 @@ impl Gossip {
 
     /// Announces a new address of this node in gossip.
     ///
-    /// A node's chitchat id contains the address that the node had at its start, and cannot change.
-    /// So chitchat on the other nodes keeps sending to the old address, and their
-    /// `gossip_transport` redirects those datagrams to the new one.
+    /// chitchat itself keeps sending to a node's original address, which is part of the node's id.
+    /// After the announcement, `gossip_transport` on the other nodes redirects those datagrams.
     pub(super) async fn publish_address(&self, address: SocketAddr) {
         let chitchat = self.chitchat.chitchat();
         let mut chitchat = chitchat.lock().await;

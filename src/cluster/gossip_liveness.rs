@@ -30,14 +30,14 @@ struct HeartbeatRecord {
 }
 
 impl GossipLiveness {
-    /// Creates a tracker that knows no nodes yet. `silence_max` is how long this node asks for
-    /// another node's counter, without seeing it grow, before that node counts as dead.
+    /// Creates a tracker that knows no nodes yet. A node counts as dead if its counter has not
+    /// grown during `silence_max` of asking.
     pub fn new(silence_max: Duration) -> Self {
         Self { silence_max, nodes: BTreeMap::new() }
     }
 
-    /// Records the counters of all nodes that gossip knows. `asked_for` says for how long, since
-    /// the last call, this node has been asking other nodes for their counters.
+    /// Records the counters of all nodes known through gossip. `asked_for` is the time spent asking
+    /// since the previous call.
     pub fn update(
         &mut self,
         asked_for: Duration,

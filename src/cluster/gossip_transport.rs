@@ -32,11 +32,11 @@ use crate::util::metrics;
 /// Maximum size of a UDP datagram over IPv4.
 const DATAGRAM_BYTES_MAX: usize = 65_507;
 
-/// Number of other live nodes at which this node starts to compress gossip.
+/// Threshold for compressing gossip: it is compressed if at least this many other nodes are alive.
 ///
-/// Compression is expensive: in measurements, compressing and decompressing took two thirds of the
-/// CPU time of an idle node. With fewer nodes it is not needed, because chitchat's list of nodes
-/// (about 60 bytes per node) fits into one Ethernet frame.
+/// With fewer nodes, chitchat's list of nodes (about 60 bytes per node) fits into one Ethernet
+/// frame anyway. Compression would then only waste CPU time: it took two thirds of an idle node's
+/// CPU time in measurements.
 const PLAIN_NODES_MAX: usize = 20;
 
 /// How long this node waits for the codec to encode or decode a message. A limit is needed because
@@ -72,9 +72,8 @@ pub struct GossipAddresses {
 }
 
 impl GossipAddresses {
-    /// Replaces the list of live nodes. `nodes` yields two addresses for each node: the node's
-    /// address at its start, and its current address. `ids` yields the ids of the same nodes, in
-    /// any order.
+    /// Replaces the list of live nodes. `nodes` yields the original and the current address of each
+    /// live node. `ids` yields the ids of the live nodes; they are not matched with the addresses.
     pub(super) fn set(
         &self,
         nodes: impl Iterator<Item = (SocketAddr, SocketAddr)> + Clone,
@@ -108,9 +107,8 @@ impl GossipAddresses {
         moved.get(&address).copied().unwrap_or(address)
     }
 
-    /// Returns the format in which this node sends gossip messages: compressed if at least
-    /// [`PLAIN_NODES_MAX`] other nodes are alive, and otherwise plain. Every node reads both
-    /// formats.
+    /// Returns the format in which this node sends gossip: compressed if at least
+    /// [`PLAIN_NODES_MAX`] other nodes are alive, otherwise uncompressed. Every node reads both.
     fn format(&self) -> ProtocolVersion {
         match self.count.load(Ordering::Relaxed) < PLAIN_NODES_MAX {
             true => ProtocolVersion::V0,
@@ -256,14 +254,14 @@ impl Socket for SealedSocket {
 }
 
 impl SealedSocket {
-    /// Replaces the second loopback socket, which exchanges messages with the codec. Called after
-    /// the codec has failed to return a message in time.
+    /// Replaces the second loopback socket. Called when the codec has not returned a message in
+    /// time.
     ///
-    /// That message may still turn up. Its source or destination is then the old socket, so it
-    /// cannot be mistaken for the next message.
+    /// The late message may still turn up. It belongs to the old socket, so it cannot be mistaken
+    /// for the next message.
     ///
-    /// If no new socket can be opened, the old one stays in use. No error is returned, because an
-    /// error would end gossip and thereby this process.
+    /// If no new socket can be opened, the old one stays in use. Returning an error would end
+    /// gossip, and thereby this process.
     fn replace_loopback(&mut self) {
         if let Ok(connected) = connect_to(&self.codec) {
             (self.loopback, self.loopback_address) = connected;

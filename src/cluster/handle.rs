@@ -52,11 +52,10 @@ use crate::util::log_rate_limiter::LogRateLimiter;
 use crate::util::supervision::lock;
 
 /// Capacity of a connection's send queue, in frames. If the queue is full, the connection is
-/// closed, and envelopes that did not arrive are sent again on the next connection.
+/// closed, and lost envelopes are sent again on the next connection.
 ///
-/// This node's own envelopes for one peer fill at most half of the queue, because the core limits
-/// how many are unconfirmed. Envelopes that this node forwards between two other nodes use the same
-/// queue, and do not count towards that limit.
+/// The core lets this node's own envelopes fill at most half of the queue. Envelopes that this node
+/// forwards for other nodes can still fill the rest.
 pub(super) const FRAMES_MAX: usize = 16_384;
 
 /// The cluster as seen from this node.
@@ -103,9 +102,8 @@ pub struct Cluster {
 #[derive(Debug, Default)]
 struct ProcessedDeliveries {
     list: Vec<ProcessedDelivery>,
-    /// Whether the cluster thread will soon send an acknowledgement anyway
-    /// ([`ClusterCore::is_ack_planned`]). If so, a delivery that is added to `list` can wait until
-    /// then, and need not trigger a flush.
+    /// Whether the cluster thread will soon send acknowledgements anyway
+    /// ([`ClusterCore::is_ack_planned`]). If so, adding a delivery to `list` needs no flush.
     is_ack_planned: bool,
 }
 
@@ -413,9 +411,8 @@ impl Cluster {
         state
     }
 
-    /// Wakes the cluster thread if it would otherwise sleep too long to send a frame in time. For
-    /// example, an envelope has just arrived, and must be acknowledged before the thread's next
-    /// scheduled wake-up.
+    /// Wakes the cluster thread if a frame, such as an acknowledgement, is due before the thread's
+    /// next scheduled wake-up.
     fn check_plan(&self, state: &State) {
         if state.core.next_wakeup() < state.next_flush {
             self.plan_changed.notify_one();
@@ -507,10 +504,10 @@ impl Cluster {
         self.process_event(state, now, event);
     }
 
-    /// Sends the answers and requests that were waiting for a route to their destination node:
+    /// Sends two kinds of message to the nodes that are reachable now:
     ///
-    /// - answers that could not be sent earlier, because there was no route;
-    /// - requests that must be repeated, because they may have been lost when the route changed.
+    /// - answers that were waiting for a route;
+    /// - repeats of requests that may have been lost when the route changed.
     pub(super) fn send_late_messages(self: &Arc<Self>) {
         let messages = {
             let state = lock(&self.state);
@@ -524,11 +521,11 @@ impl Cluster {
         }
     }
 
-    /// Returns which nodes the gossip protocol must check for liveness:
+    /// Returns the nodes that gossip must check because they may be lost, new or back again.
+    /// Returns `None` if no check is needed.
     ///
-    /// - `None`: no check is needed.
-    /// - An empty set: gossip must contact some nodes, but it does not matter which.
-    /// - Any other set: these nodes may have been lost, may be new, or may have returned.
+    /// An empty set means that two members have no link with each other. Gossip must then contact a
+    /// few nodes, no matter which.
     pub(super) fn needs_gossip(&self) -> Option<BTreeSet<NodeId>> {
         let state = lock(&self.state);
         state.core.needs_gossip(self.now())
@@ -540,15 +537,14 @@ impl Cluster {
         lock(&self.state).core.is_name_in_use(self.now(), name, except)
     }
 
-    /// Whether the node `id` is about to become a member. A third node reports a connection with
-    /// `id`, but this node has not yet accepted `id`. Callers must not treat a pending member as
-    /// lost.
+    /// Whether the node `id` is about to become a member. That is the case if another node reports
+    /// a link with `id`, but this node has not accepted `id` yet. Callers must not treat a pending
+    /// member as lost.
     pub fn is_pending_member(&self, id: NodeId) -> bool {
         lock(&self.state).core.is_pending_member(id)
     }
 
-    /// Whether any node is about to become a member. Such a node has connected to a third node, but
-    /// is not yet in this node's list of members.
+    /// Whether any node is about to become a member (see `is_pending_member`).
     pub fn has_pending_members(&self) -> bool {
         lock(&self.state).core.has_pending_members()
     }
@@ -671,8 +667,8 @@ impl Cluster {
         node_request::send_notice(self, to, topic, body);
     }
 
-    /// Whether part of a frame has arrived on the connection by which this node reaches the node
-    /// `id`. If so, that node may be in the middle of sending a large answer.
+    /// Whether a frame is in the middle of arriving on the connection that leads to the node `id`.
+    /// If so, `id` may be sending a large answer.
     pub(super) fn is_receiving_from(&self, id: NodeId) -> bool {
         lock(&self.state).core.is_receiving_from(id)
     }

@@ -16,24 +16,21 @@ use super::frame::{Envelope, EnvelopeAck};
 use super::moment::Moment;
 
 /// Maximum number of unprocessed envelopes that one acknowledgement lists. If there are more, all
-/// envelopes after the last listed one count as unprocessed. The peer keeps them in its queue until
-/// another acknowledgement covers them.
+/// envelopes after the last listed one count as unprocessed too, and stay in the peer's queue.
 ///
-/// This is an unmeasured default. Unprocessed envelopes can pile up: an envelope with a stanza for
-/// a client stays unprocessed until the client acknowledges the stanza (XEP-0198), and some clients
-/// never do.
+/// This is an unmeasured default. Unprocessed envelopes can pile up: a stanza for a client stays
+/// unprocessed until the client acknowledges it (XEP-0198), and some clients never do.
 const UNPROCESSED_MAX: usize = 1_024;
 
-/// Normal minimum time between two acknowledgements to one peer. Each acknowledgement wakes both
-/// nodes, so covering several envelopes at once saves work. An urgent acknowledgement
-/// (`hasten_ack`) is sent sooner.
+/// Minimum time between two acknowledgements to one peer, unless one is urgent (`hasten_ack`) or
+/// can travel with other frames. Each acknowledgement wakes both nodes, so fewer save work.
 ///
-/// The value was not measured, but it must be short. If this node dies, the peer routes the
-/// unacknowledged envelopes again, and clients may get their stanzas twice.
+/// This is an unmeasured default. A longer interval would leave more delivered stanzas
+/// unacknowledged. If this node dies, the peer routes those again, and clients may get them twice.
 pub(super) const ACK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Shorter replacement for `ACK_INTERVAL` when other frames are going to the peer anyway. Adding an
-/// acknowledgement to those frames is cheaper than sending it alone. This is an unmeasured default.
+/// Minimum time between two acknowledgements if other frames are going to the peer anyway. An
+/// acknowledgement is cheaper with those frames than alone. This is an unmeasured default.
 const SHARED_ACK_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Maximum time between receiving an envelope and reporting it to the peer as received.
@@ -63,8 +60,9 @@ pub(super) struct InboundEnvelopes {
     ack_due: Option<Moment>,
     /// When the last acknowledgement was sent.
     acked_at: Moment,
-    /// Whether the last two acknowledgements were sent in quick succession. If so, another one will
-    /// probably be needed after [`ACK_INTERVAL`], and `next_ack` schedules it in advance.
+    /// Whether the last two acknowledgements were sent in quick succession. If so, `next_ack` plans
+    /// another one after [`ACK_INTERVAL`], even with nothing to acknowledge yet. The next envelope
+    /// then need not wake the cluster thread.
     is_busy: bool,
 }
 

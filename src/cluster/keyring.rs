@@ -29,9 +29,9 @@ const NONCE_BYTES: usize = 24;
 
 /// Keys derived from the valid cookies.
 ///
-/// There is one list of keys for each purpose, such as gossip or dialback. A list has one key per
-/// cookie, in the order of the cookies. This node uses the first key itself, and accepts any key of
-/// the list from other nodes.
+/// Each purpose, such as gossip or dialback, has a list with one key per cookie, in the order of
+/// the cookies. This node signs and encrypts with the first key, and accepts any key of the list
+/// from other nodes.
 pub struct CookieKeys {
     pub(super) mesh: Vec<Zeroizing<[u8; 32]>>,
     pub(super) gossip: Vec<XChaCha20Poly1305>,

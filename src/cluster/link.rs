@@ -54,9 +54,8 @@ pub(super) enum NodeLinkStage {
 /// Rank of a link. If two nodes have two links with each other, both keep the link with the greater
 /// rank.
 ///
-/// The first field is the link's sequence number, which increases with each new link between the
-/// two nodes. The second field is the id of the node that opened the link. It breaks a tie in
-/// favour of the lower id.
+/// The first field is the link's number, which increases with each new link between the two nodes.
+/// The second field breaks a tie: the link opened by the node with the lower id wins.
 pub(super) type LinkRank = (u64, Reverse<NodeId>);
 
 /// All connections of this node to other nodes, by id.

@@ -126,8 +126,8 @@ impl ClusterMembers {
     /// Returns the home node of the account or chat room whose bare JID is `key`. That node decides
     /// the order of all changes to the account or room.
     ///
-    /// Three kinds of node are chosen only as a last resort: a joining node (it lacks data), a
-    /// leaving node (it misses the latest changes), and a node that cannot write to its disk.
+    /// A node is skipped if it is joining (it lacks data), is leaving (it misses the latest
+    /// changes), or cannot write to its disk. Only if no member remains is such a node chosen.
     pub fn home_node(&self, key: &[u8]) -> NodeId {
         self.home_node_among(key, |_| true).unwrap_or(self.me)
     }

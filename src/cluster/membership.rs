@@ -324,8 +324,8 @@ impl Membership {
         });
     }
 
-    /// Returns the nodes with which this node has a fresh link. Only the link in use with each node
-    /// counts, and data must have arrived on it within `CoreSettings::fresh_max`.
+    /// Returns the nodes with which this node has a fresh link (`CoreSettings::fresh_max`). If
+    /// there are two links with one node, only the link in use is considered.
     fn fresh_neighbours(&self, now: Moment) -> BTreeSet<NodeId> {
         let is_fresh = |last_received| now.since(last_received) <= self.settings.fresh_max;
         let open = self.links.iter_open().filter(|(id, link)| {
@@ -404,8 +404,8 @@ impl Membership {
         self.peers.get(&by).is_some_and(|by| by.reported_links.contains(&id))
     }
 
-    /// Whether the node `id` is about to become a member: a neighbour reports a link with it, but
-    /// this node has not accepted it yet.
+    /// Whether the node `id` is about to become a member: a neighbour reports a link with `id`, but
+    /// this node has not accepted `id` yet.
     pub(super) fn is_pending_member(&self, id: NodeId) -> bool {
         let is_settled = |peer: &PeerNode| peer.is_visible() || peer.departure.is_some();
         id != self.me.id
@@ -484,9 +484,8 @@ impl Membership {
         self.peers.get(&id).is_some_and(PeerNode::is_visible)
     }
 
-    /// Returns the lowest id among the other members, or `None` if this node is the only member.
-    /// This is used to time heartbeats: all nodes send theirs in step with the node that has the
-    /// lowest id in the cluster.
+    /// Returns the lowest id among the other members, or `None` if there are none. If that id is
+    /// lower than this node's own, this node sends its heartbeats in step with that member.
     pub(super) fn first_member(&self) -> Option<NodeId> {
         self.peers.iter().find(|(_, peer)| peer.is_visible()).map(|(id, _)| *id)
     }

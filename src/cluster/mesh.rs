@@ -28,9 +28,8 @@ use crate::util::supervision::{lock, spawn_critical};
 /// Size of a frame's length prefix, in bytes.
 const LENGTH_BYTES: usize = 4;
 
-/// Buffer size threshold in bytes, with two uses. Outgoing frames are written once their buffer has
-/// reached this size. A read or write buffer that has grown beyond this size is freed as soon as it
-/// is empty.
+/// Size of the largest read or write buffer that is kept for reuse, in bytes. A larger buffer is
+/// freed as soon as it is empty. One write also collects frames only until this size is reached.
 const BUFFER_BYTES_KEPT: usize = 256 << 10;
 
 /// Sending half of a connection to another node.

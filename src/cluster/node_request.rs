@@ -18,13 +18,13 @@ use crate::cluster::handle::Cluster;
 use crate::cluster::members::ClusterMembers;
 use crate::cluster::node::NodeId;
 
-/// Value of a message's `channel` field that marks the message as a request. The field is a type
-/// tag, which every message sent with [`CoreEvent::SendUnacked`] carries.
+/// Message type of a request. The type is sent in the `channel` field of
+/// [`CoreEvent::SendUnacked`].
 const REQUEST_CHANNEL: u8 = 0;
-/// Value of a message's `channel` field (its type tag) that marks the message as an answer.
+/// Message type of an answer.
 const ANSWER_CHANNEL: u8 = 1;
-/// Value of a message's `channel` field (its type tag) that tells the asking node that the answer
-/// is too long. Older versions of the server ignore such a message, and their request times out.
+/// Message type of the error "the answer is too long". Older versions of the server ignore this
+/// type, so their request times out.
 const TOO_LONG_CHANNEL: u8 = 2;
 
 /// Request number reserved for notices, which are requests that expect no answer
@@ -48,9 +48,9 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(2);
 /// size takes 34 seconds at 250 kbit/s.
 const LONG_ANSWER_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// Interval between checks whether a long answer is still arriving. The checks begin when a
-/// [`RequestKind::LongAnswer`] request reaches the caller's time limit. The request times out at
-/// the first check that finds no data arriving.
+/// Interval at which this node checks that a large answer is still arriving. The checks begin when
+/// the timeout of a [`RequestKind::LongAnswer`] request has passed. The request fails as soon as a
+/// check finds no data arriving.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Maximum number of answers that wait for a path to the node that asked. At this limit, a new

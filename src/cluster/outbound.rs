@@ -47,11 +47,10 @@ pub(super) struct OutboundEnvelopes {
     /// Time of the last progress: this node sent an envelope, or the peer confirmed receipt of
     /// further envelopes. The delay before this node sends a probe counts from this time.
     progress_at: Moment,
-    /// How long the queue has made no progress: envelopes are waiting, and the peer has confirmed
-    /// receipt of none of them.
+    /// How long envelopes have been waiting without the peer confirming receipt of any.
     ///
-    /// Each periodic check adds the time since the previous check, but only up to a limit. A stall
-    /// of this process therefore adds little.
+    /// Each periodic check adds the time since the previous check. Each addition is capped, so that
+    /// a stall of this process is not blamed on the peer.
     head_age: Duration,
     /// Whether the queue was blocked at the last periodic check. A queue is blocked if it has made
     /// no progress for the time `CoreSettings::blocked_after`.
@@ -127,8 +126,8 @@ impl OutboundEnvelopes {
         ))
     }
 
-    /// Adds `step` to the time for which this queue has made no progress, and returns the total. If
-    /// the peer has received all envelopes, resets the time and returns `None`.
+    /// Adds `step` to the time spent waiting for the peer's next confirmation of receipt, and
+    /// returns the total. If nothing is unconfirmed, resets the time and returns `None`.
     pub(super) fn age_head(&mut self, step: Duration) -> Option<Duration> {
         self.head_age = match self.is_all_received() {
             true => Duration::ZERO,

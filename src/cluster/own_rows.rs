@@ -39,8 +39,8 @@ pub(super) struct OwnRows {
 impl OwnRows {
     /// Creates an empty set of rows, and registers this node in `tables` as their owner.
     ///
-    /// The caller must pass newly created tables. The number of owners is limited, and tables in
-    /// use may have reached that limit.
+    /// `tables` must be newly created. Tables in use may have no capacity for another owner, and
+    /// this function would then panic.
     pub(super) fn new(
         me: NodeId,
         tables: Arc<EphemeralTables>,

@@ -42,9 +42,9 @@ pub(super) struct PeerNode {
     pub(super) gossip_heartbeat: Option<GossipHeartbeat>,
     /// The link in use between this node and the peer; `None`: they have no link.
     pub(super) link: Option<LinkId>,
-    /// The highest sequence number (`Hello::order`) that any link with the peer has had. When this
-    /// node opens a link, it proposes the next number. Of two simultaneous links, the one with the
-    /// higher number is kept.
+    /// The highest link number (`Hello::order`) used with the peer so far. This node proposes the
+    /// next number when it opens a link. Of two simultaneous links, the one with the higher number
+    /// is kept.
     pub(super) order_max: u64,
     /// When and how the last link with the peer ended. `None` if no link has ended yet, or if a new
     /// link has been established since.
@@ -194,9 +194,8 @@ impl PeerNode {
     /// Updates the peer's state, unless a more recent state is already known. `stamp` is a time at
     /// which the peer was in `state`, on the peer's own clock.
     ///
-    /// Reports can arrive out of order: gossip may deliver an old `Joining` long after a link has
-    /// delivered `Serving`. Accepting the old state would make chat rooms move their backup copies
-    /// from the peer to other nodes.
+    /// Gossip may deliver an old `Joining` long after a link has delivered `Serving`. Chat rooms
+    /// avoid a joining node as backup node, so the old state would move their copies needlessly.
     pub(super) fn record_state(&mut self, state: NodeState, stamp: u64) {
         if stamp >= self.state_stamp {
             (self.state, self.state_stamp) = (state, stamp);
@@ -209,24 +208,25 @@ impl PeerNode {
 
     /// Decides from all evidence whether this peer is a member of the cluster.
     ///
+    /// The peer is "linked" while this node or a neighbour has a fresh link with it. A linked peer
+    /// becomes a member. If only a neighbour has the link, gossip must also report the peer alive.
+    ///
+    /// A member that is not linked loses its membership in these cases:
+    ///
+    /// - Killed: its link was reset, and its host refuses a new connection. If this node has no
+    ///   other neighbour, gossip must also have heard nothing from the peer for
+    ///   `death_confirmation`.
+    /// - Silent: it has not been linked for `envelope_age_max`, and gossip reports it dead. Rule 3
+    ///   of `reliable_delivery` relies on this delay.
+    /// - Unreachable: it has not been linked for `unreachable_max`, although gossip reports it
+    ///   alive.
+    ///
+    /// The arguments:
+    ///
     /// - `direct` says whether this node has a fresh link with the peer.
     /// - `may_declare_dead` is false shortly after a stall of this process, because the stall makes
     ///   live peers look silent.
-    /// - `envelope_age_max` is the longest transit time after which any node still accepts an
-    ///   envelope.
-    ///
-    /// The peer is judged as follows:
-    ///
-    /// - Alive: this node or a neighbour has a fresh link with the peer. If only a neighbour has
-    ///   one, gossip must also report the peer alive before the peer becomes a member.
-    /// - Killed: the link with the peer was reset, the peer's host refuses a new connection, and no
-    ///   neighbour has a link with the peer. If this node has no other neighbour, gossip must also
-    ///   have heard nothing from the peer for `death_confirmation`.
-    /// - Silent: gossip reports the peer dead, and neither this node nor a neighbour has had a
-    ///   fresh link with it for `envelope_age_max`. Rule 3 of `reliable_delivery` relies on this
-    ///   delay.
-    /// - Unreachable: gossip reports the peer alive, but neither this node nor a neighbour has had
-    ///   a fresh link with it for `unreachable_max`.
+    /// - `envelope_age_max` is the greatest age at which any node accepts an envelope.
     pub(super) fn decide_visibility(
         &self,
         now: Moment,

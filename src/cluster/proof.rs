@@ -63,8 +63,8 @@ pub(super) enum HandshakeRequest {
     Link,
     /// Only ask whether the dialing node would be admitted.
     Inquire,
-    /// Ask to rejoin the cluster after a removal. If the dialing node was removed, the listening
-    /// node revokes the removal. In all other respects this is like [`Self::Inquire`].
+    /// Like [`Self::Inquire`], but also ask the other node to revoke the sender's removal from the
+    /// cluster, if there is one.
     Return,
 }
 
@@ -133,9 +133,9 @@ impl AdmissionVerdict {
 }
 
 impl HandshakeProof {
-    /// Encodes this message. `role` is this node's role in the handshake, and `exporter` is the
-    /// exported keying material of the TLS connection. The key of the HMAC is derived from the
-    /// first cookie of the keyring.
+    /// Encodes this message. The HMAC uses this node's current key from `keys`. `role` is this
+    /// node's role in the handshake, and `exporter` is the exported keying material of the TLS
+    /// connection.
     pub(super) fn encode(
         &self,
         keys: &CookieKeys,

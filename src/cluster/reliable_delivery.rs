@@ -93,8 +93,8 @@ impl ReliableDelivery {
         self.outbound.get_mut(&to).map(|outbound| outbound.due(now)).unwrap_or_default()
     }
 
-    /// Returns the envelope that must be sent to `to` again, if any. `lossy` says whether the
-    /// current path to `to` can lose envelopes. Called regularly for each reachable node.
+    /// Checks whether the node `to` needs a probe. The result is the envelope to resend. `lossy`
+    /// says whether the path to `to` can lose envelopes. Called regularly for each reachable node.
     pub(super) fn tick(
         &mut self,
         now: Moment,
@@ -105,12 +105,12 @@ impl ReliableDelivery {
         self.outbound.get_mut(&to)?.tick(now, settings.probe_after, lossy)
     }
 
-    /// Takes the envelope `number` out of the queue for the peer `to`, because the envelope is too
-    /// large for a frame. Returns `None` if the envelope is no longer in the queue.
+    /// Replaces an envelope that is too large for a frame with an empty one, in the queue for the
+    /// peer `to`. The result is `None` if no envelope with this `number` is queued.
     ///
-    /// The removed envelope was never written, so the peer has seen a gap in the numbers and has
-    /// refused all later envelopes. Sending must therefore restart with a probe. The result
-    /// contains the removed envelope, and then the probe that the caller must send, if any.
+    /// Otherwise the result is a pair: the oversized envelope, and a probe for the caller to send,
+    /// if any. The probe restarts sending, because the peer has refused all envelopes after the
+    /// missing number.
     pub(super) fn take_oversized(
         &mut self,
         now: Moment,
@@ -163,8 +163,8 @@ impl ReliableDelivery {
         self.outbound.get(&to).filter(|outbound| outbound.is_blocked)?.blocked_for()
     }
 
-    /// Handles a change of the path to `peer`. If the peer has not received all envelopes, returns
-    /// the first missing one, which the caller must send as a probe.
+    /// Handles a change of the path to `peer`. The result is the first unconfirmed envelope, if
+    /// any. The caller must send it as a probe.
     pub(super) fn path_changed(&mut self, now: Moment, peer: NodeId) -> Option<Envelope> {
         self.update_inbound(now, peer, |inbound| inbound.path_changed(now));
         self.outbound.get_mut(&peer)?.path_changed(now)

@@ -64,8 +64,8 @@ struct PendingPull {
     /// The version that the replica will have when the snapshot is complete, or `None` until the
     /// first part arrives.
     ///
-    /// The owner may go on changing its rows while it sends the snapshot. So this value starts as
-    /// the version of the first part, and increases by one for each change received afterwards.
+    /// It starts as the owner's version at the time of the first part. The owner may go on changing
+    /// its rows, and each change that arrives adds one.
     version: Option<u64>,
 }
 
@@ -83,16 +83,15 @@ impl Replica {
         }
     }
 
-    /// Begins a request for missing rows, and returns the range that the caller must ask the owner
-    /// for. `epoch` is the id of the request.
+    /// Begins a request for missing rows, with the id `epoch`. Returns what to ask the owner for:
+    /// the changes after the replica's version, or a snapshot if the replica has diverged.
     pub(super) fn begin_pull(&mut self, now: Moment, epoch: u64) -> PullRange {
         self.pull = Some(PendingPull { epoch, requested_at: now, cursor: 0, version: None });
         if self.is_diverged { PullRange::From(0) } else { PullRange::Since(self.version) }
     }
 
-    /// Returns the time of the latest activity on this node's pending request to the owner for
-    /// missing rows. Activity means that the request was sent, or that a part of the answer
-    /// arrived. Returns `None` if no request is pending.
+    /// Returns the time at which this node asked the owner for missing rows, or last received a
+    /// part of the answer. Returns `None` if no request is pending.
     pub(super) fn pull_requested_at(&self) -> Option<Moment> {
         self.pull.as_ref().map(|pull| pull.requested_at)
     }
@@ -135,11 +134,10 @@ impl Replica {
     }
 
     /// Applies one part of a snapshot, and returns what to request from the owner next. After the
-    /// last part, the replica has the version of the snapshot. If the replica's checksum then
-    /// differs from the owner's, `is_diverged` is set.
+    /// last part, sets `is_diverged` if the replica's checksum differs from the owner's.
     ///
-    /// If the owner's rows are visible, the resulting changes are appended to `rows`, so that the
-    /// caller can report them to other modules.
+    /// If the replica is visible to readers, each change to it is appended to `rows`. The caller
+    /// reports these changes to other modules.
     pub(super) fn apply_part(
         &mut self,
         now: Moment,

@@ -30,9 +30,9 @@ use super::row_owners::OwnerSlot;
 /// measured; a frame usually arrives much sooner.
 const PULL_REPEAT: Duration = Duration::from_secs(1);
 
-/// Number of table shards that each periodic call of `Replicator::tick` scans to remove the rows of
-/// a forgotten owner. With a million rows in a table, one call checks about 60,000 rows, which
-/// takes about a millisecond.
+/// Number of table shards scanned per `Replicator::tick` while the rows of a forgotten owner are
+/// being removed. With a million rows in a table, one tick checks about 60,000 rows in about a
+/// millisecond.
 const PURGE_SHARDS: usize = SHARDS / 16;
 
 /// The ephemeral rows of this node, and replicas of those of all other nodes.
@@ -127,9 +127,9 @@ impl Replicator {
         behind.then(|| begin_pull(replica, now, &mut self.epoch))
     }
 
-    /// Compares a digest (row versions and a checksum), sent by the node `from`, with this node's
-    /// replicas. Returns a request for each replica that is behind or has the wrong checksum. Each
-    /// request comes with its receiver, the owner of the rows.
+    /// Compares this node's replicas with a digest (row versions and a checksum) from the node
+    /// `from`. For each replica that is behind or has the wrong checksum, returns the owner and the
+    /// request for rows to send to it.
     pub(super) fn on_digest(
         &mut self,
         now: Moment,

@@ -63,8 +63,8 @@ impl Seeds {
 
     /// Returns the seeds that did not answer in the last check, each with the reason.
     ///
-    /// `known` contains the addresses of the cluster's members. A seed with such an address is
-    /// omitted, because its node may have started after the check.
+    /// Omits the seeds at the addresses of cluster members (`known`). A member is evidently
+    /// running, so its failed check is out of date.
     pub(super) fn silent(&self, known: &BTreeSet<SocketAddr>) -> Vec<(String, String)> {
         let silent = lock(&self.silent);
         let silent = silent

@@ -35,8 +35,8 @@ const COMPANY_PAUSE: Duration = Duration::from_secs(5);
 /// the cause and logs it.
 const PATIENCE_ROUNDS: u32 = 10;
 
-/// Pause between two checks of an open seed. A configured seed is called open if it accepts
-/// connections, but its address belongs to no known node. This is an unmeasured default.
+/// Pause before a seed is checked again, after an unknown process has accepted a connection there.
+/// The check serves to warn operators of seeds that do not answer. This is an unmeasured default.
 const OPEN_SEED_PAUSE: Duration = Duration::from_secs(300);
 
 /// Time limit for resolving a seed, and for each attempt to connect to one of its addresses.
@@ -184,14 +184,13 @@ pub(super) async fn contact_nodes(driver: &Arc<Driver>, gossip: &Gossip) {
 }
 
 /// Checks which configured seeds are silent, meaning that no process answers there. Stores the
-/// result in the field `Cluster::seeds`, so that operators can be warned.
+/// result in `Cluster::seeds`, so that operators can be warned.
 ///
 /// `absent` contains the addresses of known nodes that are not members. A seed with such an address
 /// does not count as silent, because operators are already told that its node is missing.
 ///
-/// A seed is called open if it accepts a connection, but its address is not that of a known node.
-/// An open seed is not checked again for [`OPEN_SEED_PAUSE`]. `open` remembers these seeds between
-/// calls, each with the time of its check.
+/// `open` remembers where and when an unknown process accepted a connection. These seeds are not
+/// silent, so they are left alone for [`OPEN_SEED_PAUSE`].
 async fn check_configured(
     cluster: &Cluster,
     absent: &[SocketAddr],

@@ -191,11 +191,11 @@ impl Shard {
         Some(removed)
     }
 
-    /// Removes one owner's obsolete rows, and passes each to `out`. `slot` identifies the owner.
-    /// Also frees memory if the removal leaves much of it unused.
+    /// Removes the obsolete rows of the owner in `slot`, and passes each to `out`. Also frees
+    /// memory if much of it is then unused.
     ///
-    /// A row is obsolete if `is_obsolete` returns `true` for the row's `snapshot_mark`. A snapshot
-    /// is a full copy of the owner's rows. The mark shows whether a row is older than the latest
+    /// Each row has a mark, which identifies the snapshot (full copy of the owner's rows) that last
+    /// contained it. `is_obsolete` selects rows by this mark, such as those missing from the latest
     /// snapshot.
     pub(super) fn sweep(
         &mut self,

@@ -28,8 +28,8 @@ use crate::cluster::seeds::resolve_seed;
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Error messages with which the C library reports that a host name does not exist. Two come from
-/// glibc, two from musl and one from macOS. Messages are compared because Rust's standard library
-/// does not expose the resolver's error codes.
+/// glibc, two from musl and one from macOS. The text has to be matched, because Rust's standard
+/// library does not expose the resolver's error codes.
 const NO_SUCH_NAME: [&str; 5] = [
     "Name or service not known",
     "No address associated with hostname",
@@ -90,7 +90,7 @@ impl Surveyor {
     /// `own`, is skipped.
     ///
     /// # Errors
-    /// If no certificate can be generated.
+    /// If this node cannot generate the TLS certificate for these connections.
     pub async fn survey(&self, own: SocketAddr) -> anyhow::Result<Survey> {
         let handshaker = Handshaker::new(self.me.clone(), Arc::clone(&self.ring), self.protocol)?;
         let handshaker = Arc::new(handshaker);

@@ -99,7 +99,7 @@ pub struct Balance {
     ///
     /// The list is empty in two cases, and the instance is then computed for each stanza:
     ///
-    /// - The policy has no buckets ([`BalancePolicy::component_number`] is `None`).
+    /// - The policy sets no number of buckets.
     /// - The policy makes each node prefer the instances that are connected to it (`prefer_local`).
     buckets: Vec<u16>,
 }
@@ -154,12 +154,11 @@ impl BalancePolicy {
 }
 
 impl Balance {
-    /// Creates the `Balance` for the instances of one domain. It computes their hashes in advance,
-    /// and assigns each bucket to an instance.
+    /// Creates the `Balance` for the instances of one domain, and computes their hashes.
     ///
-    /// With the setting `prefer_local` in `policy`, each node prefers the instances that are
-    /// connected to it. The assignment then differs from node to node, so buckets are not assigned
-    /// in advance.
+    /// Unless `policy` has `prefer_local`, also assigns each bucket to an instance. With
+    /// `prefer_local`, the choice depends on the routing node, which is passed only with each
+    /// stanza.
     pub fn new(policy: BalancePolicy, mut candidates: Vec<InstanceCandidate>) -> Self {
         candidates.sort_by(|candidate, other| sort_key(candidate).cmp(&sort_key(other)));
         let count = policy.component_number.unwrap_or(0);

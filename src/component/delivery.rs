@@ -50,16 +50,15 @@ const WAITING_MAX: usize = 10_000;
 /// Stanzas that are waiting for an instance to connect, each with the deadline of its wait.
 type ComponentQueue = VecDeque<(Instant, Stanza, RouteContext)>;
 
-/// Threshold for acknowledging forwarded requests early. It counts the received envelopes that this
-/// node has not yet acknowledged.
+/// Number of unacknowledged envelopes above which this node acknowledges forwarded requests early.
 ///
 /// Another node may forward a request to a component on this node. Normally this node acknowledges
-/// the envelope only after the component's answer has been delivered. Above the threshold, it does
-/// so as soon as the component has answered.
+/// the request once the answer has been delivered. Above this number, it does so as soon as the
+/// component has answered.
 ///
-/// This prevents a deadlock. An acknowledgement must list the envelopes that are still being
-/// handled, and has room for only 1,024 (`cluster/inbound`). With more than that, two nodes whose
-/// components answer each other's requests could wait for each other forever.
+/// This prevents a deadlock. Acknowledgements are cumulative, and can skip at most 1,024 unfinished
+/// envelopes (`cluster/inbound`). Later envelopes, including answers, stay unacknowledged. Two
+/// nodes could then wait forever for each other to acknowledge their answers.
 const PENDING_ACKS_MAX: usize = 512;
 
 /// Routes stanzas from and to the components of all nodes.
@@ -168,10 +167,10 @@ impl ComponentService {
     }
 
     /// Registers a stanza of `flow` as in transit to `instance`, so that later stanzas cannot
-    /// overtake it. `token` is the stanza's delivery token. The stanza counts as in transit until
-    /// the token is completed.
+    /// overtake it. The registration ends with the stanza's delivery token, `token`.
     ///
-    /// If the stanza must itself wait for earlier stanzas, returns `Err` with a handle to wait on.
+    /// If earlier stanzas of the flow are waiting or in transit to another instance, the stanza is
+    /// not registered. The `Err` then contains a handle to wait on.
     fn begin_in_order(
         &self,
         flow: ComponentFlowId,
@@ -183,8 +182,8 @@ impl ComponentService {
         Ok(())
     }
 
-    /// Queues a stanza, and sends it once the earlier stanzas of its flow have been handled. If the
-    /// queue is full, sends the stanza immediately.
+    /// Keeps a stanza in its flow's queue until the earlier stanzas have been handled, then sends
+    /// it. If the queue is full, gives up the order and sends the stanza at once.
     fn send_after_earlier_stanzas(
         &self,
         flow: ComponentFlowId,
@@ -356,9 +355,9 @@ impl ComponentService {
         self.router.route_external(stanza, order);
     }
 
-    /// Cleans up after an instance's stream has ended: reroutes all stanzas that the instance left
-    /// unhandled. `unwritten` contains the stanzas that were queued but never written to the
-    /// stream. The caller must first remove the instance from the table of components.
+    /// Reroutes an instance's unanswered requests and unwritten stanzas after its stream has ended.
+    /// `unwritten` is what remained in the stream's outbox. The caller must first remove the
+    /// instance from the table of components.
     pub(super) fn handle_instance_end(
         &self,
         instance: &ComponentInstance,
@@ -395,12 +394,11 @@ impl ComponentService {
         }
     }
 
-    /// Handles a change in the set of reachable nodes. A node that becomes reachable may have
-    /// instances of its own. This method therefore does two things:
+    /// Handles a change in the set of reachable nodes, which may have made more instances known:
     ///
-    /// - It closes each instance on this node whose name a newer instance on another node has
-    ///   taken.
-    /// - It routes the waiting stanzas of each domain that now has an instance.
+    /// - Closes an instance on this node if another node has a newer one with the same domain and
+    ///   instance name.
+    /// - Routes the waiting stanzas of each domain that now has an instance.
     pub(super) fn handle_component_membership(&self) {
         self.reroute_unhandled(self.components.close_all_conflicting());
         let domains: Vec<Box<str>> = self.queues.iter().map(|entry| entry.key().clone()).collect();
@@ -423,10 +421,10 @@ impl ComponentService {
     /// Earlier stanzas of the same flow may still be coming back from a disconnected instance. If
     /// `keeps_order` is true, the stanza is queued only after them.
     ///
-    /// An IQ result or an error is dropped instead of queued. Any other stanza is refused with a
-    /// stanza error in these cases:
+    /// IQ results and errors are always dropped. Other stanzas are refused with a stanza error in
+    /// these cases:
     ///
-    /// - The stanza has been in this queue before.
+    /// - The stanza has already waited once. It could otherwise wait without end.
     /// - The configured waiting time (`BalancePolicy::hold`) is zero.
     /// - The queue is full (`WAITING_MAX`).
     fn queue_for_component(

@@ -33,8 +33,8 @@ const FEATURES_MAX: usize = 100;
 /// default.
 const FEATURE_BYTES_MAX: usize = 256;
 
-/// Asks a component for its name and features. `own_domain` is the domain of this server that is
-/// used as the request's `from`. It is `None` if the server has no domain of its own.
+/// Asks a component for its name and features. The request's `from` is `own_domain`, a domain of
+/// this server. With `None`, the request is sent without `from`.
 pub(super) fn request(instance: &ComponentInstance, own_domain: Option<&Domain>) {
     let Some((domain, _)) = instance.domains.first() else { return };
     let payload = Element::new("query", DISCO_INFO).to_bytes(CLIENT);

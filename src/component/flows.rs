@@ -27,8 +27,8 @@ pub(super) const WAIT_TIME_MAX: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct ComponentFlowId(pub(super) u64);
 
-/// The instance that currently receives each flow, or `None` while the flow waits for an instance
-/// to connect. Only stanzas that entered the cluster through this node are tracked.
+/// For each flow, the instance that currently receives it, or `None` while the flow waits for an
+/// instance to connect. Only stanzas that entered the cluster through this node are tracked.
 pub(super) type ComponentFlows = FlowOrder<u64, Option<SessionRef>>;
 
 /// A stanza that waits for earlier ones of its flow.

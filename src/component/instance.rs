@@ -36,9 +36,9 @@ use crate::xmpp::jid::{Domain, FullJid, Jid};
 use crate::xmpp::namespaces::{CLIENT, COMPONENT};
 use crate::xmpp::stanza::Stanza;
 
-/// Identifier of an (instance, domain) pair, unique within one node. An instance has a separate
-/// number for each domain that it serves. Numbers are not reused until the node restarts, and never
-/// collide with the numbers of client sessions.
+/// Number that identifies an instance on this node. An instance that serves several domains has one
+/// number for each. Numbers are not reused until the node restarts, and never collide with the
+/// numbers of client sessions.
 pub type InstanceNumber = u64;
 
 /// Maximum number of stanzas that [`LateComponentStanzas`] holds back for one disconnected
@@ -116,8 +116,8 @@ pub struct InstanceProperties {
     pub title: Box<str>,
     /// The component's features (XEP-0030).
     pub features: Vec<Box<str>>,
-    /// A map from the name of a disco node to the features that the component lists there. These
-    /// features are added to the disco info of the server and of accounts (XEP-0355 §7.2).
+    /// The features that the component provides for delegated namespaces, by disco node. The server
+    /// nests them in its own disco info and in that of accounts (XEP-0355 §7.2).
     /// [`ComponentRow::nested`] describes the format of the values.
     pub nested: BTreeMap<Box<str>, Vec<String>>,
 }
@@ -159,9 +159,9 @@ impl LateComponentStanzas {
         self.0.entry(number).or_default();
     }
 
-    /// Holds back a stanza for an instance that has disconnected, and returns `None`. If the
-    /// instance has no entry here or its entry is full, returns the stanza, which the caller must
-    /// reroute immediately.
+    /// Holds back a stanza until the disconnected instance's unhandled stanzas have been rerouted.
+    /// Returns the stanza if that has already happened, or if `LATE_STANZAS_MAX` is reached. The
+    /// caller must then reroute the stanza at once.
     pub(super) fn hold(
         &self,
         number: InstanceNumber,
@@ -334,9 +334,9 @@ impl ComponentInstance {
 
     /// Removes the pending request that `answer` responds to, and returns what the answer inherits
     /// from the request:
-    /// - If the request came from another node, the answer inherits the delivery token and the
-    ///   deduplication id. That node keeps a copy of the request until the token is completed.
-    /// - If no node keeps a copy, the answer inherits only the id. This method completes the token.
+    /// - If another node keeps a copy of the request, the answer inherits the delivery token and
+    ///   the deduplication id. That node drops its copy when the token ends.
+    /// - If no other node keeps a copy, the token ends here, and the answer inherits only the id.
     /// - If no pending request matches, the answer inherits nothing.
     pub(super) fn match_answer(&self, answer: &Stanza) -> AnswerContext {
         let (Some(to), Some(id)) = (&answer.to, &answer.id) else {
@@ -351,20 +351,18 @@ impl ComponentInstance {
         answer_context
     }
 
-    /// Forgets unanswered requests that are older than `REQUEST_TIME_MAX` (see
-    /// `instance_requests`).
+    /// Forgets unanswered requests that are older than `REQUEST_TIME_MAX`, and ends surplus
+    /// delivery tokens (see `ComponentRequests::expire`).
     ///
-    /// Also completes the delivery tokens of requests that are older than `TOKEN_TIME_MAX`, so that
-    /// the sending nodes can drop their copies. As an exception, a limited number of requests keep
-    /// their tokens, so that they can still be resent if this node is lost. The limit is
-    /// `LONG_HELD_TOKENS_MAX` divided by `instances`, the number of instances on this node.
+    /// `instances` is the number of instances on this node. Each gets an equal share of
+    /// `LONG_HELD_TOKENS_MAX`, the limit for slow requests that keep their tokens.
     pub fn expire_requests(&self, now: Instant, instances: usize) {
         lock(&self.requests)
             .expire(now, instance_requests::LONG_HELD_TOKENS_MAX / instances.max(1));
     }
 
     /// Returns the unhandled stanzas of a closed instance: first its unanswered requests, then
-    /// `items`. `items` are the stanzas that were queued but never written to its stream.
+    /// `items`, the unwritten stanzas that the caller has taken from the outbox.
     pub fn take_unhandled(&self, items: Vec<OutboxItem<InstanceToken>>) -> Vec<UnhandledStanza> {
         let unwritten: Vec<UnhandledStanza> =
             items.into_iter().map(|item| self.unhandled(item.token)).collect();

@@ -28,9 +28,8 @@ const REQUESTS_MAX: usize = 262_144;
 /// clients give up after 30 seconds.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// Time after which this node completes the delivery token of an unanswered request. The sending
-/// node then drops its copy. As an exception, up to [`LONG_HELD_TOKENS_MAX`] slow requests keep
-/// their tokens until they are answered or forgotten.
+/// Time after which an unanswered request counts as slow. Only [`LONG_HELD_TOKENS_MAX`] slow
+/// requests keep their delivery tokens. This node completes the tokens of the rest.
 ///
 /// This is an unmeasured default: most requests are answered within this time. A longer time would
 /// make the acknowledgements between nodes larger, because they list every request whose copy must
@@ -38,12 +37,11 @@ const REQUEST_TIME_MAX: Duration = Duration::from_secs(60);
 const TOKEN_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Maximum number of unanswered requests that keep their delivery tokens for longer than
-/// [`TOKEN_TIME_MAX`]. All components on this node share the limit.
+/// [`TOKEN_TIME_MAX`]. All components on this node share the limit. Further requests lose their
+/// tokens, and are not resent if this node is lost.
 ///
-/// Acknowledgements between nodes are cumulative: each covers all stanzas up to some point, apart
-/// from a list of exceptions. While a request keeps its token, it stays on that list, so the
-/// sending node keeps its copy. The list has room for 1,024 entries (`cluster/inbound`), and this
-/// limit is a quarter of that room.
+/// Acknowledgements between nodes are cumulative, and list each request with a token as an
+/// exception. The value is a quarter of the maximum of 1,024 exceptions (`cluster/inbound`).
 pub(super) const LONG_HELD_TOKENS_MAX: usize = 256;
 
 /// A stanza that an instance has not handled.
@@ -75,8 +73,8 @@ struct ComponentRequest {
     received_at: Instant,
 }
 
-/// The delivery token and deduplication id that are passed on from a request to its answer. With
-/// them, the requester receives exactly one answer, even if a node is lost in the meantime.
+/// The delivery token and deduplication id that an answer inherits from its request. They ensure
+/// that the requester gets exactly one answer, even if a node is lost.
 #[derive(Debug, Default)]
 pub(super) struct AnswerContext {
     /// The request's delivery token. If this node is lost before the token is completed, the node
@@ -146,9 +144,9 @@ impl ComponentRequests {
 
     /// Forgets the requests that are older than [`REQUEST_TIME_MAX`].
     ///
-    /// Also completes the delivery tokens of requests that are older than [`TOKEN_TIME_MAX`], so
-    /// that other nodes can drop their copies. However, the oldest `held_max` of these requests
-    /// keep their tokens. They can then still be resent if this node is lost.
+    /// Of the requests older than [`TOKEN_TIME_MAX`], only the oldest `held_max` keep their
+    /// delivery tokens. This method completes the tokens of the rest, so the sending nodes drop
+    /// their copies.
     pub(super) fn expire(&mut self, now: Instant, held_max: usize) {
         while let Some((key, sequence)) = self.order.front().copied() {
             let is_old = |request: &ComponentRequest| {

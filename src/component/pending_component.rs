@@ -138,9 +138,9 @@ impl PendingComponent {
 
     /// Registers the authenticated stream with the cluster, as an instance of the component.
     ///
-    /// The answer to the handshake is queued before the registration, so that no routed stanza gets
-    /// ahead of it. It is written only after the registration, so that replies to the component's
-    /// first requests can already be routed to the instance.
+    /// The answer to the handshake goes into the outbox first, ahead of any routed stanza. The
+    /// outbox is written only after the registration. So when the component sees the answer and
+    /// sends requests, the replies can already be routed to it.
     fn register(mut self, established: EstablishedComponentStream) -> ComponentStream {
         let EstablishedComponentStream { domain, instance: name } = established;
         let component = self.listener.config.domains.get(&domain);

@@ -98,10 +98,10 @@ impl ComponentService {
     /// Sends the presence of this node's sessions to the observer instances on `node`. Each
     /// instance gets the presence of the sessions for which it is responsible.
     ///
-    /// Called when `node` becomes reachable, for the first time or after an interruption. Its
-    /// instances then lack the presence, for one of two reasons:
+    /// Called when `node` becomes reachable. The instances there lack the presence for one of two
+    /// reasons:
     /// - Other instances were responsible for the sessions until now.
-    /// - The sessions were reported as unavailable when the two nodes lost contact.
+    /// - `node` had lost contact with this node, and told them that the sessions were unavailable.
     pub(super) fn resend_presence_to_observers_on(&self, node: NodeId) {
         for (domain, _) in self.components.presence_observers() {
             let is_elsewhere = |other: &InstanceCandidate| other.instance_ref.owner != node;
@@ -109,12 +109,10 @@ impl ComponentService {
         }
     }
 
-    /// Sends presence to newly responsible instances, after the instances of `domain` have changed.
-    /// This concerns each of this node's sessions that had a different responsible instance before,
-    /// or none.
+    /// Sends the presence of each session on this node that has a new responsible instance. Called
+    /// after the instances of `domain` have changed.
     ///
-    /// To find these sessions, the method needs the instances that `domain` had before the change.
-    /// They are:
+    /// The arguments say which instances `domain` had before the change:
     /// - the current instances for which `is_unchanged` returns `true`, and
     /// - `former`, if given: the old state of an instance that has changed or disconnected.
     fn send_moved_presence(
@@ -139,8 +137,8 @@ impl ComponentService {
     }
 
     /// Sends the presence of all of this node's sessions to all observers. Called after another
-    /// node was lost. Other instances take over from the lost node's instances, and this node
-    /// cannot tell which sessions are affected.
+    /// node was lost. This node cannot tell which sessions had their responsible instance on the
+    /// lost node.
     pub(super) fn send_all_presence_to_observers(&self) {
         for (domain, _) in self.components.presence_observers() {
             self.send_session_presence(domain, Box::new(|_| true));

@@ -182,8 +182,8 @@ impl Components {
         (instance, unhandled)
     }
 
-    /// Removes an instance from the component table. This does not reroute the instance's unhandled
-    /// stanzas. They stay in its outbox, and the code that closes the outbox must reroute them.
+    /// Removes an instance from the component table. The code that closes the instance's outbox
+    /// must reroute its unwritten stanzas and unanswered requests.
     pub fn release(&self, instance: &ComponentInstance) {
         let mut was_registered = false;
         for (_, number) in &instance.domains {
@@ -288,9 +288,9 @@ impl Components {
         found.next().map(|(_, policy)| policy.clone()).unwrap_or_default()
     }
 
-    /// Checks changed rows of the component table for name conflicts. Closes an instance on this
-    /// node if a newer instance on another node has the same name. Returns the stanzas that the
-    /// closed instances left unhandled.
+    /// Checks changed rows of the component table for conflicts. Closes an instance on this node if
+    /// another node has a newer one with the same domain and instance name. Returns the unwritten
+    /// stanzas and unanswered requests of the closed instances.
     pub fn check_changes(&self, changes: &[RowChange]) -> Vec<UnhandledStanza> {
         let mut unhandled = Vec::new();
         for change in changes {

@@ -180,11 +180,9 @@ impl ComponentStream {
         }
     }
 
-    /// Returns a timer that fires when reading from the stream may resume, or `None` if the stream
-    /// may be read now.
-    ///
-    /// Reading waits for both flow control and the rate limit. The caller passes the end of the
-    /// rate limit's pause, if any, as `rate_limited_until`.
+    /// Returns the timer that ends the pause in reading, if there is a pause. Reading pauses as
+    /// long as either flow control or the rate limit demands it. `rate_limited_until` is the end of
+    /// the rate limit's pause.
     fn read_pause(&self, rate_limited_until: Option<Instant>) -> ReadPause {
         let slowed = self.flow_control.slowed_until(self.listener.router.congestion());
         let until = slowed.max(self.flow_control.backpressure_until()).max(rate_limited_until);

@@ -35,9 +35,8 @@ pub struct BlockRow {
     pub since: u64,
     /// When the block expires, in seconds since 1970, or `None` if it never does.
     ///
-    /// Older versions of the server do not know this field, so a stored row may lack it. Serde
-    /// therefore skips the field. If there is an expiry time, `encode` appends it to the other
-    /// fields.
+    /// `encode` appends this field by hand after the others. Rows from older versions of the server
+    /// lack it, and postcard cannot decode a struct with a missing field.
     #[serde(skip)]
     pub until: Option<u64>,
 }
@@ -139,11 +138,10 @@ impl BlockTable {
         }
     }
 
-    /// Whether this node is the home node of the blocks in this `BlockTable`. All blocks of servers
-    /// share one home node, and so do all blocks of accounts and networks.
+    /// Whether this node is the home node of this table's blocks. There are two tables, each with
+    /// one home node: one for servers, and one for accounts and networks.
     ///
-    /// The home node removes a block as soon as the block expires. Other nodes do so only some time
-    /// later.
+    /// The home node removes a block as soon as it expires. Other nodes do so only some time later.
     pub fn is_home_node(&self) -> bool {
         let members = self.durable.cluster().members();
         members.home_node(self.name.as_bytes()) == members.me()

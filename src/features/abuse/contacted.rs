@@ -21,15 +21,15 @@ use crate::util::unix_time::now_seconds;
 use crate::xmpp::jid::{BareJid, Jid};
 
 /// Maximum number of addresses that are stored for one account. At the limit, a new address
-/// replaces the oldest one. This is an unmeasured default: a person is expected to talk to fewer
-/// strangers at a time.
+/// replaces the oldest one. This is an unmeasured default: a person rarely writes to so many
+/// addresses outside the roster.
 const ADDRESSES_PER_ACCOUNT_MAX: usize = 200;
 
 /// Minimum time between two updates of a stored address's timestamp: 30 days.
 ///
-/// The oldest addresses are evicted first, so an update protects an address that is still in use.
-/// The timestamp is updated when the account writes to the address. No update is made while
-/// `ContactedAddresses::cache` has an entry for that account and address.
+/// An update keeps an address in use from being evicted as the oldest. The minimum time saves
+/// writes to the store. For the same reason, a message to an address in `ContactedAddresses::cache`
+/// causes no update.
 const RENEWAL_SECONDS: u64 = 30 * 86_400;
 
 /// Maximum number of entries in `ContactedAddresses::cache`. Each entry stands for an account and

@@ -498,8 +498,8 @@ fn is_known_contact(contact: &Contact) -> bool {
     contact.item.is_some() || is_related || contact.subscription.is_approved
 }
 
-/// Whether the contact has agreed to hear from the roster's owner, by requesting or approving a
-/// subscription. The owner's own actions, such as adding the contact to the roster, do not count.
+/// Whether a contact of an account has requested or approved a subscription with that account. The
+/// account's own actions, such as adding the contact to the roster, do not count.
 fn has_contact_agreed(contact: &Contact) -> bool {
     let state = contact.subscription.state;
     state.has_from() || state.has_to() || state.is_pending_in()

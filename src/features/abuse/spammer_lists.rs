@@ -46,9 +46,9 @@ const PAGES_MAX: usize = 200;
 
 /// Maximum number of times in a row that a whole list is fetched. This is an unmeasured default.
 ///
-/// A fetch is repeated if a notification has changed the stored list while the fetch was running.
-/// Otherwise a page that was fetched earlier could bring back an item that the notification has
-/// removed. At the limit, the fetched items are stored even if the list has changed again.
+/// A fetch is repeated if a notification has changed the stored list meanwhile. The reason is that
+/// the fetched pages may contain an item that the notification has removed. The result of the last
+/// allowed fetch is stored in any case.
 const FETCHES_MAX: usize = 5;
 
 /// The time of the next fetch of a list, and how long to wait before a retry if that fetch fails.

@@ -326,8 +326,8 @@ pub async fn replace_items(
 
 /// Removes all stored items of a list.
 ///
-/// Writes to the table even if no items are stored. Another node may be fetching the list at this
-/// moment, and the write tells that node that its result is outdated and it must fetch again.
+/// Writes to the table even if no items are stored. Another node may be fetching the list, and
+/// repeats the fetch only if it sees a write to the list's rows.
 ///
 /// # Errors
 /// [`ChangeError`].
@@ -339,8 +339,8 @@ pub async fn clear_items(
     change_items(durable, list, [], stored.chain([String::new()])).await
 }
 
-/// Whether the id of a PubSub item may be stored as an entry. The longest valid entry is an address
-/// without a resource, which has at most 2,047 bytes (RFC 7622 §3.1).
+/// Whether the id of a PubSub item may be stored: it is not empty, has no NUL, and is no longer
+/// than a bare JID can be (RFC 7622 §3.1).
 fn is_item(item: &str) -> bool {
     !item.is_empty() && item.len() <= 2_047 && !item.contains('\0')
 }

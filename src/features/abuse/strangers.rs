@@ -214,7 +214,7 @@ impl HourlyRateLimiter {
     /// counts the strangers that write to it.
     /// - `key` is the hash of the address.
     /// - `uses_max` is the size of the quota; 0 means no limit.
-    /// - `seconds` is the same time as `now`, in seconds since [`StrangerLimits::started`].
+    /// - `seconds` is `now` in seconds since [`StrangerLimits::started`], for timing the cleanup.
     fn try_acquire(&self, key: u64, uses_max: u32, now: Instant, seconds: u64) -> bool {
         if uses_max == 0 {
             return true;
@@ -250,11 +250,11 @@ fn may_have_text(stanza: &Stanza) -> bool {
             .any(|word| memchr::memmem::find(payload, word).is_some())
 }
 
-/// Whether a message from a local account shows that the account knows the recipient. If so, the
-/// recipient is no longer a stranger to the account.
+/// Whether a message from a local account answers the recipient or starts a conversation. If so,
+/// the recipient is no longer a stranger to the account.
 ///
-/// A message counts if it accepts a call, or has content such as a body or an invitation. Typing
-/// notifications and receipts do not count.
+/// A message counts if it has content such as a body or an invitation, or accepts a voice or video
+/// call (XEP-0353). Typing notifications and receipts do not count.
 pub(super) fn is_answer(stanza: &Stanza) -> bool {
     let accepts_call = |element: &Element| {
         element.ns == CALLS && (element.name == "proceed" || element.name == "accept")

@@ -25,11 +25,11 @@ const INTERVAL_MILLIS: u64 = 60_000;
 /// Pause before a failed comparison is repeated, in milliseconds.
 const RETRY_MILLIS: u64 = 1_000;
 
-/// How long a periodic comparison waits for records in transit, in milliseconds.
+/// How long a routine comparison pauses for records in transit, in milliseconds.
 ///
-/// The comparison pauses after the other node has listed its changed archives. Records that arrive
-/// during the pause need not be fetched. There is no pause if this node has not caught up with the
-/// other one, as after a membership change.
+/// The pause begins when the other node has listed its changed archives. Records that arrive
+/// meanwhile need not be fetched. An urgent comparison, such as the first after a membership
+/// change, does not pause.
 const GRACE_MILLIS: u64 = 3_000;
 
 /// How long the cluster waits for a lost node to return, in milliseconds. Afterwards, the archives
@@ -134,8 +134,8 @@ impl ReplicationCore {
         out.push(ReplicationAction::SaveMarks(encode(&state.marks)));
     }
 
-    /// Starts the next comparison if one is due, or resumes a paused one. A comparison pauses for
-    /// [`GRACE_MILLIS`] so that records in transit can arrive.
+    /// Starts the next comparison if one is due, or resumes a paused one. A routine comparison
+    /// pauses for [`GRACE_MILLIS`] whenever the other node has listed changed archives.
     pub(super) fn continue_comparison(&mut self, now: u64, out: &mut Vec<ReplicationAction>) {
         let state = &mut self.comparison;
         let may_come_back = |lost_at: &Option<u64>| {

@@ -22,12 +22,12 @@ use crate::features::archive::log::requests::{ListedOwner, decode};
 #[derive(Debug, Default)]
 pub(super) struct ComparisonState {
     pub(super) marks: Marks,
-    /// The nodes across which archives are distributed:
-    /// - Cluster members, except those that are leaving. Their value is `None`.
-    /// - Lost nodes that may still return. Their value is the time at which they were lost.
+    /// The nodes across which archives are distributed, each with the time at which it was lost, if
+    /// any. These are the cluster members that are not leaving, and lost nodes that may still
+    /// return.
     ///
-    /// After a restart, the map begins with the nodes that were saved with the marks
-    /// (`Marks::names`). They all have the value `None`.
+    /// After a restart, the nodes come from `Marks::names`. None of them counts as lost until this
+    /// node next receives the list of members.
     pub(super) names: BTreeMap<NodeName, Option<u64>>,
     /// A snapshot of the cluster members, used to detect the next membership change. For each
     /// member, it holds:
@@ -37,9 +37,9 @@ pub(super) struct ComparisonState {
     /// For every other node, the time at which the next comparison with it is due, in milliseconds.
     pub(super) due: BTreeMap<NodeId, u64>,
     pub(super) caught_up_with: BTreeSet<NodeId>,
-    /// The last time at which this node may have become the home node of more archives. It is set
-    /// when the membership changes, and when this node may have missed such a change, for example
-    /// during a stall.
+    /// The last time at which archives may have got this node as their new home node. It is set
+    /// when the membership changes. It is also set when this node may have missed a change, for
+    /// example because the process was suspended.
     pub(super) changed_at: u64,
     pub(super) running: Option<ArchiveComparison>,
 }
@@ -93,12 +93,11 @@ impl ComparisonState {
         members.others().all(|member| self.caught_up_with.contains(&member.node.id))
     }
 
-    /// Returns the nodes across which archives are distributed, or an empty list if there are at
-    /// most three.
+    /// Returns the names of the nodes across which archives are distributed. With at most three
+    /// nodes, the list is empty.
     ///
-    /// Any change of this list invalidates the marks (saved results of comparisons). With at most
-    /// three nodes, every node stores all archives, so the names do not matter. They are left out
-    /// so that the marks stay valid when nodes come and go.
+    /// Any change of the list invalidates the marks. With at most three nodes, every node stores
+    /// all archives, so the marks can stay valid when nodes come and go.
     pub(super) fn names(&self) -> Vec<NodeName> {
         match self.names.len() {
             ..=COPIES => Vec::new(),

@@ -107,9 +107,9 @@ pub enum ReplicationAction {
         write: u64,
         /// The records to store.
         records: Vec<OwnedRecord>,
-        /// Whether the records came from another node. If so, clients may already have received
-        /// newer messages, and would miss these older ones. The driver must therefore report the
-        /// records to `store::late_messages`.
+        /// Whether the records came from another node. Such records may be older than messages that
+        /// clients already have. Clients ask only for newer messages and would miss them, so the
+        /// driver must report the records to `store::late_messages`.
         is_foreign: bool,
     },
     /// Read the log of this node.

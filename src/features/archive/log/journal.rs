@@ -39,14 +39,13 @@ const FRAME_BYTES: usize = 256 << 10;
 /// recomputes the checksum of the remaining padding, which takes a few microseconds.
 const PADDING_BYTES: usize = 256 << 10;
 
-/// Size of the largest batch after which new padding is written, in bytes. A large batch is usually
-/// followed by other large ones, which would use up the padding at once. This is an unmeasured
-/// default.
+/// Size limit for padding a batch, in bytes: a larger batch gets no new padding. A large batch is
+/// usually followed by other large ones, which would use up the padding at once. This is an
+/// unmeasured default.
 const PADDED_BATCH_BYTES: usize = 64 << 10;
 
-/// Granularity of the buffer for reading a whole journal: the buffer's size is a multiple of this
-/// many bytes. Full journals differ only slightly in size, so the next journal usually fits into
-/// the same buffer.
+/// Granularity of the buffer for reading a whole journal, in bytes. Full journals differ only
+/// slightly in size, so a buffer that is rounded up can usually be reused for the next one.
 const CONTENT_STEP: usize = 1 << 20;
 
 /// If the write buffer has grown larger than this, its memory is freed after the write.
@@ -109,9 +108,9 @@ pub(super) struct JournalWriter {
     /// Whether a write or a sync has failed. If so, the next batch goes to a new journal, because a
     /// later sync of this file could report success even though data was lost.
     pub(super) has_failed: bool,
-    /// When the log's periodic maintenance first saw this journal, in microseconds since 1970, or
-    /// `None` if it has not seen it yet. The maintenance measures the journal's age from this time,
-    /// and begins a new journal when this one is too old.
+    /// The time from which this journal's age is measured, in microseconds since 1970. It is `None`
+    /// until the log's periodic maintenance first sees the journal. The maintenance begins a new
+    /// journal when this one is too old.
     pub(super) begun: Option<u64>,
     /// The size of the file, with the padding.
     file_bytes: u64,

@@ -26,8 +26,9 @@ pub(super) const REMOVED: u32 = u32::MAX;
 /// (u32).
 const GROUP_BYTES: usize = 2 + 4 + 8 + 8 + 4;
 
-/// The id of a record. The upper half is the time of the record in microseconds since 1970, the
-/// lower half is random. Ids are never used twice, and sort in the order of the archive.
+/// The id of a record, which is the message's archive id as one number. The upper half is the time
+/// in microseconds since 1970. The lower half is the message's deduplication id, a random number.
+/// Ids are never used twice, and sort in the order of the archive.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]

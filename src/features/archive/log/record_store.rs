@@ -30,8 +30,8 @@ pub struct StorePosition {
 /// One page of the list of owners that [`RecordStore::changed_owners`] returns.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OwnerPage {
-    /// The owners whose archives have changed since the requested position, sorted by name. Each
-    /// owner comes with a lower bound for the ids of its changed records.
+    /// The owners whose archives have changed, sorted by name. Each owner comes with a lower bound
+    /// for the ids of its changed records.
     pub owners: Vec<(Box<str>, RecordId)>,
     /// Whether this is the last page.
     pub is_last: bool,
@@ -63,8 +63,8 @@ pub trait RecordStore {
     /// Lists the owners whose archives have changed, one page at a time and sorted by name. The
     /// list may also contain unchanged owners.
     ///
-    /// - `since` is the position after which changes count. If it is `None` or unknown to this
-    ///   store, all owners are listed.
+    /// - `since` is a point in this store's write history, from `position`. Only later changes
+    ///   count. If it is `None` or unknown to this store, all owners are listed.
     /// - `after` is the name after which the page begins.
     /// - `limit` is the maximum number of owners on the page.
     ///

@@ -44,26 +44,23 @@ const VIEW_MILLIS: u64 = 1_000;
 
 /// Upper estimate of the time that a record waits in this node's write queue, in milliseconds.
 ///
-/// A full queue takes 16 writes to empty, and each write takes at most 5 seconds. That makes 80
-/// seconds; the rest is a margin.
-///
-/// A disk that needs longer for a write counts as failing, and its node stops being a home node.
+/// A disk counts as failing if a write takes more than 5 seconds. A full queue takes 16 writes, so
+/// a working disk empties it within 80 seconds. The rest is a margin.
 const QUEUED_MILLIS_MAX: u64 = 120_000;
 
-/// Maximum number of bytes that comparisons fetch per [`ReplicationEvent::Tick`], that is, per half
-/// second.
+/// Maximum number of bytes that comparisons fetch per [`ReplicationEvent::Tick`]. With two ticks a
+/// second, that makes 32 MiB a second.
 ///
-/// After a node is lost, comparisons restore the third copy of its archives from the remaining
-/// nodes. The limit of 32 MiB a second leaves disk and network capacity for new messages. It is an
-/// unmeasured default, about a third of the throughput of a hard disk or a gigabit network.
+/// After a node is lost, comparisons restore the third copy of its archives. The limit leaves disk
+/// and network capacity for new messages. It is an unmeasured default, about a third of the
+/// throughput of a hard disk or a gigabit network.
 const COPIED_BYTES_MAX: usize = 16 << 20;
 
-/// Gap between two events above which this process counts as having stalled, in milliseconds. A
-/// [`ReplicationEvent::Tick`] is due every half second, so normal gaps are shorter.
+/// Longest normal gap between two events, in milliseconds. A [`ReplicationEvent::Tick`] is due
+/// every half second, so a longer gap means that this process has stalled.
 ///
-/// After a stall, this node compares its archives with those of all other nodes. A gap below this
-/// limit causes no comparison by itself. However, any other node that has lost contact with this
-/// node asks it to compare once contact is back ([`LogRequest::Compare`]).
+/// After a stall, this node compares its archives with those of all other nodes. Shorter stalls are
+/// covered too: a peer that lost contact sends [`LogRequest::Compare`] once contact is back.
 const STALL_MILLIS: u64 = 900;
 
 /// The state of the replication on one node.
@@ -120,8 +117,8 @@ struct PendingAppend {
     number: u64,
     records: Vec<OwnedRecord>,
     groups: Vec<RecordGroup>,
-    /// The home nodes of the records' owners, which must answer before the append is finished.
-    /// Usually this node is the only one. After a change of the members, there may be others.
+    /// The home nodes of the records' owners. The append waits for the result of the write on each
+    /// of them. Usually the set holds only this node, but a membership change can add others.
     homes: BTreeSet<NodeId>,
     /// Whether the write to this node's own disk is still in progress. Afterwards, `is_written`
     /// says whether the write has succeeded.
@@ -180,8 +177,8 @@ impl PendingAppend {
     /// - Every record is on [`DISKS_MIN`] disks, and the current home node of each owner has
     ///   answered.
     ///
-    /// An owner's home node can change during the append. The new home node's answer is needed
-    /// because that node must have every record that the former one has confirmed.
+    /// The home node can change during the append. This node then waits for the new home node, so
+    /// that the new one lacks no confirmed record.
     fn result(&self, me: NodeId) -> Option<Result<u32, StoreError>> {
         if self.is_unwritten && self.homes.contains(&me) {
             return None;
@@ -312,14 +309,11 @@ impl ReplicationCore {
         self.comparison.has_caught_up(&self.members)
     }
 
-    /// Whether this node is sure to have every archive for which it is the home node. This requires
-    /// both of the following:
+    /// Whether this node is sure to have every archive for which it is the home node. The
+    /// conditions are:
     /// - This node has fetched its missing records from the other members.
-    /// - At most two nodes are unavailable. With three, all copies of an archive might be on those
-    ///   nodes. A node is unavailable if it is lost, is still joining, or has a failing disk.
-    ///
-    /// In a cluster of up to three nodes, the first condition is enough, because every node keeps
-    /// all archives.
+    /// - In a cluster of more than three nodes, at most two are lost, joining or have a failing
+    ///   disk. Three such nodes might hold all copies of an archive.
     pub fn has_home_archives(&self) -> bool {
         let names = self.comparison.names();
         let is_missing = |name: &&NodeName| !self.members.named(name).is_some_and(is_settled);
@@ -488,10 +482,9 @@ impl ReplicationCore {
     }
 
     /// Sends the records of a pending append to further nodes, if necessary:
-    /// - If another node has become the home node of an owner, it gets the records that it has not
-    ///   been sent yet.
-    /// - If a node has failed to store the records, a substitute gets them. The goal is still to
-    ///   store them on [`DISKS_MIN`] disks.
+    /// - to a new home node of an owner, unless this node has already sent them there;
+    /// - to a substitute for a node that has failed to store them, so that they reach [`DISKS_MIN`]
+    ///   disks.
     fn ask_further_nodes(&mut self, append: u64, out: &mut Vec<ReplicationAction>) {
         let Some(pending) = self.appends.get(&append) else { return };
         let mut further: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
@@ -667,8 +660,8 @@ impl ReplicationCore {
         out.push(ReplicationAction::Read { read, what });
     }
 
-    /// Starts a read of this node's log, to find the records that the other node has and this node
-    /// lacks. The argument `what` must be a [`ReadAction::FindMissing`].
+    /// Starts a read of this node's log, to find the records that it must fetch in the current
+    /// comparison. `what` must be a [`ReadAction::FindMissing`].
     pub(super) fn read_for_comparison(
         &mut self,
         what: ReadAction,
@@ -701,8 +694,8 @@ impl ReplicationCore {
     }
 }
 
-/// Whether `member` is not about to leave the cluster. The copies on a leaving member's disk do not
-/// count towards the required number of copies.
+/// Whether `member` stays in the cluster. The copies on a leaving member's disk do not count
+/// towards the required number of copies.
 fn is_staying(member: &ClusterMember) -> bool {
     member.state != NodeState::Leaving
 }
