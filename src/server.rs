@@ -102,11 +102,11 @@ const STORE_FILE: &str = "store.redb";
 /// A running server, with the modules that are needed to reload its configuration and to stop it.
 struct RunningServer {
     config: Config,
-    /// The configuration in effect, as it was loaded. A reload compares the new configuration with
-    /// it. Unlike `config`, this copy lacks the seed addresses that the node adds at startup.
+    /// The configured settings that are in effect. Unlike `config`, this field lacks the seed
+    /// addresses that the node adds at startup.
     ///
-    /// A reload updates only the settings that have taken effect. So the next reload again reports
-    /// the changes that need a restart.
+    /// A reload compares the new configuration with this field, and copies into the field only the
+    /// settings that it can apply. So a change that needs a restart is reported at every reload.
     configured: Config,
     origin: ConfigOrigin,
     set_log_level: SetLogLevel,

@@ -111,9 +111,9 @@ impl ReverseDirection {
         self.link.is_some()
     }
 
-    /// Removes and returns the values needed to retry a failed [`Self::attach_link`]. They are the
-    /// pair of domains and the peer's size limit for stanzas. Returns `None` if no attempt has
-    /// failed, or if the values were already removed.
+    /// Takes the values that a failed [`Self::attach_link`] has saved for a retry. The `usize` is
+    /// the size in bytes of the largest stanza that the peer accepts. Returns `None` if there is
+    /// nothing to retry.
     pub(super) fn take_refused_pair(&mut self) -> Option<(DomainPair, usize)> {
         self.refused_pair.take()
     }

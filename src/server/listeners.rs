@@ -157,21 +157,21 @@ pub(super) fn serve_connections<P, H>(
     }
 }
 
-/// A timer for the time that this node may take to join the cluster. The timer keeps running after
-/// the join, so it must be dropped then.
+/// A future that completes when this node has taken too long to join the cluster. Drop the future
+/// once the node has joined, or it completes anyway.
 ///
-/// The output is `true` if this node knows another node's address, and so can redirect clients.
+/// The output is `true` if this node can redirect waiting clients to another node.
 type SlowJoin = Pin<Box<dyn Future<Output = bool> + Send>>;
 
 /// Spawns a task that accepts connections on one listener.
 ///
-/// Until this node has joined the cluster, connections wait in the kernel's backlog, except:
-/// - If the timer `slow_join` expires with `true`, the task accepts clients to redirect them.
-/// - If the timer expires with `false`, or if this node needs an operator's help to join, the port
-///   is closed until the join. Clients and load balancers then use other nodes.
+/// Until this node has joined the cluster, connections wait in the kernel's backlog. If the join
+/// takes too long (`slow_join`), the task accepts clients to redirect them to another node.
 ///
-/// The port is also closed while `closed` is true. A draining node sets `closed` if it cannot
-/// redirect clients.
+/// The task closes the port in these cases, so that clients and load balancers use other nodes:
+/// - Until the join, if the join takes too long and this node cannot redirect clients.
+/// - Until the join, if this node needs an operator's help to join.
+/// - While `closed` is true. A draining node sets `closed` if it cannot redirect clients.
 fn serve_unless_closed<P, H>(
     (closed, slow_join): (watch::Receiver<bool>, SlowJoin),
     (listener, transport, address_source): BoundListener<P>,

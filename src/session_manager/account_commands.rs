@@ -131,8 +131,8 @@ pub type AccountCommandResult = Result<AccountCommandDone, AccountCommandError>;
 /// command is sent again, to the account's new home node.
 ///
 /// # Errors
-/// [`AccountCommandError`]. `Add` can fail with the error that the account exists although this
-/// call has created it: the first home node may have executed the command just before it died.
+/// [`AccountCommandError`]. `Add` may create the account and still report that it already exists.
+/// That happens if the first home node creates the account and dies before it answers.
 pub async fn send(
     cluster: &Arc<Cluster>,
     account: &BareJid,

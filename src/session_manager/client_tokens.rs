@@ -87,8 +87,10 @@ pub struct ClientToken {
     client_tokens: Arc<ClientTokens>,
     number: u64,
     message: Bytes,
-    /// When the server received the message, for the metric `delivery_time`. `None` marks a message
-    /// from a client without stream management, which gets no acknowledgements.
+    /// When the server received the message, or `None` if the client does not use stream
+    /// management. The field has two uses:
+    /// - The metric `delivery_time` is measured from this time.
+    /// - `None` tells the token that the client gets no acknowledgement.
     since: Option<Instant>,
     tries: u8,
     is_done: bool,

@@ -24,8 +24,9 @@ use crate::store::value_cache::ValueCache;
 use crate::store::{DurableTables, Table, key_of};
 use crate::util::unix_time::now_millis;
 
-/// Prefix of the secret's row key in the table `settings`. The text refers to decoy accounts, one
-/// use of the secret. The rest of the key is the time of writing and a random number.
+/// Prefix of the secret's row key in the table `settings`. The rest of the row key is the time of
+/// writing and a random number. The prefix is named after decoy ("made-up") accounts, one use of
+/// the secret.
 const NAME: &str = "made-up accounts";
 
 /// Size of the cluster secret, in bytes.
@@ -67,9 +68,9 @@ impl ClusterSecret {
 
     /// Creates the secret if the cluster has none yet. Returns once the secret is stored.
     ///
-    /// Only the cluster member whose name sorts first may write the secret. It first fetches the
-    /// rows of all other members, in case they already have a secret. The other members wait, even
-    /// if that member is still joining. Otherwise nodes that start together could each write one.
+    /// Nodes that start together must not each write a secret. So there is only one writer: the
+    /// node whose name sorts first. The other nodes wait, even if the writer is still joining the
+    /// cluster. The writer first fetches their rows, in case a secret already exists.
     pub async fn create_if_missing(self: Arc<Self>) {
         wait_until_joined(self.durable.cluster()).await;
         loop {

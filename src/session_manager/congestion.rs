@@ -69,13 +69,15 @@ const NOTICE_INTERVAL: Duration = Duration::from_millis(400);
 
 /// Interval between two reads from a slowed client.
 ///
-/// Reading does not stop completely, because the client's acknowledgements and its stanzas for
-/// other recipients must still get through. At 8 KiB per read, the client can still send 32 kB a
-/// second. The free half of the outbox can absorb this trickle until the senders are released.
+/// The client is slowed because one recipient's outbox is crowded. But the client's
+/// acknowledgements and its stanzas for other recipients must still get through, so reading does
+/// not stop completely. At 8 KiB per read, the client can send 32 kB a second. The free half of the
+/// crowded outbox can absorb that much until the senders are released.
 const READ_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Maximum number of senders that are tracked for one crowded outbox. Further senders are not
-/// slowed. An outbox has a limited size, so with this many senders, most have added only a little.
+/// slowed. Slowing them would gain little: if so many senders share one outbox, the average sender
+/// has only a few bytes in it.
 const SENDERS_MAX: usize = 1_024;
 
 /// Divisor for the free space of a crowded outbox: all senders together may fill 1 / `SHARE` of it.
@@ -94,10 +96,11 @@ const FREE_BYTES: usize = 64 << 10;
 pub struct Congestion {
     /// Sends requests to the other nodes.
     pub cluster: Arc<Cluster>,
-    /// The domains of this server's accounts and chat rooms. They decide who is slowed when a
-    /// sender fills a crowded outbox:
-    /// - If the sender's domain is in this set, only that client is slowed. A chat room never is.
-    /// - Otherwise all senders of the sender's domain are slowed.
+    /// The domains of this server's accounts and chat rooms. A sender's domain determines who is
+    /// slowed when the sender fills a crowded outbox:
+    /// - A client from one of these domains is slowed individually.
+    /// - A chat room from one of these domains is never slowed.
+    /// - For a sender from any other domain, the whole domain is slowed.
     own_domains: BTreeSet<Box<str>>,
     /// For each crowded outbox, the senders that are filling it. The key is the number of the
     /// session or server link that owns the outbox. Sessions and links never share a number.
@@ -140,11 +143,12 @@ enum StanzaSource {
 #[derive(Debug, Default)]
 struct OutboxSenders {
     senders: Mutex<HashMap<StanzaSource, SenderUsage>>,
-    /// Whether flow control is off for this outbox, so that no sender is slowed.
-    ///
-    /// The flag is set after the recipient has read nothing for `STALL_TIME_MAX`, until it reads
-    /// again. It is also set when the outbox stops being crowded. Otherwise a concurrent
-    /// `Congestion::note_stanza` could slow a sender that no task would release.
+    /// Whether flow control is off for this outbox, so that no sender is slowed. The flag is set in
+    /// two cases:
+    /// - The recipient has read nothing for `STALL_TIME_MAX`. The flag is cleared when the
+    ///   recipient reads again.
+    /// - The outbox is no longer crowded, so the task that releases its senders ends. The flag then
+    ///   stays set, because a sender that is slowed afterwards would have no task to release it.
     is_stalled: AtomicBool,
 }
 
@@ -261,12 +265,13 @@ impl Congestion {
         congestion
     }
 
-    /// Counts a stanza that is added to the crowded outbox `queue`, and slows the sender if
-    /// necessary. Must be called for each such stanza. `number` identifies the session or server
-    /// link that owns the outbox.
+    /// Records that a stanza is added to the crowded outbox `queue`, and slows the sender if
+    /// necessary. Must be called for each stanza that is added while the outbox is crowded.
+    /// `number` identifies the session or server link that owns the outbox.
     ///
-    /// A sender's bytes are summed from when the outbox became crowded. The sum may reach a fixed
-    /// allowance (`FREE_BYTES`) or a fraction of the free space (see `SHARE`), whichever is more.
+    /// A sender must wait once it has added more than its allowance since the outbox became
+    /// crowded. The allowance is a fraction of the free space (see `SHARE`), but at least
+    /// `FREE_BYTES`.
     pub fn note_stanza(
         self: &Arc<Self>,
         (number, queue): (u64, Arc<impl OutboxLevel + 'static>),
@@ -437,7 +442,8 @@ impl Congestion {
         }
     }
 
-    /// Slows or releases another server or a component on this node, as the notice says.
+    /// Starts or stops slowing down this node's incoming streams from `domain`. The domain belongs
+    /// to another server or to a component.
     ///
     /// Returns whether a wait was started, extended or ended. If so, and if this node created the
     /// notice, the caller must send the notice to the other nodes.

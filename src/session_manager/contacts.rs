@@ -66,10 +66,11 @@ impl PresenceContacts {
         self.merge_shared_accounts(account, Contact::is_subscriber, shared, is_selected)
     }
 
-    /// Returns the addresses whose presence goes to `account`, the owner of these contacts:
+    /// Returns everyone whose presence goes to `account`, the owner of these contacts:
     /// - `account` itself.
-    /// - Those own contacts to which the account is subscribed.
-    /// - Those contacts from shared groups that the account sees and `is_selected` accepts.
+    /// - Each of its own contacts to which `account` is subscribed.
+    /// - Each contact whose presence `account` receives through a shared group, if `is_selected`
+    ///   returns `true` for that contact.
     pub fn watched(
         &self,
         account: &BareJid,
@@ -248,8 +249,8 @@ impl ContactStore {
         }
     }
 
-    /// Returns `contact` as the shared groups define it for `account`. Returns `None` if no shared
-    /// group lets `account` see the presence of `contact`, or the reverse.
+    /// Returns `contact` as the shared groups define it for `account`. Returns `None` if neither of
+    /// the two receives the other's presence through a shared group.
     pub fn shared_contact(&self, account: &BareJid, contact: &BareJid) -> Option<Contact> {
         self.groups.view(account)?.contact(contact)
     }

@@ -114,11 +114,14 @@ impl CsiBuffer {
     }
 }
 
-/// Returns a key for the source of a message, and whether the message contains only a chat state. A
-/// later chat state replaces an earlier one with the same key.
+/// Returns a key that identifies the author of a message. The `bool` is `true` if the message
+/// contains only a chat state. A later chat state replaces an earlier one with the same key.
 ///
-/// The key is the `from` address. For a carbon copy, both results describe the inner message. For a
-/// `sent` copy, the key also includes `to`, because each conversation has its own chat state.
+/// The key consists of:
+/// - For an ordinary message: its `from`.
+/// - For a `received` carbon copy: the inner message's `from`.
+/// - For a `sent` carbon copy: the inner message's `from` and `to`, because each conversation has
+///   its own chat state.
 fn author(message: &Stanza) -> Option<(Box<str>, bool)> {
     let from = message.from.as_ref()?.as_str();
     let contains = |ns: &str| memmem::find(&message.payload, ns.as_bytes()).is_some();

@@ -90,20 +90,20 @@ pub enum Duty {
     /// messages for that archive may have to wait, so that they stay in order. When the token with
     /// this duty ends, the guard is dropped and the wrapped token ends.
     RecipientArchive(FlowGuard<BareJid, NodeId>, DeliveryToken),
-    /// The duty of a copy of the message that is on its way to the sender's archive. The
-    /// `FlowGuard` keeps the messages for that archive in order.
+    /// The message is being copied to the sender's archive. The `FlowGuard` keeps the messages for
+    /// that archive in order.
     ///
-    /// The wrapped token makes the copy one more holder of the original's token. So the sender's
-    /// acknowledgement waits for the archive, but the delivery to the recipient does not.
+    /// The wrapped token is a share of the original message's token. So the acknowledgement to the
+    /// sender waits for the archive, but the delivery to the recipient does not.
     SenderArchive(FlowGuard<BareJid, NodeId>, DeliveryToken),
     /// This node is adding the message to the recipient's archive. The wrapped token ends when that
     /// is done.
     LocalArchive(DeliveryToken),
     /// The stanza is on its way to one of the connected instances of a component.
     ///
-    /// A flow is a sequence of stanzas that must stay in order. While the `FlowGuard` exists, later
-    /// stanzas of the same flow cannot go to another instance, and wait instead. When the token
-    /// with this duty ends, the guard is dropped and the wrapped token ends.
+    /// The `FlowGuard` keeps later stanzas from overtaking this stanza. While the guard exists,
+    /// they may go to the same instance, but must wait before they go to a different instance. When
+    /// the token with this duty ends, the guard is dropped and the wrapped token ends.
     Component(FlowGuard<u64, Option<SessionRef>>, DeliveryToken),
 }
 
@@ -134,11 +134,11 @@ impl DeliveryToken {
         Self(self.0.clone())
     }
 
-    /// Wraps this token in a new one. When the new token ends, the wrapped token ends in the same
-    /// way.
+    /// Wraps the caller's share of this token in a new token. When the new token ends, that share
+    /// ends with the same outcome.
     ///
-    /// With [`Self::watch`], the caller can then see when the new token has ended, even if the
-    /// wrapped token still has other holders.
+    /// The caller can thus use [`Self::watch`] on the new token to follow one delivery alone.
+    /// Watching the original token would also wait for all its other holders.
     pub fn child(self) -> Self {
         Self::new(Duty::WithDedupId(self.dedup_id(), self))
     }
@@ -215,11 +215,11 @@ impl DeliveryToken {
         }
     }
 
-    /// Ends the token as `forwarded`, unless it must notify the offline store. The sending client
-    /// or node then need not wait for the delivery.
+    /// Replaces the token, so that the sending client or node need not wait for the delivery. The
+    /// old token ends as `forwarded`. The new token has the same deduplication id, but notifies
+    /// nothing.
     ///
-    /// Returns the token itself if it has not ended. Otherwise returns a new token that has the
-    /// same deduplication id and notifies nothing.
+    /// Exception: a token that must notify the offline store is returned unchanged.
     pub fn without_sender_duty(self) -> Self {
         let is_of_store =
             |duty: &Duty| matches!(duty, Duty::OfflineStore(_) | Duty::OfflineCopy(_));
@@ -246,11 +246,14 @@ impl DeliveryToken {
         }
     }
 
-    /// Delays the acknowledgement to the sender until an archive can no longer lose the message.
+    /// Makes the acknowledgement to the sender wait until the message is safe in one more archive.
     ///
-    /// Call this function before sending the message to the archive. Then wrap `self` in an outer
-    /// token with the duty [`Duty::RecipientArchive`] or [`Duty::SenderArchive`]. The delay is over
-    /// when the outer token ends, or when [`Self::note_replicated`] is called on the outer token.
+    /// Call this function before sending the message to that archive. Then wrap `self` in an outer
+    /// token with the duty [`Duty::RecipientArchive`] or [`Duty::SenderArchive`]. The message
+    /// counts as safe in either of these cases:
+    /// - The outer token is ended by a call, not dropped.
+    /// - [`Self::note_replicated`] is called on the outer token, because two nodes have the
+    ///   message.
     pub fn expect_archive(&self) {
         if let Some(token) = &self.0 {
             token.awaited_events.fetch_add(1, Ordering::SeqCst);
@@ -263,12 +266,12 @@ impl DeliveryToken {
         }
     }
 
-    /// Makes an archive on this node one more holder of this token. The archive must end the
-    /// returned token once the message is stored.
+    /// Returns a share of this token for an archive on this node. The archive must end the returned
+    /// token once the message is stored.
     ///
-    /// Normally the sender gets its acknowledgement once two nodes have the message. Here it also
-    /// waits for the archive, because the other node would not archive the message if this node
-    /// crashed.
+    /// Normally the sender gets its acknowledgement once two nodes have the message. But if this
+    /// node crashed, the other node would not archive the message. So this call makes the
+    /// acknowledgement wait for the archive too.
     pub fn share_with_archive(&self) -> Self {
         match &self.0 {
             Some(token)
@@ -347,12 +350,13 @@ impl Drop for DeliveryToken {
 }
 
 impl SharedToken {
-    /// Records one of the events that must all occur before a message is acknowledged early:
+    /// Records one of the events that allow acknowledging a message before its token has ended. All
+    /// of these events must occur:
     /// - Two nodes have the message.
-    /// - An archive can no longer lose the message. This event occurs once for each archive.
+    /// - The message is safe in an archive. This event occurs once for each archive.
     ///
-    /// After the last event, this token acknowledges the message to the sending client
-    /// (`Duty::Client`), or notifies the token that it wraps.
+    /// After the last event, a token with `Duty::Client` acknowledges the message to the client. An
+    /// outer token passes the event on to its wrapped token.
     fn note_awaited_event(&self) {
         // if two events occur at the same time, only one call continues, because the wrapped token
         // must not count the same event twice

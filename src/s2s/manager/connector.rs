@@ -155,13 +155,15 @@ impl S2sConnector {
     /// Opens an authenticated stream to the remote domain, trying its hosts in order. The caller
     /// must apply a timeout.
     ///
-    /// If a host is slow, the next host is tried in parallel. A host is slow if it is not ready for
-    /// authentication within `HOST_DELAY`, or has not answered the authentication within
-    /// `AUTHENTICATION_DELAY`. If a host refuses the stream, violates the protocol or has no valid
-    /// certificate, no further hosts are tried.
+    /// If a host is slow, the next host is tried in parallel. A host has `HOST_DELAY` to get ready
+    /// for authentication, and then `AUTHENTICATION_DELAY` to complete it.
+    ///
+    /// Some errors would probably occur at every host: refused authentication, a protocol
+    /// violation, missing TLS or an invalid certificate. After one of these errors, no further
+    /// hosts are tried.
     ///
     /// # Errors
-    /// The [`S2sLinkError`] of the host that refused the stream, or else of the last host that
+    /// The [`S2sLinkError`] that stopped the search, or else the error of the last host that
     /// failed.
     pub async fn connect<T: OutboxToken + Unpin>(
         &self,

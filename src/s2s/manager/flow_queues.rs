@@ -63,8 +63,9 @@ pub struct UnsentS2sStanza<T> {
     pub reason: S2sLinkErrorKind,
 }
 
-/// Chooses routes for stanzas, and sends the stanzas on them. Implemented in `s2s/routing`, and by
-/// a test. The methods are called while a flow is locked, so they must not call [`FlowQueues`].
+/// Chooses a route for each flow, and sends stanzas along that route. Implemented in `s2s/routing`,
+/// and by a test. The methods are called while a flow is locked, so they must not call
+/// [`FlowQueues`].
 pub trait S2sRouteProvider<T> {
     /// Chooses a route for a flow that has no stanzas in transit.
     ///

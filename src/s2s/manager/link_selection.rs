@@ -59,11 +59,13 @@ impl FlowId {
 /// Chooses the node whose link carries a flow. `rows` lists all nodes' links and failed attempts
 /// for the flow's pair of domains.
 ///
-/// The flow goes to the candidate with the highest hash of flow and node. Nodes that are about to
-/// leave the cluster are chosen only as a last resort. Of the others, the candidates are:
-/// - Nodes with a link, up to `context.links_max`. Open links come first, then lower node ids.
-/// - This node, if that limit is not reached and no failed attempt rules it out (`known_failure`).
-///   If chosen, this node opens a link.
+/// The choice has two steps:
+/// 1. Collect at most `context.links_max` candidates among the nodes that have a link. If there is
+///    room for one more, add this node, unless earlier attempts have failed (`known_failure`).
+/// 2. Pick the candidate with the highest hash of flow and node.
+///
+/// If this node is picked and has no link, it opens one. A node that is about to leave the cluster
+/// is picked only as a last resort.
 ///
 /// # Errors
 /// No node has a link, and this node does not open one, because earlier attempts have failed.

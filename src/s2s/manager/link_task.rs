@@ -28,8 +28,8 @@ use crate::util::metrics;
 use crate::util::supervision::spawn;
 use crate::xmpp::domain_pair::DomainPair;
 
-/// How long a link must last to count as healthy. This is an unmeasured default. A link that is
-/// lost sooner with unsent stanzas counts as failed, and this node pauses before reopening it.
+/// How long a link must last to count as healthy. If a link breaks earlier and still has stanzas to
+/// send, this node pauses before reopening the link. This is an unmeasured default.
 const LINK_LIFETIME_MIN: Duration = Duration::from_secs(10);
 
 /// How long it may take to close a stream that was opened only to verify a dialback key. This is an

@@ -53,8 +53,9 @@ pub(super) enum S2sLinkEnd {
     Requested,
     /// The peer closes the link.
     ClosedByPeer,
-    /// The peer has violated the protocol, or has sent a stream error. Contains the bytes with
-    /// which this node closes the stream, and the error.
+    /// The peer has violated the protocol, or has sent a stream error. The first field holds the
+    /// bytes that this node must still send to close the stream. The second field says what the
+    /// peer did.
     ProtocolError(Bytes, S2sStreamError),
     /// The connection broke, or the peer does not answer.
     ConnectionLost,

@@ -56,10 +56,10 @@ const DIALBACKS_MAX: usize = 64;
 /// without a pause.
 const FAILED_MAX: usize = 10_000;
 
-/// Limit for each of two totals on this node, as a multiple of the limit for one queue
-/// (`queue_bytes_max`). This is an unmeasured default. The totals are:
-/// - The bytes in the queues of all links. At the limit, this node opens no new links.
-/// - The bytes in `flow_queues`. At the limit, those queues refuse new stanzas.
+/// Limit for the bytes that wait on this node for other servers, as a multiple of the setting
+/// `queue_bytes_max`. This is an unmeasured default. The limit applies separately to:
+/// - The queues of all links together. At the limit, this node opens no new links.
+/// - All queues of the module `flow_queues` together. At the limit, these queues refuse stanzas.
 const FULL_QUEUES_MAX: usize = 256;
 
 /// The links of this node to other servers.
@@ -412,8 +412,9 @@ impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
         self.lock().is_stopping
     }
 
-    /// Returns the number of links that have queued stanzas or are finishing their last ones. Adds
-    /// one if any stanzas wait in `flow_queues`. A stopping node waits until the result is 0.
+    /// Returns the number of links that have queued stanzas or are in the middle of closing.
+    /// Stanzas that wait in the module `flow_queues` count as one more link. A stopping node waits
+    /// until the result is 0.
     pub fn busy_count(&self) -> usize {
         let table = self.lock();
         let links = table.links.iter().filter(|link| !link.outbox.is_empty()).count();
@@ -529,8 +530,10 @@ impl<T> S2sLinkTable<T> {
 }
 
 impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
-    /// Reopens or removes a link whose connection has ended. `unwritten` holds the stanzas whose
-    /// delivery is unconfirmed. A reopened link sends them before its queue.
+    /// Reopens or removes a link whose connection has ended.
+    ///
+    /// `unwritten` holds the stanzas that the peer may not have received, even if they were sent. A
+    /// reopened link sends these stanzas first, and then the stanzas in its queue.
     ///
     /// The link is reopened if it has stanzas to send, or if `resume` allows resuming its stream
     /// (XEP-0198). Resuming is useful even with nothing to send: the peer may have stanzas to
@@ -585,9 +588,8 @@ impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
         self.return_stanzas_of(self.lock(), link, unwritten);
     }
 
-    /// Removes an ended link, and returns its stanzas to `flow_queues` to be routed again. These
-    /// are the stanzas in `unwritten` and in the link's queue. Like [`Self::return_stanzas`], but
-    /// the caller has already locked `table`.
+    /// Removes an ended link from this node. The stanzas in `unwritten` and in the link's queue are
+    /// routed again. Like [`Self::return_stanzas`], but the caller has already locked `table`.
     fn return_stanzas_of(
         &self,
         mut table: MutexGuard<'_, S2sLinkTable<T>>,

@@ -57,8 +57,11 @@ pub enum ResolveError {
     /// The domain declares in DNS that it has no server (RFC 2782, a target of ".").
     #[error("{0} says in DNS that it has no XMPP server")]
     NoService(Domain),
-    /// All addresses of the domain's server are private, or an SRV record gives a port below 1024
-    /// other than 443. These low ports belong to other protocols.
+    /// This server refuses to connect, because DNS points to a place that could be an unrelated
+    /// service. There are two cases:
+    /// - All addresses are private, so they could belong to machines in this server's own network.
+    /// - An SRV record gives a port below 1024 other than 443. Such ports belong to other
+    ///   protocols.
     #[error("{0} has only private addresses (s2s_manager.private_addresses) or a reserved port")]
     Private(Domain),
     /// The DNS query failed.

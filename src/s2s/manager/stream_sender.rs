@@ -31,8 +31,9 @@ pub struct S2sStreamSender<T> {
     /// Whether reading from the stream is paused. During a pause, the peer's acknowledgements are
     /// not seen.
     is_reading_paused: bool,
-    /// Limit for the bytes in `outbox`, counting stanzas and all other elements. Above the limit,
-    /// the peer counts as not reading, and [`Self::send_element`] fails.
+    /// Size of `outbox`, in bytes, above which [`Self::send_element`] fails because the peer seems
+    /// to have stopped reading. The size includes stanzas. In contrast, reaching `OUTBOX_BYTES_MAX`
+    /// is normal, and only makes further stanzas wait.
     elements_bytes_max: usize,
 }
 
@@ -60,11 +61,11 @@ impl<T: OutboxToken> S2sStreamSender<T> {
         &self.outbox
     }
 
-    /// Raises the outbox's size limit by several times `queue_bytes_max`, the capacity of the
-    /// link's queue. Must be called before the stream carries a link's stanzas.
+    /// Makes room in the outbox for a link's stanzas. Must be called before the stream carries
+    /// them. `queue_bytes_max` is the capacity of the link's queue.
     ///
-    /// Above that limit, `send_element` assumes that the peer has stopped reading. A normal backlog
-    /// of stanzas must therefore stay below it.
+    /// `send_element` fails if the outbox exceeds a size limit. This function raises that limit, so
+    /// that a normal backlog of stanzas does not cause the failure.
     pub fn allow_stanzas(&mut self, queue_bytes_max: usize) {
         // the queue may exceed its limit, because it also has the stanzas that the previous link
         // put back
@@ -169,10 +170,10 @@ impl<T: OutboxToken> S2sStreamSender<T> {
         Ok(())
     }
 
-    /// Adds data to the outbox. Does nothing if the stream has ended.
+    /// Adds data to the outbox, or discards the data if the stream has ended.
     ///
-    /// No stanza is lost that way. After the end, callers pass only other elements, or copies of
-    /// stanzas that the sender keeps until they are acknowledged.
+    /// Discarding loses no stanza. After the stream has ended, `bytes` is either a non-stanza
+    /// element or a copy of a stanza that is still in `self.window`.
     fn write(&self, bytes: Bytes, token: T) {
         let _ = self.outbox.push(bytes, token);
     }

@@ -14,8 +14,8 @@ use crate::cluster::node::NodeId;
 use crate::net::ack_tracker::OutboxToken;
 use crate::s2s::manager::link_selection::FlowId;
 
-/// Key for stanzas that this node keeps in order: those of one flow that came here by the same
-/// path. They come either from this node's own clients or from one other node.
+/// A flow together with the source of its stanzas: this node's own clients, or one particular other
+/// node. This node keeps stanzas in order if they have the same `SourceFlow`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct SourceFlow {
     /// Identifies the flow by its sender and recipient.
@@ -23,11 +23,11 @@ pub struct SourceFlow {
     /// The node that has forwarded the stanzas to this node; this node itself if they come from its
     /// own clients.
     pub source: NodeId,
-    /// The number of times the stanzas have been forwarded between nodes.
+    /// How many times the flow's stanzas have been forwarded between nodes on their way here.
     ///
-    /// A stanza may have to wait for those in transit with the same `SourceFlow`. Another node may
-    /// forward a stanza back here while it is still in transit. Without `hops` in the key, that
-    /// stanza could wait for itself.
+    /// This node may forward a stanza to another node, which forwards it back. This node may then
+    /// still count the first trip as in transit. The higher `hops` gives the stanza a different
+    /// `SourceFlow`, so the stanza does not wait for itself.
     pub hops: u8,
 }
 
@@ -84,8 +84,9 @@ impl FlowTransit {
         self.is_awaited.store(true, Ordering::Release);
     }
 
-    /// Whether stanzas of the flow are coming back to this node, because forwarding them to another
-    /// node has failed. If so, new stanzas wait until no earlier stanza of the flow is in transit.
+    /// Whether this node has failed to forward a stanza of the flow to another node, and must route
+    /// that stanza again. If so, new stanzas wait until no earlier stanza of the flow is in
+    /// transit.
     pub(super) fn is_returning(&self) -> bool {
         self.is_returning.load(Ordering::Acquire)
     }

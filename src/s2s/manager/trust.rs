@@ -22,9 +22,9 @@ use crate::s2s::negotiation::dialback_key::DialbackSecrets;
 use crate::s2s::negotiation::{S2sEnvironment, S2sPolicy};
 use crate::xmpp::jid::Domain;
 
-/// Maximum lifetime of a stream that must end when the peer's certificate expires. The stream ends
-/// after this time even if the certificate is still valid. This is an unmeasured default, chosen so
-/// that in practice no stream reaches it.
+/// Limit for the remaining validity of a peer's certificate. A stream ends when the certificate
+/// expires, or after this time if that is earlier. This is an unmeasured default, longer than
+/// streams last in practice.
 const VALIDITY_MAX: Duration = Duration::from_secs(366 * 86_400);
 
 /// Returns whether this server serves a domain at the moment.

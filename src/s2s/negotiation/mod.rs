@@ -21,8 +21,8 @@ use crate::xmpp::namespaces::{SERVER, STREAM, STREAM_ERRORS};
 pub struct S2sPolicy {
     /// TLS is required.
     pub require_tls: bool,
-    /// Whether dialback is refused as a substitute for a valid certificate. The field `dialback`
-    /// makes an exception for servers that use TLS. If `false`, any server may use dialback.
+    /// Whether the other server must authenticate with a valid certificate instead of dialback.
+    /// Exception: if the field `dialback` is `true`, a server that uses TLS may still use dialback.
     pub require_valid_certificate: bool,
     /// Whether a server that uses TLS may authenticate by dialback even if
     /// `require_valid_certificate` is set.

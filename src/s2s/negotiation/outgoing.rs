@@ -171,9 +171,11 @@ impl OutgoingS2sMachine {
         self.peer_direction.is_open
     }
 
-    /// Whether we have begun to authenticate or, on a stream that verifies a dialback key, have
-    /// asked about the key. From this point on, the peer may be slower to answer, because it may
-    /// have to ask other servers first.
+    /// Whether we have begun to authenticate. If the stream only verifies a dialback key, our
+    /// question about the key counts as authentication.
+    ///
+    /// From this point on, the peer may be slower to answer, because it may have to ask other
+    /// servers first.
     pub fn has_begun_authentication(&self) -> bool {
         match self.state {
             State::Start

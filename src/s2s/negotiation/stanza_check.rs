@@ -23,8 +23,8 @@ pub(super) enum CheckedS2sStanza {
 /// `ours` is our domain in the stream header. `may_send(sender, domain)` tells whether the peer has
 /// authenticated for stanzas from the address `sender` to our `domain`.
 ///
-/// A malformed stanza closes the stream, unless its sender is authenticated for `ours`. In that
-/// case the stream stays open, and the result is `CheckedS2sStanza::Invalid`.
+/// For a malformed stanza, the result is `CheckedS2sStanza::Invalid` if `may_send(sender, ours)` is
+/// true. Otherwise a malformed stanza closes the stream.
 ///
 /// # Errors
 /// The error with which the stream has to be closed.

@@ -37,9 +37,9 @@ use crate::xmpp::jid::BareJid;
 /// account's address followed by this suffix.
 const KEY_SUFFIX: &[u8] = b"directory";
 
-/// Step for the response time of a refused login. The response time is rounded up to a multiple of
-/// the step, so that it does not reveal whether the account exists. This is an unmeasured default,
-/// chosen to be longer than a directory needs to answer.
+/// Granularity of the delay before a login is refused. The server waits until the login has taken a
+/// multiple of this time. So the response time does not reveal whether the account exists. This is
+/// an unmeasured default, chosen to be longer than a directory needs to answer.
 const REFUSAL_TIME_STEP: Duration = Duration::from_millis(250);
 
 /// After a service has reported that an account is unknown, the account is not looked up again for

@@ -35,8 +35,8 @@ const PREFIX: &[u8] = b"token ";
 /// Number of random bytes in a token.
 const TOKEN_BYTES: usize = 24;
 
-/// How long a login waits for an optional write, such as storing a new token. After this time, the
-/// login continues without the result. This is an unmeasured default.
+/// Timeout for writes that a login can succeed without, such as storing a new token. After the
+/// timeout, the login continues. This is an unmeasured default.
 const ISSUE_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Maximum number of devices per account that can hold a token. When one more device gets a token,
@@ -44,9 +44,9 @@ const ISSUE_TIME_MAX: Duration = Duration::from_secs(1);
 /// password. This is an unmeasured default.
 const DEVICES_MAX: usize = 64;
 
-/// A token is due for renewal once 1 / `RENEWED_AFTER` of its lifetime has passed. The next login
-/// with that token gets a new one. So a device in regular use always has a token that is far from
-/// expiring.
+/// Divisor of a token's lifetime that gives the age for renewal. With 8, a token is replaced at the
+/// first login after an eighth of its lifetime. So a device in regular use always has a token that
+/// is far from expiring.
 const RENEWED_AFTER: u32 = 8;
 
 /// The tokens of one device (XEP-0484 §5.1). New fields may only be appended.

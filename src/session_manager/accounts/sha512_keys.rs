@@ -108,8 +108,9 @@ impl AccountStore {
 /// Builds the row change that stores an account's keys for SCRAM-SHA-512. Returns `None` if
 /// `credentials` has no such keys.
 ///
-/// For a new account, apply this change in a later transaction than the account's creation. An
-/// account sees only rows that carry its incarnation, and a row written earlier would not.
+/// For a new account, create the account first, and apply this change in a later transaction. The
+/// store can mark the row as belonging to the account only if the account already exists. Without
+/// that mark, the account does not see the row.
 pub fn sha512_keys_change(account: &BareJid, credentials: &Credentials) -> Option<DurableChange> {
     let keys = credentials.encode_sha512();
     (!keys.is_empty()).then(|| DurableChange::put(Table::Last, key(account), keys))

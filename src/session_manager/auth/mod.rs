@@ -34,10 +34,11 @@ use crate::xmpp::jid::{BareJid, Domain};
 /// than 1, so that one slow answer does not stop all logins.
 const FAILURES_MAX: u32 = 3;
 
-/// Length of the first pause, in which this node sends no requests to a failing service. This is an
+/// Shortest time for which this node stops sending requests to a failing service. This is an
 /// unmeasured default.
 ///
-/// Each further pause is twice as long. During a pause, logins fail at once instead of timing out.
+/// If the service fails again after a pause, the next pause is twice as long. During a pause,
+/// logins fail at once instead of timing out.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 
 /// Maximum time for which this node stops asking a failing service. This is an unmeasured default.
@@ -46,8 +47,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(15);
 /// Minimum interval between two log lines about the same outage of a service.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Minimum time after the last log line about an outage before a new outage is logged. Without this
-/// limit, a service that keeps failing and recovering would fill the log.
+/// Minimum interval between two log lines about different outages of a service. Without this limit,
+/// a service that keeps failing and recovering would fill the log.
 const LOG_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
 /// The time limit for a directory search is the configured `timeout` multiplied by this factor,
@@ -198,8 +199,9 @@ pub struct AuthService {
 /// pauses its requests to the service, and when it logs an outage.
 #[derive(Debug, Default)]
 struct ServiceHealth {
-    /// Number of consecutive failed requests. At `FAILURES_MAX`, this node stops asking for a
-    /// while. A request does not count if the service answered another while it was pending.
+    /// Number of consecutive failed requests. At `FAILURES_MAX`, this node pauses its requests. A
+    /// failed request is not counted if the service has answered a different request in the
+    /// meantime.
     failures: u32,
     last_answer: Option<Instant>,
     /// Start of the current outage: the time of the first failure since the service last answered.

@@ -18,11 +18,11 @@ use crate::xmpp::jid::BareJid;
 pub struct AnnouncedGroups {
     /// The latest state that every client of this node knows.
     known_to_all: RwLock<Arc<GroupSnapshot>>,
-    /// The state of the groups in the roster that a session last fetched. Lists only the sessions
-    /// for which that state is newer than the one that all clients know (`known_to_all`).
+    /// For each session, the state that the groups had when the session last fetched its roster. A
+    /// session is listed only if that state is newer than `known_to_all`.
     roster_snapshots: SessionGroupSnapshots,
-    /// The state of the groups that determined who receives a session's presence. Lists only the
-    /// sessions for which that state is newer than the one that all clients know (`known_to_all`).
+    /// For each session, the state that was last used to choose the recipients of the session's
+    /// presence. A session is listed only if that state is newer than `known_to_all`.
     presence_snapshots: SessionGroupSnapshots,
 }
 
@@ -91,8 +91,10 @@ impl AnnouncedGroups {
         update.diff_for_session(&self.roster_snapshots, session)
     }
 
-    /// Returns the group changes that are not yet applied to the recipients of the session's
-    /// presence, or `None` if there are none. The changes lead to the new state in `update`.
+    /// Returns the difference between two states of the groups, to find out who starts or stops
+    /// receiving the session's presence. The old state is the one that was last used to choose the
+    /// recipients. The new state is `update.new`. Returns `None` if the session is already up to
+    /// date.
     pub fn presence_diff(
         &self,
         update: &GroupUpdate,
@@ -124,7 +126,8 @@ impl SharedGroups {
     }
 
     /// Records the current state of the groups for a session that is sending its first presence.
-    /// After a change, that state shows who starts or stops receiving the session's presence.
+    /// When the groups change, the recorded state is compared with the new state. The difference
+    /// shows who starts or stops receiving the session's presence.
     pub fn note_first_presence(&self, session: u64) {
         if let Some(groups) = self.unannounced() {
             self.announced.note_presence(session, groups);

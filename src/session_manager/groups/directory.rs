@@ -37,12 +37,12 @@ const RETRY_MIN: Duration = Duration::from_secs(5);
 /// directory, or may run a version of the server without this feature.
 const TAKEOVER_INTERVALS: u32 = 3;
 
-/// How long the stored groups are kept after the last read of the directory. The home node then
-/// removes them, but only if its own configuration has no `[directory_groups]`.
+/// Time since the last read of the directory after which the stored groups count as abandoned. The
+/// home node removes abandoned groups if its configuration has no `[directory_groups]`.
 ///
-/// Another node may still have that section. Such a node starts to read in place of the home node
-/// after three intervals ([`TAKEOVER_INTERVALS`]) of at most one day each. This time must be
-/// longer.
+/// Another node may still have that section, and needs time to take over the reading. That node
+/// waits up to three days: [`TAKEOVER_INTERVALS`] intervals of at most one day each. So this
+/// constant must be longer than three days.
 const ABANDONED_TIME: Duration = Duration::from_secs(4 * 86_400);
 
 /// Why this node cannot read the groups of the directory.
@@ -221,9 +221,10 @@ struct GroupsUpdate {
 /// Computes the groups to store after the directory has been read. `before` holds the groups that
 /// are stored now.
 ///
-/// The members from a domain stay as in `before` in two cases:
-/// - The domain's directory could not be read.
-/// - The directory suddenly returns no members at all for the domain, which is probably a mistake.
+/// The directory is read separately for each XMPP domain. A domain's accounts keep their stored
+/// memberships in two cases:
+/// - The read for that domain has failed.
+/// - The read suddenly finds no members at all in that domain, which is probably a mistake.
 fn plan_update(before: &GroupDefinitions, reading: DirectoryReading) -> GroupsUpdate {
     let DirectoryReading { groups: mut after, oversized, mut omissions, domains, failures, .. } =
         reading;

@@ -48,11 +48,12 @@ const SEARCH_PAUSE_FACTOR: u32 = 50;
 /// Minimum pause between two account searches: see [`SEARCH_PAUSE_FACTOR`].
 const SEARCH_PAUSE_MIN: Duration = Duration::from_millis(100);
 
-/// How long the server omits the version from roster pushes after a change of the groups. This is
-/// an unmeasured default, chosen to be enough for announcing a change of a large group.
+/// How long roster pushes carry no roster version after a change of the groups. This is an
+/// unmeasured default, chosen to be enough for announcing a change of a large group.
 ///
-/// A client may not know the change yet. A version would wrongly tell the client that its roster is
-/// up to date.
+/// The roster version includes the group change at once, but clients are told of the change one
+/// after another. If an unrelated push carried that version, a client could wrongly consider its
+/// roster up to date.
 const SETTLE_TIME: Duration = Duration::from_secs(60);
 
 /// Where groups and their members are defined.
@@ -339,16 +340,18 @@ impl SharedGroups {
     /// A counter that increases when the configuration or a command changes a group.
     /// [`Self::snapshot`] recomputes the groups when the counter has changed.
     ///
-    /// Changes of LDAP groups are not counted, because loading those groups can be too slow for
-    /// `snapshot`. [`Self::snapshot_with_accounts`] checks for them separately.
+    /// The counter ignores LDAP groups. Otherwise a change of these groups would make `snapshot`
+    /// reload them, which can be slow. [`Self::snapshot_with_accounts`] reloads them instead.
     fn version(&self) -> u64 {
         let configured = self.configured_changes.load(Ordering::Acquire);
         self.command_groups.changes().wrapping_add(configured)
     }
 
-    /// Checks whether the LDAP groups must be reloaded from the store. If so, returns the current
-    /// write counters of their rows. After reloading, the caller passes these counters to
-    /// [`RowsInUse::set_read`].
+    /// Checks whether the LDAP groups must be reloaded from the store. If so, returns how many
+    /// writes to their rows the store has counted so far.
+    ///
+    /// After reloading, the caller passes the result to [`RowsInUse::set_read`]. Then only later
+    /// writes cause another reload.
     fn new_directory_rows(&self) -> Option<DirectoryWriteCounts> {
         let mut rows = self.directory_rows.lock().unwrap_or_else(PoisonError::into_inner);
         let counts = DirectoryWriteCounts::of(&self.durable);

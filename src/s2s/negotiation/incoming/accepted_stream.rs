@@ -28,9 +28,9 @@ pub(super) struct AcceptedS2sStream {
     pub(super) pairs: Vec<(DomainPair, DialbackState)>,
     pub(super) failures: u32,
     pub(super) is_challenged: bool,
-    /// The peer's pending request for a bidirectional stream (XEP-0288), if any. The value is the
-    /// size in bytes of the largest stanza that the peer accepts. [`Self::enable_bidi`] takes the
-    /// value and passes it on in an action.
+    /// Size in bytes of the largest stanza that the peer accepts. `Some` only while the peer's
+    /// request for a bidirectional stream (XEP-0288) is pending. [`Self::enable_bidi`] grants the
+    /// request and resets this field.
     pub(super) accepted_bytes_max: Option<usize>,
     /// Number of stanzas received since the peer enabled stream management (XEP-0198), or `None` if
     /// it is not enabled.
@@ -209,11 +209,11 @@ impl AcceptedS2sStream {
         Ok(())
     }
 
-    /// Grants the peer's request for a bidirectional stream (XEP-0288), if one is pending. Adds the
-    /// action `Bidirectional` to `out`. The domains in `pair` must already be authenticated.
+    /// Grants the peer's request for a bidirectional stream (XEP-0288), by adding the action
+    /// `Bidirectional` to `out`. The domains in `pair` must already be authenticated.
     ///
-    /// The stream may then carry our stanzas for `pair`, and for no other pair of domains. So
-    /// further calls have no effect.
+    /// Does nothing if no request is pending. A request is granted only once, so the stream carries
+    /// our stanzas for only one pair of domains.
     pub(super) fn enable_bidi(&mut self, pair: DomainPair, out: &mut Vec<IncomingS2sAction>) {
         if let Some(bytes_max) = self.accepted_bytes_max.take() {
             out.push(IncomingS2sAction::Bidirectional(pair, bytes_max));
