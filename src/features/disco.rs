@@ -123,13 +123,14 @@ fn form_type(form: &Element) -> Option<&Element> {
     form.elements().next()
 }
 
-/// Adds the features of components to the disco#info answer `info` (XEP-0355 §7.2).
+/// Adds to the disco#info answer `info` the features that components provide for delegated
+/// namespaces (XEP-0355 §7.2).
 ///
-/// A component that handles a delegated namespace has features for the server and for accounts.
-/// `prefix` selects which are added: `h` for the server (host), or `a` for accounts.
+/// Pass `'h'` as `prefix` if `info` describes the server (host), and `'a'` if it describes an
+/// account.
 ///
-/// The server's capabilities hash omits these features, so that it does not depend on which
-/// components are connected.
+/// The server's capabilities hash is computed without calling this function, so that the hash does
+/// not depend on which components are connected.
 fn with_delegated_features(cx: &IqContext<'_>, info: Element, prefix: char) -> Element {
     let mut lines: BTreeSet<String> = BTreeSet::new();
     cx.modules.cluster.tables().components.for_each(|entry| {

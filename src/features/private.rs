@@ -136,9 +136,9 @@ impl PrivateXmlStorage {
     }
 }
 
-/// Answers a request to read private XML. `elements` are the children of the request, and there
-/// must be exactly one. The answer contains the stored element with the same name and namespace, or
-/// an empty element if none is stored.
+/// Answers a request to read private XML. `elements` are the children of the request's `<query/>`,
+/// and there must be exactly one. The answer contains the stored element with the same name and
+/// namespace as that child, or an empty element if none is stored.
 fn get(cx: &IqContext<'_>, account: &BareJid, elements: &[Raw]) -> IqResult {
     let [element] = elements else { return Err(StanzaCondition::BadRequest.into()) };
     let key = key_of(account.as_str(), &element_key(element)?);

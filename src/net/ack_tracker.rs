@@ -81,9 +81,9 @@ const UNREAD_FACTOR: usize = 16;
 /// Says which of the two time limits for answering `<r/>` the peer has missed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AckTimeout {
-    /// The peer has acknowledged nothing new within [`ACK_OVERDUE_AFTER`]. The request stays
-    /// pending until the peer acknowledges a stanza. Meanwhile, `Overdue` is reported again only
-    /// if:
+    /// The peer has acknowledged nothing new within [`ACK_OVERDUE_AFTER`] of this server's `<r/>`.
+    /// The tracker keeps waiting until the peer acknowledges a stanza. Meanwhile, `Overdue` is
+    /// reported again only if:
     /// - more stanzas have been written since the last report, or
     /// - the peer has sent an answer that only repeats its previous count.
     Overdue,
@@ -125,9 +125,9 @@ struct PendingAckRequest {
     reported_at: Option<Instant>,
     /// Whether a stanza was written after `reported_at`.
     has_newer_stanzas: bool,
-    /// Whether the peer has answered the latest `<r/>` without acknowledging anything new. (Any
-    /// other answer ends the request.) This server then sends another `<r/>`, and neither of the
-    /// two waits restarts.
+    /// Whether the peer has answered the latest `<r/>`, but has acknowledged nothing new. If so,
+    /// this server sends another `<r/>`. The time limits for the answer still count from the first
+    /// `<r/>`.
     is_answered: bool,
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, Sleep, sleep_until};
 
-/// Threshold for a busy connection: its answers arrive at most this far apart. This is an
+/// Longest interval between two answers for which a connection still counts as busy. This is an
 /// unmeasured default.
 ///
 /// A busy connection reuses its running Tokio timer (`AnswerTimer::sleep`), because setting or

@@ -177,8 +177,8 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
     /// not written completely.
     ///
     /// Closes the sending direction of TLS and TCP first. Then reads until the peer has closed its
-    /// side, or until `CLOSE_TIME_MAX` is over. Otherwise unread bytes might make the kernel reset
-    /// the connection, and the peer might lose the end of the stream.
+    /// side, for at most `CLOSE_TIME_MAX`. If bytes were left unread, the kernel might reset the
+    /// connection, and the peer might lose the end of the stream.
     pub async fn shutdown(mut self) -> Vec<OutboxItem<T>> {
         let closed = poll_fn(|cx| self.poll_close(cx));
         // a timeout or an error means that the peer has gone already
@@ -414,8 +414,10 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
         Poll::Ready(Ok(()))
     }
 
-    /// Runs the write timeout: starts its timer if necessary, and is ready with an error when the
-    /// timer fires. To be called whenever a write is blocked because the peer accepts no data.
+    /// Polls the write timeout, and starts its timer if none is running. Returns `Ready(Err)` once
+    /// the timeout has expired.
+    ///
+    /// Call this whenever a write is blocked because the peer accepts no data.
     fn poll_write_timeout(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let timer = self.write_timer.get_or_insert_with(|| Box::pin(sleep(self.write_timeout)));
         ready!(timer.as_mut().poll(cx));

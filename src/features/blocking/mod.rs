@@ -274,12 +274,13 @@ fn pushes(modules: &Modules, account: &BareJid, change: &Element) -> Vec<Effect>
     interested.filter_map(push).collect()
 }
 
-/// Returns the addresses that a change of the block list blocks or unblocks, each with the contact
-/// that it belongs to. An address is the contact's bare JID, or a full JID if only some of the
-/// contact's resources are affected.
+/// Returns the contacts that a change of the block list blocks or unblocks, each with the affected
+/// address. That address is the contact's bare JID, or a full JID if the change affects only single
+/// resources.
 ///
-/// `more` is the block list with the addresses in `changed`, and `less` is the list without them.
-/// So `more` is the new list when blocking, and the old list when unblocking.
+/// `changed` has the addresses that were added or removed. `more` is the whole block list including
+/// those addresses, and `less` is the list without them. So `more` is the new list when blocking,
+/// and the old list when unblocking.
 fn newly_covered(
     modules: &Modules,
     account: &BareJid,

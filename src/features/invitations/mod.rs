@@ -44,8 +44,10 @@ use crate::xmpp::jid::{BareJid, Domain};
 /// First part of an invitation's key in the settings table; the invitation's id follows.
 const NAME: &str = "invitations";
 
-/// Number of invitations in the cluster at which users cannot create more. Operators can go on to
-/// twice as many. All invitations are cached in memory; 10,000 take about 3 MB (not measured).
+/// Limit for the number of invitations in the cluster. Once it is reached, users cannot create
+/// more. For operators, the limit is twice as high.
+///
+/// All invitations are cached in memory; 10,000 take about 3 MB (not measured).
 const INVITATIONS_MAX: usize = 10_000;
 
 /// Maximum lifetime of an invitation.
@@ -279,8 +281,9 @@ impl Invites {
     }
 
     /// Returns the rules for the names and passwords of new accounts, or `None` if registration is
-    /// impossible even with an invitation. `invitations` says whether registration accepts
-    /// invitations, and comes from [`Self::registration_mode`].
+    /// impossible even with an invitation.
+    ///
+    /// Pass the result of [`Self::registration_mode`] as `invitations`.
     pub fn rules(&self, invitations: InvitationRequirement) -> Option<RegistrationRules> {
         let is_possible = self.policy.is_open || invitations != InvitationRequirement::Off;
         is_possible.then(|| self.policy.rules.clone())

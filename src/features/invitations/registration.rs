@@ -43,8 +43,8 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
 /// maintenance task then tries to complete it. A registration stays unfinished if its node was
 /// killed, or could not reach the home node of the new account.
 ///
-/// The same time limits the automatic approval of subscription requests. For this long after using
-/// an invitation, the invited user may repeat the request. Later, the inviter has to approve it.
+/// The constant also limits the automatic approval of subscription requests. After an invitation is
+/// used, the invited user's requests to the inviter are approved automatically for this long.
 const ABANDONED_SECONDS: u64 = 60;
 
 /// Maximum number of expired rows (invitations, their uses, or registrations) that are removed in
@@ -436,13 +436,14 @@ impl Invites {
 
     /// Decides whether to approve a subscription request automatically (XEP-0379 §3.5).
     ///
-    /// `contact` has sent the request to `account`, and has included `token`. The token must belong
-    /// to an invitation from `account` that has `adds_contact` set. A further condition depends on
-    /// the invitation's purpose:
-    /// - `Contact`: the invitation is unused, and this call uses it up. Or `contact` has used it
-    ///   within the last `ABANDONED_SECONDS`.
-    /// - `Account`: `contact` was registered with the invitation within the last
-    ///   `ABANDONED_SECONDS`, or that registration is still unfinished.
+    /// `contact` is the sender of the request, and `account` is the recipient. The request's
+    /// `token` must belong to an invitation that the recipient has created with `adds_contact` set.
+    /// In addition, one of these conditions must hold:
+    /// - The invitation is only for becoming a contact, and is still unused.
+    /// - The sender has used the invitation within the last `ABANDONED_SECONDS`.
+    /// - The sender is registering with the invitation, and the registration is unfinished.
+    ///
+    /// In the first case, this call marks the invitation as used.
     pub async fn approves_subscription(
         &self,
         token: &str,
@@ -580,15 +581,15 @@ impl Invites {
         BareJid::parse(account).is_ok_and(|account| self.accounts.exists(&account).unwrap_or(true))
     }
 
-    /// Whether an unfinished registration (`used`) appears to have created its account, whose
-    /// password has changed since.
+    /// Whether the user has already changed the password of the account that the unfinished
+    /// registration `used` has created.
     ///
     /// A registration can be interrupted after it has created the account, and the user can then
     /// change the password. Without this check, the resumed registration would find other
     /// credentials and fail with "username taken".
     ///
-    /// The account is assumed to be this user's only if it was created after the registration
-    /// began.
+    /// Returns `false` if the account is older than the registration, because the account then
+    /// belongs to another user.
     fn has_new_password(&self, used: &InvitationUse) -> Result<bool, StoreError> {
         let (Some(credentials), Ok(account)) = (&used.credentials, BareJid::parse(&used.used_by))
         else {

@@ -76,8 +76,8 @@ pub(super) struct StoredUse {
 
 /// Result of an attempt to use an invitation.
 pub(super) enum InvitationClaim {
-    /// The invited account uses the invitation for the first time. Contains the use, which has just
-    /// been stored.
+    /// The attempt has succeeded, and does not repeat an earlier request. Contains the record of
+    /// the use, which has just been stored.
     New(StoredUse),
     /// The same account has used the invitation before, so the client is repeating its request.
     /// Contains the earlier use.

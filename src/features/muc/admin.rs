@@ -266,8 +266,9 @@ impl RoomHandler<'_> {
         }
     }
 
-    /// Lists the occupants with the role, or the accounts with the affiliation, that one `<item/>`
-    /// of an admin query asks for. Fails if the sender may not see them.
+    /// Lists the occupants that have a given role, or the accounts that have a given affiliation.
+    /// `item` is the `<item/>` of an admin query, and names the role or the affiliation. Fails if
+    /// the sender may not see the list.
     fn list_items(&self, item: &Element) -> Result<Vec<Element>, StanzaError> {
         let own = self.state.affiliation(&self.account());
         let requester = self.state.occupant_by_jid(&self.from);

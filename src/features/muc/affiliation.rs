@@ -69,10 +69,10 @@ impl Role {
 }
 
 /// Whether a moderator may kick an occupant, or revoke the occupant's voice or moderator role
-/// (§8.2, §8.4, §9.7). `actor` is the moderator's affiliation, and `other` is the target's.
+/// (§8.2, §8.4, §9.7). `actor` is the moderator's affiliation, and `other` is the occupant's.
 ///
-/// If the target is an admin or owner, `actor` must be `Owner`. Otherwise `actor` must be at least
-/// as high as `other`.
+/// If the occupant is an admin or owner, the moderator must be an owner. Otherwise the moderator's
+/// affiliation must be at least as high as the occupant's.
 pub fn may_demote(actor: Affiliation, other: Affiliation) -> bool {
     match other {
         Affiliation::Admin | Affiliation::Owner => actor == Affiliation::Owner,

@@ -44,7 +44,7 @@ pub fn service_info() -> Element {
 }
 
 /// Builds the disco#items answer of the service, which lists the address and the name of each room.
-/// An empty name is left out.
+/// A room with an empty name is listed without the `name` attribute.
 pub fn room_items(rooms: impl IntoIterator<Item = (BareJid, Box<str>)>) -> Element {
     rooms.into_iter().fold(Element::new("query", DISCO_ITEMS), |query, (jid, name)| {
         let item = Element::new("item", DISCO_ITEMS).attr("jid", jid.as_str());

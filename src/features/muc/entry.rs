@@ -35,9 +35,8 @@ const ID_DIGITS: usize = 32;
 /// [`RoomHandler::send_presence`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SelfPresence {
-    /// One of the occupant's sessions is entering the room. `send_presence` sends the occupant's
-    /// own presence only to the other sessions. The entering session gets that presence in
-    /// [`RoomOutput::Welcome`].
+    /// All of the occupant's sessions except the one that is entering the room. The entering
+    /// session gets the presence in [`RoomOutput::Welcome`] instead.
     InWelcome,
     /// `send_presence` sends the occupant's own presence to all of the occupant's sessions. Used
     /// when no session is entering the room.

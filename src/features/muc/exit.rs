@@ -80,8 +80,10 @@ impl RoomHandler<'_> {
     /// Handles a presence probe, by which a cluster node asks whether one of its sessions is still
     /// in the room.
     ///
-    /// If the session is in the room, the room records the session's current node and number, and
-    /// sends no answer. Otherwise the room tells the session that it is not an occupant.
+    /// If the session is in the room, the room sends no answer. It only records where the session
+    /// is now, because the client may have resumed its stream on another node.
+    ///
+    /// If the session is not in the room, the room tells the client so.
     pub(super) fn handle_probe(&mut self) {
         // senders without a session in this cluster get no answer: it would reveal who is in the
         // room

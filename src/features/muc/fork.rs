@@ -16,24 +16,27 @@ use crate::features::muc::sizes::{ENTRY_BYTES, affiliation_bytes};
 use crate::features::muc::step::RoomChange;
 use crate::xmpp::jid::BareJid;
 
-/// Maximum total size of the affiliations in a fork, in bytes. A fork grows with each affiliation
-/// that changes, because it saves the former value. The limit is enough even if a room has as many
-/// affiliations as allowed, and nearly all change.
+/// Maximum total size of the affiliations in a fork, in bytes. A fork saves the former value of
+/// each affiliation that changes. The limit is enough even if a room has as many affiliations as
+/// allowed, and nearly all change.
 ///
 /// A fork that exceeds the limit discards all its saved values: affiliations, settings and subject.
 /// The merge then uses the fork from the other side of the split.
 ///
-/// If both forks have exceeded the limit, the merging node's values win in a temporary room. A
-/// persistent room also gets the other side's changes, from the room's row on disk.
+/// If both forks have exceeded the limit, the node that performs the merge keeps its own values.
+/// For a persistent room, the other side's changes are merged in later, from the room's row on
+/// disk.
 const AFFILIATION_BYTES_MAX: usize = MERGED_ROW_BYTES_MAX;
 
-/// A byte that precedes an encoded [`Fork`] to mark it as incomplete. An incomplete fork has
+/// A byte that precedes an encoded [`Fork`] to mark the fork as incomplete. An incomplete fork has
 /// discarded the room's former state, because too many affiliations have changed
-/// (`AFFILIATION_BYTES_MAX`). Older versions of the server fail to decode it. That is harmless,
-/// because an incomplete fork has nothing to merge.
+/// (`AFFILIATION_BYTES_MAX`).
 ///
-/// A complete fork cannot start with this byte. It starts with the length of a node name, which is
-/// at most 63.
+/// Older versions of the server cannot decode an incomplete fork. That is harmless, because an
+/// incomplete fork is of no use for a merge.
+///
+/// A complete fork never starts with this byte: its first byte is the length of a node name, at
+/// most 63.
 const INCOMPLETE: u8 = 0xFF;
 
 /// The state that a room had at the moment when a node with a copy of the room was lost. Add new

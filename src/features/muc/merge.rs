@@ -70,8 +70,9 @@ pub(super) fn merge_changes(
 /// written. `merged` is that result. `ours` and `theirs` are the rows of the two sides of the
 /// network split.
 ///
-/// A write stores only the fields that differ from the previous row. So the fake row differs from
-/// `merged` in every field in which `ours` or `theirs` does.
+/// A write stores only the fields that differ from the previous row, but either side's row may be
+/// on disk. So a field must be written if `ours` or `theirs` differs from `merged` in that field.
+/// The fake row differs from `merged` in all those fields.
 pub(super) fn row_to_overwrite(
     merged: &StoredRoom,
     ours: &StoredRoom,
@@ -138,8 +139,10 @@ pub fn merge_row(
     rewrite_if_different(state, step, row)
 }
 
-/// Turns a temporary room into the persistent room that is stored in `row`. While a temporary room
-/// is in use, an import or another node can create a persistent room at the same address.
+/// Turns a temporary room into the persistent room that is stored in `row`.
+///
+/// This is needed if an import or another node has stored a persistent room at the address of a
+/// running temporary room.
 pub fn become_stored_room(state: &mut RoomState, row: &StoredRoom, dedup_id: DedupId) -> RoomStep {
     let was_persistent = state.stored.settings.is_persistent;
     let mut step = RoomStep { dedup_id, ..RoomStep::default() };

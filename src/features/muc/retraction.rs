@@ -166,9 +166,10 @@ impl RoomHandler<'_> {
     /// Replaces the history message that has this id with its tombstone. Returns `false` if the
     /// history has no such message.
     ///
-    /// The node with the room's backup copy must apply the same changes, and may run an older
-    /// version of the server. Those versions can only remove the oldest messages and append new
-    /// ones. So each message is removed and appended again, the retracted one as a tombstone.
+    /// The node with the room's backup copy must apply the same changes, but may run an older
+    /// version of the server. An older version cannot replace a message in the history: it can only
+    /// remove at the start and append at the end. So this function removes all messages of the
+    /// history and appends them again, the retracted one as a tombstone.
     fn retract_from_history(&mut self, id: &str, retracted: &Element) -> bool {
         let room = self.state.jid.clone();
         let is_requested = |past: &HistoryMessage| has_stanza_id(&past.message, &room, id);

@@ -65,8 +65,8 @@ pub(super) fn row_bytes(room: &StoredRoom) -> usize {
 /// [`MERGED_ROW_BYTES_MAX`]. A room can grow too large when its copies are merged after a network
 /// split.
 ///
-/// Members are removed first, then outcasts, then admins, and owners last. So many bans during the
-/// split cannot displace owners and admins.
+/// Members are removed first, then outcasts, then admins, and owners last. Bans therefore never
+/// displace owners and admins, however many were added during the split.
 ///
 /// Within one affiliation, the order of the JIDs decides. All nodes therefore remove the same
 /// entries, and repeating a merge changes nothing.

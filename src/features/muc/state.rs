@@ -311,7 +311,7 @@ impl RoomState {
     }
 
     /// Discards the state that `begin_fork` saved for a merge with another node's copy of the room.
-    /// Called when the other node no longer has a copy to merge, or will never return.
+    /// Called when the other node no longer has a copy to merge, or has left the cluster for good.
     pub fn end_fork(&mut self) {
         self.fork = None;
     }

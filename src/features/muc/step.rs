@@ -93,11 +93,12 @@ pub enum RoomOutput {
     },
     /// A message that is to be archived and sent to all occupants.
     ArchivedMessage(ArchivedRoomMessage),
-    /// The presence that announces the closing of the room. Each occupant receives unavailable
-    /// presence from its own occupant address.
+    /// The presence that tells the occupants that the room is closed ("destroyed" in XEP-0045).
+    /// Each occupant receives unavailable presence from its own occupant address.
     ///
-    /// A backup node with an older version of the server cannot decode this variant, and loses its
-    /// copy of the room. That is harmless, because the room has ended.
+    /// An older version of the server cannot decode this variant. A backup node with that version
+    /// cannot apply the step, and therefore loses its copy of the room. That is harmless, because
+    /// the room is closed anyway.
     Closed {
         /// The occupants of the closed room.
         occupants: Vec<RemovedOccupant>,
@@ -147,11 +148,12 @@ pub struct RoomStep {
     /// What happens to the room's row in the table of rooms.
     #[serde(skip)]
     pub row_action: RoomRowAction,
-    /// A made-up previous content of the room's database row. `Some` only if this step merges two
-    /// copies of the room.
+    /// The value to compare the room with when its database row is written after a merge. `Some`
+    /// only if this step merges two copies of the room.
     ///
-    /// A write stores only the fields that differ from the row's previous content. The made-up
-    /// content forces a write of every field in which either copy differs from the merged room.
+    /// A write stores only the fields in which the room differs from this value. Either copy may be
+    /// on disk, so the value combines the outdated fields of both copies. All those fields are then
+    /// written.
     #[serde(skip)]
     pub row_before: Option<StoredRoom>,
     /// The owner's choice in a configuration form to turn the archive on (`true`) or off (`false`).
@@ -177,9 +179,11 @@ pub struct RoomStep {
     /// [`announce_vcard`](crate::features::muc::vcard::announce_vcard).
     #[serde(skip)]
     pub vcard_change: Option<Bytes>,
-    /// The record of the room's closing, if the owner closes (destroys) the room in this step. The
-    /// record replaces a persistent room on disk. Later attempts to enter get the error `gone`,
-    /// with the recorded reason and successor room.
+    /// The record that the room was closed (destroyed). `Some` only if this step closes a
+    /// persistent room.
+    ///
+    /// The record is stored in the room's database row, in place of the room's data. Later attempts
+    /// to enter the room get the error `gone`, with the recorded reason and successor room.
     #[serde(skip)]
     pub closed: Option<ClosedRoom>,
 }

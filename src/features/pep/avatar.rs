@@ -30,8 +30,8 @@ use crate::xmpp::kind::{Kind, PresenceType};
 use crate::xmpp::namespaces::{AVATAR_DATA, AVATAR_METADATA, CLIENT, VCARD, VCARD_UPDATE};
 use crate::xmpp::stanza::Stanza;
 
-/// Maximum number of entries in the cache of avatar hashes. Each account and each hash counts as
-/// one entry. A full cache takes about 20 MB (not measured).
+/// Limit for the size of the cache of avatar hashes. A cached account counts as two if it has an
+/// avatar hash, and as one if it has none. A full cache takes about 20 MB (not measured).
 const CACHED_ACCOUNTS_MAX: usize = 100_000;
 
 /// The extension that tells clients that the server converts avatars. The conversion itself is done

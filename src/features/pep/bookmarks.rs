@@ -119,8 +119,10 @@ pub fn old_notification(store: &PepStore<'_>) -> Result<Effect, StoreError> {
 }
 
 /// Converts the XEP-0048 list in the PEP node `storage:bookmarks` into XEP-0402 items, and deletes
-/// that PEP node. Does nothing if the PEP node is not stored. An import, for example, can create
-/// it.
+/// that PEP node.
+///
+/// Normally the database has no PEP node of that name, and this function does nothing. The PEP node
+/// can exist after an import, for example.
 ///
 /// Must be called on the account's home node in the cluster, before any change to the bookmarks.
 ///

@@ -337,9 +337,11 @@ fn surplus_items(items: &[PepItemMetadata], node: &str, id: &str, items_max: usi
     others.skip(items_max.saturating_sub(1)).map(|item| item.id.clone()).collect()
 }
 
-/// Returns the total size in bytes of the account's `items` that remain after a publication,
-/// without the new item. In the PEP node `node`, the publication replaces the item `id` and deletes
-/// the items listed in `removed`.
+/// Returns the total size in bytes of the account's existing `items` that a publication leaves in
+/// place. The new item is not counted.
+///
+/// The publication goes to the PEP node `node`. There it replaces the item `id`, and deletes the
+/// items listed in `removed`.
 fn remaining_bytes(items: &[PepItemMetadata], node: &str, id: &str, removed: &[String]) -> usize {
     let is_removed = |item: &&PepItemMetadata| {
         item.node == node && (item.id == id || removed.contains(&item.id))

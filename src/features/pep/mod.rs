@@ -262,11 +262,13 @@ impl PresenceHooks for Pep {
         self.notifier.require_remote_probe(account);
     }
 
-    /// Forgets, for all accounts, which clients on other servers want PEP events. An account's next
-    /// event triggers presence probes, which find these clients again.
+    /// Forgets, for all accounts, which clients on other servers want PEP events.
     ///
-    /// Only an account's home node tracks these clients. So the records may be outdated after a
-    /// change of home nodes.
+    /// Only an account's home node keeps a list of these clients. While another cluster node is the
+    /// home node, this cluster node's list becomes outdated.
+    ///
+    /// When an account next publishes an item, its home node finds the clients again with presence
+    /// probes.
     fn home_nodes_changed(&self) {
         self.notifier.remote_clients.clear();
     }

@@ -226,9 +226,9 @@ impl PepNotifier {
 /// Returns the accounts to notify of a PEP event of `account`. These are `account` itself, and its
 /// presence subscribers who may read the PEP node according to `access`.
 ///
-/// Shared roster groups can add thousands of contacts. With `is_selected`, the caller picks those
-/// that it needs, for example the ones connected to this cluster node. Contacts in the account's
-/// own roster are not filtered by it.
+/// `is_selected` filters only the contacts from shared roster groups, because there can be
+/// thousands. For example, the caller can select only the contacts that are connected to this
+/// cluster node. If `access` is `Roster`, the filter is not used.
 pub(super) fn notified_accounts(
     modules: &Modules,
     account: &BareJid,

@@ -88,12 +88,12 @@ fn subscription(node: &str, jid: &Jid) -> Element {
     element.attr("subscription", "subscribed")
 }
 
-/// Builds the answer to a request for items (§6.5.3). `items` are the items that the request names,
-/// or all items of the node if it names none. `page` selects a range of them.
+/// Builds the answer to a request for items (§6.5.3). `items` are the requested items: by default,
+/// all items of the PEP node. `page` selects a range of them.
 ///
 /// The answer contains at most `items_max` items and `ANSWER_BYTES_MAX` bytes. A range that does
-/// not fit is cut at its end, or at its start if the client pages backwards (`page.before`). An
-/// answer that omits any of `items` includes their total number.
+/// not fit is cut at its end, or at its start if the client pages backwards (`page.before`). If the
+/// answer has only a part of `items`, it also states the total, `items.len()`.
 ///
 /// # Errors
 ///

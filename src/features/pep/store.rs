@@ -28,8 +28,8 @@ pub const BATCH_MAX: usize = 32;
 /// A published item.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PepItem {
-    /// Time of publication in microseconds since 1970; later than that of the items that were
-    /// published in the same PEP node before.
+    /// Time of publication in microseconds since 1970. Within a PEP node, the time strictly
+    /// increases from one item to the next.
     pub time: u64,
     /// Payload of the item, unchanged.
     pub payload: Bytes,

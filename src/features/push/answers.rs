@@ -20,9 +20,11 @@ use crate::xmpp::stanza::Stanza;
 /// service will give the same answer to a later notification.
 const PENDING_ANSWERS_MAX: usize = 100_000;
 
-/// Age at which this node forgets an unanswered notification, but only if [`PENDING_ANSWERS_MAX`]
-/// is reached. An answer to a forgotten notification is ignored. This is an unmeasured default,
-/// longer than it takes to connect to another server.
+/// Minimum time for which this node waits for the answer to a notification. This is an unmeasured
+/// default, longer than it takes to connect to another server.
+///
+/// When [`PENDING_ANSWERS_MAX`] notifications are unanswered, this node forgets those that have
+/// waited longer. An answer to a forgotten notification is ignored.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(120);
 
 /// Prefix of the ids of notifications to push services.

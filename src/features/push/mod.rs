@@ -51,11 +51,12 @@ const NODE_BYTES_MAX: usize = 1_023;
 /// contains only the secrets that the service requires.
 const OPTIONS_BYTES_MAX: usize = 4 << 10;
 
-/// Age below which a stored registration is not written again when the client repeats it unchanged.
-/// This saves writes, because clients register whenever they connect.
+/// Time for which a stored registration counts as fresh. If a client repeats a fresh registration
+/// unchanged, the server skips the write. This saves many writes, because clients register whenever
+/// they connect.
 ///
-/// The stored time of registration can therefore be out of date. That is harmless: the time is only
-/// used to find an account's oldest registration.
+/// The stored time of registration can therefore be out of date. That is harmless: it is only used
+/// to find an account's oldest registration.
 const FRESH_TIME_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Manages push registrations and sends notifications.

@@ -128,7 +128,8 @@ impl PushNotifier {
     /// Resets a client's rate limiter, so that the next message causes a notification at once.
     /// `client` is the resource part of the client's JID.
     ///
-    /// Called when the client is active, and when it has just lost its connection.
+    /// Called when the client fetches its offline messages, resumes its session, or loses its
+    /// connection.
     pub(super) fn reset_push_state(&self, modules: &Modules, account: &BareJid, client: &str) {
         if !self.rate_limiters.contains_key(account) {
             return;

@@ -25,8 +25,8 @@ pub struct DiskSpace {
 /// stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileOrigin {
-    /// A file that a client uploads to this node. It must leave all of the reserved space free. A
-    /// refusal loses no data, because the client still has the file.
+    /// A file that a client uploads to this node. The file is refused if it would use any of the
+    /// reserved space. A refusal loses no data, because the client still has the file.
     Upload,
     /// This node's copy of a file that another node has already received. Users expect to download
     /// that file, so a refusal is worse than for a new upload. The copy may therefore use up to

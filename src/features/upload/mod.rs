@@ -64,11 +64,11 @@ const PROFILE_BYTES_MAX: u64 = 16 << 20;
 /// How often expired files are removed.
 const TIDY_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Range of a slot's age, in seconds, in which the server checks whether the slot was used. If no
-/// node has the slot's file, the slot stops counting against the account's quota.
+/// Period in which the server checks whether a slot was used, in seconds after the slot was
+/// granted. If no node has the slot's file, the slot stops counting against the account's quota.
 ///
-/// The range begins an hour after the deadline for starting the upload, so that even the slowest
-/// upload has ended. It spans half an hour, so that [`Uploads::remove_expired_files`] can try again
+/// The period begins an hour after the deadline for starting the upload, so that even the slowest
+/// upload has ended. It lasts half an hour, so that [`Uploads::remove_expired_files`] can try again
 /// if a node did not answer.
 const UNUSED_AFTER: Range<u64> =
     UPLOAD_START_SECONDS_MAX + 3_600..UPLOAD_START_SECONDS_MAX + 3_600 + 1_800;

@@ -135,8 +135,8 @@ impl Uploads {
     /// none answers, the call still succeeds, so that uploads work on an isolated node.
     ///
     /// Fails with `PutError::Used` if an asked node already has a file for the slot. This detects a
-    /// client that uploads to two nodes with one slot. Both nodes ask the others in the same order,
-    /// so their requests meet.
+    /// client that uses one slot to upload to two nodes. All nodes ask in the same order, so one of
+    /// the two reaches a node that already has the other upload.
     pub(super) async fn store_remote_copy(&self, slot: &UploadSlot) -> Result<(), PutError> {
         let timeout = ANSWER_TIME_MAX + Duration::from_secs(slot.size / FETCH_BYTES_PER_SECOND_MIN);
         let (others, request) = (self.copy_nodes(slot.file), (slot.file, slot.size));

@@ -63,15 +63,14 @@ fn failed(error: JoinError) -> ChangeError {
     ChangeError::Store(error.to_string())
 }
 
-/// Finds where to cut an archive so that only its newest `messages_max` messages remain. `first`
-/// and `last` are the ids of the archive's oldest and newest message.
+/// Returns the time of the oldest message to keep when an archive is cut to its newest
+/// `messages_max` messages. The time is in microseconds since 1970.
 ///
-/// Messages are normally numbered consecutively, so the caller computes the `number` of the oldest
-/// message to keep. A binary search finds that message. If the numbers are out of order, as after
-/// an import, the function counts back from the newest message instead.
+/// `first` and `last` are the ids of the archive's oldest and newest message. `number` is the
+/// expected sequence number of the oldest message to keep. A binary search finds that message.
 ///
-/// Returns the time of the oldest message to keep, in microseconds since 1970. Returns `None` if
-/// counting finds fewer than `messages_max` messages.
+/// Sequence numbers can be out of order, for example after an import. The function then counts back
+/// from the newest message instead, and returns `None` if there are too few messages.
 fn find_first_of_latest(
     messages: &impl ArchiveEntries,
     (first, last): (ArchiveId, ArchiveId),
@@ -241,16 +240,16 @@ impl ArchiveStore {
         }
     }
 
-    /// Deletes a removed account's messages from the log: all those with ids below `removed_at`,
-    /// the id for the time of the removal.
+    /// Deletes a removed account's messages from the log. `removed_at` is the time of the removal,
+    /// expressed as a message id. Only messages with lower ids are deleted.
     ///
     /// The account's tombstone hides the messages only for a limited time. After that, they would
-    /// reappear in backups. They could also pass for the messages of a new user with the same name
-    /// in an external service, such as LDAP.
+    /// reappear in backups. If accounts come from an external service such as LDAP, a new user with
+    /// the same name could also get the messages.
     ///
-    /// Returns `true` if nothing is left to do. Returns `false`, and deletes nothing, if this node
-    /// is not the account's home node. The caller must then try again later, because the home node
-    /// may be lost before it has deleted the messages.
+    /// Only the account's home node deletes, and returns `true` when it is done. Any other node
+    /// returns `false` and must try again later: it may become the home node before the messages
+    /// are deleted.
     async fn delete_removed_account(
         self: &Arc<Self>,
         name: &str,

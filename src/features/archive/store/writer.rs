@@ -51,8 +51,9 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How long a newly started node waits for an archive's latest messages from other nodes, before it
 /// writes to that archive.
 ///
-/// An archive numbers its messages, and queries count messages by these numbers. Without the wait,
-/// the node would reuse numbers, and the counts would be wrong.
+/// Each message in an archive has a sequence number. Without the wait, the node would reuse
+/// sequence numbers. Clients would then get wrong message counts, which are computed from those
+/// numbers.
 const COMPLETION_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// A map from an archive's owner (an account or a room) to the messages to write, oldest first.
@@ -129,10 +130,10 @@ impl ArchiveStore {
 
     /// Writes messages to the durable table. Different archives are written concurrently.
     ///
-    /// Call this only after all earlier batches are on disk. The log and the table are replicated
-    /// separately, so these messages could otherwise overtake an earlier one in the log. Another
-    /// node would then treat the earlier message as late, and move it to the end of the archive
-    /// (see `late_messages`).
+    /// Call this only after all earlier batches are on disk, because the log and the table are
+    /// replicated separately. Otherwise another node could receive a new message from the table
+    /// before an older message from the log. That node would move the older message to the end of
+    /// the archive (see `late_messages`).
     async fn write_all_rows(&self, owners: Vec<Vec<ArchiveWrite>>) {
         let mut tasks = JoinSet::new();
         for writes in owners {

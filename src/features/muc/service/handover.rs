@@ -65,11 +65,8 @@ const IN_PARTS: u8 = 2;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct HandedOverReplica {
     pub(super) snapshot: RoomSnapshot,
-    /// If the replica is a backup copy, the home node that it was copied from. `None` if the
-    /// replica is the original.
-    ///
-    /// An old home node's replica counts as the original until the new home node has confirmed the
-    /// hand-over.
+    /// For a backup copy, the home node that it was copied from. `None` if the replica is the room
+    /// itself, which includes a room whose hand-over is not yet confirmed.
     pub(super) copy_of: Option<NodeId>,
 }
 

@@ -34,11 +34,11 @@ use crate::util::supervision::{for_each_caught, spawn};
 use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::kind::PresenceType;
 
-/// Pause before this node repeats its search for occupants whose node is lost.
+/// Pause before this node checks again whether an occupant's node is lost. Unmeasured default.
 ///
-/// A node that has just joined is not visible yet, so it looks lost. If other nodes report a link
-/// with it, its occupants stay in the room and are checked again after this pause. This is an
-/// unmeasured default.
+/// A node that has just joined the cluster is not visible yet, so it looks lost. If other nodes
+/// report a link with the new node, the occupants on the new node stay in the room until the next
+/// check.
 const AWAITED_NODE_PAUSE: Duration = Duration::from_secs(1);
 
 /// How long to wait before asking a node for its replica again, if the node did not answer.
@@ -123,11 +123,13 @@ impl MucService {
         }
     }
 
-    /// Sends presence probes on behalf of this node's sessions to their rooms, if a room's home
-    /// node was lost. The arguments are the cluster members before and after the loss.
+    /// Sends presence probes to the rooms whose home node was lost, one for each occupant session
+    /// on this node. A probe checks that the session is still in the room. The arguments are the
+    /// cluster members before and after the loss.
     ///
-    /// If the room's backup node was lost too, the list of occupants is gone. The new home node
-    /// then answers the probe, and tells the client that it is no longer in the room.
+    /// Normally the new home node knows the session, and sends no answer. But if the room's backup
+    /// node was lost too, the list of occupants is gone. The new home node then tells the client
+    /// that it is no longer in the room.
     fn probe_new_home_nodes(&self, before: Arc<ClusterMembers>, now: Arc<ClusterMembers>) {
         let Some(service) = self.this.upgrade() else { return };
         tokio::task::spawn_blocking(move || {
@@ -167,11 +169,12 @@ impl MucService {
         }
     }
 
-    /// Does what a change of the cluster's members requires for one room.
+    /// Moves one room to its current home node, after nodes have joined or left the cluster.
     ///
-    /// - If this node is the room's home node, it takes over the room and merges other replicas
-    ///   into it. It also removes the sessions of lost nodes.
-    /// - Otherwise this node tells the home node, if necessary, that there is a replica here.
+    /// - If this node is now the home node, it takes over the room, unless it already runs the
+    ///   room. It also merges other replicas into the room, and removes the sessions of lost nodes.
+    /// - If another node is the home node, this node reports its own replica to that node, if
+    ///   necessary.
     ///
     /// `replica_node` names another node that has reported having a replica of the room, if any.
     async fn check_room(&self, name: &BareJid, replica_node: Option<NodeId>) {
@@ -228,8 +231,8 @@ impl MucService {
         self.replicate_room(name, None).await;
     }
 
-    /// Runs `check_room` after `pause`. That check takes over or merges the room, or tells the
-    /// room's home node about this node's replica.
+    /// Runs `check_room` after `pause`, to check whether the room must move to its home node or be
+    /// merged with another replica.
     ///
     /// `replica_node` names another node that may have a replica. If that node is lost during the
     /// pause, the check is skipped, because the loss starts a check of its own.
@@ -312,8 +315,8 @@ impl MucService {
     /// node's replica. A backup copy is left out if the node that it was copied from has answered,
     /// because that node knows the latest state.
     ///
-    /// Originals come before backup copies, and newer states before older ones. After a network
-    /// split, there can be several originals.
+    /// The result is sorted: first the room itself, then the backup copies, newest first. After a
+    /// network split, several replicas can be the room itself. These are also sorted newest first.
     async fn find_room_replicas(
         &self,
         name: &BareJid,
@@ -446,9 +449,12 @@ impl MucService {
         self.carry_out_step(name, step, DeliveryToken::default()).await;
     }
 
-    /// Returns the status of a node that was lost while it had a replica of the room. That node may
-    /// have kept running across a network split, so its return requires a merge. If several such
-    /// nodes were lost, only the first is tracked.
+    /// Tells whether a node with a replica of the room was lost, and whether that node has come
+    /// back.
+    ///
+    /// The lost node may have kept running on the other side of a network split. So if it comes
+    /// back, the two replicas must be merged. If several nodes with a replica were lost, the room
+    /// remembers only the first.
     fn separated_node(&self, name: &BareJid, members: &ClusterMembers) -> SeparatedNode {
         let lost: NodeName = {
             let replica = self.replicas.get(name.as_str());
@@ -468,8 +474,8 @@ impl MucService {
         }
     }
 
-    /// Stops waiting for a lost node to return with its replica of the room. Discards the state
-    /// that was saved for merging the two replicas (the "fork").
+    /// Stops waiting for a lost node to come back with its replica of the room. Discards the fork,
+    /// which is the earlier state of the room that was saved for the merge.
     fn end_fork(&self, name: &BareJid) {
         if let Some(RoomReplica::Home(home)) = self.replicas.get_mut(name.as_str()).as_deref_mut() {
             home.state.end_fork();

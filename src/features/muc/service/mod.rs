@@ -498,10 +498,11 @@ impl MucService {
     /// node is this node:
     ///
     /// - `total`: the rooms in memory, of any owner.
-    /// - `owned`: the rooms of `account`, including those that are only on disk.
+    /// - `owned`: the rooms that list `account` as an owner, including those that are only on disk.
     ///
-    /// `owned` leaves out rooms that only the account's domain owns. Otherwise one user could give
-    /// many rooms to a domain, and so use up the limit of all its accounts.
+    /// A room can also list a whole domain as an owner, but `owned` ignores those entries.
+    /// Otherwise one user could give many rooms to a domain, and no account in that domain could
+    /// create a room.
     fn count_rooms(&self, account: &BareJid) -> RoomCount {
         self.update_stored_room_counts();
         let (mut temporary, mut persistent) = (RoomCount::default(), RoomCount::default());

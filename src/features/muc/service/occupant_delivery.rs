@@ -346,11 +346,11 @@ impl MucService {
         self.modules.cluster.deliver_with_token(node, header.pack(&body.into()), envelope_token);
     }
 
-    /// Handles an envelope that came back undelivered from the node `by`.
+    /// Resends or drops an envelope that could not be delivered to the node `by`.
     ///
-    /// Resends the envelope if that node is a cluster member again. Otherwise drops the envelope,
-    /// so the recipients miss its stanzas. Also drops the envelope if it was too large, or if the
-    /// queue to the node was full.
+    /// The envelope is resent only if the delivery failed because that node was lost, and the node
+    /// has come back since. In all other cases, such as a full queue or an oversized envelope, the
+    /// recipients miss the stanzas.
     pub(super) fn handle_returned_occupant_envelope(
         &self,
         (by, reason): (NodeId, ReturnReason),
@@ -376,9 +376,9 @@ impl MucService {
         }
     }
 
-    /// Writes stanzas from a room to sessions of this node. If a client has resumed its stream in a
-    /// new session, its stanzas are forwarded there. Skips sessions that have already received the
-    /// envelope with this `dedup_id`.
+    /// Writes stanzas from a room to sessions of this node. If a session was replaced through
+    /// stream resumption, its stanzas are forwarded to the new session. Skips sessions that have
+    /// already received the envelope with this `dedup_id`.
     fn write_to_occupants(&self, stanzas: &[OccupantStanza], dedup_id: DedupId) {
         let mut sessions: HashMap<SessionNumber, Option<Arc<BoundSession>>> = HashMap::new();
         for OccupantStanza { recipients, stanza } in stanzas {

@@ -47,18 +47,18 @@ pub(super) struct HomeReplica {
     pub(super) epoch: u64,
     /// The backup node, which has a copy of the room.
     pub(super) backup_node: Option<NodeId>,
-    /// Whether the next update must send the whole room to the backup node. This is needed after
-    /// changes that steps do not carry, for example when a merge after a network split is done or
-    /// cancelled.
+    /// Whether the next update must send the whole room to the backup node. Set when the room has
+    /// changed in a way that no step records. For example, a merge of two replicas increases
+    /// `epoch`.
     pub(super) is_backup_outdated: bool,
     /// Set if some node did not answer when this node took over the room. The room may then exist
     /// on that node too.
     pub(super) may_exist_elsewhere: bool,
     /// The room's row on disk, as this node has last read or written it.
     pub(super) row: KnownRoomRow,
-    /// The number of writes to the room's row (`DurableTables::write_count_of_owner`) at the last
-    /// read. If the number has changed since, the row must be read again. `None` if this node has
-    /// not read the row.
+    /// The value that a write counter (`DurableTables::write_count_of_owner`) had when this node
+    /// last read the room's row. If the counter has increased since, the row must be read again.
+    /// `None` if this node has not read the row.
     pub(super) row_changes: Option<u64>,
     /// Recent steps that have not yet reached all occupants.
     recent_steps: VecDeque<UndeliveredStep>,
@@ -112,12 +112,12 @@ impl KnownRoomRow {
         Some(self.content.replace(room.clone()))
     }
 
-    /// Records that this node has written `room` to the row. `stored` is the row as read from disk
-    /// afterwards.
+    /// Records that this node has written `room` to the row. `stored` is the row's timestamp and
+    /// content, as read back from disk afterwards.
     ///
-    /// If the two are equal, also records the row's timestamp, so that the write is not mistaken
-    /// for another node's change. They can differ after a disk failure, or if another node has also
-    /// written the row.
+    /// The timestamp is recorded so that this write is not mistaken for another node's change. It
+    /// is not recorded if the content on disk differs from `room`. That happens after a disk
+    /// failure, or if another node has also written the row.
     pub(super) fn record_written(
         &mut self,
         room: StoredRoom,
@@ -227,9 +227,11 @@ impl BackupReplica {
         Self { is_unconfirmed: true, ..Self::new(snapshot, home_node) }
     }
 
-    /// Returns the room's home node, or `None` while a handover of the room to that node is
-    /// unconfirmed. `None` tells other nodes to treat this replica as the room itself, not as a
-    /// backup copy.
+    /// Returns the home node that this replica is a copy of, or `None` if the replica still counts
+    /// as the room itself.
+    ///
+    /// An old home node keeps its room as a backup replica after handing the room over. That
+    /// replica counts as the room itself until the new home node confirms the hand-over.
     pub(super) fn copy_of(&self) -> Option<NodeId> {
         (!self.is_unconfirmed).then_some(self.home_node)
     }

@@ -25,8 +25,10 @@ const UNSPLIT_BYTES_MAX: usize = ENVELOPE_BYTES_MAX - HEADER_BYTES;
 const PART_BYTES: usize = 512 << 10;
 
 /// Maximum size of a message in bytes. A room that does not fit into one message has no backup
-/// copy. The limit is twice the 8 MiB expected at most: 4 MiB of room state and 4 MiB of recent
-/// changes.
+/// copy.
+///
+/// The largest expected message has 8 MiB: 4 MiB of room state and 4 MiB of recent changes. The
+/// limit is twice that size.
 pub(super) const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
 /// Messages between nodes about a room. Wire format: new variants may only be appended.

@@ -69,7 +69,8 @@ impl MucService {
     /// accepted the update.
     ///
     /// `step` is the room's latest change, or `None` if the room has not changed. If the copy lacks
-    /// only `step`, only `step` is sent. If the copy is older or missing, the whole room is sent.
+    /// only `step`, only `step` is sent. If the copy lacks more, or if there is no copy, the whole
+    /// room is sent.
     pub(super) async fn replicate_room(&self, name: &BareJid, step: Option<&RoomStep>) {
         for _ in 0..TRIES_MAX {
             let members = self.modules.cluster.members();

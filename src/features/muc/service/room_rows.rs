@@ -96,8 +96,8 @@ impl MucService {
     /// Applies changes that another node has made to the room's row, and informs the occupants.
     ///
     /// A data import can store a persistent room and its archive under the name of a running
-    /// temporary room. The temporary room then becomes the persistent one. Otherwise the end of the
-    /// temporary room would delete the imported archive.
+    /// temporary room. This function then turns the temporary room into the imported room. If the
+    /// room stayed temporary, the imported archive would be deleted when the room ends.
     pub(super) async fn apply_stored_row(&self, name: &BareJid) {
         let changes = self.modules.durable.write_count_of_owner(Table::Rooms, name.as_str());
         match self.replicas.get_mut(name.as_str()).as_deref_mut() {
