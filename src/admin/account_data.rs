@@ -184,8 +184,8 @@ pub fn list_offline(admin: &Admin, text: &str) -> ControlResponse {
     }
 }
 
-/// Summarises an offline message for operators: sender, time and size. `key` identifies the message
-/// within its account. It begins with the time of storage, in microseconds since 1970.
+/// Summarises an offline message for operators: sender, time and size. The time is read from the
+/// start of `key`, which says when the message was stored, in microseconds since 1970.
 fn offline_message_info((key, message): (Vec<u8>, Bytes)) -> OfflineMessageInfo {
     let micros = key.first_chunk().map_or(0, |time| u64::from_be_bytes(*time));
     let when = system_time(Duration::from_micros(micros));

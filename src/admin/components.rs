@@ -28,9 +28,9 @@ use crate::session_manager::session::SessionRef;
 enum ComponentNodeRequest {
     /// List the instances that are connected to the receiver of the request.
     List,
-    /// Start draining the instance `number`, or stop if `drains` is `false`. `number` is local to
-    /// the node that receives the request. The answer is `false` if the instance is no longer
-    /// connected.
+    /// Start draining the instance `number`, or stop draining it if `drains` is `false`. `number`
+    /// is local to the node that receives the request. The answer is `false` if the instance is no
+    /// longer connected.
     Drain { number: InstanceNumber, drains: bool },
 }
 

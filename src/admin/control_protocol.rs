@@ -335,8 +335,9 @@ pub enum ControlResponse {
     },
     /// The command has not finished yet: send the same request again to get the result.
     ///
-    /// Only a node that was removed from the cluster gives this response, and only to `Join`. The
-    /// cluster has admitted the node again, and the node's process now continues its start-up.
+    /// Only `Join` gets this response, from a node that had been removed from the cluster. It means
+    /// that the cluster has readmitted the node. The node must complete its start-up before it can
+    /// give the result.
     Again {
         /// Description of the progress.
         message: String,
@@ -597,8 +598,8 @@ pub enum GroupRequest {
     Add {
         /// The name of the group.
         group: String,
-        /// The settings of the group. By default, rosters show the group's name as its label, and
-        /// the members see only each other.
+        /// The settings of the group. By default, the group appears in rosters under the name
+        /// `group`, and the members see only each other.
         rules: GroupSettings,
         /// The initial members. Each is an account (`user@domain` or `Name <user@domain>`), or a
         /// domain, which stands for all its accounts.
@@ -620,8 +621,9 @@ pub enum GroupRequest {
     Join {
         /// The name of the group.
         group: String,
-        /// The members to add or rename. Each is an account
-        /// (`user@domain` or `Name <user@domain>`), or a domain, which stands for all its accounts.
+        /// The members to add. Each is an account (`user@domain`), or a domain, which stands for
+        /// all its accounts. The form `Name <user@domain>` also sets the name that rosters show for
+        /// the account, even if the account is already a member.
         members: Vec<String>,
     },
     /// Remove members from a group.
@@ -1006,8 +1008,8 @@ pub enum ExportCursor {
     /// Continue with the offline messages, starting at this key. An empty key means the first
     /// offline message.
     Offline(Vec<u8>),
-    /// Continue with the published items of the PEP node that follows the named one. An empty name
-    /// means the first PEP node.
+    /// Continue with the published items of the next PEP node. The value is the name of the last
+    /// exported PEP node. If the value is empty, the export begins with the first PEP node.
     Published(String),
     /// Continue with the archived messages, starting at this key. An empty key means the first
     /// archived message. Any other key points just past the last exported message: it is that

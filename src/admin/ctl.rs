@@ -31,8 +31,8 @@ use crate::xmpp::namespaces::VCARD;
 /// for one account.
 const PAGE_ACCOUNTS_MAX: usize = 1_000;
 
-/// Maximum width of a list that is printed on one line. A wider list gets one line per item, as in
-/// the output of `ejabberdctl`.
+/// Maximum width, in characters, of a list that is printed on one line. A wider list gets one line
+/// per item, as in the output of `ejabberdctl`.
 const LIST_COLUMNS: usize = 60;
 
 /// Name of a command, the names of its arguments separated by spaces, and its description.

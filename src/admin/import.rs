@@ -52,16 +52,20 @@ const BATCH_BYTES_MAX: usize = CHANGE_BYTES_MAX / 2;
 
 const UNSUPPORTED_HASH: &str = "its password is hashed in a way that is not supported";
 
-/// Hasher that computes an account's ticket ([`ImportPart::ticket`]) from its address. The key is
-/// random, so tickets cannot be forged. They become invalid when this node restarts.
+/// Hasher that computes an account's ticket ([`ImportPart::ticket`]) from the account's address. A
+/// ticket proves that this node has accepted the first part of the account.
+///
+/// The hasher is seeded randomly, so tickets cannot be forged. They become invalid when this node
+/// restarts.
 static TICKET_HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
 /// Settings that apply to all accounts of an import request.
 struct ImportSettings {
     /// Whether this is a dry run, which writes nothing and only reports what would be done.
     is_dry: bool,
-    /// A node that is too old to reliably log in accounts with only SCRAM-SHA-1 keys. While the
-    /// cluster has such a node, the import refuses those accounts.
+    /// A node that runs an old version of the server, if the cluster has one. Logins at that node
+    /// may fail for accounts that have only SCRAM-SHA-1 keys. If this field is `Some`, the import
+    /// therefore refuses those accounts.
     older_node: Option<ClusterNode>,
 }
 
@@ -70,8 +74,9 @@ struct ImportSettings {
 /// be written as soon as its password is hashed, at the cost of a separate commit on every node.
 struct WriteBarrier {
     accounts: Arc<watch::Sender<()>>,
-    /// Guard that each account holds until it is ready to be written, or is refused. Dropping the
-    /// last guard closes the channel `accounts`, which lets all accounts be written.
+    /// Guard that keeps the barrier shut. It is dropped once this handle's account is ready to be
+    /// written or has been refused. Writing begins when the guards of all handles have been
+    /// dropped.
     unready: Option<watch::Receiver<()>>,
 }
 
@@ -93,8 +98,11 @@ pub struct ImportPart {
     /// Number of archived messages that the earlier parts of this account's import contained.
     pub archived: u64,
     /// Proof that the node has accepted this account's first part. Copy it from the result of an
-    /// earlier part; it is `None` in the first part. The ticket keeps later parts out of another
-    /// person's account that happens to have the same name.
+    /// earlier part; it is `None` in the first part.
+    ///
+    /// The first part is refused if another person already has an account with the same name on
+    /// this server. The later parts then have no ticket, so their data stays out of that person's
+    /// account.
     #[serde(default)]
     pub ticket: Option<String>,
     /// Timestamps of the last archived message and the last offline message that were imported so
@@ -152,9 +160,9 @@ pub enum ImportOutcome {
 }
 
 impl WriteBarrier {
-    /// Creates the handle for one account. All accounts of an import request must use the same
-    /// channel `accounts`. None of them is written until every handle has called `wait` or has been
-    /// dropped.
+    /// Creates one account's handle to the barrier. The parameter `accounts` is the channel that
+    /// connects the handles: pass the same one for the whole import request. No account is written
+    /// until every handle has called `wait` or has been dropped.
     fn new(accounts: &Arc<watch::Sender<()>>) -> Self {
         Self { accounts: Arc::clone(accounts), unready: Some(accounts.subscribe()) }
     }
@@ -331,10 +339,11 @@ async fn try_import_part(
     Ok(outcome)
 }
 
-/// Returns the outcome that importing a chat room would have. Writes nothing.
+/// Predicts the outcome of a chat room's import. Writes nothing.
 ///
-/// The outcome is `Known` if the room exists on this server or was destroyed here, and `Made`
-/// otherwise. If the room is refused, the error says why.
+/// - `Made`: the room is new to this server.
+/// - `Known`: the room exists here and shares an owner with `room`, or it was destroyed here.
+/// - An error: the room is refused, and the text says why.
 fn room_outcome(admin: &Admin, jid: &BareJid, room: &StoredRoom) -> Result<ImportOutcome, String> {
     let text = |error: StoreError| error.to_string();
     match stored_room(admin, jid).map_err(text)? {

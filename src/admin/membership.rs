@@ -450,9 +450,9 @@ impl Admin {
         });
     }
 
-    /// Handles a leaving node's request to copy its data to this node. Answers once this node has
-    /// all of the leaving node's durable rows and archived messages. Gives no answer if that takes
-    /// longer than `ROWS_TIME_MAX`.
+    /// Fetches the data of a leaving node, which has asked for that with `request`. Answers once
+    /// this node has all of the leaving node's durable rows and archived messages. Gives no answer
+    /// if fetching takes longer than `ROWS_TIME_MAX`.
     pub(super) fn answer_catch_up_request(self: &Arc<Self>, request: NodeRequest) {
         let (admin, node, begin) = (Arc::clone(self), request.from, Instant::now());
         spawn(async move {

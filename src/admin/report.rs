@@ -33,11 +33,11 @@ const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
 /// How often each node compares the clocks of all nodes. This is an unmeasured default.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Step in cluster size at which clock checks become rarer. Up to 8 nodes check every
-/// [`CLOCK_CHECK_INTERVAL`], up to 16 every second interval, and up to 24 every third.
+/// Number of nodes per [`CLOCK_CHECK_INTERVAL`] of pause between two clock checks. A cluster of 1
+/// to 8 nodes pauses for one interval, a cluster of 9 to 16 nodes for two, and so on.
 ///
-/// The step is an unmeasured default. Large clusters check less often because each node has to ask
-/// all others.
+/// Large clusters check less often because each node has to ask all others. The number is an
+/// unmeasured default.
 const CLOCK_CHECK_NODES: usize = 8;
 
 /// Maximum number of faulty links that a status lists. The limit keeps the status small when the

@@ -53,11 +53,11 @@ pub fn stored_on(ChangeConfirmation { nodes, late }: ChangeConfirmation) -> Stri
     }
 }
 
-/// Adds a warning to a successful `response` that names the nodes with the oldest version of the
-/// server, if there are any.
+/// Adds a warning to a successful `response` if some nodes still run the first version of the
+/// server. The warning names those nodes.
 ///
-/// Call it after a change that those nodes store but ignore, such as blocking an IP address or
-/// creating a shared group.
+/// Call it after a change that the first version stores but ignores, such as blocking an IP address
+/// or creating a shared group.
 pub fn name_older_nodes(cluster: &Cluster, response: ControlResponse) -> ControlResponse {
     let older_nodes = cluster.first_release_nodes();
     match response {

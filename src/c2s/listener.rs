@@ -109,7 +109,7 @@ pub struct C2sModules {
     pub sessions: Arc<SessionRegistry>,
     /// Delivers stanzas.
     pub router: Arc<Router>,
-    /// The nodes of the cluster, requests to them, and the tables of all sessions and links.
+    /// Handle to the cluster. Connections use it to list the nodes and to send them requests.
     pub cluster: Arc<Cluster>,
     /// Whether this node sends new clients to other nodes.
     pub draining: Arc<NodeDrain>,
@@ -220,8 +220,8 @@ impl C2sListener {
         Arc::clone(&settings)
     }
 
-    /// Answers another node's request for the failed logins of an account, and returns `None`. If
-    /// `request` is of any other kind, returns it unanswered.
+    /// Answers another node that asks which failed logins this node has recorded for an account.
+    /// Returns `None` after answering. If `request` is of any other kind, returns it unanswered.
     pub fn answer_failed_logins(&self, request: NodeRequest) -> Option<NodeRequest> {
         self.logins.answer_request(request)
     }

@@ -424,11 +424,11 @@ impl C2sStream<'_> {
     }
 }
 
-/// Waits until the stream must be detached from this connection and suspended. `takeover` is
-/// notified in two cases:
+/// Waits for `takeover`, the signal to detach the stream from this connection and suspend it. The
+/// signal is given in two cases:
 ///
 /// - The client asks to resume the stream on another connection.
-/// - The outbox is full. The client can then resume the stream later.
+/// - The outbox is full. The stream is suspended so that the client can resume it later.
 ///
 /// If `takeover` is `None`, waits forever.
 async fn wait_for_takeover(takeover: Option<Arc<Notify>>) {

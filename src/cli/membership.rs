@@ -20,8 +20,8 @@ const JOIN_LEAVE_TIME_MAX: Duration = Duration::from_secs(180);
 /// must restart before it can join again.
 const START_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// Pause between two attempts of `join` to reach the local node while that node restarts. A node
-/// that was removed from the cluster must restart before it can join again.
+/// Pause before the `join` command tries again to reach the local node while that node restarts. A
+/// node that was removed from the cluster must restart before it can join again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Number of events that `jabiru events` shows without `--limit`.

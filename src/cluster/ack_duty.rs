@@ -35,7 +35,9 @@ pub struct AckDuty {
     /// Sequence number of the `ClusterEvent` that passed this delivery to upper modules, or 0 while
     /// the event is still queued. [`ClusterEvents`] numbers its events from 1.
     ///
-    /// If that event is still the current one, `acknowledge` sends the acknowledgement at once.
+    /// `acknowledge` uses the number to tell whether upper modules have asked for a later event. If
+    /// not, the acknowledgement is sent at once, because the sending node may be waiting. Otherwise
+    /// it may be delayed and sent with others.
     pub(super) event: u64,
     is_done: bool,
     /// Whether [`Self::release`] was called: the sending node no longer keeps the delivery,

@@ -19,19 +19,22 @@ use crate::cluster::handle::Cluster;
 use crate::cluster::history::ClusterHistoryEvent;
 use crate::cluster::seeds;
 
-/// Shortest interval between two checks that this host still has the announced address. While all
-/// other nodes respond, `REST_INTERVAL` is added.
+/// Shortest interval between two checks that this host still has the announced address. As long as
+/// all other nodes respond, this node waits longer between checks: see `REST_INTERVAL`.
 ///
 /// This is an unmeasured default: about the time that other nodes need to notice a lost connection.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Pause that is added to `CHECK_INTERVAL` between two address checks while all other nodes are
-/// responding. The pause ends early if a node falls silent. This is an unmeasured default, chosen
-/// to be long because each check costs several system calls.
+/// Extra pause between two address checks, on top of `CHECK_INTERVAL`. The pause is cut short as
+/// soon as another node stops responding.
+///
+/// This is an unmeasured default, chosen to be long because each check costs several system calls.
 const REST_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Dummy destination, used to find the local address that this host uses on its default route. This
-/// node announces that address if it has no route to a seed or another node, other than loopback.
+/// Dummy destination, used to find the local address of this host's default route.
+///
+/// That local address is a fallback. This node announces it if seeds and other nodes are reachable
+/// only through loopback, or not at all.
 ///
 /// The destination is reserved for documentation (RFC 5737), so only the default route matches it.
 /// No packet is sent there.

@@ -110,8 +110,8 @@ async fn ask_seeds(
 /// Returns the stronger of two answers: `current`, the result so far, or `verdict`, a seed's new
 /// answer. `by` and `name` are that seed's address and name.
 ///
-/// `NameTaken` outweighs all other answers, because the other seeds may not know the node that has
-/// this node's name. `Admitted` outweighs `Removed`, because a seed may not know yet that the
+/// `NameTaken` outweighs all other answers, because only some seeds may know that another node runs
+/// under the same name. `Admitted` outweighs `Removed`, because a seed may not know yet that the
 /// removal was revoked.
 fn stronger_answer(
     current: Admission,

@@ -12,13 +12,12 @@ use crate::cluster::proof::{AdmissionVerdict, HandshakeRequest};
 
 /// Decides whether to admit `node`, which has already proved that it knows the cookie.
 ///
-/// A starting node first asks whether it may join, and only later requests a lasting connection
-/// ([`HandshakeRequest::Link`]). `request` says which step this is. If another running node has the
-/// same name as `node`, the two steps have different results:
+/// A starting node first asks whether it may join, and later requests a lasting connection
+/// ([`HandshakeRequest::Link`]). `request` says which step this is.
 ///
-/// - In the first step, `node` is refused.
-/// - In the second step, this function ignores the conflict. The cluster's state machine then keeps
-///   whichever of the two nodes started later.
+/// Only the first step checks whether another running node has the same name as `node`. Two nodes
+/// with one name can still both pass, for example if they start at the same time. The cluster's
+/// state machine then keeps the node that started later.
 pub(super) async fn decide_admission(
     cluster: &Arc<Cluster>,
     node: &ClusterNode,

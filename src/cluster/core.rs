@@ -203,10 +203,11 @@ impl ClusterCore {
         self.reliable_delivery.next_ack().map_or(self.tick_next, |ack| ack.min(self.tick_next))
     }
 
-    /// Whether the next wake-up ([`Self::next_wakeup`]) will soon send acknowledgements anyway. If
-    /// so, a new acknowledgement needs no flush of its own.
+    /// Whether a new acknowledgement can wait for the next wake-up ([`Self::next_wakeup`]), instead
+    /// of needing a flush of its own.
     ///
-    /// True if both conditions hold:
+    /// Acknowledgements are delayed only while they are frequent, so that several can be sent
+    /// together. The result is therefore `true` if both conditions hold:
     ///
     /// - This node has sent an acknowledgement within the last [`ACK_INTERVAL`].
     /// - The wake-up is at most that interval away.
@@ -249,8 +250,8 @@ impl ClusterCore {
         self.membership.is_pending_member(id)
     }
 
-    /// Whether any node is about to become a member. Such a node has a link with a neighbour, but
-    /// is not yet in this node's list of members.
+    /// Whether any node is about to become a member. That is the case if one of this node's
+    /// neighbours reports a link with a third node that is not a member yet.
     pub fn has_pending_members(&self) -> bool {
         self.membership.has_pending_members()
     }
@@ -326,7 +327,7 @@ impl ClusterCore {
 
     /// Emits an action for each outgoing queue of envelopes that has become blocked
     /// ([`CoreAction::QueueBlocked`]) or unblocked since the last call. A queue is blocked if the
-    /// peer has not confirmed receipt of the first envelope within `blocked_after`.
+    /// peer has not confirmed receipt of the queue's oldest envelope within `blocked_after`.
     fn report_blocked_queues(&mut self, now: Moment, out: &mut Vec<CoreAction>) {
         // a longer step means that this process was stalled and could not read acknowledgements, or
         // that nothing was under way until now

@@ -118,8 +118,9 @@ pub enum CoreEvent {
         to: NodeId,
         /// The payload; not empty.
         body: Bytes,
-        /// The sending module's callbacks for this delivery, if any. They are called when the
-        /// receiving node has received or processed `body`, or when the delivery fails.
+        /// The sending module's callbacks for this delivery, if any. There is one callback for each
+        /// of three events: the receiving node has received `body`, it has processed `body`, or the
+        /// delivery has failed.
         token: EnvelopeToken,
     },
     /// Asks the core to send `body` without acknowledgement, so `body` may get lost.

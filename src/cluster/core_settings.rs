@@ -45,18 +45,19 @@ pub struct CoreSettings {
     /// A link on which nothing was received for this long is closed. On a slow link the limit is
     /// higher, up to `envelope_age_max`. Default: twice `fresh_max`.
     pub silence_max: Duration,
-    /// How long a peer must be silent in gossip to count as dead after its host has refused a
-    /// connection. The default is one and a half gossip intervals (not measured).
+    /// Waiting time before a peer is declared dead, if the peer's host has refused a connection.
+    /// The time is counted from the end of the link, or from the peer's last sign of life in
+    /// gossip, whichever is later. The default is one and a half gossip intervals (not measured).
     ///
-    /// Only a node without other neighbours waits for this silence. Any other node relies on its
-    /// neighbours, which would report a link with a live peer.
+    /// If this node has other neighbours, it does not wait but relies on them. If the peer were
+    /// alive, they would report a link with it.
     pub death_confirmation: Duration,
-    /// Shortest gap between two events, including timer events, that counts as a stall: a time in
-    /// which this process did not run.
+    /// Shortest pause that counts as a stall: a time in which this process did not run. The core
+    /// assumes a stall if it gets no event for this long, not even a timer event.
     ///
-    /// `stall_min` plus 1.25 heartbeat intervals (the longest normal gap between heartbeats) must
-    /// be less than `fresh_max`. Otherwise an undetected stall could make a working link look
-    /// silent.
+    /// A link counts as silent after `fresh_max` without data. A pause below `stall_min` goes
+    /// undetected, and must not make a working link look silent. So `stall_min` plus 1.25 heartbeat
+    /// intervals (the longest normal gap between heartbeats) must be less than `fresh_max`.
     pub stall_min: Duration,
     /// After its own process was stalled, this node waits this long before it declares any other
     /// node dead. The default is three heartbeat intervals.

@@ -26,9 +26,9 @@ const DIAL_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Maximum number of attempts to connect to a node if the connection breaks during the handshake.
 ///
-/// A broken connection does not show whether the node is alive. While the node's process is being
-/// killed, the kernel of its host may still accept a connection and then reset it. That kernel
-/// refuses the next attempt, which shows that the process has ended.
+/// A broken connection does not show whether the node is alive: while a process is being killed,
+/// its host may still accept a connection and then reset it. So this node tries again. If the
+/// process has ended, the host refuses the new attempt, which is a clear answer.
 const DIAL_TRIES: usize = 4;
 /// Pause after an attempt whose connection broke during the handshake.
 const DIAL_PAUSE: Duration = Duration::from_millis(5);

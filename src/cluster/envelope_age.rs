@@ -12,17 +12,18 @@ use std::time::Duration;
 use super::core_settings::CoreSettings;
 use super::moment::Moment;
 
-/// Longest round-trip time for which a link needs no increase of the age limit.
+/// Round-trip time above which a link counts as slow. A slow link raises the age limit.
 ///
-/// A round trip lasts from this node's heartbeat until the peer's next regular heartbeat arrives.
-/// The value therefore allows for one heartbeat interval in addition to the network delay.
+/// A round trip begins when this node sends a heartbeat, and ends when the peer's next regular
+/// heartbeat arrives. The value therefore allows for one heartbeat interval in addition to the
+/// network delay.
 const QUICK_ANSWER: Duration = Duration::from_millis(150);
 
-/// Multiplier for the round-trip time of the slowest link. The product is added to the age limit of
-/// envelopes if that round trip is longer than `QUICK_ANSWER`.
+/// Number of round trips of the slowest link by which the age limit is raised. The limit is not
+/// raised if all links are fast.
 ///
-/// The factor leaves time to retransmit lost packets, even for a relayed envelope, which gets only
-/// half of the limit for each hop.
+/// The factor leaves time to retransmit lost packets, even if a third node relays the envelope. A
+/// relayed envelope travels two hops, and gets only half of the limit for each.
 const AGE_LIMIT_FACTOR: u32 = 4;
 
 /// Length of the time window over which [`RoundTrip`] takes the minimum of the measured round-trip
@@ -52,8 +53,9 @@ impl RoundTrip {
     /// Returns how long the link may be silent before it is closed. A slow link gets enough time
     /// for two TCP retransmissions.
     ///
-    /// Until a round trip has been measured, the result is the highest possible value, because the
-    /// peer's first heartbeat may take a whole round trip to arrive.
+    /// Until a round trip has been measured, the link may be very slow, and the peer's first
+    /// heartbeat may take long to arrive. A new link therefore gets the most time that any link can
+    /// get: the greater of the settings `silence_max` and `envelope_age_max`.
     pub(super) fn silence_max(&self, settings: &CoreSettings) -> Duration {
         if self.window_start.is_none() {
             return settings.silence_max.max(settings.envelope_age_max);
@@ -70,8 +72,9 @@ impl RoundTrip {
 
 /// Maximum age of the envelopes that this node accepts.
 ///
-/// The limit changes over time. Each envelope is checked against the limit that the peer knew when
-/// it sent the envelope.
+/// The limit changes over time, and other nodes learn of a change only with the next heartbeat.
+/// This node therefore checks each envelope against the limit that the envelope's sender knew when
+/// sending.
 #[derive(Debug)]
 pub(super) struct EnvelopeAgeLimit {
     /// Current age limit in milliseconds.
@@ -79,9 +82,11 @@ pub(super) struct EnvelopeAgeLimit {
     /// The previous age limit in milliseconds. It still applies to envelopes that were sent before
     /// their sender learned of the current limit.
     announced_before: u64,
-    /// Stamp of this node's first heartbeat with the current limit. With each envelope, the peer
-    /// echoes the latest stamp that it has received. If the echo is older than `since`, the
-    /// previous limit applies.
+    /// Stamp of this node's first heartbeat with the current limit.
+    ///
+    /// Each incoming envelope comes with the latest stamp that its sender had received from this
+    /// node. If that stamp is older than `since`, the envelope is checked against the previous
+    /// limit.
     since: u64,
 }
 
@@ -119,11 +124,12 @@ impl EnvelopeAgeLimit {
 
     /// Whether a received envelope is recent enough to be accepted.
     ///
-    /// The age is counted from `echo`, a time on this node's own clock. The peer has copied it from
-    /// this node's latest heartbeat into the envelope's frame.
+    /// The age is counted from `echo`, a time on this node's own clock. `echo` is the latest stamp
+    /// that the node at the other end of the link had received from this node.
     ///
     /// `hops` is 1 if the envelope travels directly to its receiver, and 2 if a third node relays
-    /// it. A relayed envelope is allowed half of the age limit on each hop.
+    /// it. The relaying node and the receiver then each check their own hop, and allow half of
+    /// their limit.
     pub(super) fn accepts(&self, now: Moment, echo: u64, hops: u32) -> bool {
         let limit = if echo >= self.since { self.announced } else { self.announced_before };
         now.millis().saturating_sub(echo) <= limit / u64::from(hops.max(1))
@@ -132,9 +138,10 @@ impl EnvelopeAgeLimit {
 
 /// Upper bound for the age of the envelopes that a peer accepts, based on its announced limits.
 ///
-/// If the peer raises its limit, the bound follows at once. If the peer lowers its limit, it still
-/// accepts envelopes that were sent under the old one. The bound therefore stays until those
-/// envelopes are too old by any limit (`CoreSettings::envelope_age_max`).
+/// If the peer raises its limit, the bound rises at once. If the peer lowers its limit, it still
+/// accepts envelopes that were sent under the old one. The bound therefore keeps its old value
+/// until those envelopes are older than the greatest possible limit
+/// (`CoreSettings::envelope_age_max`).
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct PeerAgeLimit {
     millis_max: u64,

@@ -30,9 +30,10 @@ pub struct SessionRow {
 
 /// The row for one component instance. The instance is connected to the node that owns the row.
 ///
-/// Nodes of old versions know only `domain` and `instance`. On the wire and in the table, this
-/// struct's other fields are therefore appended to the text of `instance`. An old node treats that
-/// whole text as the instance name.
+/// Old versions of the server know only the fields `domain` and `instance`. Their nodes must still
+/// keep the whole row, so that all copies have the same checksum. On the wire and in the table, the
+/// other fields are therefore appended to the text of `instance`. An old node treats that whole
+/// text as the instance name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "WireComponentRow", into = "WireComponentRow")]
 pub struct ComponentRow {

@@ -120,8 +120,9 @@ impl ClusterEventSender {
     /// Sequence number of the event that upper modules are currently handling or waiting for,
     /// starting at 1.
     ///
-    /// [`AckDuty::acknowledge`] uses the number to recognise deliveries that were processed
-    /// immediately. Only their acknowledgements are sent without delay.
+    /// [`AckDuty::acknowledge`] compares this number with the number of the event that carried its
+    /// delivery. If the two are equal, upper modules are still handling that event, and the
+    /// acknowledgement is sent without delay.
     pub(super) fn current(&self) -> u64 {
         self.backlog.current.load(Ordering::Relaxed)
     }

@@ -62,8 +62,9 @@ pub enum MeshFrame {
     Heartbeat(Heartbeat),
     /// All nodes with which the sender has a direct link.
     Links(Vec<NodeId>),
-    /// Announces that a node is shutting down. The receiver stops treating that node as a member.
-    /// Unacknowledged envelopes for that node are returned to the modules that sent them.
+    /// Announces that the sender is shutting down. The receiver stops treating the sender as a
+    /// member. Unacknowledged envelopes for the stopping node are returned to the modules that sent
+    /// them.
     Goodbye,
     /// Payload for the node at the other end of the link.
     Direct {
@@ -78,8 +79,9 @@ pub enum MeshFrame {
     /// Payload between two nodes that have no link with each other. A third node, which has links
     /// with both, relays it.
     Relay {
-        /// Same as the `echo` of a `Direct` frame, but for the current hop only. The third node
-        /// sets a new value when it relays the frame.
+        /// The latest heartbeat stamp that this hop's sender has got from this hop's receiver. The
+        /// receiver uses the stamp to tell how long the hop took at most. The relaying node sets a
+        /// new value for the second hop.
         echo: u64,
         /// The node that sent the payload.
         from: NodeId,
@@ -117,9 +119,11 @@ pub struct Heartbeat {
     /// or 0 if none has come yet.
     pub echo: u64,
     /// Age limit for envelopes, in milliseconds. The node that sends this heartbeat refuses older
-    /// envelopes. It counts an envelope's age from the `echo` in the envelope's frame.
+    /// envelopes. The limit applies to the envelopes that the peer sends after receiving this
+    /// heartbeat.
     ///
-    /// The limit applies to the envelopes that the peer sends after receiving this heartbeat.
+    /// An envelope's age is counted from the `stamp` of the latest heartbeat that the peer had
+    /// received when it sent the envelope.
     pub age_millis_max: u64,
     /// Version of the sender's own ephemeral rows: the number of changes to them since it started.
     pub version: u64,
@@ -189,8 +193,8 @@ pub struct Envelope {
 /// processed, except those in `unprocessed`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EnvelopeAck {
-    /// Number up to which no envelope is missing. An envelope below `Envelope::base` is never
-    /// missing, because it will not be sent again.
+    /// Number up to and including which all envelopes have arrived. Envelopes below
+    /// `Envelope::base` count as arrived, because their sender no longer keeps them.
     pub received: u64,
     /// The list `unprocessed` is complete up to this envelope number. Later envelopes may be
     /// unprocessed even though they are not listed.

@@ -266,8 +266,10 @@ impl Acme {
     }
 
     /// Stores `secret`, the credentials of the cluster's ACME account, encrypted with the cookie.
-    /// `key` is the key of the row in the settings table. `directory` is the URL of the authority's
-    /// ACME directory; the same URL is needed to decrypt the credentials.
+    /// `key` identifies the row in the settings table.
+    ///
+    /// `directory` is the URL of the authority's ACME directory. The URL is a further input to the
+    /// encryption, so decryption needs both the cookie and the same URL.
     async fn store_account(
         &self,
         key: Vec<u8>,

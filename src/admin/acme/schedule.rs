@@ -181,8 +181,10 @@ impl Acme {
     /// Whether a certificate for `names` may be ordered now. Normally, an order must wait until
     /// [`OrderAttempt::retry_at`] of the previous `attempt`. There is no wait in two cases:
     /// - The names or the configured authority have changed.
-    /// - A node's crash interrupted `attempt`, and `attempt` was not itself a retry. The second
-    ///   condition keeps a node that crashes repeatedly from ordering at each start.
+    /// - `attempt` was a first try, and a node's crash interrupted it.
+    ///
+    /// After an interrupted retry, the wait does apply. Otherwise a node that crashes repeatedly
+    /// would order at each start.
     ///
     /// `is_alive` returns whether a node is still in the cluster.
     fn may_order(
@@ -419,16 +421,17 @@ fn reason(
     }
 }
 
-/// Whether an order is urgent. The backup node places only urgent orders, because its settings may
-/// differ from the home node's. The two nodes could otherwise keep replacing each other's
-/// certificates.
-///
-/// An order is urgent if any pause after the last `attempt` is over, and one of these holds:
+/// Whether an order is urgent, which is the case if one of these holds:
 /// - There is no certificate.
 /// - The certificate has at most a sixth of its lifetime left.
 /// - An operator has requested a new certificate.
 ///
-/// `leaf` is the current certificate, whichever authority issued it.
+/// The result is always `false` during the pause that follows the last `attempt`. `leaf` is the
+/// current certificate, whichever authority issued it.
+///
+/// The backup node places only urgent orders, because its settings may differ from the home node's.
+/// Without this rule, each node could find the other's certificate unsuitable, and replace it again
+/// and again.
 fn is_overdue(leaf: Option<&LeafCertificate>, attempt: Option<&OrderAttempt>) -> bool {
     let is_young = leaf.is_some_and(|leaf| now_seconds() < leaf.latest_renewal());
     match attempt {

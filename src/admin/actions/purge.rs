@@ -35,11 +35,12 @@ const BATCH_MAX: usize = 100;
 /// Maximum number of rows that are read from the store at a time.
 const PAGE_ROWS_MAX: usize = 256;
 
-/// Prefix that marks [`PurgeResult::next`] as belonging to the second phase of an archive purge. In
-/// the first phase, `next` is a plain account or room address, which never has this prefix.
+/// Prefix that marks a position ([`PurgeResult::next`]) as being in the archive log.
 ///
-/// [`purge_messages`] first searches the durable table `Table::Archive`, and then the messages that
-/// are stored elsewhere, in the archive log.
+/// [`purge_messages`] searches for archived messages in two places: first in the durable table
+/// `Table::Archive`, then in the archive log. In both, a position is the address of an account or
+/// room. The prefix tells the next call in which place to continue. No address begins with this
+/// character.
 const ELSEWHERE: char = '\u{2}';
 
 /// Which messages are deleted.

@@ -82,9 +82,11 @@ pub(in crate::c2s) struct BoshExchange {
     /// Number of stanzas that were queued for the client since the session began.
     stanzas: u64,
     confirmations: AnswerConfirmations,
-    /// Whether to answer the held HTTP request early, because the server wants an acknowledgement
-    /// of its stanzas (XEP-0198). Only a new request can confirm earlier answers, and the early
-    /// answer makes the client send one.
+    /// Whether to answer the held HTTP request early, because the server is waiting for an
+    /// acknowledgement of its stanzas (XEP-0198).
+    ///
+    /// With BOSH, stanzas are acknowledged once the answers that carried them are confirmed. The
+    /// early answer makes the client send a new HTTP request, which provides that confirmation.
     is_ack_requested: bool,
     /// Start of the inactivity timeout: the last time that a request was answered or lost its HTTP
     /// connection. If no new request arrives within `idle_max` of this time, the session ends.

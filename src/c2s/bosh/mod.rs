@@ -19,8 +19,9 @@ use crate::c2s::bosh::session::BoshRequest;
 use crate::cluster::node::NodeId;
 use crate::net::connections::address_limiter::AddressPermit;
 
-/// Maximum size of a small request, in bytes. Only [`LARGE_MAX`] larger requests are read at a
-/// time, which limits the memory that unauthenticated clients can occupy.
+/// Maximum size of a small request, in bytes. Any request above this size counts as large. This
+/// node reads at most [`LARGE_MAX`] large requests at a time, to limit the memory that
+/// unauthenticated clients can occupy.
 pub(super) const SMALL_REQUEST_BYTES_MAX: usize = 32 << 10;
 const LARGE_MAX: usize = 64;
 

@@ -185,9 +185,10 @@ impl BoshSession {
     /// On behalf of the client, tells the stream how many stanzas the client has received
     /// (XEP-0198). Does nothing unless the stream has requested an acknowledgement.
     ///
-    /// Only stanzas that the client is known to have received are acknowledged. If there are no new
-    /// ones, the client's pending HTTP request is answered early. The client then sends its next
-    /// HTTP request, which confirms the earlier responses.
+    /// A stanza counts as received once a later HTTP request has confirmed the response that
+    /// carried it. If the client has confirmed no further stanzas, its pending HTTP request is
+    /// answered early. The client then sends its next HTTP request, which confirms the earlier
+    /// responses.
     fn acknowledge(&mut self) {
         if let Some(answer) = self.ack_proxy.acknowledge(self.exchange.received()) {
             self.unwritten.extend_from_slice(&answer);

@@ -70,9 +70,9 @@ pub(super) struct ClaimedIdentity {
     pub(super) account: Option<BareJid>,
     pub(super) name: String,
     pub(super) is_disabled: bool,
-    /// The account's credentials, kept for the upgrade task that adds SCRAM-SHA-512 keys to them
-    /// (XEP-0480). `None` if the account already has such keys, or if the configuration disables
-    /// them.
+    /// The account's credentials, kept so that the upgrade task (XEP-0480) can add SCRAM-SHA-512
+    /// keys. `None` if the account already has those keys, or if the configuration disables
+    /// SCRAM-SHA-512.
     ///
     /// Only SCRAM logins use this field. With PLAIN, the server gets the password and can derive
     /// the keys itself.

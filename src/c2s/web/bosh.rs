@@ -99,8 +99,9 @@ const REQUESTS_MAX: usize = 8;
 enum BoshRequestSource {
     /// Directly from the client, whose address is given.
     Client(SocketAddr),
-    /// From a node that accepts no new clients, for example because it is being drained. This node
-    /// is to start the session instead. The field is the client's IP address and port.
+    /// From another node, which asks the local node to start a session. The other node accepts no
+    /// new clients, for example because it is being drained. The field is the client's IP address
+    /// and port.
     Draining(SocketAddr),
     /// From another node, for a session on this node.
     Node,

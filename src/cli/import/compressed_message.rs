@@ -31,8 +31,11 @@ const ADDRESSES: &str = "http://jabber.org/protocol/address";
 const OMEMO_HINT: &str = "I sent you an OMEMO encrypted message but your client doesn’t seem to \
                           support that. Find more information on https://conversations.im/omemo";
 
-/// How to restore the value of a compressed attribute. In a compressed message, an attribute is a
-/// one-byte code. Some codes are followed by a text.
+/// Where the value of a compressed attribute comes from.
+///
+/// In a compressed message, an attribute is a one-byte code, which selects one of these variants.
+/// The code either implies the whole value, or is followed by text that is all or part of the
+/// value.
 #[derive(Clone, Copy)]
 enum AttributeValue {
     /// The value is the text after the attribute's code.

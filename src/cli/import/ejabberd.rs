@@ -233,10 +233,10 @@ impl EjabberdReader {
         Ok(())
     }
 
-    /// Assigns the remaining rows to their accounts and chat rooms in `accounts`.
+    /// Assigns rows that contain only an id, and no address, to their accounts and chat rooms. For
+    /// example, the row of a published item has only the id of its PEP node.
     ///
-    /// These rows have only an id instead of an address, for example the id of a PEP node. Another
-    /// table maps each id to an account or room. So call this function only after all tables have
+    /// Other tables map these ids to addresses. So call this function only after all tables have
     /// been read.
     fn assign_rows(&mut self) {
         let accounts = &mut self.accounts;

@@ -126,8 +126,10 @@ struct ImportRunReport {
     /// Accounts that are skipped because no client could log in to them. The files contain data for
     /// such an account but no password, and the node has no external authentication service for it.
     unclaimed_accounts: HashSet<String>,
-    /// Domains for which the summary gives no warning about missing passwords. Each has at least
-    /// one account outside `unclaimed_accounts`, or is not served by the node.
+    /// Domains for which the summary gives no warning about missing passwords. That warning is
+    /// meant for domains in which every account was skipped for lack of a password. A domain is
+    /// added here as soon as one account has a different result, or if the node does not serve the
+    /// domain.
     settled_domains: HashSet<String>,
     progress_shown_at: Instant,
 }
@@ -137,8 +139,11 @@ struct ImportRunReport {
 struct ImportDispatcher<'a> {
     worker_queues: Vec<(SyncSender<ImportBatch>, ImportBatch)>,
     current_account: Option<(ImportPart, Vec<ImportOrigin>, usize)>,
-    /// Elements of the current account that do not fit into its first part, and cannot be sent yet.
-    /// The first part must contain the SCRAM keys, which may come later in the file.
+    /// Elements of the current account that are held back for its later parts.
+    ///
+    /// The first part must contain the SCRAM keys, which may come late in the file. Until the keys
+    /// have been read, the first part cannot be sent, even if it is full. No later part may be sent
+    /// before it.
     waiting: Vec<ImportElement>,
     waiting_bytes: usize,
     /// All accounts and chat rooms that were read so far, each with the number of its archived
@@ -348,9 +353,13 @@ type ImportTickets = HashMap<String, (String, LastTimes)>;
 /// Prepares the parts of a batch for sending, and returns them with their `origins` (places in the
 /// files).
 ///
-/// Each part gets its `ticket` and `last_times` from `tickets`, which holds what the node returned
-/// for the account's previous part. If the node has rejected an account (`is_left_out`), the
-/// account's later parts are dropped.
+/// `tickets` holds two values from the node's latest answer for each account. Both are copied into
+/// the account's part:
+///
+/// - `ticket` proves that this import may add more data to the account.
+/// - `last_times` keeps the account's messages in order across parts.
+///
+/// If the node has rejected an account (`is_left_out`), the account's later parts are dropped.
 fn parts_to_send(
     parts: Vec<ImportPart>,
     origins: Vec<Vec<ImportOrigin>>,

@@ -25,8 +25,8 @@ use crate::xmpp::namespaces::{
     BLOCKING, CLIENT, DATA, DELAY, MUC_ADMIN, PRIVACY, PRIVATE, PUBSUB, PUBSUB_OWNER, ROSTER,
 };
 
-/// Maximum size of a file in bytes; a larger one ends the import. The archive of an account is one
-/// file.
+/// Maximum size of a file in bytes; a larger one ends the import. The limit is high because Prosody
+/// keeps an account's whole message archive in one file.
 const FILE_BYTES_MAX: u64 = 1 << 30;
 
 /// Prefix of the names of stores that contain the items of a PEP node. The name of the node
@@ -167,8 +167,8 @@ fn read_host(path: &Path, sink: &mut ImportSink<'_>) -> Result<(), ImportFileErr
 
 /// Finds the accounts of a host by listing the files in its stores.
 ///
-/// The result maps the file name of each account, without extension, to the first file that was
-/// found for it. The name identifies the account, because it is the same in every store.
+/// An account's files have the same name in every store, apart from the extension. The result maps
+/// that name to the path of one of the files, for example `juliet` to `HOST/accounts/juliet.dat`.
 fn account_files(host_folder: &Path) -> BTreeMap<String, PathBuf> {
     let mut accounts = BTreeMap::new();
     let stores = ACCOUNT_VALUES.iter().chain(&ACCOUNT_LISTS);

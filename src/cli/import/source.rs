@@ -56,10 +56,11 @@ pub(super) enum ImportRecord {
     },
     /// Data of the current account: a child of `<user/>` in XEP-0227.
     Data(Element),
-    /// The start of a chat room's archived messages. [`Self::AccountEnd`] follows the last message.
+    /// The start of a chat room's archived messages.
     ///
-    /// If no earlier [`Self::Account`] record has defined the room, the room no longer exists on
-    /// the other server. The import then skips the messages.
+    /// Rooms use the same records as accounts: an earlier [`Self::Account`] defines the room, and
+    /// [`Self::AccountEnd`] follows the last message. A room that was not defined no longer exists
+    /// on the other server, so the import skips its messages.
     RoomArchive {
         /// The address of the room.
         jid: String,

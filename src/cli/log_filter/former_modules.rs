@@ -5,8 +5,8 @@
 /// appear. A module that was split has several pairs.
 ///
 /// A module needs no entry if its present name begins with its former name, because filters match
-/// targets by prefix. For a module in one of the [`MOVED_FOLDERS`], only the part of the name after
-/// the folder is compared.
+/// targets by prefix. A module also needs no entry if that rule holds once its folder is renamed
+/// according to [`MOVED_FOLDERS`].
 pub(super) const FORMER_MODULES: &[(&str, &str)] = &[
     ("jabiru::archive", "jabiru::features::archive::store"),
     ("jabiru::archive::aging", "jabiru::features::archive::store::retention"),
@@ -107,10 +107,12 @@ pub(super) const MOVED_FOLDERS: &[(&str, &str)] = &[
     ("jabiru::upload", "jabiru::features::upload"),
 ];
 
-/// Log targets of this version that mix a former module's debug messages with unrelated messages.
-/// In `jabiru::component` and `jabiru::s2s`, the unrelated messages come from submodules.
+/// Present log targets that have taken over debug messages from a former module, but also have
+/// unrelated messages. In `jabiru::component` and `jabiru::s2s`, the unrelated messages come from
+/// submodules.
 ///
-/// A directive that names the former module applies to these targets only if it enables debug
-/// messages. Without this rule, a directive with the level `error` would hide unrelated warnings.
+/// A filter directive for a former module is extended to these targets only if it enables debug
+/// messages. Otherwise `FORMER_NAME=error` would limit the whole target to errors, and hide its
+/// unrelated warnings.
 pub(super) const MIXED_TARGETS: [&str; 4] =
     ["jabiru::component", "jabiru::login", "jabiru::s2s", "jabiru::session_manager::sessions"];
