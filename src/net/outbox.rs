@@ -99,11 +99,12 @@ pub struct Outbox<T> {
     bytes_max: usize,
     /// Result of [`Outbox::counted_bytes`]. It is updated under the lock, and read without it.
     counted_bytes: AtomicUsize,
-    /// Signal that tells the connection to end because the outbox is full.
+    /// Signal that tells the connection to end because the outbox is full. Set only for a resumable
+    /// stream.
     ///
-    /// Only a resumable stream needs this signal. Its full outbox still accepts some items for the
-    /// next connection, so no error reveals the overflow. Any other full outbox refuses the new
-    /// item with `OutboxError::Full`.
+    /// Normally, a full outbox reports the overflow by refusing the new item. The outbox of a
+    /// resumable stream accepts some more items instead, to be sent after resumption. So that
+    /// outbox needs a signal to report the overflow.
     overrun_notify: OnceLock<Arc<Notify>>,
     /// Factor by which the outbox may briefly exceed `bytes_max`. It is 1 if the outbox allows no
     /// bursts.
@@ -126,10 +127,10 @@ struct OutboxQueue<T> {
     /// these items. Their size is included in `bytes`, but does not count towards the soft limit
     /// (`bytes_max`).
     returned_bytes: usize,
-    /// Start of the current burst. The outbox is full once the burst has lasted `BURST_TIME_MAX`.
+    /// When the queue grew beyond `bytes_max`. The outbox counts as full `BURST_TIME_MAX` later.
     ///
-    /// Cleared whenever the connection takes items, and set by the next item that exceeds
-    /// `bytes_max`. So only a peer that reads nothing reaches the deadline.
+    /// Reset to `None` whenever the connection takes items, so only a peer that reads nothing
+    /// reaches this deadline.
     over_limit_since: Option<Instant>,
     /// The limit was exceeded by too much or for too long: the connection has to end.
     is_overrun: bool,
@@ -184,8 +185,8 @@ impl<T> Outbox<T> {
         Self { burst_factor: BURST_FACTOR, ..Self::new(bytes_max) }
     }
 
-    /// Marks the stream as resumable. From then on, an overflow of this outbox ends only the
-    /// connection, not the stream. The outbox notifies `overrun` to end the connection.
+    /// Marks the stream as resumable, so that the stream survives an overflow of this outbox. On
+    /// overflow, the outbox signals `overrun`. The connection's task must then end the connection.
     pub fn set_resumable(&self, overrun: Arc<Notify>) {
         // a stream becomes resumable once
         let _ = self.overrun_notify.set(overrun);
@@ -345,9 +346,9 @@ impl<T> Outbox<T> {
     /// items that were held back. To be called when the connection has ended and the stream moves
     /// to another connection.
     ///
-    /// The outbox stays open, because more items may arrive during the move. From now on,
-    /// [`Self::push_or_hold`] holds new items back, and they are never released for writing. To
-    /// collect them, call `take_separately` again, or call `close_separately`.
+    /// More items may arrive during the move, so the outbox stays open. After this call,
+    /// [`Self::push_or_hold`] holds new items back until the caller collects them. To do so, call
+    /// `take_separately` again, or call `close_separately`.
     pub fn take_separately(&self) -> [Vec<OutboxItem<T>>; 2] {
         let mut queue = self.lock();
         if !queue.is_detached {
@@ -360,8 +361,8 @@ impl<T> Outbox<T> {
     /// Closes the outbox, and returns its remaining items in two lists: those that were ready to be
     /// written, and those that were held back.
     ///
-    /// [`Self::take_separately`] must be called first. Otherwise held-back items could move to the
-    /// first list, and the caller could not tell them from the older items.
+    /// Call [`Self::take_separately`] first. Besides taking items, that call stops `release` from
+    /// moving held-back items to the main queue, where they would mix with older items.
     pub fn close_separately(&self) -> [Vec<OutboxItem<T>>; 2] {
         let mut queue = self.lock();
         queue.state = OutboxState::Closed;

@@ -80,9 +80,10 @@ impl TrafficMeter {
     }
 }
 
-/// Adds `count` bytes or stanzas to the counted traffic. `until` is the time at which a sender at
-/// the rate `per_second` would finish sending all counted traffic. This function moves `until`
-/// later by the time that `count` takes at that rate.
+/// Moves `until` later by the time needed to send `count` bytes or stanzas at the rate
+/// `per_second`. For example, 500 bytes at 1,000 per second add half a second.
+///
+/// `until` is the moment when all traffic so far would have been sent at that rate.
 fn add_debt(until: &mut Option<Instant>, count: u64, per_second: u64, now: Instant) {
     if per_second == 0 || count == 0 {
         return;
@@ -93,7 +94,7 @@ fn add_debt(until: &mut Option<Instant>, count: u64, per_second: u64, now: Insta
     *until = start.checked_add(duration).or(Some(start));
 }
 
-/// Limits how often something, such as opening a connection, is allowed. Each time takes one use
+/// Limits how often an action, such as opening a connection, is allowed. Every action takes one use
 /// from a quota. A full quota can be spent at once, and refills gradually.
 ///
 /// This type holds only the settings, so one limit can serve many quotas, for example one per IP

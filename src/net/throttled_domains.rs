@@ -23,8 +23,8 @@ pub const THROTTLE_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// (`session_manager::congestion`).
 const BYTES_PER_SECOND: Size = Size::kibibytes(32);
 
-/// Longest time for which a domain is slowed without a break. The time is a budget: each slowed
-/// second uses up one second, and each second at full speed restores one.
+/// Budget of time for which a domain may be slowed. The budget shrinks while the domain is slowed,
+/// and refills at the same rate while the domain is read at full speed.
 ///
 /// Other servers should tolerate a slow connection for this long (not measured). At
 /// [`BYTES_PER_SECOND`], 320 KiB arrive in this time, which fits into half of a recipient's queue.
@@ -75,11 +75,12 @@ impl DomainThrottle {
         }
     }
 
-    /// Returns how much of [`THROTTLE_TIME_MAX`] is still used up by past slowing. Each second at
-    /// full speed has restored one second.
+    /// Returns the spent part of the domain's budget for being slowed, [`THROTTLE_TIME_MAX`]. The
+    /// budget refills while the domain is read at full speed. For example, after 6 s of slowing and
+    /// 2 s at full speed, the result is 4 s.
     ///
-    /// Must not be called while the domain is slowed, because the result would include slowing that
-    /// is still to come.
+    /// Must not be called while the domain is slowed. The end of the slowing is set in advance, so
+    /// the result would include time that has not passed yet.
     fn recent_throttle_time(&self, now: Instant) -> Duration {
         let slowed = self.time_before + self.until.duration_since(self.since);
         slowed.saturating_sub(now.duration_since(self.until))
@@ -97,16 +98,16 @@ impl DomainThrottle {
 }
 
 impl ThrottledDomains {
-    /// Tries to start or prolong the slowing of a domain, for the duration `time`. Returns whether
-    /// it did. If so, the caller must tell the other nodes. `interval` is the minimum time between
-    /// two such notices.
+    /// Tries to slow a domain for the duration `time` from now, but no longer than the domain's
+    /// time budget (`THROTTLE_TIME_MAX`) allows.
     ///
-    /// The slowing ends early if the domain uses up its time budget (`THROTTLE_TIME_MAX`).
+    /// Returns `true` if the slowing was started or prolonged. The caller must then notify the
+    /// other nodes.
     ///
     /// Returns `false` if:
-    /// - the domain is already slowed, and the last notice is more recent than `interval`,
+    /// - the domain is already slowed, and the other nodes were notified less than `interval` ago,
     /// - the domain has used up its budget, or
-    /// - the domain is not tracked yet, and `DOMAINS_MAX` others are.
+    /// - the domain is not tracked yet, and the table of domains is full (`DOMAINS_MAX`).
     pub fn throttle(&self, domain: &str, time: Duration, interval: Duration) -> bool {
         let (now, mut domains) = (Instant::now(), self.lock());
         if domains.len() >= DOMAINS_MAX {

@@ -55,9 +55,11 @@ impl fmt::Debug for ClientTlsInfo {
 #[derive(Debug)]
 pub struct Certificates {
     files: RwLock<Vec<CertificateConfig>>,
-    /// Certificate entries that were removed from the configuration but stay in use (see
-    /// `replace_and_keep_removed`). They remain in the field `files` as well. Their certificates
-    /// are kept even if the PEM files are deleted from the disk.
+    /// The entries of the field `files` that are no longer in the configuration. Each entry names
+    /// the PEM files of one certificate.
+    ///
+    /// After a switch to ACME, this node orders no certificates until it is restarted. So it keeps
+    /// using the old certificates, even if their PEM files are deleted.
     removed: RwLock<Vec<CertificateConfig>>,
     /// The folder with the certificates that the cluster has obtained by ACME. Each file contains a
     /// certificate chain and its private key.
@@ -365,11 +367,12 @@ impl Certificates {
 }
 
 impl LoadedCertificates {
-    /// Reads the certificates and keys in `files` and `acme_files`.
+    /// Reads the certificates and private keys from the disk. Each entry of `files` and
+    /// `acme_files` has the paths for one certificate and its key.
     ///
-    /// `files` may include entries that were removed from the configuration in a switch to ACME.
-    /// The node still needs them, because ACME starts only after a restart. If the files of a
-    /// removed entry are unreadable, its last certificate and key are taken from `removed_keys`.
+    /// After a switch to ACME, the node needs its old certificates until it is restarted. So
+    /// `files` may have entries that are no longer configured. If reading fails for such an entry,
+    /// the copy in `removed_keys` is used, which was loaded earlier.
     fn read(
         files: &[CertificateConfig],
         acme_files: &[CertificateConfig],
@@ -447,12 +450,12 @@ impl LoadedCertificates {
         self.fallbacks.first().or(self.acme.first()).map(|certificate| &certificate.key)
     }
 
-    /// Chooses among several certificates one that is issued for `name`, preferably an unexpired
-    /// one. The candidates are the ACME certificates, and the certificates whose configuration
-    /// lists no domains. `name` must be in ASCII form, as [`dns_name`] returns it.
+    /// Returns a certificate that is issued for `name`, preferably an unexpired one. The candidates
+    /// are the ACME certificates, and the certificates whose configuration lists no domains. `name`
+    /// must be in ASCII form, as [`dns_name`] returns it.
     ///
-    /// Returns `None` if there is only one candidate. That certificate needs no check, because
-    /// `fallback` supplies it for every name.
+    /// Returns `None` if no candidate matches. Also returns `None` if there is only one candidate,
+    /// because `fallback` then supplies that certificate for every name.
     fn find_valid(&self, name: &str) -> Option<&Arc<CertifiedKey>> {
         // a single certificate is used whatever names it contains
         if self.fallbacks.len() + self.acme.len() < 2 {

@@ -10,8 +10,7 @@ use smallvec::SmallVec;
 
 use crate::net::rate_limit::{TrafficMeter, TrafficRateLimit};
 
-/// Number of meters below which no sweep runs. A sweep removes all unused meters. This is an
-/// unmeasured default.
+/// Minimum number of meters for a sweep, which removes all unused meters (unmeasured default).
 ///
 /// A sweep also waits until the number of meters has doubled since the previous sweep. That keeps
 /// the average cost of adding a meter constant.
@@ -87,8 +86,10 @@ impl SharedTrafficMeter {
 }
 
 impl StreamRateLimiter {
-    /// Counts traffic in the meter of `domain`. `rate` is the domain's rate limit. `rates` is the
-    /// table of all meters, which only the first call for a domain looks into.
+    /// Counts traffic in the meter of `domain`, whose limit is `rate`.
+    ///
+    /// The first call for a domain gets the meter from the table `rates`. The limiter keeps the
+    /// meter for later calls.
     pub fn count(
         &mut self,
         rates: &TrafficMeters,

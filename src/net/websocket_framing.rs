@@ -50,8 +50,8 @@ pub fn decode_message(message: Bytes) -> Result<Bytes, XmlError> {
 /// Converts an `<open/>` element to an ordinary stream header. `ns` is the namespace to declare for
 /// the prefix `stream`.
 ///
-/// A second `<open/>` within an open stream is an error, which the framer detects. The returned
-/// header begins with an XML declaration, and the framer rejects that inside a stream.
+/// The header begins with an XML declaration, which the framer accepts only at the start of a
+/// stream. That is how a second `<open/>` within an open stream becomes an error.
 fn stream_header(open: &Raw, ns: &str) -> Bytes {
     write_header(&[
         ("xmlns", Some(CLIENT)),

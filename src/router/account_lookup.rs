@@ -21,9 +21,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Returns the name of the queue in which stanzas wait while `account` is looked up.
 ///
-/// The lookup needs a queue of its own, because it waits for a job in the account's usual queue.
-/// That job creates the account's row. In a single queue, the lookup and the job would wait for
-/// each other.
+/// This is not the account's usual queue. A lookup waits until the account's row is created, and a
+/// job in the usual queue creates that row. If they shared a queue, the lookup and the job would
+/// wait for each other.
 fn lookup_queue(account: &BareJid) -> String {
     format!("directory {account}")
 }

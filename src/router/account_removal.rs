@@ -50,7 +50,7 @@ const SYNC_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// the time at which a session was bound.
 const CLOCK_SKEW_MILLIS_MAX: u64 = 2_000;
 
-/// Whether a session is left over from a removed account whose name a new account now has.
+/// Whether a session's account has been removed and created again since the session was bound.
 ///
 /// Normally this compares two incarnations: the account's current one, and the one that it had when
 /// the session was bound. But accounts that an older version of the server has created have no
@@ -180,8 +180,9 @@ impl Router {
     /// Starts a task that continues interrupted removals of the accounts whose home node is this
     /// node. Called when this node starts and whenever nodes join or leave.
     ///
-    /// The task searches this node's database for accounts that are marked as being removed. Other
-    /// nodes may have further marks, so the task searches again once their rows have arrived.
+    /// The task searches this node's database for accounts that are marked as being removed. This
+    /// node may still be fetching missed rows, including marks, from other nodes. In that case, the
+    /// task searches again when this node has caught up.
     pub fn finish_removals(&self) {
         let Some(router) = self.this.upgrade() else { return };
         spawn(async move {
@@ -315,9 +316,9 @@ impl Router {
 
     /// Queues the deletion of the rows that an earlier incarnation of `account` has left on disk.
     ///
-    /// The store hides these rows by comparing them with the current incarnation. If that
-    /// incarnation were removed too, the store could not compare them, and reads would return them
-    /// again.
+    /// The store already hides these rows, but only while the current account exists. If the
+    /// current account were removed too, the rows would become visible again. So they must be
+    /// deleted.
     fn queue_former_data_deletion(&self, account: BareJid) {
         let Some(router) = self.this.upgrade() else { return };
         let name = account.clone();

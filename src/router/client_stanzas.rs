@@ -61,8 +61,8 @@ impl Router {
     /// Sends a message from an account of this server to its recipient. Also sends copies to the
     /// sender's archive and to the sender's other sessions.
     ///
-    /// Returns whether the message changes the sender's account. It does if it contains a read
-    /// marker (XEP-0490), which is stored in the account.
+    /// Returns `true` if the message contains a read marker (XEP-0490), and so changes the data of
+    /// the sender's account.
     fn send_message(&self, mut stanza: Stanza, context: RouteContext) -> bool {
         let marker = self.local_router.take_account_request(&mut stanza);
         let account = marker.as_ref().and_then(|marker| marker.to.as_ref()).map(Jid::bare);

@@ -9,7 +9,7 @@ use crate::session_manager::all_nodes;
 use crate::util::supervision::spawn;
 
 /// Number of bytes after which this node asks the other nodes to confirm that they have processed a
-/// stream's input. Without a confirmation, reading pauses after the same number of bytes again.
+/// stream's input. If as many bytes follow before the confirmation arrives, reading pauses.
 ///
 /// This is an unmeasured default, much less than another node can queue for one recipient.
 const UNCONFIRMED_BYTES_MAX: usize = 128 << 10;
@@ -19,11 +19,11 @@ const UNCONFIRMED_BYTES_MAX: usize = 128 << 10;
 pub struct ClusterBackpressure {
     /// Bytes read since this node last asked the other nodes to confirm their progress.
     bytes: usize,
-    /// State of the latest request for confirmation to the other nodes. `None` before the first
-    /// one.
+    /// Shows whether this node still waits for the other nodes to confirm that they have processed
+    /// the stream's bytes. `None` if this node has never asked them.
     ///
     /// A task holds a clone of the `Arc` while it waits for the confirmation. So a reference count
-    /// of 1 means that the confirmation has arrived.
+    /// of 1 means that the wait is over.
     pending_confirmation: Option<Arc<()>>,
 }
 

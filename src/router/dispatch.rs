@@ -73,8 +73,9 @@ pub struct RouteContext {
     /// When the stanza was first sent to another node, in microseconds since 1970. It is 0 if the
     /// stanza has not been sent yet, or if the time is unknown.
     pub time: u64,
-    /// Whether the stanza is a request from a client that has just changed its account's data. If
-    /// so, the recipient's home node answers the request, so that the answer reflects the change.
+    /// Whether the stanza is a client's request to its own account, sent shortly after the client
+    /// has changed that account. If so, the account's home node answers, because other nodes may
+    /// not have the change yet.
     pub follows_account_change: bool,
     /// Whether the stanza has already waited for a connection to an external component. A stanza
     /// for a component waits only once.
@@ -265,11 +266,11 @@ impl Router {
         context.token.returned();
     }
 
-    /// Routes a stanza again after a failed delivery. Does not do so if another session that was
-    /// sent the stanza still exists, because that session would otherwise get a duplicate.
+    /// Routes a stanza again after a failed delivery, unless one of its other recipient sessions
+    /// still exists. That session would get the stanza twice.
     ///
-    /// `session_refs` lists all sessions that the stanza was sent to. `failed` says which of them
-    /// the stanza did not reach.
+    /// `session_refs` lists all recipient sessions. `failed` says which of them the stanza did not
+    /// reach.
     pub(super) fn handle_failed_delivery(
         &self,
         failed: FailedRecipient,

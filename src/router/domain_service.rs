@@ -141,8 +141,10 @@ pub struct ReturnedEnvelope {
     pub token: EnvelopeToken,
 }
 
-/// Prepares a new routing attempt for the stanza in a returned envelope. `token` came back with the
-/// envelope. If `token` wraps a value, that value must be a `StanzaEnvelopeToken`.
+/// Prepares a new routing attempt for the stanza in a returned envelope.
+///
+/// `token` holds the data that this node kept when it sent the envelope. That data, if any, must be
+/// of type `StanzaEnvelopeToken`.
 ///
 /// Returns the context for the new attempt, and the time at which the stanza was first sent (see
 /// [`RouteContext::time`]).

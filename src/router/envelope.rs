@@ -24,11 +24,11 @@ pub type SessionRefs = SmallVec<[SessionRef; 1]>;
 /// What the receiving node must do with the stanza in the envelope.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EnvelopeCommand {
-    /// Write the stanza to the listed sessions on the receiving node.
+    /// Deliver the stanza to sessions. The list has all recipient sessions in the cluster, and the
+    /// receiving node writes the stanza to those that are its own.
     ///
-    /// The list also names the stanza's recipients on other nodes. If a write fails and another
-    /// listed session still exists, the stanza is not routed again: that session would get it
-    /// twice.
+    /// If a write fails and another listed session still exists, the stanza is not routed again:
+    /// that session would get it twice.
     Sessions(SessionRefs),
     /// Handle the stanza as the home node of the recipient's account:
     /// - If the stanza is a request to the account, answer it.
@@ -52,16 +52,18 @@ pub enum EnvelopeCommand {
     /// Answer the stanza, a presence probe, with the presence of the listed addresses. The
     /// receiving node answers only for its own sessions.
     AnswerProbe(Vec<Jid>),
-    /// Send the presence of all sessions again. The envelope's sender asks for it after a lost
-    /// connection, and the receiving node answers for its own sessions.
+    /// Resend the presence of the receiving node's sessions to their contacts on the sending node.
+    /// Sent when the two nodes meet for the first time, or meet again after losing their link.
     ResendPresence,
-    /// Fetch the offline messages that wait at the envelope's sender. They are for the given
-    /// session, which is on the receiving node.
+    /// Fetch offline messages for the given session, which is on the receiving node. The messages
+    /// are stored on the node that sent this envelope.
     FetchOffline(SessionRef),
     /// Close the receiving node's sessions of this account: it was removed or disabled.
     EndSessions(Jid),
-    /// Probe the given contact on behalf of a local user. The stanza is a probe from that user. The
-    /// receiving node sends one probe for each available session that the user has there.
+    /// Fetch the presence of the given contact for a local user. The receiving node probes the
+    /// contact from each of the user's available sessions on that node.
+    ///
+    /// The stanza in the envelope is not forwarded. It only names the user, in its `from`.
     SendProbes(Jid),
     /// Write the stanza to this component instance on the receiving node.
     ComponentInstance(u64),
@@ -147,8 +149,9 @@ pub enum ArchiveParty {
 /// Maximum number of addresses in one envelope. That many addresses typically take about 50 KB.
 const ADDRESSES_MAX: usize = 1_000;
 
-/// Maximum total size of the addresses in one envelope. The limit leaves space for a stanza of the
-/// largest size. `ADDRESSES_MAX` alone would not, because one address can take 3 KiB.
+/// Maximum total size of the addresses that one envelope's command lists. The limit leaves space
+/// for a stanza of the largest size. Limiting the number of addresses (`ADDRESSES_MAX`) is not
+/// enough, because one address can take 3 KiB.
 const ADDRESSES_BYTES_MAX: usize = 256 << 10;
 
 /// Splits a list of addresses into batches. Each batch fits into one envelope together with a

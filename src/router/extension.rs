@@ -274,8 +274,10 @@ pub enum VisibleAccounts {
 pub enum WaitingPlace<'a> {
     /// The offline store. No client of the account has received the messages.
     OfflineStore,
-    /// The account's archive. One client has received the messages, and clients without a session
-    /// can fetch them later. If no client is connected, `OfflineStore` is reported instead.
+    /// The account's archive. At least one client of the account is connected and gets the messages
+    /// directly. The other clients can fetch them from the archive later.
+    ///
+    /// If no client is connected, `OfflineStore` is reported instead.
     Archive,
     /// The queue of the session with this resource, whose client has lost its connection.
     Session(&'a str),
@@ -540,8 +542,11 @@ pub trait OfflineClientHooks {
         false
     }
 
-    /// Tells the extension that the client with this resource was online just now. The extension
-    /// can then treat the next waiting message as the first one. The hook runs when the client:
+    /// Tells the extension that the client with this resource was online just now. For example, the
+    /// push extension pauses between notifications to an absent client, and this hook resets the
+    /// pause.
+    ///
+    /// The hook runs when the client:
     /// - fetches its offline messages (on the account's home node),
     /// - resumes a session (on the node that had the session before),
     /// - loses its connection (on the session's node).

@@ -227,9 +227,8 @@ impl Router {
         hooks.any(|hooks| hooks.wants_archived_messages(&self.modules, account))
     }
 
-    /// Tells the extensions that a message was archived for an account with a connected client.
-    /// Does nothing for other accounts: their messages are reported when they reach the offline
-    /// store.
+    /// Tells the extensions that a message was archived, but only if `account` has a connected
+    /// client. Otherwise the extensions learn of the message when it reaches the offline store.
     pub(crate) fn report_archived_message(&self, account: &BareJid, message: &Stanza) {
         if !are_all_disconnected(&self.modules.sessions.of(account.as_str())) {
             self.report_waiting_messages(account, WaitingPlace::Archive, || {
@@ -241,7 +240,9 @@ impl Router {
     /// Tells this node's extensions that the client of `session` was online just now. Called both
     /// when the client resumes the session and when it loses its connection.
     ///
-    /// The push extension then sends a notification for the next waiting message without delay.
+    /// The push extension makes ever longer pauses between notifications to an absent client. This
+    /// call resets the pause: when the client is absent again, the first notification is sent at
+    /// once.
     pub(super) fn report_connected_client(&self, session: &BoundSession) {
         for hooks in self.local_router.offline_client_hooks() {
             let (account, resource) = (session.jid.bare(), session.jid.resource());
@@ -255,8 +256,9 @@ impl Router {
         self.services().for_each(|service| service.session_resumed(session));
     }
 
-    /// Tells this node's extensions that the client of the session `connected` has a connection.
-    /// The session itself may be on any node.
+    /// Tells this node's extensions that a client of `account` is online. Called when the client
+    /// fetches its offline messages. The argument `connected` is the client's session, which may be
+    /// on any node.
     pub(super) fn report_connected_session(&self, account: &BareJid, connected: SessionRef) {
         for hooks in self.local_router.offline_client_hooks() {
             let entries = self.modules.sessions.of(account.as_str());

@@ -254,9 +254,11 @@ impl LocalRouter {
         self.extensions.iter().any(|extension| extension.handle_host_stanza(router, stanza))
     }
 
-    /// Finds the extension that sent the IQ request with this id. Also returns the pair that
-    /// `decode_request_id` reads from the id: the sending node and the number of the request.
-    /// Returns `None` if the request did not come from an extension.
+    /// Finds the extension that sent the IQ request with this id. Returns `None` if the request did
+    /// not come from an extension.
+    ///
+    /// The result also has two numbers, both decoded from the id. The first identifies the cluster
+    /// node that sent the request, and the second identifies the request.
     pub fn requester(&self, id: &str) -> Option<(&dyn Extension, (u64, u64))> {
         self.requesters.iter().find_map(|(prefix, index)| {
             let node_and_number = decode_request_id(prefix, id)?;

@@ -30,16 +30,20 @@ use crate::xmpp::kind::PresenceType;
 /// Available sessions that were lost with their node, by account.
 type SessionsOfLostNode = HashMap<BareJid, Vec<FullJid>>;
 
-/// Maximum number of nodes that wait to become visible and then get the presence of this node's
-/// sessions (`nodes_to_announce_to`). A full set is cleared before the next node is added. The
-/// limit equals the maximum size of a cluster.
+/// Maximum size of the set `nodes_to_announce_to`. The set has the nodes that have asked for the
+/// presence of this node's sessions, but are not visible yet.
+///
+/// If the set is full, it is cleared before the next node is added. The limit equals the maximum
+/// size of a cluster.
 const UNANNOUNCED_MAX: usize = 256;
 
-/// Time after the loss of a node during which changes made by that node may still reach this node's
-/// disk. During this time, `wait_for_lost_node_changes` waits for pending disk writes.
+/// How long after the loss of a node its last changes may still be on their way to this node's
+/// disk. If `wait_for_lost_node_changes` is called within this period, it waits until the pending
+/// disk writes are done.
 ///
-/// This is an unmeasured default. It exceeds the timeout for asking a home node to make a change.
-/// So after this time, no such request to the lost node is still pending.
+/// This is an unmeasured default. Other nodes may have asked the lost node to make a change, and
+/// make the change themselves after a timeout. The value exceeds that timeout, so it covers those
+/// changes too.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
 impl Router {

@@ -30,8 +30,9 @@ use crate::util::supervision::spawn;
 use crate::xmpp::jid::BareJid;
 use crate::xmpp::stanza::Stanza;
 
-/// Number of unacknowledged envelopes above which this node also copies messages from other nodes
-/// to the offline store. It can then acknowledge an envelope without waiting for the client.
+/// Limit for the envelopes that this node has received but not yet acknowledged, from all nodes
+/// together. Normally, messages from other nodes are not copied to the offline store. Above the
+/// limit they are, so that this node can acknowledge them without waiting for the client.
 ///
 /// An acknowledgement between nodes covers all envelopes up to a sequence number, except for a list
 /// of unprocessed ones. Slow clients could fill that list, and so block all later acknowledgements.
@@ -106,11 +107,11 @@ impl Router {
         (copy, MessageToCopy { dedup_id, time, message: item.bytes.clone() })
     }
 
-    /// Asks the account's home node to store offline copies of messages, in their order.
+    /// Asks the account's home node to store offline copies, in the order of `pending`.
     ///
-    /// `holder` is the session that is still trying to deliver the original messages. While it is
-    /// connected, no other session gets the copies. If `holder` is `None`, any session of the
-    /// account may get them.
+    /// If a session is still trying to deliver the original messages, pass that session as
+    /// `holder`. No other session gets the copies while that session is connected. If `holder` is
+    /// `None`, any session of the account may get them.
     pub(super) fn store_offline_copies(
         &self,
         account: BareJid,

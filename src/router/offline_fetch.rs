@@ -39,11 +39,12 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const OUTBOX_SHARE: usize = 4;
 
 impl Router {
-    /// Tells sessions on other nodes to fetch their stored messages when their rows in the session
-    /// table are added or changed. Only the home node of a session's account does this.
+    /// Handles changes to the session table. If the row of a session on another node was added or
+    /// changed, tells that session to fetch its stored messages. Only the home node of the
+    /// session's account does this.
     ///
-    /// When a network split ends, the rows of the other side reappear. So those sessions get
-    /// the messages that were stored during the split.
+    /// For example, the sessions on the other side of a network split reappear in the table when
+    /// the split ends. They then fetch the messages that were stored during the split.
     pub(super) fn handle_session_rows(&self, changes: &[RowChange]) {
         for change in changes {
             if change.owner != self.me()

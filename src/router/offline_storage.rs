@@ -181,8 +181,8 @@ impl Router {
 }
 
 /// Whether the sender of `stanza` may add a message to `unstored`, one account's queue of messages
-/// to be stored. Once the queue is half full, each sender is limited to a quarter of its capacity
-/// ([`UNSTORED_MAX`]). So one sender cannot fill the queue.
+/// to be stored. Once the queue is half full, each sender is limited to a quarter of the queue's
+/// capacity ([`UNSTORED_MAX`]). So one sender cannot fill the queue.
 fn leaves_space(unstored: &UnstoredMessages, stanza: &Stanza) -> bool {
     fn sender(stanza: &Stanza) -> Option<&str> {
         stanza.from.as_ref().map(|from| from.bare_str())

@@ -157,7 +157,10 @@ impl Router {
     }
 
     /// Whether presence that is broadcast to an account also reaches `to`, an address of that
-    /// account. If so, `to` needs no separate unavailable presence when a session ends.
+    /// account.
+    ///
+    /// When a session ends, the recipients of its directed presence must get unavailable presence.
+    /// A recipient that the session's broadcast reaches needs no separate stanza.
     ///
     /// True for:
     /// - a bare JID,

@@ -27,9 +27,12 @@ use crate::xmpp::jid::{BareJid, FullJid, Jid};
 use crate::xmpp::kind::{Kind, PresenceType};
 use crate::xmpp::stanza::Stanza;
 
-/// Delay between another node's reconnection and resending presence to members of shared groups
-/// there. This node must first learn of that node's sessions. Nodes compare their session tables
-/// once a second.
+/// How long this node waits after another node has reconnected, before it resends presence to
+/// members of shared groups.
+///
+/// Only members who are online on the other node get the presence, so this node must first learn of
+/// their sessions. That takes a while, because nodes compare their session tables only once a
+/// second.
 const ROWS_ARRIVAL_TIME: Duration = Duration::from_secs(2);
 
 impl Router {
@@ -91,8 +94,9 @@ impl Router {
     /// Causes the presence of all sessions of `account` to be sent to `viewer`.
     ///
     /// If `viewer` is the bare JID of a local account, this node asks the viewer's nodes to probe
-    /// `account`. That request arrives behind this node's earlier stanzas to the viewer. After a
-    /// direct probe, the presence could come from a third node and overtake those stanzas.
+    /// `account`. This keeps the presence behind this node's earlier stanzas to the viewer, such as
+    /// `subscribed`. If this node probed `account` itself, the presence could come from a third
+    /// node and overtake those stanzas.
     pub(super) fn show_presence(&self, account: &BareJid, viewer: &Jid) {
         if viewer.resource().is_some() || !self.modules.serves(viewer.domain()) {
             let hooks = self.local_router.presence_hooks();
@@ -198,8 +202,8 @@ impl Router {
     /// Resends presence for shared groups after the node `to` has reconnected. Each session of this
     /// node sends its presence to the members of its groups who are online on `to`.
     ///
-    /// Sessions that started after the reconnection are skipped on both nodes, because they
-    /// exchanged presence at their login.
+    /// Sessions that started after the reconnection have already exchanged presence at their login.
+    /// So they count neither as senders on this node nor as recipients on `to`.
     async fn resend_presence_to_groups(self: Arc<Self>, to: NodeId) {
         let now = now_millis();
         let met_at = Instant::now();

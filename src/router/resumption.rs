@@ -37,12 +37,13 @@ use crate::util::unix_time::since_1970;
 use crate::xmpp::kind::Kind;
 use crate::xmpp::stanza::Stanza;
 
-/// Time from the loss of a connection until the session is marked as disconnected. The client can
-/// still resume after that. Until then, its messages wait in memory and are not stored. So a client
-/// that merely switches networks receives everything in order.
+/// Time from the loss of a connection until the session is marked as disconnected. During this
+/// time, the client's messages wait in memory and are not stored. So a client that merely switches
+/// networks receives everything in order. A marked session can still be resumed.
 ///
-/// This is an unmeasured default, long enough for a handshake and a few round trips. The sender of
-/// a waiting message gets no acknowledgement during this time, and should get one within a second.
+/// This is an unmeasured default, long enough for a handshake and a few round trips. The value
+/// should stay below a second, because it delays the acknowledgement to the sender of a waiting
+/// message.
 pub const DISCONNECTED_AFTER: Duration = Duration::from_millis(500);
 
 /// How long the predecessor's node waits for late stanzas before it ends the handover. New messages
@@ -54,16 +55,21 @@ pub const DISCONNECTED_AFTER: Duration = Duration::from_millis(500);
 /// of 40 ms.
 const LATE_TIME_MAX: Duration = Duration::from_millis(100);
 
-/// Maximum number of stanzas that a former session holds for its successor in one `LateStanzas`
-/// queue. This is an unmeasured default. Further stanzas are routed again as after a failed
-/// delivery, so they may reach the client out of order.
+/// Maximum length of each of the two queues in which a former session collects late stanzas for its
+/// successor. Late stanzas are those that arrive after the former session has ended.
+///
+/// This is an unmeasured default. If a queue is full, further stanzas are routed again as after a
+/// failed delivery, so they may reach the client out of order.
 const LATE_STANZAS_MAX: usize = 1_000;
 
 /// A session of this node that has been replaced. Its successor may be on any node.
 ///
-/// If a client resumes twice in quick succession, this session is the middle one of three. Stanzas
-/// from its predecessor may then still be on their way. To keep the order, the successor gets the
-/// stanzas of the field `from_predecessor` first, then those of `waiting`, then those of `late`.
+/// The session can have a predecessor of its own, if the client has resumed twice in quick
+/// succession. Stanzas from that predecessor may still be on their way. To keep the order, the
+/// successor gets:
+/// 1. the stanzas from the predecessor (`from_predecessor`),
+/// 2. the messages that this session held back to let those stanzas go first (`waiting`),
+/// 3. the other stanzas that arrived after this session had ended (`late`).
 #[derive(Debug)]
 pub(super) struct FormerSession {
     session: Arc<BoundSession>,
@@ -91,9 +97,9 @@ type LateStanzas = Option<Vec<OutboxItem<DeliveryToken>>>;
 const HANDOVER_TIME_MAX: Duration = Duration::from_secs(5);
 
 impl Router {
-    /// Marks a session as disconnected once its client has been without a connection for
-    /// [`DISCONNECTED_AFTER`]. Until then, the session counts as connected, because the client may
-    /// resume at once.
+    /// Marks a session as disconnected. To be called when its client has been without a connection
+    /// for [`DISCONNECTED_AFTER`]. The caller waits that long because the client may resume at
+    /// once.
     ///
     /// If the account has no other connected client, undelivered messages are copied to the offline
     /// store. These are the messages queued in the session, and the unacknowledged ones in

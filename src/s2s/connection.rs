@@ -79,8 +79,10 @@ pub(super) enum S2sConnectionEnd {
     /// queued for writing, and no further elements from the peer are processed.
     Refused,
     /// This server ends the stream although the peer made no error, for example because this node
-    /// is stopping. Stanzas that arrive while the stream closes are routed. With stream management
-    /// they are dropped instead, because the peer sends them again.
+    /// is stopping.
+    ///
+    /// Stanzas may still arrive while the stream closes. Without stream management, they are
+    /// routed. With stream management, they are dropped, because the peer sends them again.
     Stopped,
     /// The connection failed.
     Lost(io::Error),

@@ -17,11 +17,11 @@ use crate::s2s::manager::received_stanza::{ReceivedS2sStanza, ReceivedS2sStanzas
 use crate::util::metrics;
 use crate::util::supervision::{catch_panic, spawn};
 
-/// Maximum wait after routing a stanza, if other nodes are behind in processing the link's stanzas.
-/// This is an unmeasured default, far longer than a healthy node needs to catch up.
+/// Longest pause that the routing task of a link makes after a stanza, to let other nodes catch up.
+/// This is an unmeasured default, far longer than a healthy node needs.
 ///
-/// During a longer wait, the link's channel to the router could fill up. That would block the
-/// link's task, which also sends the outgoing stanzas.
+/// If the pause were longer, the channel from the link to the routing task could fill up. The link
+/// would then be blocked, and could not send its outgoing stanzas either.
 const WAIT_TIME_MAX: Duration = Duration::from_millis(100);
 
 /// Routes the stanzas from all links, until the process ends.

@@ -61,8 +61,8 @@ pub enum AddressRefusal {
     Blocked,
 }
 
-/// Limits how many of one resource each address holds at a time. One instance counts either
-/// connections, file transfers or large requests.
+/// Limits how many connections, file transfers or large BOSH requests an address has at a time.
+/// Each of these three kinds has its own `AddressQuota`.
 #[derive(Debug)]
 struct AddressQuota {
     count_max: u32,

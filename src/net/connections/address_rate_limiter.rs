@@ -53,9 +53,9 @@ impl AddressRateLimiter {
 
     /// Takes one use from the address's quota.
     ///
-    /// Succeeds if more than half a use is left, because [`Self::refund`] gives back slightly less
-    /// than a whole use. If a whole use were required, an address with a quota of one could not
-    /// retry at once after a failure.
+    /// The quota can hold fractions of a use: after a failed attempt, [`Self::refund`] gives back
+    /// most of the use, and keeps a small part as a penalty. An address with a quota of one should
+    /// still be able to retry at once. So this call succeeds if more than half a use is left.
     ///
     /// # Errors
     /// [`AddressRateError`]. In that case, the quota is unchanged.

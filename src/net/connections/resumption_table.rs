@@ -100,9 +100,10 @@ impl<K: PartialEq, R> ResumptionTable<K, R> {
         }
     }
 
-    /// Ends a stream's connection, if any, and returns the result of calling `read` with the
-    /// stream's state. The table has that state only after the connection has ended, and keeps it
-    /// after this call.
+    /// Calls `read` with a stream's state, and returns the result. The state stays in the table.
+    ///
+    /// If the stream has a connection, this call first ends that connection, because a connection
+    /// holds the state for as long as it runs.
     ///
     /// Returns `None` if `owner` has no such stream, or if the connection does not end in time.
     pub async fn read_state<T>(&self, id: &str, owner: &K, read: impl Fn(&R) -> T) -> Option<T> {

@@ -135,11 +135,11 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         true
     }
 
-    /// Reports archived messages that replication has copied into this node's durable tables. Must
-    /// be called after each such copy. `keys` are the messages' database keys.
+    /// Tells the archive which archived messages replication has copied into this node's durable
+    /// tables. Must be called after each such copy. `keys` are the messages' database keys.
     ///
-    /// Clients fetch only what follows the last message that they know. They would miss an older
-    /// message that arrives late, so that message moves to the end of its archive.
+    /// Clients fetch only what follows the last message that they know, so they would miss an older
+    /// message that arrives late. The archive therefore moves a late message behind all others.
     fn note_replicated_messages(self: Arc<Self>, keys: &[Vec<u8>]) {
         let _ = keys;
     }
@@ -296,10 +296,12 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         Box::pin(ready(Ok((Vec::new(), None))))
     }
 
-    /// Stores those imported messages that the archive's own storage can take, and returns the
-    /// rest. The caller must write the returned rows to the durable tables.
+    /// Stores imported messages in the archive's log, a storage separate from the durable tables.
+    /// `rows` are the messages, as [`Self::import_message`] has converted them. May be called at
+    /// any node.
     ///
-    /// `rows` are the results of [`Self::import_message`]. May be called at any node.
+    /// Returns the rows that the log cannot take, for example all rows if the log is not in use.
+    /// The caller must write the returned rows to the durable tables.
     fn store_imported<'a>(
         &'a self,
         account: &'a BareJid,
@@ -315,8 +317,9 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
     /// `with` is the other party of the conversation or, for a room, the real address of the
     /// sender. If `with` is `None`, the address is taken from the message.
     ///
-    /// `last` keeps the messages in order: it holds the time and sequence number of the previous
-    /// message. Start with the default value; each call updates it.
+    /// `last` is the position of the previously imported message in this archive. The call places
+    /// the new message after that position, and updates `last`. For the first message of an
+    /// archive, pass the default value.
     ///
     /// # Errors
     /// The reason why the message cannot be imported.

@@ -44,8 +44,8 @@ pub trait ArchiveRouting: fmt::Debug + Send + Sync {
         context: RouteContext,
     );
 
-    /// Resends a message to the account's current home node, to be archived there. Called when the
-    /// node that the message was sent to is lost or has refused it.
+    /// Resends a message for archiving, to the current home node of its sender or its recipient, as
+    /// `party` says. Called when the node that the message was sent to is lost or has refused it.
     ///
     /// The message is sent at once, so it may overtake earlier messages that a former home node has
     /// not handled yet. After `HOPS_MAX` forwards between nodes, this node archives the message

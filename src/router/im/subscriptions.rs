@@ -48,8 +48,9 @@ pub enum SubscriptionAttempt {
 /// request and notify the account's clients.
 ///
 /// # Errors
-/// If the store fails. If building the roster push fails, the change is already saved. Otherwise
-/// nothing has changed.
+/// Fails if the store fails, in one of two steps:
+/// - While reading or saving the subscription. Nothing has changed then.
+/// - While building the roster push. The change is already saved then.
 pub async fn send_request(
     modules: &Modules,
     stanza: &Stanza,
@@ -121,8 +122,9 @@ pub async fn send_request(
 /// answer it if necessary, and notify the account's clients.
 ///
 /// # Errors
-/// If the store fails. If building the roster push fails, the change is already saved. Otherwise
-/// nothing has changed.
+/// Fails if the store fails, in one of two steps:
+/// - While reading or saving the subscription. Nothing has changed then.
+/// - While building the roster push. The change is already saved then.
 pub async fn receive_request(
     modules: &Modules,
     config: &Config,

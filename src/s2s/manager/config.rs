@@ -31,8 +31,10 @@ pub struct Config {
     /// Whether a server's certificate must be valid for its domain. If `false`, the server may also
     /// authenticate by dialback.
     pub require_valid_certificate: bool,
-    /// Allows dialback as an exception to `require_valid_certificate`. A server without a valid
-    /// certificate may then authenticate by dialback, provided that it uses TLS.
+    /// Whether a server that uses TLS may authenticate by dialback even if
+    /// `require_valid_certificate` is `true`. The server then needs no valid certificate.
+    ///
+    /// Has no effect if `require_valid_certificate` is `false`, which already allows dialback.
     pub dialback: bool,
     /// A PEM file with the certificate authorities to trust. If the path is empty, the system's
     /// certificate authorities are used.
