@@ -143,7 +143,7 @@ pub enum DurableAction {
         /// The operation that the commit thread executes.
         intent: Intent,
     },
-    /// Tell the caller of a change the result.
+    /// Return the result of a change to the caller that requested the change.
     FinishChange {
         /// The number of the change in [`DurableEvent::Change`].
         number: u64,
@@ -153,7 +153,7 @@ pub enum DurableAction {
     /// Tell other modules about new offline messages and archived messages.
     ///
     /// Contains the store keys of rows that have arrived from other nodes and are now on the disk.
-    /// Rows that hold no such message are ignored.
+    /// The list may include rows that are not messages; `driver` skips those.
     AnnounceNewRows(Vec<Vec<u8>>),
     /// Write this message to the log.
     Log(DurableLogMessage),
@@ -192,8 +192,8 @@ pub enum DurableLogMessage {
     Restamped {
         /// The node that refused the rows.
         by: NodeId,
-        /// How many rows are to get a new timestamp. Rows that have changed since the refusal are
-        /// counted, but will be skipped.
+        /// How many rows are to get a new timestamp. If one of these rows has been changed in the
+        /// meantime, this node will skip the row, but still counts it here.
         rows: usize,
     },
     /// This node has found a damaged row, and has asked the other nodes for an intact copy.

@@ -39,18 +39,18 @@ use crate::store::clock::hlc_after;
 use crate::store::incarnation::{change_id_tag, incarnation_tag};
 use crate::store::row::DurableRow;
 
-/// Minimum period for which a row keeps a separate time for each changed field. The actual period
-/// is the setting `tombstones_kept`, if that is longer.
+/// Minimum period for which a row remembers exactly when a field was written. The actual period is
+/// the setting `tombstones_kept`, if that is longer.
 ///
-/// After the period, old fields share the latest of their times, so a value can look newer than it
-/// is. That matters if a node changes a field and is then cut off for longer than the period. When
-/// the node returns, its change may lose to the older value.
+/// All fields that were last written before this period get one common time, the latest among them.
+/// So an old value can look newer than it is, and wrongly win a merge. This can happen if a node
+/// changes a field and is then cut off for longer than the period.
 pub(super) const FIELD_TIMES_KEPT_MIN: Duration = Duration::from_secs(14 * 86_400);
 
 /// Maximum number of separate field times per row.
 ///
-/// If more fields were written, the least recently written ones share one time. If both sides of a
-/// network split change such a field, the earlier change may wrongly win.
+/// If a row has more, the oldest times are replaced by one common time, the latest among them. So
+/// an old value can look newer than it is, and wrongly win a merge after a network split.
 ///
 /// The limit is high enough for all fields that one stanza can change: a stanza of 512 KiB can set
 /// 14,500 affiliations in a chat room. It is low enough for the largest row and its times to fit
@@ -58,7 +58,8 @@ pub(super) const FIELD_TIMES_KEPT_MIN: Duration = Duration::from_secs(14 * 86_40
 pub(super) const TIMES_MAX: usize = 16_384;
 
 /// Salt for the checksum that follows the field times. A valid checksum shows that a value has
-/// field times. Without the salt, other data that ends in the same kind of checksum could pass.
+/// field times. Without the salt, other data with the same kind of checksum could be mistaken for
+/// field times.
 pub(super) const CHECKSUM_SALT: u64 = 0x6a61_6269_7275_2e66;
 
 /// Size in bytes of the footer that follows the field times. The footer holds their length and
@@ -102,14 +103,16 @@ pub(super) struct FieldTimes {
     /// which any such field was written.
     pub(super) default_time: u64,
     pub(super) fields: BTreeMap<Vec<u8>, u64>,
-    /// The time that marks the changed fields in an edit. An edit is a request to change only some
-    /// fields of a row. Those fields have this time as their entry in `fields`.
+    /// The time of the request, if this struct is part of a request to change only some fields. The
+    /// request changes each field whose entry in `fields` equals `edit_time`.
     ///
     /// Always 0 in a stored row.
     pub(super) edit_time: u64,
-    /// A time at which this row is known to have existed. It decides a merge with a tombstone if an
-    /// incarnation is unknown. The row survives any removal from before this time, because that
-    /// removal applied to a former row with the same key.
+    /// A time at which this row is known to have existed.
+    ///
+    /// When the row is merged with a tombstone, their incarnations normally decide which one wins.
+    /// If either incarnation is unknown, the row wins if `existed_at` is later than the removal.
+    /// The removal then applied to a former row with the same key.
     pub(super) existed_at: u64,
 }
 
@@ -130,9 +133,9 @@ pub fn without_field_times(value: &[u8]) -> &[u8] {
 
 /// Returns `content` followed by the field times of `stored`, the row's current value.
 ///
-/// Use this if you have kept a base value without the field times that
-/// [`based_on`](super::change::DurableChange::based_on) needs. The current times will do, because
-/// changed fields are found by comparing values.
+/// [`based_on`](super::change::DurableChange::based_on) needs a base value with field times. If you
+/// have kept a base value without them, pass it as `content`. The field times of `stored` are good
+/// enough, because changed fields are found by comparing values.
 pub fn with_field_times_of(stored: &[u8], content: &[u8]) -> Bytes {
     let times = &stored[split_field_times(stored).0.len()..];
     [content, times].concat().into()
@@ -247,8 +250,8 @@ impl LiveRow {
     /// Merges two versions of a row by taking the newer value of each field. If the row was removed
     /// and created again between the two versions, all fields come from the later incarnation.
     ///
-    /// The result has at most [`TIMES_MAX`] separate field times. Any older fields share the latest
-    /// of their times.
+    /// The result keeps at most [`TIMES_MAX`] separate field times. If there are more, the oldest
+    /// times are replaced by one common time, the latest among them.
     pub(super) fn merged(&self, other: &Self) -> Self {
         let (one, other) = (self.with_incarnation_of(other), other.with_incarnation_of(self));
         match one.times.incarnation.cmp(&other.times.incarnation) {
@@ -275,10 +278,11 @@ impl LiveRow {
         Self { times, field_values, has_no_times }
     }
 
-    /// Returns a copy of this row, with a missing incarnation filled in from `other`.
+    /// Returns a copy of this row, which in one case gets the incarnation of `other`.
     ///
-    /// Older server versions write no field times, and so no incarnation. Their row gets the
-    /// incarnation of `other` only if it was written after `other` was created.
+    /// Older versions of the server write no field times, and so no incarnation. If this row has no
+    /// field times and was written after `other` was created, the copy gets the incarnation of
+    /// `other`.
     pub(super) fn with_incarnation_of(&self, other: &Self) -> Self {
         let mut row = self.clone();
         if row.has_no_times && row.times.default_time > other.times.incarnation {

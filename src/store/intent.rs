@@ -18,9 +18,12 @@ pub enum Intent {
         /// The id of the change, by which a retry recognises the rows that are already written. The
         /// first row of `changes` is stored with this id, the second with the id plus 1, and so on.
         change_id: u64,
-        /// Lower bound for the timestamps of the written rows, in the format of
-        /// [`RowTimestamp::time`]. It is the time when the change was requested or last retried. So
-        /// a delayed change does not win over writes that other nodes have made meanwhile.
+        /// The time when the change was requested or last retried, in the format of
+        /// [`RowTimestamp::time`]. The written rows get this time as their timestamp, or a later
+        /// one if necessary.
+        ///
+        /// If the rows got the time of the commit instead, a delayed change would win over writes
+        /// that other nodes have made during the delay.
         time_min: u64,
         /// The rows to write or remove.
         changes: Vec<DurableChange>,
@@ -47,7 +50,7 @@ pub enum Intent {
     SaveHistory(SyncHistory),
 }
 
-/// Rows received from another node, with the time limits that decide which of them are stored.
+/// Rows received from another node, with the criteria for which of these rows to store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IncomingRows {
     /// The encoded rows, by their keys in the store.
@@ -60,23 +63,25 @@ pub struct IncomingRows {
     pub horizon: u64,
     /// Whether the sending node was away for longer than tombstones are kept.
     ///
-    /// If so, it may send rows that were removed meanwhile. This node therefore ignores a row that
-    /// is older than `horizon` and missing locally.
+    /// If so, the sender may still have removed rows whose tombstones have expired. These rows must
+    /// not come back. So if this node lacks a received row, and the row is older than the tombstone
+    /// expiry cutoff (`horizon`), this node ignores the row.
     pub is_sender_stale: bool,
     /// The range in which to discard outdated local rows. Set only if this node was away for longer
     /// than tombstones are kept.
     pub discard: Option<DiscardRange>,
 }
 
-/// A range of local rows to check for removals that this node has missed.
+/// A range of this node's rows to check for removals that this node has missed.
 ///
-/// After a long absence, this node fetches a peer's rows, one range at a time. If the peer lacks a
-/// local row from before `horizon`, the row counts as removed and is discarded. Newer rows stay,
-/// because the peer would still have their tombstones.
+/// After a long absence, this node fetches a peer's rows, one range at a time. The peer's
+/// tombstones from before a cutoff time (`horizon`) have expired. If the peer lacks a row from
+/// before the cutoff, this node assumes a removal and discards the row. Newer rows stay: if they
+/// had been removed, the peer would still have their tombstones.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiscardRange {
-    /// The buckets in which this node looks for rows to discard, in ascending order. This node has
-    /// requested the rows of these buckets from a peer, and compares them with its own.
+    /// The buckets whose rows this node has requested from the peer, in ascending order. In these
+    /// buckets, this node discards its old rows if the peer lacks them.
     pub buckets: Vec<u16>,
     /// The position at which the range begins (inclusive).
     pub from: BucketCursor,

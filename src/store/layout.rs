@@ -40,10 +40,11 @@ pub const FORMAT_KEY: &[u8] = &[METADATA, b'f'];
 /// The key of this node's [`SyncHistory`](super::sync_history::SyncHistory).
 pub const HISTORY_KEY: &[u8] = &[METADATA, b'm'];
 
-/// The key of the store's row count, which includes tombstones.
+/// The key under which the number of rows in the store is saved. Tombstones count as rows.
 ///
-/// The count is not saved in every commit. So the stored value has two parts: the count, and the
-/// sequence number of the first commit that it does not include.
+/// The count is not saved in every commit, so it can be out of date. The value therefore also holds
+/// the sequence number of the first uncounted commit. When the store is opened, the uncounted
+/// commits are added from the journal.
 pub const COUNT_KEY: &[u8] = &[METADATA, b'c'];
 
 /// The key of a test row. After a failure, the store is used again only if this row can be written
@@ -88,8 +89,8 @@ pub fn index_key(stored_key: &[u8]) -> Vec<u8> {
     [&bucket_prefix(bucket_of(stored_key))[..], stored_key].concat()
 }
 
-/// The inverse of `index_key`: returns the store key of the row that an index entry refers to.
-/// Returns `None` if `index_key` is malformed.
+/// Extracts a row's key in the store from the key of the row's entry in the bucket index. Returns
+/// `None` if `index_key` is malformed.
 pub fn parse_index_key(index_key: &[u8]) -> Option<&[u8]> {
     index_key.get(3..)
 }

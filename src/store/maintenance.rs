@@ -26,11 +26,10 @@ const DAMAGED_ROWS_MAX: usize = 1_024;
 /// [`DurableEvent::Tick`]: super::events::DurableEvent::Tick
 const BUSY_TICK_INTERVAL_MAX: Duration = Duration::from_millis(100);
 
-/// Maximum interval between [`DurableEvent::Tick`]s while this node waits neither for
-/// acknowledgements of a change nor for its own disk.
+/// Maximum interval between [`DurableEvent::Tick`]s while no change or disk write is pending.
 ///
-/// The interval equals `ACKNOWLEDGE_TIME_MAX`, a change's timeout for slow nodes. So even if a
-/// change begins just after a tick, the next tick comes in time to detect the timeout.
+/// A change waits for slow nodes for `ACKNOWLEDGE_TIME_MAX`, and this interval has the same length.
+/// So even if a change begins just after a tick, the next tick comes in time to end the wait.
 ///
 /// [`DurableEvent::Tick`]: super::events::DurableEvent::Tick
 pub(super) const TICK_INTERVAL_MAX: Duration = Duration::from_secs(1);
@@ -105,10 +104,12 @@ impl DurableCore {
         self.submit_intent(PendingIntent::Housekeeping, Intent::Expire { horizon }, out);
     }
 
-    /// Bundles rows from another node with the time limits that decide which of them are stored.
+    /// Prepares rows from another node for storing. Adds the cutoffs for timestamps that are in the
+    /// future, and for tombstones that have expired.
     ///
-    /// If either node was away for longer than tombstones are kept, the caller must adjust the
-    /// result: set `is_sender_stale` if it was the other node, or `discard` if it was this node.
+    /// The result assumes that neither node was away for longer than tombstones are kept. If the
+    /// sender was away that long, the caller must set the field `is_sender_stale`. If this node
+    /// was, the caller must set the field `discard`.
     pub(super) fn incoming_rows(&self, at: ClockReading, rows: StoredRows) -> IncomingRows {
         IncomingRows {
             rows,

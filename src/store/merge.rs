@@ -101,8 +101,9 @@ fn removal_covers_until(removed: &DurableRow) -> u64 {
 
 /// Returns the time of the removal that the tombstone `row` records.
 ///
-/// Normally this is the time in the row's timestamp. But a tombstone that results from a merge has
-/// a later timestamp, and keeps the removal time in a fake node id (`removal_node`).
+/// A row's timestamp consists of a time and a node id. Normally that time is the removal time. But
+/// a merge may give a tombstone a later timestamp. The merge then saves the removal time in place
+/// of the node id (see `removal_node`).
 fn removed_at(row: &DurableRow) -> u64 {
     let time = row.stamp.node.generation;
     match row.stamp.node == removal_node(time, row.change_id) {
@@ -111,21 +112,25 @@ fn removed_at(row: &DurableRow) -> u64 {
     }
 }
 
-/// Builds a fake node id that holds the time of a removal (`time`).
+/// Encodes the time of a removal (`time`) as a fake node id, for use in a tombstone's timestamp.
 ///
-/// A merge may give a tombstone a later timestamp. Later merges still need the removal time, so it
-/// is saved in the timestamp's node id. A checksum of `time` and `change_id` distinguishes the fake
-/// id from a real one.
+/// A timestamp consists of a time and a node id. A merge may raise a tombstone's time, but later
+/// merges still need the original removal time. So the removal time takes the place of the node id.
+///
+/// A checksum distinguishes the fake id from a real one. The checksum covers `time` and
+/// `change_id`, the id of the change that removed the row.
 fn removal_node(time: u64, change_id: u64) -> NodeId {
     let random = stable_hash(&[CHECKSUM_SALT, time, change_id].map(u64::to_le_bytes).concat());
     NodeId::new(time, random)
 }
 
-/// Merges two versions of a row that belongs to an account, such as a roster item.
+/// Merges two versions of one of an account's rows, such as a roster item.
 ///
-/// An account can be removed and created again with the same name. If only one version belongs to
-/// the existing account, that version wins. Otherwise the later version wins. `account` identifies
-/// the existing account by its creation time.
+/// An account can be removed and created again with the same name. So a version may have been
+/// written for a former account. If only one version was written for the current account, that
+/// version wins. Otherwise the later version wins.
+///
+/// `account` holds the creation time of the current account.
 pub(super) fn merge_owned(
     account: &FieldTimes,
     one: &DurableRow,
@@ -157,8 +162,10 @@ fn merged_live_row(value: Bytes, change_id: u64, last: RowTimestamp) -> DurableR
     DurableRow { stamp, change_id, value: Some(value) }
 }
 
-/// Limit for sending all field times of a row to the home node with a change. If the row has more
-/// times, only those of the changed fields are sent, to keep the change small.
+/// Maximum number of a row's existing field times that are included in a change.
+///
+/// A change for the home node normally includes all field times of the row. If their number exceeds
+/// this limit, only the times of the changed fields are included. This keeps the change small.
 ///
 /// The omission matters only if the home node runs the server's first release. That release
 /// replaces its stored times with the received ones, and so loses the omitted times.
@@ -167,8 +174,11 @@ const SENT_TIMES_MAX: usize = 1_024;
 /// Encodes a change to individual fields, to be sent to the home node. `base_value` is the value
 /// that the caller has read, and `new` is the value to write.
 ///
-/// The result is `new` followed by field times. The home node recognises each changed field by its
-/// time, which equals `FieldTimes::edit_time`. Returns `None` if either value cannot be parsed.
+/// The result is `new` followed by field times. All changed fields get the same new time, normally
+/// `now`. That time is also saved in `FieldTimes::edit_time`, so that the home node can recognise
+/// the changed fields.
+///
+/// Returns `None` if either value cannot be parsed.
 pub(super) fn encode_edit(
     codec: &FieldCodec,
     base_value: &[u8],

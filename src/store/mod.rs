@@ -135,9 +135,10 @@ tables! {
     Blocked = 7,
     /// The last activity and other small data of each account.
     ///
-    /// The key of the last activity is the account. Longer keys hold:
+    /// The last activity is stored under the account's name. The following data is stored under the
+    /// name plus a suffix:
     /// - the account's login tokens (XEP-0484),
-    /// - the addresses that it has written to,
+    /// - the addresses that the account has written to,
     /// - the stored answer of an authentication service,
     /// - the account's credentials for SCRAM-SHA-512.
     Last = 8,
@@ -147,16 +148,20 @@ tables! {
     /// tokens and issued certificates. Key: a name that the feature chooses, and for some rows a
     /// further part.
     Settings = 10,
-    /// PEP nodes, their items and their subscribers. Key: (account, letter, PEP node). The letter
-    /// gives the kind of row. Items add their id to the key, and subscribers their address.
+    /// PEP nodes, their items and their subscribers.
+    /// - Key of a PEP node: (account, kind of row, node name).
+    /// - Key of an item: (account, kind of row, node name, item id).
+    /// - Key of a subscriber: (account, kind of row, node name, subscriber's address).
     Pubsub = 11,
-    /// Archiving preferences, some archived messages, and marks that delete old messages.
-    /// - Key of the preferences: account.
-    /// - Key of a message: (owner, position in the archive, random number).
+    /// Data of message archives. The owner of an archive is an account or a chat room.
     ///
-    /// The owner is an account or a chat room. Most messages are in a separate log
-    /// (`features::archive::store`). This table holds the rest, such as messages from older server
-    /// versions and from backups.
+    /// Most messages are not in this table, but in a separate log (`features::archive::store`). The
+    /// table has three kinds of rows:
+    /// - Archiving preferences. Key: owner.
+    /// - Messages that are not in the log, such as those from backups or from older versions of the
+    ///   server. Key: (owner, position in the archive, random number).
+    /// - Deletion marks, which say that all messages before a given one are deleted. Key: (owner,
+    ///   id of the first message to keep).
     Archive = 12,
     /// Persistent chat rooms. Key: the room's address.
     Rooms = 13,

@@ -32,8 +32,9 @@ const CHECK_PAUSE: Duration = Duration::from_millis(250);
 /// Maximum pause between two checks of this node's own address. If the address has changed, this
 /// node updates its row in the table `nodes`.
 ///
-/// A commit to any durable table ends the pause early, because the same task also watches for
-/// removed nodes. The notification of a commit does not say which table has changed.
+/// One task checks the address and also watches `nodes` for removed nodes. That task is notified of
+/// commits, but is not told which table has changed. So a commit to any durable table ends the
+/// pause early.
 const REST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time between two attempts to add this node to the table of nodes.

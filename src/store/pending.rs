@@ -85,10 +85,12 @@ pub(super) enum PendingIntent {
         request: u64,
         from: NodeId,
     },
-    /// Stores the newer rows with which other nodes have answered this node's changes.
+    /// Stores newer versions of rows that this node has just changed. Other nodes already had these
+    /// versions, and have sent them back instead of accepting the changed rows.
     ///
-    /// Contains the requester of each superseded change. These changes are normally retried
-    /// afterwards. They fail if a newer row's timestamp is too far in the future.
+    /// Contains the requester of each affected change. Once the newer versions are stored, the
+    /// changes are retried. If a version's timestamp is too far in the future, this node cannot
+    /// overwrite that version, and the changes fail.
     StoreLaterRows(Vec<ChangeOrigin>),
     /// Stores a page of rows that this node has fetched from another one, because a comparison has
     /// shown that the two nodes have different rows.

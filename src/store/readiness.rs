@@ -34,8 +34,10 @@ const ALONE_AFTER: Duration = Duration::from_secs(2);
 /// This is an unmeasured default: a million rows take a few seconds to transfer.
 const ROWS_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// How long a starting node waits to be connected to all members of the cluster. Without a
-/// connection to a member, the node would assume that the member's sessions are lost.
+/// How long a starting node waits for connections to all members of the cluster. After this time,
+/// missing connections no longer keep the node from serving.
+///
+/// The node waits because it would treat the sessions of each unconnected member as lost.
 ///
 /// This is an unmeasured default, far longer than connecting takes.
 const UNSEEN_TIME_MAX: Duration = Duration::from_secs(2);
@@ -155,11 +157,11 @@ fn clock_obstacle(others: &[PeerView], deviations: &[(NodeId, i64)]) -> String {
     )
 }
 
-/// Whether this new node may serve clients. `others` are the other members that it sees. The node
-/// may serve in two cases:
+/// Whether this new node may begin a cluster or has already joined one. In both cases, the node may
+/// serve clients. `others` are the other nodes that this node sees.
 ///
-/// - One of `others` is already serving, so this node has joined a cluster.
-/// - A survey of the seeds shows no sign of a cluster, so this node may begin one.
+/// - This node has joined a cluster if one of `others` is already serving.
+/// - This node may begin a cluster if a survey of the seeds shows no sign of an existing one.
 async fn may_begin_cluster(cluster: &Cluster, surveyor: &Surveyor, others: &[PeerView]) -> bool {
     let mut is_first = cluster.readiness.is_first.subscribe();
     if others.iter().any(|other| other.state != NodeState::Joining) {
@@ -189,12 +191,13 @@ async fn may_begin_cluster(cluster: &Cluster, surveyor: &Surveyor, others: &[Pee
     may_serve
 }
 
-/// Returns why this new node may not form a cluster, as a message for the operator. Returns `None`
-/// if the `survey` of the seeds has found no obstacle.
+/// Returns the reason that forbids this new node to form a cluster, as a message for the operator.
+/// Returns `None` if the `survey` of the seeds has found no obstacle.
 ///
-/// `others` is the number of other new nodes found. New nodes may form a cluster together, unless a
-/// node at a seed has rejected the handshake. That node might belong to an existing cluster with a
-/// different cookie. A lone node must pass the stricter `Survey::may_begin_cluster`.
+/// `others` is the number of other new nodes that this node has found:
+/// - If `others` is 0, `Survey::may_begin_cluster` decides.
+/// - Otherwise the only obstacle is a seed that has rejected this node's handshake. That seed might
+///   belong to an existing cluster with a different cookie.
 fn survey_obstacle(survey: &Survey, others: usize) -> Option<String> {
     let may_begin = match others {
         0 => survey.may_begin_cluster(),

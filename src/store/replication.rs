@@ -219,8 +219,11 @@ impl DurableCore {
         }
     }
 
-    /// Finishes each change that no longer has to wait for slow nodes, and answers its caller. The
-    /// wait for slow nodes ends after `ACKNOWLEDGE_TIME_MAX`, if enough disks have the change.
+    /// Finishes the changes that have waited long enough for slow nodes, and answers the callers
+    /// that requested these changes.
+    ///
+    /// A change stops waiting after `ACKNOWLEDGE_TIME_MAX` if two disks have it. With only one
+    /// disk, the change may wait for a second disk for up to `SECOND_DISK_TIME_MAX`.
     pub(super) fn end_slow_replications(&mut self, at: ClockReading, out: &mut Vec<DurableAction>) {
         let numbers: Vec<u64> = self.replications.keys().copied().collect();
         for number in numbers {
@@ -229,8 +232,8 @@ impl DurableCore {
     }
 
     /// Asks the nodes that may have missed rows (`nodes_behind`) to compare their rows with this
-    /// node's. The request is repeated until they answer. Without it, a node that has stayed in the
-    /// cluster would fetch the missed rows only in its next regular comparison.
+    /// node's. The request is repeated until they answer. Without the request, these nodes might
+    /// not fetch the missed rows until their next regular comparison.
     pub(super) fn notify_nodes_behind(&mut self, at: ClockReading, out: &mut Vec<DurableAction>) {
         let due = self.nodes_behind.iter_mut().filter(|(_, due)| **due <= at.steady);
         let due: Vec<NodeId> = due

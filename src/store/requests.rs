@@ -72,8 +72,9 @@ pub enum ChangeAnswer {
     Made(ChangeConfirmation),
     /// The change was not made.
     Refused(ChangeError),
-    /// The change was written, but lost to a later version of one of its rows from another node.
-    /// The answering node has stored that version. The requesting node must retry the change.
+    /// The answering node wrote the change, but then learned of a later version of one of the
+    /// changed rows. The later version has won, and the answering node has stored it. The
+    /// requesting node must retry the change.
     Superseded,
 }
 

@@ -49,12 +49,14 @@ pub struct RestoreSummary {
     pub left_out: BTreeMap<&'static str, u64>,
 }
 
-/// Returns a name for the rows of `table` if a restore skips them by default, and `None` otherwise.
-/// The name is a key in [`RestoreSummary::left_out`].
+/// If a restore skips `table` by default, returns the label under which
+/// [`RestoreSummary::left_out`] counts the skipped rows. Returns `None` for other tables.
 ///
 /// Offline messages are skipped because they may have been delivered since the backup. Some other
-/// tables, such as blocked addresses, are probably outdated too. They are skipped only if
-/// `missing_were_removed` is true, which means that the cluster has not lost its data.
+/// tables, such as blocked addresses, are skipped because their rows are probably outdated.
+///
+/// `missing_were_removed` is false if the cluster has lost its data. Outdated rows are then better
+/// than none, so only offline messages are skipped.
 fn skipped_rows_name(table: Table, missing_were_removed: bool) -> Option<&'static str> {
     match table {
         Table::Accounts
@@ -86,11 +88,11 @@ enum RestoreDecision {
 }
 
 impl DurableTables {
-    /// Restores the rows of the backup at `path`, by ordinary changes to the durable tables. `file`
-    /// is the backup, if the caller has already opened it.
+    /// Restores missing rows from the backup file at `path`, by ordinary changes to the durable
+    /// tables. If the caller has already opened that file, the caller passes it as `file`.
     ///
-    /// By default, only rows that the cluster has lost are restored. Existing rows keep their
-    /// values, and removed rows stay removed.
+    /// By default, existing rows keep their values, and rows that were removed on purpose stay
+    /// removed. `options` can override both rules.
     ///
     /// # Errors
     /// [`BackupError`]. A damaged file changes nothing.
@@ -243,8 +245,8 @@ impl DurableTables {
         })
     }
 
-    /// Whether the row's account has been removed since the backup. Also returns `true` if a new
-    /// account with the same name has been created after the removal.
+    /// Whether the row's account has been removed since the backup, even if a new account now has
+    /// the same name.
     fn belonged_to_former_account(&self, backup_row: &BackupRow) -> Result<bool, StoreError> {
         if !backup_row.table.belongs_to_accounts() {
             return Ok(false);

@@ -56,12 +56,11 @@ pub(super) struct RowOwnerCache {
 }
 
 impl RowOwnerCache {
-    /// Checks a row against the existing account that has its owner's name. Returns `false` only if
-    /// the row is left over from an earlier account of that name. `stored_key` is the row's key in
-    /// the store.
+    /// Whether `row` belongs to the current account, and not to a removed account of the same name.
+    /// `stored_key` is the row's key in the store, and contains the account's name.
     ///
-    /// Returns `true` if there is nothing to check against: the owner is not an existing account,
-    /// or the account's creation time is unknown.
+    /// Also returns `true` if there is nothing to check against: no account has that name, or the
+    /// account's creation time is unknown.
     pub(super) fn is_owned(
         &mut self,
         reader: &dyn StoreReader,
@@ -110,11 +109,14 @@ impl DurableTables {
 
     /// Chooses the id of a change. The id is stored in every row that the change writes.
     ///
-    /// The rows have an owner: an account or a chat room. Where possible, the id hides the rows
-    /// from a later owner of the same name (see `incarnation`):
+    /// The rows have an owner: an account or a chat room. An owner can be removed and created again
+    /// with the same name. To tell the two apart, the id depends on the owner's creation time (see
+    /// `incarnation`):
     ///
-    /// - Normally the id consists of a hash of the owner's creation time, and random bits.
-    /// - If the change only removes the account or room itself, the id holds the creation time.
+    /// - Normally the id consists of a hash of the creation time, and random bits.
+    /// - If the change removes the owner's main row and does nothing else, the id holds the
+    ///   creation time unhashed. A merge can then tell whether an owner is newer than the removed
+    ///   one.
     /// - If the local store does not have the owner, the whole id is random.
     pub(super) fn new_change_id(&self, changes: &[DurableChange]) -> u64 {
         let random = rand::random();

@@ -37,9 +37,11 @@ struct State {
     commit_started: Option<Instant>,
     /// Whether the running commit has taken longer than [`COMMIT_TIME_MAX`].
     is_hanging: bool,
-    /// When the store recovered from a failure or a hanging commit. While this is set, this node is
-    /// not yet a home node: the store might fail again, and may lack rows. Cleared after
-    /// `TRUSTED_AFTER` at the earliest, and `CATCH_UP_TIME_MAX` at the latest.
+    /// When the store recovered from a failure or a hanging commit. While this field is set, this
+    /// node is not yet a home node: the store might fail again, and may lack rows.
+    ///
+    /// The field is cleared when `TRUSTED_AFTER` has passed and this node has fetched the missed
+    /// rows. After `CATCH_UP_TIME_MAX`, the field is cleared even without those rows.
     recovered_at: Option<Instant>,
     /// Whether the last report to the cluster was that the store does not accept changes.
     is_reported_down: bool,

@@ -26,11 +26,11 @@ const KNOWN_MAX: usize = 1_024;
 /// different clocks usually remove the same tombstones.
 const EXPIRY_STEPS: u64 = 168;
 
-/// Approximate maximum number of retention periods for which a node keeps tombstones. This is an
-/// unmeasured default.
+/// Limit for how much longer than usual an isolated node keeps tombstones, in retention periods.
+/// This is an unmeasured default.
 ///
-/// A node that reaches no other node keeps tombstones longer than usual, because the others might
-/// not know of the removals yet.
+/// A node is isolated if it reaches no other node. It keeps tombstones longer because the other
+/// nodes might not know of the removals yet.
 const ISOLATED_KEPT_FACTOR: u64 = 10;
 
 /// The on-disk record of when this node last ran, and when it was last in sync with other nodes.
@@ -48,10 +48,10 @@ pub struct SyncHistory {
     pub downtime: Option<Downtime>,
     /// Hashes of the names of the nodes that this node has been in sync with, oldest first.
     pub known_nodes: Vec<u64>,
-    /// When this node last ran before the current process started. After a correction of the clock,
-    /// [`Self::judge_downtime`] uses this time to recompute how long the node was stopped.
+    /// The last time at which this node was running before the current process started. After a
+    /// correction of the clock, [`Self::judge_downtime`] uses this time to recompute the downtime.
     ///
-    /// `None` if that length does not matter, for example after a sync with another node.
+    /// `None` if the downtime need not be recomputed, for example after a sync with another node.
     #[serde(skip)]
     pub last_running_before_start: Option<u64>,
 }
@@ -139,7 +139,10 @@ impl SyncHistory {
     }
 
     /// Records `synced_at` as the time when this node last had the same rows as other nodes
-    /// (`None`: never). After any call of this method, `judge_downtime` does nothing.
+    /// (`None`: never).
+    ///
+    /// After a sync, it no longer matters how long this node was stopped. So this method also
+    /// clears `last_running_before_start`.
     pub fn record_sync(&mut self, synced_at: Option<u64>) {
         self.last_in_sync = synced_at;
         self.last_running_before_start = None;
@@ -181,9 +184,10 @@ impl SyncHistory {
     /// `now` is the cluster's time in milliseconds. To allow for clock differences, tombstones are
     /// kept one eighth longer than `tombstones_kept`.
     ///
-    /// If this node was stopped or alone for longer than the retention period, it may not have
-    /// passed on its last removals. It then keeps tombstones for up to about `ISOLATED_KEPT_FACTOR`
-    /// retention periods.
+    /// If this node has had no contact with other nodes for more than a retention period, they may
+    /// not know of its last removals. The cutoff then stops advancing, normally until this node is
+    /// in sync again. Tombstones are kept for at most `ISOLATED_KEPT_FACTOR` extra retention
+    /// periods.
     pub fn horizon(&self, now: u64, tombstones_kept: Duration) -> u64 {
         let kept = millis(tombstones_kept);
         let step = (kept / EXPIRY_STEPS).max(1);

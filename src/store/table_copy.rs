@@ -11,9 +11,11 @@ use crate::store::Table;
 use crate::store::layout::BUCKETS;
 use crate::store::requests::{KeyRange, StoreSummary};
 
-/// Divisor for the share of buckets that must differ before whole tables are copied: 4 means a
-/// quarter of the non-empty buckets. This is an unmeasured default. It assumes that fetching a row
-/// by bucket costs several times as much as copying it.
+/// Threshold for copying whole tables from another node. With the value 4, tables are copied only
+/// if at least 1/4 of the non-empty buckets differ between the two nodes.
+///
+/// This is an unmeasured default. It assumes that fetching a row by bucket costs several times as
+/// much as copying it.
 const DIFFERING_SHARE_DIVISOR: u64 = 4;
 
 /// Progress of copying whole tables from other nodes. Each range of keys is copied at most once

@@ -50,8 +50,8 @@ struct FlowState<R> {
     route: R,
     guard_count: usize,
     waiter_count: usize,
-    /// Signal for waiting tasks that no stanza of the flow is in transit any more. `None` if no
-    /// task has waited yet.
+    /// Wakes the waiting tasks when no stanza of the flow is in transit any more. `None` if no task
+    /// has waited yet.
     drained: Option<Arc<Notify>>,
 }
 

@@ -15,9 +15,9 @@ use crate::xml::tag::{self, EndOfTag, Kind, Next, QName, Reader};
 
 /// Maximum length in bytes of a namespace that is compared to detect duplicate attributes.
 ///
-/// `a:x` and `b:x` are duplicates if `a` and `b` have the same namespace. If either namespace
-/// exceeds this limit, the tag is rejected without a comparison. Comparing long namespaces could
-/// take seconds for one stanza.
+/// If a tag has two attributes with the same local name, such as `a:x` and `b:x`, their namespaces
+/// must differ. Comparing long namespaces could take seconds for one stanza. So if the namespace of
+/// `a` or `b` exceeds this limit, the tag is rejected without a comparison.
 ///
 /// This is an unmeasured default, well above the length of any known namespace.
 const COMPARED_NS_BYTES_MAX: usize = 256;
@@ -270,13 +270,16 @@ impl Assembly {
         Ok((attributes, kind))
     }
 
-    /// Resolves the namespace of an element's name.
+    /// Resolves the namespace of an element's name. The element may be the first-level element or
+    /// one of its descendants.
     ///
-    /// Returns an error if the first-level element does not declare the prefix. If the stream
-    /// header declares it, the framer recovers with [`Self::inherit`].
+    /// If the name has a prefix, the prefix must be declared in one of these places:
+    /// - On the element or on an ancestor, not counting the stream header.
+    /// - In the stream header, but only for the stream or dialback prefix of a first-level element.
+    ///   Examples are `stream:features` and `db:result`.
     ///
-    /// The name of the first-level element itself, such as `stream:features` or `db:result`, may
-    /// use the header's stream or dialback prefix directly.
+    /// Otherwise returns an error. If the stream header declares the prefix, the framer recovers
+    /// from the error with [`Self::inherit`].
     fn namespace(&mut self, name: QName, bytes: &[u8], root: &Root) -> Result<Ns, XmlError> {
         let prefix = name.prefix.of(bytes);
         let of_stream = || self.open.is_empty().then(|| root.meaning(prefix)).flatten();

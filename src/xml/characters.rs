@@ -31,9 +31,9 @@ pub fn run_until(bytes: &[u8], stops: impl Fn(u8) -> bool) -> usize {
     before + here.iter().position(|byte| stops(*byte)).unwrap_or(here.len())
 }
 
-/// Returns the last [`CHUNK_BYTES`] bytes of a text, so that they can be checked together. A text
-/// of 8 to 31 bytes is padded by repeating some of its bytes. Returns `None` for fewer than 8
-/// bytes.
+/// Returns the last [`CHUNK_BYTES`] (32) bytes of a text, so that the caller can scan them in one
+/// step. A shorter text is padded by repeating some of its bytes. Returns `None` if the text has
+/// fewer than 8 bytes.
 #[inline]
 fn last_chunk(bytes: &[u8]) -> Option<[u8; CHUNK_BYTES]> {
     const HALF: usize = CHUNK_BYTES / 2;

@@ -70,8 +70,9 @@ impl Root {
         }
     }
 
-    /// Returns a copy of `prefix` if stanzas can inherit its declaration from the header. They can
-    /// inherit the header's declarations up to a total size of `INHERITED_BYTES_MAX`.
+    /// Returns `prefix` as an owned string if the header declares that prefix. Returns `None` if
+    /// the header does not, or if the declaration was ignored because of the size limit
+    /// `INHERITED_BYTES_MAX`.
     pub(super) fn declared(&self, prefix: &str) -> Option<Box<str>> {
         self.declared.iter().find(|(known, _)| **known == *prefix).map(|(known, _)| known.clone())
     }
@@ -79,8 +80,8 @@ impl Root {
     /// Builds the `xmlns:` attributes that an element inherits from the header.
     ///
     /// `used` is a prefix that the element uses without declaring it. The result always declares
-    /// that prefix. In case the element needs more, it also declares the header's other prefixes,
-    /// except:
+    /// that prefix. The element may use further prefixes of the header, so the result declares
+    /// those too, except:
     /// - the prefixes in `own`, which the element declares itself,
     /// - the stream prefix and the dialback prefix.
     pub(super) fn declarations(&self, used: &str, own: &[&str]) -> String {

@@ -39,8 +39,8 @@ impl Limits {
     /// WebSocket and BOSH clients.
     ///
     /// The only limits are 256 attributes and 256 namespace declarations per tag, because parsing
-    /// time grows with the cube of these numbers. These clients cannot exceed 256, even if the
-    /// configured limits are higher.
+    /// time grows with the cube of these numbers. Both limits apply to WebSocket and BOSH clients
+    /// even if the configured limits are higher.
     pub const fn checked_again() -> Self {
         Self { attributes_max: 256, namespaces_max: 256, ..Self::passed() }
     }

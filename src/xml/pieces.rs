@@ -9,11 +9,12 @@ use crate::xml::framer::{Frame, Framer};
 use crate::xml::head::Raw;
 use crate::xml::limits::Limits;
 
-/// Maximum number of children that an element may have for [`children`] to copy its namespace
-/// declarations into them. With more children, none of them gets a copy.
+/// Maximum number of child elements that can inherit namespace declarations from their parent. If a
+/// parent has more child elements, none of them inherits a declaration.
 ///
-/// Copying is costly: each child that gets the declarations grows by up to 1 KiB, and causes one
-/// copy of the payload. This is an unmeasured default: stanzas have few children.
+/// The function [`children`] inserts the inherited declarations into a child element. That is
+/// costly: the child grows by up to 1 KiB, and the payload is copied for each insertion. This is an
+/// unmeasured default: stanzas have few children.
 const INHERITING_MAX: u32 = 16;
 
 /// Splits a payload into its elements, and leaves out the white space between them. The payload
@@ -26,13 +27,12 @@ pub fn pieces(payload: &Bytes) -> Result<Vec<Raw>, XmlError> {
     split_elements(payload, Framer::inside(Limits::passed()))
 }
 
-/// Splits the content of `parent` into its child elements, as [`pieces`] does.
-///
-/// A child may use a prefix that only `parent` declares. With up to `INHERITING_MAX` children, the
-/// declaration is copied into that child. With more children, the function fails.
+/// Splits the content of `parent` into its child elements, as [`pieces`] does. If a child uses a
+/// prefix that only `parent` declares, the declaration is copied into that child.
 ///
 /// # Errors
-/// As [`pieces`].
+/// As [`pieces`]. Also fails if a child needs a declaration from `parent`, and `parent` has more
+/// than `INHERITING_MAX` children in total.
 pub fn children(parent: &Raw) -> Result<Vec<Raw>, XmlError> {
     let own =
         parent.attributes().filter_map(|(name, uri)| Some((name.strip_prefix("xmlns:")?, uri)));

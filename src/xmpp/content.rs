@@ -23,8 +23,9 @@ pub enum Depth {
     /// stanzas from components, because the namespace of a component's stream must never reach a
     /// recipient.
     All,
-    /// Replaces no declarations in or below an element of another namespace than the one being
-    /// replaced. For example, a stanza inside `<forwarded/>` keeps its declaration (XEP-0297 §3.2).
+    /// Replaces the declarations only down to the first element of a foreign namespace. That
+    /// element and its descendants stay unchanged. For example, a stanza inside `<forwarded/>`
+    /// keeps its declaration (XEP-0297 §3.2).
     Content,
 }
 
@@ -44,12 +45,14 @@ pub fn taken(mut stanza: Stanza, from: &str, depth: Depth) -> Stanza {
     stanza
 }
 
-/// Translates declarations of the namespace `from` to the namespace `to`. `depth` says whether this
-/// also applies within elements of other namespaces.
+/// Moves the elements in `bytes` from the namespace `from` to the namespace `to`. Each declaration
+/// of `from` is handled as follows:
 ///
-/// If an element and all its ancestors are in `from`, its `xmlns` attribute is removed. The element
-/// then inherits the stream's namespace. Incomplete XML is returned unchanged (the stream parser
-/// never lets it through).
+/// - If the element and all its ancestors are in `from`, an `xmlns` attribute is removed, so that
+///   the element inherits the stream's namespace. The declaration of a prefix is changed to `to`.
+/// - On any other element, the declaration is changed to `to` if `depth` is `Depth::All`.
+///
+/// Incomplete XML is returned unchanged (the stream parser never lets it through).
 pub fn translated(bytes: &Bytes, from: &str, to: &str, depth: Depth) -> Bytes {
     if memchr::memmem::find(bytes, from.as_bytes()).is_none() {
         return bytes.clone();

@@ -67,11 +67,11 @@ pub(super) fn parts(text: &str) -> Option<PlainJidParts> {
     Some(PlainJidParts { local: at.unwrap_or(0), bare })
 }
 
-/// Checks one part of a plain address. `class` says which: `LOCAL`, `DOMAIN` or `RESOURCE`. Returns
-/// `None` if the part is empty, is too long, or has a byte that is not allowed there.
+/// Looks up each byte of an address part in the table `CLASSES`, and returns the union of the flags
+/// found. For example, the result has the flag `HYPHEN` if the part contains a hyphen.
 ///
-/// Otherwise returns the union of the bytes' flags in `CLASSES`. The flag `HYPHEN` tells the caller
-/// whether the part contains a hyphen.
+/// `class` is the kind of part: `LOCAL`, `DOMAIN` or `RESOURCE`. Returns `None` if the part is
+/// empty, is too long, or has a byte that is not allowed there.
 fn byte_classes(bytes: &[u8], class: u8) -> Option<u8> {
     let both = |(all, any): (u8, u8), byte: &u8| {
         let of = CLASSES.get(usize::from(*byte)).copied().unwrap_or(0);

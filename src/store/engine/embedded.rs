@@ -231,11 +231,12 @@ fn apply(
     Ok(())
 }
 
-/// Inserts the run at the start of `batch` into `rows` in bulk, and returns the number of inserted
-/// rows. Inserts nothing if the run has fewer than [`RUN_ROWS_MIN`] rows.
+/// Inserts the first writes of `batch` into `rows` in bulk, if they form a run. A run is a sequence
+/// of puts with ascending keys that all fall into one gap between the table's existing keys. A bulk
+/// insert saves space, because it fills whole pages.
 ///
-/// A run is a sequence of puts whose keys ascend and all fall into the same gap between the table's
-/// existing keys. A bulk insert saves space, because it fills whole pages.
+/// Returns the number of inserted rows. Inserts nothing if the run has fewer than [`RUN_ROWS_MIN`]
+/// puts.
 fn insert_run(
     rows: &mut Table<'_, &'static [u8], &'static [u8]>,
     batch: &[StoreWrite],
