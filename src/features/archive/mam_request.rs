@@ -22,11 +22,12 @@ const IDS_MAX: usize = PAGE_MAX;
 /// Maximum total number of addresses in the `always` and `never` lists of an account's preferences.
 /// More are refused with `resource-constraint`.
 ///
-/// A client sends the complete lists in one stanza with every change. So the limit must be:
-/// - high enough for lists imported from another server, or the client could not change them. Those
-///   lists came in one stanza too, and 256 KiB (the default) rarely holds more addresses;
-/// - below the maximum number of elements in a stanza (`Limits::client`). The server closes the
-///   stream if a stanza has more.
+/// To change the lists, a client sends them completely in one stanza. That sets two bounds:
+/// - The limit must allow lists that were imported from another server. Otherwise the client could
+///   never change them. On the other server, the lists also had to fit into one stanza, by default
+///   of 256 KiB. A stanza of that size rarely holds more than 8,000 addresses.
+/// - The limit must be below the maximum number of elements in a stanza (`Limits::client`). This
+///   server closes the stream if a stanza has more elements.
 const ADDRESSES_MAX: usize = 8_000;
 
 /// A parsed archive query.

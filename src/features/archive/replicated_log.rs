@@ -75,9 +75,11 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// [`ExpiryClock`] checks the system clock.
 const GARBAGE_INTERVAL: Duration = Duration::from_secs(3_600);
 
-/// Largest tolerated forward jump of the system clock within an hour, measured against the
-/// monotonic clock. After a larger jump, `ExpiryClock` stops, so that a wrong time does not make
-/// records expire.
+/// Limit for how much time the system clock may gain on the monotonic clock between two hourly
+/// checks.
+///
+/// If the system clock gains more, its time may be wrong, and records could expire too early. So no
+/// further records expire until a later check is within the limit (see `ExpiryClock`).
 const CLOCK_LEAP_MAX: Duration = Duration::from_secs(60);
 
 /// How far the newest record may be ahead of the clock when the log is opened, in microseconds.
@@ -108,8 +110,8 @@ const READS_MAX: usize = 4;
 /// request is refused.
 const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Interval at which this node checks whether it has caught up, while another node's request waits
-/// for that. Requests to export or count records wait, because the answer would otherwise be
+/// Interval at which this node checks whether it has caught up, while another node's request is
+/// waiting. A request for an export or a count has to wait, because an earlier answer would be
 /// incomplete.
 const CATCH_UP_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -154,9 +156,9 @@ pub trait RetentionPolicy: Send + Sync {
     /// may discard records with smaller ids.
     ///
     /// This is a cheaper variant of [`Self::first_kept`], because maintenance asks about many
-    /// owners. It checks the disk only for owners that have a deletion in this node's cache. For
-    /// other owners it can miss a deletion, and the deleted records then stay on the disk for
-    /// longer.
+    /// owners. This node keeps a list in memory of the owners whose old messages were deleted. The
+    /// method reads the disk only for those owners. If the list lacks an owner, that owner's
+    /// deleted records stay on the disk for longer.
     fn first_stored(&self, owner: &str) -> RecordId;
 }
 
@@ -211,9 +213,10 @@ struct ExpiryClock {
     /// The time against which expiry is measured, in microseconds since 1970. It is 0 at first, so
     /// nothing expires.
     ///
-    /// The system clock is read once an hour, and this field gets the smaller of the last two
-    /// readings. A single reading that is too far ahead therefore deletes no messages. If the clock
-    /// has jumped forward between the readings, the field stays unchanged.
+    /// The system clock is read once an hour. If it has jumped forward by more than
+    /// `CLOCK_LEAP_MAX` in that hour, this field stays unchanged. Otherwise the field gets the
+    /// smaller of the last two readings. So a single reading that is too far ahead deletes no
+    /// messages.
     trusted_time: u64,
 }
 
@@ -559,8 +562,8 @@ impl ReplicatedLog {
         }
     }
 
-    /// Divides the archives among the nodes that can be home nodes, and returns each node with its
-    /// share of the archives.
+    /// Returns each node that can be a home node, together with its share. A node's share is the
+    /// set of archives for which that node is the home node.
     ///
     /// A caller that exports or counts all archives asks each of these nodes for that node's share.
     /// Exactly one node then answers for each archive.

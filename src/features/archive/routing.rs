@@ -81,10 +81,11 @@ pub(super) struct ArchiveRouter {
 }
 
 impl ArchiveRouting for ArchiveRouter {
-    /// Sends a message to its sender's archive, and returns `true`. Returns `false` if the message
-    /// is skipped:
-    /// - its type is neither `chat` nor `normal`, or
-    /// - it is addressed to the sender's own account.
+    /// Sends a message to its sender's archive if both of these conditions hold:
+    /// - The message's type is `chat` or `normal`.
+    /// - The message is not addressed to the sender's own account.
+    ///
+    /// Returns whether the message was sent.
     fn archive_for_sender(&self, router: &Router, stanza: &Stanza, context: &RouteContext) -> bool {
         let is_to_oneself = ArchiveParty::Sender
             .account_and_contact(stanza)
@@ -320,7 +321,8 @@ impl ArchiveRouter {
         router.send_envelope(home, &header, &stanza.write(), context.token);
     }
 
-    /// Archives and delivers an account's resent messages, without archiving any of them twice.
+    /// Archives and delivers the messages that nodes have resent for the archive of `account`. No
+    /// message is archived twice.
     ///
     /// A resent message may already be in the archive: this node or a former home node may have
     /// added it without acknowledging it. So each message is first looked up by its deduplication
@@ -360,10 +362,12 @@ impl ArchiveRouter {
         }
     }
 
-    /// Adds a message to the archive of `party`, and then delivers it as follows:
-    /// - `Recipient`: the message goes to the recipient.
-    /// - `Sender`: copies go to the sender's other sessions.
-    /// - `RoomReader`: nothing is sent, because a chat room has already delivered the message.
+    /// Adds a message to an account's archive, and then delivers the message. `party` says whose
+    /// archive is meant, and what is delivered:
+    /// - `Recipient`: the recipient's archive. The message goes to the recipient.
+    /// - `Sender`: the sender's archive. Copies go to the sender's other sessions.
+    /// - `RoomReader`: the archive of an account that has received the message in a chat room.
+    ///   Nothing is sent, because the room has already delivered the message.
     ///
     /// For a message that is already archived, the caller passes the archive id as `known`. The
     /// message is then not added again.

@@ -41,8 +41,8 @@ pub(super) enum FrameKind {
     Index,
     /// The table of contents of a segment: the locations of its index frames.
     Contents,
-    /// The content of a small file with the log's metadata (see `state_file`). In a journal, a
-    /// frame of this kind is only padding.
+    /// Either the content of a small file with the log's metadata (see `state_file`), or padding in
+    /// a journal.
     State,
 }
 

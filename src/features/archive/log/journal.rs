@@ -39,13 +39,14 @@ const FRAME_BYTES: usize = 256 << 10;
 /// recomputes the checksum of the remaining padding, which takes a few microseconds.
 const PADDING_BYTES: usize = 256 << 10;
 
-/// Size limit for padding a batch, in bytes: a larger batch gets no new padding. A large batch is
+/// Size of the largest batch after which new padding is written, in bytes. A larger batch is
 /// usually followed by other large ones, which would use up the padding at once. This is an
 /// unmeasured default.
 const PADDED_BATCH_BYTES: usize = 64 << 10;
 
-/// Granularity of the buffer for reading a whole journal, in bytes. Full journals differ only
-/// slightly in size, so a buffer that is rounded up can usually be reused for the next one.
+/// Step size for allocating the buffer that holds a whole journal, in bytes. The buffer's size is
+/// rounded up to a multiple of this value. Full journals differ only slightly in size, so the next
+/// journal usually fits into the same buffer.
 const CONTENT_STEP: usize = 1 << 20;
 
 /// If the write buffer has grown larger than this, its memory is freed after the write.
@@ -108,9 +109,8 @@ pub(super) struct JournalWriter {
     /// Whether a write or a sync has failed. If so, the next batch goes to a new journal, because a
     /// later sync of this file could report success even though data was lost.
     pub(super) has_failed: bool,
-    /// The time from which this journal's age is measured, in microseconds since 1970. It is `None`
-    /// until the log's periodic maintenance first sees the journal. The maintenance begins a new
-    /// journal when this one is too old.
+    /// When the log's periodic maintenance first saw this journal, in microseconds since 1970.
+    /// `None` until then. Once this time is too long ago, the maintenance begins a new journal.
     pub(super) begun: Option<u64>,
     /// The size of the file, with the padding.
     file_bytes: u64,

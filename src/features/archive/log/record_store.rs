@@ -63,8 +63,8 @@ pub trait RecordStore {
     /// Lists the owners whose archives have changed, one page at a time and sorted by name. The
     /// list may also contain unchanged owners.
     ///
-    /// - `since` is a point in this store's write history, from `position`. Only later changes
-    ///   count. If it is `None` or unknown to this store, all owners are listed.
+    /// - `since` is a value that `Self::position` has returned earlier. Only later changes count.
+    ///   If `since` is `None` or unknown to this store, all owners are listed.
     /// - `after` is the name after which the page begins.
     /// - `limit` is the maximum number of owners on the page.
     ///

@@ -44,23 +44,24 @@ const VIEW_MILLIS: u64 = 1_000;
 
 /// Upper estimate of the time that a record waits in this node's write queue, in milliseconds.
 ///
-/// A disk counts as failing if a write takes more than 5 seconds. A full queue takes 16 writes, so
-/// a working disk empties it within 80 seconds. The rest is a margin.
+/// Emptying a full queue needs 16 writes. A working disk finishes each write within 5 seconds, or
+/// else it counts as failing. That makes 80 seconds, and the rest is a margin.
 const QUEUED_MILLIS_MAX: u64 = 120_000;
 
 /// Maximum number of bytes that comparisons fetch per [`ReplicationEvent::Tick`]. With two ticks a
 /// second, that makes 32 MiB a second.
 ///
-/// After a node is lost, comparisons restore the third copy of its archives. The limit leaves disk
-/// and network capacity for new messages. It is an unmeasured default, about a third of the
-/// throughput of a hard disk or a gigabit network.
+/// When a node is lost, comparisons must copy all archives that were stored on that node. The limit
+/// leaves disk and network capacity for new messages meanwhile. It is an unmeasured default, about
+/// a third of the throughput of a hard disk or a gigabit network.
 const COPIED_BYTES_MAX: usize = 16 << 20;
 
 /// Longest normal gap between two events, in milliseconds. A [`ReplicationEvent::Tick`] is due
-/// every half second, so a longer gap means that this process has stalled.
+/// every half second, so a longer gap means that this process has stalled. This node then compares
+/// its archives with those of all other nodes.
 ///
-/// After a stall, this node compares its archives with those of all other nodes. Shorter stalls are
-/// covered too: a peer that lost contact sends [`LogRequest::Compare`] once contact is back.
+/// This node does not notice a shorter stall. But if the stall makes a peer lose contact, the peer
+/// asks for a comparison ([`LogRequest::Compare`]) once contact is back.
 const STALL_MILLIS: u64 = 900;
 
 /// The state of the replication on one node.
@@ -117,8 +118,9 @@ struct PendingAppend {
     number: u64,
     records: Vec<OwnedRecord>,
     groups: Vec<RecordGroup>,
-    /// The home nodes of the records' owners. The append waits for the result of the write on each
-    /// of them. Usually the set holds only this node, but a membership change can add others.
+    /// The home nodes of the records' owners. The append waits until each of these nodes has
+    /// reported the result of its write. Usually the set holds only this node, but a membership
+    /// change can add other nodes.
     homes: BTreeSet<NodeId>,
     /// Whether the write to this node's own disk is still in progress. Afterwards, `is_written`
     /// says whether the write has succeeded.
@@ -168,17 +170,18 @@ impl PendingAppend {
         group.stored + usize::from(self.is_written)
     }
 
-    /// Returns the number of disks that have the records, or `None` if the append is not finished
-    /// yet. If the number differs between records, returns the lowest. If a record is on no disk,
-    /// the result is an error.
+    /// Returns the result of the append, or `None` while the append is unfinished. The result is
+    /// the number of disks that have the records, counted for the record with the fewest disks. If
+    /// a record is on no disk, the result is an error.
     ///
     /// The append is finished in either of these cases:
-    /// - This node's write has ended, and all nodes that were sent the records have answered.
+    /// - This node's write has succeeded or failed, and all nodes that were sent the records have
+    ///   answered.
     /// - Every record is on [`DISKS_MIN`] disks, and the current home node of each owner has
     ///   answered.
     ///
-    /// The home node can change during the append. This node then waits for the new home node, so
-    /// that the new one lacks no confirmed record.
+    /// A home node needs every confirmed record of its archives. So if an owner gets a new home
+    /// node during the append, this node waits for that node's answer.
     fn result(&self, me: NodeId) -> Option<Result<u32, StoreError>> {
         if self.is_unwritten && self.homes.contains(&me) {
             return None;
@@ -309,11 +312,14 @@ impl ReplicationCore {
         self.comparison.has_caught_up(&self.members)
     }
 
-    /// Whether this node is sure to have every archive for which it is the home node. The
-    /// conditions are:
+    /// Whether this node is sure to have every archive for which it is the home node. Two
+    /// conditions must hold:
     /// - This node has fetched its missing records from the other members.
-    /// - In a cluster of more than three nodes, at most two are lost, joining or have a failing
-    ///   disk. Three such nodes might hold all copies of an archive.
+    /// - At most two nodes are unavailable (lost, joining, or with a failing disk). Each archive is
+    ///   stored on three nodes, so three unavailable nodes might hold all its copies.
+    ///
+    /// A cluster of up to three nodes needs only the first condition, because every node there
+    /// stores every archive.
     pub fn has_home_archives(&self) -> bool {
         let names = self.comparison.names();
         let is_missing = |name: &&NodeName| !self.members.named(name).is_some_and(is_settled);

@@ -77,10 +77,11 @@ pub const STORED: Bytes = Bytes::new();
 /// The answer to [`LogRequest::Store`] if the records could not be stored.
 pub const NOT_STORED: Bytes = Bytes::from_static(b"not stored");
 
-/// The empty answer, which saves the requesting node from waiting for a timeout. A node sends it if
-/// it cannot serve a request or has nothing to report.
+/// The empty answer to a request other than [`LogRequest::Store`]. It means that the answering node
+/// cannot serve the request or has nothing to report. If the node stayed silent instead, the
+/// requesting node would wait for a timeout.
 ///
-/// Never send it for [`LogRequest::Store`]: there, an empty answer means success ([`STORED`]).
+/// To refuse a `Store`, send `NOT_STORED`. An empty answer would be read as [`STORED`].
 pub const NO_ANSWER: Bytes = Bytes::new();
 
 /// A request to another node.
@@ -115,13 +116,17 @@ pub struct ArchiveShare {
 /// Asks for all records of one or more archives, page by page.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExportRequest {
-    /// The owner whose archive is sent first, before the archives that `share` selects. An empty
-    /// name means that there is no such owner.
+    /// The owner at whose archive this page begins.
+    ///
+    /// To export a single archive, pass its owner. To export a share, pass an empty name for the
+    /// first page. For each further page, pass the owner in `ExportedRecords::next`.
     pub owner: Box<str>,
     /// The first wanted id in the archive of `owner`.
     pub from: RecordId,
-    /// The share to continue with, or `None` to send only the archive of `owner`. The answer
-    /// continues with the share's archives whose owners sort after `owner`, in that order.
+    /// The share to export, or `None` to export only the archive of `owner`.
+    ///
+    /// A share's archives are sent in the order of their owners' names. The archives before that of
+    /// `owner` are skipped.
     pub share: Option<ArchiveShare>,
 }
 
@@ -246,8 +251,8 @@ pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
 /// nodes but not of others, so comparisons ignore them.
 pub type FirstKept<'a> = &'a dyn Fn(&str) -> RecordId;
 
-/// Answers another node's request from this node's log. Returns `None` for `Store` and `Compare`:
-/// these requests do not read the log, and the module `replication` handles them.
+/// Reads this node's log to answer another node's request. Returns `None` for `Store` and
+/// `Compare`: these requests do not read the log, and the module `replication` handles them.
 ///
 /// # Errors
 /// [`StoreError`].

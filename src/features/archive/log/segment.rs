@@ -309,11 +309,12 @@ impl SegmentFile {
         Ok(garbage_bytes as f64 / self.bytes.max(1) as f64)
     }
 
-    /// Calls `on_part` for the parts from the record (`owner`, `from`) onwards, until `on_part`
-    /// returns `false`.
+    /// Calls `on_part` for one part after another, until `on_part` returns `false` or the segment
+    /// ends.
     ///
-    /// The scan starts at the beginning of an index frame, so `on_part` may first get some earlier
-    /// parts. It must skip those.
+    /// The scan begins at or shortly before the place of the record with this `owner` and the id
+    /// `from`. So `on_part` may first get some parts with earlier records, and must skip those
+    /// parts.
     fn visit_parts(
         &self,
         owner: &str,

@@ -53,8 +53,8 @@ struct MemoryLog(RefCell<MemoryLogState>);
 struct MemoryLogState {
     archives: Archives,
     changes: u64,
-    /// One entry (an epoch) for each start of the node that has this log. An entry holds the
-    /// epoch's id and the value of `changes` at that start.
+    /// The epochs of this log, oldest first. A new epoch begins each time that the node starts.
+    /// Each pair is the epoch's id, and the value of `changes` when the epoch began.
     epochs: Vec<(u64, u64)>,
 }
 
@@ -159,9 +159,10 @@ enum RunEvent {
         what: ReadAction,
     },
     Append(Vec<OwnedRecord>),
-    /// Tells the node to fetch the records that it lacks in the archive of `owner`. The event is
-    /// delayed until the node's pending disk writes have finished. `writes` is the number of
-    /// finished writes to wait for, counted from the start of the node.
+    /// Tells the node to fetch the records that it lacks in the archive of `owner`.
+    ///
+    /// The node's pending disk writes must finish first. So the event is delayed until the node's
+    /// total of finished writes has reached `writes`.
     Complete {
         number: u64,
         owner: Arc<str>,

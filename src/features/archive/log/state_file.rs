@@ -13,10 +13,11 @@ use crate::features::archive::log::frame::{
 };
 use crate::store::backup::replace_file;
 
-/// The seed for computing the checksums in a state file.
+/// The salt of all state files: the initial value for computing their checksums.
 ///
-/// A constant is enough, because state files contain no text from clients. The other files of the
-/// log need a random value, so that a client cannot craft a message that looks like a valid frame.
+/// The other files of the log contain clients' messages, and therefore need a random salt. If a
+/// client knew the salt, it could compute checksums and craft a message that looks like a valid
+/// frame. State files contain no text from clients, so a constant is enough.
 const SALT: u32 = 0;
 
 /// Reads the content of a state file. Returns `None` if the file is missing or corrupt, or if the

@@ -48,9 +48,9 @@ const JOURNAL_BYTES: u64 = 64 << 20;
 
 /// How long the buffer for rewriting journals is kept after its last use, in microseconds.
 ///
-/// Reusing the buffer helps a busy node, which fills a journal in seconds. On a virtual machine,
-/// allocating fresh memory can take several times as long as reading the journal into it. The value
-/// is an unmeasured default: if a journal takes longer than 30 seconds to fill, the allocation time
+/// Each full journal is read into this buffer, on a busy node every few seconds. On a virtual
+/// machine, allocating a new buffer can take several times as long as the read. The value is an
+/// unmeasured default: if a journal takes longer than 30 seconds to fill, the allocation time
 /// hardly matters.
 const JOURNAL_MEMORY_MICROS: u64 = 30_000_000;
 
@@ -58,20 +58,24 @@ const JOURNAL_MEMORY_MICROS: u64 = 30_000_000;
 /// in-memory index, which takes about 32 bytes per record.
 const JOURNAL_RECORDS_MAX: usize = 500_000;
 
-/// Limit for the backlog of journals that wait to be rewritten, in units of [`JOURNAL_RECORDS_MAX`]
-/// records. Above the limit, writers are slowed down ([`CATCH_UP_PAUSE`]). Otherwise the indexes of
-/// the journals could fill the memory.
+/// Number of full journals that may wait to be rewritten before appends are slowed down
+/// ([`CATCH_UP_PAUSE`]). For this limit, every [`JOURNAL_RECORDS_MAX`] records in journals count as
+/// one full journal.
+///
+/// Each journal has an index in memory. Without the limit, these indexes could fill the memory.
 const FULL_JOURNALS_MAX: usize = 5;
 
-/// Pause of a writer before each batch, if the backlog is one journal over [`FULL_JOURNALS_MAX`].
-/// Each further journal adds the same pause again.
+/// Delay of an append while too many full journals wait to be rewritten. The delay applies once for
+/// each journal beyond [`FULL_JOURNALS_MAX`]: two journals too many double it.
 ///
-/// This is an unmeasured default. With batches of 8 MiB, one pause limits writes to 80 MiB a
+/// This is an unmeasured default. With appends of 8 MiB, a single delay limits writes to 80 MiB a
 /// second.
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(100);
 
-/// Maximum pause of a writer before a batch. Writers pause so that the rewriting of full journals
-/// can keep up. With a longer pause, writes would be so slow that the disk would count as failing.
+/// Maximum delay of an append while too many full journals wait to be rewritten.
+///
+/// This node treats its disk as failing if an append takes several seconds. The delay must stay
+/// well below that time.
 const CATCH_UP_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Threshold for merging the segments of the current time span: they are merged when there are this
@@ -79,9 +83,10 @@ const CATCH_UP_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// more files.
 const MERGED_SEGMENTS: usize = 16;
 
-/// Threshold for merging the segments of a past time span. They are merged when there are at least
-/// this many. The threshold is lower than `MERGED_SEGMENTS`, because a past span gets hardly any
-/// new records.
+/// Number of segments at which the segments of a past time span are merged.
+///
+/// A past span gets hardly any new segments. With the higher threshold `MERGED_SEGMENTS`, its
+/// remaining segments would usually never be merged.
 const MERGED_OLD_SEGMENTS: usize = 4;
 
 /// Maximum size of the segment that a merge produces, in bytes. A merge temporarily needs free disk
@@ -172,8 +177,9 @@ struct JournalMemory {
 /// records, so they become outdated when this node loses records.
 #[derive(Debug, Default)]
 struct MarksState {
-    /// The lowest sequence number that `ArchiveLog::save_marks` accepts. The caller numbers each
-    /// version of the marks, and a version with a lower number is outdated.
+    /// The number of the oldest version of the marks that may still be saved. The caller of
+    /// `ArchiveLog::save_marks` numbers the versions in ascending order. That method ignores a
+    /// version whose number is below this field.
     first_number: u64,
     loss: LossState,
 }
@@ -182,11 +188,13 @@ struct MarksState {
 enum LossState {
     #[default]
     None,
-    /// Damage has destroyed records, and the module `replication` has not been told yet. Its marks
-    /// still claim that this node has those records, so no marks are saved.
+    /// Damage has destroyed records, and the module `replication` has not been told yet.
+    ///
+    /// That module's marks still say that this node has the lost records. If those marks were
+    /// saved, this node might never fetch the records again. So no marks are saved in this state.
     Unreported,
-    /// The module `replication` has been told of the loss, so its new marks no longer claim the
-    /// lost records. [`LOSS_FILE`] is deleted as soon as new marks are saved.
+    /// The module `replication` has been told of the loss. Its new marks no longer say that this
+    /// node has the lost records. [`LOSS_FILE`] is deleted as soon as new marks are saved.
     Reported,
 }
 
@@ -578,7 +586,7 @@ impl ArchiveLog {
     }
 
     /// Notes on the disk that records are lost (`LOSS_FILE`). Also stops the saving of marks,
-    /// because they still claim those records.
+    /// because the marks still say that this node has those records.
     ///
     /// Call this before replacing a damaged file. Otherwise the loss would be forgotten after a
     /// crash.
@@ -775,8 +783,8 @@ impl ArchiveLog {
         Ok(free >= bytes.saturating_add(FREE_BYTES_MIN))
     }
 
-    /// Replaces files with new segments. The input is either one journal, or segments that all
-    /// cover one time span. Only the records that `retention` keeps are copied.
+    /// Replaces files with new segments. The input is either one journal, or segments of the same
+    /// time span. Only the records that `retention` keeps are copied.
     ///
     /// To rewrite a journal, pass its file and the result of [`JournalFile::read_content`] as
     /// `journal`. To rewrite segments, pass them as `segments`.
@@ -925,11 +933,12 @@ impl ArchiveLog {
         position.journal < next
     }
 
-    /// Splits `range` into smaller ranges that do not overlap. Returns a digest of the owner's
-    /// records for each range, in ascending order.
+    /// Divides the owner's records in `range` into groups of consecutive ids, and returns the
+    /// digest of each group, in ascending order. Each record is in exactly one group.
     ///
-    /// Each record in a journal and each block of records in a segment forms one range. Overlapping
-    /// ranges are merged.
+    /// The groups follow the layout of the files. Usually a group is one record of a journal, or
+    /// one block of records in a segment. Where the ids in several files overlap, those records
+    /// form a single group.
     fn disjoint_digests(
         &self,
         owner: &str,
@@ -1136,13 +1145,14 @@ fn bytes_of(segments: &[Arc<SegmentFile>]) -> u64 {
 /// Deletes the files whose records are all in other files too. A crash can leave these duplicates
 /// behind. Returns the remaining segments.
 ///
-/// `journals` has the number and the salt of each journal. Deleted journals are removed from the
-/// list.
+/// `journals` identifies each journal by the two parts of its file name: its number and a random
+/// value. Deleted journals are removed from the list.
 ///
-/// A segment's name shows which journals its records came from. Comparing names is enough, because
-/// maintenance follows two rules:
-/// - Journals are rewritten in the order of their numbers.
-/// - A journal's segments are merged only after the journal is deleted.
+/// The file names alone show what to delete, because a segment's name says which journals its
+/// records came from. For example, a segment that was merged from journals 3 to 7 supersedes:
+/// - The other segments of the same time span that came only from those journals.
+/// - The journals 3 to 7. Journal 7 was completely rewritten, or its segments would not have been
+///   merged. So were journals 3 to 6, because journals are rewritten in ascending order.
 fn remove_superseded(
     folder: &Path,
     journals: &mut Vec<(u64, u32)>,

@@ -50,16 +50,15 @@ impl ArchiveStore {
     /// Stores imported messages, given as `rows`, in the log. `account` is the account or chat room
     /// that owns the archive. Implements `MessageArchive::store_imported`.
     ///
+    /// A deletion in the log is final: storing a message with the same id again does not bring the
+    /// message back.
+    ///
     /// Returns the rows that were not stored, which the caller must write to the durable tables:
-    /// - all rows, if the log is not in use;
-    /// - all rows, if the account was removed and created again;
-    /// - the messages from before a room was closed, if the room was created again.
-    ///
-    /// In the last two cases, the log may contain removals for the same ids. A removal in the log
-    /// is final, and would hide the imported messages too.
-    ///
-    /// In all other cases, repeating an import changes nothing: messages that were deleted from the
-    /// log stay deleted.
+    /// - All rows, if the log is not in use.
+    /// - All rows, if the account was removed and created again. The former account's messages were
+    ///   deleted from the log, and may have had the same ids.
+    /// - For the same reason, some rows of a chat room that was closed and created again. These are
+    ///   the messages that are older than the closing.
     ///
     /// # Errors
     /// [`ChangeError`]; some of the messages may be stored.

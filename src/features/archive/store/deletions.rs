@@ -30,9 +30,8 @@ use crate::store::{DurableTables, Table, key_of};
 /// An id begins with a timestamp, and every timestamp is smaller than this prefix. Marks therefore
 /// sort after all messages of their owner.
 ///
-/// Older versions of the server know no marks. They do not return a mark to clients, because its
-/// key is too long for a message. `mark_value` explains why a mark does not make them delete
-/// messages.
+/// Older versions of the server know no marks. They never return a mark to clients, because a
+/// mark's key is longer than a message's key.
 const MARK_PREFIX: [u8; 8] = [u8::MAX; 8];
 
 /// Number of rows that are read at a time to find the latest mark. A small number is enough,
@@ -45,10 +44,13 @@ pub(super) struct DeletionMarks {
     durable: Arc<DurableTables>,
     /// How long messages are kept, in microseconds.
     kept: u64,
-    /// For each owner, the first id to keep, as far as this node knows. The entries come from:
-    /// - the marks that the last scan of the table found, or that this node has written since;
-    /// - removed accounts whose messages are already deleted from the log. Their entry is the first
-    ///   id at the time of the removal, and tells later scans to skip the account.
+    /// For each owner, the first id to keep, as far as this node knows. There are two kinds of
+    /// entries:
+    /// - The id in a mark. The last periodic scan of the table found the mark, or this node has
+    ///   written it since.
+    /// - For a removed account, the lowest possible id for the time of the removal. The entry is
+    ///   added once the account's messages are deleted from the log. A later scan that finds the
+    ///   entry does not delete them again.
     known: RwLock<HashMap<Box<str>, RecordId>>,
 }
 
@@ -61,9 +63,9 @@ pub(super) fn mark_key(owner: &str, first_kept: RecordId) -> Vec<u8> {
 /// Encodes the value of a mark's row. `is_room_closed` says whether the messages are deleted
 /// because their chat room was closed.
 ///
-/// Older versions of the server mistake a mark for the archive's newest message. They number an
-/// archive's messages, and remove those whose number is far below the newest. So the value looks
-/// like a message with the number 0, which makes them remove nothing.
+/// Older versions of the server mistake a mark for the archive's newest message. Those versions
+/// remove each message whose sequence number is far below that of the newest message. To keep them
+/// from removing anything, the value is encoded as a message with the sequence number 0.
 pub(super) fn mark_value(is_room_closed: bool) -> Vec<u8> {
     let with = if is_room_closed { "closed" } else { "" }.into();
     ArchiveRecord { number: 0, archived_millis: 0, with, message: Bytes::new() }.encode()
@@ -83,8 +85,9 @@ impl DeletionMarks {
     /// Returns the id of the first message to keep in the log for `owner`. Normally this is the id
     /// in the owner's mark.
     ///
-    /// For a removed account, the result also excludes all messages from before the removal. If the
-    /// account is created again, readers filter out those messages themselves.
+    /// For a removed account, the id's timestamp is at least the time of the removal, so all
+    /// earlier messages count as deleted. That no longer holds once the account is created again.
+    /// Code that reads the archive must then skip the former account's messages itself.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -114,8 +117,9 @@ impl DeletionMarks {
         Ok(mark.map_or(RecordId::MIN, |(first_kept, _)| first_kept))
     }
 
-    /// Reads the latest mark of `owner`, if there is one. Returns the id of the first message to
-    /// keep, and the row's value, which says whether a chat room was closed.
+    /// Reads the owner's mark with the greatest id, if the owner has any mark. Returns the id of
+    /// the first message to keep, and the row's value. The value says whether a chat room was
+    /// closed.
     fn latest(&self, owner: &str) -> Result<Option<(RecordId, Bytes)>, StoreError> {
         let mut before: Option<Vec<u8>> = None;
         loop {

@@ -223,9 +223,12 @@ impl ArchiveStore {
         Ok(())
     }
 
-    /// Finds all copies of the messages in `late` and `copies`, and plans which to move or remove.
-    /// A duplicate can have an earlier position, so the search begins `RECENT_MICROS` (ten minutes)
-    /// before the earliest of these messages.
+    /// Plans which messages of an archive to move, and which duplicates to remove. `late` has the
+    /// ids of late messages, and `copies` has the ids of suspected duplicates.
+    ///
+    /// The method searches the archive for every occurrence of these messages. A duplicate can have
+    /// an earlier position, so the search begins `RECENT_MICROS` (ten minutes) before the earliest
+    /// of the ids.
     fn plan_order(
         &self,
         owner: &BareJid,
@@ -375,12 +378,11 @@ impl ArchiveStore {
     }
 
     /// Whether this node is responsible for moving an account's late messages. `followed_since` is
-    /// the time since which this node has watched the archive for them.
+    /// the time at which this node began to watch the archive for late messages.
     ///
-    /// This node is responsible in two cases:
-    /// - It is the account's home node.
-    /// - It is the previous home node, and the current home node's process started after
-    ///   `followed_since`. A newly started node cannot tell which messages are late.
+    /// Normally only the account's home node is responsible. But a newly started node cannot tell
+    /// which messages are late. So the previous home node is responsible too, if it was already
+    /// watching the archive when the current home node started.
     fn is_ordering_node(&self, account: &BareJid, followed_since: u64) -> bool {
         let (members, key) = (self.durable.cluster().members(), account.as_str().as_bytes());
         let (me, home) = (members.me(), members.home_node(key));

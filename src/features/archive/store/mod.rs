@@ -77,9 +77,10 @@ const RECENT_MICROS: u64 = 600_000_000;
 /// Maximum length of [`Tail::own_ids`], the list of ids that this node has recently assigned in an
 /// archive.
 ///
-/// Only that list has the ids of messages that are not on disk yet, so the limit exceeds their
-/// usual number. A full list may have dropped some of these ids. [`ArchiveStore::recent_ids`] then
-/// waits for pending writes before it reads the disk.
+/// Until a message is on disk, its id can be found only in that list. The limit is therefore chosen
+/// above the usual number of unwritten messages. If the list is full, it may have dropped the id of
+/// an unwritten message. [`ArchiveStore::recent_ids`] then waits for pending writes before it reads
+/// the disk.
 const OWN_IDS_MAX: usize = 1_024;
 
 /// Capacity of the cache of [`OwnerSettings`], in items. The cache counts a key and its value as
@@ -87,10 +88,11 @@ const OWN_IDS_MAX: usize = 1_024;
 /// (not measured).
 const CACHED_SETTINGS_MAX: usize = 100_000;
 
-/// Factor for an archive's size limit, in bytes: the limit is this number times
-/// `archive.messages_max`. Above the limit, the oldest messages are removed, so that a few thousand
-/// very large messages cannot fill the disks. This is an unmeasured default, about ten times the
-/// size of a message encrypted for several devices.
+/// Average size that an archive allows per message, in bytes. This is an unmeasured default, about
+/// ten times the size of a message encrypted for several devices.
+///
+/// An archive's size limit is this size times `archive.messages_max`. Above the limit, the oldest
+/// messages are removed, so that a few thousand very large messages cannot fill the disks.
 const MESSAGE_BYTES: usize = 16 << 10;
 
 /// Maximum time that a query waits for the archive's latest messages to be written to disk. All
@@ -154,18 +156,19 @@ pub struct Tail {
     last_position: u64,
     /// The latest position that clients may already have received, whichever node assigned it.
     ///
-    /// Clients ask only for messages after the last one that they have seen. So they may miss a
-    /// message that arrives from another node with this or an earlier position (see
+    /// Clients ask only for messages after the last one that they have seen. So clients may miss a
+    /// message that another node replicates now, unless its position is after `last_assigned` (see
     /// `late_messages`).
     last_assigned: u64,
     /// The ids of the messages that this node has recently added to this archive.
     ///
-    /// If this node's disk fails, other nodes store these messages and replicate them back. The
-    /// list keeps this node from mistaking its own messages for late ones.
+    /// If this node's disk fails, other nodes store these messages and later send them back.
+    /// Without the list, this node would think that they had arrived out of order. It would then
+    /// needlessly move them to the end of the archive.
     own_ids: VecDeque<ArchiveId>,
-    /// The latest sequence number assigned in this archive. Sequence numbers count the messages of
-    /// one archive. A room's message gets its number together with its position. An account's
-    /// message gets its number later, just before it is written to disk.
+    /// The latest sequence number assigned in this archive. An archive's messages are numbered
+    /// consecutively, so that this node can count them without reading them. A message that waits
+    /// in the write queue may have no number yet.
     last_number: u64,
     /// Whether `last_position` and `last_number` have been updated from the log. If not, both
     /// fields reflect only the durable table. [`ArchiveStore::read_log_end`] must then be called
@@ -183,12 +186,13 @@ pub struct Tail {
     /// Where this archive's messages begin in the durable table. `None` if that has not been read
     /// yet.
     table_start: Option<TableStart>,
-    /// The position since which this node has watched the archive for late messages (see
-    /// `late_messages`). Messages up to this position never count as late, because this node cannot
-    /// tell whether clients have missed them.
+    /// The archive's last position at the moment when this node began to watch for late messages.
+    /// This node begins to watch once it has caught up with the other nodes. Until then the field
+    /// is `None`, and no message counts as late.
     ///
-    /// It is set once, to the archive's last position, when this node has caught up with the other
-    /// nodes. Until then it is `None`, and no message counts as late.
+    /// A message is late if it arrives from another node after clients may have received newer
+    /// messages (see `late_messages`). This node does not know in which order messages arrived
+    /// before it began to watch. So messages up to this position never count as late.
     followed_since: Option<u64>,
 }
 
@@ -211,10 +215,12 @@ enum ReplicatedPlace {
     /// The message is neither out of order nor a duplicate, so nothing needs to be done.
     Right,
     /// The message has arrived out of order: clients may already have received messages with
-    /// greater positions. It is therefore moved to the end of the archive.
+    /// greater positions. Those clients ask only for newer messages, and would miss this one. It is
+    /// therefore moved to the end of the archive.
     Late,
-    /// The message is a duplicate: this node has archived it too, at a different position. This
-    /// happens if the account's home node is lost and the message is resent.
+    /// The message from the other node is a duplicate: this node has already archived the same
+    /// message at a different position. That happens if the account's home node is lost and the
+    /// message is resent.
     Copy,
 }
 
@@ -408,8 +414,8 @@ impl ArchiveStore {
         self.write_queue.flush().await;
     }
 
-    /// Waits for the messages of an archive that this node cannot read yet. The waits have time
-    /// limits, so messages may still be missing afterwards. The steps are:
+    /// Waits until this node can read all messages of an archive. The waits have time limits, so
+    /// messages may still be missing afterwards. The steps are:
     /// - wait until this node has fetched the durable rows that it lacks;
     /// - wait, for at most `STORED_TIME_MAX`, until the archive's queued messages are on disk;
     /// - fetch the messages that only other nodes have in their logs.
@@ -595,8 +601,10 @@ impl Tail {
         self.last_number = self.last_number.max(position.number);
     }
 
-    /// Adds the id of a message that this node has archived to `own_ids`, and drops old ids. If
-    /// another node replicates the message back, this node will then not treat it as late.
+    /// Adds the id of a message that this node has archived to `own_ids`, and drops old ids.
+    ///
+    /// This node may later receive the same message from another node. The id then shows that the
+    /// message is already in its place, and need not be moved to the end of the archive.
     fn remember_own_id(&mut self, id: ArchiveId) {
         let is_old = |first: &ArchiveId| first.micros.saturating_add(RECENT_MICROS) < id.micros;
         while self.own_ids.len() >= OWN_IDS_MAX || self.own_ids.front().is_some_and(is_old) {

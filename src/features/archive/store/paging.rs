@@ -31,8 +31,8 @@ pub trait ArchiveEntries {
         limit: usize,
     ) -> Result<Vec<ArchiveEntry>, StoreError>;
 
-    /// Returns the next messages before the id `before`, newest first. If `before` is `None`,
-    /// starts at the end of the archive.
+    /// Returns the messages that directly precede the id `before`, newest first. If `before` is
+    /// `None`, starts at the end of the archive.
     ///
     /// `limit` is only a hint: the list may be shorter or longer. Only an empty list means that
     /// there are no earlier messages.

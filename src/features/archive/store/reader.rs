@@ -45,8 +45,9 @@ const DUPLICATE_AGE_MICROS_MAX: u64 = 600_000_000;
 pub(super) struct ArchiveReader<'a> {
     durable: &'a DurableTables,
     account: &'a str,
-    /// The smallest position to read from the durable table, in microseconds since 1970. Earlier
-    /// messages were removed, have expired, or are not needed by the caller.
+    /// Lower bound for the positions of the messages that are read from the durable table, in
+    /// microseconds since 1970. Earlier messages were removed, have expired, or are not needed by
+    /// the caller.
     start_position: u64,
     /// The reader for messages in the log. If it is `None`, only the durable table is read.
     log: Option<LogReader<'a>>,
@@ -257,8 +258,9 @@ impl ArchiveStore {
     /// Returns a reader for the messages of an account. The reader skips messages that are older
     /// than `archive.keep`, even if they have not been removed yet.
     ///
-    /// `start` is the position at which reading of the durable table begins, or 0 to read all rows.
-    /// It only saves time on old or removed rows, and does not apply to the log.
+    /// `start` is an optimisation: pass a position before which no row of the durable table is
+    /// needed, or 0 to read all rows. The reader skips the earlier rows, but still returns earlier
+    /// messages from the log.
     ///
     /// # Errors
     /// [`StoreError`].
