@@ -26,9 +26,10 @@ use crate::xmpp::error::{StreamCondition, StreamError};
 /// Type code of the request that asks another node for the address at which clients can reach it.
 pub const TOPIC: u8 = 15;
 
-/// The body of a [`TOPIC`] request for a node's WebSocket URL. A request with an empty body asks
-/// for the address at which non-WebSocket clients connect. Nodes of older versions ignore the body,
-/// and always answer with that address.
+/// The request body that asks another node for its WebSocket URL (request type [`TOPIC`]).
+///
+/// An empty body asks for the address for non-WebSocket clients instead. Older versions of the
+/// server ignore the body, and always answer with the non-WebSocket address.
 pub(super) const WEBSOCKET: &[u8] = b"websocket";
 
 /// How long a node still accepts new clients after it has started to drain. This gives a load
@@ -37,8 +38,10 @@ pub(super) const WEBSOCKET: &[u8] = b"websocket";
 const GRACE: Duration = Duration::from_secs(5);
 
 /// How long new clients wait for this node to join the cluster, before they are sent to other
-/// nodes. This is an unmeasured default, chosen to be long enough for a restart. A restarted node
-/// still has its data, and starts to serve in less than a second.
+/// nodes.
+///
+/// This is an unmeasured default, chosen so that a restarted node need not send clients away. A
+/// restarted node still has its data, and so joins in less than a second.
 const JOIN_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// How often a draining node asks the other nodes for the addresses at which clients reach them.
@@ -52,9 +55,10 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(1);
 /// This is an unmeasured default.
 const PEER_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// Number of clients that are asked to reconnect in each [`MOVE_INTERVAL`] of 100 ms. The other
-/// nodes then get 500 logins a second, fewer than a node with two cores can handle
-/// (`benches/storm.rs`). This is an unmeasured default.
+/// Number of clients that are asked to reconnect in each [`MOVE_INTERVAL`] of 100 ms.
+///
+/// This is an unmeasured default. It causes 500 logins a second on the other nodes. For comparison,
+/// two CPU cores handle a higher rate in `benches/storm.rs`.
 const MOVE_BATCH_MAX: usize = 50;
 const MOVE_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -215,13 +219,13 @@ impl NodeDrain {
         self.state().deadline
     }
 
-    /// Waits until another node serves, and then for `JOIN_WAIT_MAX`. If this node has not joined
-    /// the cluster by then, its join counts as slow. The caller must drop the future if this node
-    /// joins earlier.
+    /// Waits until this node's time for joining the cluster is up. That time ends `JOIN_WAIT_MAX`
+    /// after this node sees another node serve. The function does not notice a successful join, so
+    /// the caller must drop the future once this node has joined.
     ///
-    /// Returns whether new clients can be redirected, which requires the address of another node.
-    /// If they cannot, the caller should close the client port, so that clients try another node at
-    /// once.
+    /// Returns `true` if this node knows the address of another node, and so can redirect new
+    /// clients. On `false`, the caller should close the client port, so that clients try another
+    /// node at once.
     pub async fn wait_for_slow_join(self: &Arc<Self>) -> bool {
         *self.can_redirect.get_or_init(|| self.find_endpoints_after_slow_join()).await
     }

@@ -51,16 +51,20 @@ const BATCH_BYTES_MAX: usize = 256 << 10;
 /// Assumed maximum difference between the clocks of nodes, in microseconds. This is an unmeasured
 /// default.
 ///
-/// If a sending time is further than this limit in the future, the home node places the message
-/// last. It does the same if a first attempt is that far behind the latest stored message.
+/// A wrong clock must not disturb the order of the messages. So the home node ignores a message's
+/// sending time, and places the message last, in two cases:
+/// - The sending time is more than this limit in the future.
+/// - The message is older than the latest stored message by at least this limit. For a repeated
+///   message, `RETURN_TIME_MAX` applies instead.
 ///
-/// So two messages from one sender can be swapped only if different nodes set their sending times,
-/// less than this limit apart.
+/// Smaller clock errors go unnoticed. They can swap two messages from one sender, but only if
+/// different nodes set the two sending times.
 const CLOCK_SKEW_MAX: u64 = 100_000;
 
-/// Limit for how far a repeated message's sending time may be before the latest stored message, in
-/// microseconds. Within the limit, the message is ordered by its sending time. Otherwise it is
-/// placed last.
+/// Limit for the delay of a repeated message, in microseconds.
+///
+/// The delay is how much older the message is than the latest stored message. If the delay is below
+/// the limit, the message is ordered by its sending time. Otherwise the message is placed last.
 ///
 /// The limit must exceed the 10 seconds that a message may need to reach a new home node
 /// (`CoreSettings::unreachable_max`).
@@ -69,18 +73,19 @@ const RETURN_TIME_MAX: u64 = 15_000_000;
 /// Maximum number of entries in each of the two maps of [`ReassignedTimes`]. Two full maps take
 /// about 2 MB (not measured).
 ///
-/// New entries go into one map. When that map is full, it replaces the other map, whose entries are
-/// lost. An entry is needed only for [`RETURN_TIME_MAX`], because no message is repeated later. So
-/// the loss is harmless unless a map fills within that time.
+/// When the newer map is full, the entries of the older map are discarded. A message is repeated
+/// within [`RETURN_TIME_MAX`] or not at all. So a needed entry is lost only if a map fills up
+/// faster than that.
 const REASSIGNED_HALF_MAX: usize = 8_192;
 
-/// The times that the home node has put into row keys instead of the sending times (see
-/// `time_for`). If one of those messages is repeated, the home node needs the assigned time to find
-/// the existing row.
+/// Remembers the messages that the home node has stored under a time other than their sending time.
 ///
-/// In both maps, the key is the row key that the message would have with its sending time, and the
-/// value is the assigned time. New entries go into `recent`. When `recent` is full, it replaces
-/// `older`.
+/// If a sending time would put a message in the wrong order, the home node assigns another time
+/// (`time_for`). A repeated message still carries its original sending time. The home node then
+/// needs the assigned time to find the existing row.
+///
+/// Both maps translate a row key with the sending time into the assigned time. New entries go into
+/// `recent`. When `recent` is full, it replaces `older`.
 #[derive(Debug, Default)]
 struct ReassignedTimes {
     recent: HashMap<Vec<u8>, u64>,
@@ -118,8 +123,9 @@ pub struct OfflineStore {
     pub(super) recovery: RecoverySender,
     /// The last result of [`OfflineStore::next_sent_time`].
     last_sent_time: AtomicU64,
-    /// The timestamps that this node has given to messages whose sending times were unsuitable for
-    /// ordering. Needed to find the existing row if such a message is repeated.
+    /// The times that this node has put into row keys in place of sending times, for example
+    /// because a message arrived very late. This node needs them to find the existing row when a
+    /// message is repeated.
     reassigned_times: Mutex<ReassignedTimes>,
 }
 
@@ -312,16 +318,17 @@ impl OfflineStore {
         batch
     }
 
-    /// Starts to track an offline copy in memory, for a message that is being written to `client`.
-    /// Once stored, the copy preserves the message in case the client never acknowledges it. The
-    /// offline store does not send a tracked copy to that client.
+    /// Registers an offline copy of a message that is being written to `client`. An offline copy is
+    /// a row that preserves the message in case the client never acknowledges it. The offline store
+    /// does not send a registered copy to `client`.
     ///
-    /// The result holds the message's `token` until the copy is on disk. The caller does one of two
-    /// things:
-    /// - Normally it asks the home node to store the copy, with `time` as the sending time.
-    /// - If another node may already have stored a copy, it must not request a second one. It
-    ///   passes 0 as `time`, and sets the stage `CopyStage::Unknown` with
-    ///   [`OfflineCopy::note_failed`].
+    /// This function stores nothing. The returned value holds the message's `token` until the copy
+    /// is on disk. The caller does one of two things:
+    /// - Normally, the caller asks the home node to store the copy, with `time` as the sending
+    ///   time.
+    /// - If another node has perhaps stored a copy already, the caller must not request a second
+    ///   one. The caller then passes 0 as `time`, and calls [`OfflineCopy::note_failed`] with
+    ///   `CopyStage::Unknown`.
     pub fn add_copy(
         &self,
         client: &FullJid,
@@ -333,10 +340,11 @@ impl OfflineStore {
         copy
     }
 
-    /// Tracks a message from the offline store, so that its row is removed when `client`
-    /// acknowledges it. Called when the message is being written to the client.
+    /// Arranges for a stored message to be removed when `client` acknowledges it. `delivery` is the
+    /// stored message, which is on its way to the client.
     ///
-    /// The row preserves the message until then, so the caller need not store a copy.
+    /// The existing row preserves the message until the acknowledgement, so the caller need not
+    /// store a copy.
     pub fn add_stored_copy(
         &self,
         client: &FullJid,
@@ -506,8 +514,10 @@ impl OfflineStore {
     }
 }
 
-/// A cache of which quota applies to each sender of offline messages to one account. A contact has
-/// a quota of its own. Other senders share a quota if they are from the same domain.
+/// Looks up which quota a sender's offline messages count against, and caches the answers. One
+/// instance serves one recipient account.
+///
+/// Each contact of the account has a quota of its own. Other senders share one quota per domain.
 #[derive(Debug)]
 pub struct SenderQuotas<'a> {
     account: &'a BareJid,
@@ -544,14 +554,15 @@ impl<'a> SenderQuotas<'a> {
     }
 }
 
-/// Chooses the time for a message's key. Normally this is the sending time `sent`, so that the
-/// message gets the same key whichever node stores it.
+/// Chooses the time for a message's row key. Normally the result is the sending time `sent`, so
+/// that the message gets the same key whichever node stores it.
 ///
-/// The message gets a new time, after all stored messages, in these cases:
+/// In the following cases, the function instead assigns a time that places the message last:
 /// - `sent` is unknown (0), or too far in the future.
-/// - `sent` is at least `delay_max` before the latest stored message.
-/// - `sent` is not after the new time of an earlier message ([`OfflineUsage::latest_assigned`]).
-///   Keeping `sent` could swap the two messages.
+/// - The message is older than the latest stored message by at least `delay_max`.
+/// - An already stored message was assigned a time of `sent` or later
+///   ([`OfflineUsage::latest_assigned`]). With `sent`, the new message could overtake the stored
+///   one.
 fn time_for(sent: u64, delay_max: u64, now: u64, usage: &OfflineUsage) -> u64 {
     let is_plausible = sent != 0 && sent <= now.saturating_add(CLOCK_SKEW_MAX);
     match is_plausible

@@ -53,9 +53,11 @@ struct State {
     /// timestamp is part of the row key, and orders the account's stored messages.
     time: u64,
     token: Option<DeliveryToken>,
-    /// The stored rows of the copy, if the home node has handed them out to this node. They are
-    /// removed when the client acknowledges the message. There are several only if the message was
-    /// stored more than once, with different timestamps.
+    /// The rows with this message that the home node has handed out to this node.
+    ///
+    /// The home node hands out a stored copy like any other offline message. The client was already
+    /// sent the message, so this node only keeps the row here, and removes it on the client's
+    /// acknowledgement. There are several rows only if the message was stored more than once.
     rows: Vec<OfflineDelivery>,
     /// Whether the client has acknowledged the message, or the client's session has ended.
     is_over: bool,
@@ -228,20 +230,23 @@ impl OfflineCopy {
         self.lock().stage = stage;
     }
 
-    /// Calls `check` on the message's delivery token, but only while it is unknown whether the copy
-    /// was stored (`CopyStage::Unknown`). Returns the result of `check`, or `false` in any other
-    /// stage or if the token is gone.
+    /// Calls `check` on the message's delivery token, for example to find out whether the sender
+    /// still waits for an acknowledgement. Returns the result of `check`.
+    ///
+    /// Callers use the result to decide whether to store another copy. Another copy is useful only
+    /// if the first request had no clear outcome (`CopyStage::Unknown`). In any other stage, or if
+    /// the token is gone, the function returns `false` without calling `check`.
     pub(super) fn check_token(&self, check: impl Fn(&DeliveryToken) -> bool) -> bool {
         let state = self.lock();
         state.stage == CopyStage::Unknown && state.token.as_ref().is_some_and(check)
     }
 
-    /// Acknowledges the message to the sending client or node, but only if it is unknown whether
-    /// the copy was stored (`CopyStage::Unknown`).
+    /// Acknowledges the message to the sending client or node, so that the sender need not wait for
+    /// the receiving client. The message may then be lost if this node fails (see
+    /// [`DeliveryToken::release_sender`]).
     ///
-    /// That happens, for example, if the home node has not answered. The sender would otherwise
-    /// have to wait for the receiving client. After this call, the message may be lost if this node
-    /// fails (see [`DeliveryToken::release_sender`]).
+    /// Has an effect only in the stage `CopyStage::Unknown`, for example after the home node has
+    /// failed to answer.
     pub(super) fn release_sender(&self) {
         self.check_token(|token| {
             token.release_sender();
@@ -252,8 +257,10 @@ impl OfflineCopy {
     /// Acknowledges the message to the node that sent it, by ending the delivery token early. Does
     /// nothing if no node waits for an acknowledgement.
     ///
-    /// Called if the offline store has refused the copy, and too many acknowledgements between
-    /// nodes are pending. The message may then be lost if this node fails.
+    /// If the offline store has refused the copy, the sending node normally waits until the client
+    /// has the message. But too many waiting messages would block all acknowledgements between the
+    /// two nodes. The router calls this function to prevent that blockage. The message may then be
+    /// lost if this node fails.
     pub fn acknowledge_sender(&self) {
         let token = {
             let mut state = self.lock();
@@ -297,8 +304,9 @@ impl OfflineCopy {
     /// - `rows`: the message's rows that the home node has handed out to this node. There are
     ///   several only if the message was stored more than once.
     /// - `token`: the message's delivery token.
-    /// - `key`: the key of a row that may be stored but was not handed out. Present only if `rows`
-    ///   is empty, the copy has a timestamp, and the home node has not refused the copy.
+    /// - `key`: the row key under which the home node has perhaps stored the copy. `None` if `rows`
+    ///   has an entry, if the home node has refused the copy, or if this node does not know the
+    ///   key.
     fn end(&self) -> (Vec<OfflineDelivery>, DeliveryToken, Option<Vec<u8>>) {
         let mut state = self.lock();
         state.is_over = true;
@@ -310,9 +318,10 @@ impl OfflineCopy {
 }
 
 impl Drop for OfflineCopy {
-    /// Prevents the loss of the message if neither `note_acknowledged` nor `keep` was called. If
-    /// the copy is on disk, the router is told to fetch it for a session. Otherwise dropping the
-    /// delivery token signals a failure, and the router routes the message again.
+    /// Prevents the loss of the message if neither `note_acknowledged` nor `keep` was called:
+    /// - If the copy is on disk, this function tells the router to fetch the copy for a session.
+    /// - If the copy is not known to be on disk, the delivery token is dropped. The router then
+    ///   routes the message again.
     fn drop(&mut self) {
         let Some(offline) = self.offline.upgrade() else { return };
         let are_dropped =

@@ -85,10 +85,12 @@ pub struct OfflineUsage {
     by_owner: HashMap<QuotaOwner, Amount>,
     /// The timestamp of the newest stored message, in microseconds since 1970.
     pub latest: u64,
-    /// The latest replacement timestamp among the account's messages, in microseconds since 1970.
+    /// The latest timestamp that the home node itself has assigned to a message, in microseconds
+    /// since 1970.
     ///
-    /// The home node replaces a sending time that is unsuitable for ordering, for example after a
-    /// long delay. Messages that arrive afterwards must get a later timestamp, to stay in order.
+    /// A message is normally stored under the time at which it was sent. If the message arrives
+    /// very late, for example, the home node assigns the current time instead. All following
+    /// messages must get later timestamps, to stay in order.
     pub latest_assigned: u64,
     counted: Instant,
 }
@@ -184,8 +186,8 @@ impl OfflineQuotas {
     }
 
     /// Whether one more message of size `bytes` fits into the account's space, and into the
-    /// sender's quota. `usage` is what is stored for the account. `owner` is the sender: a contact,
-    /// or the strangers of one domain.
+    /// sender's quota. `usage` is what is stored for the account. `owner` selects the quota: that
+    /// of one contact, or that of all strangers from one domain.
     pub fn fits(&self, usage: &OfflineUsage, owner: &QuotaOwner, bytes: usize) -> bool {
         let own = usage.by_owner.get(owner).copied().unwrap_or_default();
         let half =

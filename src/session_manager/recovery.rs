@@ -58,11 +58,11 @@ pub struct AbandonedMessage {
     pub token: DeliveryToken,
 }
 
-/// A guard that keeps a copy of a message while the message waits in any queue of this node. If the
-/// guard is dropped before [`Self::done`] is called, the router routes the copy again.
+/// A guard that protects a queued message against loss, by keeping a copy. If the guard is dropped
+/// before [`Self::done`] is called, the router routes the copy again.
 ///
-/// The guard is put into the delivery token if no client or other node would resend the message
-/// after a failure.
+/// A message needs this guard only if no client or other node would resend the message after a
+/// failure. The guard is stored in the message's delivery token.
 #[derive(Debug)]
 #[must_use]
 pub struct QueueDuty {
@@ -96,9 +96,9 @@ impl QueueDuty {
         self.dedup_id
     }
 
-    /// Discards this guard's copy of the message, so that the router does not route it again.
-    /// Called when the message has been handled, or when another task, node or server has become
-    /// responsible for it.
+    /// Ends the responsibility for the message, so that the router does not route the message
+    /// again. Call this when the message has been handled, or when another task, node or server has
+    /// taken it over.
     pub fn done(mut self) {
         self.stanza = None;
     }
@@ -159,8 +159,9 @@ impl RecoverySender {
     /// Sends an abandoned message or request to the router, and counts it in the metrics under
     /// `kind`. `make` creates the item to send.
     ///
-    /// Does nothing if the router has stopped because the process is ending. A message that was
-    /// never acknowledged is not lost in that case, because its sender still has it.
+    /// Does nothing if the router has stopped because the process is ending. A client can still
+    /// resend its message then, unless this node has already acknowledged the message to that
+    /// client.
     pub(super) fn send(&self, kind: &'static str, make: impl FnOnce() -> RecoveryItem) {
         if !self.0.is_closed() {
             metrics::count(metrics::DELIVERIES_ABANDONED, kind);

@@ -80,11 +80,12 @@ impl<T> AccountRowCache<T> {
         }
     }
 
-    /// Applies one change to the account's cached rows, so that they need not be read again. `from`
-    /// is the old value of the account's change counter, and `to` is the new one.
+    /// Applies one change to the account's cached rows, so that they need not be read again. The
+    /// change has raised the account's change counter from `from` to `to`.
     ///
-    /// Does nothing if the rows were cached with another counter value than `from`. In that case,
-    /// another node or task has changed the rows too.
+    /// The cache is updated only if the rows were cached at the counter value `from`. Any other
+    /// value means that a different node or task has changed the rows too. Outdated rows are read
+    /// again on the next access.
     pub fn change(
         &self,
         account: &str,

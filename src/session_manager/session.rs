@@ -46,10 +46,13 @@ pub const BLOCKING: u8 = 4;
 /// store instead. This applies only to the kinds of messages that the offline store keeps.
 pub const DISCONNECTED: u8 = 8;
 
-/// Limit for a session's directed presence, in each direction. This is an unmeasured default,
-/// chosen to be higher than the number of chat rooms that a user joins.
-/// - Outgoing: presence to any further address is refused with `resource-constraint`.
-/// - Incoming: presence from any further sender is delivered, but the sender is not remembered.
+/// Maximum number of addresses that a session remembers for directed presence. Recipients and
+/// senders are counted separately. At the limit:
+/// - Presence to a further recipient is refused with `resource-constraint`.
+/// - Presence from a further sender is delivered, but the sender is not remembered.
+///
+/// This is an unmeasured default, chosen to be higher than the number of chat rooms that a user
+/// joins.
 pub const DIRECTED_MAX: usize = 1_000;
 
 /// How long a client's queries go to the account's home node after the client has changed the
@@ -85,10 +88,11 @@ pub struct BoundSession {
     outbox: Arc<Outbox<DeliveryToken>>,
     row: Mutex<SessionRow>,
     sent_presence: Mutex<SentPresence>,
-    /// This server's sessions, on any node, that have sent directed presence to this session.
+    /// The sessions that have sent directed presence to this session. They can be on any node of
+    /// this cluster, but not on other servers.
     ///
-    /// Lock order: take this lock before locking `lost_sessions`, and before writing to this
-    /// session.
+    /// Lock order: a task that needs both this lock and `lost_sessions` must take this lock first.
+    /// A task may write to this session while it holds this lock.
     directed_from: Mutex<BTreeSet<FullJid>>,
     /// Other sessions that were reported to this client as unavailable because their node was lost,
     /// and that have not come back since. No other lock is taken while this one is held.
@@ -102,8 +106,8 @@ pub struct BoundSession {
     csi_buffer: Mutex<CsiBuffer>,
     unmanaged_tokens: OnceLock<Arc<ClientTokens>>,
     bound: Instant,
-    /// When the client last sent a stanza that changed its account's data, in milliseconds since
-    /// the session was bound. The value is increased by 1, so that 0 can mean never.
+    /// When the client last sent a stanza that changed its account's data. The value 0 means never.
+    /// A value `n` above 0 means `n - 1` milliseconds after the session was bound.
     account_changed: AtomicU64,
     is_moving: AtomicBool,
 }
@@ -416,9 +420,11 @@ impl BoundSession {
     }
 }
 
-/// Whether a message is a result of an archive query (XEP-0313 §4.2). Unlike other new messages, a
-/// result does not wait while offline messages are delivered (`MessageHold`). It must reach the
-/// client before the IQ result that ends the query.
+/// Whether a message answers an archive query (XEP-0313 §4.2).
+///
+/// While offline messages are delivered, a session holds back new messages, but not IQs
+/// (`MessageHold`). Messages from the archive are exempt, because they must reach the client before
+/// the IQ that ends the query.
 ///
 /// Only the first child of the message is checked, because a `<result/>` is always the only child.
 fn is_archive_result(message: &[u8]) -> bool {

@@ -294,8 +294,11 @@ impl SessionRegistry {
         self.local.len()
     }
 
-    /// Closes the sessions of this node that conflict with the remote sessions in `changes`. A
-    /// conflict is a newer session with the same full JID, or too many sessions for one account.
+    /// Closes the sessions of this node that must give way to sessions on other nodes. Checks each
+    /// account for which `changes` contains a session of another node.
+    ///
+    /// A session is closed if a newer session has the same full JID. If the account has too many
+    /// sessions, the oldest ones are closed too.
     pub fn check_changes(&self, changes: &[RowChange]) {
         for change in changes {
             if let Some(EphemeralRow::Session(row)) = &change.new
@@ -314,8 +317,10 @@ impl SessionRegistry {
         accounts.iter().for_each(|account| self.close_conflicting(account));
     }
 
-    /// Closes the account's sessions on this node that have a conflict. A conflict is a newer
-    /// session with the same full JID, or more than `sessions_per_user_max` sessions.
+    /// Closes the account's replaced and surplus sessions, as far as they are on this node.
+    ///
+    /// A session is replaced if a newer session has the same full JID. Of the remaining sessions,
+    /// the newest `sessions_per_user_max` stay, and the older ones are surplus.
     fn close_conflicting(&self, account: &BareJid) {
         let mut entries = self.cluster.tables().sessions.find(account.as_str());
         conflict::sort_latest_first(&mut entries);

@@ -32,8 +32,9 @@ pub enum SessionWriteError {
 impl SessionWriteError {
     /// Adds the unwritten stanza `item` to this error, so that the caller gets the stanza back.
     ///
-    /// Used when a write fails before it reaches `item`. This can happen because a session first
-    /// writes the stanzas that it held back while its client was inactive (XEP-0352).
+    /// Before a session writes a new stanza, it writes the stanzas that it held back for an
+    /// inactive client (XEP-0352). If that first step fails, the new stanza is missing from the
+    /// error and must be added.
     pub(super) fn with_item(self, item: OutboxItem<DeliveryToken>) -> Self {
         match self {
             // the held-back stanzas are dropped: they are presence and chat states, which end with

@@ -201,11 +201,12 @@ impl DurableCore {
         Some(ComparisonAction::FetchRows)
     }
 
-    /// Returns how up to date this node's rows are. Nodes exchange this value to find out whether
-    /// one of them was away for longer than tombstones are kept.
+    /// Returns a report on how long ago this node was last in sync with another node. Nodes
+    /// exchange these reports to find out whether one of them was away for longer than tombstones
+    /// are kept.
     ///
-    /// Underestimating that absence could bring removed rows back. So the current time is taken
-    /// from the node whose clock is furthest ahead (`ClusterClock::latest`).
+    /// The time away is counted up to the current time. Too short a result could bring removed rows
+    /// back, so the function uses the clock that is furthest ahead (`ClusterClock::latest`).
     fn freshness(&mut self, at: ClockReading) -> NodeFreshness {
         let (now, tombstones_kept) = (self.clock.latest(at), self.settings.tombstones_kept);
         self.history.judge_downtime(now.saturating_sub(at.steady), tombstones_kept);

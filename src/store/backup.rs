@@ -55,11 +55,11 @@ const PART_BYTES: usize = 1 << 20;
 /// account, a NUL, these bytes and the recipient's address.
 pub const CONTACTED_PREFIX: &[u8] = b"wrote ";
 
-/// Key part that marks a row as an account's credentials for SCRAM-SHA-512
+/// Marker in the key of a row that holds an account's credentials for SCRAM-SHA-512
 /// (`session_manager::accounts::sha512_keys`).
 ///
-/// These rows are kept in the last-activity table (`Table::Last`). The full key begins with the
-/// account, a NUL and these bytes.
+/// These rows are kept in the last-activity table (`Table::Last`). A row's key begins with the
+/// account, a NUL and this marker.
 pub const SHA512_KEYS: &[u8] = b"scram-sha-512";
 
 /// How many rows a backup contains, and how many it lacks because they are damaged.
@@ -322,9 +322,9 @@ fn write_backup(
 }
 
 /// Whether a row is a login token or the stored answer of an authentication service. Backups leave
-/// such rows out.
+/// these login rows out.
 ///
-/// They are recognised by exclusion, as the rows of `Table::Last` that hold none of the following:
+/// Every row of `Table::Last` counts as a login row, with three exceptions that backups keep:
 ///
 /// - an account's last activity,
 /// - the addresses that an account has written to,

@@ -52,16 +52,17 @@ pub(super) fn has_waited(at: ClockReading, since: u64) -> bool {
 impl ChangeReplication {
     /// Whether the callers of the changes can get their answers. Two conditions must hold.
     ///
-    /// First, the local write has finished, because the next change to a row reads it from the
-    /// local disk. A node that is no longer a home node (`has_lost_home_role`) may rely on another
-    /// node's write instead.
+    /// First, the local write must have finished, because the next change to a row reads the row
+    /// from the local disk. If this node is no longer a home node (`has_lost_home_role`), a peer's
+    /// write is enough.
     ///
-    /// Second, each other node has answered or is exempt. A node is exempt in these cases:
+    /// Second, all peers must have answered. This node stops waiting for a peer in two cases:
     ///
-    /// - It is late: `ACKNOWLEDGE_TIME_MAX` has passed, or the node was recently late
-    ///   (`slow_nodes`). Two disks must have the rows, or one if no other node has a working disk.
-    /// - It is still joining the cluster. Here two disks must always have the rows, because the
-    ///   joining node may have the only other disk.
+    /// - The peer is late, and enough disks have the rows (`disks_min`, normally two). A peer is
+    ///   late once `ACKNOWLEDGE_TIME_MAX` has passed, or if it was late recently (`slow_nodes`).
+    /// - The peer is still joining the cluster, and two disks have the rows. With only one disk,
+    ///   this node keeps waiting, because the joining peer may be the only node that can store a
+    ///   second copy.
     pub(super) fn has_ended(
         &self,
         at: ClockReading,
@@ -90,10 +91,10 @@ impl ChangeReplication {
     }
 
     /// How many disks must have the rows before the change is confirmed. This is `DISKS_MIN`, or
-    /// the number of working disks if that is lower.
+    /// the number of usable disks if that is lower.
     ///
-    /// The local disk always counts as working. Another node's disk counts unless that node reports
-    /// the state `Joining`. A node with a failing disk also reports that state.
+    /// The local disk always counts as usable. A peer's disk counts unless the peer is joining or
+    /// its disk is failing. Peers report both conditions as the state `Joining`.
     fn disks_min(&self) -> u32 {
         let has_working_disk = |member: &&ClusterMember| member.state != NodeState::Joining;
         let others = self.members.others().filter(has_working_disk).count();

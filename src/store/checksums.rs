@@ -158,9 +158,9 @@ impl BucketChecksums {
         Ok((checksums, extent))
     }
 
-    /// Returns two writes that save the checksums of `group` and the total number of rows. The
-    /// writes become part of the commit that is being planned, so the saved values include that
-    /// commit.
+    /// Returns two writes: one saves the checksums of `group`, and the other saves the number of
+    /// rows in the whole store. The writes become part of the commit that is being planned, so the
+    /// saved values include that commit.
     ///
     /// - `self` must hold the checksums from before the planned commit.
     /// - `last` holds the changes that the planned commit makes to the checksums.

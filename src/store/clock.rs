@@ -16,11 +16,12 @@ use crate::store::row::hlc_from_millis;
 /// In a conflict the later timestamp wins, so such a row would override newer changes.
 pub const AHEAD_MAX: Duration = Duration::from_secs(5 * 60);
 
-/// Threshold for replacing a timestamp that lies in the future. This is an unmeasured default.
+/// How far in the future a refused row must be to get a new timestamp from its sender. This is an
+/// unmeasured default.
 ///
-/// Nodes refuse rows that are more than `AHEAD_MAX` in the future. If a refused row is further
-/// ahead than this threshold, its sender gives it a new timestamp. Otherwise the row keeps its
-/// timestamp, and is accepted once enough time has passed.
+/// Nodes refuse rows that are more than `AHEAD_MAX` in the future. A row that is ten minutes ahead
+/// keeps its timestamp, because it soon becomes acceptable. A row that is a day ahead would be
+/// refused for too long, so it gets a new timestamp.
 pub const RESTAMP_AHEAD_MIN: Duration = Duration::from_secs(60 * 60);
 
 /// Threshold for detecting a jump of the system clock, in milliseconds. Between two readings, the
@@ -84,8 +85,10 @@ impl ClusterClock {
     }
 
     /// Returns cluster time in milliseconds since 1970: the median of the clocks that roughly
-    /// agree. If their number is even, the earlier of the two middle clocks is used. Nodes may
-    /// refuse a row whose timestamp is too late, but not one whose timestamp is too early.
+    /// agree.
+    ///
+    /// An even number of clocks has two middle clocks. The earlier one is used, because nodes
+    /// refuse timestamps that are too far ahead, but accept those that are behind.
     pub fn now(&self, at: ClockReading) -> u64 {
         at.wall.saturating_add_signed(median(&self.agreeing_offsets()))
     }

@@ -162,12 +162,12 @@ impl<'a> CommitOverlay<'a> {
         }
     }
 
-    /// Does the bookkeeping for replacing or erasing the row under `key`. Updates the checksum of
-    /// the row's bucket. If the old row is a tombstone, also removes it from the index of
-    /// tombstones.
+    /// Does the bookkeeping before the row under `key` is inserted, replaced or erased. Updates the
+    /// checksum of the row's bucket. If `key` holds a tombstone, also removes that tombstone from
+    /// the index of tombstones.
     ///
-    /// `new` is the encoded new row, which may be a tombstone. It is `None` if the row is erased
-    /// without a tombstone. Returns `true` if there was no old row.
+    /// `new` is the encoded new row, which may be a tombstone. `None` means that the row is erased
+    /// without a tombstone. Returns `true` if `key` had no row before.
     fn remove_from_indexes(&mut self, key: &[u8], new: Option<&[u8]>) -> Result<bool, StoreError> {
         let old = self.stored(key)?;
         let bucket = bucket_of(key);

@@ -26,20 +26,24 @@ use crate::store::row::{DurableRow, RowTimestamp};
 use crate::store::row_owners::account_times;
 use crate::store::{Table, owner_of};
 
-/// Number of commits between two saves of checksums. Each save covers only the next group of
-/// buckets. This is an unmeasured default.
+/// Number of commits between two saves of checksums. This is an unmeasured default.
 ///
-/// Saving all checksums (half a MiB) at once would delay other changes. All 256 groups are saved
-/// within 1,024 commits, so a starting node reads at most about 1,024 journal entries.
+/// Saving all checksums (half a MiB) at once would delay other changes. So each save covers only
+/// one of the 256 groups, and a full round takes 1,024 commits. A starting node replays one journal
+/// entry for each commit since the oldest save, so it reads at most about 1,024 entries.
 const COMMITS_PER_GROUP: u64 = 4;
 
-/// Size limit in bytes for the newer rows with which this node answers a peer's outdated rows.
-/// After the first row, rows beyond the limit are listed by key only.
+/// Size limit for the rows that this node sends back to a peer, in bytes.
+///
+/// If a peer sends outdated rows, this node answers with its own newer versions. Once the limit is
+/// reached, the answer lists only the keys of further rows. The first row is always sent in full.
 const LATER_ROWS_BYTES: usize = 256 << 10;
 
-/// Minimum number of rows in a received, sorted batch for using a range scan. To find out which
-/// rows are new, scanning the batch's key range is faster than looking up each key. This is an
-/// unmeasured default.
+/// Minimum number of rows from a peer for which the planner scans the store instead of looking up
+/// each key. This is an unmeasured default.
+///
+/// The planner must find out which of the received rows are new. If the rows are many and sorted by
+/// key, scanning their key range is faster.
 const RANGE_ROWS_MIN: usize = 16;
 
 /// Plans commits, and keeps the state that is needed from one commit to the next.
@@ -53,13 +57,17 @@ pub struct CommitPlanner {
     /// Whether the store is empty or has an older on-disk format. If so, the next commit writes the
     /// number of the current format.
     has_old_layout: bool,
-    /// The latest timestamp of any changed row that this node has sent to other nodes. If the local
-    /// write of a sent row fails, [`Self::record_unwritten`] raises `time_min` above this value.
+    /// The latest timestamp of any changed row that this node has sent to other nodes.
+    ///
+    /// If a local write fails, other nodes may have timestamps that the local disk lacks.
+    /// [`Self::record_unwritten`] then uses this value to make all new timestamps later than the
+    /// sent ones.
     sent_time_max: u64,
     /// Lower bound for the timestamps that this node assigns.
     ///
-    /// A new timestamp normally only has to exceed the row's timestamp on disk. But after a failed
-    /// local write, other nodes may have a later one. The bound keeps it from being used twice.
+    /// A row's new timestamp is derived from the row's timestamp on the local disk. If a write
+    /// fails here but succeeds on other nodes, the local disk lacks the timestamp of that write.
+    /// Without the bound, the next change to the row could get the same timestamp again.
     time_min: u64,
 }
 
@@ -82,8 +90,8 @@ pub struct CommitPlan {
 impl CommitPlan {
     /// Takes the changed rows out of the plan, so that they can be sent to other nodes.
     ///
-    /// `numbers` has one number for each intent of the plan, in the same order. Returns the number
-    /// and the rows of each intent that changed rows.
+    /// `numbers` holds the ids by which the caller knows the plan's intents, in the order of the
+    /// intents. Returns a pair `(id, rows)` for each intent that changed rows.
     pub fn take_changed_rows(&mut self, numbers: &[u64]) -> Vec<(u64, StoredRows)> {
         let outcomes = numbers.iter().zip(&mut self.outcomes);
         let made = outcomes.filter_map(|(number, outcome)| match outcome {
@@ -137,9 +145,11 @@ impl CommitPlanner {
         Self { field_codecs, ..self }
     }
 
-    /// Sets how long a row remembers when each field was last written: for `tombstones_kept`, or
-    /// for `FIELD_TIMES_KEPT_MIN` if that is longer. After a network split, the times of these
-    /// writes decide which value of a field wins.
+    /// Sets how long rows keep the timestamps of their individual fields. After a network split,
+    /// these timestamps decide which value of a field wins.
+    ///
+    /// They are kept as long as tombstones (`tombstones_kept`), but at least for
+    /// `FIELD_TIMES_KEPT_MIN`.
     #[must_use]
     pub fn with_tombstones_kept(self, tombstones_kept: Duration) -> Self {
         Self { field_times_kept: tombstones_kept.max(FIELD_TIMES_KEPT_MIN), ..self }
@@ -168,8 +178,10 @@ impl CommitPlanner {
     }
 
     /// Records that the rows of `plan` are being sent to other nodes. Call this before the local
-    /// write. The planner remembers the rows' latest timestamp, so that it does not reuse their
-    /// timestamps if that write fails.
+    /// write.
+    ///
+    /// If the local write fails, only the other nodes have the timestamps of those rows. The
+    /// planner needs the record to avoid assigning the same timestamps again.
     pub fn record_sent(&mut self, plan: &CommitPlan) {
         self.sent_time_max = self.sent_time_max.max(plan.latest_time);
     }

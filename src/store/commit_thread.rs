@@ -50,10 +50,11 @@ const BATCH_BYTES: usize = 16 << 20;
 /// Minimum pause between two attempts to use a failing store.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Minimum ratio of the pause after a recovery attempt to the duration of that attempt.
+/// Factor for the pause between attempts to recover a failing store. The pause lasts at least this
+/// many times as long as the previous attempt took.
 ///
-/// An attempt to recover a large store blocks the thread for seconds. The pause leaves most of the
-/// thread's time for changes from other nodes.
+/// With a large store, an attempt blocks the thread for seconds. The thread needs the pause to pass
+/// incoming changes on to the other nodes, which store them in place of this node.
 const RETRY_PAUSE_FACTOR: u32 = 10;
 
 /// The size in bytes of a test write that must succeed before a store that failed is used again.

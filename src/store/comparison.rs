@@ -91,10 +91,12 @@ pub(super) fn announce_new_rows(comparison: &mut Comparison, out: &mut Vec<Durab
     announce_keys(comparison.announcement.take(), out);
 }
 
-/// Tells other modules that this node has fetched the rows with these `keys`.
+/// Tells other modules that this node has fetched the rows with these `keys`. Only two kinds of
+/// rows have an effect:
 ///
-/// The modules react only to rows with messages. They deliver offline messages to clients, and move
-/// late archived messages to the end of their archive.
+/// - An offline message is delivered to the account's clients.
+/// - An archived message is moved to the end of its archive if clients may already have read past
+///   its position. Those clients would otherwise miss the message.
 pub(super) fn announce_keys(keys: Vec<Vec<u8>>, out: &mut Vec<DurableAction>) {
     if !keys.is_empty() {
         out.push(DurableAction::AnnounceNewRows(keys));

@@ -15,10 +15,12 @@ use crate::store::table_copy::TableCopy;
 /// The pause before a failed comparison is retried, in milliseconds. This is an unmeasured default.
 pub(super) const RETRY_PAUSE_MILLIS: u64 = 1_000;
 
-/// Upper limit in milliseconds for the interval between comparisons. It applies only after this
-/// node has refused rows with timestamps in the future.
+/// The shortened interval between comparisons after this node has refused rows with timestamps in
+/// the future, in milliseconds. If the regular interval is even shorter, the regular interval
+/// applies.
 ///
-/// The limit is low because those rows may soon become acceptable. This is an unmeasured default.
+/// The interval is short because the refused rows may soon become acceptable. This is an unmeasured
+/// default.
 pub(super) const REFUSED_PAUSE_MILLIS: u64 = 10_000;
 
 /// The schedule of this node's comparisons. It records when the next comparison with each other
@@ -43,8 +45,9 @@ pub(super) struct ComparisonSchedule {
     /// Whether this node has refused rows with timestamps in the future. If so, comparisons run
     /// more often, because the rows become acceptable as time passes.
     ///
-    /// A membership change may shift the cluster's clock. It therefore makes all comparisons due at
-    /// once, and clears this flag.
+    /// This node judges timestamps by the median of the members' clocks. So the rows may also
+    /// become acceptable when a member joins or leaves. In that case, this node schedules all
+    /// comparisons at once, and clears the flag.
     pub(super) has_refused: bool,
     /// Whether this node has been in sync with the other nodes at least once since it started.
     /// Ensures that `DurableLogMessage::InSync` is logged only once.

@@ -51,9 +51,11 @@ pub(super) const PAGE_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// Divisor for computing how far a node's clock may be from cluster time.
 ///
-/// The limit is the setting `tombstones_kept` divided by this number, but at least `AHEAD_MAX` (42
-/// hours with the default settings). A node beyond the limit exchanges no rows. Records of removals
-/// expire by the clock, so a wrong clock could bring removed rows back.
+/// The limit is the setting `tombstones_kept` divided by this number, which gives 42 hours by
+/// default. The limit is never less than `AHEAD_MAX`.
+///
+/// A node beyond the limit exchanges no rows. Tombstones expire by the clock, so a wrong clock
+/// could bring removed rows back.
 const CLOCK_DEVIATION_DIVISOR: u32 = 4;
 
 /// Timeout of two kinds of requests to other nodes:
@@ -64,12 +66,12 @@ const CLOCK_DEVIATION_DIVISOR: u32 = 4;
 /// The timeout can be long, because these requests do not hold up any comparison.
 pub(super) const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Maximum number of retries for a change to a single row, not counting the first attempt. Each
-/// further row allows one more retry.
+/// Maximum number of retries for a change to one row, not counting the first attempt. A change to
+/// `n` rows gets `n - 1` additional retries.
 ///
 /// A change is retried if the home node does not answer, or if another node has a newer version of
-/// the row. The last retry bypasses the home node. If it also finds a newer version, the change
-/// fails.
+/// a row. In the last retry, this node makes the change itself instead of forwarding it. If that
+/// retry also meets a newer version, the change fails.
 const RETRIES_MAX: u32 = 5;
 
 /// What one node knows about the replication of its durable tables: other nodes, their clocks, and
@@ -280,11 +282,14 @@ impl DurableCore {
         }
     }
 
-    /// Returns the node that makes changes to `owner`'s rows, normally the owner's home node.
+    /// Chooses the node that makes changes to `owner`'s rows. The candidates are, in this order:
     ///
-    /// A node is skipped if its clock is too far from cluster time, because its rows would be
-    /// refused. The second choice is the node with the second highest rendezvous hash. The last
-    /// resort is the local node.
+    /// 1. The owner's regular home node, which has the highest rendezvous hash.
+    /// 2. The node with the second highest hash.
+    /// 3. This node.
+    ///
+    /// Another node is skipped if its clock is too far from cluster time, because its rows would be
+    /// refused.
     fn home_node(&self, owner: &[u8]) -> NodeId {
         let deviations = self.clock.deviations();
         let is_in_sync = |home: &NodeId| deviations.iter().all(|(node, _)| node != home);
@@ -304,9 +309,10 @@ impl DurableCore {
         self.members.announced_state() != state
     }
 
-    /// Forwards the changes that are waiting for the local disk to their new home nodes. Called
-    /// when this node stops being a home node. The cause may be a hanging disk, which would delay
-    /// the changes for a long time.
+    /// Forwards the changes that are waiting for the local disk to their new home nodes.
+    ///
+    /// Called when this node stops being a home node, for example because its disk hangs. If the
+    /// changes stayed here, they could wait a long time for that disk.
     fn reroute_waiting_changes(&mut self, at: ClockReading, out: &mut Vec<DurableAction>) {
         let is_elsewhere = |change: &CallerChange| {
             let owner = change.changes.first().map(|first| owner_of(&first.key));
@@ -519,15 +525,18 @@ impl DurableCore {
 /// Returns the maximum number of retries for a change: [`RETRIES_MAX`], plus one for each row after
 /// the first.
 ///
-/// A retry is needed when another node answers with newer versions of the changed rows. Answers
-/// have a size limit, so each attempt may bring only one of those versions.
+/// If a peer has newer versions of the changed rows, the peer sends them to this node, and the
+/// change is retried. The peer's answer has a size limit. In the worst case only one row fits, so
+/// each row needs a retry of its own.
 fn tries_max(change: &CallerChange) -> u32 {
     let further_rows = change.changes.len().saturating_sub(1);
     RETRIES_MAX.saturating_add(u32::try_from(further_rows).unwrap_or(u32::MAX))
 }
 
-/// The error for a change that cannot replace another node's version of a row, because that
-/// version's timestamp is too far in the future.
+/// The error for a change that loses against a row with a timestamp too far in the future.
+///
+/// Another node has that version of the row, and the later timestamp wins. This node refuses
+/// timestamps so far ahead, so a retry would lose again.
 fn future_row_error() -> ChangeError {
     ChangeError::Store(
         "another node has a row with a timestamp in the future: check the clocks of all nodes"

@@ -88,8 +88,9 @@ struct ClassPosition {
 /// The relation between one account and the members of one class: whether the account sees those
 /// members, and whether they see the account.
 struct ClassRelation {
-    /// The roster groups in which the account's clients show the members of the class. Each is the
-    /// label of a shared group. Empty if the account does not see those members.
+    /// The labels of the shared groups through which the account sees the class's members. The
+    /// account's roster lists those members under these labels. Empty if the account does not see
+    /// the members.
     groups: BTreeSet<String>,
     /// Whether the members of the class see the account.
     is_subscriber: bool,
@@ -103,15 +104,14 @@ struct RosterItemCache {
 }
 
 /// The roster items that the accounts of one class have in common. Each item describes a contact.
-/// Items are adjacent if their contacts are in the same groups.
+/// The items are sorted by the class of the contact.
 #[derive(Debug, Default)]
 struct ClassRosterItems {
     bytes: Vec<u8>,
     /// The offset in `bytes` at which the XML of each roster item ends.
     ends: Vec<usize>,
-    /// The position at which the items for each class of contacts start. The key is the index of
-    /// the contacts' class, and the value is an index into `ends`. The items for one class are
-    /// consecutive, in the order of the class's members.
+    /// The index of the first roster item for each class of contacts. For example, the entry
+    /// `3 => 10` means that items 10, 11 and so on describe the members of class 3, in order.
     first: HashMap<usize, usize>,
 }
 
@@ -227,9 +227,8 @@ impl GroupSnapshot {
         })
     }
 
-    /// Sets the sequence number of this snapshot. Every snapshot has the number 0 until this call.
-    /// Called only if the groups have changed, because otherwise the previous snapshot stays in
-    /// use.
+    /// Sets the sequence number of this snapshot, which is 0 until then. A new snapshot gets a
+    /// number only if it differs from the previous snapshot.
     pub(super) fn with_number(self, number: u64) -> Self {
         Self { number, ..self }
     }

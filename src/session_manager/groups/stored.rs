@@ -121,15 +121,17 @@ pub(super) struct RowsInUse {
     /// The store's write counters for the LDAP groups, as they were when this node last loaded the
     /// groups. `None` before the first load.
     counts: Option<DirectoryWriteCounts>,
-    /// The stored update that this node has not loaded yet, if any. Holds the number of writes to
-    /// the groups' rows, and when this node first saw that number. If the number stays the same for
-    /// `READ_TIME_DELAY_MAX`, this node loads the update even if it is incomplete.
+    /// The progress of an update of the LDAP groups that is still arriving. `None` if this node has
+    /// loaded all stored changes.
+    ///
+    /// The pair holds the write counter of the groups' rows, and the time at which this node first
+    /// saw the counter's current value. Together they tell how long no further row has arrived.
     unused: Option<(u64, Instant)>,
 }
 
 impl RowsInUse {
-    /// Whether this node must load the LDAP groups from the store again. Compares the store's
-    /// current write counters, `present`, with the counters at the last load.
+    /// Whether this node must load the LDAP groups from the store again. `present` says how many
+    /// writes the store has made to the rows of those groups so far.
     pub(super) fn are_outdated(&mut self, present: DirectoryWriteCounts, now: Instant) -> bool {
         let Some(counts) = &mut self.counts else { return true };
         if counts.groups == present.groups {
@@ -142,9 +144,11 @@ impl RowsInUse {
         counts.readings != present.readings || now.duration_since(since) >= READ_TIME_DELAY_MAX
     }
 
-    /// Records that this node has loaded the LDAP groups from the store. `counts` are the numbers
-    /// of writes to the groups' rows, and must be read before loading. A write during the load then
-    /// makes `counts` outdated, so the groups are loaded again.
+    /// Records that this node has loaded the LDAP groups from the store.
+    ///
+    /// `counts` says how many writes the groups' rows had received before the load began.
+    /// `are_outdated` detects further writes by comparing with `counts`. If the caller took
+    /// `counts` after the load, a write during the load could go unnoticed.
     pub(super) fn set_read(&mut self, counts: DirectoryWriteCounts) {
         *self = Self { counts: Some(counts), unused: None };
     }
