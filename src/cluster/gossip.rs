@@ -34,8 +34,8 @@ const VALUE_BYTES_MAX: usize = 1024;
 /// Interval of gossip while no node seems lost or new. Once per interval, chitchat sends its
 /// messages, and this node checks which nodes are alive.
 ///
-/// This node checks early if it loses a link, hears from an unknown node, or changes its own
-/// `NodeState`.
+/// Three events trigger the check before the interval is over: a lost link, a message from an
+/// unknown node, and a change of this node's `NodeState`.
 pub(super) const REST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Release number that this node announces under [`key::RELEASE`]. The number itself has no effect:
@@ -56,8 +56,8 @@ mod key {
     /// does not send the entry, and is recognised by that.
     pub(super) const RELEASE: &str = "release";
     pub(super) const MESH: &str = "mesh";
-    /// Gossip key whose value is the node's state, such as `serving`. Only older versions of the
-    /// server need it, because they do not know [`STATE_SINCE`].
+    /// Gossip key whose value is the node's state, such as `serving`. The value of [`STATE_SINCE`]
+    /// contains the state too, but older versions of the server read only `STATE`.
     pub(super) const STATE: &str = "state";
     /// Gossip key whose value has two parts: the node's state (such as `serving`), and the time at
     /// which the node began to announce that state.
@@ -125,8 +125,9 @@ impl Gossip {
 
     /// Returns all other nodes that are alive according to gossip.
     ///
-    /// `asked_for` is the time that this node has spent asking for signs of life (`ask`) since the
-    /// previous call. A node counts as dead if it has given none during a long time of asking.
+    /// `asked_for` is how long this node has been polling other nodes with `ask` since the previous
+    /// call. A node counts as dead after staying silent for `Config::gossip_silence_max`. Only time
+    /// spent polling counts towards that limit.
     pub(super) async fn peers(&self, asked_for: Duration) -> Vec<GossipPeer> {
         let chitchat = self.chitchat.chitchat();
         let chitchat = chitchat.lock().await;
@@ -145,8 +146,8 @@ impl Gossip {
         peers.into_iter().map(|(_, peer)| peer).collect()
     }
 
-    /// Whether gossip has learned of a node without knowing yet whether it is alive. To find out,
-    /// the caller must probe with `ask`.
+    /// Whether any newly discovered node is not yet known to be alive or dead. If so, the caller
+    /// must contact that node with `ask`.
     pub(super) fn has_undecided(&self) -> bool {
         self.liveness().undecided().next().is_some()
     }

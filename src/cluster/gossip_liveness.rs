@@ -30,8 +30,10 @@ struct HeartbeatRecord {
 }
 
 impl GossipLiveness {
-    /// Creates a tracker that knows no nodes yet. A node counts as dead if its counter has not
-    /// grown during `silence_max` of asking.
+    /// Creates a tracker that knows no nodes yet.
+    ///
+    /// `silence_max` is how long this node keeps asking for another node's counter. If the counter
+    /// does not grow in that time, the other node counts as dead.
     pub fn new(silence_max: Duration) -> Self {
         Self { silence_max, nodes: BTreeMap::new() }
     }

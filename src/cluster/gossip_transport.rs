@@ -72,8 +72,10 @@ pub struct GossipAddresses {
 }
 
 impl GossipAddresses {
-    /// Replaces the list of live nodes. `nodes` yields the original and the current address of each
-    /// live node. `ids` yields the ids of the live nodes; they are not matched with the addresses.
+    /// Replaces the list of live nodes.
+    ///
+    /// `nodes` yields a pair for each live node: the address that the node had when it started, and
+    /// its current address. `ids` yields the ids of the same nodes, in any order.
     pub(super) fn set(
         &self,
         nodes: impl Iterator<Item = (SocketAddr, SocketAddr)> + Clone,
@@ -130,8 +132,9 @@ struct SealedSocket {
     /// because on loopback the kernel delivers a datagram before the sending call returns.
     loopback: std::net::UdpSocket,
     loopback_address: SocketAddr,
-    /// The senders of the messages that the codec is still decoding, oldest first, each with its
-    /// network address. The codec cannot report them, because it gets all messages from `loopback`.
+    /// The sender and source address of each message that the codec is still decoding, oldest
+    /// first. The codec does not know the real senders: it gets every message from the socket
+    /// `loopback`.
     ///
     /// This is a field and not a local variable of `recv`, because `recv` may be cancelled while it
     /// waits for the codec.
@@ -257,11 +260,11 @@ impl SealedSocket {
     /// Replaces the second loopback socket. Called when the codec has not returned a message in
     /// time.
     ///
-    /// The late message may still turn up. It belongs to the old socket, so it cannot be mistaken
-    /// for the next message.
+    /// The late message may still arrive, and could be mistaken for the next message. A new socket
+    /// prevents that, because the late message carries the old socket's address.
     ///
-    /// If no new socket can be opened, the old one stays in use. Returning an error would end
-    /// gossip, and thereby this process.
+    /// If no new socket can be opened, the old one stays in use. The failure is ignored, because an
+    /// error would end gossip, and thereby this process.
     fn replace_loopback(&mut self) {
         if let Ok(connected) = connect_to(&self.codec) {
             (self.loopback, self.loopback_address) = connected;

@@ -249,9 +249,11 @@ impl Cluster {
         PeerView::all(&state.core, self.now(), address, protocol)
     }
 
-    /// Returns the members whose software is too old for some administrative commands. These
-    /// members run the first version of the server, or speak only the oldest protocol between
-    /// nodes.
+    /// Returns the members whose software is too old for some administrative commands. A member is
+    /// too old in either of two cases:
+    ///
+    /// - The member runs the first version of the server.
+    /// - Its link with this node uses the oldest version of the cluster protocol.
     pub fn first_release_nodes(&self) -> Vec<ClusterNode> {
         let is_first = |peer: &PeerView| {
             peer.is_visible && (peer.is_of_first_release || peer.protocol == Some(Protocol::OLDEST))
@@ -368,8 +370,8 @@ impl Cluster {
     /// Tells the other nodes that this node is leaving. Each connection is closed once its send
     /// queue has been written.
     ///
-    /// The other nodes then stop treating this node as a member. They return their unacknowledged
-    /// envelopes for this node to their own upper modules as undeliverable.
+    /// The other nodes then stop treating this node as a member. If this node has not acknowledged
+    /// an envelope by then, the sending node treats the envelope as undeliverable.
     pub(super) fn say_goodbye(self: &Arc<Self>) {
         // first acknowledge what upper modules have just processed
         self.flush_now();
@@ -504,10 +506,11 @@ impl Cluster {
         self.process_event(state, now, event);
     }
 
-    /// Sends two kinds of message to the nodes that are reachable now:
+    /// Sends the delayed requests and answers whose destination nodes are reachable now:
     ///
-    /// - answers that were waiting for a route;
-    /// - repeats of requests that may have been lost when the route changed.
+    /// - answers that could not be sent earlier, because their destination was unreachable;
+    /// - requests that must be repeated, because they may have been lost when the network path to
+    ///   their destination changed.
     pub(super) fn send_late_messages(self: &Arc<Self>) {
         let messages = {
             let state = lock(&self.state);
@@ -521,11 +524,12 @@ impl Cluster {
         }
     }
 
-    /// Returns the nodes that gossip must check because they may be lost, new or back again.
-    /// Returns `None` if no check is needed.
+    /// Says whether gossip must actively check which nodes are alive. The result is one of:
     ///
-    /// An empty set means that two members have no link with each other. Gossip must then contact a
-    /// few nodes, no matter which.
+    /// - `None`: no check is needed.
+    /// - A set of nodes: gossip must contact these nodes, which may be lost, new or back again.
+    /// - An empty set: this node hears from all members, but some link in the cluster is reported
+    ///   missing. Gossip must contact a few random nodes, which may have news of a failure.
     pub(super) fn needs_gossip(&self) -> Option<BTreeSet<NodeId>> {
         let state = lock(&self.state);
         state.core.needs_gossip(self.now())

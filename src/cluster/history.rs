@@ -17,9 +17,11 @@ use crate::util::unix_time::now_millis;
 /// Maximum number of entries in the history. A further one replaces the oldest.
 pub const ENTRIES_MAX: usize = 1_000;
 
-/// If two nodes are found silent within this many milliseconds of each other, the history records
-/// one network split instead of two losses. This is an unmeasured default. Nodes that are cut off
-/// together are not detected together: gossip takes 0.4 to 0.75 s to detect each.
+/// Time window for recognising a network split, in milliseconds. If two nodes are found silent
+/// within the window, the history records one split instead of two losses.
+///
+/// A split cuts off several nodes at once, but gossip notices each node after a different delay,
+/// between 0.4 and 0.75 s. The size of the window is an unmeasured default.
 const SPLIT_MILLIS_MAX: u64 = 1_500;
 
 /// An event in the history of the cluster.

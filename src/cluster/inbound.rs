@@ -29,8 +29,9 @@ const UNPROCESSED_MAX: usize = 1_024;
 /// unacknowledged. If this node dies, the peer routes those again, and clients may get them twice.
 pub(super) const ACK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Minimum time between two acknowledgements if other frames are going to the peer anyway. An
-/// acknowledgement is cheaper with those frames than alone. This is an unmeasured default.
+/// Shorter replacement for [`ACK_INTERVAL`], used when this node is sending other frames to the
+/// peer anyway. Adding an acknowledgement to those frames is cheap, so it is allowed this soon
+/// after the previous acknowledgement. This is an unmeasured default.
 const SHARED_ACK_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Maximum time between receiving an envelope and reporting it to the peer as received.
@@ -60,9 +61,11 @@ pub(super) struct InboundEnvelopes {
     ack_due: Option<Moment>,
     /// When the last acknowledgement was sent.
     acked_at: Moment,
-    /// Whether the last two acknowledgements were sent in quick succession. If so, `next_ack` plans
-    /// another one after [`ACK_INTERVAL`], even with nothing to acknowledge yet. The next envelope
-    /// then need not wake the cluster thread.
+    /// Whether the last two acknowledgements were sent in quick succession, so that more envelopes
+    /// are likely to follow.
+    ///
+    /// Normally an arriving envelope must wake a thread to set the timer for its acknowledgement.
+    /// While this flag is set, `next_ack` schedules the timer in advance, which saves the wake-up.
     is_busy: bool,
 }
 

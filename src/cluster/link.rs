@@ -21,9 +21,11 @@ pub(super) struct NodeLink {
     pub(super) last_received: Moment,
     /// Whether the beginning of a frame has arrived, but not its end.
     pub(super) is_mid_frame: bool,
-    /// Timestamp of the peer's latest heartbeat, or at first of its `Hello` (the frame that sets up
-    /// the link). This node echoes the timestamp in its own frames. From the echo, the peer
-    /// computes the round-trip time and the age of this node's envelopes.
+    /// Timestamp of the peer's latest heartbeat. Before the first heartbeat, it is the timestamp of
+    /// the peer's `Hello`, the frame that sets up the link.
+    ///
+    /// This node echoes the timestamp in its own frames. The peer uses the echo to measure the
+    /// round-trip time, and to refuse envelopes that were in transit for too long.
     pub(super) peer_stamp: u64,
     /// Measured round-trip time.
     pub(super) round_trip: RoundTrip,

@@ -41,8 +41,8 @@ pub(super) fn announced_state(state: NodeState, is_store_writable: bool) -> Node
     }
 }
 
-/// Whether a node in the state `announced` is preferred as a home node: true for `Serving` and
-/// `Draining`. Nodes in other states are chosen only if no member is in a preferred state.
+/// Whether a node that announces the given state is preferred as a home node: true for `Serving`
+/// and `Draining`. Nodes in other states are chosen only if no member is in a preferred state.
 fn is_settled(announced: NodeState) -> bool {
     matches!(announced, NodeState::Serving | NodeState::Draining)
 }
@@ -123,11 +123,14 @@ impl ClusterMembers {
         self.list.iter().find(|member| member.node.name == *name)
     }
 
-    /// Returns the home node of the account or chat room whose bare JID is `key`. That node decides
-    /// the order of all changes to the account or room.
+    /// Chooses the home node of the account or chat room whose bare JID is `key`. The home node
+    /// decides the order of all changes to the account or room.
     ///
-    /// A node is skipped if it is joining (it lacks data), is leaving (it misses the latest
-    /// changes), or cannot write to its disk. Only if no member remains is such a node chosen.
+    /// The following members are chosen only if there is no other member:
+    ///
+    /// - a joining node, which does not have all data yet;
+    /// - a leaving node, which may lack the latest changes;
+    /// - a node that cannot write to its disk.
     pub fn home_node(&self, key: &[u8]) -> NodeId {
         self.home_node_among(key, |_| true).unwrap_or(self.me)
     }

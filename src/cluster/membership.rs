@@ -95,10 +95,11 @@ impl Membership {
         }
     }
 
-    /// Computes and records the age limit for received envelopes, and returns it in milliseconds.
-    /// This node refuses older envelopes.
+    /// Updates the maximum age at which this node accepts envelopes, and returns that limit in
+    /// milliseconds. The limit follows the measured round-trip times of the links.
     ///
-    /// The next heartbeat announces the limit, and `stamp` is that heartbeat's timestamp.
+    /// The caller announces the limit in a heartbeat with the timestamp `stamp`. A changed limit
+    /// applies only to envelopes that a peer sends after receiving that heartbeat.
     pub(super) fn announce_age_limit(&mut self, stamp: u64) -> u64 {
         let trips = self.links.iter_open().map(|(_, link)| &link.round_trip);
         self.age_limit.announce(stamp, trips, &self.settings)

@@ -28,8 +28,10 @@ use crate::util::supervision::{lock, spawn_critical};
 /// Size of a frame's length prefix, in bytes.
 const LENGTH_BYTES: usize = 4;
 
-/// Size of the largest read or write buffer that is kept for reuse, in bytes. A larger buffer is
-/// freed as soon as it is empty. One write also collects frames only until this size is reached.
+/// Size limit for the buffers of a connection, in bytes. The limit has two uses:
+///
+/// - A larger read or write buffer is freed as soon as it is empty, instead of being reused.
+/// - Queued frames are combined into one write until the write buffer reaches this size.
 const BUFFER_BYTES_KEPT: usize = 256 << 10;
 
 /// Sending half of a connection to another node.

@@ -142,7 +142,7 @@ impl OutboundEnvelopes {
     }
 
     /// Whether this queue needs no further periodic checks. True if the peer has received all
-    /// envelopes, and both `head_age` and `is_blocked` have been reset.
+    /// envelopes, and the queue no longer counts as waiting or blocked.
     pub(super) fn is_settled(&self) -> bool {
         self.is_all_received() && self.head_age.is_zero() && !self.is_blocked
     }
@@ -203,11 +203,12 @@ impl OutboundEnvelopes {
 
     /// Returns an envelope to send as a probe, if one is needed. Call this method regularly.
     ///
-    /// A probe is needed once `probe_after` has passed since an envelope was last sent or
-    /// confirmed. One of these conditions must also hold:
+    /// The queue is stuck if no envelope has been sent or acknowledged as received for the time
+    /// `probe_after`. A stuck queue needs a probe in either of two cases:
     ///
     /// - An earlier probe is still unanswered.
-    /// - The path can lose envelopes (`lossy`), and some sent envelopes are unconfirmed.
+    /// - The path can lose envelopes (`lossy`), and a sent envelope is not yet acknowledged as
+    ///   received.
     pub(super) fn tick(
         &mut self,
         now: Moment,

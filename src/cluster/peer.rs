@@ -31,8 +31,8 @@ pub(super) struct PeerNode {
     /// Version of the peer's own ephemeral rows according to its latest heartbeat, or `None` if no
     /// heartbeat has arrived.
     pub(super) announced_version: Option<u64>,
-    /// Age of the oldest envelope that the peer would still accept. The value comes from the limits
-    /// that the peer has announced.
+    /// Maximum age at which the peer accepts an envelope. The peer announces this limit in its
+    /// heartbeats.
     pub(super) age_limit: PeerAgeLimit,
     pub(super) visibility: PeerVisibility,
     /// A number that changes whenever the peer joins or becomes reachable again
@@ -42,9 +42,11 @@ pub(super) struct PeerNode {
     pub(super) gossip_heartbeat: Option<GossipHeartbeat>,
     /// The link in use between this node and the peer; `None`: they have no link.
     pub(super) link: Option<LinkId>,
-    /// The highest link number (`Hello::order`) used with the peer so far. This node proposes the
-    /// next number when it opens a link. Of two simultaneous links, the one with the higher number
-    /// is kept.
+    /// The highest link number (`Hello::order`) used with the peer so far. When this node opens a
+    /// link, it proposes `order_max + 1`.
+    ///
+    /// If the two nodes have two links at once, they keep the link with the higher number. If the
+    /// numbers are equal, they keep the link opened by the node with the lower id.
     pub(super) order_max: u64,
     /// When and how the last link with the peer ended. `None` if no link has ended yet, or if a new
     /// link has been established since.
@@ -213,20 +215,23 @@ impl PeerNode {
     ///
     /// A member that is not linked loses its membership in these cases:
     ///
-    /// - Killed: its link was reset, and its host refuses a new connection. If this node has no
-    ///   other neighbour, gossip must also have heard nothing from the peer for
+    /// - Killed: the peer's link was reset, and its host refuses a new connection. Neighbours
+    ///   normally confirm the death by reporting no link with the peer. If this node has no
+    ///   neighbours to ask, it waits until the peer has been silent in gossip for
     ///   `death_confirmation`.
-    /// - Silent: it has not been linked for `envelope_age_max`, and gossip reports it dead. Rule 3
-    ///   of `reliable_delivery` relies on this delay.
-    /// - Unreachable: it has not been linked for `unreachable_max`, although gossip reports it
-    ///   alive.
+    /// - Silent: gossip reports the peer dead, and the peer has not been linked for
+    ///   `envelope_age_max`.
+    /// - Unreachable: gossip reports the peer alive, but the peer has not been linked for
+    ///   `unreachable_max`.
     ///
     /// The arguments:
     ///
     /// - `direct` says whether this node has a fresh link with the peer.
     /// - `may_declare_dead` is false shortly after a stall of this process, because the stall makes
     ///   live peers look silent.
-    /// - `envelope_age_max` is the greatest age at which any node accepts an envelope.
+    /// - `envelope_age_max` is the greatest age at which any node accepts an envelope. After that
+    ///   time, a silent peer can no longer accept the envelopes that were sent to it. They can then
+    ///   safely be returned as undeliverable (rule 3 of `reliable_delivery`).
     pub(super) fn decide_visibility(
         &self,
         now: Moment,

@@ -87,8 +87,8 @@ pub enum AdmissionVerdict {
     /// The node has connected to itself.
     #[error("the address is this node's own")]
     SameNode,
-    /// The dialing node asked to rejoin after its removal from the cluster, but the listening node
-    /// could not store that the removal is revoked.
+    /// The dialing node was removed from the cluster and has asked to rejoin. The listening node
+    /// could not write the readmission to the store.
     #[error("the readmission of the node could not be stored; try again")]
     ReturnNotStored,
 }

@@ -108,9 +108,9 @@ impl ReliableDelivery {
     /// Replaces an envelope that is too large for a frame with an empty one, in the queue for the
     /// peer `to`. The result is `None` if no envelope with this `number` is queued.
     ///
-    /// Otherwise the result is a pair: the oversized envelope, and a probe for the caller to send,
-    /// if any. The probe restarts sending, because the peer has refused all envelopes after the
-    /// missing number.
+    /// Otherwise the result is a pair: the oversized envelope, and a probe, if one is needed. The
+    /// peer never got the oversized envelope, and has therefore refused all later envelopes. The
+    /// caller must send the probe to restart delivery.
     pub(super) fn take_oversized(
         &mut self,
         now: Moment,

@@ -128,8 +128,10 @@ impl Replicator {
     }
 
     /// Compares this node's replicas with a digest (row versions and a checksum) from the node
-    /// `from`. For each replica that is behind or has the wrong checksum, returns the owner and the
-    /// request for rows to send to it.
+    /// `from`.
+    ///
+    /// Returns a pair for each replica that is behind or has the wrong checksum: the replica's
+    /// owner, and a request for rows. The caller sends the request to that owner.
     pub(super) fn on_digest(
         &mut self,
         now: Moment,

@@ -25,7 +25,10 @@ const HEADER_BYTES: usize = 3 + 24;
 pub const OVERHEAD_BYTES: usize = HEADER_BYTES + 16;
 
 /// Size of the anti-replay window. A datagram is dropped if its counter is `WINDOW` or more behind
-/// the highest counter received from the same sender. RFC 4303 §3.4.3 recommends 64.
+/// the highest counter received from the same sender.
+///
+/// RFC 4303 §3.4.3 recommends 64. This larger window tolerates more reordering, and takes only 128
+/// bytes per sender.
 const WINDOW: u64 = 1024;
 const WINDOW_WORDS: usize = (WINDOW / 64) as usize;
 
@@ -67,8 +70,9 @@ pub struct DatagramOpener {
 struct ReplayWindow {
     highest: u64,
     window: [u64; WINDOW_WORDS],
-    /// The count of all decrypted datagrams (`DatagramOpener::opened`) when this sender's latest
-    /// datagram arrived. The sender with the lowest value has been silent the longest.
+    /// Logical time at which this sender's latest datagram arrived. The counter
+    /// `DatagramOpener::opened` serves as the clock. The sender with the lowest value has been
+    /// silent the longest.
     last: u64,
 }
 

@@ -35,8 +35,11 @@ const COMPANY_PAUSE: Duration = Duration::from_secs(5);
 /// the cause and logs it.
 const PATIENCE_ROUNDS: u32 = 10;
 
-/// Pause before a seed is checked again, after an unknown process has accepted a connection there.
-/// The check serves to warn operators of seeds that do not answer. This is an unmeasured default.
+/// Pause between two test connections to a seed that has accepted the first one.
+///
+/// This node tests seeds in order to warn operators of those that do not answer. A seed that
+/// accepts connections needs no warning, so it is tested only rarely. This is an unmeasured
+/// default.
 const OPEN_SEED_PAUSE: Duration = Duration::from_secs(300);
 
 /// Time limit for resolving a seed, and for each attempt to connect to one of its addresses.
@@ -46,8 +49,8 @@ const TRY_TIME_MAX: Duration = Duration::from_secs(2);
 /// on disk. At the limit, further nodes are not remembered. No cluster has this many nodes.
 const REMEMBERED_MAX: usize = 1_024;
 
-/// Maximum number of absent nodes that this node contacts at a time. The rest follow after the next
-/// pause. An absent node is a known node that is not a member at the moment.
+/// Maximum number of absent nodes that this node contacts in one round of contact attempts. The
+/// rest follow in later rounds. An absent node is a known node that is not a member at the moment.
 ///
 /// This is an unmeasured default. Each node gets one datagram of about a hundred bytes.
 const CONTACTED_MAX: usize = 64;
@@ -189,8 +192,8 @@ pub(super) async fn contact_nodes(driver: &Arc<Driver>, gossip: &Gossip) {
 /// `absent` contains the addresses of known nodes that are not members. A seed with such an address
 /// does not count as silent, because operators are already told that its node is missing.
 ///
-/// `open` remembers where and when an unknown process accepted a connection. These seeds are not
-/// silent, so they are left alone for [`OPEN_SEED_PAUSE`].
+/// `open` holds the seeds that have accepted a test connection, each with the time of the test.
+/// This function updates the map, and does not test a seed in it again for [`OPEN_SEED_PAUSE`].
 async fn check_configured(
     cluster: &Cluster,
     absent: &[SocketAddr],

@@ -194,9 +194,8 @@ impl Shard {
     /// Removes the obsolete rows of the owner in `slot`, and passes each to `out`. Also frees
     /// memory if much of it is then unused.
     ///
-    /// Each row has a mark, which identifies the snapshot (full copy of the owner's rows) that last
-    /// contained it. `is_obsolete` selects rows by this mark, such as those missing from the latest
-    /// snapshot.
+    /// `is_obsolete` gets a row's mark, and returns `true` if the row is to be removed. The mark
+    /// identifies the last snapshot (full copy of the owner's rows) that contained the row.
     pub(super) fn sweep(
         &mut self,
         slot: OwnerSlot,

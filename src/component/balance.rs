@@ -97,7 +97,8 @@ pub struct Balance {
     hashes: Vec<InstanceHashes>,
     /// For each bucket, the instance that gets its stanzas, as an index into `candidates`.
     ///
-    /// The list is empty in two cases, and the instance is then computed for each stanza:
+    /// If the list is empty, the instance is computed anew for each stanza. The list is empty in
+    /// two cases:
     ///
     /// - The policy sets no number of buckets.
     /// - The policy makes each node prefer the instances that are connected to it (`prefer_local`).
@@ -156,9 +157,9 @@ impl BalancePolicy {
 impl Balance {
     /// Creates the `Balance` for the instances of one domain, and computes their hashes.
     ///
-    /// Unless `policy` has `prefer_local`, also assigns each bucket to an instance. With
-    /// `prefer_local`, the choice depends on the routing node, which is passed only with each
-    /// stanza.
+    /// Also assigns each bucket to an instance in advance, unless `policy` has `prefer_local`. With
+    /// that setting, each cluster node prefers its own instances, so a bucket has no fixed
+    /// instance.
     pub fn new(policy: BalancePolicy, mut candidates: Vec<InstanceCandidate>) -> Self {
         candidates.sort_by(|candidate, other| sort_key(candidate).cmp(&sort_key(other)));
         let count = policy.component_number.unwrap_or(0);
@@ -211,8 +212,8 @@ impl Balance {
             .and_then(|index| self.candidates.get(index))
     }
 
-    /// Whether a change of the instances moves a stanza to another instance. `former` is the
-    /// `Balance` from before the change, and `self` is the current one.
+    /// Whether `self` and `former` choose different instances for the same stanza. `former` is an
+    /// earlier `Balance`, for example from before an instance connected or disconnected.
     ///
     /// `addresses` are the stanza's `from` and `to`, and `me` is this node. `random` is used only
     /// if the policy chooses at random.

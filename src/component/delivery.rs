@@ -50,15 +50,17 @@ const WAITING_MAX: usize = 10_000;
 /// Stanzas that are waiting for an instance to connect, each with the deadline of its wait.
 type ComponentQueue = VecDeque<(Instant, Stanza, RouteContext)>;
 
-/// Number of unacknowledged envelopes above which this node acknowledges forwarded requests early.
+/// Backlog above which this node acknowledges requests from other nodes early. The backlog is the
+/// number of envelopes that this node has received and not yet acknowledged.
 ///
 /// Another node may forward a request to a component on this node. Normally this node acknowledges
-/// the request once the answer has been delivered. Above this number, it does so as soon as the
-/// component has answered.
+/// the request only when the component's answer has been delivered and acknowledged.
 ///
-/// This prevents a deadlock. Acknowledgements are cumulative, and can skip at most 1,024 unfinished
-/// envelopes (`cluster/inbound`). Later envelopes, including answers, stay unacknowledged. Two
-/// nodes could then wait forever for each other to acknowledge their answers.
+/// A large backlog could then cause a deadlock. Once 1,024 received envelopes are unfinished, a
+/// node cannot acknowledge any later envelope (`cluster/inbound`), not even an answer. If two nodes
+/// are in that state, each waits forever for the other to acknowledge answers.
+///
+/// Above the limit, this node therefore acknowledges a request as soon as the component answers.
 const PENDING_ACKS_MAX: usize = 512;
 
 /// Routes stanzas from and to the components of all nodes.
@@ -167,10 +169,14 @@ impl ComponentService {
     }
 
     /// Registers a stanza of `flow` as in transit to `instance`, so that later stanzas cannot
-    /// overtake it. The registration ends with the stanza's delivery token, `token`.
+    /// overtake it. The stanza stays registered until its delivery token, `token`, is completed or
+    /// dropped.
     ///
-    /// If earlier stanzas of the flow are waiting or in transit to another instance, the stanza is
-    /// not registered. The `Err` then contains a handle to wait on.
+    /// Returns `Err` with a handle to wait on if the stanza could overtake an earlier stanza of the
+    /// flow. The stanza is then not registered. That happens in two cases:
+    ///
+    /// - An earlier stanza is in transit to a different instance.
+    /// - An earlier stanza is still waiting to be sent.
     fn begin_in_order(
         &self,
         flow: ComponentFlowId,

@@ -116,9 +116,11 @@ pub struct InstanceProperties {
     pub title: Box<str>,
     /// The component's features (XEP-0030).
     pub features: Vec<Box<str>>,
-    /// The features that the component provides for delegated namespaces, by disco node. The server
-    /// nests them in its own disco info and in that of accounts (XEP-0355 §7.2).
-    /// [`ComponentRow::nested`] describes the format of the values.
+    /// The component's disco features for the namespaces that are delegated to it. The server adds
+    /// these features to its own disco info and to that of accounts (XEP-0355 §7.2).
+    ///
+    /// Each key is the name of a disco node. [`ComponentRow::nested`] describes the format of the
+    /// values.
     pub nested: BTreeMap<Box<str>, Vec<String>>,
 }
 
@@ -351,11 +353,12 @@ impl ComponentInstance {
         answer_context
     }
 
-    /// Forgets unanswered requests that are older than `REQUEST_TIME_MAX`, and ends surplus
-    /// delivery tokens (see `ComponentRequests::expire`).
+    /// Forgets unanswered requests that are older than `REQUEST_TIME_MAX`. Also limits how many
+    /// long-unanswered requests keep their delivery tokens (see `ComponentRequests::expire`).
     ///
-    /// `instances` is the number of instances on this node. Each gets an equal share of
-    /// `LONG_HELD_TOKENS_MAX`, the limit for slow requests that keep their tokens.
+    /// `instances` is the number of instances on this node. This instance may keep the tokens of
+    /// `LONG_HELD_TOKENS_MAX / instances` long-unanswered requests. The tokens of the rest are
+    /// completed.
     pub fn expire_requests(&self, now: Instant, instances: usize) {
         lock(&self.requests)
             .expire(now, instance_requests::LONG_HELD_TOKENS_MAX / instances.max(1));

@@ -28,20 +28,22 @@ const REQUESTS_MAX: usize = 262_144;
 /// clients give up after 30 seconds.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// Time after which an unanswered request counts as slow. Only [`LONG_HELD_TOKENS_MAX`] slow
-/// requests keep their delivery tokens. This node completes the tokens of the rest.
+/// Time after which an unanswered request counts as slow. The number of slow requests that keep
+/// their delivery tokens is limited to [`LONG_HELD_TOKENS_MAX`]. This node completes the tokens of
+/// the rest.
 ///
 /// This is an unmeasured default: most requests are answered within this time. A longer time would
-/// make the acknowledgements between nodes larger, because they list every request whose copy must
-/// be kept.
+/// make the acknowledgements between nodes larger, because each uncompleted token takes an entry in
+/// them.
 const TOKEN_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Maximum number of unanswered requests that keep their delivery tokens for longer than
 /// [`TOKEN_TIME_MAX`]. All components on this node share the limit. Further requests lose their
 /// tokens, and are not resent if this node is lost.
 ///
-/// Acknowledgements between nodes are cumulative, and list each request with a token as an
-/// exception. The value is a quarter of the maximum of 1,024 exceptions (`cluster/inbound`).
+/// An acknowledgement between nodes has the form "all envelopes up to number 90 are processed,
+/// except 17 and 42". It can list at most 1,024 exceptions (`cluster/inbound`), and each
+/// uncompleted token takes one. The limit lets these requests use a quarter of the list.
 pub(super) const LONG_HELD_TOKENS_MAX: usize = 256;
 
 /// A stanza that an instance has not handled.
@@ -73,8 +75,10 @@ struct ComponentRequest {
     received_at: Instant,
 }
 
-/// The delivery token and deduplication id that an answer inherits from its request. They ensure
-/// that the requester gets exactly one answer, even if a node is lost.
+/// The delivery token and deduplication id that an answer inherits from its request.
+///
+/// Together they give the requester exactly one answer, even if this node is lost. The token causes
+/// the request to be resent, and the id allows a second answer to be dropped.
 #[derive(Debug, Default)]
 pub(super) struct AnswerContext {
     /// The request's delivery token. If this node is lost before the token is completed, the node

@@ -138,8 +138,8 @@ impl PendingComponent {
 
     /// Registers the authenticated stream with the cluster, as an instance of the component.
     ///
-    /// The answer to the handshake goes into the outbox first, ahead of any routed stanza. The
-    /// outbox is written only after the registration. So when the component sees the answer and
+    /// The answer to the handshake is queued first, ahead of any routed stanza. The queue is sent
+    /// to the component only after the registration. So when the component sees the answer and
     /// sends requests, the replies can already be routed to it.
     fn register(mut self, established: EstablishedComponentStream) -> ComponentStream {
         let EstablishedComponentStream { domain, instance: name } = established;

@@ -100,8 +100,9 @@ impl ComponentService {
     ///
     /// Called when `node` becomes reachable. The instances there lack the presence for one of two
     /// reasons:
-    /// - Other instances were responsible for the sessions until now.
-    /// - `node` had lost contact with this node, and told them that the sessions were unavailable.
+    /// - Instances on other nodes were responsible for the sessions until now.
+    /// - `node` had lost contact with this node, and told its own instances that the sessions were
+    ///   unavailable.
     pub(super) fn resend_presence_to_observers_on(&self, node: NodeId) {
         for (domain, _) in self.components.presence_observers() {
             let is_elsewhere = |other: &InstanceCandidate| other.instance_ref.owner != node;
@@ -112,9 +113,9 @@ impl ComponentService {
     /// Sends the presence of each session on this node that has a new responsible instance. Called
     /// after the instances of `domain` have changed.
     ///
-    /// The arguments say which instances `domain` had before the change:
-    /// - the current instances for which `is_unchanged` returns `true`, and
-    /// - `former`, if given: the old state of an instance that has changed or disconnected.
+    /// To find these sessions, the method rebuilds the old list of instances from two arguments:
+    /// - `is_unchanged` selects the instances that are the same before and after the change.
+    /// - `former`, if given, adds the old state of an instance that has changed or disconnected.
     fn send_moved_presence(
         &self,
         domain: &Domain,
@@ -137,8 +138,11 @@ impl ComponentService {
     }
 
     /// Sends the presence of all of this node's sessions to all observers. Called after another
-    /// node was lost. This node cannot tell which sessions had their responsible instance on the
-    /// lost node.
+    /// node was lost.
+    ///
+    /// If a session's responsible instance was on the lost node, another instance takes over and
+    /// needs the session's presence. This node cannot tell which sessions are affected, so it sends
+    /// the presence of all.
     pub(super) fn send_all_presence_to_observers(&self) {
         for (domain, _) in self.components.presence_observers() {
             self.send_session_presence(domain, Box::new(|_| true));

@@ -182,8 +182,10 @@ impl Components {
         (instance, unhandled)
     }
 
-    /// Removes an instance from the component table. The code that closes the instance's outbox
-    /// must reroute its unwritten stanzas and unanswered requests.
+    /// Removes an instance from the component table.
+    ///
+    /// This method does not close the instance's outbox, and reroutes nothing. The task that closes
+    /// the outbox must reroute the unwritten stanzas and unanswered requests.
     pub fn release(&self, instance: &ComponentInstance) {
         let mut was_registered = false;
         for (_, number) in &instance.domains {

@@ -19,9 +19,9 @@ const CLIENT_STATE: ExtensionInfo = ExtensionInfo {
 const DELAYED_DELIVERY: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0203: Delayed Delivery", host_features: &[DELAY], ..EMPTY };
 
-/// Announces message processing hints (XEP-0334), which say whether a message may be stored or
-/// copied. `session_manager/offline_rules` and `features/archive/store/preferences` apply the
-/// storage hints. `features/carbons` applies the hint about copying.
+/// Announces support for message processing hints (XEP-0334). A hint says whether a message may be
+/// stored or copied. `session_manager/offline_rules` and `features/archive/store/preferences` apply
+/// the storage hints. `features/carbons` applies the hint about copying.
 const PROCESSING_HINTS: ExtensionInfo = ExtensionInfo {
     specification: "XEP-0334: Message Processing Hints",
     host_features: &[HINTS],

@@ -34,9 +34,9 @@ pub struct Config {
     pub files: bool,
     /// Whether the rules for strangers also apply to messages that this server's own accounts send.
     ///
-    /// This server cannot read the roster of a recipient on another server. It therefore treats the
-    /// local sender as a stranger until the recipient writes to the sender, or requests or approves
-    /// a subscription.
+    /// If the recipient is on another server, this server cannot read the recipient's roster. In
+    /// that case the local sender counts as a stranger until the recipient writes to the sender, or
+    /// requests or approves a subscription.
     pub own_accounts: bool,
     /// Accounts and domains to which neither the rules for strangers nor the lists of spammers
     /// apply, as senders or as recipients.

@@ -27,9 +27,9 @@ const ADDRESSES_PER_ACCOUNT_MAX: usize = 200;
 
 /// Minimum time between two updates of a stored address's timestamp: 30 days.
 ///
-/// An update keeps an address in use from being evicted as the oldest. The minimum time saves
-/// writes to the store. For the same reason, a message to an address in `ContactedAddresses::cache`
-/// causes no update.
+/// When an account has too many addresses, the address with the oldest timestamp is removed. A new
+/// message to an address therefore updates the timestamp. To save writes to the store, the update
+/// is skipped if the timestamp is recent, or if the address is in `ContactedAddresses::cache`.
 const RENEWAL_SECONDS: u64 = 30 * 86_400;
 
 /// Maximum number of entries in `ContactedAddresses::cache`. Each entry stands for an account and

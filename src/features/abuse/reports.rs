@@ -240,8 +240,8 @@ impl AbuseReports {
         self.durable.change([DurableChange::remove(Table::Settings, key)]).await.map(drop)
     }
 
-    /// Removes expired reports. This node removes a report only if it is the home node of the
-    /// report's key prefix.
+    /// Removes the expired reports for which this node is responsible. Each report has one
+    /// responsible node, which is computed from the report's key in the same way as a home node.
     ///
     /// # Errors
     /// [`ChangeError`].

@@ -326,8 +326,9 @@ pub async fn replace_items(
 
 /// Removes all stored items of a list.
 ///
-/// Writes to the table even if no items are stored. Another node may be fetching the list, and
-/// repeats the fetch only if it sees a write to the list's rows.
+/// Another cluster node may be fetching the list right now, and would then store outdated items.
+/// That node starts its fetch again if it sees a write to the list's rows. This function therefore
+/// always writes, even if no items are stored.
 ///
 /// # Errors
 /// [`ChangeError`].

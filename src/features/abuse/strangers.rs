@@ -250,8 +250,8 @@ fn may_have_text(stanza: &Stanza) -> bool {
             .any(|word| memchr::memmem::find(payload, word).is_some())
 }
 
-/// Whether a message from a local account answers the recipient or starts a conversation. If so,
-/// the recipient is no longer a stranger to the account.
+/// Whether a message from a local account shows that the user wants to talk to the recipient. After
+/// such a message, the recipient is no longer a stranger to the account.
 ///
 /// A message counts if it has content such as a body or an invitation, or accepts a voice or video
 /// call (XEP-0353). Typing notifications and receipts do not count.

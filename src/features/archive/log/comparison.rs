@@ -25,11 +25,11 @@ const INTERVAL_MILLIS: u64 = 60_000;
 /// Pause before a failed comparison is repeated, in milliseconds.
 const RETRY_MILLIS: u64 = 1_000;
 
-/// How long a routine comparison pauses for records in transit, in milliseconds.
+/// How long a periodic comparison waits before it looks for missing records, in milliseconds.
 ///
-/// The pause begins when the other node has listed its changed archives. Records that arrive
-/// meanwhile need not be fetched. An urgent comparison, such as the first after a membership
-/// change, does not pause.
+/// The wait begins when this node receives the other node's list of changed archives. The newest
+/// records may still be on their way to this node, and need not be fetched if they arrive in time.
+/// An urgent comparison, such as the first after a membership change, does not wait.
 const GRACE_MILLIS: u64 = 3_000;
 
 /// How long the cluster waits for a lost node to return, in milliseconds. Afterwards, the archives
@@ -134,8 +134,11 @@ impl ReplicationCore {
         out.push(ReplicationAction::SaveMarks(encode(&state.marks)));
     }
 
-    /// Starts the next comparison if one is due, or resumes a paused one. A routine comparison
-    /// pauses for [`GRACE_MILLIS`] whenever the other node has listed changed archives.
+    /// Starts the next comparison if one is due, or resumes a paused one.
+    ///
+    /// A periodic comparison pauses for [`GRACE_MILLIS`] after receiving a list of changed archives
+    /// from the other node. The pause lets records arrive that are already on their way to this
+    /// node.
     pub(super) fn continue_comparison(&mut self, now: u64, out: &mut Vec<ReplicationAction>) {
         let state = &mut self.comparison;
         let may_come_back = |lost_at: &Option<u64>| {

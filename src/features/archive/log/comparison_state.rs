@@ -17,8 +17,7 @@ use crate::features::archive::log::keepers::COPIES;
 use crate::features::archive::log::record_store::StorePosition;
 use crate::features::archive::log::requests::{ListedOwner, decode};
 
-/// The state of the comparisons. Times are in milliseconds, on the clock of
-/// `ReplicationCore::handle`.
+/// The state of the comparisons. Times are readings of a monotonic clock, in milliseconds.
 #[derive(Debug, Default)]
 pub(super) struct ComparisonState {
     pub(super) marks: Marks,
@@ -37,9 +36,10 @@ pub(super) struct ComparisonState {
     /// For every other node, the time at which the next comparison with it is due, in milliseconds.
     pub(super) due: BTreeMap<NodeId, u64>,
     pub(super) caught_up_with: BTreeSet<NodeId>,
-    /// The last time at which archives may have got this node as their new home node. It is set
-    /// when the membership changes. It is also set when this node may have missed a change, for
-    /// example because the process was suspended.
+    /// The last time at which this node may have become the home node of further archives.
+    ///
+    /// The time is set at each membership change. It is also set when this node may have missed a
+    /// membership change, for example because the process was suspended.
     pub(super) changed_at: u64,
     pub(super) running: Option<ArchiveComparison>,
 }
@@ -93,11 +93,12 @@ impl ComparisonState {
         members.others().all(|member| self.caught_up_with.contains(&member.node.id))
     }
 
-    /// Returns the names of the nodes across which archives are distributed. With at most three
-    /// nodes, the list is empty.
+    /// Returns the names of the nodes across which archives are distributed, or an empty list if
+    /// there are at most three nodes.
     ///
-    /// Any change of the list invalidates the marks. With at most three nodes, every node stores
-    /// all archives, so the marks can stay valid when nodes come and go.
+    /// With at most three nodes, every node stores all archives, so the marks can stay valid when
+    /// nodes come and go. But any change of this list invalidates the marks. The list is therefore
+    /// always empty in such a small cluster.
     pub(super) fn names(&self) -> Vec<NodeName> {
         match self.names.len() {
             ..=COPIES => Vec::new(),

@@ -125,8 +125,8 @@ pub enum ReplicationAction {
     FinishAppend {
         /// The `number` of the [`ReplicationEvent::Append`] that is answered.
         number: u64,
-        /// The number of disks that have the records. If the number differs between records, this
-        /// is the lowest. If a record is on no disk at all, the result is an error.
+        /// The number of disks that have the least replicated of the records, or an error if a
+        /// record is on no disk.
         result: Result<u32, StoreError>,
     },
     /// Tell the caller whether an owner's missing records have been fetched. This action answers a
@@ -149,7 +149,8 @@ pub enum ReadAction {
     /// Find out which records this node lacks, for each of the listed owners. See
     /// [`find_missing`](super::requests::find_missing).
     FindMissing(Vec<ListedOwner>),
-    /// Describe the records that this node has for the named owner. Other nodes can then send the
-    /// records that this node lacks. See [`describe_archive`](super::requests::describe_archive).
+    /// Compute checksums of the records that this node has for the named owner. The checksums go to
+    /// other nodes, which answer with the records that this node lacks. See
+    /// [`describe_archive`](super::requests::describe_archive).
     DescribeArchive(Box<str>),
 }
