@@ -106,7 +106,7 @@ impl ReliableDelivery {
     }
 
     /// Replaces an envelope that is too large for a frame with an empty one, in the queue for the
-    /// peer `to`. The result is `None` if no envelope with this `number` is queued.
+    /// peer `to`. The result is `None` if the oversized envelope is no longer queued.
     ///
     /// Otherwise the result is a pair: the oversized envelope, and a probe, if one is needed. The
     /// peer never got the oversized envelope, and has therefore refused all later envelopes. The
@@ -125,8 +125,8 @@ impl ReliableDelivery {
     }
 
     /// Updates how long each outgoing queue has been waiting for its peer to confirm receipt.
-    /// `step` is the time since the previous call. A queue is blocked once it has waited for
-    /// `blocked_after` without progress.
+    /// `step` is the time since the previous call, capped by the caller. A queue is blocked once it
+    /// has waited for `blocked_after` without progress.
     ///
     /// Returns an entry for each queue that has become blocked or unblocked. The entry contains the
     /// peer, whether the queue is now blocked, and the number of envelopes that the peer has not

@@ -26,8 +26,8 @@ use super::replica::{PullAction, Replica};
 use super::row_owners::OwnerSlot;
 
 /// How long this node waits for data from the owner before it repeats a request for missing rows. A
-/// long answer comes in several frames, and each frame restarts the wait. The value was not
-/// measured; a frame usually arrives much sooner.
+/// snapshot comes in parts, and each part restarts the wait. The value was not measured; a part
+/// usually arrives much sooner.
 const PULL_REPEAT: Duration = Duration::from_secs(1);
 
 /// Number of table shards scanned per `Replicator::tick` while the rows of a forgotten owner are
@@ -130,8 +130,9 @@ impl Replicator {
     /// Compares this node's replicas with a digest (row versions and a checksum) from the node
     /// `from`.
     ///
-    /// Returns a pair for each replica that is behind or has the wrong checksum: the replica's
-    /// owner, and a request for rows. The caller sends the request to that owner.
+    /// Returns requests for rows, each with the owner to send it to. Normally there is one for each
+    /// replica that is behind and has no pending request. If the replica of `from` has the wrong
+    /// checksum, only its rows are requested.
     pub(super) fn on_digest(
         &mut self,
         now: Moment,

@@ -194,8 +194,9 @@ impl Shard {
     /// Removes the obsolete rows of the owner in `slot`, and passes each to `out`. Also frees
     /// memory if much of it is then unused.
     ///
-    /// `is_obsolete` gets a row's mark, and returns `true` if the row is to be removed. The mark
-    /// identifies the last snapshot (full copy of the owner's rows) that contained the row.
+    /// `is_obsolete` gets a row's mark, and returns `true` if the row is to be removed. The mark is
+    /// that of the latest snapshot (full copy of the owner's rows) that had begun when the row was
+    /// last written.
     pub(super) fn sweep(
         &mut self,
         slot: OwnerSlot,

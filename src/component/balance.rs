@@ -11,10 +11,10 @@
 //! order that is derived from its name. A bucket, with all its keys, goes to the instance that
 //! ranks it highest.
 //!
-//! Every instance uses each rank exactly once, so none can have more high ranks than another by
-//! luck. The buckets are therefore spread more evenly than by a random assignment. With 1000
-//! buckets and three instances, the number of buckets per instance has a standard deviation of 9
-//! instead of 15.
+//! An instance of weight 1 uses each rank exactly once, so it cannot have more high ranks than
+//! another by luck. The buckets are therefore spread more evenly than by a random assignment. With
+//! 1000 buckets and three instances, the number of buckets per instance has a standard deviation of
+//! 9 instead of 15.
 
 use std::collections::BTreeMap;
 
@@ -240,8 +240,8 @@ impl Balance {
         &self.policy
     }
 
-    /// Returns the number of buckets that an instance owns. An instance with 0 buckets gets stanzas
-    /// only if other instances fail.
+    /// Returns the number of buckets that an instance owns. An instance with 0 buckets is a
+    /// standby.
     ///
     /// Returns `None` if the instance is not connected, or if the policy has no buckets. Also
     /// returns `None` with the setting `prefer_local`, under which buckets have no fixed owner.

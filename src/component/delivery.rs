@@ -271,8 +271,9 @@ impl ComponentService {
     }
 
     /// Tells the instances on this node that the client sessions in `lost` are gone. An instance
-    /// gets unavailable presence from each lost session that had sent it directed presence. A chat
-    /// room service, for example, then removes the user from its rooms.
+    /// gets unavailable presence from each lost session that had sent it directed presence, unless
+    /// an available session has the same address. A chat room service, for example, then removes
+    /// the user from its rooms.
     pub(super) fn tell_local_instances_of_loss(&self, lost: &[FullJid]) {
         for_each_caught(self.components.local_instances(), |instance| {
             for jid in lost {
@@ -427,8 +428,8 @@ impl ComponentService {
     /// Earlier stanzas of the same flow may still be coming back from a disconnected instance. If
     /// `keeps_order` is true, the stanza is queued only after them.
     ///
-    /// IQ results and errors are always dropped. Other stanzas are refused with a stanza error in
-    /// these cases:
+    /// IQ results and all error stanzas are dropped. Other stanzas are refused with a stanza error
+    /// in these cases:
     ///
     /// - The stanza has already waited once. It could otherwise wait without end.
     /// - The configured waiting time (`BalancePolicy::hold`) is zero.

@@ -357,8 +357,8 @@ impl ComponentInstance {
     /// long-unanswered requests keep their delivery tokens (see `ComponentRequests::expire`).
     ///
     /// `instances` is the number of instances on this node. This instance may keep the tokens of
-    /// `LONG_HELD_TOKENS_MAX / instances` long-unanswered requests. The tokens of the rest are
-    /// completed.
+    /// `LONG_HELD_TOKENS_MAX / instances` long-unanswered requests from other nodes. The tokens of
+    /// further such requests are completed.
     pub fn expire_requests(&self, now: Instant, instances: usize) {
         lock(&self.requests)
             .expire(now, instance_requests::LONG_HELD_TOKENS_MAX / instances.max(1));

@@ -28,18 +28,18 @@ const REQUESTS_MAX: usize = 262_144;
 /// clients give up after 30 seconds.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// Time after which an unanswered request counts as slow. The number of slow requests that keep
-/// their delivery tokens is limited to [`LONG_HELD_TOKENS_MAX`]. This node completes the tokens of
-/// the rest.
+/// Time after which an unanswered request counts as slow. Of the slow requests from other nodes, at
+/// most [`LONG_HELD_TOKENS_MAX`] keep their delivery tokens. This node completes the tokens of the
+/// rest.
 ///
 /// This is an unmeasured default: most requests are answered within this time. A longer time would
 /// make the acknowledgements between nodes larger, because each uncompleted token takes an entry in
 /// them.
 const TOKEN_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Maximum number of unanswered requests that keep their delivery tokens for longer than
-/// [`TOKEN_TIME_MAX`]. All components on this node share the limit. Further requests lose their
-/// tokens, and are not resent if this node is lost.
+/// Maximum number of unanswered requests from other nodes that keep their delivery tokens for
+/// longer than [`TOKEN_TIME_MAX`]. All components on this node share the limit. Further requests
+/// lose their tokens, and are not resent if this node is lost.
 ///
 /// An acknowledgement between nodes has the form "all envelopes up to number 90 are processed,
 /// except 17 and 42". It can list at most 1,024 exceptions (`cluster/inbound`), and each
@@ -148,9 +148,9 @@ impl ComponentRequests {
 
     /// Forgets the requests that are older than [`REQUEST_TIME_MAX`].
     ///
-    /// Of the requests older than [`TOKEN_TIME_MAX`], only the oldest `held_max` keep their
-    /// delivery tokens. This method completes the tokens of the rest, so the sending nodes drop
-    /// their copies.
+    /// Of the requests from other nodes that are older than [`TOKEN_TIME_MAX`], only the oldest
+    /// `held_max` keep their delivery tokens. This method completes the tokens of the rest, so the
+    /// sending nodes drop their copies.
     pub(super) fn expire(&mut self, now: Instant, held_max: usize) {
         while let Some((key, sequence)) = self.order.front().copied() {
             let is_old = |request: &ComponentRequest| {

@@ -138,8 +138,9 @@ impl BlockTable {
         }
     }
 
-    /// Whether this node is the home node of the blocks in this `BlockTable`. All blocks of servers
-    /// share one home node, and all blocks of accounts and networks share one.
+    /// Whether this node is the home node of the blocks in this `BlockTable`, in its own view of
+    /// the cluster. All blocks of servers share one home node, and all blocks of accounts and
+    /// networks share one.
     ///
     /// The home node removes a block as soon as it expires. Other nodes do so only some time later.
     pub fn is_home_node(&self) -> bool {
