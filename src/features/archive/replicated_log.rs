@@ -111,8 +111,8 @@ const READS_MAX: usize = 4;
 const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Interval at which this node checks whether it has caught up, while another node's request is
-/// waiting. A request for an export or a count has to wait, because an earlier answer would be
-/// incomplete.
+/// waiting. A request to export or count a share of the archives has to wait, because an earlier
+/// answer would be incomplete.
 const CATCH_UP_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Time limit for another node's answer about archives. It allows that node to spend
@@ -434,8 +434,8 @@ impl ReplicatedLog {
     /// Makes this node's copy of an owner's archive complete, by fetching missing records from the
     /// other nodes. Must be called before this node reads the archive.
     ///
-    /// Returns `true` if this node's disk has all records that the other members have. Returns
-    /// `false` if the fetch fails or takes longer than `COMPLETION_TIME_MAX`.
+    /// Returns `true` if this node's disk has all records of the archive that the other members
+    /// have. Returns `false` if the fetch fails or takes longer than `COMPLETION_TIME_MAX`.
     pub async fn complete(&self, owner: &str) -> bool {
         let number = self.next_number();
         let is_complete = timeout(COMPLETION_TIME_MAX, self.fetch_missing(number, owner)).await;
@@ -496,14 +496,15 @@ impl ReplicatedLog {
         self.was_caught_up.load(Ordering::Relaxed)
     }
 
-    /// Begins to fetch from `node` the records that this node lacks. Called when `node` is about to
-    /// leave the cluster. [`Self::has_caught_up_with`] says when the fetch is done.
+    /// Begins to fetch from `node` the records that this node lacks in the archives that it keeps.
+    /// Called when `node` is about to leave the cluster. [`Self::has_caught_up_with`] says when the
+    /// fetch is done.
     pub fn start_catch_up(&self, node: NodeId) {
         self.handle_event(ReplicationEvent::CatchUp { node });
     }
 
     /// Whether this node has all the records that `node` had when [`Self::start_catch_up`] was
-    /// called.
+    /// called. Only the archives that this node keeps count.
     pub fn has_caught_up_with(&self, node: NodeId) -> bool {
         // a node with an older version has no records
         let has_log = lock(&self.members).with_log.contains(node);

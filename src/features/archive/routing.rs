@@ -366,8 +366,8 @@ impl ArchiveRouter {
     /// archive is meant, and what is delivered:
     /// - `Recipient`: the recipient's archive. The message goes to the recipient.
     /// - `Sender`: the sender's archive. Copies go to the sender's other sessions.
-    /// - `RoomReader`: the archive of an account that has received the message in a chat room.
-    ///   Nothing is sent, because the room has already delivered the message.
+    /// - `RoomReader`: the archive of an account that has received the message as a private message
+    ///   in a chat room. Nothing is sent, because the room has already delivered the message.
     ///
     /// For a message that is already archived, the caller passes the archive id as `known`. The
     /// message is then not added again.

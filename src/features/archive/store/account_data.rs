@@ -48,15 +48,17 @@ impl ArchiveStore {
     }
 
     /// Stores imported messages, given as `rows`, in the log. `account` is the account or chat room
-    /// that owns the archive. Implements `MessageArchive::store_imported`.
+    /// that owns the archive. Repeating an import does not change the log. Implements
+    /// `MessageArchive::store_imported`.
     ///
     /// A deletion in the log is final: storing a message with the same id again does not bring the
     /// message back.
     ///
     /// Returns the rows that were not stored, which the caller must write to the durable tables:
+    /// - Rows that are not archived messages, or are too large for the log.
     /// - All rows, if the log is not in use.
-    /// - All rows, if the account was removed and created again. The former account's messages were
-    ///   deleted from the log, and may have had the same ids.
+    /// - All rows, if the account was removed and created again. The log may have deleted messages
+    ///   of the former account that had the same ids.
     /// - For the same reason, some rows of a chat room that was closed and created again. These are
     ///   the messages that are older than the closing.
     ///

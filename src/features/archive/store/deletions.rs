@@ -64,8 +64,9 @@ pub(super) fn mark_key(owner: &str, first_kept: RecordId) -> Vec<u8> {
 /// because their chat room was closed.
 ///
 /// Older versions of the server mistake a mark for the archive's newest message. Those versions
-/// remove each message whose sequence number is far below that of the newest message. To keep them
-/// from removing anything, the value is encoded as a message with the sequence number 0.
+/// remove each message whose sequence number is far below that of the newest message. The value is
+/// therefore encoded as a message with the sequence number 0. Those versions then remove only
+/// expired messages.
 pub(super) fn mark_value(is_room_closed: bool) -> Vec<u8> {
     let with = if is_room_closed { "closed" } else { "" }.into();
     ArchiveRecord { number: 0, archived_millis: 0, with, message: Bytes::new() }.encode()

@@ -59,9 +59,9 @@ const WAITING_MAX: usize = 2_000_000;
 /// The ids of the late or duplicate messages of one archive.
 #[derive(Debug)]
 struct LateIds {
-    /// The time since which this node has watched the archive for late messages, in microseconds
-    /// since 1970. `ArchiveStore::is_ordering_node` uses the time to decide whether this node is
-    /// responsible for moving the late messages.
+    /// The position after which this node can detect late messages in this archive: the smallest
+    /// `Tail::followed_since` at which an id was queued. `ArchiveStore::is_ordering_node` uses the
+    /// position to decide whether this node is responsible for moving the late messages.
     followed_since: u64,
     late: BTreeSet<ArchiveId>,
     /// Messages that are not late, but are duplicates of messages that this node has archived.
@@ -143,8 +143,8 @@ fn failed(error: JoinError) -> ChangeError {
 }
 
 impl ArchiveStore {
-    /// Checks messages that other nodes have replicated to the durable table, and queues the late
-    /// ones to be moved. `keys` are the row keys of the messages.
+    /// Checks messages that other nodes have replicated to the durable table, and queues those that
+    /// are late or duplicates. `keys` are the row keys of the messages.
     pub fn note_replicated_messages(&self, keys: &[Vec<u8>]) {
         for key in keys {
             let owner = owner_of(key);
@@ -378,11 +378,11 @@ impl ArchiveStore {
     }
 
     /// Whether this node is responsible for moving an account's late messages. `followed_since` is
-    /// the time at which this node began to watch the archive for late messages.
+    /// the position (a time) after which this node can detect late messages in the archive.
     ///
     /// Normally only the account's home node is responsible. But a newly started node cannot tell
-    /// which messages are late. So the previous home node is responsible too, if it was already
-    /// watching the archive when the current home node started.
+    /// which messages are late. So the previous home node is responsible too, if the current home
+    /// node started after `followed_since`.
     fn is_ordering_node(&self, account: &BareJid, followed_since: u64) -> bool {
         let (members, key) = (self.durable.cluster().members(), account.as_str().as_bytes());
         let (me, home) = (members.me(), members.home_node(key));

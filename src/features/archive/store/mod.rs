@@ -306,7 +306,8 @@ impl ArchiveStore {
     }
 
     /// Starts to copy the archived messages from the log of `node`, which is about to leave the
-    /// cluster. Implements `MessageArchive::start_catch_up`.
+    /// cluster. Only the archives that this node keeps are copied. Implements
+    /// `MessageArchive::start_catch_up`.
     pub fn start_catch_up(&self, node: NodeId) {
         if let Some(log) = &self.log {
             log.start_catch_up(node);
@@ -314,7 +315,8 @@ impl ArchiveStore {
     }
 
     /// Whether this node has all archived messages that `node` had when `start_catch_up` was
-    /// called. Implements `MessageArchive::has_caught_up_with`.
+    /// called. Only the archives that this node keeps count. Implements
+    /// `MessageArchive::has_caught_up_with`.
     pub fn has_caught_up_with(&self, node: NodeId) -> bool {
         self.log.as_ref().is_none_or(|log| log.has_caught_up_with(node))
     }

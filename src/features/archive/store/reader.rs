@@ -2,8 +2,9 @@
 //! which makes all changes to the account.
 //!
 //! Messages are stored in two places. Most are in the archive log. The others are in the durable
-//! table, a database table that every node has. The table holds the messages that an older version
-//! of the server archived, and those that the log could not store.
+//! table, a database table that every node has. The table holds, for example, messages that an
+//! older version of the server archived, that the log could not store, or that were restored from a
+//! backup.
 //!
 //! A message's position is the timestamp that orders it in its archive. The tail of an archive is
 //! the in-memory state needed to append to it.

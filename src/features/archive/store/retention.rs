@@ -196,8 +196,8 @@ impl ArchiveStore {
         }
     }
 
-    /// Applies the limits for age, message count and size to the archives that are stored only in
-    /// the log.
+    /// Applies the limits for age, message count and size to the archives that have no rows in the
+    /// durable table.
     async fn shorten_logged(self: &Arc<Self>) -> Result<(), ChangeError> {
         let Some(log) = &self.log else { return Ok(()) };
         let mut after = Box::<str>::default();

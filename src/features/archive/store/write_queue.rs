@@ -53,8 +53,8 @@ pub(super) struct ArchiveWrite {
     pub(super) owner: BareJid,
     pub(super) id: ArchiveId,
     /// The message, with its sequence number in the archive (`record.number`). A room's message is
-    /// already numbered when it is queued. An account's message has the number 0 until just before
-    /// the write.
+    /// already numbered when it is queued. An account's message, and any late message that is
+    /// moved, has the number 0 until just before the write.
     pub(super) record: ArchiveRecord,
     /// A number that distinguishes the account from earlier accounts of the same name
     /// (`AccountIncarnation::tag`). For a room, the number is 0.
