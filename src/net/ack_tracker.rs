@@ -74,8 +74,8 @@ const ACK_OVERDUE_AFTER: Duration = Duration::from_millis(400);
 ///
 /// This prevents a deadlock between two clients that send each other a lot of data. The server
 /// pauses reading from both until their outboxes drain. Their acknowledgements are then stuck
-/// behind up to 10 MB of unread data. With the normal limit, the outboxes could not drain without
-/// those acknowledgements.
+/// behind up to 10 MB of unread data in socket buffers. With the normal limit, the outboxes could
+/// not drain without those acknowledgements.
 const UNREAD_FACTOR: usize = 16;
 
 /// Says which of the two time limits for answering `<r/>` the peer has missed.

@@ -149,7 +149,8 @@ pub struct RoomStep {
     #[serde(skip)]
     pub row_action: RoomRowAction,
     /// The value to compare the room with when its database row is written after a merge. `Some`
-    /// only if this step merges two copies of the room.
+    /// only if this step merges two copies of the room. With `None`, the room is compared with the
+    /// row as this node last read or wrote it.
     ///
     /// A write stores only the fields in which the room differs from this value. Either copy may be
     /// on disk, so the value combines the outdated fields of both copies. All those fields are then
@@ -182,8 +183,9 @@ pub struct RoomStep {
     /// The record that the room was closed (destroyed). `Some` only if this step closes a
     /// persistent room.
     ///
-    /// The record is stored in the room's database row, in place of the room's data. Later attempts
-    /// to enter the room get the error `gone`, with the recorded reason and successor room.
+    /// The record is stored in the room's database row, in place of the room's data. Until the
+    /// record expires, attempts to enter the room get the error `gone`, with the recorded reason
+    /// and successor room. Administrators of the service are exempt.
     #[serde(skip)]
     pub closed: Option<ClosedRoom>,
 }

@@ -226,8 +226,8 @@ impl PepNotifier {
 /// Returns the accounts to notify of a PEP event of `account`. These are `account` itself, and its
 /// presence subscribers who may read the PEP node according to `access`.
 ///
-/// `is_selected` filters only the contacts from shared roster groups, because there can be
-/// thousands. For example, the caller can select only the contacts that are connected to this
+/// `is_selected` filters the contacts that come only from shared roster groups, because there can
+/// be thousands. For example, the caller can select only the contacts that are connected to this
 /// cluster node. If `access` is `Roster`, the filter is not used.
 pub(super) fn notified_accounts(
     modules: &Modules,

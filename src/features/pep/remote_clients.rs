@@ -226,7 +226,7 @@ impl PepNotifier {
 }
 
 /// Sends presence probes to the account's contacts on other servers, to find their online clients.
-/// Each newly found client then gets the last published item of each PEP node that it wants.
+/// Each newly found client then gets the same last items as a client that has just come online.
 fn probe_remote_contacts(router: &dyn RouterHandle, account: &BareJid) {
     let modules = router.modules();
     for contact in modules.contacts.presence_contacts(account).own.iter() {

@@ -56,7 +56,7 @@ const TRANSFERS_MAX: usize = 2_000;
 /// an unmeasured default.
 const FETCHES_MAX: usize = 8;
 
-/// Limit for the total size of an account's profile files, such as avatars. These files are kept
+/// Limit for the total size of an account's profile files, such as avatars. These files can be kept
 /// longer than ordinary uploads. A profile file beyond the limit is stored as an ordinary upload.
 /// This is an unmeasured default, enough for a few avatars in several formats.
 const PROFILE_BYTES_MAX: u64 = 16 << 20;

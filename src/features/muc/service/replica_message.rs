@@ -67,7 +67,7 @@ pub(super) struct PartialReplicaMessages(DashMap<(NodeId, Box<str>), Vec<u8>>);
 /// Encodes a message about the room `name`.
 ///
 /// For a `Snapshot`, also appends the room's `Fork`, if any. A `Fork` holds the room's state from
-/// before a network split. Older versions of the server ignore the appended bytes.
+/// before a node was lost. Older versions of the server ignore the appended bytes.
 pub(super) fn encode_message(name: &str, message: &ReplicaMessage) -> Bytes {
     let fork = match message {
         ReplicaMessage::Snapshot(snapshot) => snapshot.state.fork.as_ref(),
@@ -76,8 +76,9 @@ pub(super) fn encode_message(name: &str, message: &ReplicaMessage) -> Bytes {
     encode_with_fork(&(name, message), fork)
 }
 
-/// Encodes `value` and appends `fork`, if given. A `Fork` holds a room's state from before a
-/// network split. That state is needed to merge the copies of the room when the split ends.
+/// Encodes `value` and appends `fork`, if given. A `Fork` holds a room's state from before a node
+/// was lost. If a network split was the cause, that state is needed to merge the copies of the
+/// room.
 pub(super) fn encode_with_fork(value: &impl Serialize, fork: Option<&Fork>) -> Bytes {
     let mut bytes = postcard::to_stdvec(value).expect("it has only fields that postcard knows");
     bytes.extend(fork.map(Fork::encode).unwrap_or_default());
