@@ -284,8 +284,8 @@ impl DurableCore {
 
     /// Chooses the node that makes changes to `owner`'s rows. The candidates are, in this order:
     ///
-    /// 1. The owner's regular home node, which has the highest rendezvous hash.
-    /// 2. The node with the second highest hash.
+    /// 1. The owner's regular home node.
+    /// 2. The owner's backup node, which would take over if the regular home node were lost.
     /// 3. This node.
     ///
     /// Another node is skipped if its clock is too far from cluster time, because its rows would be
@@ -298,8 +298,8 @@ impl DurableCore {
         if is_in_sync(&home) { home } else { backup().unwrap_or(self.me) }
     }
 
-    /// Whether this node has told the cluster that it cannot be a home node. There are two possible
-    /// reasons (`store_health`):
+    /// Whether this node has told the cluster that it cannot be a home node, although it is neither
+    /// joining nor leaving. There are two possible reasons (`store_health`):
     ///
     /// - The store of the durable tables or of the archives fails, hangs, or has only just
     ///   recovered.
@@ -369,8 +369,8 @@ impl DurableCore {
     /// Handles the home node's answer to a forwarded change. `answer` is `None` if forwarding
     /// failed.
     ///
-    /// After a failure, if the owner has a new home node, the change is forwarded there. Otherwise
-    /// this node makes the change itself.
+    /// After a failure, if the owner has a new home node, the change is forwarded there. Otherwise,
+    /// or if the next attempt is the last one, this node makes the change itself.
     fn handle_change_answer(
         &mut self,
         at: ClockReading,

@@ -211,8 +211,8 @@ impl DurableTables {
         self.handle_event(DurableEvent::Answer { request, answer });
     }
 
-    /// Sends events about the offline and archived messages among newly fetched rows, so that
-    /// clients receive those messages. `keys` are the store keys of all new rows.
+    /// Sends events about the offline and archived messages among rows that have arrived from other
+    /// nodes, so that clients receive those messages. `keys` are the store keys of all new rows.
     fn announce_new_rows(&self, keys: &[Vec<u8>]) {
         let keys_of = |table: Table| {
             let keys = keys.iter().filter_map(|key| key.split_first());

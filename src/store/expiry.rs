@@ -23,9 +23,9 @@ const READ_ROWS: usize = 256;
 /// Discards the rows in `range` that other nodes removed while this node was away. Returns the
 /// number of discarded rows.
 ///
-/// `received_keys` lists the bucket and key of each row that a peer has in `range`. The peer must
-/// have received every row that is older than `range.horizon`. If the peer lacks one of these old
-/// rows, the row was removed and its tombstone has expired. So this node discards the row too.
+/// `received_keys` lists the bucket and key of each row that a peer has in `range`. If the peer
+/// lacks a row that is older than `range.horizon`, this node assumes that the row was removed and
+/// its tombstone has expired. So this node discards the row too.
 pub(super) fn discard_stale_rows(
     overlay: &mut CommitOverlay<'_>,
     received_keys: &BTreeSet<(u16, Vec<u8>)>,

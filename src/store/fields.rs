@@ -106,7 +106,8 @@ pub(super) struct FieldTimes {
     /// The time of the request, if this struct is part of a request to change only some fields. The
     /// request changes each field whose entry in `fields` equals `edit_time`.
     ///
-    /// Always 0 in a stored row.
+    /// It is 0 in a stored row, unless an older server version has stored such a request
+    /// unmodified.
     pub(super) edit_time: u64,
     /// A time at which this row is known to have existed.
     ///
@@ -192,8 +193,8 @@ impl FieldTimes {
     /// Caps all field times at `time`, which must be the row's timestamp. A field time can exceed
     /// that timestamp if the timestamp was in the future and has since been corrected.
     ///
-    /// Also clears `edit_time`, which is set only in requests to change a row, never in stored
-    /// rows.
+    /// Also clears `edit_time`, which is meant only for requests to change a row. An older server
+    /// version may have stored it with the row.
     pub(super) fn no_later_than(mut self, time: u64) -> Self {
         self.edit_time = 0;
         self.default_time = self.default_time.min(time);
@@ -281,8 +282,8 @@ impl LiveRow {
     /// Returns a copy of this row, which in one case gets the incarnation of `other`.
     ///
     /// Older versions of the server write no field times, and so no incarnation. If this row has no
-    /// field times and was written after `other` was created, the copy gets the incarnation of
-    /// `other`.
+    /// field times and was written after `other` was created, it counts as an update of `other`.
+    /// The copy then gets the incarnation of `other`.
     pub(super) fn with_incarnation_of(&self, other: &Self) -> Self {
         let mut row = self.clone();
         if row.has_no_times && row.times.default_time > other.times.incarnation {

@@ -5,8 +5,9 @@
 //! id are the **tag**, a hash of the account's incarnation. The low bits are random. Because of the
 //! tag, an account that is removed and created again does not see the old account's rows.
 //!
-//! The exception is a **removal id**, the id of a change that removes an account. It consists of
-//! the account's creation time, followed by a checksum of that time.
+//! One exception is a **removal id**, the id of a change that removes an account. It consists of
+//! the account's creation time, followed by a checksum of that time. Also, if this node has no
+//! account or chat room for the changed rows, the whole id is random.
 //!
 //! Older server versions do not know about incarnations. Accounts that they created have the
 //! incarnation 0. These versions preserve the change ids of existing rows, but choose the ids of
@@ -17,9 +18,9 @@ use crate::store::row::{hlc_from_millis, millis_from_hlc};
 
 /// Number of bits below the tag in a change id. They distinguish two changes to the same row.
 ///
-/// In a newly generated id, the highest of these bits is 0, and the others are random. If a change
-/// writes several rows, the id is incremented for each further row. The 0 bit keeps these
-/// increments from overflowing into the tag.
+/// In a newly generated id with a tag, the highest of these bits is 0, and the others are random.
+/// If a change writes several rows, the id is incremented for each further row. The 0 bit keeps
+/// these increments from overflowing into the tag.
 const RANDOM_BITS: u32 = 40;
 
 /// Width in bits of the checksum in a removal id. The checksum distinguishes removal ids from other

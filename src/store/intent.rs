@@ -59,7 +59,7 @@ pub struct IncomingRows {
     /// later timestamps are refused.
     pub time_max: u64,
     /// The expiry cutoff, in the format of [`RowTimestamp::time`]: older tombstones have expired.
-    /// An expired incoming tombstone is ignored, unless this node still has a row for it to remove.
+    /// An expired incoming tombstone is ignored, unless this node has a row with the same key.
     pub horizon: u64,
     /// Whether the sending node was away for longer than tombstones are kept.
     ///

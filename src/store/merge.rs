@@ -72,7 +72,7 @@ pub(super) fn merge(
 }
 
 /// Decides whether the row `live` survives a merge with a tombstone (`removed`). The row survives
-/// if it was created again after the removal.
+/// if the tombstone refers to an earlier row with the same key.
 ///
 /// Returns `Some(Some(row))` if the row survives, and `Some(None)` if it does not. Returns `None`
 /// if the value of `live` cannot be parsed.

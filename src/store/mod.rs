@@ -420,7 +420,7 @@ impl DurableTables {
     /// Returns a counter that increases with each write to the rows of `owner` in `table`.
     ///
     /// Data read from those rows is up to date as long as the counter stays the same. Archived
-    /// messages are an exception, because their writes are not counted.
+    /// messages and deletion marks are exceptions, because their writes are not counted.
     ///
     /// Read the counter before the rows, so that a concurrent change is noticed. Several owners
     /// share one counter, so it may also increase when the rows of `owner` have not changed.

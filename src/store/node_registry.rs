@@ -29,12 +29,12 @@ use crate::util::unix_time::now_millis;
 /// several commits in a row share one check.
 const CHECK_PAUSE: Duration = Duration::from_millis(250);
 
-/// Maximum pause between two checks of this node's own address. If the address has changed, this
-/// node updates its row in the table `nodes`.
+/// Pause between two checks of this node's own address while there are no commits. If the address
+/// has changed, this node updates its row in the table `nodes`.
 ///
 /// One task checks the address and also watches `nodes` for removed nodes. That task is notified of
-/// commits, but is not told which table has changed. So a commit to any durable table ends the
-/// pause early.
+/// commits, but is not told which table has changed. So after a commit to any durable table, the
+/// next check follows after `CHECK_PAUSE`.
 const REST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time between two attempts to add this node to the table of nodes.

@@ -25,8 +25,8 @@ pub(super) struct CallerChange {
     pub(super) change_id: u64,
     pub(super) changes: Vec<DurableChange>,
     pub(super) tries: u32,
-    /// The home node that did not answer when this change was last forwarded, if any. If that node
-    /// is still the owner's home node at the retry, this node makes the change itself.
+    /// The home node that did not answer the last attempt at this change, if any. If that node is
+    /// still the owner's home node at the retry, this node makes the change itself.
     pub(super) silent_home: Option<NodeId>,
     /// Lower bound for the timestamps of the changed rows, in the format of
     /// [`RowTimestamp::time`](super::row::RowTimestamp::time). It starts as the time when the
@@ -89,8 +89,9 @@ pub(super) enum PendingIntent {
     /// versions, and have sent them back instead of accepting the changed rows.
     ///
     /// Contains the requester of each affected change. Once the newer versions are stored, the
-    /// changes are retried. If a version's timestamp is too far in the future, this node cannot
-    /// overwrite that version, and the changes fail.
+    /// changes are retried. A change fails instead if it has `fails_on_conflict` set, or has no
+    /// retries left. If a version's timestamp is too far in the future, this node cannot overwrite
+    /// that version, and the changes fail.
     StoreLaterRows(Vec<ChangeOrigin>),
     /// Stores a page of rows that this node has fetched from another one, because a comparison has
     /// shown that the two nodes have different rows.
