@@ -21,7 +21,7 @@ pub(super) fn log_filter(level: &str) -> Result<EnvFilter, ParseError> {
 
 /// Makes a log filter work even if it uses former module names. For each directive with a former
 /// name, adds an equivalent directive with the present name. The original directives are kept,
-/// because a name can be both the former name of one module and the present name of another.
+/// because some names of the released version, such as `jabiru::router`, are still in use.
 fn with_present_modules(filter: &str) -> String {
     let mut directives: Vec<(&str, &str)> = filter
         .split(',')

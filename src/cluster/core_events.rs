@@ -251,8 +251,7 @@ pub enum CoreAction {
     /// through a third node. Requests and answers that were in transit between the two nodes
     /// ([`CoreEvent::SendUnacked`]) may have been lost.
     PathChanged {
-        /// The node that this node now reaches in a different way (directly, or through a third
-        /// node), or no longer reaches.
+        /// The node that this node now reaches by a new path, or no longer reaches.
         to: NodeId,
     },
     /// The set of cluster members, or the state of a member, has changed.

@@ -157,7 +157,9 @@ impl ClusterThread {
     ///
     /// If `keeps_port` is true, the listening port stays open until the process ends. Pass `true`
     /// if this node was removed from the cluster. The node that removed it waits for the process to
-    /// end, and takes a closed port as proof.
+    /// end, and takes a closed port as proof. With `false`, the port is closed when the cluster
+    /// thread ends, so other nodes get "connection refused" and conclude that the process has
+    /// ended.
     pub async fn leave(mut self, keeps_port: bool) {
         match keeps_port {
             true => std::mem::forget(self.listener),

@@ -14,9 +14,9 @@ use super::moment::Moment;
 
 /// Round-trip time above which a link counts as slow. A slow link raises the age limit.
 ///
-/// A round trip begins when this node sends a heartbeat, and ends when the peer's next regular
-/// heartbeat arrives. The value therefore allows for one heartbeat interval in addition to the
-/// network delay.
+/// A round trip begins when this node sends a heartbeat, and ends when the peer's answer arrives.
+/// The peer answers only with its next regular heartbeat. The value therefore allows for one
+/// heartbeat interval in addition to the network delay.
 const QUICK_ANSWER: Duration = Duration::from_millis(150);
 
 /// Number of round trips of the slowest link by which the age limit is raised. The limit is not

@@ -132,8 +132,8 @@ impl<R: PackableRow> EphemeralTable<R> {
 
     /// Returns the current version of the table.
     ///
-    /// Call this before reading rows, not afterwards. The rows are then current for as long as
-    /// later calls return the same version.
+    /// Call this before reading rows. The rows are then current for as long as later calls return
+    /// the same version. A call after reading would miss changes made during the reading.
     pub fn version(&self) -> TableVersion {
         (self.changes.load(Ordering::Acquire), self.owners.visibility_changes())
     }

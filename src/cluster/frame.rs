@@ -115,8 +115,8 @@ pub struct Heartbeat {
     /// Milliseconds on the sender's clock. The receiver returns the stamp as `echo`, so that the
     /// sender knows which of its heartbeats arrived last.
     pub stamp: u64,
-    /// The `stamp` (time of sending) of the latest heartbeat that came in the opposite direction,
-    /// or 0 if none has come yet.
+    /// The `stamp` (time of sending) of the latest heartbeat that came in the opposite direction.
+    /// Until one has come, it is the `stamp` of the receiver's `Hello`.
     pub echo: u64,
     /// Age limit for envelopes, in milliseconds. The node that sends this heartbeat refuses older
     /// envelopes. The limit applies to the envelopes that the peer sends after receiving this
