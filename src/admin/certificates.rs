@@ -153,8 +153,8 @@ impl CertificateWatch {
 
     /// Whether `chain` seems to lack an intermediate certificate. Two conditions must hold:
     /// - The chain leads to none of this system's trusted roots.
-    /// - Its last certificate has a download URL for the issuer's certificate, as is usual with
-    ///   public authorities.
+    /// - Its last certificate is not self-signed, and has a download URL for the issuer's
+    ///   certificate, as is usual with public authorities.
     ///
     /// `at` is the time for which the chain is verified. It must be within the leaf certificate's
     /// validity period, so that expiry does not affect the result.

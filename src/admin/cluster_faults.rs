@@ -105,8 +105,8 @@ pub(super) fn stuck_delivery_alarms(
     queues.map(alarm).collect()
 }
 
-/// Returns notes for operators: conditions that are worth knowing, but leave the cluster as a whole
-/// healthy. Examples are an unfinished change of the cookie, and one node's nearly full disk.
+/// Returns notes for operators: conditions that are worth knowing, but are not cluster-wide faults.
+/// Examples are an unfinished change of the cookie, and one node's nearly full disk.
 pub(super) fn notes(own: &NodeReport, received: &[ReceivedReport]) -> Vec<String> {
     let reports = || received.iter().map(|received| &received.report).chain([own]);
     let current_cookie = |report: &NodeReport| report.cookies.first().cloned().unwrap_or_default();

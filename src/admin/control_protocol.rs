@@ -810,7 +810,8 @@ pub struct S2sStreamInfo {
     /// How the server that opened the stream authenticated: `certificate` or `dialback`.
     pub proof: Option<String>,
     /// Whether the other server's certificate is valid for the remote domain. `None` if the stream
-    /// is not open, or if it is a one-way incoming stream (`direction == "from"`).
+    /// is not open, or if `direction` is `from`. In the second case, `proof` says how the other
+    /// server was authenticated.
     pub is_certain: Option<bool>,
     /// TLS version and cipher suite.
     pub tls: Option<String>,
@@ -938,8 +939,8 @@ pub struct ComponentInstanceInfo {
     /// The state of the instance:
     /// - `serving`: it gets its share of the domain's stanzas.
     /// - `draining`: it gets only stanzas that no other instance can take.
-    /// - `standing by`: it gets no stanzas, because all buckets (groups of addresses) are assigned
-    ///   to other instances.
+    /// - `standing by`: it gets stanzas only if other instances fail, because all buckets (groups
+    ///   of addresses) are assigned to them.
     pub state: String,
     /// When the instance connected, in milliseconds since 1970.
     pub since: u64,

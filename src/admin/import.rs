@@ -63,9 +63,9 @@ static TICKET_HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 struct ImportSettings {
     /// Whether this is a dry run, which writes nothing and only reports what would be done.
     is_dry: bool,
-    /// A node that runs an old version of the server, if the cluster has one. Logins at that node
-    /// may fail for accounts that have only SCRAM-SHA-1 keys. If this field is `Some`, the import
-    /// therefore refuses those accounts.
+    /// A node that runs the first version of the server, if the cluster has one. Most logins at
+    /// that node need SCRAM-SHA-256 keys. If this field is `Some`, the import therefore refuses new
+    /// accounts that have only SCRAM-SHA-1 keys.
     older_node: Option<ClusterNode>,
 }
 

@@ -32,8 +32,9 @@ use crate::util::supervision::spawn;
 /// unmeasured default, chosen because a million rows take only seconds.
 const ROWS_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// How long `leave` waits for a node to stop after the node has handed over its rows. The wait
-/// should outlast the node's shutdown, so it exceeds any sensible `[server] stop_time_max`.
+/// How long `leave` waits for a node to stop, in addition to `ROWS_TIME_MAX` for the handover of
+/// its rows. The wait should outlast the node's shutdown, so it exceeds any sensible
+/// `[server] stop_time_max`.
 const STOP_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// How long `leave` waits for the removed node's process to close its database and exit. `leave`

@@ -23,8 +23,8 @@ use crate::cluster::protocol::Protocol;
 use crate::util::metrics;
 use crate::util::unix_time::now_millis;
 
-/// How long a node must be unreachable before the status lists it as `silent`. That state is for
-/// nodes that have lost their connections, but still send gossip.
+/// How long a node must be unreachable before the status lists it as `silent`. The delay applies
+/// only to nodes that have lost their connections, but are still alive according to gossip.
 ///
 /// A node that has just died looks the same until gossip detects its death, which takes at most
 /// 0.75 s. The delay keeps dead nodes from being listed as `silent`.

@@ -38,9 +38,9 @@ const PAGE_ROWS_MAX: usize = 256;
 /// Prefix that marks a position ([`PurgeResult::next`]) as being in the archive log.
 ///
 /// [`purge_messages`] searches for archived messages in two places: first in the durable table
-/// `Table::Archive`, then in the archive log. In both, a position is the address of an account or
-/// room. The prefix tells the next call in which place to continue. No address begins with this
-/// character.
+/// `Table::Archive`, then in the archive log. In both, a position is based on the address of an
+/// account or room. The prefix tells the next call in which place to continue. No address begins
+/// with this character.
 const ELSEWHERE: char = '\u{2}';
 
 /// Which messages are deleted.

@@ -75,7 +75,8 @@ const PAGE_SCOPES: [Scope; 5] = [
 ];
 
 /// Maximum number of API requests per second from status pages. Requests with a valid token are
-/// counted per token, all others per IP address.
+/// counted per token, and requests that need no token under `LOCAL_TOKEN_ID`. All others are
+/// counted per IP address.
 ///
 /// This is an unmeasured default. A page normally sends one or two requests per second.
 const PAGE_REQUESTS_PER_SECOND_MAX: u32 = 100;

@@ -47,8 +47,8 @@ impl ApiRateLimiter {
     ///
     /// # Errors
     ///
-    /// The request exceeds the rate limit, or the table of clients is full (`CLIENTS_MAX`). The
-    /// error is the time that the client must wait before it tries again.
+    /// The request exceeds the rate limit, or the client is new and the table of clients is full
+    /// (`CLIENTS_MAX`). The error is the time that the client must wait before it tries again.
     pub(super) fn count_request(&self, client: ApiClientKey, now: Instant) -> Result<(), Duration> {
         if self.rate.is_unlimited() {
             return Ok(());
