@@ -34,8 +34,8 @@ const VALUE_BYTES_MAX: usize = 1024;
 /// Interval of gossip while no node seems lost or new. Once per interval, chitchat sends its
 /// messages, and this node checks which nodes are alive.
 ///
-/// Three events trigger the check before the interval is over: a lost link, a message from an
-/// unknown node, and a change of this node's `NodeState`.
+/// The check comes earlier if a link is lost, if an unknown node sends a message, if this node's
+/// state changes, or if the core finds at a tick that it needs gossip (`needs_gossip`).
 pub(super) const REST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Release number that this node announces under [`key::RELEASE`]. The number itself has no effect:

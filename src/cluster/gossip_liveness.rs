@@ -32,8 +32,8 @@ struct HeartbeatRecord {
 impl GossipLiveness {
     /// Creates a tracker that knows no nodes yet.
     ///
-    /// `silence_max` is how long this node keeps asking for another node's counter. If the counter
-    /// does not grow in that time, the other node counts as dead.
+    /// Another node counts as dead once this node has asked for the time `silence_max` without
+    /// seeing that node's counter grow.
     pub fn new(silence_max: Duration) -> Self {
         Self { silence_max, nodes: BTreeMap::new() }
     }

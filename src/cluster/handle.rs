@@ -54,8 +54,8 @@ use crate::util::supervision::lock;
 /// Capacity of a connection's send queue, in frames. If the queue is full, the connection is
 /// closed, and lost envelopes are sent again on the next connection.
 ///
-/// The core lets this node's own envelopes fill at most half of the queue. Envelopes that this node
-/// forwards for other nodes can still fill the rest.
+/// This node's envelopes for one node fill at most half of the queue, because the core limits how
+/// many it sends before that node confirms receipt. Relayed envelopes can still fill the rest.
 pub(super) const FRAMES_MAX: usize = 16_384;
 
 /// The cluster as seen from this node.
@@ -249,8 +249,8 @@ impl Cluster {
         PeerView::all(&state.core, self.now(), address, protocol)
     }
 
-    /// Returns the members whose software is too old for some administrative commands. A member is
-    /// too old in either of two cases:
+    /// Returns the members that count as too old for some administrative commands. A member counts
+    /// as too old in either of two cases:
     ///
     /// - The member runs the first version of the server.
     /// - Its link with this node uses the oldest version of the cluster protocol.
@@ -346,7 +346,7 @@ impl Cluster {
     /// nodes.
     ///
     /// Each account or room has a home node, which makes all changes to it. While any store refuses
-    /// writes, this node is chosen as a home node only if no other node is eligible.
+    /// writes, this node is chosen as a home node only as a last resort.
     pub fn set_store_writable(self: &Arc<Self>, store: &'static str, is_writable: bool) {
         {
             // locked until the core knows the state, so that an older one cannot come later

@@ -126,7 +126,7 @@ impl ClusterMembers {
     /// Chooses the home node of the account or chat room whose bare JID is `key`. The home node
     /// decides the order of all changes to the account or room.
     ///
-    /// The following members are chosen only if there is no other member:
+    /// The following members are chosen only if there is no member of another kind:
     ///
     /// - a joining node, which does not have all data yet;
     /// - a leaving node, which may lack the latest changes;

@@ -69,7 +69,7 @@ pub(super) struct PeerNode {
 /// Whether a node is a member of the cluster. Only the ephemeral rows of members are visible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PeerVisibility {
-    /// The node has never been a member.
+    /// The node has not been a member since its `PeerNode` was created.
     New,
     /// The node is a member.
     Visible,
@@ -213,7 +213,8 @@ impl PeerNode {
     /// The peer is "linked" while this node or a neighbour has a fresh link with it. A linked peer
     /// becomes a member. If only a neighbour has the link, gossip must also report the peer alive.
     ///
-    /// A member that is not linked loses its membership in these cases:
+    /// A peer that has left for good (`departure`) is not a member, even if it is linked. Any other
+    /// member loses its membership only while it is not linked, in these cases:
     ///
     /// - Killed: the peer's link was reset, and its host refuses a new connection. Neighbours
     ///   normally confirm the death by reporting no link with the peer. If this node has no
