@@ -701,7 +701,7 @@ impl From<StoreError> for StanzaError {
 }
 
 /// Converts an error of an external account service (`[[auth]]`) to a stanza error. The error
-/// arises when this server asks the service to change an account.
+/// arises when this server asks the service to change or look up an account.
 impl From<ForwardError> for StanzaError {
     fn from(error: ForwardError) -> Self {
         let text = "the accounts of this domain are managed elsewhere";

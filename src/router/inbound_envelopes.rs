@@ -164,8 +164,9 @@ impl Router {
         }
     }
 
-    /// Handles an envelope that has come back to this node. `by` is the node to which the envelope
-    /// was sent. That node has refused the envelope, or was lost before acknowledging it.
+    /// Handles an envelope that has come back to this node. `by` is the node for which the envelope
+    /// was meant. That node was lost before acknowledging the envelope, or the queue to that node
+    /// was full, or the envelope was too large.
     pub fn handle_returned_envelope(
         &self,
         by: NodeId,

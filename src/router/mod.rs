@@ -99,7 +99,7 @@ pub struct Router {
     presence_exchanges: DashMap<SessionNumber, PresenceExchange, DefaultHashBuilder>,
     /// Sessions of this node that have resumed an earlier session, and still wait for its stanzas.
     awaiting_predecessor: DashMap<SessionNumber, watch::Sender<()>>,
-    /// Ended sessions of this node whose clients have resumed their streams in new sessions. A new
+    /// Sessions of this node whose clients have resumed their streams in new sessions. A new
     /// session can be on any node.
     former_sessions: DashMap<SessionNumber, FormerSession>,
     /// IQ requests that are waiting for an answer. They were sent by this server itself, or by a

@@ -39,9 +39,9 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const OUTBOX_SHARE: usize = 4;
 
 impl Router {
-    /// Handles changes to the session table. If the row of a session on another node was added or
-    /// changed, tells that session to fetch its stored messages. Only the home node of the
-    /// session's account does this.
+    /// Handles changes to the session table. If a session on another node is new or changed and
+    /// accepts messages, tells one session of its account to fetch the stored messages. Only the
+    /// account's home node does this.
     ///
     /// For example, the sessions on the other side of a network split reappear in the table when
     /// the split ends. They then fetch the messages that were stored during the split.

@@ -54,7 +54,7 @@ impl Drop for UnstoredGuard<'_> {
 
 impl Router {
     /// Handles a stanza that cannot be delivered to a session. Either the recipient's home node has
-    /// found no session, or the stanza has been forwarded between nodes too often.
+    /// found no connected session for it, or the stanza has been forwarded between nodes too often.
     ///
     /// A message is queued for storage, returned to its sender or dropped, as the rules for offline
     /// messages decide. Any other stanza is returned to its sender, if the protocol allows that.

@@ -41,9 +41,8 @@ use crate::xmpp::stanza::Stanza;
 /// time, the client's messages wait in memory and are not stored. So a client that merely switches
 /// networks receives everything in order. A marked session can still be resumed.
 ///
-/// This is an unmeasured default, long enough for a handshake and a few round trips. The value
-/// should stay below a second, because it delays the acknowledgement to the sender of a waiting
-/// message.
+/// This is an unmeasured default, long enough for a handshake and a few round trips. It is below
+/// one second, because the server aims to acknowledge each message to its sender within a second.
 pub const DISCONNECTED_AFTER: Duration = Duration::from_millis(500);
 
 /// How long the predecessor's node waits for late stanzas before it ends the handover. New messages
@@ -412,8 +411,8 @@ impl Router {
     }
 
     /// Handles a client that has not resumed its stream in time. The stanzas that it did not
-    /// receive (`items`) go to other sessions of its account, or to the offline store. A message is
-    /// not passed on if another session already has a carbon copy of it.
+    /// receive (`items`) go to other sessions of its account, or to the offline store. A message to
+    /// the session's full JID is not passed on if another session already has a carbon copy of it.
     ///
     /// `since` is the time at which this node noticed that the connection was lost. `silence` is
     /// how long the client had been silent by then, so the connection may have been lost that much

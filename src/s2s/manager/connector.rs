@@ -152,8 +152,8 @@ struct TlsaHost {
 }
 
 impl S2sConnector {
-    /// Opens an authenticated stream to the remote domain, trying its hosts in order. The caller
-    /// must apply a timeout.
+    /// Opens a stream to the remote domain, trying its hosts in order. This server authenticates on
+    /// the stream, unless the stream only verifies a dialback key. The caller must apply a timeout.
     ///
     /// If a host is slow, the next host is tried in parallel. A host has `HOST_DELAY` to get ready
     /// for authentication, and then `AUTHENTICATION_DELAY` to complete it.

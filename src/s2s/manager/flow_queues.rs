@@ -162,7 +162,7 @@ impl<T> FlowQueues<T> {
     }
 
     /// Sends a stanza, or queues it if earlier stanzas of its flow must be sent first. A full queue
-    /// refuses the new stanza and keeps the older ones.
+    /// refuses the new stanza, because dropping an older one would leave a gap in the flow.
     ///
     /// # Errors
     /// [`UnsentS2sStanza`]: the stanza, and why it was not sent.

@@ -47,7 +47,7 @@ pub struct IncomingStreamGuard {
 }
 
 impl IncomingStreamTable {
-    /// Adds a stream to the table. Called as soon as the peer has authenticated a domain on the
+    /// Adds a stream to the table. Called when the peer has authenticated its first domain on the
     /// stream. The stream stays in the table until the returned guard is dropped. `tls` holds the
     /// TLS version and the cipher suite.
     pub fn register(
