@@ -223,8 +223,8 @@ impl Blocking {
     }
 }
 
-/// Whether a message has come through a chat room. This is true both for messages from the room
-/// itself and for private messages of occupants (XEP-0045 §7.5).
+/// Whether a message comes from a chat room itself, or is a private message of an occupant
+/// (XEP-0045 §7.5). Messages of type `groupchat` are usually not recognised.
 fn is_of_room(message: &Stanza) -> bool {
     let elements = message.elements().unwrap_or_default();
     elements.iter().any(|element| element.is("x", MUC_USER))

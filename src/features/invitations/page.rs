@@ -82,7 +82,7 @@ pub fn content_security_policy() -> String {
     )
 }
 
-/// Renders the page for an unusable invitation: a heading and an explanation.
+/// Renders an error page, for example for an unusable invitation: a heading and an explanation.
 pub fn error_page(title: &str, text: &str) -> String {
     let title = escape_html(title);
     html_page(&title, &format!("<h1>{title}</h1><p>{}</p>", escape_html(text)))

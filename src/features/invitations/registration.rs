@@ -439,7 +439,7 @@ impl Invites {
     /// `contact` is the sender of the request, and `account` is the recipient. The request's
     /// `token` must belong to an invitation that the recipient has created with `adds_contact` set.
     /// In addition, one of these conditions must hold:
-    /// - The invitation is only for becoming a contact, and is still unused.
+    /// - The invitation's purpose is to add a contact, and the invitation is still unused.
     /// - The sender has used the invitation within the last `ABANDONED_SECONDS`.
     /// - The sender is registering with the invitation, and the registration is unfinished.
     ///

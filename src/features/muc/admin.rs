@@ -27,7 +27,7 @@ enum AdminItem {
 
 impl AdminItem {
     /// The change that this item makes to the room's stored affiliations. Returns `None` for an
-    /// item that changes a role.
+    /// item that changes a role, because roles are not stored.
     fn affiliation_change(&self) -> Option<RoomChange> {
         let Self::Affiliation { account, entry, .. } = self else { return None };
         let is_stored = entry.affiliation != Affiliation::None;

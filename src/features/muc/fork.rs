@@ -32,8 +32,8 @@ const AFFILIATION_BYTES_MAX: usize = MERGED_ROW_BYTES_MAX;
 /// discarded the room's former state, because too many affiliations have changed
 /// (`AFFILIATION_BYTES_MAX`).
 ///
-/// Older versions of the server cannot decode an incomplete fork. That is harmless, because an
-/// incomplete fork is of no use for a merge.
+/// Older versions of the server cannot decode an incomplete fork. They then merge no settings,
+/// affiliations or subject.
 ///
 /// A complete fork never starts with this byte: its first byte is the length of a node name, at
 /// most 63.

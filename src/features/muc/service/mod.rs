@@ -120,8 +120,8 @@ pub struct MucService {
 
 /// The state that the sending node keeps until a room's home node has processed a stanza.
 ///
-/// The first field is the stanza's delivery token. The second is a guard that keeps the room's
-/// stanzas in order: while it exists, later stanzas follow this stanza's route
+/// The first field is the stanza's delivery token. The second is an optional guard that keeps the
+/// room's stanzas in order: while it exists, later stanzas follow this stanza's route
 /// ([`MucService::routes`]).
 #[derive(Debug)]
 struct RoomEnvelopeToken(

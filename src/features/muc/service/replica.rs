@@ -164,8 +164,9 @@ impl HomeReplica {
         }
     }
 
-    /// Remembers a change of the room (`step`) until all occupants have received it.
-    /// `delivery_token` ends at that point.
+    /// Remembers a change of the room (`step`) while it is being delivered. `delivery_token` ends
+    /// once all occupants have received the change and its archived message, if any, is on disk. At
+    /// most `RECENT_STEPS_MAX` changes are remembered.
     pub(super) fn record_step(
         &mut self,
         (number, step): (u64, &RoomStep),
@@ -231,7 +232,8 @@ impl BackupReplica {
     /// as the room itself.
     ///
     /// An old home node keeps its room as a backup replica after handing the room over. That
-    /// replica counts as the room itself until the new home node confirms the hand-over.
+    /// replica counts as the room itself until the new home node confirms the hand-over, or has
+    /// ignored all reminders.
     pub(super) fn copy_of(&self) -> Option<NodeId> {
         (!self.is_unconfirmed).then_some(self.home_node)
     }
