@@ -3,8 +3,7 @@
 //! send it again. A message is safe in any of these cases:
 //! - The recipient has it, as far as the server can know.
 //! - It is on disk, or two nodes have it in memory, so it survives the loss of any one node.
-//! - It waits for a slow or disconnected recipient, and the offline store would not keep it. Losing
-//!   that kind of message with a node is acceptable.
+//! - It waits for a slow or disconnected recipient, and no copy of it is to be stored.
 //!
 //! Presence and IQ stanzas are safe at once, because they have no purpose after the session ends.
 //!

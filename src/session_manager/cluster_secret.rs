@@ -1,6 +1,7 @@
 //! The cluster secret, which must be the same on all nodes and never change. The server uses the
 //! secret for these purposes:
 //! - To derive decoy credentials, so that a login attempt does not reveal which accounts exist.
+//! - To derive the resource that a device gets at every login (XEP-0386).
 //! - To derive the ids of occupants in chat rooms (XEP-0421).
 //! - To authenticate upload slots, and the ids of requests that are delegated to components.
 //!

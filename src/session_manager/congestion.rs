@@ -77,7 +77,7 @@ const READ_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Maximum number of senders that are tracked for one crowded outbox. Further senders are not
 /// slowed. Slowing them would gain little: if so many senders share one outbox, the average sender
-/// has only a few bytes in it.
+/// can have added only a little.
 const SENDERS_MAX: usize = 1_024;
 
 /// Divisor for the free space of a crowded outbox: all senders together may fill 1 / `SHARE` of it.

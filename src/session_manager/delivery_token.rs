@@ -95,6 +95,9 @@ pub enum Duty {
     ///
     /// The wrapped token is a share of the original message's token. So the acknowledgement to the
     /// sender waits for the archive, but the delivery to the recipient does not.
+    ///
+    /// This duty also serves for a message from a chat room that is copied to its recipient's
+    /// archive. No sender waits for that copy.
     SenderArchive(FlowGuard<BareJid, NodeId>, DeliveryToken),
     /// This node is adding the message to the recipient's archive. The wrapped token ends when that
     /// is done.

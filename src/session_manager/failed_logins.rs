@@ -30,8 +30,8 @@ const ACCOUNTS_MAX: usize = 4_096;
 /// client address and reason. At this limit, a new record replaces the least recently updated one.
 const CAUSES_MAX: usize = 4;
 
-/// Maximum gap between two failures in the same `FailedLogins` record, in milliseconds. After a
-/// longer gap, a failure begins a new record, even with the same IP address and reason.
+/// Limit for the gap between two failures in one `FailedLogins` record, in milliseconds. After at
+/// least this long, a failure begins a new record, even with the same IP address and reason.
 const COUNTED_TIME: u64 = 86_400_000;
 
 /// Failed logins of one account from the same IP address and for the same reason.

@@ -95,7 +95,7 @@ struct State {
     deadline: Option<SystemTime>,
     task: Option<AbortHandle>,
     /// The addresses at which the other serving nodes accept clients. A redirect uses the first
-    /// entry and moves that entry to the end, so the nodes take turns.
+    /// entry whose node still serves, and moves that entry to the end, so the nodes take turns.
     endpoints: Vec<(NodeId, ClientEndpoint)>,
 }
 

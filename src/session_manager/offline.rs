@@ -52,7 +52,7 @@ const BATCH_BYTES_MAX: usize = 256 << 10;
 /// default.
 ///
 /// A wrong clock must not disturb the order of the messages. So the home node ignores a message's
-/// sending time, and places the message last, in two cases:
+/// sending time, and places the message last, in these cases (`time_for` lists all cases):
 /// - The sending time is more than this limit in the future.
 /// - The message is older than the latest stored message by at least this limit. For a repeated
 ///   message, `RETURN_TIME_MAX` applies instead.
@@ -64,10 +64,11 @@ const CLOCK_SKEW_MAX: u64 = 100_000;
 /// Limit for the delay of a repeated message, in microseconds.
 ///
 /// The delay is how much older the message is than the latest stored message. If the delay is below
-/// the limit, the message is ordered by its sending time. Otherwise the message is placed last.
+/// the limit, the message is normally ordered by its sending time (`time_for`). Otherwise the
+/// message is placed last.
 ///
-/// The limit must exceed the 10 seconds that a message may need to reach a new home node
-/// (`CoreSettings::unreachable_max`).
+/// If a home node does not answer, a message may need 10 seconds to reach the new home node
+/// (`CoreSettings::unreachable_max`). The limit must exceed that time.
 const RETURN_TIME_MAX: u64 = 15_000_000;
 
 /// Maximum number of entries in each of the two maps of [`ReassignedTimes`]. Two full maps take

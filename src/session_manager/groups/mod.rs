@@ -48,8 +48,9 @@ const SEARCH_PAUSE_FACTOR: u32 = 50;
 /// Minimum pause between two account searches: see [`SEARCH_PAUSE_FACTOR`].
 const SEARCH_PAUSE_MIN: Duration = Duration::from_millis(100);
 
-/// How long roster pushes carry no roster version after a change of the groups. This is an
-/// unmeasured default, chosen to be enough for announcing a change of a large group.
+/// How long ordinary roster pushes carry no roster version after a change of the groups. Only
+/// accounts in a shared group are affected. This is an unmeasured default, chosen to be enough for
+/// announcing a change of a large group.
 ///
 /// The roster version includes the group change at once, but clients are told of the change one
 /// after another. If an unrelated push carried that version, a client could wrongly consider its
@@ -347,8 +348,8 @@ impl SharedGroups {
         self.command_groups.changes().wrapping_add(configured)
     }
 
-    /// Checks whether the LDAP groups must be reloaded from the store. If so, returns how many
-    /// writes to their rows the store has counted so far.
+    /// Checks whether the LDAP groups must be reloaded from the store. If so, returns the current
+    /// write counters of their rows.
     ///
     /// After reloading, the caller passes the result to [`RowsInUse::set_read`]. Then only later
     /// writes cause another reload.

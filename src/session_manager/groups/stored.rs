@@ -93,9 +93,9 @@ pub(super) fn directory_read_change(read_at: Option<u64>) -> DurableChange {
 /// rows are unchanged too.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct DirectoryWriteCounts {
-    /// Number of writes to the [`DirectoryReadRow`].
+    /// Write counter of the [`DirectoryReadRow`].
     readings: u64,
-    /// Number of writes to the rows of groups and members.
+    /// Write counter of the rows of groups and members.
     groups: u64,
 }
 
@@ -130,8 +130,8 @@ pub(super) struct RowsInUse {
 }
 
 impl RowsInUse {
-    /// Whether this node must load the LDAP groups from the store again. `present` says how many
-    /// writes the store has made to the rows of those groups so far.
+    /// Whether this node must load the LDAP groups from the store again. `present` holds the
+    /// current write counters of the groups' rows.
     pub(super) fn are_outdated(&mut self, present: DirectoryWriteCounts, now: Instant) -> bool {
         let Some(counts) = &mut self.counts else { return true };
         if counts.groups == present.groups {
@@ -146,7 +146,7 @@ impl RowsInUse {
 
     /// Records that this node has loaded the LDAP groups from the store.
     ///
-    /// `counts` says how many writes the groups' rows had received before the load began.
+    /// `counts` holds the write counters of the groups' rows from before the load began.
     /// `are_outdated` detects further writes by comparing with `counts`. If the caller took
     /// `counts` after the load, a write during the load could go unnoticed.
     pub(super) fn set_read(&mut self, counts: DirectoryWriteCounts) {
