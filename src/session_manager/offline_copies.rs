@@ -107,8 +107,7 @@ pub struct MessageToCopy {
 pub type OfflineCopyAnswer = Vec<Option<u64>>;
 
 impl OfflineCopies {
-    /// Starts to track `copy` in memory, before its message is written to a client. Does not store
-    /// the copy.
+    /// Starts to track `copy` in memory. Does not store the copy.
     pub(super) fn register(&self, copy: &Arc<OfflineCopy>) {
         self.0.entry(copy.dedup_id).or_default().push(Arc::downgrade(copy));
     }

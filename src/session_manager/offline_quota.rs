@@ -25,7 +25,8 @@ const COUNT_TIME_MAX: Duration = Duration::from_secs(10);
 /// is accepted only if `used <= CONTACT_SHARE * free`. Here `used` is the space that the contact's
 /// stored messages take, and `free` is the account's free space.
 ///
-/// So one contact can fill three quarters of an account's space. This is an unmeasured default.
+/// So one contact can fill three quarters of an account's space, if no other messages are stored.
+/// This is an unmeasured default.
 const CONTACT_SHARE: usize = 3;
 
 /// A sender, or group of senders, with a quota of its own in the offline store of an account.

@@ -93,8 +93,8 @@ pub(super) fn hash(contact: &Contact) -> u64 {
 impl RosterSummaries {
     /// Returns the account's cached summary, or `None` if the summary is missing or outdated.
     ///
-    /// `counters` says how often the account's roster and subscriptions have changed so far. The
-    /// summary is outdated if it was cached with different counts.
+    /// `counters` holds the current values of the account's change counters. The summary is
+    /// outdated if it was cached with different values.
     pub(super) fn get(
         &self,
         account: &str,

@@ -27,8 +27,9 @@ pub struct AccountRowCache<T> {
 #[derive(Debug)]
 struct CachedRows<T> {
     rows: Arc<[T]>,
-    /// The value of the account's change counter when `rows` were cached. The rows are outdated
-    /// once the counter has another value.
+    /// The value of the account's change counter before `rows` were read, or after
+    /// `AccountRowCache::change` updated them. The rows are outdated once the counter has another
+    /// value.
     changes: u64,
     /// Whether the rows were used after they entered the cache. [`AccountRowCache::evict`] resets
     /// this flag.

@@ -42,8 +42,8 @@ pub const BLOCKING: u8 = 4;
 /// Flag of a session row: the connection is lost, and the client may resume the stream (XEP-0198
 /// §5).
 ///
-/// If all sessions that could receive a message have this flag, the message goes to the offline
-/// store instead. This applies only to the kinds of messages that the offline store keeps.
+/// While the account has no connected client that accepts messages, a message for this session goes
+/// to the offline store instead. This applies only to the kinds of messages that the store keeps.
 pub const DISCONNECTED: u8 = 8;
 
 /// Maximum number of addresses that a session remembers for directed presence. Recipients and
@@ -83,7 +83,8 @@ pub struct BoundSession {
     /// The network address that the client connects from.
     pub address: SocketAddr,
     /// An id that distinguishes the session's account from other accounts that had the same name.
-    /// `None` if reading the id failed, or if an older version of the server created the account.
+    /// `None` if the id is unknown, for example because reading it failed, or because an older
+    /// version of the server created the account.
     pub incarnation: Option<AccountIncarnation>,
     outbox: Arc<Outbox<DeliveryToken>>,
     row: Mutex<SessionRow>,

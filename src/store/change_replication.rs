@@ -93,8 +93,8 @@ impl ChangeReplication {
     /// How many disks must have the rows before the change is confirmed. This is `DISKS_MIN`, or
     /// the number of usable disks if that is lower.
     ///
-    /// The local disk always counts as usable. A peer's disk counts unless the peer is joining or
-    /// its disk is failing. Peers report both conditions as the state `Joining`.
+    /// The local disk always counts as usable. A peer's disk counts unless the peer reports the
+    /// state `Joining`. A peer with a failing disk reports that state too.
     fn disks_min(&self) -> u32 {
         let has_working_disk = |member: &&ClusterMember| member.state != NodeState::Joining;
         let others = self.members.others().filter(has_working_disk).count();
