@@ -21,8 +21,8 @@ const PART_BYTES: usize = 256 << 10;
 /// size is reached. The request can set a lower target with a [`PageLimit`].
 const RANGES_PART_BYTES: usize = 512 << 10;
 
-/// Size limit in bytes for an answer with more than one row. A row that does not fit is left for
-/// the next answer. An answer at this limit fits into
+/// Size limit in bytes for the rows of an answer that has more than one row. A row that does not
+/// fit is left for the next answer. An answer at this limit fits into
 /// [`NODE_REQUEST_BYTES_MAX`](crate::cluster::node_request::NODE_REQUEST_BYTES_MAX).
 const ANSWER_BYTES_MAX: usize = 896 << 10;
 

@@ -34,8 +34,9 @@ const ALONE_AFTER: Duration = Duration::from_secs(2);
 /// This is an unmeasured default: a million rows take a few seconds to transfer.
 const ROWS_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// How long a starting node waits for connections to all members of the cluster. After this time,
-/// missing connections no longer keep the node from serving.
+/// How long a starting node waits for connections to all members of the cluster. It knows of these
+/// members because other nodes report being connected to them. After this time, missing connections
+/// no longer keep the node from serving.
 ///
 /// The node waits because it would treat the sessions of each unconnected member as lost.
 ///

@@ -50,8 +50,9 @@ const REQUEST_ROWS_BYTES_MAX: usize = 896 << 10;
 /// change a second time.
 const SECOND_DISK_TIME_MAX: Duration = Duration::from_millis(2_500);
 
-/// How long a node counts as slow after it has acknowledged a change late, in milliseconds. Changes
-/// do not wait for a slow node. This is an unmeasured default.
+/// How long a node counts as slow after it has acknowledged a change late, in milliseconds. A
+/// change that is on enough disks does not wait for a slow node. The first change after this period
+/// waits again, which shows whether the node is still slow. This is an unmeasured default.
 const SLOW_MILLIS: u64 = 10_000;
 
 /// Interval between reminders to a peer that may have missed rows, in milliseconds.

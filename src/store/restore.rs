@@ -53,7 +53,8 @@ pub struct RestoreSummary {
 /// [`RestoreSummary::left_out`] counts the skipped rows. Returns `None` for other tables.
 ///
 /// Offline messages are skipped because they may have been delivered since the backup. Some other
-/// tables, such as blocked addresses, are skipped because their rows are probably outdated.
+/// tables, such as blocked addresses, are skipped because their rows could bring back what users
+/// have since deleted.
 ///
 /// `missing_were_removed` is false if the cluster has lost its data. Outdated rows are then better
 /// than none, so only offline messages are skipped.

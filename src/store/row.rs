@@ -34,15 +34,15 @@ pub struct DurableRow {
     pub stamp: RowTimestamp,
     /// The id of the change that wrote the row. It has two uses:
     /// - A retried change recognises the rows that it has already written.
-    /// - The id contains a hash of the account's creation time. So rows of a removed account can be
-    ///   told from those of a new account with the same name (`row_owners`).
+    /// - In an account's rows, the id contains a hash of the account's creation time. So rows of a
+    ///   removed account can be told from those of a new account with the same name (`row_owners`).
     pub change_id: u64,
     /// The content; `None` for a tombstone.
     pub value: Option<Bytes>,
 }
 
 impl RowTimestamp {
-    /// Returns the timestamp for a row that `node` writes. Its time is `clock`, the current time in
+    /// Returns the timestamp for a row that `node` writes. Its time is `clock`, a lower bound in
     /// the format of [`RowTimestamp::time`]. If necessary, the time is raised so that it is later
     /// than `last`, the timestamp of the row that is replaced.
     pub fn after(last: Option<RowTimestamp>, clock: u64, node: NodeId) -> Self {

@@ -59,8 +59,8 @@ impl RowOwnerCache {
     /// Whether `row` belongs to the current account, and not to a removed account of the same name.
     /// `stored_key` is the row's key in the store, and contains the account's name.
     ///
-    /// Also returns `true` if there is nothing to check against: no account has that name, or the
-    /// account's creation time is unknown.
+    /// Also returns `true` if there is nothing to check against: the table's rows are not owned by
+    /// accounts, no account has that name, or the account's creation time is unknown.
     pub(super) fn is_owned(
         &mut self,
         reader: &dyn StoreReader,
@@ -109,15 +109,16 @@ impl DurableTables {
 
     /// Chooses the id of a change. The id is stored in every row that the change writes.
     ///
-    /// The rows have an owner: an account or a chat room. An owner can be removed and created again
-    /// with the same name. To tell the two apart, the id depends on the owner's creation time (see
-    /// `incarnation`):
+    /// Most rows have an owner: an account or a chat room. An owner can be removed and created
+    /// again with the same name. To tell the two apart, the id depends on the owner's creation time
+    /// (see `incarnation`):
     ///
     /// - Normally the id consists of a hash of the creation time, and random bits.
     /// - If the change removes the owner's main row and does nothing else, the id holds the
     ///   creation time unhashed. A merge can then tell whether an owner is newer than the removed
     ///   one.
-    /// - If the local store does not have the owner, the whole id is random.
+    /// - The whole id is random if the rows have no such owner, if they belong to a chat room's
+    ///   archive, or if the local store does not have the owner.
     pub(super) fn new_change_id(&self, changes: &[DurableChange]) -> u64 {
         let random = rand::random();
         let Some(first) = changes.first() else { return random };

@@ -101,13 +101,15 @@ pub enum StaleNode {
     Neither,
     /// This node was away for longer than the retention period.
     ///
-    /// It discards rows that the peer lacks, if they are older than that period. The reason is that
-    /// the peer may have removed them, and their tombstones may have expired.
+    /// It discards rows that the peer lacks, if they are older than the peer's expiry cutoff for
+    /// tombstones. The reason is that the peer may have removed them, and their tombstones may have
+    /// expired.
     Local,
     /// The peer was away for longer than the retention period.
     ///
-    /// This node ignores rows that only the peer has, if they are older than that period. The
-    /// reason is that this node may have removed them, and their tombstones may have expired.
+    /// This node ignores rows that only the peer has, if they are older than this node's expiry
+    /// cutoff for tombstones. The reason is that this node may have removed them, and their
+    /// tombstones may have expired.
     Remote,
 }
 
@@ -127,7 +129,8 @@ impl SyncHistory {
 
     /// Records this node's last downtime in the field `downtime` if it exceeded the retention
     /// period. Otherwise clears the field. Does nothing after [`Self::record_sync`], because a sync
-    /// makes the downtime irrelevant.
+    /// makes the downtime irrelevant. Also does nothing if this node was never in sync, or if the
+    /// stored history already had a `downtime`.
     ///
     /// `started` is the start time of this process: the current time minus the uptime. Call this
     /// method regularly, because a correction of the clock changes `started`.

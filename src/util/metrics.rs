@@ -398,7 +398,8 @@ pub struct Metric {
 
 impl Metric {
     /// Registers the metric's description with the exporter, and initialises the metric to 0. Call
-    /// this before a gauge is first set, because it resets gauges. Other metrics keep their values.
+    /// this before a gauge is first set, because it resets gauges that have no label. Other metrics
+    /// keep their values.
     pub fn describe(&self) {
         let Self { name, description, reasons } = *self;
         if name.ends_with("_total") {

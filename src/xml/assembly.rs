@@ -273,13 +273,14 @@ impl Assembly {
     /// Resolves the namespace of an element's name. The element may be the first-level element or
     /// one of its descendants.
     ///
-    /// If the name has a prefix, the prefix must be declared in one of these places:
+    /// If the name has a prefix other than `xml`, the prefix must be declared in one of these
+    /// places:
     /// - On the element or on an ancestor, not counting the stream header.
     /// - In the stream header, but only for the stream or dialback prefix of a first-level element.
     ///   Examples are `stream:features` and `db:result`.
     ///
-    /// Otherwise returns an error. If the stream header declares the prefix, the framer recovers
-    /// from the error with [`Self::inherit`].
+    /// Otherwise returns an error. If the stream header declares the prefix, the framer normally
+    /// recovers from the error with [`Self::inherit`].
     fn namespace(&mut self, name: QName, bytes: &[u8], root: &Root) -> Result<Ns, XmlError> {
         let prefix = name.prefix.of(bytes);
         let of_stream = || self.open.is_empty().then(|| root.meaning(prefix)).flatten();
