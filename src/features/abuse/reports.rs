@@ -5,8 +5,8 @@
 //! of the server preserve unknown rows in that table.
 //!
 //! A new report is stored by the home node of the reporter's account. Each expired report is also
-//! removed by a single node, but not necessarily the same one. That node is computed from the
-//! report's key.
+//! removed by a single node, but not necessarily the same one. That node is computed from the part
+//! of the report's key that names the reporter.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -240,8 +240,8 @@ impl AbuseReports {
         self.durable.change([DurableChange::remove(Table::Settings, key)]).await.map(drop)
     }
 
-    /// Removes the expired reports for which this node is responsible. Each report has one
-    /// responsible node, which is computed from the report's key in the same way as a home node.
+    /// Removes the expired reports for which this node is responsible. All reports of one reporter
+    /// have the same responsible node: the home node of their common key prefix.
     ///
     /// # Errors
     /// [`ChangeError`].

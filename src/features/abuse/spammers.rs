@@ -260,7 +260,7 @@ pub fn rows_owner(list: &SpammerList) -> String {
     format!("spammers of {} {}", list.service, list.node)
 }
 
-/// Returns the ids of the stored items of a real-time list. Each id names a spammer: it is an
+/// Returns the ids of the stored items of a real-time list. A valid id names a spammer: it is an
 /// account, a domain, or the hexadecimal SHA-256 hash of either.
 ///
 /// # Errors
@@ -341,7 +341,7 @@ pub async fn clear_items(
 }
 
 /// Whether the id of a PubSub item may be stored: it is not empty, has no NUL, and is no longer
-/// than a bare JID can be (RFC 7622 §3.1).
+/// than a bare JID can be (2,047 bytes, RFC 7622 §3.1).
 fn is_item(item: &str) -> bool {
     !item.is_empty() && item.len() <= 2_047 && !item.contains('\0')
 }

@@ -210,8 +210,8 @@ impl StrangerLimits {
 
 impl HourlyRateLimiter {
     /// Takes one unit from the hourly quota of an address. Returns `false` if the quota is
-    /// exhausted. A sender's quota counts the accounts that it writes to. A recipient's quota
-    /// counts the strangers that write to it.
+    /// exhausted. A sender's quota counts the accounts that it writes to as a stranger. A
+    /// recipient's quota counts the strangers that write to it.
     /// - `key` is the hash of the address.
     /// - `uses_max` is the size of the quota; 0 means no limit.
     /// - `seconds` is `now` in seconds since [`StrangerLimits::started`], for timing the cleanup.

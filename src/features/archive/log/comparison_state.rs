@@ -33,7 +33,8 @@ pub(super) struct ComparisonState {
     /// - its `ClusterMember::arrival`, a number that changes when the node leaves and returns;
     /// - whether it is eligible to be a home node.
     pub(super) candidates: BTreeMap<NodeId, (u64, bool)>,
-    /// For every other node, the time at which the next comparison with it is due, in milliseconds.
+    /// For every other member, the time at which the next comparison with it is due, in
+    /// milliseconds.
     pub(super) due: BTreeMap<NodeId, u64>,
     pub(super) caught_up_with: BTreeSet<NodeId>,
     /// The last time at which this node may have become the home node of further archives.

@@ -60,7 +60,8 @@ pub(super) struct JournalFile {
     pub(super) path: PathBuf,
     salt: u32,
     file: File,
-    /// The offset at which the last record ends, in bytes. Only padding or damaged data can follow.
+    /// The offset at which the last record ends, in bytes. Padding, damaged data or an unfinished
+    /// batch can follow.
     bytes: AtomicU64,
     index: RwLock<JournalIndex>,
     /// The most serious damage that was found when the file was read.

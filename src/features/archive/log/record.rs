@@ -27,8 +27,8 @@ pub(super) const REMOVED: u32 = u32::MAX;
 const GROUP_BYTES: usize = 2 + 4 + 8 + 8 + 4;
 
 /// The id of a record, which is the message's archive id as one number. The upper half is the time
-/// in microseconds since 1970. The lower half is the message's deduplication id, a random number.
-/// Ids are never used twice, and sort in the order of the archive.
+/// in microseconds since 1970. The lower half is the message's deduplication id, normally a random
+/// number. Ids are never used twice, and sort in the order of the archive.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]

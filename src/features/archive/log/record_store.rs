@@ -30,8 +30,8 @@ pub struct StorePosition {
 /// One page of the list of owners that [`RecordStore::changed_owners`] returns.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OwnerPage {
-    /// The owners whose archives have changed, sorted by name. Each owner comes with a lower bound
-    /// for the ids of its changed records.
+    /// The owners whose archives may have changed, sorted by name. Each owner comes with a lower
+    /// bound for the ids of its changed records.
     pub owners: Vec<(Box<str>, RecordId)>,
     /// Whether this is the last page.
     pub is_last: bool,

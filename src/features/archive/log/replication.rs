@@ -44,8 +44,9 @@ const VIEW_MILLIS: u64 = 1_000;
 
 /// Upper estimate of the time that a record waits in this node's write queue, in milliseconds.
 ///
-/// Emptying a full queue needs 16 writes. A working disk finishes each write within 5 seconds, or
-/// else it counts as failing. That makes 80 seconds, and the rest is a margin.
+/// Emptying a full queue needs 16 writes. A working disk finishes each write within 5 seconds. That
+/// makes 80 seconds, and the rest is a margin. A slower disk counts as failing, and its node stops
+/// being a home node.
 const QUEUED_MILLIS_MAX: u64 = 120_000;
 
 /// Maximum number of bytes that comparisons fetch per [`ReplicationEvent::Tick`]. With two ticks a
@@ -57,8 +58,8 @@ const QUEUED_MILLIS_MAX: u64 = 120_000;
 const COPIED_BYTES_MAX: usize = 16 << 20;
 
 /// Longest normal gap between two events, in milliseconds. A [`ReplicationEvent::Tick`] is due
-/// every half second, so a longer gap means that this process has stalled. This node then compares
-/// its archives with those of all other nodes.
+/// every half second, so a gap above this limit means that this process has stalled. This node then
+/// compares its archives with those of all other nodes.
 ///
 /// This node does not notice a shorter stall. But if the stall makes a peer lose contact, the peer
 /// asks for a comparison ([`LogRequest::Compare`]) once contact is back.
@@ -335,9 +336,9 @@ impl ReplicationCore {
 
     /// Whether this node has fetched all the records that it lacked from `node`.
     ///
-    /// Any change of the cluster's membership resets the result to `false`. So does a
-    /// `ReplicationEvent::CatchUp` for `node`. The result becomes `true` again when a new
-    /// comparison with `node` has succeeded.
+    /// Any change of the cluster's membership resets the result to `false`. So do a
+    /// `ReplicationEvent::CatchUp` for `node`, a stall of this process, a failed write and a loss
+    /// of records. The result becomes `true` again when a new comparison with `node` has succeeded.
     pub fn has_caught_up_with(&self, node: NodeId) -> bool {
         self.comparison.caught_up_with.contains(&node)
     }
@@ -701,7 +702,7 @@ impl ReplicationCore {
 }
 
 /// Whether `member` stays in the cluster. The copies on a leaving member's disk do not count
-/// towards the required number of copies.
+/// towards the required number of copies, because the disk leaves with the member.
 fn is_staying(member: &ClusterMember) -> bool {
     member.state != NodeState::Leaving
 }

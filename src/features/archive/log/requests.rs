@@ -81,7 +81,8 @@ pub const NOT_STORED: Bytes = Bytes::from_static(b"not stored");
 /// cannot serve the request or has nothing to report. If the node stayed silent instead, the
 /// requesting node would wait for a timeout.
 ///
-/// To refuse a `Store`, send `NOT_STORED`. An empty answer would be read as [`STORED`].
+/// To refuse a `Store`, send `NOT_STORED`. An empty answer would be read as [`STORED`]. No other
+/// request has a real answer that is empty.
 pub const NO_ANSWER: Bytes = Bytes::new();
 
 /// A request to another node.

@@ -21,7 +21,7 @@ use crate::store::backup::replace_file;
 const SALT: u32 = 0;
 
 /// Reads the content of a state file. Returns `None` if the file is missing or corrupt, or if the
-/// disk cannot read it (`EIO`).
+/// disk cannot read its content (`EIO`).
 ///
 /// # Errors
 /// Any other error of the operating system, such as missing permissions.

@@ -556,8 +556,8 @@ impl ArchiveLog {
 
     /// Saves a version of the marks to the disk. `number` is the sequence number of that version.
     ///
-    /// Does nothing if a later version has been saved. After a loss of records, also does nothing
-    /// until [`Self::accept_marks`] is called, because the old marks still claim the lost records.
+    /// Does nothing if a later version has been saved. Also ignores marks from before a loss of
+    /// records, because they still claim the lost records (see [`Self::accept_marks`]).
     ///
     /// # Errors
     /// [`StoreError`].
@@ -925,7 +925,7 @@ impl ArchiveLog {
     /// position to ask for the changes after that point.
     ///
     /// A position is unknown if it is older than the last `EPOCHS_MAX` epochs. It can also be
-    /// unknown if the log's files were replaced by an older copy.
+    /// unknown for other reasons, for example if the log's files were replaced by an older copy.
     fn is_known(&self, position: &StorePosition) -> bool {
         let at = self.epochs.iter().position(|epoch| epoch.id == position.epoch);
         let Some(at) = at else { return false };
