@@ -28,8 +28,8 @@ const COUNT_TIME_MAX: Duration = Duration::from_secs(600);
 /// Rows that are read at a time.
 const READ_ROWS: usize = 256;
 
-/// Two counts of the rooms whose home node is this node. `total` counts all of them, and `owned`
-/// counts those that a given account owns.
+/// Two counts of the rooms whose home node is this node. `total` counts rooms of any owner, and
+/// `owned` counts those that a given account owns.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct RoomCount {
     pub(super) total: usize,
