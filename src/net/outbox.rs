@@ -405,7 +405,7 @@ impl<T> Outbox<T> {
     }
 
     /// The outbox's size limit in bytes, as passed to [`Self::new`]. The limit is soft: the outbox
-    /// may exceed it during a burst, or if the stream is resumable.
+    /// may exceed it, for example during a burst or if the stream is resumable.
     pub fn bytes_max(&self) -> usize {
         self.bytes_max
     }

@@ -67,8 +67,9 @@ pub struct RouteContext {
     /// The stanza may have been handled before, by a node that was lost or by a task that has
     /// failed.
     pub is_repeated: bool,
-    /// The message's deduplication id, or 0 if no id has been set yet. The id is set at the latest
-    /// when the message is sent to another node. Always 0 for presence and IQs.
+    /// The stanza's deduplication id, or 0 if it has none. A message normally gets an id at the
+    /// latest when it is sent to another node. Presence and IQs for chat rooms and components can
+    /// have an id too.
     pub dedup_id: DedupId,
     /// When the stanza was first sent to another node, in microseconds since 1970. It is 0 if the
     /// stanza has not been sent yet, or if the time is unknown.
@@ -202,7 +203,8 @@ impl Router {
     /// Reroutes the messages and IQs that had not been written to a client when its connection
     /// closed. The caller must already have removed the session from the session table.
     ///
-    /// Presence is dropped, because the account's other sessions have already received it.
+    /// Presence is dropped, because the account's other sessions have already received it. They
+    /// would otherwise get a duplicate for each session that closes.
     pub fn reroute_unwritten(&self, items: Vec<OutboxItem<DeliveryToken>>) {
         for OutboxItem { bytes, token } in self.leave_in_offline_store(items) {
             if bytes.starts_with(b"<presence") {

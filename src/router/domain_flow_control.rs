@@ -12,8 +12,9 @@ use crate::session_manager::congestion::Congestion;
 #[derive(Debug, Default)]
 pub struct DomainFlowControl {
     backpressure: ClusterBackpressure,
-    /// The domain of the last sender on this stream that had to be slowed down. While that slowdown
-    /// lasts, the whole stream is read slowly, including stanzas from other domains.
+    /// The domain of the last sender on this stream that had to be slowed down, because its
+    /// recipients' queues were full. Each pause for that domain holds up the whole stream,
+    /// including stanzas from other domains.
     slowed_domain: Option<Box<str>>,
 }
 

@@ -124,7 +124,8 @@ pub trait PrivilegedHooks {
     fn sessions_lost(&self, sessions: &[FullJid]);
 }
 
-/// An envelope that came back to this node, because the receiving node refused it or was lost.
+/// An envelope that came back to this node, because it could not be sent or the receiving node was
+/// lost.
 #[derive(Debug)]
 pub struct ReturnedEnvelope {
     /// The node to which the envelope was sent.

@@ -31,7 +31,7 @@ pub enum EnvelopeCommand {
     /// that session would get it twice.
     Sessions(SessionRefs),
     /// Handle the stanza as the home node of the recipient's account:
-    /// - If the stanza is a request to the account, answer it.
+    /// - If the stanza is a request to the account or a subscription stanza, process it.
     /// - Otherwise, look once more for a session to deliver the stanza to. If there is none, store
     ///   the stanza offline, drop it, or send its sender an error.
     HomeNode {
@@ -178,7 +178,7 @@ pub struct EnvelopeHeader {
     /// How often the stanza was sent from node to node, including this envelope. There is a limit,
     /// after which the stanza is not sent to another node.
     pub hops: u8,
-    /// The deduplication id of a message; 0 for anything else.
+    /// The deduplication id of the envelope's content, or 0 if it has none.
     pub dedup_id: DedupId,
 }
 

@@ -122,14 +122,15 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         None
     }
 
-    /// Starts to fetch all archived messages from the peer `node`, which is about to leave the
-    /// cluster. [`Self::has_caught_up_with`] returns `true` once this node has them.
+    /// Starts to fetch archived messages from the peer `node`, which is about to leave the cluster.
+    /// Only the archives that this node keeps are fetched. [`Self::has_caught_up_with`] returns
+    /// `true` once this node has them.
     fn start_catch_up(&self, node: NodeId) {
         let _ = node;
     }
 
     /// Whether this node has all archived messages that `node` had when [`Self::start_catch_up`]
-    /// was called for it.
+    /// was called for it. Only the archives that this node keeps count.
     fn has_caught_up_with(&self, node: NodeId) -> bool {
         let _ = node;
         true
@@ -139,7 +140,8 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
     /// tables. Must be called after each such copy. `keys` are the messages' database keys.
     ///
     /// Clients fetch only what follows the last message that they know, so they would miss an older
-    /// message that arrives late. The archive therefore moves a late message behind all others.
+    /// message that arrives late. The archive therefore moves a late message behind all others,
+    /// where that is possible.
     fn note_replicated_messages(self: Arc<Self>, keys: &[Vec<u8>]) {
         let _ = keys;
     }
@@ -220,7 +222,7 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
     }
 
     /// Removes a room's archive, and the room's stored setting that turns archiving on or off.
-    /// Called when a room is destroyed, and before a room is created.
+    /// Called when a room ends or is destroyed, and before a room is created.
     fn clear_room<'a>(&'a self, room: &'a BareJid) -> ArchiveFuture<'a, Result<(), ChangeError>> {
         let _ = room;
         Box::pin(ready(Ok(())))

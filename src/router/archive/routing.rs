@@ -48,8 +48,8 @@ pub trait ArchiveRouting: fmt::Debug + Send + Sync {
     /// `party` says. Called when the node that the message was sent to is lost or has refused it.
     ///
     /// The message is sent at once, so it may overtake earlier messages that a former home node has
-    /// not handled yet. After `HOPS_MAX` forwards between nodes, this node archives the message
-    /// itself.
+    /// not handled yet. After a refusal, or after `HOPS_MAX` forwards between nodes, this node
+    /// archives the message itself.
     fn resend_to_archive(
         &self,
         router: &Router,
