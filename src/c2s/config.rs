@@ -36,9 +36,8 @@ pub struct Config {
     /// accept queue.
     pub connections_max: usize,
     /// Address at which clients can reach this node directly, bypassing any load balancer. Another
-    /// node redirects its clients here (RFC 6120 §4.9.3.19) while that node is being taken out of
-    /// service, or is slow to join the cluster. If no address is set, no clients are redirected to
-    /// this node.
+    /// node redirects its clients here (RFC 6120 §4.9.3.19) while that node is draining, or is slow
+    /// to join the cluster. If no address is set, no clients are redirected to this node.
     pub public_address: Option<PublicAddress>,
     /// Maximum size of a stanza from an authenticated client (RFC 6120 §13.12: at least 10,000
     /// bytes).

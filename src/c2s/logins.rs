@@ -30,8 +30,8 @@ const ACCOUNT_CHARACTERS_MAX: usize = 256;
 #[derive(Debug, Default)]
 pub(super) struct Logins {
     /// Limiter for log lines about password guesses: wrong passwords and unknown accounts. Other
-    /// failures use `others`, so that an attacker cannot hide guesses behind a flood of other
-    /// failures.
+    /// failures are cheap to cause. They use `others`, so that an attacker cannot hide guesses
+    /// behind a flood of them.
     guesses: Mutex<LoginLogLimiter>,
     others: Mutex<LoginLogLimiter>,
     /// The latest failed logins of each account, for operators. Logins to accounts that do not

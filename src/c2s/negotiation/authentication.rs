@@ -36,8 +36,8 @@ pub struct ExpectAuth {
     /// Number of failed authentication attempts on this stream. Failures that cannot be password
     /// guesses are not counted (see [`SaslFailure::counts_as_attempt`]).
     pub(super) attempts: u32,
-    /// Number of the client's registration requests on this stream. A request that presents an
-    /// invitation counts too.
+    /// Number of the client's requests on this stream to create an account or to present an
+    /// invitation.
     pub(super) registrations: u32,
     /// A valid invitation that the client has presented.
     pub(super) invitation: Option<PresentedInvitation>,

@@ -71,8 +71,8 @@ pub(super) struct ClaimedIdentity {
     pub(super) name: String,
     pub(super) is_disabled: bool,
     /// The account's credentials, kept so that the upgrade task (XEP-0480) can add SCRAM-SHA-512
-    /// keys. `None` if the account already has those keys, or if the configuration disables
-    /// SCRAM-SHA-512.
+    /// keys. `None` if the account already has those keys, or if the server does not store such
+    /// keys (`ClientStreamSettings::has_sha512_keys`).
     ///
     /// Only SCRAM logins use this field. With PLAIN, the server gets the password and can derive
     /// the keys itself.

@@ -227,7 +227,8 @@ impl C2sListener {
     }
 
     /// Returns the settings for requesting acknowledgements from a client. A BOSH client gets more
-    /// time to acknowledge, because it may pause between two HTTP requests.
+    /// time to acknowledge, because it may pause between two HTTP requests. The BOSH session itself
+    /// detects when the client is gone.
     pub(in crate::c2s) fn ack_settings(&self, is_bosh: bool) -> AckSettings {
         let timeout = self.config.acknowledgement_timeout.get();
         AckSettings {

@@ -33,9 +33,9 @@ const OMEMO_HINT: &str = "I sent you an OMEMO encrypted message but your client 
 
 /// Where the value of a compressed attribute comes from.
 ///
-/// In a compressed message, an attribute is a one-byte code, which selects one of these variants.
-/// The code either implies the whole value, or is followed by text that is all or part of the
-/// value.
+/// In a compressed message, a known attribute is a one-byte code, which selects one of these
+/// variants. The code either implies the whole value, or is followed by text that is all or part of
+/// the value.
 #[derive(Clone, Copy)]
 enum AttributeValue {
     /// The value is the text after the attribute's code.

@@ -59,8 +59,8 @@ pub(super) enum ImportRecord {
     /// The start of a chat room's archived messages.
     ///
     /// Rooms use the same records as accounts: an earlier [`Self::Account`] defines the room, and
-    /// [`Self::AccountEnd`] follows the last message. A room that was not defined no longer exists
-    /// on the other server, so the import skips its messages.
+    /// [`Self::AccountEnd`] follows the last message. The import skips the messages of a room that
+    /// was not defined, because the other server may keep archives of rooms that no longer exist.
     RoomArchive {
         /// The address of the room.
         jid: String,
