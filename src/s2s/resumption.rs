@@ -16,9 +16,10 @@ impl S2sConnection<'_> {
     /// stream management. Does nothing if `id` is `None`, or if the peer has not authenticated by
     /// certificate.
     ///
-    /// Also discards all disconnected streams between the same domains. A disconnected stream may
-    /// still have been the link, and so have kept this stream from becoming the link. In that case,
-    /// this function tries again to make this stream the link.
+    /// Also discards all disconnected streams between the same domains, because this stream
+    /// replaces them. A disconnected stream may still have been the link, and so have kept this
+    /// stream from becoming the link. In that case, this function tries again to make this stream
+    /// the link.
     pub(super) fn enable_stream_management(&mut self, id: Option<String>) {
         let (Some(id), Some(pair)) = (id, self.machine.certified_pair()) else {
             return;

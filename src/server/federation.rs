@@ -29,8 +29,8 @@ use crate::util::supervision::spawn_critical;
 pub(super) struct Federation {
     pub(super) links: Arc<S2sLinks<DeliveryToken>>,
     pub(super) incoming_streams: Arc<IncomingStreamTable>,
-    /// Yields a channel for each link that this node opens. The channel carries the stanzas that
-    /// the other server sends back over that link (XEP-0288).
+    /// Yields a channel for each bidirectional link that this node opens. The channel carries the
+    /// stanzas that the other server sends back over that link (XEP-0288).
     pub(super) received_stanzas: mpsc::Receiver<received_stanza::ReceivedS2sStanzas>,
 }
 

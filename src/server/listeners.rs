@@ -158,7 +158,8 @@ pub(super) fn serve_connections<P, H>(
 }
 
 /// A future that completes when this node has taken too long to join the cluster. Drop the future
-/// once the node has joined, or it completes anyway.
+/// once the node has joined, or it completes anyway. For the listeners of web clients, other
+/// servers and components, the future never completes.
 ///
 /// The output is `true` if this node can redirect waiting clients to another node.
 type SlowJoin = Pin<Box<dyn Future<Output = bool> + Send>>;

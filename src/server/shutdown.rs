@@ -46,8 +46,8 @@ const IDLE_INTERVAL: Duration = Duration::from_millis(5);
 /// Disconnects clients, delivers the stanzas that this node still has, and leaves the cluster.
 /// Returns a summary for the operator.
 ///
-/// `is_well` is false after a fault that has excluded this node from the cluster. The node then
-/// cannot deliver stanzas, and skips that step.
+/// `is_well` is false if this node is no longer part of the cluster. The node then cannot deliver
+/// stanzas, and skips that step.
 pub(super) async fn stop(server: RunningServer, is_well: bool) -> String {
     let sessions = server.sessions.count();
     info!(sessions, "stopping");

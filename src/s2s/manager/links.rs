@@ -283,8 +283,8 @@ impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
             .put_row(link.number, EphemeralRow::S2sLink(S2sLinkRow { ours, theirs, state }));
     }
 
-    /// Announces to all nodes that `link` is open, unless this node has already given it up in
-    /// favour of another node's link.
+    /// Announces to all nodes that `link` is open, unless this node has already given it up, for
+    /// example in favour of another node's link.
     ///
     /// Open links rank before links that are still being opened. So announcing an abandoned link
     /// could make the other node give up its own link too, and neither would remain.

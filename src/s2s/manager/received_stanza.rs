@@ -33,8 +33,8 @@ pub enum ReceivedS2sStanza {
 /// What a link needs to receive stanzas and to pass them to the router.
 #[derive(Debug)]
 pub struct S2sStanzaSink {
-    /// The queue through which links register with the router. Each link creates a channel for its
-    /// stanzas, and puts the receiving end into this queue.
+    /// The queue through which links register with the router. Each bidirectional link creates a
+    /// channel for its stanzas, and puts the receiving end into this queue.
     pub channels: mpsc::Sender<ReceivedS2sStanzas>,
     /// The size limits for stanzas.
     pub limits: Limits,

@@ -21,8 +21,8 @@ use crate::xmpp::namespaces::{SERVER, STREAM, STREAM_ERRORS};
 pub struct S2sPolicy {
     /// TLS is required.
     pub require_tls: bool,
-    /// Whether the other server must authenticate with a valid certificate instead of dialback.
-    /// Exception: if the field `dialback` is `true`, a server that uses TLS may still use dialback.
+    /// Whether the other server needs a certificate that is valid for its domain. Exception: if the
+    /// field `dialback` is `true`, a server that uses TLS may authenticate by dialback instead.
     pub require_valid_certificate: bool,
     /// Whether a server that uses TLS may authenticate by dialback even if
     /// `require_valid_certificate` is set.

@@ -60,7 +60,7 @@ const LOOKUPS_MAX: usize = 2;
 const LOOKUP_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// Minimum number of seconds between two cache writes for successful logins with the same password.
-/// A login with a new password is written to the cache at once. This is an unmeasured default.
+/// If passwords are cached, a new password is written at once. This is an unmeasured default.
 const CONFIRMATION_WRITE_INTERVAL: u64 = 60;
 
 /// Minimum number of seconds between checks that a logged-in account still exists in its external
@@ -249,8 +249,8 @@ impl AccountStore {
         }
     }
 
-    /// Returns an error if an operator has disabled the account, or if this node cannot read the
-    /// account's row. Called after a successful authentication.
+    /// Returns an error if an operator has disabled the account, or if the account's row is missing
+    /// or unreadable. Called after a successful authentication.
     fn check_enabled(&self, account: &BareJid) -> Result<(), SaslRefusal> {
         match self.credentials(account).map_err(unreadable)? {
             Some(credentials) if credentials.is_disabled => {
@@ -356,7 +356,8 @@ impl AccountStore {
     ///
     /// Returns `false` if the answer cannot be determined. Also returns `false`, without asking the
     /// service, in these cases:
-    /// - The service has confirmed the account within the last `SESSION_CHECK_INTERVAL`.
+    /// - No service manages the account.
+    /// - The service has confirmed the account within `SESSION_CHECK_INTERVAL` or `cache_time`.
     /// - The account's clients log in with signed tokens.
     pub async fn has_gone(&self, account: &BareJid) -> bool {
         let Some(service) = self.auth_service(account) else { return false };

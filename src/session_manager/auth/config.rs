@@ -194,8 +194,8 @@ impl Config {
         }
     }
 
-    /// Returns all file paths in this section. They are mutable, so that the caller can make
-    /// relative paths absolute.
+    /// Returns the file paths in this section, except those in a program's `command`. They are
+    /// mutable, so that the caller can make relative paths absolute.
     pub fn files(&mut self) -> impl Iterator<Item = &mut PathBuf> {
         let ldap =
             self.ldap.iter_mut().flat_map(|ldap| [&mut ldap.ca_file, &mut ldap.password_file]);

@@ -47,7 +47,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(15);
 /// Minimum interval between two log lines about the same outage of a service.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Minimum interval between two log lines about different outages of a service. Without this limit,
+/// Minimum interval between two warnings about different outages of a service. Without this limit,
 /// a service that keeps failing and recovering would fill the log.
 const LOG_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
