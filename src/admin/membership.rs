@@ -452,8 +452,8 @@ impl Admin {
     }
 
     /// Fetches the data of a leaving node, which has asked for that with `request`. Answers once
-    /// this node has all of the leaving node's durable rows and archived messages. Gives no answer
-    /// if fetching takes longer than `ROWS_TIME_MAX`.
+    /// this node has all of the leaving node's durable rows, and its share of the archives. Gives
+    /// no answer if fetching takes longer than `ROWS_TIME_MAX`.
     pub(super) fn answer_catch_up_request(self: &Arc<Self>, request: NodeRequest) {
         let (admin, node, begin) = (Arc::clone(self), request.from, Instant::now());
         spawn(async move {

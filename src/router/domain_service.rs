@@ -3,8 +3,8 @@
 //! and other servers.
 //!
 //! A service keeps its own state, and exchanges requests and envelopes with the same service on
-//! other nodes. An envelope is a message between nodes, with a command and usually a stanza. If the
-//! receiving node refuses an envelope or is lost, the envelope is returned to its sender.
+//! other nodes. An envelope is a message between nodes, with a command and usually a stanza. If an
+//! envelope cannot be sent, or the receiving node is lost, the envelope is returned to its sender.
 
 use std::fmt;
 use std::sync::Arc;
