@@ -26,12 +26,11 @@ pub struct CoreSettings {
     /// Interval at which heartbeats are sent on each link. The default of 100 ms never made a live
     /// node look dead in measurements on a fully loaded two-core machine.
     pub heartbeat_interval: Duration,
-    /// How long a link counts as fresh (known to work) after data was last received on it. The
-    /// default is three heartbeat intervals. This node sends its neighbours a list of its links,
-    /// and includes only the fresh ones.
+    /// How long a link counts as fresh (known to work) after data was last received on it. This
+    /// node reports only its fresh links to its neighbours. Default: three heartbeat intervals.
     ///
-    /// The value is also the age limit for received envelopes, unless slow links raise that limit
-    /// (see `envelope_age_max`).
+    /// While all links are fast, this node also refuses envelopes that are older than this value.
+    /// `envelope_age_max` describes the limit for slow links.
     pub fresh_max: Duration,
     /// After this time without data on a link, this node asks in gossip whether the other node is
     /// alive. Default: two heartbeat intervals.

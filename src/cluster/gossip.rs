@@ -78,7 +78,8 @@ impl Gossip {
     /// Starts gossip on `socket` for the node `me`, which others reach at `address`.
     ///
     /// # Errors
-    /// If the loopback sockets of `gossip_transport` cannot be created.
+    /// If the encrypting transport (module `gossip_transport`) cannot open the two loopback sockets
+    /// that it uses internally.
     pub(super) async fn start(
         config: &Config,
         ring: &Arc<Keyring>,

@@ -22,9 +22,9 @@ use super::moment::Moment;
 /// unprocessed until the client acknowledges it (XEP-0198), and some clients never do.
 const UNPROCESSED_MAX: usize = 1_024;
 
-/// Minimum time between two acknowledgements to one peer, unless one is urgent (`hasten_ack`,
-/// `path_changed`) or can travel with other frames. Each acknowledgement wakes both nodes, so fewer
-/// save work.
+/// Minimum time between two acknowledgements to the same peer. The pause saves work, because each
+/// acknowledgement wakes both nodes. An acknowledgement is sent sooner if it can travel with other
+/// frames, or if `hasten_ack` or `path_changed` has made it urgent.
 ///
 /// This is an unmeasured default. A longer interval would leave more delivered stanzas
 /// unacknowledged. If this node dies, the peer routes those again, and clients may get them twice.

@@ -35,11 +35,11 @@ const COMPANY_PAUSE: Duration = Duration::from_secs(5);
 /// the cause and logs it.
 const PATIENCE_ROUNDS: u32 = 10;
 
-/// Pause between two test connections to a seed that has accepted the first one.
+/// How long this node waits before it tests a seed again after a successful test. This is an
+/// unmeasured default.
 ///
-/// This node tests seeds in order to warn operators of those that do not answer. A seed that
-/// accepts connections needs no warning, so it is tested only rarely. This is an unmeasured
-/// default.
+/// A test is an attempt to connect, so that operators can be warned of seeds that do not answer. A
+/// seed that accepts connections needs no warning, so it is tested only rarely.
 const OPEN_SEED_PAUSE: Duration = Duration::from_secs(300);
 
 /// Time limit for resolving a seed, and for each attempt to connect to one of its addresses.

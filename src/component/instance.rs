@@ -116,11 +116,12 @@ pub struct InstanceProperties {
     pub title: Box<str>,
     /// The component's features (XEP-0030).
     pub features: Vec<Box<str>>,
-    /// The component's disco features for the namespaces that are delegated to it. The server adds
-    /// these features to its own disco info and to that of accounts (XEP-0355 §7.2).
+    /// The features and identities that the component provides for the namespaces that are
+    /// delegated to it. The server adds them to its own disco info and to that of accounts
+    /// (XEP-0355 §7.2).
     ///
-    /// Each key is the name of a disco node. [`ComponentRow::nested`] describes the format of the
-    /// values.
+    /// Each key names a disco node at which the server has queried the component. The value holds
+    /// the answer as lines, in the format of [`ComponentRow::nested`].
     pub nested: BTreeMap<Box<str>, Vec<String>>,
 }
 

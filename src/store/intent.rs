@@ -67,8 +67,8 @@ pub struct IncomingRows {
     /// not come back. So if this node lacks a received row, and the row is older than the tombstone
     /// expiry cutoff (`horizon`), this node ignores the row.
     pub is_sender_stale: bool,
-    /// The range in which to discard outdated local rows. Set only if this node was away for longer
-    /// than tombstones are kept.
+    /// The range of keys in which this node discards rows that other nodes have removed while it
+    /// was away. Set only if this node was away for longer than tombstones are kept.
     pub discard: Option<DiscardRange>,
 }
 

@@ -35,9 +35,10 @@ const CHECK_PAUSE: Duration = Duration::from_millis(100);
 const REST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a node waits between sending roster pushes and sending presence, after shared groups
-/// have changed. Clients should know a new contact before its presence arrives, so the other nodes
-/// need time to send their pushes too. This is an unmeasured default, chosen to be a few times
-/// [`CHECK_PAUSE`].
+/// have changed. This is an unmeasured default, chosen to be a few times [`CHECK_PAUSE`].
+///
+/// A client should know a new contact before the presence of that contact arrives. The presence
+/// also goes to clients on other nodes, so those nodes need time to send their own pushes first.
 const PRESENCE_PAUSE: Duration = Duration::from_millis(300);
 
 /// Number of accounts that are sent their roster pushes in one batch. The next batch starts when

@@ -93,8 +93,9 @@ pub(super) struct S2sLinkWriter<'a, T> {
     write_limiter: S2sLinkRateLimiter,
     /// Applies the rate limit to stanzas that are received from the peer.
     read_limiter: S2sLinkRateLimiter,
-    /// Flow control: slows reading while the peer's stanzas fill the queues of their recipients.
-    /// `None` while the link is closing, so that the last stanzas are read at full speed.
+    /// The table of domains whose stanzas fill the queues of their recipients. If the peer also
+    /// sends on this link and its domain is in the table, the link is read more slowly. `None`
+    /// while the link is closing, so that the last stanzas are read at full speed.
     slowed: Option<&'a ThrottledDomains>,
 }
 

@@ -73,7 +73,7 @@ pub fn archive_id(id: RecordId) -> ArchiveId {
     ArchiveId { micros: id.micros(), dedup_id: id.random() }
 }
 
-/// Encodes a message as the value of a record in the log. The value begins with `tag` as a
+/// Encodes an archived message (`record`) for the log. The result begins with `tag` as a
 /// little-endian `u32`. The message follows, encoded like a row of the durable table.
 ///
 /// `tag` identifies the account's incarnation, and has the bit `IMPORTED` set for an imported
