@@ -53,8 +53,8 @@ pub struct ClusterStatus {
     pub nodes: Vec<NodeStatus>,
     /// Summary in one line.
     pub verdict: String,
-    /// Whether the cluster is healthy. True if all nodes run and serve clients (or are about to),
-    /// their reports show no cluster-wide fault, and no certificate has expired.
+    /// Whether the cluster is healthy. True if all nodes run, none is stuck at startup, their
+    /// reports show no cluster-wide fault, and no certificate has expired. Draining is not a fault.
     pub is_well: bool,
     /// Nodes that belong to the cluster but do not run.
     #[serde(default)]
