@@ -49,12 +49,14 @@ const SETTLE_TIME: Duration = Duration::from_secs(10);
 const LOGINS_PER_SECOND: u64 = 1_000;
 
 fn main() {
-    let args: Vec<String> = std::env::args().skip(1).filter(|arg| !arg.starts_with('-')).collect();
+    let mut args: Vec<String> = std::env::args().skip(1).collect();
     if let [role, rows, seed, cookie] = &args[..]
         && role == "owner"
     {
         return run_owner(rows.parse().expect("a number"), seed, cookie);
     }
+    // cargo adds flags; they are dropped only here, because a cookie may begin with `-` too
+    args.retain(|arg| !arg.starts_with('-'));
     let wanted = |name: &str| args.is_empty() || args.iter().any(|arg| arg == name);
     if wanted("snapshot") {
         measure_snapshot();
@@ -131,6 +133,7 @@ fn spawn_owner(rows: u64, seed: &str, cookie: &Cookie) -> (Child, String) {
     let mut line = String::new();
     let out = child.stdout.take().expect("piped");
     BufReader::new(out).read_line(&mut line).expect("a line");
+    assert!(!line.is_empty(), "the owner ended before it had its rows");
     (child, line.trim().to_owned())
 }
 
