@@ -55,7 +55,7 @@ fn main() {
     {
         return run_owner(rows.parse().expect("a number"), seed, cookie);
     }
-    // cargo adds flags; they are dropped only here, because a cookie may begin with `-` too
+    // drop the flags that cargo adds; doing so earlier would drop a cookie that begins with `-`
     args.retain(|arg| !arg.starts_with('-'));
     let wanted = |name: &str| args.is_empty() || args.iter().any(|arg| arg == name);
     if wanted("snapshot") {
@@ -133,7 +133,7 @@ fn spawn_owner(rows: u64, seed: &str, cookie: &Cookie) -> (Child, String) {
     let mut line = String::new();
     let out = child.stdout.take().expect("piped");
     BufReader::new(out).read_line(&mut line).expect("a line");
-    assert!(!line.is_empty(), "the owner ended before it had its rows");
+    assert!(!line.is_empty(), "the child process exited without printing its address");
     (child, line.trim().to_owned())
 }
 
