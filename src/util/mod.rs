@@ -7,7 +7,9 @@ pub mod flow_order;
 pub mod log_rate_limiter;
 pub mod metrics;
 pub mod random_id;
+pub mod shell;
 pub mod supervision;
+pub mod terminal;
 pub mod unix_time;
 #[cfg(test)]
 pub(crate) mod wire_format;
