@@ -42,6 +42,8 @@ pub const PIE: &str = "urn:xmpp:pie:0";
 pub const PIE_SCRAM: &str = "urn:xmpp:pie:0#scram";
 /// Namespace of the message archives in XEP-0227.
 pub const PIE_MAM: &str = "urn:xmpp:pie:0#mam";
+/// Namespace of the data that XEP-0227 has no element for, such as bans and shared groups.
+pub const PIE_JABIRU: &str = "urn:jabiru:pie:0";
 
 /// Maximum number of rows that are written in one batch.
 const BATCH_ROWS_MAX: usize = 256;

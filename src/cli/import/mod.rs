@@ -13,7 +13,11 @@ mod archived_message;
 mod archives;
 mod compressed_message;
 mod ejabberd;
+mod elements;
 mod erlang;
+mod format;
+mod input;
+mod ledger;
 mod lua;
 mod mongooseim;
 mod pie;
@@ -37,7 +41,9 @@ use crate::admin::control_protocol::{ControlRequest, ControlResponse, LINE_BYTES
 use crate::admin::import::{ImportOutcome, ImportPart, ImportResult, LastTimes, PIE_MAM};
 use crate::cli::Exit;
 use crate::cli::control_socket::{SocketArgs, send_request_within};
-use crate::cli::import::source::{ImportFileError, ImportOrigin, ImportRecord, ImportSink};
+use crate::cli::import::source::{
+    ImportFileError, ImportOrigin, ImportRecord, ImportSink, ReadOptions, SqlDialect,
+};
 use crate::cluster::hash::stable_hash;
 use crate::config::Config;
 use crate::xml::element::Element;
@@ -88,11 +94,15 @@ pub struct ImportArgs {
     socket: SocketArgs,
     /// What to import: XEP-0227 files (from ejabberdctl export_piefxis); SQL dumps of ejabberd,
     /// Prosody or MongooseIM; SQLite databases of ejabberd or Prosody; or Prosody's data folder.
+    /// A file may be compressed by gzip or zstd; - is standard input.
     #[arg(required = true, value_name = "FILE")]
     files: Vec<PathBuf>,
     /// The domain of the accounts, for a SQL dump that does not contain it.
     #[arg(long, value_name = "DOMAIN")]
     domain: Option<String>,
+    /// The database that a SQL dump is written for, if the dump does not show it.
+    #[arg(long, value_enum)]
+    dialect: Option<SqlDialect>,
     /// Change nothing; show what would be imported.
     #[arg(long)]
     dry_run: bool,
@@ -165,13 +175,12 @@ struct ImportElement {
     is_archived: bool,
 }
 
-/// Reads one file and passes its records to the sink. The second parameter is the domain for
-/// accounts whose domain is not in the file.
-type ImportReader = fn(&Path, Option<&str>, &mut ImportSink<'_>) -> Result<(), ImportFileError>;
+/// Reads one file and passes its records to the sink.
+type ImportReader = fn(&Path, ReadOptions<'_>, &mut ImportSink<'_>) -> Result<(), ImportFileError>;
 
 /// Imports accounts of another server.
 pub fn import(args: &ImportArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
-    run_import(args, read_source, load)
+    run_import(args, format::read_source, load)
 }
 
 /// Creates the accounts in the file `list`, which has their addresses and passwords.
@@ -181,7 +190,7 @@ pub fn import_list(
     load: impl Fn() -> Result<Config, Exit>,
 ) -> Exit {
     let (domain, dry_run, report) = (None, false, None);
-    let args = ImportArgs { socket, files: vec![list], domain, dry_run, report };
+    let args = ImportArgs { socket, files: vec![list], domain, dialect: None, dry_run, report };
     run_import(&args, |path, _, sink| account_list::read(path, sink), load)
 }
 
@@ -194,7 +203,7 @@ fn run_import(
         Ok(path) => path,
         Err(exit) => return exit,
     };
-    for path in &args.files {
+    for path in args.files.iter().filter(|path| *path != Path::new(input::STANDARD_INPUT)) {
         if let Err(error) = std::fs::metadata(path) {
             eprintln!("jabiru: {}: {error}", path.display());
             return Exit::Failed;
@@ -220,9 +229,10 @@ fn run_import(
             worker_queues.push((sender, ImportBatch::default()));
         }
         let mut dispatcher = ImportDispatcher::new(worker_queues, &report);
+        let options = ReadOptions { domain: args.domain.as_deref(), dialect: args.dialect };
         let read = args.files.iter().try_for_each(|file| {
             let mut has_records = false;
-            let read = read(file, args.domain.as_deref(), &mut |origin, record| {
+            let read = read(file, options, &mut |origin, record| {
                 has_records |= matches!(
                     record,
                     ImportRecord::Account { .. }
@@ -268,45 +278,6 @@ fn run_import(
             );
             exit
         }
-    }
-}
-
-/// Detects the format of a file or folder, and reads it.
-fn read_source(
-    path: &Path,
-    domain: Option<&str>,
-    sink: &mut ImportSink<'_>,
-) -> Result<(), ImportFileError> {
-    if path.is_dir() {
-        // some stores may be in files, and others in the database
-        let (has_files, database) =
-            (prosody::is_data_folder(path), path.join(prosody_sql::DATABASE_FILE));
-        if has_files {
-            prosody::read_all(path, sink)?;
-        }
-        if database.is_file() {
-            return prosody_sql::read(&database, sink);
-        }
-        let why = io::Error::other("this folder has no data of Prosody");
-        return if has_files { Ok(()) } else { Err(ImportFileError::file(path)(why)) };
-    }
-    let mut start = Vec::new();
-    let first = source::open_text(path).and_then(|mut text| {
-        let read = io::BufRead::fill_buf(&mut text)?;
-        start.extend_from_slice(read);
-        Ok(())
-    });
-    first.map_err(ImportFileError::file(path))?;
-    match start.trim_ascii_start().first() {
-        Some(b'<') => pie::read(path, sink),
-        Some(_) => {
-            let is_known = |table: &str| prosody_sql::is_table(table) || ejabberd::is_table(table);
-            match sql::find_table(path, is_known)? {
-                Some(table) if prosody_sql::is_table(&table) => prosody_sql::read(path, sink),
-                _ => ejabberd::read(path, domain, sink),
-            }
-        }
-        None => Err(ImportFileError::file(path)(io::Error::other("is empty"))),
     }
 }
 
@@ -443,7 +414,10 @@ impl<'a> ImportDispatcher<'a> {
                     report.refused_accounts.insert(name);
                 }
             }
-            ImportRecord::Skipped { what, why } => {
+            ImportRecord::DomainData { domain, element } => {
+                lock_report(self.report).report_skipped(&origin, &domain, &element.name);
+            }
+            ImportRecord::Skipped { what, why } | ImportRecord::LeftOut { kind: what, why, .. } => {
                 let account =
                     self.current_account.as_ref().map(|(part, _, _)| format!("{}: ", part.account));
                 let what = format!("{}{what}", account.unwrap_or_default());

@@ -4,7 +4,6 @@
 
 use std::borrow::Cow;
 use std::fmt;
-use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
 use std::sync::Arc;
@@ -14,6 +13,7 @@ use encoding_rs::Encoding;
 use encoding_rs_io::DecodeReaderBytesBuilder;
 
 use crate::admin::import::PIE_SCRAM;
+use crate::cli::import::input::open_bytes;
 use crate::xml::element::Element;
 
 /// Number of bytes at the start of a file that are searched for an XML declaration.
@@ -26,6 +26,26 @@ pub(super) struct ImportOrigin {
     pub(super) file: Arc<Path>,
     /// The line; the first is 1.
     pub(super) line: u64,
+}
+
+/// What the operator has said about the input.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct ReadOptions<'a> {
+    /// The domain of accounts whose domain is not in the file.
+    pub(super) domain: Option<&'a str>,
+    /// The dialect of a SQL dump.
+    #[allow(dead_code)]
+    pub(super) dialect: Option<SqlDialect>,
+}
+
+/// The database that a SQL dump is written for. It decides what a backslash in a text means.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum SqlDialect {
+    #[value(alias = "mariadb")]
+    Mysql,
+    #[value(alias = "postgres", alias = "pgsql")]
+    Postgresql,
+    Sqlite,
 }
 
 /// One item that a reader has found.
@@ -74,7 +94,25 @@ pub(super) enum ImportRecord {
         /// Why the account cannot be imported.
         why: String,
     },
-    /// Data that cannot be imported.
+    /// Data that belongs to a domain and to no account: a shared group, an invitation or a
+    /// tombstone (`elements`). It comes outside of the records of an account.
+    #[allow(dead_code)]
+    DomainData {
+        /// The domain; empty for data of the whole server.
+        domain: String,
+        /// The data.
+        element: Element,
+    },
+    /// Things of one kind that are not imported (`ledger`).
+    LeftOut {
+        /// The row in the table at the end of the report, such as `table mix_channel`.
+        kind: String,
+        /// The number of things.
+        count: u64,
+        /// Why they are not imported.
+        why: String,
+    },
+    /// One entry that cannot be imported.
     Skipped {
         /// What was skipped.
         what: String,
@@ -124,7 +162,7 @@ impl ImportFileError {
 /// Opens a text file. The encoding is taken from the byte-order mark or the XML declaration. If the
 /// file has neither, it is read as UTF-8.
 pub(super) fn open_text(path: &Path) -> io::Result<impl BufRead + use<>> {
-    let mut file = BufReader::new(File::open(path)?);
+    let mut file = open_bytes(path)?;
     let start = file.fill_buf()?;
     let start = start.get(..start.len().min(DECLARATION_BYTES_MAX)).unwrap_or_default();
     let declared = declared_encoding(start);
@@ -220,6 +258,10 @@ pub(super) mod tests {
                 ImportRecord::Data(element) => {
                     String::from_utf8(element.to_bytes("").to_vec()).expect("text")
                 }
+                ImportRecord::DomainData { domain, element } => {
+                    format!("{domain}: {}", String::from_utf8_lossy(&element.to_bytes("")))
+                }
+                ImportRecord::LeftOut { kind, count, why } => format!("{count} of {kind}: {why}"),
                 ImportRecord::Skipped { what, why }
                 | ImportRecord::AccountSkipped { account: what, why } => {
                     format!("line {}: {what}: {why}", origin.line)

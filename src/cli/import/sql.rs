@@ -5,12 +5,12 @@
 
 use std::borrow::Cow;
 use std::collections::HashMap;
-use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::sync::Arc;
 
+use crate::cli::import::input::{is_plain_file, open_bytes};
 use crate::cli::import::source::{
     ImportFileError, ImportOrigin, ImportRecord, ImportSink, decode_hex, open_text,
 };
@@ -117,8 +117,13 @@ impl Drop for SqliteDump {
 
 fn open_dump(path: &Path) -> io::Result<Box<dyn BufRead>> {
     let mut start = Vec::new();
-    File::open(path)?.take(SQLITE_MAGIC.len() as u64).read_to_end(&mut start)?;
+    open_bytes(path)?.take(SQLITE_MAGIC.len() as u64).read_to_end(&mut start)?;
     Ok(match start == SQLITE_MAGIC {
+        true if !is_plain_file(path)? => {
+            return Err(io::Error::other(
+                "an SQLite database must be a file that is not compressed",
+            ));
+        }
         true => Box::new(BufReader::new(SqliteDump::start(path)?)),
         false => Box::new(open_text(path)?),
     })
