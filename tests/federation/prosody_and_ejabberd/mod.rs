@@ -40,18 +40,20 @@ fn run_scenario(scenario: impl Future<Output = ()>) {
 fn peers(world: &World, proof: Proof) -> [Peer; 2] {
     let certificate_for = |name| world.certificate_files(name, &CertificateKind::Valid);
     [
-        Peer::start(world, 0, Kind::Prosody, &certificate_for("prosody.test"), proof),
-        Peer::start(world, 1, Kind::Ejabberd, &certificate_for("ejabberd.test"), proof),
+        Peer::start(world, 0, Kind::Prosody, &certificate_for("prosody.example"), proof),
+        Peer::start(world, 1, Kind::Ejabberd, &certificate_for("ejabberd.example"), proof),
     ]
 }
 
 /// Checks the test network itself: the two other servers must be able to exchange messages.
 async fn check_peers_interoperate(proof: Proof) {
     let mut world = World::build(2);
-    world.set_dns_records(&[("prosody.test", &[0]), ("ejabberd.test", &[1])]);
+    world.set_dns_records(&[("prosody.example", &[0]), ("ejabberd.example", &[1])]);
     let peers = peers(&world, proof);
-    let mut anna = Person::online(&trust_any(), peers[0].endpoint(), "anna", "prosody.test").await;
-    let mut ben = Person::online(&trust_any(), peers[1].endpoint(), "ben", "ejabberd.test").await;
+    let mut anna =
+        Person::online(&trust_any(), peers[0].endpoint(), "anna", "prosody.example").await;
+    let mut ben =
+        Person::online(&trust_any(), peers[1].endpoint(), "ben", "ejabberd.example").await;
     anna.send_chat(&ben.jid, "there").await;
     ben.read_message("there").await;
     ben.send_chat(&anna.jid, "back").await;

@@ -6,8 +6,9 @@ use super::peer::Proof;
 use super::world::{CertificateFiles, World};
 use crate::support::{self, Nodes};
 
-/// The domain of the cluster.
-pub const OURS: &str = "jabiru.test";
+/// The domain of the cluster. All domains here end in `.example`: with `lua-unbound`, Prosody
+/// answers names below `.test` itself (RFC 6761 §6.2), and never asks the DNS server.
+pub const OURS: &str = "jabiru.example";
 
 /// Its users; the password of each is the user name.
 pub const USERS: [&str; 2] = ["romeo", "juliet"];

@@ -19,8 +19,8 @@ impl Kind {
     /// The domain of the server.
     pub fn domain(self) -> &'static str {
         match self {
-            Kind::Prosody => "prosody.test",
-            Kind::Ejabberd => "ejabberd.test",
+            Kind::Prosody => "prosody.example",
+            Kind::Ejabberd => "ejabberd.example",
         }
     }
 

@@ -22,7 +22,7 @@ impl Defect {
         match self {
             Defect::Expired => world.certificate_files(name, &CertificateKind::Expired),
             Defect::OfAnotherName => {
-                world.certificate_files(name, &CertificateKind::Other("other.test".into()))
+                world.certificate_files(name, &CertificateKind::Other("other.example".into()))
             }
             Defect::OfAnUnknownAuthority => world.untrusted_certificate_files(name),
         }

@@ -104,7 +104,7 @@ impl World {
             "--conf-file=/dev/null".to_owned(),
             "--pid-file=".to_owned(),
             "--user=root".to_owned(),
-            "--local=/test/".to_owned(),
+            "--local=/example/".to_owned(),
         ];
         for (domain, hosts) in domains {
             for at in *hosts {
