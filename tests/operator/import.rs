@@ -18,10 +18,10 @@ use crate::support::{DOMAIN, Node, Nodes, STEP_TIME_MAX, wait_for};
 use crate::{check, run_command};
 
 /// Archives that keep messages of any age: those in the files have a fixed date.
-const ARCHIVE: &str = "[archive]\nenabled = true\nkeep = \"36500d\"";
+pub(crate) const ARCHIVE: &str = "[archive]\nenabled = true\nkeep = \"36500d\"";
 
 /// A copy of these files, with the domain of the tests in all texts and names.
-fn copy_fixture(what: &str) -> TempDir {
+pub(crate) fn copy_fixture(what: &str) -> TempDir {
     fn copy(from: &Path, to: &Path) {
         for entry in fs::read_dir(from).expect("readable").flatten() {
             let name = entry.file_name().into_string().expect("text");

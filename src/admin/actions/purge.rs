@@ -302,7 +302,9 @@ impl OldMessageSearch {
             let (rows, next) = self.durable.scan_owner(self.table, owner, &from, PAGE_ROWS_MAX)?;
             let is_old = |key: &[u8]| time_of(key).is_some_and(|time| time < self.before);
             let old = rows.iter().take_while(|(key, _)| is_old(key)).count();
-            count += old as u64;
+            // rows with the time 0 are no messages, but the index of an imported archive
+            count +=
+                rows.iter().take(old).filter(|(key, _)| time_of(key) != Some(0)).count() as u64;
             match next {
                 Some(next) if old == rows.len() => from = next,
                 _ => return Ok(count),

@@ -110,7 +110,7 @@ impl MessageArchive for ArchiveStore {
     fn find_room_message<'a>(
         &'a self,
         room: &'a BareJid,
-        id: ArchiveId,
+        id: &'a str,
     ) -> ArchiveFuture<'a, Result<Option<Bytes>, StoreError>> {
         Box::pin(self.find_room_message(room, id))
     }
@@ -118,7 +118,7 @@ impl MessageArchive for ArchiveStore {
     fn replace_room_message<'a>(
         &'a self,
         room: &'a BareJid,
-        id: ArchiveId,
+        id: &'a str,
         message: Bytes,
     ) -> ArchiveFuture<'a, Result<(), ChangeError>> {
         Box::pin(self.replace_room_message(room, id, message))

@@ -41,26 +41,33 @@ pub struct MamQuery {
     pub is_flipped: bool,
 }
 
+/// Returns the place of the message that clients know by an id, or the error for the client.
+pub type FindMessage<'a> = &'a mut dyn FnMut(&str) -> Result<ArchiveId, StanzaError>;
+
 /// Parses a query (XEP-0313 §4).
 ///
 /// # Errors
 ///
 /// - `bad-request` if the query is malformed, or names too many ids.
-/// - `item-not-found` if an id does not have the format of this server's archive ids.
+/// - The error of `find` for an id.
 /// - `feature-not-implemented` for an unknown form field, or for paging by `<index/>`.
-pub fn parse_query(element: &Element) -> Result<MamQuery, StanzaError> {
+pub fn parse_query(element: &Element, find: FindMessage<'_>) -> Result<MamQuery, StanzaError> {
     let mut query = ArchiveQuery { max: PAGE_DEFAULT, ..ArchiveQuery::default() };
     if let Some(form) = element.find("x", DATA) {
-        read_form(form, &mut query)?;
+        read_form(form, &mut query, find)?;
     }
     if let Some(set) = element.find("set", RESULT_SET) {
-        read_set(set, &mut query)?;
+        read_set(set, &mut query, find)?;
     }
     let id = element.attribute("queryid").map(str::to_owned);
     Ok(MamQuery { query, id, is_flipped: element.find("flip-page", MAM).is_some() })
 }
 
-fn read_form(form: &Element, query: &mut ArchiveQuery) -> Result<(), StanzaError> {
+fn read_form(
+    form: &Element,
+    query: &mut ArchiveQuery,
+    find: FindMessage<'_>,
+) -> Result<(), StanzaError> {
     let bad = StanzaError::from(StanzaCondition::BadRequest);
     if form.attribute("type") != Some("submit") {
         return Err(bad);
@@ -72,7 +79,7 @@ fn read_form(form: &Element, query: &mut ArchiveQuery) -> Result<(), StanzaError
         let values: Vec<String> = values.filter(|value| !value.is_empty()).collect();
         let var = field.attribute("var").unwrap_or_default();
         if var == "ids" && values.len() <= IDS_MAX {
-            query.ids = values.iter().map(|id| parse_id(id)).collect::<Result<_, _>>()?;
+            query.ids = values.iter().map(|id| find(id)).collect::<Result<_, _>>()?;
             continue;
         }
         let [value] = &values[..] else {
@@ -85,8 +92,8 @@ fn read_form(form: &Element, query: &mut ArchiveQuery) -> Result<(), StanzaError
             "start" => query.start = Some(parse_time(value)?),
             // clients see times in milliseconds: include all messages of the last millisecond
             "end" => query.end = Some(parse_time(value)?.saturating_add(999)),
-            "after-id" => query.after = Some(parse_id(value)?),
-            "before-id" => query.before = Some(parse_id(value)?),
+            "after-id" => query.after = Some(find(value)?),
+            "before-id" => query.before = Some(find(value)?),
             "FORM_TYPE" => return Err(bad),
             _ => return Err(StanzaCondition::FeatureNotImplemented.into()),
         }
@@ -95,7 +102,11 @@ fn read_form(form: &Element, query: &mut ArchiveQuery) -> Result<(), StanzaError
 }
 
 /// Parses which page of the results the client wants (XEP-0059).
-fn read_set(set: &Element, query: &mut ArchiveQuery) -> Result<(), StanzaError> {
+fn read_set(
+    set: &Element,
+    query: &mut ArchiveQuery,
+    find: FindMessage<'_>,
+) -> Result<(), StanzaError> {
     let bad = || StanzaError::from(StanzaCondition::BadRequest);
     let text = |name| set.find(name, RESULT_SET).map(Element::own_text);
     if let Some(max) = text("max") {
@@ -105,7 +116,7 @@ fn read_set(set: &Element, query: &mut ArchiveQuery) -> Result<(), StanzaError> 
         return Err(StanzaCondition::FeatureNotImplemented.into());
     }
     let after = text("after").filter(|after| !after.is_empty());
-    let after = after.map(|after| parse_id(&after)).transpose()?;
+    let after = after.map(|after| find(&after)).transpose()?;
     query.page = match (after, text("before")) {
         (Some(after), None) => RsmPosition::After(after),
         (None, None) => RsmPosition::First,
@@ -113,20 +124,10 @@ fn read_set(set: &Element, query: &mut ArchiveQuery) -> Result<(), StanzaError> 
         // first
         (after, Some(before)) => {
             query.after = query.after.max(after);
-            if before.is_empty() {
-                RsmPosition::Last
-            } else {
-                RsmPosition::Before(parse_id(&before)?)
-            }
+            if before.is_empty() { RsmPosition::Last } else { RsmPosition::Before(find(&before)?) }
         }
     };
     Ok(())
-}
-
-/// Parses a message id. Text in another format is refused with `item-not-found`, because no archive
-/// of this server has such an id.
-fn parse_id(text: &str) -> Result<ArchiveId, StanzaError> {
-    text.parse().map_err(|_| StanzaCondition::ItemNotFound.into())
 }
 
 /// Parses a time (XEP-0082) into microseconds since 1970; earlier times become 0.
@@ -164,7 +165,8 @@ mod tests {
     fn read(inside: &str) -> Result<MamQuery, &'static str> {
         let text = format!("<query xmlns='urn:xmpp:mam:2' queryid='q'>{inside}</query>");
         let element = Element::parse(text.as_bytes(), "jabber:client").expect("an element");
-        parse_query(&element).map_err(|error| error.condition.word())
+        let find = &mut |id: &str| id.parse().map_err(|_| StanzaCondition::ItemNotFound.into());
+        parse_query(&element, find).map_err(|error| error.condition.word())
     }
 
     /// Parses a query form with these fields, each written as `name=value value`.

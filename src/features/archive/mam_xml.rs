@@ -52,7 +52,7 @@ pub fn result(entry: &ArchiveEntry, query: Option<&str>) -> Bytes {
     let delay = Element::new("delay", DELAY).attr("stamp", stamp).to_bytes(FORWARD);
     let result = Element::new("result", MAM);
     let result = query.into_iter().fold(result, |result, query| result.attr("queryid", query));
-    let result = result.attr("id", entry.id.to_string()).to_bytes(CLIENT);
+    let result = result.attr("id", entry.public_id()).to_bytes(CLIENT);
     let open = result.strip_suffix(b"/>").unwrap_or(&result);
     let message = &entry.record.message;
     let rest = message.strip_prefix(b"<message").unwrap_or(message);
@@ -75,8 +75,8 @@ pub fn fin(page: &ArchivePage) -> Element {
     let child = |name: &str, text: String| Element::new(name, RESULT_SET).text(text);
     if let (Some(first), Some(last)) = (page.entries.first(), page.entries.last()) {
         // omit `index`: with it, slixmpp would stop after the first page when it reads backwards
-        set = set.child(child("first", first.id.to_string()));
-        set = set.child(child("last", last.id.to_string()));
+        set = set.child(child("first", first.public_id()));
+        set = set.child(child("last", last.public_id()));
     }
     if let Some(count) = page.count {
         set = set.child(child("count", count.to_string()));
@@ -93,7 +93,7 @@ pub fn metadata(ends: Option<(ArchiveEntry, ArchiveEntry)>) -> Element {
     let Some((first, last)) = ends else { return metadata };
     let entry_element = |name: &str, entry: &ArchiveEntry| {
         let stamp = utc_millis(UNIX_EPOCH + Duration::from_millis(entry.record.archived_millis));
-        Element::new(name, MAM).attr("id", entry.id.to_string()).attr("timestamp", stamp)
+        Element::new(name, MAM).attr("id", entry.public_id()).attr("timestamp", stamp)
     };
     metadata.child(entry_element("start", &first)).child(entry_element("end", &last))
 }
@@ -118,8 +118,7 @@ mod tests {
     fn entry(micros: u64) -> ArchiveEntry {
         let message =
             Bytes::from_static(b"<message from='a@b/c' to='d@e'><body>x</body></message>");
-        let record =
-            ArchiveRecord { number: 7, archived_millis: 1_500, with: "d@e".into(), message };
+        let record = ArchiveRecord::new(7, 1_500, "d@e".into(), message);
         ArchiveEntry { id: ArchiveId { micros, dedup_id: 2 }, record }
     }
 

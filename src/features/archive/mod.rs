@@ -93,7 +93,7 @@ impl Extension for MessageArchiveManagement {
             let store = self.store(cx.modules);
             match (request.kind, &*child.name) {
                 (Kind::Iq(IqType::Set), "query") => {
-                    answer_query((cx, store), &account, request, &element).await
+                    answer_query((cx, store), &account, request, element).await
                 }
                 (Kind::Iq(IqType::Get), "prefs") => {
                     Ok(mam_xml::preferences(&store.preferences(&account)?).to_bytes(CLIENT).into())
@@ -131,16 +131,16 @@ async fn answer_query(
     (cx, store): (&IqContext<'_>, &Arc<ArchiveStore>),
     account: &BareJid,
     request: &Stanza,
-    element: &Element,
+    element: Element,
 ) -> IqResult {
-    let MamQuery { query, id, is_flipped } = mam_request::parse_query(element)?;
     let from = request.from.as_ref().ok_or(StanzaCondition::BadRequest)?;
     let sessions = cx.modules.sessions.of(account.as_str());
     let session_ref = sessions.iter().find(|entry| *entry.row.jid == *from.as_str());
     let session_ref =
         session_ref.map(|entry| SessionRef { owner: entry.owner, number: entry.number });
     let session_ref = session_ref.ok_or(StanzaCondition::ServiceUnavailable)?;
-    let page = reader::read_page(store, account, query).await?;
+    let (MamQuery { id, is_flipped, .. }, page) =
+        reader::read_page(store, account, element, Ok).await?;
     let results = reader::results(&page, (account, from), id.as_deref(), is_flipped);
     let effects_before =
         results.into_iter().map(|result| Effect::Write(vec![session_ref], result)).collect();

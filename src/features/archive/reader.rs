@@ -5,10 +5,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::features::archive::mam_request::{self, MamQuery};
 use crate::features::archive::mam_xml;
 use crate::features::archive::store::ArchiveStore;
 use crate::features::archive::store::paging::{ArchivePage, ArchivePageError, ArchiveQuery};
 use crate::features::archive::store::record::ArchiveEntry;
+use crate::xml::element::Element;
 use crate::xmpp::error::{StanzaCondition, StanzaError};
 use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::namespaces::CLIENT;
@@ -38,7 +40,8 @@ pub async fn form_or_metadata(
     }
 }
 
-/// Reads a page of an archive. Runs on the archive's home node.
+/// Parses a query, lets `restrict` adapt it to what the client may see, and reads the page. Runs on
+/// the archive's home node.
 ///
 /// First waits until all messages archived so far are on this node's disk. Otherwise a message
 /// could later appear within the range that the client has already read, and the client would miss
@@ -46,19 +49,28 @@ pub async fn form_or_metadata(
 ///
 /// # Errors
 ///
-/// `item-not-found` for unknown message ids, or an error of the storage.
+/// Those of [`mam_request::parse_query`] and of `restrict`, `item-not-found` for unknown message
+/// ids, or an error of the storage.
 pub async fn read_page(
     store: &Arc<ArchiveStore>,
     owner: &BareJid,
-    query: ArchiveQuery,
-) -> Result<ArchivePage, StanzaError> {
+    element: Element,
+    restrict: impl FnOnce(ArchiveQuery) -> Result<ArchiveQuery, StanzaError> + Send + 'static,
+) -> Result<(MamQuery, ArchivePage), StanzaError> {
     store.wait_until_complete(owner).await;
     let (store, owner) = (Arc::clone(store), owner.clone());
-    let page = tokio::task::spawn_blocking(move || store.read_page(&owner, &query)).await;
-    page.map_err(|_| StanzaCondition::InternalServerError)?.map_err(|error| match error {
-        ArchivePageError::UnknownId => StanzaCondition::ItemNotFound.into(),
-        ArchivePageError::Store(error) => error.into(),
-    })
+    let read = tokio::task::spawn_blocking(move || {
+        let mut finder = store.finder(&owner)?;
+        let find = &mut |id: &str| Ok(finder.find(id)?.ok_or(StanzaCondition::ItemNotFound)?.id);
+        let request = mam_request::parse_query(&element, find)?;
+        let request = MamQuery { query: restrict(request.query)?, ..request };
+        match store.read_page(&owner, &request.query) {
+            Ok(page) => Ok((request, page)),
+            Err(ArchivePageError::UnknownId) => Err(StanzaCondition::ItemNotFound.into()),
+            Err(ArchivePageError::Store(error)) => Err(error.into()),
+        }
+    });
+    read.await.map_err(|_| StanzaCondition::InternalServerError)?
 }
 
 /// Builds the result messages that carry a page to a client. `id` is the client's `queryid`. If

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::features::archive::mam_request::{self, MamQuery};
+use crate::features::archive::mam_request::MamQuery;
 use crate::features::archive::store::ArchiveStore;
 use crate::features::archive::store::paging::ArchiveQuery;
 use crate::features::archive::{mam_xml, reader};
@@ -32,9 +32,10 @@ pub(super) async fn answer(
         }
         (Kind::Iq(IqType::Set), "query") => {
             let element = Element::parse(&request.payload, CLIENT).map_err(|_| bad_request())?;
-            let MamQuery { query, id, is_flipped } = mam_request::parse_query(&element)?;
-            let query = visible_query(query, room, visibility)?;
-            let mut page = reader::read_page(&store, room, query).await?;
+            let name = room.clone();
+            let restrict = move |query| visible_query(query, &name, visibility);
+            let (MamQuery { id, is_flipped, .. }, mut page) =
+                reader::read_page(&store, room, element, restrict).await?;
             if visibility == SenderVisibility::Addresses {
                 let records = page.entries.iter_mut().map(|entry| &mut entry.record);
                 // messages of the room itself have no author

@@ -12,7 +12,6 @@ use crate::features::muc::limits::LIST_BYTES_MAX;
 use crate::features::muc::stanzas;
 use crate::features::muc::state::RoomState;
 use crate::features::muc::step::{RoomChange, RoomOutput, RoomRecipients, RoomRowAction, RoomStep};
-use crate::router::archive::id::ArchiveId;
 use crate::router::archive::rooms::{RoomArchiveState, SenderVisibility};
 use crate::session_manager::dedup::DedupId;
 use crate::session_manager::session::SessionRef;
@@ -87,7 +86,7 @@ pub(super) struct RoomHandler<'a> {
     pub(super) archive_access: Option<SenderVisibility>,
     pub(super) closed: Option<ClosedRoom>,
     pub(super) private_message: Option<Stanza>,
-    pub(super) tombstone: Option<(ArchiveId, Bytes)>,
+    pub(super) tombstone: Option<(String, Bytes)>,
     pub(super) vcard_change: Option<Bytes>,
 }
 

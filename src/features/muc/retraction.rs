@@ -131,7 +131,7 @@ impl RoomHandler<'_> {
         if !is_in_history && archived.is_none() {
             return Err(StanzaCondition::ItemNotFound.into());
         }
-        self.tombstone = id.parse::<ArchiveId>().ok().zip(archived);
+        self.tombstone = archived.map(|tombstone| (id.clone(), tombstone));
         let retract = Element::new("retract", RETRACTION)
             .attr("id", id.as_str())
             .child(moderated(MODERATION));

@@ -10,7 +10,6 @@ use crate::features::muc::closed_room::ClosedRoom;
 use crate::features::muc::room_parts::{AffiliationEntry, HistoryMessage, Occupant, StoredRoom};
 use crate::features::muc::settings::RoomSettings;
 use crate::features::muc::sizes;
-use crate::router::archive::id::ArchiveId;
 use crate::router::archive::rooms::{ArchivedRoomMessage, SenderVisibility};
 use crate::session_manager::dedup::DedupId;
 use crate::xmpp::jid::{BareJid, FullJid, Jid};
@@ -174,7 +173,7 @@ pub struct RoomStep {
     /// The archive id of a message that a moderator has retracted, and the tombstone that replaces
     /// the message in the archive. `None` if the step retracts no archived message.
     #[serde(skip)]
-    pub tombstone: Option<(ArchiveId, Bytes)>,
+    pub tombstone: Option<(String, Bytes)>,
     /// The room's new vCard, if the owner asks to change it. Empty bytes remove the vCard. A step
     /// with a new vCard contains nothing else. The room service stores the vCard, and then calls
     /// [`announce_vcard`](crate::features::muc::vcard::announce_vcard).

@@ -183,7 +183,7 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
     fn find_room_message<'a>(
         &'a self,
         room: &'a BareJid,
-        id: ArchiveId,
+        id: &'a str,
     ) -> ArchiveFuture<'a, Result<Option<Bytes>, StoreError>> {
         let _ = (room, id);
         Box::pin(ready(Ok(None)))
@@ -193,7 +193,7 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
     fn replace_room_message<'a>(
         &'a self,
         room: &'a BareJid,
-        id: ArchiveId,
+        id: &'a str,
         message: Bytes,
     ) -> ArchiveFuture<'a, Result<(), ChangeError>> {
         let _ = (room, id, message);

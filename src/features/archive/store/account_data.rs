@@ -7,9 +7,9 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use crate::cluster::hash::stable_hash;
-use crate::features::archive::log::record::OwnedRecord;
 use crate::features::archive::log::requests::APPEND_BYTES_MAX;
 use crate::features::archive::store::ArchiveStore;
+use crate::features::archive::store::imported_ids::{IMPORTED_ID_BYTES_MAX, index_rows};
 use crate::features::archive::store::record::{ArchiveEntry, ArchiveRecord, LoggedMessage};
 use crate::router::archive::id::ArchiveId;
 use crate::router::archive::{ArchiveExport, ArchivePosition};
@@ -26,6 +26,10 @@ use crate::xmpp::stanza::Stanza;
 
 /// The length of an encoded [`ArchiveId`].
 const KEY_BYTES: usize = 16;
+
+/// How far the clock of the cluster that has made an export may be ahead, in microseconds. An id
+/// with a later time only looks like an [`ArchiveId`]. This is an unmeasured default.
+const CLOCK_AHEAD_MICROS_MAX: u64 = 60_000_000;
 
 impl ArchiveStore {
     /// Exports a page of an account's messages as XEP-0313 results. `from` is the cursor returned
@@ -56,6 +60,7 @@ impl ArchiveStore {
     ///
     /// Returns the rows that were not stored, which the caller must write to the durable tables:
     /// - Rows that are not archived messages, or are too large for the log.
+    /// - The index of the messages' imported ids.
     /// - All rows, if the log is not in use.
     /// - All rows, if the account was removed and created again. The log may have deleted messages
     ///   of the former account that had the same ids.
@@ -69,33 +74,36 @@ impl ArchiveStore {
         account: &BareJid,
         rows: Vec<DurableChange>,
     ) -> Result<Vec<DurableChange>, ChangeError> {
-        let Some(log) = self.log.as_ref().filter(|log| log.is_in_use()) else { return Ok(rows) };
+        let (mut messages, mut others) = (Vec::new(), Vec::new());
+        for row in rows {
+            match message_of_row(account, &row) {
+                Some(message) => messages.push(message),
+                None => others.push(row),
+            }
+        }
+        others.extend(index_rows(account, &mut messages));
+        let to_row = |entry: &ArchiveEntry| message_row(account, entry);
         // The former account may have had the same messages with the same ids. A record of the log
         // never changes, and its removal is final.
         let name = account.as_str().as_bytes();
         let (recreated, _) = self.durable.recreated_accounts(name, 1)?;
-        if recreated.first().is_some_and(|first| first == name) {
-            return Ok(rows);
-        }
+        let is_recreated = recreated.first().is_some_and(|first| first == name);
+        let Some(log) = self.log.as_ref().filter(|log| log.is_in_use() && !is_recreated) else {
+            others.extend(messages.iter().map(to_row));
+            return Ok(others);
+        };
         let incarnation = self.durable.incarnation(account.as_str())?;
         let incarnation = incarnation.map_or(0, AccountIncarnation::tag);
         let first_visible = self.deletions.end_of_closed_room(account.as_str())?;
-        let is_for_log =
-            |record: &OwnedRecord| record.is_valid() && record.record.id >= first_visible;
-        let to_record = |row: &DurableChange| {
-            let (table, key, _) = row.summary();
-            let id = key.get(account.as_str().len() + 1..).and_then(ArchiveId::of_key);
-            let id = id.filter(|_| table == Table::Archive)?;
-            let record = ArchiveRecord::decode(row.value()?)?;
-            let message = LoggedMessage { incarnation, is_imported: true, record };
-            Some(message.to_record(account.as_str(), id))
-        };
-        let (mut others, mut records, mut bytes) = (Vec::new(), Vec::new(), 0);
-        for row in rows {
-            let Some(record) = to_record(&row).filter(is_for_log) else {
-                others.push(row);
+        let (mut records, mut bytes) = (Vec::new(), 0);
+        for entry in messages {
+            let message =
+                LoggedMessage { incarnation, is_imported: true, record: entry.record.clone() };
+            let record = message.to_record(account.as_str(), entry.id);
+            if !record.is_valid() || record.record.id < first_visible {
+                others.push(to_row(&entry));
                 continue;
-            };
+            }
             if bytes + record.encoded_bytes() > APPEND_BYTES_MAX {
                 log.append(std::mem::take(&mut records)).await?;
                 bytes = 0;
@@ -113,7 +121,8 @@ impl ArchiveStore {
     ///
     /// `last` is the position of the previously converted message, and is updated. A message's
     /// position is normally its time. If that time is not later than `last`, the message is placed
-    /// one microsecond after `last`, so that messages keep their order.
+    /// one microsecond after `last`, so that messages keep their order. Clients go on knowing the
+    /// message by the `id` of `result`, if it has one.
     ///
     /// # Errors
     /// The reason why the message cannot be imported.
@@ -141,31 +150,51 @@ impl ArchiveStore {
         let with =
             with.or(sender).or(stanza.to.as_ref()).ok_or("an archived message has no address")?;
         let message = stanza.write();
-        // A repeated import gives each message the same id, so that no message is stored twice.
+        let old_id = result.attribute("id").unwrap_or_default();
+        if old_id.len() > IMPORTED_ID_BYTES_MAX {
+            return Err("the id of an archived message is too long");
+        }
         // Other servers export times in seconds or milliseconds, so many messages have the same
         // one.
-        let micros = micros.max(last.micros.saturating_add(1));
-        *last = ArchivePosition { micros, number: last.number + 1 };
-        let dedup_id = stable_hash(
-            &[result.attribute("id").unwrap_or_default().as_bytes(), &message].concat(),
-        );
-        let id = ArchiveId { micros: last.micros, dedup_id };
+        let earliest = micros.max(last.micros.saturating_add(1));
+        // the id of a message that this program has archived already says where it is
+        let latest = self.now_micros().saturating_add(CLOCK_AHEAD_MICROS_MAX);
+        let own_id = old_id.parse::<ArchiveId>().ok();
+        let own_id = own_id.filter(|id| (earliest..=latest).contains(&id.micros));
+        // a repeated import puts each message at the same place, so that none is stored twice
+        let id = own_id.unwrap_or_else(|| ArchiveId {
+            micros: earliest,
+            dedup_id: stable_hash(&[old_id.as_bytes(), &message].concat()),
+        });
+        *last = ArchivePosition { micros: id.micros, number: last.number + 1 };
         let record = ArchiveRecord {
             number: last.number,
-            archived_millis: last.micros / 1_000,
+            archived_millis: if own_id.is_some() { micros } else { id.micros } / 1_000,
             with: with.as_str().into(),
             message,
+            imported_id: (own_id.is_none() && !old_id.is_empty()).then(|| old_id.into()),
         };
-        let key = key_of(owner.as_str(), &id.key());
-        Ok(DurableChange::put(Table::Archive, key, record.encode()))
+        Ok(message_row(owner, &ArchiveEntry { id, record }))
     }
+}
+
+fn message_row(owner: &BareJid, ArchiveEntry { id, record }: &ArchiveEntry) -> DurableChange {
+    DurableChange::put(Table::Archive, key_of(owner.as_str(), &id.key()), record.encode())
+}
+
+/// The message in a row that [`message_row`] has made; `None` for any other row.
+fn message_of_row(owner: &BareJid, row: &DurableChange) -> Option<ArchiveEntry> {
+    let (table, key, _) = row.summary();
+    let id = key.get(owner.as_str().len() + 1..).and_then(ArchiveId::of_key);
+    let id = id.filter(|_| table == Table::Archive)?;
+    Some(ArchiveEntry { id, record: ArchiveRecord::decode(row.value()?)? })
 }
 
 /// Converts an archived message to an XEP-0313 `<result/>` element. For a room's archive, the
 /// sender's real address is added as an XEP-0045 `<item/>`. Returns `None` if the stored message
 /// cannot be parsed.
 fn result_element(owner: &BareJid, entry: &ArchiveEntry) -> Option<Element> {
-    let ArchiveEntry { id, record } = entry;
+    let record = &entry.record;
     let mut message = Element::parse(&record.message, CLIENT).ok()?;
     let is_from_owner = |from| Jid::parse(from).is_ok_and(|from| from.bare() == *owner);
     let is_in_room = message.attribute("type") == Some("groupchat")
@@ -178,5 +207,5 @@ fn result_element(owner: &BareJid, entry: &ArchiveEntry) -> Option<Element> {
     let stamp = utc_millis(UNIX_EPOCH.checked_add(Duration::from_millis(record.archived_millis))?);
     let delay = Element::new("delay", DELAY).attr("stamp", stamp);
     let forwarded = Element::new("forwarded", FORWARD).child(delay).child(message);
-    Some(Element::new("result", MAM).attr("id", id.to_string()).child(forwarded))
+    Some(Element::new("result", MAM).attr("id", entry.public_id()).child(forwarded))
 }

@@ -69,7 +69,7 @@ pub(super) fn mark_key(owner: &str, first_kept: RecordId) -> Vec<u8> {
 /// expired messages.
 pub(super) fn mark_value(is_room_closed: bool) -> Vec<u8> {
     let with = if is_room_closed { "closed" } else { "" }.into();
-    ArchiveRecord { number: 0, archived_millis: 0, with, message: Bytes::new() }.encode()
+    ArchiveRecord::new(0, 0, with, Bytes::new()).encode()
 }
 
 /// Extracts the id from a mark's key. `key` is the part of the row key after the owner. Returns

@@ -17,6 +17,7 @@
 mod account_data;
 mod backup;
 mod deletions;
+pub mod imported_ids;
 mod late_messages;
 pub mod paging;
 pub mod preferences;
@@ -371,6 +372,7 @@ impl ArchiveStore {
             archived_millis: now_millis,
             with: conversation.with.as_str().into(),
             message: message.write(),
+            imported_id: None,
         };
         let incarnation = settings.first().and_then(OwnerSettings::incarnation_tag);
         let write =

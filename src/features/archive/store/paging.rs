@@ -171,7 +171,7 @@ pub fn select_page(
 }
 
 /// Reads the message with this id. Returns `None` if it is not in the archive.
-fn find_entry(
+pub(super) fn find_entry(
     rows: &impl ArchiveEntries,
     id: ArchiveId,
 ) -> Result<Option<ArchiveEntry>, StoreError> {
@@ -309,7 +309,7 @@ mod tests {
         fn put(&mut self, with: char) {
             let number = self.0.len() as u64 + 1;
             let (with, message) = (format!("{with}@im/x").into(), Bytes::from_static(b"1234"));
-            let record = ArchiveRecord { number, archived_millis: 0, with, message };
+            let record = ArchiveRecord::new(number, 0, with, message);
             self.0.push(ArchiveEntry { id: id(number * 10), record });
         }
     }

@@ -16,6 +16,7 @@ use tracing::warn;
 
 use crate::features::archive::log::record::{LogRecord, RecordId};
 use crate::features::archive::log::store::ArchiveLog;
+use crate::features::archive::store::imported_ids::is_index_key;
 use crate::features::archive::store::paging::{
     ArchiveEntries, ArchivePage, ArchivePageError, ArchiveQuery, select_page,
 };
@@ -105,7 +106,7 @@ impl ArchiveStore {
     }
 
     /// Returns a lower bound for the positions of the account's messages in the durable table.
-    fn table_start(&self, account: &BareJid) -> Result<u64, StoreError> {
+    pub(super) fn table_start(&self, account: &BareJid) -> Result<u64, StoreError> {
         let write_count = self.durable.write_count(Table::Archive);
         let known = self.with_tail(account, |tail| tail.table_start);
         if let Some(start) = known.filter(|start| start.write_count == write_count) {
@@ -358,7 +359,8 @@ impl ArchiveReader<'_> {
             let (rows, next) = page?;
             // the key of the last row that was read, which may be a removed one
             let next = next.filter(|key| {
-                ArchiveId::of_key(key).is_none_or(|id| id.micros >= self.start_position)
+                !is_index_key(key)
+                    && ArchiveId::of_key(key).is_none_or(|id| id.micros >= self.start_position)
             });
             let entries: Vec<ArchiveEntry> = self.entries(rows).collect();
             match next {
@@ -491,7 +493,7 @@ mod tests {
     fn list(ids: &[u64], has_more: bool) -> EntryList {
         let entry = |micros: &u64| {
             let (with, message) = ("a@b".into(), bytes::Bytes::new());
-            let record = ArchiveRecord { number: *micros, archived_millis: 0, with, message };
+            let record = ArchiveRecord::new(*micros, 0, with, message);
             ArchiveEntry { id: ArchiveId { micros: *micros, dedup_id: 7 }, record }
         };
         EntryList::new(ids.iter().map(entry).collect(), has_more)

@@ -29,6 +29,10 @@ pub struct ArchiveRecord {
     pub with: Box<str>,
     /// The message stanza as XML.
     pub message: Bytes,
+    /// The id that the message had on the server from which it was imported. Clients see it instead
+    /// of [`ArchiveEntry::id`]. It is encoded only if there is one.
+    #[serde(skip)]
+    pub imported_id: Option<Box<str>>,
 }
 
 /// An archived message with its id.
@@ -81,7 +85,14 @@ pub fn archive_id(id: RecordId) -> ArchiveId {
 pub fn encode_logged(tag: u32, record: &ArchiveRecord) -> Vec<u8> {
     let mut value = Vec::with_capacity(ENCODING_BYTES + record.with.len() + record.message.len());
     value.extend_from_slice(&tag.to_le_bytes());
-    postcard::to_io(record, value).expect("it has only fields that postcard knows")
+    record.append_to(value)
+}
+
+impl ArchiveEntry {
+    /// The id by which clients know the message (XEP-0359).
+    pub fn public_id(&self) -> String {
+        self.record.imported_id.as_deref().map_or_else(|| self.id.to_string(), str::to_owned)
+    }
 }
 
 impl LoggedMessage {
@@ -122,14 +133,29 @@ impl LoggedMessage {
 }
 
 impl ArchiveRecord {
+    /// Creates the record of a message that was not imported.
+    pub fn new(number: u64, archived_millis: u64, with: Box<str>, message: Bytes) -> Self {
+        Self { number, archived_millis, with, message, imported_id: None }
+    }
+
     /// Encodes the message as the value of a row in the durable table.
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("it has only fields that postcard knows")
+        self.append_to(Vec::new())
+    }
+
+    fn append_to(&self, value: Vec<u8>) -> Vec<u8> {
+        let value = match &self.imported_id {
+            Some(id) => postcard::to_io(&(self, id), value),
+            None => postcard::to_io(self, value),
+        };
+        value.expect("it has only fields that postcard knows")
     }
 
     /// Decodes the value of a row in the durable table; `None`: it is invalid.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        postcard::from_bytes(bytes).ok()
+        let (record, rest) = postcard::take_from_bytes(bytes).ok()?;
+        let imported_id = if rest.is_empty() { None } else { postcard::from_bytes(rest).ok() };
+        Some(Self { imported_id, ..record })
     }
 
     /// Whether the record is a tombstone: the placeholder that remains in a room's archive after a
@@ -175,7 +201,7 @@ mod tests {
         let [former, present] = [1_000, 2_000].map(AccountIncarnation::of);
         let with_tag = |incarnation| {
             let (with, message) = ("a@b".into(), Bytes::new());
-            let record = ArchiveRecord { number: 1, archived_millis: 2, with, message };
+            let record = ArchiveRecord::new(1, 2, with, message);
             LoggedMessage { incarnation, is_imported: false, record }
         };
         let check = |tag, account, millis: u64, expected: bool| {
@@ -201,6 +227,7 @@ mod tests {
             archived_millis: 2,
             with: with.into(),
             message: Bytes::from_static(b"<message/>"),
+            imported_id: None,
         };
         let check = |with: &str, other: &str, expected: bool| {
             let other = Jid::parse(other).expect("an address");
@@ -221,8 +248,7 @@ mod tests {
         let check = |kind: &str, content: &str, expected: bool| {
             let message = format!("<message from='r@c/Ann' type='{kind}'>{content}</message>");
             let message = message.into();
-            let record =
-                ArchiveRecord { number: 1, archived_millis: 2, with: "a@b/c".into(), message };
+            let record = ArchiveRecord::new(1, 2, "a@b/c".into(), message);
             assert_eq!(record.is_tombstone(), expected, "{kind} {content}");
         };
         let retracted = "<retracted xmlns='urn:xmpp:message-retract:1' id='1'/>";
@@ -235,7 +261,7 @@ mod tests {
     #[test]
     fn record_matches_room_occupant_by_nickname() {
         let message = Bytes::from_static(b"<message from='r@c/Ann' type='groupchat'/>");
-        let record = ArchiveRecord { number: 1, archived_millis: 2, with: "a@b/c".into(), message };
+        let record = ArchiveRecord::new(1, 2, "a@b/c".into(), message);
         for (occupant, expected) in
             [("r@c/Ann", true), ("r@c", true), ("r@c/ann", false), ("a@b/c", false), ("r@d", false)]
         {
@@ -250,8 +276,7 @@ mod tests {
         let id = ArchiveId { micros: 1_790_000_000_000_000, dedup_id: 300 };
         wire_format.check_encoding("a key", &key_of("romeo@example.org", &id.key()));
         let (with, message) = ("juliet@example.org/balcony".into(), "<message/>".into());
-        let record =
-            ArchiveRecord { number: 300, archived_millis: 1_790_000_000_000, with, message };
+        let record = ArchiveRecord::new(300, 1_790_000_000_000, with, message);
         wire_format.check_codec("a message", &record, ArchiveRecord::encode, ArchiveRecord::decode);
         for (default, word) in ArchivePolicy::ALL {
             let (always, never) = (vec!["a@b".into()], vec!["c@d".into(), "e".into()]);

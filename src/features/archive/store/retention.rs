@@ -307,6 +307,7 @@ impl ArchiveStore {
     /// messages until the archive is within `archive.messages_max` and [`Self::bytes_max`].
     async fn shorten(self: &Arc<Self>, account: &BareJid) -> Result<usize, ChangeError> {
         let expired = self.remove_rows(account, self.expired_before(), usize::MAX).await?;
+        self.remove_index_rows(account, self.expired_before()).await?;
         self.deletions.remove_expired(account.as_str()).await?;
         let (store, owner) = (Arc::clone(self), account.clone());
         let search = spawn_blocking(move || store.find_excess(&owner));
@@ -477,7 +478,7 @@ mod tests {
     fn first_kept(numbers: impl IntoIterator<Item = u64>) -> Option<u64> {
         let entry = |(micros, number): (u64, u64)| {
             let (with, message) = ("a@b".into(), Bytes::new());
-            let record = ArchiveRecord { number, archived_millis: 0, with, message };
+            let record = ArchiveRecord::new(number, 0, with, message);
             ArchiveEntry { id: ArchiveId { micros, dedup_id: 7 }, record }
         };
         let messages = NumberedMessages((1..).zip(numbers).map(entry).collect());
@@ -490,7 +491,7 @@ mod tests {
     fn archive_keeps_its_latest_messages_up_to_a_size() {
         let entry = |(micros, bytes): (u64, usize)| {
             let (with, message) = ("a@b".into(), vec![b'x'; bytes].into());
-            let record = ArchiveRecord { number: micros, archived_millis: 0, with, message };
+            let record = ArchiveRecord::new(micros, 0, with, message);
             ArchiveEntry { id: ArchiveId { micros, dedup_id: 7 }, record }
         };
         let first_kept = |sizes: &[usize]| {

@@ -17,8 +17,7 @@ use tracing::warn;
 
 use crate::features::archive::log::record::RecordId;
 use crate::features::archive::store::deletions::parse_mark;
-use crate::features::archive::store::paging::ArchiveEntries;
-use crate::features::archive::store::record::ArchiveRecord;
+use crate::features::archive::store::record::{ArchiveEntry, ArchiveRecord};
 use crate::features::archive::store::write_queue::ArchiveWrite;
 use crate::features::archive::store::{ArchiveStore, OwnerSettings, Tail};
 use crate::router::archive::ArchivePosition;
@@ -108,6 +107,7 @@ impl ArchiveStore {
                 archived_millis: position.micros / 1_000,
                 with: sender.as_str().into(),
                 message: message.clone(),
+                imported_id: None,
             },
             incarnation: self.settings(room).first().and_then(OwnerSettings::incarnation_tag),
             token,
@@ -126,22 +126,13 @@ impl ArchiveStore {
     pub async fn find_room_message(
         &self,
         room: &BareJid,
-        id: ArchiveId,
+        id: &str,
     ) -> Result<Option<Bytes>, StoreError> {
         if !self.is_on() {
             return Ok(None);
         }
         self.complete(room).await;
-        Ok(read_in_place(|| self.find_room_record(room, id))?.map(|record| record.message))
-    }
-
-    fn find_room_record(
-        &self,
-        room: &BareJid,
-        id: ArchiveId,
-    ) -> Result<Option<ArchiveRecord>, StoreError> {
-        let next = self.reader(room, 0)?.after(id.previous(), 1)?.into_iter().next();
-        Ok(next.filter(|entry| entry.id == id).map(|entry| entry.record))
+        Ok(read_in_place(|| self.finder(room)?.find(id))?.map(|entry| entry.record.message))
     }
 
     /// Replaces the content of a message in a room's archive. Records of the log cannot be edited,
@@ -153,10 +144,11 @@ impl ArchiveStore {
     pub async fn replace_room_message(
         &self,
         room: &BareJid,
-        id: ArchiveId,
+        id: &str,
         message: Bytes,
     ) -> Result<(), ChangeError> {
-        let Some(record) = read_in_place(|| self.find_room_record(room, id))? else {
+        let Some(ArchiveEntry { id, record }) = read_in_place(|| self.finder(room)?.find(id))?
+        else {
             return Ok(());
         };
         let (_, logged) = read_in_place(|| self.removals(room, &[id]))?;

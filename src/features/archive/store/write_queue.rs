@@ -184,7 +184,7 @@ pub(super) fn test_write(owner: &str, bytes: usize) -> ArchiveWrite {
     ArchiveWrite {
         owner: BareJid::parse(owner).expect("an address"),
         id: ArchiveId { micros: 1, dedup_id: 7 },
-        record: ArchiveRecord { number: 300, archived_millis: 2, with, message },
+        record: ArchiveRecord::new(300, 2, with, message),
         incarnation: Some(5),
         token: DeliveryToken::default(),
     }

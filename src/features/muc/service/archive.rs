@@ -17,7 +17,6 @@ use crate::features::muc::retraction;
 use crate::features::muc::service::MucService;
 use crate::features::muc::service::replica::RoomReplica;
 use crate::features::muc::step::RoomStep;
-use crate::router::archive::id::ArchiveId;
 use crate::router::archive::rooms::SenderVisibility;
 use crate::util::supervision::spawn;
 use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
@@ -110,13 +109,14 @@ impl MucService {
         name: &BareJid,
         stanza: &Stanza,
     ) -> Option<Bytes> {
-        let id: ArchiveId = retraction::requested_id(stanza)?.parse().ok()?;
+        let id = retraction::requested_id(stanza)?;
         if !self.is_from_moderator(name, stanza) {
             return None;
         }
         // if the read times out, the message is retracted only in the history, not in the archive
-        let found =
-            timeout(DISK_TIME_MAX, self.router.archive().find_room_message(name, id)).await.ok()?;
+        let found = timeout(DISK_TIME_MAX, self.router.archive().find_room_message(name, &id))
+            .await
+            .ok()?;
         found.unwrap_or_else(|error| {
             warn!(%error, room = %name, "cannot read the archive of a room");
             None
@@ -134,7 +134,7 @@ impl MucService {
 
     /// Replaces the retracted message `id` in the room's archive with a placeholder. XEP-0425 calls
     /// this placeholder a tombstone: it is the message without its content.
-    pub(super) async fn store_tombstone(&self, name: &BareJid, id: ArchiveId, tombstone: &Bytes) {
+    pub(super) async fn store_tombstone(&self, name: &BareJid, id: &str, tombstone: &Bytes) {
         let archive = self.router.archive();
         if let Err(error) = archive.replace_room_message(name, id, tombstone.clone()).await {
             warn!(%error, room = %name, "a retracted message is still in the archive of its room");

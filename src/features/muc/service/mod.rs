@@ -427,7 +427,7 @@ impl MucService {
     async fn carry_out_step(&self, name: &BareJid, step: RoomStep, token: DeliveryToken) {
         self.store_room_row(name, &step).await;
         if let Some((id, tombstone)) = &step.tombstone {
-            self.store_tombstone(name, *id, tombstone).await;
+            self.store_tombstone(name, id, tombstone).await;
         }
         let (is_replicated, is_archived) =
             (step.is_replicated(), step.archived_message().is_some());

@@ -171,7 +171,7 @@ fn moderator_retracts_a_message_from_history_and_archive() {
     scenario.archived_message = Some(message);
     check(scenario.send("ann", &request(&id)), &announced);
     let (replaced, tombstone) = scenario.last.tombstone.clone().expect("a tombstone");
-    assert_eq!(replaced.to_string(), id);
+    assert_eq!(replaced, id);
     for remaining in [&tombstone, &scenario.state.history[1].message] {
         assert_eq!(stanza_id(remaining), Some(id.clone()));
         let remaining = String::from_utf8_lossy(remaining);

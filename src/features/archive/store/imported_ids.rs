@@ -1,0 +1,210 @@
+//! Finds imported messages by the ids that another server has given them.
+//!
+//! An [`ArchiveId`] says where its message is. The id of another server does not, but clients know
+//! it and go on naming it: to catch up, and in replies, reactions and retractions. An imported
+//! message therefore keeps that id ([`ArchiveRecord::imported_id`]), and an index leads from a hash
+//! of it to the message's position.
+//!
+//! The index consists of rows of the durable table `Archive`, each for some consecutive messages.
+//! It takes about nine bytes for a message, on every node. Nodes of older versions ignore these
+//! rows, because their keys are longer than those of messages.
+
+use std::collections::HashSet;
+
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::hash::stable_hash;
+use crate::features::archive::store::ArchiveStore;
+use crate::features::archive::store::paging::{ArchiveEntries, find_entry};
+use crate::features::archive::store::reader::ArchiveReader;
+use crate::features::archive::store::record::{ArchiveEntry, ArchiveRecord};
+use crate::router::archive::id::ArchiveId;
+use crate::store::change::{ChangeError, DurableChange};
+use crate::store::engine::StoreError;
+use crate::store::{DurableTables, Table, key_of};
+use crate::xmpp::jid::BareJid;
+
+/// Maximum length of an imported id in bytes. Those of known servers have at most 36.
+pub(super) const IMPORTED_ID_BYTES_MAX: usize = 1_023;
+
+/// The key of an index row consists of the owner, this prefix, and the positions of the row's last
+/// and first message. No message has the position 0, so the index precedes the owner's messages,
+/// and the rows that expire first come first.
+const INDEX_PREFIX: [u8; 8] = [0; 8];
+
+/// Maximum number of messages in one index row, which then has about 2 kB.
+const ROW_MESSAGES_MAX: usize = 256;
+
+/// Number of rows, or of messages with the same position, that are read at a time.
+const READ_ROWS: usize = 16;
+
+/// The part of an id's hash that the index has. A match is checked against the message itself.
+type IdHash = [u8; 4];
+
+/// A message in an index row.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct IndexEntry {
+    hash: IdHash,
+    /// Microseconds from the previous message of the row to this one; from 1970 for the first.
+    distance: u64,
+}
+
+/// Finds the messages of one archive by the ids that clients know.
+pub struct MessageFinder<'a> {
+    durable: &'a DurableTables,
+    owner: &'a BareJid,
+    messages: ArchiveReader<'a>,
+    /// The hash and the position of each imported message, read when they are first needed.
+    index: Option<Vec<(IdHash, u64)>>,
+}
+
+fn hash_of(id: &str) -> IdHash {
+    let [first, second, third, fourth, ..] = stable_hash(id.as_bytes()).to_be_bytes();
+    [first, second, third, fourth]
+}
+
+/// Whether a row of the table `Archive` belongs to the index. `key` is the part after the owner.
+pub(super) fn is_index_key(key: &[u8]) -> bool {
+    key.starts_with(&INDEX_PREFIX)
+}
+
+/// Returns the index rows for `messages`, which are about to be imported into the archive of
+/// `owner`. If several of them have the same imported id, only the first keeps it: a client that
+/// pages by such an id would miss messages, or never come to an end.
+pub(super) fn index_rows(owner: &BareJid, messages: &mut [ArchiveEntry]) -> Vec<DurableChange> {
+    messages.sort_by_key(|entry| entry.id);
+    let (mut seen, mut indexed) = (HashSet::new(), Vec::new());
+    for ArchiveEntry { id, record: ArchiveRecord { imported_id, .. } } in messages {
+        *imported_id = imported_id.take().filter(|imported| seen.insert(imported.clone()));
+        indexed.extend(imported_id.as_deref().map(|imported| (hash_of(imported), id.micros)));
+    }
+    let row = |messages: &[(IdHash, u64)]| {
+        let (mut entries, mut last) = (Vec::new(), 0);
+        for (hash, micros) in messages.iter().copied() {
+            entries.push(IndexEntry { hash, distance: micros - last });
+            last = micros;
+        }
+        let first = entries.first().map_or(0, |entry| entry.distance);
+        let key = [INDEX_PREFIX, last.to_be_bytes(), first.to_be_bytes()].concat();
+        let value = postcard::to_stdvec(&entries).expect("it has only fields that postcard knows");
+        DurableChange::put(Table::Archive, key_of(owner.as_str(), &key), value)
+    };
+    indexed.chunks(ROW_MESSAGES_MAX).map(row).collect()
+}
+
+impl MessageFinder<'_> {
+    /// Reads the message that clients know by `id`. Returns `None` if the archive has none.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn find(&mut self, id: &str) -> Result<Option<ArchiveEntry>, StoreError> {
+        if let Ok(own) = id.parse()
+            && let Some(entry) = find_entry(&self.messages, own)?
+        {
+            return Ok(Some(entry));
+        }
+        let index = match &self.index {
+            Some(index) => index,
+            None => self.index.insert(read_index(self.durable, self.owner)?),
+        };
+        let hash = hash_of(id);
+        for (_, micros) in index.iter().rev().filter(|(other, _)| *other == hash) {
+            let previous = ArchiveId { micros: *micros, dedup_id: 0 }.previous();
+            let mut entries = self.messages.after(previous, 2)?.into_iter();
+            let found = entries.find(|entry| entry.record.imported_id.as_deref() == Some(id));
+            if found.is_some() {
+                return Ok(found);
+            }
+        }
+        Ok(None)
+    }
+}
+
+fn read_index(durable: &DurableTables, owner: &BareJid) -> Result<Vec<(IdHash, u64)>, StoreError> {
+    let (mut index, mut from) = (Vec::new(), Some(INDEX_PREFIX.to_vec()));
+    while let Some(key) = from {
+        let (rows, next) = durable.scan_owner(Table::Archive, owner.as_str(), &key, READ_ROWS)?;
+        for (_, value) in rows.iter().filter(|(key, _)| is_index_key(key)) {
+            let entries: Vec<IndexEntry> = postcard::from_bytes(value).unwrap_or_default();
+            let mut micros = 0_u64;
+            for IndexEntry { hash, distance } in entries {
+                micros = micros.saturating_add(distance);
+                index.push((hash, micros));
+            }
+        }
+        from = next.filter(|key| is_index_key(key));
+    }
+    Ok(index)
+}
+
+impl ArchiveStore {
+    /// Returns a finder for the archive of `owner`. It reads the local disk.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn finder<'a>(&'a self, owner: &'a BareJid) -> Result<MessageFinder<'a>, StoreError> {
+        let messages = self.reader(owner, self.table_start(owner)?)?;
+        Ok(MessageFinder { durable: &self.durable, owner, messages, index: None })
+    }
+
+    /// Removes the index rows whose messages were all archived before `since`, in microseconds
+    /// since 1970.
+    pub(super) async fn remove_index_rows(
+        &self,
+        owner: &BareJid,
+        since: u64,
+    ) -> Result<(), ChangeError> {
+        let (owner, end) = (owner.as_str(), [INDEX_PREFIX, since.to_be_bytes()].concat());
+        let mut from = Some(INDEX_PREFIX.to_vec());
+        while let Some(key) = from {
+            let (rows, next) = self.durable.scan_owner(Table::Archive, owner, &key, READ_ROWS)?;
+            let expired = rows.iter().filter(|(key, _)| *key < end);
+            let removals: Vec<DurableChange> = expired
+                .map(|(key, _)| DurableChange::remove(Table::Archive, key_of(owner, key)))
+                .collect();
+            if !removals.is_empty() {
+                self.durable.change(removals).await?;
+            }
+            from = next.filter(|key| *key < end);
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::util::wire_format::WireFormatTest;
+
+    fn entry(micros: u64, imported_id: Option<&str>) -> ArchiveEntry {
+        let record = ArchiveRecord::new(1, 2, "a@b".into(), Bytes::from_static(b"<message/>"));
+        let record = ArchiveRecord { imported_id: imported_id.map(Into::into), ..record };
+        ArchiveEntry { id: ArchiveId { micros, dedup_id: 7 }, record }
+    }
+
+    #[test]
+    fn only_the_first_archived_message_keeps_a_repeated_id() {
+        let owner = BareJid::parse("romeo@example.org").expect("an address");
+        let mut messages = [entry(3, Some("a")), entry(1, Some("a")), entry(2, Some("b"))];
+        assert_eq!(index_rows(&owner, &mut messages).len(), 1);
+        assert_eq!(messages, [entry(1, Some("a")), entry(2, Some("b")), entry(3, None)]);
+        assert!(index_rows(&owner, &mut [entry(1, None)]).is_empty());
+    }
+
+    #[test]
+    fn imported_archive_ids_keep_their_wire_format() {
+        let mut wire_format = WireFormatTest::load("archive", "imported ids");
+        let owner = BareJid::parse("romeo@example.org").expect("an address");
+        let mut messages = [entry(300, Some("old")), entry(500, Some("older"))];
+        let rows = index_rows(&owner, &mut messages);
+        wire_format.check_encoding("the key of an index row", rows[0].summary().1);
+        wire_format.check_encoding("an index row", rows[0].value().expect("a value"));
+        let record = &messages[0].record;
+        wire_format.check_codec("a message", record, ArchiveRecord::encode, ArchiveRecord::decode);
+        wire_format.finish();
+        // older versions read the beginning, and ignore the rest
+        assert!(record.encode().starts_with(&entry(300, None).record.encode()));
+    }
+}
