@@ -284,6 +284,7 @@ pub async fn serve(
         leave_lock: tokio::sync::Mutex::default(),
         roster_limits: config.im.clone(),
         administrators: admins(&config).collect(),
+        uploads: Arc::clone(&uploads),
         started,
         s2s_links,
         incoming_s2s,

@@ -14,6 +14,7 @@ use crate::admin::logins::LoginReport;
 use crate::admin::report::ClusterStatus;
 use crate::cluster::history::ClusterHistoryEvent;
 use crate::component::instance::InstanceNumber;
+use crate::features::upload::imported_files::{FileImportOutcome, ImportedFile};
 use crate::store::node_registry::Removal;
 use crate::units::Span;
 
@@ -291,6 +292,15 @@ pub enum ControlRequest {
         /// Whether to write nothing, and only report what the import would do.
         is_dry: bool,
     },
+    /// Import a file that was uploaded to another server. The open file comes with the request.
+    ImportFile {
+        /// The file's old link, and what else is known of it.
+        file: ImportedFile,
+        /// Whether to write nothing, and only report what the import would do.
+        is_dry: bool,
+        /// In a dry run, the size of the files that would have been stored before this one.
+        pending_bytes: u64,
+    },
     /// Order new certificates by ACME.
     AcmeRenew {
         /// Only the certificate of this domain.
@@ -432,6 +442,11 @@ pub enum ControlResponse {
     Imported {
         /// The result of importing each entry of the request's `parts`, in the same order.
         taken: Vec<ImportResult>,
+    },
+    /// Result of the import of a file.
+    FileImported {
+        /// What was done with the file.
+        outcome: FileImportOutcome,
     },
     /// Streams from and to other servers.
     Servers {

@@ -26,6 +26,7 @@ mod hashing_queue;
 pub mod http;
 pub mod import;
 mod import_converter;
+mod import_files;
 pub mod invitations;
 pub mod lifecycle;
 pub mod logins;
@@ -63,6 +64,7 @@ use crate::cluster::protocol::Protocol;
 use crate::component::delivery::ComponentService;
 use crate::component::registry::Components;
 use crate::features::muc::service::MucService;
+use crate::features::upload::Uploads;
 use crate::router::Router;
 use crate::router::extension::Modules;
 use crate::router::im;
@@ -135,6 +137,8 @@ pub struct Admin {
     pub roster_limits: im::config::Config,
     /// Accounts that can administer the server from their clients.
     pub administrators: BTreeSet<BareJid>,
+    /// The files that people have uploaded.
+    pub uploads: Arc<Uploads>,
     /// When the process of this node started.
     pub started: Instant,
     /// This node's links to other servers, and the stanzas that wait for them.

@@ -27,7 +27,7 @@ use crate::admin::responses::{done, failed};
 use crate::admin::sessions::SessionListFilter;
 use crate::admin::{
     Admin, abuse, account_data, accounts, api_tokens, components, ctl, export, groups, import,
-    invitations, lifecycle, logins, membership, messages, purge, servers, sessions,
+    import_files, invitations, lifecycle, logins, membership, messages, purge, servers, sessions,
 };
 use crate::session_manager::all_nodes::AllNodesResult;
 use crate::store::backup::BackupSummary;
@@ -266,6 +266,9 @@ async fn run(admin: &Arc<Admin>, request: ControlRequest, file: Option<File>) ->
                 Ok(taken) => ControlResponse::Imported { taken },
                 Err(error) => failed(error),
             }
+        }
+        ControlRequest::ImportFile { file: imported, is_dry, pending_bytes } => {
+            import_files::import_file(admin, &imported, file, (is_dry, pending_bytes)).await
         }
         ControlRequest::AcmeRenew { domain } => renew_certificates(admin, domain.as_deref()).await,
         ControlRequest::Ctl { words } => ctl::run(admin, &words).await,

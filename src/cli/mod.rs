@@ -114,6 +114,9 @@ enum CliCommand {
     /// Import the accounts of another server, with their passwords, contacts, messages and chat
     /// rooms.
     Import(import::ImportArgs),
+    /// Import the files that people have uploaded to another server, so that their links go on
+    /// working.
+    ImportFiles(import::files::ImportFilesArgs),
     /// Export accounts with all their data, for another server (XEP-0227) or for people who ask
     /// for their data.
     Export(export::ExportArgs),
@@ -253,6 +256,7 @@ pub fn run() -> ExitCode {
         CliCommand::Restore(args) => node::restore(&args, load),
         CliCommand::Export(args) => export::export(&args, load),
         CliCommand::Import(args) => import::import(&args, load),
+        CliCommand::ImportFiles(args) => import::files::import_files(&args, load),
         CliCommand::Ban(args) => account_data::ban(&args, load),
         CliCommand::Unban(args) => account_data::unban(&args, load),
         CliCommand::Block(args) => abuse::block(&args, load),

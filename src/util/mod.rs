@@ -6,6 +6,7 @@ pub mod error_chain;
 pub mod flow_order;
 pub mod log_rate_limiter;
 pub mod metrics;
+pub mod percent;
 pub mod random_id;
 pub mod shell;
 pub mod supervision;

@@ -1,56 +1,10 @@
 //! File upload (XEP-0363): each node accepts and serves all files, also when another one is killed.
 
-use crate::support::deadline::Deadline;
+use crate::support::files::{get, put, send_request, send_request_to};
 use crate::support::raw::Raw;
-use crate::support::{Node, Nodes, STEP_TIME_MAX};
+use crate::support::{Node, Nodes};
 
 const UPLOAD: &str = "urn:xmpp:http:upload:0";
-
-/// An HTTP response. The header is in lower case.
-struct Response {
-    head: String,
-    body: Vec<u8>,
-}
-
-impl Response {
-    fn status(&self) -> u16 {
-        let status = self.head.split(' ').nth(1).expect("a status");
-        status.parse().expect("a number")
-    }
-
-    fn header(&self, name: &str) -> &str {
-        let mut lines = self.head.lines().filter_map(|line| line.split_once(": "));
-        lines.find(|(one, _)| *one == name).map(|(_, value)| value).unwrap_or_default()
-    }
-}
-
-/// Sends a request for a URL to this node, whichever node the URL names.
-fn send_request(node: &Node, method: &str, url: &str, headers: &str, body: &[u8]) -> Response {
-    send_request_to(node.ports.web, method, url, headers, body)
-}
-
-fn send_request_to(port: u16, method: &str, url: &str, headers: &str, body: &[u8]) -> Response {
-    let mut http = Raw::https(port);
-    let path = url.splitn(4, '/').nth(3).expect("a path");
-    let head = format!("{method} /{path} HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n");
-    http.send(&[head.as_bytes(), body].concat());
-    let deadline = Deadline::after(STEP_TIME_MAX);
-    let (mut received, mut buffer) = (Vec::new(), vec![0; 64 << 10]);
-    while let Ok(count @ 1..) = deadline.limit(http.tcp()).and_then(|()| http.read(&mut buffer)) {
-        received.extend_from_slice(&buffer[..count]);
-    }
-    let end = received.windows(4).position(|bytes| bytes == b"\r\n\r\n").expect("a head") + 4;
-    let body = received.split_off(end);
-    Response { head: String::from_utf8(received).expect("text").to_lowercase(), body }
-}
-
-fn put(node: &Node, url: &str, body: &[u8]) -> u16 {
-    send_request(node, "PUT", url, &format!("Content-Length: {}\r\n", body.len()), body).status()
-}
-
-fn get(node: &Node, url: &str) -> Response {
-    send_request(node, "GET", url, "", b"")
-}
 
 /// Requests an upload slot, and returns the response.
 fn request_slot(client: &mut Raw, size: usize, name: &str, media_type: &str) -> String {

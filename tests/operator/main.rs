@@ -18,6 +18,7 @@ mod external_accounts;
 mod failed_logins;
 mod http_api;
 mod import;
+mod imported_files;
 mod imported_ids;
 mod large_imports;
 mod old_servers;

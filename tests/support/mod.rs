@@ -7,6 +7,7 @@ pub mod client;
 pub mod component;
 pub mod deadline;
 pub mod disk;
+pub mod files;
 pub mod raw;
 pub mod resumption;
 pub mod slix;

@@ -66,9 +66,9 @@ struct HttpDownload {
 /// node, and the limit of the client's IP address.
 type TransferPermits = (OwnedSemaphorePermit, AddressPermit);
 
-/// Whether a URL path is that of an uploaded file.
-pub(super) fn is_file_path(path: &str) -> bool {
-    path.starts_with(URL_PATH)
+/// Whether a URL path is that of an uploaded file, or the old link of an imported one.
+pub(super) fn is_file_path(uploads: &Uploads, path: &str) -> bool {
+    path.starts_with(URL_PATH) || uploads.imported_slot(path) != Ok(None)
 }
 
 /// Answers an HTTP request to upload or download a file.
@@ -79,7 +79,7 @@ pub(super) async fn answer(
     progress: &Arc<HttpProgress>,
 ) -> Response<Body> {
     let uploads = &*listener.uploads;
-    let open = || open_slot(listener, client, request.uri().path());
+    let open = || open_slot(listener, client, &request);
     let result = match *request.method() {
         Method::OPTIONS => Ok(preflight_answer()),
         Method::PUT => match open() {
@@ -123,10 +123,18 @@ fn preflight_answer() -> Response<Body> {
 fn open_slot(
     listener: &C2sListener,
     client: IpAddr,
-    path: &str,
+    request: &Request<Incoming>,
 ) -> Result<(UploadSlot, TransferPermits), FileRefusal> {
+    let path = request.uri().path();
     let token = path.strip_prefix(URL_PATH).and_then(|rest| rest.split('/').next());
-    let slot = token.and_then(|token| listener.uploads.slot(token));
+    let slot = match token.and_then(|token| listener.uploads.slot(token)) {
+        None if request.method() != Method::PUT => {
+            let unreadable =
+                (StatusCode::SERVICE_UNAVAILABLE, "cannot look for the file: try again");
+            listener.uploads.imported_slot(path).map_err(|_| unreadable)?
+        }
+        slot => slot,
+    };
     let slot = slot.ok_or((StatusCode::NOT_FOUND, "there is no such file"))?;
     let address_permit = listener.addresses.admit_transfer(client);
     let address_permit = address_permit.ok_or((

@@ -207,7 +207,7 @@ impl C2sListener {
             return request::with_connection_close(Response::new(answer)).map(Body::from);
         }
         let (is_file, is_invitation) =
-            (files::is_file_path(path), invitations::is_invitation_path(path));
+            (files::is_file_path(&self.uploads, path), invitations::is_invitation_path(path));
         let answer = request::answer(&request, &self.config.websocket, &self.config.bosh);
         if !is_file && !is_invitation && answer.status() != StatusCode::SWITCHING_PROTOCOLS {
             return answer.map(Body::from);

@@ -15,6 +15,7 @@ mod compressed_message;
 mod ejabberd;
 mod elements;
 mod erlang;
+pub mod files;
 mod format;
 mod input;
 mod ledger;

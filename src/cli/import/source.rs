@@ -2,7 +2,6 @@
 //! another server and produces records: accounts, their data as elements of XEP-0227, and reports
 //! of data that cannot be imported.
 
-use std::borrow::Cow;
 use std::fmt;
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
@@ -14,6 +13,7 @@ use encoding_rs_io::DecodeReaderBytesBuilder;
 
 use crate::admin::import::PIE_SCRAM;
 use crate::cli::import::input::open_bytes;
+pub(super) use crate::util::percent::decode_percent;
 use crate::xml::element::Element;
 
 /// Number of bytes at the start of a file that are searched for an XML declaration.
@@ -218,22 +218,6 @@ pub(super) fn scram_credentials(
 /// Decodes bytes that are written in hexadecimal digits; `None` if there are other characters.
 pub(super) fn decode_hex(digits: &str) -> Option<Vec<u8>> {
     HEXLOWER_PERMISSIVE.decode(digits.as_bytes()).ok()
-}
-
-/// Decodes a percent-encoded file name, in which `%2e` stands for `.`, for example. Returns `None`
-/// if the text is invalid.
-pub(super) fn decode_percent(text: &str) -> Option<Cow<'_, str>> {
-    if !text.contains('%') {
-        return Some(Cow::Borrowed(text));
-    }
-    let mut parts = text.split('%');
-    let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
-    for part in parts {
-        let (code, rest) = part.split_at_checked(2)?;
-        bytes.push(u8::from_str_radix(code, 16).ok()?);
-        bytes.extend_from_slice(rest.as_bytes());
-    }
-    String::from_utf8(bytes).ok().map(Cow::Owned)
 }
 
 #[cfg(test)]

@@ -91,6 +91,12 @@ impl UploadFiles {
         self.folder.join(file.file_name())
     }
 
+    /// Whether a further file of this size fits into the limit without the removal of others.
+    pub(super) fn has_room_for(&self, bytes: u64) -> bool {
+        let stored = *self.bytes.lock().unwrap_or_else(PoisonError::into_inner);
+        stored.saturating_add(bytes) <= self.bytes_max
+    }
+
     /// Opens a file, if this node has it.
     pub(super) async fn open(&self, file: FileId) -> Option<File> {
         match File::open(self.path(file)).await {

@@ -14,6 +14,7 @@ pub mod config;
 mod daily_uploads;
 pub mod disk_space;
 pub mod files;
+pub mod imported_files;
 pub mod node_requests;
 mod retention;
 pub mod slot;
@@ -81,6 +82,7 @@ pub struct Uploads {
     /// Maximum total size of the stored files of one account, in bytes.
     account_bytes_max: u64,
     cluster: Arc<Cluster>,
+    durable: Arc<DurableTables>,
     cluster_secret: Arc<ClusterSecret>,
     files: Arc<UploadFiles>,
     /// Checks and reserves free space on the disk.
@@ -149,6 +151,7 @@ impl Uploads {
             retention,
             account_bytes_max,
             cluster,
+            durable: Arc::clone(&durable),
             cluster_secret,
             files: Arc::new(files),
             disk_space,
@@ -169,6 +172,7 @@ impl Uploads {
                 warn!(%error, "cannot remove expired uploaded files");
             }
             self.remove_stale_records().await;
+            self.remove_expired_links().await;
         }
     }
 

@@ -1,0 +1,24 @@
+//! Stores the files that `jabiru import-files` passes to the node.
+
+use std::fs::File;
+
+use crate::admin::Admin;
+use crate::admin::control_protocol::ControlResponse;
+use crate::admin::responses::failed;
+use crate::features::upload::imported_files::ImportedFile;
+use crate::util::error_chain::error_chain;
+
+/// Imports one file. `content` is the open file that came with the command. `dry_run` is passed to
+/// [`Uploads::import_file`](crate::features::upload::Uploads::import_file).
+pub(super) async fn import_file(
+    admin: &Admin,
+    file: &ImportedFile,
+    content: Option<File>,
+    dry_run: (bool, u64),
+) -> ControlResponse {
+    let Some(content) = content else { return failed("the command came without an open file") };
+    match admin.uploads.import_file(file, content.into(), dry_run).await {
+        Ok(outcome) => ControlResponse::FileImported { outcome },
+        Err(error) => failed(error_chain(&error)),
+    }
+}
