@@ -139,6 +139,10 @@ pub async fn serve(
     let secrets = read_component_secrets(&config)?;
     let certificates = Arc::new(acme_certificates::read_certificates(&config)?);
     let services = AuthServices::new(&config.auth, &config.domains())?;
+    services.keep_keys_current();
+    if services.take_tokens() {
+        config.c2s.make_room_for_tokens();
+    }
     let data_dir = config.server.data_dir.clone();
     create_data_directory(&data_dir)?;
     let store = EmbeddedStore::open(&data_dir.join(STORE_FILE))?;

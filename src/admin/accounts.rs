@@ -47,6 +47,19 @@ pub async fn unban(admin: &Admin, account: &str) -> ControlResponse {
     }
 }
 
+/// Forgets the issuer and subject of an account's signed tokens. The answer counts 1 if the account
+/// had any, and else 0.
+pub async fn reset_identity(admin: &Admin, account: &str) -> ControlResponse {
+    let account = match accounts::parse_existing(&admin.modules, account) {
+        Ok(account) => account,
+        Err(error) => return failed(error),
+    };
+    match admin.modules.accounts.reset_identity(&account).await {
+        Ok(was_known) => ControlResponse::Count { count: was_known.into() },
+        Err(error) => failed(format!("{account}: {error}")),
+    }
+}
+
 /// Builds the response to a command that changes `account`.
 ///
 /// `what` describes the change, for example "has a new password". The response to a successful

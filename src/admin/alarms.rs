@@ -74,6 +74,7 @@ pub(super) fn all<'a>(
         alarms.extend(machine_alarms(report));
         alarms.extend(seed_alarms(report));
         alarms.extend(directory_alarm(report));
+        alarms.extend(service_alarms(report));
     }
     alarms.sort_by_key(|alarm| (!alarm.is_critical, alarm.since.unwrap_or(u64::MAX)));
     alarms
@@ -167,6 +168,15 @@ pub(super) fn directory_alarm(report: &NodeReport) -> Option<Alarm> {
     );
     let cure = "check the directory, and `[directory_groups]` and `[auth.ldap]` with `jabiru check groups`";
     Some(Alarm { since: Some(fault.since), ..Alarm::new(node, words, cure) })
+}
+
+/// Returns an alarm for each external service that fails to answer a node, or to give it keys.
+pub(super) fn service_alarms(report: &NodeReport) -> impl Iterator<Item = Alarm> {
+    let cure = "check the service, and its section `[[auth]]` with `jabiru check login`";
+    report.service_faults.iter().map(move |fault| Alarm {
+        since: Some(fault.since),
+        ..Alarm::new(&report.name, format!("{} {}", report.name, fault.words), cure)
+    })
 }
 
 fn disk_alarm(node: &str, machine: &MachineResources) -> Option<Alarm> {

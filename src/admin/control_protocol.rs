@@ -99,6 +99,11 @@ pub enum ControlRequest {
         /// The password to check.
         password: String,
     },
+    /// Forget the issuer and subject of an account's signed tokens.
+    UserResetIdentity {
+        /// The account's bare JID.
+        account: String,
+    },
     /// Ban an account, and close its sessions.
     Ban {
         /// The account's bare JID.

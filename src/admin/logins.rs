@@ -139,9 +139,10 @@ fn explain_reason(account: &BareJid, reason: &str) -> (&'static str, String) {
         "credentials-expired" => {
             ("the client used a token that has expired", "type the password into the client again")
         }
-        "temporary-auth-failure" => {
-            ("the node could not read its accounts", "see the alarms of that node")
-        }
+        "temporary-auth-failure" => (
+            "the node could not read its accounts, or ask their service",
+            "see the alarms of that node",
+        ),
         "encryption-required" => (
             "the client tried to log in without TLS",
             "turn on encryption in the settings of the client",

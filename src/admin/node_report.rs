@@ -18,6 +18,7 @@ use crate::admin::session_history::SessionHistory;
 use crate::admin::{ANSWER_TIME_MAX, Admin, topic};
 use crate::cluster::node::{NodeId, NodeState};
 use crate::cluster::peer_view::{PeerPath, PeerView};
+use crate::session_manager::auth::ServiceFault;
 use crate::session_manager::groups::directory::DirectoryFault;
 use crate::util::unix_time::{now_millis, since_1970};
 
@@ -99,6 +100,9 @@ pub struct NodeReport {
     /// `None` if reading works, or if reading the groups is another node's job.
     #[serde(default)]
     pub directory_fault: Option<DirectoryFault>,
+    /// Problems of the external services that know accounts (`[[auth]]`).
+    #[serde(default)]
+    pub service_faults: Vec<ServiceFault>,
     /// Rates, queues and resources of this node. `None` if the node runs an older version.
     #[serde(default)]
     pub activity: Option<Activity>,
@@ -164,6 +168,7 @@ impl NodeReport {
             certificates: admin.certificates.faults(SystemTime::now()),
             silent_seeds: cluster.silent_seeds(),
             directory_fault: admin.modules.contacts.groups().directory_fault(),
+            service_faults: admin.modules.accounts.auth_services().faults(),
             activity: Some(admin.current_activity()),
             history: None,
         }

@@ -194,6 +194,9 @@ async fn run(admin: &Arc<Admin>, request: ControlRequest, file: Option<File>) ->
         ControlRequest::UserCheck { account, password } => {
             accounts::check_password(admin, &account, &password).await
         }
+        ControlRequest::UserResetIdentity { account } => {
+            accounts::reset_identity(admin, &account).await
+        }
         ControlRequest::Ban { account, reason } => accounts::ban(admin, &account, reason).await,
         ControlRequest::Unban { account } => accounts::unban(admin, &account).await,
         ControlRequest::Bans { from } => accounts::list_banned(admin, &from),

@@ -166,6 +166,16 @@ impl From<PublicAddress> for String {
     }
 }
 
+impl Config {
+    /// Raises `unauthenticated_bytes_max`, if it has its default, so that a signed token of 32 KiB
+    /// fits into one element in Base64.
+    pub fn make_room_for_tokens(&mut self) {
+        if self.unauthenticated_bytes_max == Self::default().unauthenticated_bytes_max {
+            self.unauthenticated_bytes_max = Size::kibibytes(48).min(self.stanza_bytes_max);
+        }
+    }
+}
+
 impl Default for Config {
     fn default() -> Self {
         Self {

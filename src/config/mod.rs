@@ -29,6 +29,7 @@ use crate::sasl::mechanism::Mechanism;
 use crate::session_manager::auth::config as auth;
 use crate::session_manager::groups;
 use crate::units::Span;
+use crate::util::child_process;
 use crate::xmpp::jid::{BareJid, Domain};
 
 /// Prefix of environment variables that set keys: `JABIRU_C2S__REQUIRE_TLS` sets `require_tls` in
@@ -104,11 +105,15 @@ pub struct ConfigOrigin {
 
 impl ConfigOrigin {
     /// Reads the configuration again: the files as they are now, the environment, and the flags.
+    /// Programs that are started later do not get the variables that it names as secrets.
     ///
     /// # Errors
     /// As [`Config::load`].
     pub fn load(&self) -> Result<Config, Vec<ConfigError>> {
-        Config::load(&self.files, std::env::vars(), &self.flags)
+        let config = Config::load(&self.files, std::env::vars(), &self.flags)?;
+        let components = config.component.domains.values();
+        child_process::hide_variables(components.filter_map(|one| one.secret_env.clone()));
+        Ok(config)
     }
 }
 

@@ -15,9 +15,9 @@ use base64::engine::general_purpose::STANDARD;
 use crate::sasl::failure::SaslFailure;
 
 /// Maximum length in bytes of a client's SASL message after base64 decoding. A longer message makes
-/// the login fail. This is an unmeasured default: the longest real messages contain only a name, a
-/// nonce and channel binding data.
-const MESSAGE_BYTES_MAX: usize = 8 * 1024;
+/// the login fail. This is an unmeasured default: the longest real messages are signed tokens that
+/// list several hundred groups.
+const MESSAGE_BYTES_MAX: usize = 32 * 1024;
 
 /// Decodes the text of `<auth/>` or `<response/>`. An empty element contains no message (`None`),
 /// and a single `=` is an empty message (RFC 6120 §6.4.2).

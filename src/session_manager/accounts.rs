@@ -12,6 +12,7 @@
 pub mod external_accounts;
 pub mod login_tokens;
 pub mod sha512_keys;
+mod token_identities;
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};

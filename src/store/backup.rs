@@ -62,6 +62,10 @@ pub const CONTACTED_PREFIX: &[u8] = b"wrote ";
 /// account, a NUL and this marker.
 pub const SHA512_KEYS: &[u8] = b"scram-sha-512";
 
+/// Label in the key of the row with the issuer and subject of an account's signed tokens, in the
+/// table `last`. Without this row, the first person with a token for the name would get the account.
+pub const TOKEN_IDENTITY: &[u8] = b"identity";
+
 /// How many rows a backup contains, and how many it lacks because they are damaged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BackupSummary {
@@ -324,14 +328,19 @@ fn write_backup(
 /// Whether a row is a login token or the stored answer of an authentication service. Backups leave
 /// these login rows out.
 ///
-/// Every row of `Table::Last` counts as a login row, with three exceptions that backups keep:
+/// Every row of `Table::Last` counts as a login row, with these exceptions that backups keep:
 ///
 /// - an account's last activity,
 /// - the addresses that an account has written to,
-/// - an account's credentials for SCRAM-SHA-512.
+/// - an account's credentials for SCRAM-SHA-512,
+/// - the issuer and subject of an account's signed tokens.
 fn is_login_row(table: Table, key: &[u8]) -> bool {
     let rest = key.get(owner_of(key).len() + 1..);
-    let is_kept = |rest: &[u8]| rest.starts_with(CONTACTED_PREFIX) || rest.starts_with(SHA512_KEYS);
+    let is_kept = |rest: &[u8]| {
+        rest.starts_with(CONTACTED_PREFIX)
+            || rest.starts_with(SHA512_KEYS)
+            || rest == TOKEN_IDENTITY
+    };
     table == Table::Last && rest.is_some_and(|rest| !is_kept(rest))
 }
 

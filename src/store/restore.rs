@@ -14,7 +14,7 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 use tracing::info;
 
-use crate::store::backup::{BackupError, BackupRow, SHA512_KEYS, read_backup_file};
+use crate::store::backup::{BackupError, BackupRow, SHA512_KEYS, TOKEN_IDENTITY, read_backup_file};
 use crate::store::change::{ChangeConfirmation, ChangeError, DurableChange, Precondition};
 use crate::store::engine::StoreError;
 use crate::store::fields::{split_field_times, without_field_times};
@@ -219,10 +219,10 @@ impl DurableTables {
         options: RestoreOptions,
         missing_were_removed: bool,
     ) -> Result<RestoreDecision, StoreError> {
-        // keys for SCRAM-SHA-512 belong to the password, which is restored
+        // keys for SCRAM-SHA-512 and the subject of tokens belong to the password, which is restored
         let rest = backup_row.key.get(owner_of(&backup_row.key).len() + 1..);
         let is_credential = backup_row.table == Table::Last
-            && rest.is_some_and(|rest| rest.starts_with(SHA512_KEYS));
+            && rest.is_some_and(|rest| rest.starts_with(SHA512_KEYS) || rest == TOKEN_IDENTITY);
         if let Some(name) = skipped_rows_name(backup_row.table, missing_were_removed)
             .filter(|_| !options.everything && !is_credential)
         {

@@ -1,6 +1,7 @@
 //! Small tools that all modules use: metrics, supervision of tasks, shutdown, time.
 
 pub mod aligned_sleep;
+pub mod child_process;
 pub mod drain;
 pub mod error_chain;
 pub mod flow_order;
@@ -11,6 +12,7 @@ pub mod random_id;
 pub mod shell;
 pub mod supervision;
 pub mod terminal;
+pub mod text_lines;
 pub mod unix_time;
 #[cfg(test)]
 pub(crate) mod wire_format;

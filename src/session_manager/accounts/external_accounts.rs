@@ -24,7 +24,7 @@ use crate::session_manager::account_commands::{self, AccountCommand, AccountComm
 use crate::session_manager::accounts::AccountStore;
 use crate::session_manager::accounts::login_tokens::within_login_time;
 use crate::session_manager::auth::{
-    AuthAnswer, AuthOperation, AuthService, AuthServices, ServiceError,
+    AuthAnswer, AuthOperation, AuthReply, AuthService, AuthServices, PasswordStamp, ServiceError,
 };
 use crate::store::change::{ChangeError, DurableChange};
 use crate::store::engine::StoreError;
@@ -89,6 +89,10 @@ struct ExternalAccountRow {
     accepted: u64,
     /// When the service last confirmed that the account exists, in seconds since 1970.
     confirmed: u64,
+    /// The service's stamp from the time when it last accepted a password. It is encoded behind the
+    /// other fields if there is one. Older versions ignore it, and drop it when they write the row.
+    #[serde(skip)]
+    stamp: Option<PasswordStamp>,
 }
 
 /// Why an account that an external service manages could not be changed or looked up.
@@ -115,11 +119,17 @@ pub enum ForwardError {
 
 impl ExternalAccountRow {
     fn decode(stored: &[u8]) -> Option<Self> {
-        postcard::take_from_bytes(stored).ok().map(|(row, _)| row)
+        let (row, rest): (Self, _) = postcard::take_from_bytes(stored).ok()?;
+        let stamp = postcard::take_from_bytes(rest).ok().and_then(|(stamp, _)| stamp);
+        Some(Self { stamp, ..row })
     }
 
     fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("it has only fields that postcard knows")
+        let encoded = match self.stamp {
+            Some(_) => postcard::to_stdvec(&(self, self.stamp)),
+            None => postcard::to_stdvec(self),
+        };
+        encoded.expect("it has only fields that postcard knows")
     }
 }
 
@@ -223,17 +233,34 @@ impl AccountStore {
             metrics::count(metrics::AUTH_ANSWERS, "cached");
             return self.check_enabled(account);
         }
-        match service.ask(account, AuthOperation::LogIn(password)).await {
-            Ok(AuthAnswer::Yes) => {
+        match service.ask_for_reply(account, AuthOperation::LogIn(password)).await {
+            Ok(AuthReply { answer: AuthAnswer::Yes, stamp, identity, .. }) => {
                 self.create_if_missing(account).await.map_err(|error| {
                     info!(%account, %error, "login refused: the account cannot be stored");
                     SaslFailure::TemporaryAuthFailure
                 })?;
-                self.store_confirmation(account, service, row, (password, is_same)).await;
+                if let Some(identity) = &identity {
+                    self.check_identity(account, identity).await?;
+                }
+                self.store_confirmation(account, service, row, (password, is_same), stamp).await;
                 self.check_enabled(account)
             }
-            Ok(answer @ (AuthAnswer::No | AuthAnswer::Unknown)) => {
+            Ok(AuthReply {
+                answer: answer @ (AuthAnswer::No | AuthAnswer::Unknown),
+                is_doubtful,
+                ..
+            }) => {
                 let is_unknown = answer == AuthAnswer::Unknown;
+                if is_doubtful && is_within(row.confirmed, service.outage_time) {
+                    let refusal = SaslRefusal { failure: SaslFailure::NotAuthorized, is_unknown };
+                    if is_unknown || !is_same {
+                        return Err(refusal);
+                    }
+                    // a service that still knows the account works, so the password has changed
+                    if service.ask(account, AuthOperation::Exists).await != Ok(AuthAnswer::Yes) {
+                        return Err(SaslFailure::TemporaryAuthFailure.into());
+                    }
+                }
                 // forget the remembered password only if the service has refused that password, or
                 // does not know the account any more
                 if is_same || is_unknown && row != ExternalAccountRow::default() {
@@ -245,7 +272,9 @@ impl AccountStore {
                 metrics::count(metrics::AUTH_ANSWERS, "cached");
                 self.check_enabled(account)
             }
-            Ok(AuthAnswer::Unsupported) | Err(_) => Err(SaslFailure::TemporaryAuthFailure.into()),
+            Ok(AuthReply { answer: AuthAnswer::Unsupported, .. }) | Err(_) => {
+                Err(SaslFailure::TemporaryAuthFailure.into())
+            }
         }
     }
 
@@ -283,6 +312,7 @@ impl AccountStore {
         service: &AuthService,
         row: ExternalAccountRow,
         (password, is_same): (&str, bool),
+        stamp: Option<PasswordStamp>,
     ) {
         let stores_keys = !service.abilities().takes_tokens && !service.outage_time.is_zero();
         let keys = match (stores_keys, is_same) {
@@ -293,10 +323,17 @@ impl AccountStore {
             (true, false) => self.derive_keys(password, false).await.ok(),
         };
         let now = now_seconds();
-        if keys == row.keys && now.saturating_sub(row.accepted) < CONFIRMATION_WRITE_INTERVAL {
+        // a skipped write must not take more than a small part of a short time away
+        let shortest = service.outage_time.min(service.token_time).as_secs();
+        let interval = match shortest {
+            0 => CONFIRMATION_WRITE_INTERVAL,
+            _ => CONFIRMATION_WRITE_INTERVAL.min(shortest / 10),
+        };
+        if keys == row.keys && stamp == row.stamp && now.saturating_sub(row.accepted) < interval {
             return;
         }
-        self.write(account, &ExternalAccountRow { keys, accepted: now, confirmed: now }).await;
+        self.write(account, &ExternalAccountRow { keys, accepted: now, confirmed: now, stamp })
+            .await;
     }
 
     async fn write(&self, account: &BareJid, row: &ExternalAccountRow) {
@@ -318,36 +355,69 @@ impl AccountStore {
         }
     }
 
-    /// Checks that the account still exists in its external service. Succeeds immediately if no
-    /// service manages the account. The service is asked only if its last confirmation is older
-    /// than the configured `[[auth]] cache_time`.
+    /// Checks that the account's external service still stands behind its login tokens. Succeeds
+    /// immediately if no service manages the account.
     ///
     /// # Errors
     /// Returns the failure to report to the client. It is `not-authorized` if the service no longer
-    /// knows the account.
+    /// knows the account, and `credentials-expired` if the client has to send its password.
     pub(super) async fn confirm(&self, account: &BareJid) -> Result<(), SaslFailure> {
         let Some(service) = self.auth_service(account) else { return Ok(()) };
+        self.confirm_existence(account).await?;
         let row = self.external_row(account).map_err(|error| unreadable(error).failure)?;
         let row = row.unwrap_or_default();
+        let is_bound = row.keys.is_some() || service.abilities().takes_tokens;
+        // the clock of the node that wrote the row may be ahead
+        let is_recent = now_seconds().saturating_sub(row.accepted) < service.token_time.as_secs();
+        match is_bound && (row.stamp.is_some() || is_recent) {
+            true => Ok(()),
+            false => Err(SaslFailure::CredentialsExpired),
+        }
+    }
+
+    /// Checks that the account still exists in its external service. The service is asked only if
+    /// its last confirmation is older than `cache_time`. If it shows that the password has changed
+    /// or the account is locked, the cached password ends, and with it all login tokens.
+    async fn confirm_existence(&self, account: &BareJid) -> Result<(), SaslFailure> {
+        let Some(service) = self.auth_service(account) else { return Ok(()) };
+        let read = || match self.external_row(account) {
+            Ok(row) => Ok(row.unwrap_or_default()),
+            Err(error) => Err(unreadable(error).failure),
+        };
+        let row = read()?;
         if is_within(row.confirmed, service.cache_time) {
             return Ok(());
         }
-        match service.ask(account, AuthOperation::Exists).await {
-            Ok(AuthAnswer::Yes) => {
-                // read the row again, because the password may have changed while the service was
-                // asked
-                let row = self.external_row(account).ok().flatten().unwrap_or_default();
+        let reply = service.ask_for_reply(account, AuthOperation::Exists).await;
+        let is_failure = reply.as_ref().map_or(true, |reply| reply.is_doubtful);
+        if is_failure && is_within(row.confirmed, service.outage_time) {
+            return Ok(());
+        }
+        let reply = reply.map_err(|_| SaslFailure::TemporaryAuthFailure)?;
+        match reply.answer {
+            AuthAnswer::Yes => {
+                // a login may have stored a newer answer while the service was asked
+                let current = read()?;
+                if (&current.keys, current.stamp) != (&row.keys, row.stamp) {
+                    let is_same = current.keys == row.keys;
+                    return if is_same { Ok(()) } else { Err(SaslFailure::CredentialsExpired) };
+                }
+                let row = current;
+                let has_changed = row.stamp.zip(reply.stamp).is_some_and(|(old, new)| old != new);
+                let row = match has_changed {
+                    true => ExternalAccountRow::default(),
+                    false => ExternalAccountRow { stamp: reply.stamp.and(row.stamp), ..row },
+                };
                 self.write(account, &ExternalAccountRow { confirmed: now_seconds(), ..row }).await;
-                Ok(())
+                // also if the row could not be written
+                if has_changed { Err(SaslFailure::CredentialsExpired) } else { Ok(()) }
             }
-            Ok(AuthAnswer::No | AuthAnswer::Unknown) => {
+            AuthAnswer::No | AuthAnswer::Unknown => {
                 self.forget_password(account).await;
                 Err(SaslFailure::NotAuthorized)
             }
             // the service can only check passwords, so the client must log in with the password
-            Ok(AuthAnswer::Unsupported) => Err(SaslFailure::CredentialsExpired),
-            Err(_) if is_within(row.confirmed, service.outage_time) => Ok(()),
-            Err(_) => Err(SaslFailure::TemporaryAuthFailure),
+            AuthAnswer::Unsupported => Err(SaslFailure::CredentialsExpired),
         }
     }
 
@@ -366,7 +436,7 @@ impl AccountStore {
             < SESSION_CHECK_INTERVAL;
         !is_recent
             && !service.abilities().takes_tokens
-            && self.confirm(account).await == Err(SaslFailure::NotAuthorized)
+            && self.confirm_existence(account).await == Err(SaslFailure::NotAuthorized)
     }
 
     /// Forwards an operation, such as a password change, to the external service that manages the
@@ -461,13 +531,22 @@ mod tests {
         wire_format.check_encoding("a key", &key(&account));
         let iterations = Iterations::try_from(4096).expect("allowed");
         let keys = Some(Credentials::decoy("romeo", b"secret", iterations));
-        let row = ExternalAccountRow { keys, accepted: 1_790_000_000, confirmed: 1_790_000_300 };
+        let row = ExternalAccountRow {
+            keys,
+            accepted: 1_790_000_000,
+            confirmed: 1_790_000_300,
+            stamp: None,
+        };
         wire_format.check_codec(
             "a password",
             &row,
             ExternalAccountRow::encode,
             ExternalAccountRow::decode,
         );
+        let stamp = Some(PasswordStamp([7; 32]));
+        let row = ExternalAccountRow { keys: None, accepted: 1, confirmed: 2, stamp };
+        let (encode, decode) = (ExternalAccountRow::encode, ExternalAccountRow::decode);
+        wire_format.check_codec("a stamp", &row, encode, decode);
         wire_format.finish();
     }
 

@@ -6,6 +6,7 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use crate::units::Span;
 use crate::xmpp::jid::{BareJid, Domain};
@@ -27,6 +28,10 @@ pub struct Config {
     /// counts from when the service last accepted the password. A value below `cache_time` is
     /// raised to `cache_time`.
     pub outage_time: Span,
+    /// How long login tokens (XEP-0484) work after the service has last accepted the password, if
+    /// the service cannot tell whether the password has changed. A value below `cache_time` is
+    /// raised to `cache_time`.
+    pub token_time: Span,
     /// How long the service may take to answer a request.
     pub timeout: Span,
     /// Settings for an LDAP directory.
@@ -48,7 +53,8 @@ pub struct LdapConfig {
     pub servers: Vec<String>,
     /// Whether connections to `ldap://` servers are encrypted with StartTLS.
     pub start_tls: bool,
-    /// File with the certificate authorities to trust, in PEM; by default those of the system.
+    /// File with the certificate authorities to trust, or the server's own certificate. By default
+    /// the authorities of the system are trusted.
     pub ca_file: Option<PathBuf>,
     /// The DN with which this server logs in to search the directory. If it is empty, searches are
     /// anonymous.
@@ -82,7 +88,8 @@ pub struct HttpAuthConfig {
     pub url: String,
     /// The file with the secret that this server sends in the `Authorization` header.
     pub secret_file: Option<PathBuf>,
-    /// File with the certificate authorities to trust, in PEM; by default those of the system.
+    /// File with the certificate authorities to trust, or the server's own certificate. By default
+    /// the authorities of the system are trusted.
     pub ca_file: Option<PathBuf>,
     /// Maximum number of connections from this node to the service. When all are in use, requests
     /// wait.
@@ -93,8 +100,14 @@ pub struct HttpAuthConfig {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct JwtConfig {
-    /// The file with the issuer's keys: a JWKS, a public key in PEM, or a shared secret.
+    /// The file with the issuer's keys: JSON web keys, public keys or certificates, or a shared
+    /// secret.
     pub key_file: PathBuf,
+    /// The URL of the issuer's public keys, instead of `key_file`.
+    pub key_url: String,
+    /// File with the certificate authorities to trust for `key_url`, or the server's own
+    /// certificate. By default the authorities of the system are trusted.
+    pub ca_file: Option<PathBuf>,
     /// Algorithms with which tokens may be signed, such as `RS256`.
     pub algorithms: Vec<String>,
     /// The issuer that tokens must name (claim `iss`). If it is empty, any issuer is accepted.
@@ -125,6 +138,7 @@ impl Default for Config {
             own_accounts: Vec::new(),
             cache_time: Span::seconds(3_600),
             outage_time: Span::seconds(0),
+            token_time: Span::seconds(86_400),
             timeout: Span::seconds(5),
             ldap: None,
             http: None,
@@ -162,6 +176,8 @@ impl Default for JwtConfig {
     fn default() -> Self {
         Self {
             key_file: PathBuf::new(),
+            key_url: String::new(),
+            ca_file: None,
             algorithms: vec!["RS256".into()],
             issuer: String::new(),
             audience: String::new(),
@@ -201,7 +217,9 @@ impl Config {
             self.ldap.iter_mut().flat_map(|ldap| [&mut ldap.ca_file, &mut ldap.password_file]);
         let http = self.http.iter_mut().flat_map(|http| [&mut http.ca_file, &mut http.secret_file]);
         let files = ldap.chain(http).flatten();
-        files.chain(self.jwt.iter_mut().map(|jwt| &mut jwt.key_file))
+        let jwt =
+            self.jwt.iter_mut().flat_map(|jwt| jwt.ca_file.iter_mut().chain([&mut jwt.key_file]));
+        files.chain(jwt.filter(|path| !path.as_os_str().is_empty()))
     }
 }
 
@@ -211,7 +229,13 @@ pub fn shared(section: &Config) -> impl Serialize + use<> {
     let Config { ldap, http, jwt, program, .. } = section;
     let kind = [ldap.is_some(), http.is_some(), jwt.is_some(), program.is_some()];
     let names = (section.domains.clone(), section.own_accounts.clone());
-    (names, section.cache_time, section.outage_time, kind)
+    let mut shared =
+        vec![json!(names), json!(section.cache_time), json!(section.outage_time), json!(kind)];
+    // older versions do not have this key, and must compute the same hash while it has its default
+    if section.token_time != Config::default().token_time {
+        shared.push(json!(section.token_time));
+    }
+    shared
 }
 
 /// Validates all `[[auth]]` sections, and returns a configuration key and a message for each error.
@@ -287,7 +311,11 @@ fn check_section(section: &Config, faults: &mut Vec<(&'static str, String)>) {
     }
     if let Some(jwt) = jwt {
         let is_named = !jwt.key_file.as_os_str().is_empty();
-        check("auth.jwt.key_file", is_named, "name the file with the keys of the issuer");
+        let message = "name the keys of the issuer with either key_file or key_url";
+        check("auth.jwt.key_file", is_named == jwt.key_url.is_empty(), message);
+        let is_address = jwt.key_url.starts_with("https://") || jwt.key_url.starts_with("http://");
+        let message = "expected an address like \"https://login.example.org/jwks.json\"";
+        check("auth.jwt.key_url", is_address || jwt.key_url.is_empty(), message);
         check("auth.jwt.algorithms", !jwt.algorithms.is_empty(), "name at least one algorithm");
     }
     if let Some(program) = program {
@@ -343,6 +371,12 @@ mod tests {
     }
 
     #[test]
+    fn shared_settings_are_those_of_the_released_version_by_default() {
+        let text = serde_json::to_string(&shared(&Config::default())).expect("JSON");
+        assert_eq!(text, r#"[[[],[]],"1h","0ms",[false,false,false,false]]"#);
+    }
+
+    #[test]
     fn mistakes_are_named_with_their_keys() {
         let check = |text: &str, key: &str| {
             let found = faults(&read(&format!("[[auth]]\n{text}")), &served(), true);
@@ -361,6 +395,8 @@ mod tests {
         check("program.processes_max = 1", "auth.program.command");
         check("http.url = 'x'", "auth.http.url");
         check("jwt.algorithms = ['RS256']", "auth.jwt.key_file");
+        check("jwt.key_file = 'x'\njwt.key_url = 'https://x'", "auth.jwt.key_file");
+        check("jwt.key_url = 'x'", "auth.jwt.key_url");
         #[cfg(feature = "ldap")]
         {
             check("ldap.servers = ['ldap.example']", "auth.ldap.servers");

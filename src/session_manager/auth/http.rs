@@ -1,43 +1,30 @@
 //! Authentication by an HTTP service that the operator provides. This server sends POST requests.
 //! The bodies of requests and answers are JSON objects, which docs/directory.md describes.
 
-use std::io;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use axum::body::{Body, to_bytes};
+use axum::body::Body;
 use hyper::body::Incoming;
-use hyper::client::conn::http1::{SendRequest, handshake};
-use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue, USER_AGENT};
-use hyper::{Method, Request, Response, StatusCode, Uri};
-use hyper_util::rt::TokioIo;
-use rustls::ClientConfig;
-use rustls::pki_types::ServerName;
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
+use hyper::{Method, Request, Response};
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
 use tracing::debug;
 
+use crate::session_manager::auth::http_endpoint::{HttpAuthConnection, HttpEndpoint, read_body};
 use crate::session_manager::auth::pool::{IDLE_TIME_MAX, Pool, PoolSlot};
 use crate::session_manager::auth::{
-    Abilities, AuthAnswer, AuthBackend, AuthOperation, ServiceError, config, read_secret, tls,
+    Abilities, AuthAnswer, AuthBackend, AuthOperation, AuthReply, ServiceError, config, read_secret,
 };
-use crate::util::supervision::spawn;
 use crate::xmpp::jid::BareJid;
 
 /// Maximum size in bytes of the service's answer. A longer answer is an error. This is an
 /// unmeasured default, chosen to be far larger than the expected JSON object.
 const ANSWER_BYTES_MAX: usize = 16 << 10;
 
-type HttpAuthConnection = SendRequest<Body>;
-
 #[derive(Debug)]
 pub(super) struct HttpBackend {
-    uri: Uri,
-    host: String,
-    port: u16,
-    tls: Option<(Arc<ClientConfig>, ServerName<'static>)>,
+    endpoint: HttpEndpoint,
     /// The value of the `Authorization` header. If it is `None`, requests are sent without that
     /// header.
     secret: Option<HeaderValue>,
@@ -70,18 +57,8 @@ enum AnswerWord {
 
 impl HttpBackend {
     pub(super) fn new(section: &config::HttpAuthConfig) -> Result<Self, ServiceError> {
-        let wrong = |what| ServiceError(format!("auth.http.url: {}: {what}", section.url));
-        let uri: Uri = section.url.parse().map_err(|_| wrong("this is not a valid URL"))?;
-        let host = uri.host().ok_or_else(|| wrong("it names no host"))?;
-        let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
-        let is_secure = uri.scheme_str() == Some("https");
-        let tls = match is_secure {
-            true => {
-                let name = ServerName::try_from(host.clone()).map_err(|_| wrong("no TLS name"))?;
-                Some((tls::client_config(section.ca_file.as_deref())?, name))
-            }
-            false => None,
-        };
+        let endpoint =
+            HttpEndpoint::new("auth.http.url", &section.url, section.ca_file.as_deref())?;
         let secret = match &section.secret_file {
             Some(path) => {
                 let value = format!("Bearer {}", *read_secret(path)?);
@@ -94,53 +71,16 @@ impl HttpBackend {
             }
             None => None,
         };
-        let port = uri.port_u16().unwrap_or(if is_secure { 443 } else { 80 });
-        let pool = Pool::new(section.connections_max, IDLE_TIME_MAX);
-        Ok(Self { uri, host, port, tls, secret, pool })
-    }
-
-    async fn connect(&self) -> io::Result<HttpAuthConnection> {
-        let tcp = TcpStream::connect((self.host.as_str(), self.port)).await?;
-        tcp.set_nodelay(true)?;
-        match &self.tls {
-            None => start_http(tcp).await,
-            Some((config, name)) => {
-                let connector = TlsConnector::from(Arc::clone(config));
-                start_http(connector.connect(name.clone(), tcp).await?).await
-            }
-        }
+        Ok(Self { endpoint, secret, pool: Pool::new(section.connections_max, IDLE_TIME_MAX) })
     }
 
     fn request(&self, body: Vec<u8>) -> Request<Body> {
-        let path = self.uri.path_and_query().map_or("/", |path| path.as_str());
-        let authority = self.uri.authority().map_or("", |authority| authority.as_str());
-        // a URL may have a user name before the host, which does not belong in the `Host` header
-        let host = authority.rsplit('@').next().unwrap_or_default();
-        let mut request = Request::new(Body::from(body));
-        *request.method_mut() = Method::POST;
-        // `path` and `host` are parts of a valid URL, so they can be parsed again
-        *request.uri_mut() = path.parse().unwrap_or_default();
+        let mut request = self.endpoint.request(Method::POST, Body::from(body));
         let headers = request.headers_mut();
-        headers.extend(HeaderValue::try_from(host).ok().map(|host| (HOST, host)));
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        headers.insert(USER_AGENT, HeaderValue::from_static("jabiru"));
         headers.extend(self.secret.clone().map(|secret| (AUTHORIZATION, secret)));
         request
     }
-}
-
-/// Prepares a new connection to the service for HTTP/1.1 requests. A separate task reads from and
-/// writes to the connection until it is closed.
-async fn start_http(
-    io: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-) -> io::Result<HttpAuthConnection> {
-    let (sender, connection) = handshake(TokioIo::new(io)).await.map_err(io::Error::other)?;
-    spawn(async move {
-        if let Err(error) = connection.await {
-            debug!(%error, "a connection to the authentication service has ended");
-        }
-    });
-    Ok(sender)
 }
 
 #[async_trait]
@@ -153,7 +93,7 @@ impl AuthBackend for HttpBackend {
         &self,
         account: &BareJid,
         operation: AuthOperation<'_>,
-    ) -> Result<AuthAnswer, ServiceError> {
+    ) -> Result<AuthReply, ServiceError> {
         let request = AuthRequest {
             question: operation.name(),
             account: account.as_str(),
@@ -173,7 +113,7 @@ impl AuthBackend for HttpBackend {
                 Err(error) => debug!(%error, "the authentication service has closed a connection"),
             }
         }
-        let mut connection = self.connect().await.map_err(ServiceError::new)?;
+        let mut connection = self.endpoint.connect().await?;
         let response = connection.send_request(self.request(body)).await;
         read_answer(slot, connection, response.map_err(ServiceError::new)?).await
     }
@@ -195,21 +135,17 @@ async fn read_answer(
     slot: PoolSlot<HttpAuthConnection>,
     connection: HttpAuthConnection,
     response: Response<Incoming>,
-) -> Result<AuthAnswer, ServiceError> {
-    let (head, body) = response.into_parts();
-    if head.status != StatusCode::OK {
-        return Err(ServiceError(format!("it answers with the status {}", head.status)));
-    }
-    let body = to_bytes(Body::new(body), ANSWER_BYTES_MAX).await.map_err(ServiceError::new)?;
+) -> Result<AuthReply, ServiceError> {
+    let body = read_body(response, ANSWER_BYTES_MAX).await?;
     let response: AuthResponse = serde_json::from_slice(&body)
         .map_err(|error| ServiceError(format!("its answer is not understood: {error}")))?;
     slot.put_back(connection);
-    Ok(match response.answer {
+    Ok(AuthReply::from(match response.answer {
         AnswerWord::Yes => AuthAnswer::Yes,
         AnswerWord::No => AuthAnswer::No,
         AnswerWord::Unknown => AuthAnswer::Unknown,
         AnswerWord::Unsupported => AuthAnswer::Unsupported,
-    })
+    }))
 }
 
 #[cfg(test)]
@@ -245,7 +181,11 @@ mod tests {
         for operation in
             [AuthOperation::Exists, AuthOperation::Exists, AuthOperation::Register("x")]
         {
-            assert_eq!(backend.ask(&romeo, operation).await, Ok(AuthAnswer::Yes), "{operation:?}");
+            assert_eq!(
+                backend.ask(&romeo, operation).await,
+                Ok(AuthAnswer::Yes.into()),
+                "{operation:?}"
+            );
         }
         service.abort();
     }

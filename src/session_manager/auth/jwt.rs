@@ -1,49 +1,32 @@
 //! Accounts whose clients log in with a signed token instead of a password (RFC 7519). This server
-//! checks the signature itself, with the issuer's keys from a file. The file is read again when it
-//! changes.
+//! checks the signature itself, with the issuer's keys from a file or a URL.
 
-use std::fs;
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use jsonwebtoken::crypto::{CryptoProvider, JwtSigner, JwtVerifier, KeyUtils};
 use jsonwebtoken::errors::{Error, ErrorKind};
-use jsonwebtoken::jwk::{Jwk, JwkSet};
 use jsonwebtoken::signature::{self, Verifier};
 use jsonwebtoken::{
     Algorithm, DecodingKey, DecodingKeyKind, EncodingKey, Validation, decode, decode_header,
 };
 use ring::signature as keys;
 use ring::{hmac, signature::UnparsedPublicKey};
-use rustls::pki_types::SubjectPublicKeyInfoDer;
-use rustls::pki_types::pem::PemObject;
-use tracing::{debug, error, info};
-use x509_parser::prelude::FromDer;
-use x509_parser::x509::SubjectPublicKeyInfo;
+use serde_json::Value;
+use tracing::debug;
 
+use crate::session_manager::auth::jwt_key_set::JwtKeySet;
+use crate::session_manager::auth::jwt_key_source::JwtKeySource;
 use crate::session_manager::auth::{
-    Abilities, AuthAnswer, AuthBackend, AuthOperation, ServiceError, config, names_account,
-    unreadable,
+    Abilities, AuthAnswer, AuthBackend, AuthOperation, AuthReply, ServiceError, ServiceFault,
+    TokenIdentity, config, names_account,
 };
-use crate::units::utf8;
 use crate::xmpp::jid::BareJid;
-
-/// Minimum interval between two checks whether the key file has changed.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Maximum size of the key file in bytes. A larger file is refused. This is an unmeasured default,
-/// large enough for hundreds of keys.
-const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Maximum number of keys that are tried to verify one token. Normally the token's key id selects
 /// the key. If the token or the keys have no id, the keys are tried one by one, up to this limit.
 /// This is an unmeasured default: issuers normally have two or three keys.
 const KEYS_TRIED_MAX: usize = 16;
-
-/// Minimum length in bytes of a secret that is shared with the issuer (RFC 7518 §3.2).
-const SECRET_BYTES_MIN: usize = 32;
 
 /// Cryptographic functions for the JWT library. They verify signatures with the crate `ring`, which
 /// this server also uses for TLS. Signing is not supported.
@@ -55,32 +38,10 @@ static PROVIDER: CryptoProvider = CryptoProvider {
 
 #[derive(Debug)]
 pub(super) struct JwtBackend {
-    path: PathBuf,
-    algorithms: Vec<Algorithm>,
     validation: Validation,
     account_claim: String,
-    keys: Mutex<JwtKeys>,
+    keys: JwtKeySource,
 }
-
-/// The keys of the issuer, and the state of the key file when they were read.
-#[derive(Debug)]
-struct JwtKeys {
-    all: Arc<[JwtKey]>,
-    file_version: KeyFileVersion,
-    checked_at: Instant,
-}
-
-#[derive(Debug)]
-struct JwtKey {
-    /// The key id, which tokens name in their header (`kid`). A key without an id is tried for
-    /// every token.
-    id: Option<String>,
-    key: DecodingKey,
-}
-
-/// The modification time and size of the key file, or `None` if they cannot be determined. The file
-/// is reloaded when either value changes.
-type KeyFileVersion = Option<(SystemTime, u64)>;
 
 struct RingVerifier(Algorithm, DecodingKey);
 
@@ -175,7 +136,10 @@ impl RingVerifier {
 }
 
 impl JwtBackend {
-    pub(super) fn new(section: &config::JwtConfig) -> Result<Self, ServiceError> {
+    pub(super) fn new(
+        section: &config::JwtConfig,
+        timeout: Duration,
+    ) -> Result<Self, ServiceError> {
         // fails if another `[[auth]]` section has installed the provider already, which is harmless
         let _ = PROVIDER.install_default();
         let algorithms = section.algorithms.iter().map(|name| {
@@ -196,78 +160,56 @@ impl JwtBackend {
             required.push("aud");
         }
         validation.set_required_spec_claims(&required);
-        let path = section.key_file.clone();
-        let file_version = key_file_version(&path);
-        let keys = JwtKeys { all: read_keys(&path)?, file_version, checked_at: Instant::now() };
-        let jwt = Self {
-            path,
-            algorithms,
-            validation,
-            account_claim: section.account_claim.clone(),
-            keys: Mutex::new(keys),
-        };
-        if !jwt.keys().iter().any(|key| !jwt.algorithms_of(key).is_empty()) {
-            let message = "it has no key for any of auth.jwt.algorithms";
-            return Err(ServiceError(format!("{}: {message}", jwt.path.display())));
-        }
-        Ok(jwt)
+        validation.algorithms.clone_from(&algorithms);
+        let keys = JwtKeySource::new(section, algorithms, timeout)?;
+        Ok(Self { validation, account_claim: section.account_claim.clone(), keys })
     }
 
-    /// Returns the keys, and first reads the key file again if it has changed. If the changed file
-    /// is invalid, the old keys stay in use.
-    fn keys(&self) -> Arc<[JwtKey]> {
-        let lock = || self.keys.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = {
-            let mut keys = lock();
-            if keys.checked_at.elapsed() < CHECK_INTERVAL {
-                return Arc::clone(&keys.all);
-            }
-            keys.checked_at = Instant::now();
-            keys.file_version
-        };
-        let now = key_file_version(&self.path);
-        let read = (now != known).then(|| read_keys(&self.path));
-        let mut keys = lock();
-        keys.file_version = now;
-        match read {
-            None => {}
-            Some(Ok(all)) => {
-                info!(file = %self.path.display(), keys = all.len(), "keys for signed tokens read again");
-                keys.all = all;
-            }
-            Some(Err(error)) => {
-                error!(%error, "keys for signed tokens cannot be read again: the old ones stay");
-            }
-        }
-        Arc::clone(&keys.all)
-    }
-
-    /// The configured algorithms that a key can be used with.
-    fn algorithms_of(&self, key: &JwtKey) -> Vec<Algorithm> {
-        let all = self.algorithms.iter().copied();
-        all.filter(|algorithm| algorithm.family() == key.key.family()).collect()
-    }
-
-    /// Verifies a token. Returns the value of its account claim: a user name, or `user@domain`.
-    fn account(&self, token: &str) -> Result<String, Error> {
-        let id = decode_header(token)?.kid;
-        let keys = self.keys();
-        let fits = |key: &&JwtKey| id.is_none() || key.id.is_none() || key.id == id;
+    /// Verifies a token with the key id `id`, and returns its claims.
+    fn verify(&self, token: &str, id: Option<&str>, set: &JwtKeySet) -> Result<Value, Error> {
         let mut failed = Error::from(ErrorKind::InvalidSignature);
-        for key in keys.iter().filter(fits).take(KEYS_TRIED_MAX) {
-            let algorithms = self.algorithms_of(key);
-            let validation = Validation { algorithms, ..self.validation.clone() };
-            match decode::<serde_json::Value>(token, &key.key, &validation) {
-                Ok(token) => {
-                    let account = token.claims.get(&self.account_claim);
-                    let account = account.and_then(|account| account.as_str()).map(str::to_owned);
-                    let missing = || ErrorKind::MissingRequiredClaim(self.account_claim.clone());
-                    return account.ok_or_else(|| missing().into());
-                }
+        for key in set.keys.iter().filter(|key| key.fits(id)).take(KEYS_TRIED_MAX) {
+            let mut validation = self.validation.clone();
+            validation.algorithms.retain(|algorithm| algorithm.family() == key.key.family());
+            match decode::<Value>(token, &key.key, &validation) {
+                Ok(token) => return Ok(token.claims),
                 Err(error) => failed = error,
             }
         }
         Err(failed)
+    }
+
+    /// Checks that verified claims are for `account`, and returns the person that they describe.
+    ///
+    /// # Errors
+    /// Why the token is refused.
+    fn identity(&self, account: &BareJid, claims: &Value) -> Result<TokenIdentity, &'static str> {
+        let claim = &*self.account_claim;
+        let name = claims.get(claim).and_then(Value::as_str);
+        let name = name.ok_or("it lacks the claim of auth.jwt.account_claim")?;
+        if !names_account(account, name) {
+            return Err("it is for another account");
+        }
+        // some issuers send the truth value as a text; some send none
+        let is_unverified = |claim: &str| {
+            claims
+                .get(format!("{claim}_verified"))
+                .is_some_and(|value| value != true && value != "true")
+        };
+        // issuers copy the address that a user has typed into claims such as `preferred_username`
+        let email = claims.get("email").and_then(Value::as_str);
+        let is_email =
+            claim != "sub" && email.is_some_and(|email| email.eq_ignore_ascii_case(name));
+        if is_unverified(claim) || is_email && is_unverified("email") {
+            return Err("the issuer has not verified the address");
+        }
+        let text = |claim: &str| match claims.get(claim)? {
+            Value::Null => None,
+            Value::String(text) => Some(text.clone()),
+            other => Some(other.to_string()),
+        };
+        let subject = text("sub").unwrap_or_else(|| name.to_owned());
+        Ok(TokenIdentity { issuer: text("iss").unwrap_or_default(), subject })
     }
 }
 
@@ -281,72 +223,50 @@ impl AuthBackend for JwtBackend {
         &self,
         account: &BareJid,
         operation: AuthOperation<'_>,
-    ) -> Result<AuthAnswer, ServiceError> {
-        let AuthOperation::LogIn(token) = operation else { return Ok(AuthAnswer::Unsupported) };
-        match self.account(token) {
-            Ok(name) if names_account(account, &name) => Ok(AuthAnswer::Yes),
-            Ok(_) => {
-                debug!(%account, "login refused: the token is for another account");
-                Ok(AuthAnswer::No)
-            }
-            Err(error) => {
-                debug!(%account, %error, "login refused: the token is not valid");
-                Ok(AuthAnswer::No)
-            }
-        }
-    }
-}
-
-fn key_file_version(path: &Path) -> KeyFileVersion {
-    let data = fs::metadata(path).ok()?;
-    Some((data.modified().ok()?, data.len()))
-}
-
-fn read_keys(path: &Path) -> Result<Arc<[JwtKey]>, ServiceError> {
-    let wrong = |what: &dyn std::fmt::Display| unreadable(path, what);
-    if fs::metadata(path).is_ok_and(|data| data.len() > FILE_BYTES_MAX) {
-        return Err(wrong(&"it has more than 1 MiB"));
-    }
-    let text = fs::read(path).map(utf8).map_err(|error| wrong(&error))?;
-    let text = text.trim_ascii();
-    if text.starts_with(b"{") {
-        let set: JwkSet = serde_json::from_slice(text).map_err(|error| wrong(&error))?;
-        // keys of unknown kinds are skipped: they are for other programs
-        let key = |jwk: &Jwk| {
-            Some(JwtKey { id: jwk.common.key_id.clone(), key: DecodingKey::from_jwk(jwk).ok()? })
+    ) -> Result<AuthReply, ServiceError> {
+        let AuthOperation::LogIn(token) = operation else {
+            return Ok(AuthAnswer::Unsupported.into());
         };
-        return Ok(set.keys.iter().filter_map(key).collect());
+        let refuse = |error: &dyn std::fmt::Display| {
+            debug!(%account, %error, "login refused: the token is not valid");
+            AuthReply::from(AuthAnswer::No)
+        };
+        let id = match decode_header(token) {
+            Ok(header) => header.kid,
+            Err(error) => return Ok(refuse(&error)),
+        };
+        let Some(keys) = self.keys.keys_for(id.as_deref()).await? else {
+            // not an error, which would pause the logins with known keys as well
+            debug!(%account, "login put off: the issuer cannot be asked for the key of the token");
+            return Ok(AuthAnswer::Unsupported.into());
+        };
+        Ok(match self.verify(token, id.as_deref(), &keys) {
+            Ok(claims) => match self.identity(account, &claims) {
+                Ok(identity) => AuthReply { identity: Some(identity), ..AuthAnswer::Yes.into() },
+                Err(why) => refuse(&why),
+            },
+            Err(error) => refuse(&error),
+        })
     }
-    let key = match text.starts_with(b"-----BEGIN") {
-        true => public_key(text).ok_or_else(|| wrong(&"it has no public key of a known kind"))?,
-        false if text.len() < SECRET_BYTES_MIN => {
-            return Err(wrong(&"a shared secret needs 32 characters or more"));
-        }
-        false => DecodingKey::from_secret(text).map_err(|error| wrong(&error))?,
-    };
-    Ok(Arc::new([JwtKey { id: None, key }]))
-}
 
-fn public_key(pem: &[u8]) -> Option<DecodingKey> {
-    let der = SubjectPublicKeyInfoDer::from_pem_slice(pem).ok()?;
-    let (_, info) = SubjectPublicKeyInfo::from_der(&der).ok()?;
-    let key = &info.subject_public_key.data;
-    // RSA (RFC 8017), elliptic curves (RFC 5480), Ed25519 (RFC 8410)
-    match info.algorithm.algorithm.to_id_string().as_str() {
-        "1.2.840.113549.1.1.1" => Some(DecodingKey::from_rsa_der(key)),
-        "1.2.840.10045.2.1" => Some(DecodingKey::from_ec_der(key)),
-        "1.3.101.112" => Some(DecodingKey::from_ed_der(key)),
-        _ => None,
+    async fn refresh_keys(&self) {
+        self.keys.refresh().await;
+    }
+
+    fn key_fault(&self) -> Option<ServiceFault> {
+        self.keys.fault()
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use base64::Engine as _;
     use base64::engine::general_purpose::URL_SAFE_NO_PAD;
     use ring::rand::SystemRandom;
     use ring::signature::{Ed25519KeyPair, KeyPair};
-    use serde_json::{Value, json};
+    use serde_json::json;
 
     use super::*;
 
@@ -378,7 +298,8 @@ mod tests {
 
     async fn accepts(jwt: &JwtBackend, token: &str) -> bool {
         let account = BareJid::parse("romeo@example.org").expect("an address");
-        jwt.ask(&account, AuthOperation::LogIn(token)).await == Ok(AuthAnswer::Yes)
+        let reply = jwt.ask(&account, AuthOperation::LogIn(token)).await;
+        reply.is_ok_and(|reply| reply.answer == AuthAnswer::Yes)
     }
 
     #[tokio::test]
@@ -398,7 +319,7 @@ mod tests {
             leeway: crate::units::Span::seconds(0),
             ..config::JwtConfig::default()
         };
-        let jwt = JwtBackend::new(&section).expect("good keys");
+        let jwt = JwtBackend::new(&section, Duration::from_secs(5)).expect("good keys");
         let header = json!({"alg": "EdDSA", "kid": "a"});
         let good = json!({
             "iss": "https://issuer.example", "aud": ["xmpp"], "sub": "romeo", "exp": now() + 100,
@@ -432,11 +353,11 @@ mod tests {
         // the issuer changes its keys
         let set = json!({"keys": [issuer.jwk("a"), other.jwk("new key")]}).to_string();
         fs::write(&path, set).expect("written");
-        jwt.keys.lock().expect("no panic").checked_at -= CHECK_INTERVAL;
+        jwt.keys.expire();
         let header = json!({"alg": "EdDSA", "kid": "new key"});
         assert!(accepts(&jwt, &other.token(&header, &good)).await);
         fs::write(&path, "{").expect("written");
-        jwt.keys.lock().expect("no panic").checked_at -= CHECK_INTERVAL;
+        jwt.keys.expire();
         assert!(accepts(&jwt, &other.token(&header, &good)).await, "the old keys stay");
     }
 }

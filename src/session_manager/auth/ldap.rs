@@ -4,7 +4,7 @@
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use ldap3::adapters::{Adapter, EntriesOnly, PagedResults};
@@ -20,8 +20,9 @@ use zeroize::Zeroizing;
 
 use crate::session_manager::auth::pool::{IDLE_TIME_MAX, Pool};
 use crate::session_manager::auth::{
-    Abilities, AuthAnswer, AuthBackend, AuthOperation, DirectoryEntry, DirectorySearch,
-    SearchScope, ServiceError, config, names_account, read_secret, tls,
+    Abilities, AuthAnswer, AuthBackend, AuthOperation, AuthReply, DirectoryEntry, DirectorySearch,
+    OBJECT_SID, PRIMARY_GROUP_ATTRIBUTES, SearchScope, ServiceError, config, ldap_entry_state,
+    names_account, read_secret, tls,
 };
 use crate::util::supervision::spawn;
 use crate::xmpp::jid::{BareJid, Domain};
@@ -45,10 +46,15 @@ const ADMIN_LIMIT_EXCEEDED: u32 = 11;
 /// that this server may not read it.
 const NO_ENTRY_CODES: [u32; 3] = [32, 34, 50];
 
-/// Result codes with which the directory says that it cannot check a password right now. They are
-/// `operationsError`, `protocolError`, `timeLimitExceeded`, `busy`, `unavailable` and `other`. With
-/// any other error code, the directory refuses the login.
-const UNAVAILABLE_CODES: [u32; 6] = [1, 2, 3, 51, 52, 80];
+/// Result codes with which a directory refuses the login of one account: `constraintViolation`,
+/// `noSuchObject`, `inappropriateAuthentication`, `invalidCredentials`, `insufficientAccessRights`
+/// and `unwillingToPerform`. Directories use all but the fourth for accounts that are locked,
+/// disabled or without a password. Any other code says nothing about the password.
+const REFUSAL_CODES: [u32; 6] = [19, 32, 48, 49, 50, 53];
+
+/// Result codes with which a directory demands TLS: `strongerAuthRequired` and
+/// `confidentialityRequired`.
+const TLS_REQUIRED_CODES: [u32; 2] = [8, 13];
 
 #[derive(Debug)]
 pub(super) struct LdapBackend(Arc<LdapDirectory>);
@@ -85,7 +91,7 @@ enum LdapRequest {
 }
 
 enum LdapResponse {
-    Answer(AuthAnswer),
+    Answer(AuthReply),
     Entries(Vec<DirectoryEntry>),
 }
 
@@ -149,21 +155,21 @@ impl AuthBackend for LdapBackend {
         &self,
         account: &BareJid,
         operation: AuthOperation<'_>,
-    ) -> Result<AuthAnswer, ServiceError> {
+    ) -> Result<AuthReply, ServiceError> {
         let request = match operation {
             // directories accept a login without a password as an anonymous one (RFC 4513 §5.1.2)
-            AuthOperation::LogIn("") => return Ok(AuthAnswer::No),
+            AuthOperation::LogIn("") => return Ok(AuthAnswer::No.into()),
             AuthOperation::LogIn(password) => {
                 LdapRequest::LogIn(account.clone(), Zeroizing::new(password.to_owned()))
             }
             AuthOperation::Exists => LdapRequest::Exists(account.clone()),
             AuthOperation::SetPassword(_) | AuthOperation::Register(_) | AuthOperation::Remove => {
-                return Ok(AuthAnswer::Unsupported);
+                return Ok(AuthAnswer::Unsupported.into());
             }
         };
         match self.request(request).await? {
             LdapResponse::Answer(answer) => Ok(answer),
-            LdapResponse::Entries(_) => Ok(AuthAnswer::Unsupported),
+            LdapResponse::Entries(_) => Ok(AuthAnswer::Unsupported.into()),
         }
     }
 
@@ -184,7 +190,11 @@ impl AuthBackend for LdapBackend {
         Some(DirectorySearch {
             base: String::new(),
             filter: accounts_filter(&section.filter, domain),
-            attributes: vec![section.name_attribute.clone(), attribute.to_owned()],
+            attributes: [&*section.name_attribute, attribute]
+                .into_iter()
+                .chain(PRIMARY_GROUP_ATTRIBUTES)
+                .map(str::to_owned)
+                .collect(),
         })
     }
 
@@ -253,7 +263,7 @@ impl LdapDirectory {
             settings = settings.set_config(Arc::clone(tls));
         }
         let (connection, ldap) =
-            LdapConnAsync::with_settings(settings, server).await.map_err(ServiceError::new)?;
+            LdapConnAsync::with_settings(settings, server).await.map_err(tls::connection_error)?;
         spawn(async move {
             if let Err(error) = connection.drive().await {
                 debug!(%error, "a connection to the directory has ended");
@@ -274,9 +284,10 @@ impl LdapDirectory {
     ) -> Result<LdapResponse, ServiceError> {
         if !connection.is_bound_as_service {
             let bound = connection.ldap.simple_bind(&self.section.bind_dn, &self.password).await;
-            bound.and_then(ldap3::LdapResult::success).map_err(|error| {
-                ServiceError(format!("the directory refuses auth.ldap.bind_dn: {error}"))
-            })?;
+            let bound = bound.map_err(ServiceError::new)?;
+            if bound.rc != SUCCESS {
+                return Err(failure("the directory refuses auth.ldap.bind_dn", &bound));
+            }
             connection.is_bound_as_service = true;
         }
         match request {
@@ -284,44 +295,46 @@ impl LdapDirectory {
                 self.search_entries(connection, search, *scope).await.map(LdapResponse::Entries)
             }
             LdapRequest::Exists(account) => {
-                let found = self.find_dn(connection, account).await?;
-                let answer = if found.is_some() { AuthAnswer::Yes } else { AuthAnswer::Unknown };
-                Ok(LdapResponse::Answer(answer))
+                let found = self.find_entry(connection, account).await?;
+                Ok(LdapResponse::Answer(found.map_or_else(|reply| reply, |entry| accepted(&entry))))
             }
             LdapRequest::LogIn(account, password) => {
-                let Some(dn) = self.find_dn(connection, account).await? else {
-                    return Ok(LdapResponse::Answer(AuthAnswer::Unknown));
+                let entry = match self.find_entry(connection, account).await? {
+                    Ok(entry) => entry,
+                    Err(reply) => return Ok(LdapResponse::Answer(reply)),
                 };
                 connection.is_bound_as_service = false;
-                let bound =
-                    connection.ldap.simple_bind(&dn, password).await.map_err(ServiceError::new)?;
+                let bound = connection.ldap.simple_bind(&entry.dn, password).await;
+                let bound = bound.map_err(ServiceError::new)?;
                 match bound.rc {
-                    SUCCESS => Ok(LdapResponse::Answer(AuthAnswer::Yes)),
-                    rc if UNAVAILABLE_CODES.contains(&rc) => Err(ServiceError::new(bound)),
-                    _ => {
+                    // the entry was read before the bind, so a change in between is noticed later
+                    SUCCESS => Ok(LdapResponse::Answer(accepted(&entry))),
+                    rc if REFUSAL_CODES.contains(&rc) => {
                         debug!(%account, reason = %bound, "the directory refuses a login");
-                        Ok(LdapResponse::Answer(AuthAnswer::No))
+                        Ok(LdapResponse::Answer(AuthAnswer::No.into()))
                     }
+                    _ => Err(failure("the directory cannot check the password", &bound)),
                 }
             }
         }
     }
 
-    /// Finds the distinguished name (DN) of an account's directory entry. The DN is needed to check
-    /// the account's password. Returns `None` in these cases:
+    /// Finds the directory entry of an account. In these cases, returns the reply for an unknown
+    /// account instead:
     /// - The account has no entry, or several.
     /// - `group_filter` is set and finds no group for the account.
-    async fn find_dn(
+    async fn find_entry(
         &self,
         connection: &mut LdapConnection,
         account: &BareJid,
-    ) -> Result<Option<String>, ServiceError> {
-        let section = &self.section;
+    ) -> Result<Result<DirectoryEntry, AuthReply>, ServiceError> {
+        let (section, unknown) = (&self.section, AuthReply::from(AuthAnswer::Unknown));
         let name = account.local().unwrap_or_default();
         let values = [("{name}", name), ("{domain}", account.domain())];
         let filter = fill_filter(&section.filter, &values);
-        let entries =
-            search_first(connection, &section.base, &filter, &section.name_attribute).await?;
+        let mut attributes: Vec<&str> = ldap_entry_state::attributes().collect();
+        attributes.push(&section.name_attribute);
+        let entries = search_first(connection, &section.base, &filter, attributes).await?;
         // a directory may also find names that are spelled differently, for example without accents
         let attribute = section.name_attribute.to_lowercase();
         let is_match = |entry: &DirectoryEntry| {
@@ -329,20 +342,20 @@ impl LdapDirectory {
             names.is_some_and(|names| names.iter().any(|name| names_account(account, name)))
         };
         let mut matching = entries.into_iter().filter(is_match);
-        let Some(DirectoryEntry { dn, .. }) = matching.next() else { return Ok(None) };
+        let Some(entry) = matching.next() else { return Ok(Err(unknown)) };
         if matching.next().is_some() {
             warn!(%account, "login refused: auth.ldap.filter finds several entries for one account");
-            return Ok(None);
+            return Ok(Err(AuthReply { is_doubtful: true, ..unknown }));
         }
         if section.group_filter.is_empty() {
-            return Ok(Some(dn));
+            return Ok(Ok(entry));
         }
-        let values = [("{name}", name), ("{domain}", account.domain()), ("{dn}", &*dn)];
+        let values = [("{name}", name), ("{domain}", account.domain()), ("{dn}", &*entry.dn)];
         let filter = fill_filter(&section.group_filter, &values);
         let base = if section.group_base.is_empty() { &section.base } else { &section.group_base };
         // "1.1": no attributes (RFC 4511 §4.5.1.8)
-        let groups = search_first(connection, base, &filter, "1.1").await?;
-        Ok((!groups.is_empty()).then_some(dn))
+        let groups = search_first(connection, base, &filter, vec!["1.1"]).await?;
+        Ok(if groups.is_empty() { Err(unknown) } else { Ok(entry) })
     }
 
     async fn search_entries(
@@ -389,7 +402,7 @@ impl LdapDirectory {
 }
 
 /// Searches the directory with `filter` and returns at most eight entries, each with only the given
-/// `attribute`.
+/// `attributes`.
 ///
 /// Callers only need to tell no match, one match and several matches apart. The limit is higher
 /// than two because the directory may also return entries with similar names, which the caller
@@ -398,25 +411,54 @@ async fn search_first(
     connection: &mut LdapConnection,
     base: &str,
     filter: &str,
-    attribute: &str,
+    attributes: Vec<&str>,
 ) -> Result<Vec<DirectoryEntry>, ServiceError> {
     const FIRST_ENTRIES_MAX: i32 = 8;
     connection.ldap.with_search_options(SearchOptions::new().sizelimit(FIRST_ENTRIES_MAX));
-    let found = connection.ldap.search(base, Scope::Subtree, filter, vec![attribute]).await;
+    let found = connection.ldap.search(base, Scope::Subtree, filter, attributes).await;
     let found = found.map_err(ServiceError::new)?;
     match found.1.rc {
-        // referrals to other directories are not followed
-        SUCCESS | SIZE_LIMIT_EXCEEDED | REFERRAL => {
+        // references to other directories are not followed
+        SUCCESS => Ok(found.0.into_iter().map(parse_entry).collect()),
+        // without any entry, these codes do not say that there is none
+        SIZE_LIMIT_EXCEEDED | REFERRAL if !found.0.is_empty() => {
             Ok(found.0.into_iter().map(parse_entry).collect())
         }
-        _ => Err(ServiceError(format!("the search below {base:?} has failed: {}", found.1))),
+        _ => Err(failure(&format!("the search below {base:?} has failed"), &found.1)),
     }
 }
 
+/// The positive reply for the account with this entry.
+fn accepted(entry: &DirectoryEntry) -> AuthReply {
+    AuthReply { stamp: ldap_entry_state::stamp(entry, SystemTime::now()), ..AuthAnswer::Yes.into() }
+}
+
+fn failure(what: &str, result: &ldap3::LdapResult) -> ServiceError {
+    let advice = match TLS_REQUIRED_CODES.contains(&result.rc) {
+        true => ": it requires TLS: use ldaps://, or set auth.ldap.start_tls = true",
+        false => "",
+    };
+    ServiceError(format!("{what}: {result}{advice}"))
+}
+
 fn parse_entry(entry: ResultEntry) -> DirectoryEntry {
-    let SearchEntry { dn, attrs, .. } = SearchEntry::construct(entry);
+    let SearchEntry { dn, attrs, bin_attrs } = SearchEntry::construct(entry);
+    // the library takes a binary value for text if it happens to be valid UTF-8
+    let texts = attrs.iter().map(|(name, all)| (name, all.first().map(String::as_bytes)));
+    let binary = bin_attrs.iter().map(|(name, all)| (name, all.first().map(Vec::as_slice)));
+    let sid = texts.chain(binary).find(|(name, _)| name.eq_ignore_ascii_case(OBJECT_SID));
+    let sid = sid.and_then(|(_, bytes)| sid_text(bytes?));
     let attributes = attrs.into_iter().map(|(name, values)| (name.to_lowercase(), values));
-    DirectoryEntry { dn, attributes: attributes.collect() }
+    let sid = sid.map(|sid| (OBJECT_SID.to_owned(), vec![sid]));
+    DirectoryEntry { dn, attributes: attributes.chain(sid).collect() }
+}
+
+/// Converts a binary security identifier of Active Directory to the form `S-1-5-21-…`.
+fn sid_text(bytes: &[u8]) -> Option<String> {
+    let ([1, _, authority @ ..], rest) = bytes.split_first_chunk::<8>()? else { return None };
+    let authority = authority.iter().fold(0, |sum, byte| (sum << 8) | u64::from(*byte));
+    let parts = rest.as_chunks::<4>().0.iter().map(|part| u32::from_le_bytes(*part));
+    Some(parts.fold(format!("S-1-{authority}"), |text, part| format!("{text}-{part}")))
 }
 
 /// Turns the filter for one account into a filter for all accounts of a domain, by replacing
@@ -463,6 +505,13 @@ mod tests {
         check("*)(uid=*", "\\2a\\29\\28uid=\\2a");
         check("a\\b\0", "a\\5cb\\00");
         check("{domain}", "{domain}");
+    }
+
+    #[test]
+    fn security_identifiers_are_converted_to_text() {
+        let bytes = [1, 2, 0, 0, 0, 0, 0, 5, 32, 0, 0, 0, 1, 2, 0, 0];
+        assert_eq!(sid_text(&bytes).as_deref(), Some("S-1-5-32-513"));
+        assert_eq!(sid_text(b"S-1-5-32-513"), None);
     }
 
     #[test]

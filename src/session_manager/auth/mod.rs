@@ -7,9 +7,15 @@
 
 pub mod config;
 mod http;
+mod http_endpoint;
 mod jwt;
+mod jwt_key_set;
+mod jwt_key_source;
 #[cfg(feature = "ldap")]
 mod ldap;
+#[cfg(feature = "ldap")]
+mod ldap_entry_state;
+mod pem;
 mod pool;
 mod program;
 mod tls;
@@ -21,13 +27,17 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
+use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use tracing::{info, warn};
 use zeroize::Zeroizing;
 
 use crate::session_manager::auth::config::Config;
 use crate::units::read_text;
-use crate::util::metrics;
+use crate::util::aligned_sleep::aligned_sleep;
+use crate::util::supervision::spawn_critical;
+use crate::util::unix_time::now_millis;
+use crate::util::{metrics, text_lines};
 use crate::xmpp::jid::{BareJid, Domain};
 
 /// After this many consecutive failures, requests to a service are paused. The number is greater
@@ -55,6 +65,15 @@ const LOG_INTERVAL_MIN: Duration = Duration::from_secs(10);
 /// because a search may return many entries. This is an unmeasured default.
 const SEARCH_TIMEOUT_FACTOR: u32 = 6;
 
+/// The attribute with the security identifier of an entry in Active Directory. In a
+/// [`DirectoryEntry`], its value has the form `S-1-5-21-…`.
+pub const OBJECT_SID: &str = "objectsid";
+
+/// The attributes that link accounts to their primary group, which does not list them as members:
+/// of RFC 2307, and of Active Directory.
+pub const PRIMARY_GROUP_ATTRIBUTES: [&str; 5] =
+    ["gidnumber", "uidnumber", "primarygroupid", "primarygrouptoken", OBJECT_SID];
+
 /// A request to an external service: an operation on an account, or a question about it.
 #[derive(Clone, Copy)]
 pub enum AuthOperation<'a> {
@@ -81,6 +100,42 @@ pub enum AuthAnswer {
     Unknown,
     /// The service does not support this operation.
     Unsupported,
+}
+
+/// An [`AuthAnswer`], with what else the service has told about the account.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AuthReply {
+    /// The answer.
+    pub answer: AuthAnswer,
+    /// Whether the service also gives this negative answer when it has a fault of its own. Such an
+    /// answer ends nothing before `outage_time` is over.
+    pub is_doubtful: bool,
+    /// `None` if the service cannot tell whether the password has changed.
+    pub stamp: Option<PasswordStamp>,
+    /// The person for whom an accepted token was issued.
+    pub identity: Option<TokenIdentity>,
+}
+
+/// A hash that changes when the account's password is changed, or the account is locked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PasswordStamp(pub [u8; 32]);
+
+/// The person for whom a signed token was issued. It is stored: new fields may only be appended.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TokenIdentity {
+    /// The claim `iss`; empty if the token has none.
+    pub issuer: String,
+    /// The claim `sub`. If the token has none, the claim that names the account, as it is spelled.
+    pub subject: String,
+}
+
+/// A lasting problem of an external service, for `jabiru status`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceFault {
+    /// What is wrong: a sentence without its subject, which is the node.
+    pub words: String,
+    /// When the problem began, in milliseconds since 1970.
+    pub since: u64,
 }
 
 /// Text for the operator that says why an external service has not answered, or why its settings
@@ -151,7 +206,15 @@ trait AuthBackend: fmt::Debug + Send + Sync {
         &self,
         account: &BareJid,
         operation: AuthOperation<'_>,
-    ) -> Result<AuthAnswer, ServiceError>;
+    ) -> Result<AuthReply, ServiceError>;
+
+    /// Reads the keys that verify tokens again, if that is due.
+    async fn refresh_keys(&self) {}
+
+    /// Why the keys that verify tokens may be outdated.
+    fn key_fault(&self) -> Option<ServiceFault> {
+        None
+    }
 
     /// Searches an LDAP directory. Returns `None` if the service is not a directory.
     async fn search(
@@ -164,7 +227,7 @@ trait AuthBackend: fmt::Debug + Send + Sync {
     }
 
     /// Builds the search that finds the directory entries of all accounts of a domain. The search
-    /// requests the user name and `attribute` of each entry. Returns `None` if the service is not a
+    /// requests the user name, the primary group and `attribute` of each entry. Returns `None` if the service is not a
     /// directory.
     fn accounts_search(&self, domain: &Domain, attribute: &str) -> Option<DirectorySearch> {
         let _ = (domain, attribute);
@@ -191,6 +254,9 @@ pub struct AuthService {
     /// How long a cached answer stays valid while the service does not answer. Never less than
     /// `cache_time`.
     pub outage_time: Duration,
+    /// How long login tokens work after the service has last accepted the password, if it cannot
+    /// tell whether the password has changed. Never less than `cache_time`.
+    pub token_time: Duration,
     own_accounts: BTreeSet<String>,
     health: Mutex<ServiceHealth>,
 }
@@ -210,11 +276,19 @@ struct ServiceHealth {
     last_logged: Option<Instant>,
     /// The service gets no requests until this time. `None` if requests are not paused.
     paused_until: Option<Instant>,
+    /// The last error of the current outage.
+    fault: Option<ServiceFault>,
 }
 
 /// The external services, by the domain whose accounts they manage.
 #[derive(Debug, Default)]
 pub struct AuthServices(BTreeMap<Box<str>, Arc<AuthService>>);
+
+impl From<AuthAnswer> for AuthReply {
+    fn from(answer: AuthAnswer) -> Self {
+        Self { answer, is_doubtful: false, stamp: None, identity: None }
+    }
+}
 
 impl ServiceError {
     /// Creates an error with the reason in words.
@@ -285,6 +359,7 @@ impl ServiceHealth {
     /// length of the outage in seconds.
     fn record_answer(&mut self, now: Instant) -> Option<u64> {
         (self.last_answer, self.failures, self.paused_until) = (Some(now), 0, None);
+        self.fault = None;
         let since = self.failing_since.take()?;
         (self.last_logged >= Some(since)).then(|| (now - since).as_secs())
     }
@@ -299,7 +374,7 @@ impl AuthService {
                 ("LDAP", Box::new(ldap::LdapBackend::new(ldap.clone(), timeout)?))
             }
             Config { http: Some(http), .. } => ("HTTP", Box::new(http::HttpBackend::new(http)?)),
-            Config { jwt: Some(jwt), .. } => ("JWT", Box::new(jwt::JwtBackend::new(jwt)?)),
+            Config { jwt: Some(jwt), .. } => ("JWT", Box::new(jwt::JwtBackend::new(jwt, timeout)?)),
             Config { program: Some(program), .. } => {
                 ("program", Box::new(program::ProgramBackend::new(program, timeout)?))
             }
@@ -315,6 +390,7 @@ impl AuthService {
             timeout,
             cache_time: section.cache_time.get(),
             outage_time: section.outage_time.get().max(section.cache_time.get()),
+            token_time: section.token_time.get().max(section.cache_time.get()),
             own_accounts: section.own_accounts.iter().filter_map(normalized).collect(),
             health: Mutex::default(),
         })
@@ -340,10 +416,22 @@ impl AuthService {
         account: &BareJid,
         operation: AuthOperation<'_>,
     ) -> Result<AuthAnswer, ServiceError> {
+        self.ask_for_reply(account, operation).await.map(|reply| reply.answer)
+    }
+
+    /// Like [`Self::ask`], but also returns what else the service has told.
+    ///
+    /// # Errors
+    /// As [`Self::ask`].
+    pub async fn ask_for_reply(
+        &self,
+        account: &BareJid,
+        operation: AuthOperation<'_>,
+    ) -> Result<AuthReply, ServiceError> {
         let answer = self.ask_with_timeout(self.timeout, account, operation).await;
         metrics::count(
             metrics::AUTH_ANSWERS,
-            match &answer {
+            match answer.as_ref().map(|reply| reply.answer) {
                 Ok(AuthAnswer::Yes) => "yes",
                 Ok(AuthAnswer::No) => "no",
                 Ok(AuthAnswer::Unknown) => "unknown",
@@ -365,7 +453,7 @@ impl AuthService {
         operation: AuthOperation<'_>,
     ) -> Result<AuthAnswer, ServiceError> {
         let limit = self.timeout.max(self.backend.start_time_max());
-        self.ask_with_timeout(limit, account, operation).await
+        self.ask_with_timeout(limit, account, operation).await.map(|reply| reply.answer)
     }
 
     /// Searches the directory: returns the matching entries at the base of the search and below.
@@ -435,7 +523,7 @@ impl AuthService {
         limit: Duration,
         account: &BareJid,
         operation: AuthOperation<'_>,
-    ) -> Result<AuthAnswer, ServiceError> {
+    ) -> Result<AuthReply, ServiceError> {
         if self.health().is_paused(Instant::now()) {
             return Err(paused());
         }
@@ -450,7 +538,15 @@ impl AuthService {
                 }
             }
             Err(error) => {
-                let logged = self.health().record_failure(started, now);
+                let logged = {
+                    let (mut health, name) = (self.health(), self.name);
+                    let since = health.fault.as_ref().map_or_else(now_millis, |fault| fault.since);
+                    let words = format!(
+                        "got no answer to its last request to the authentication service ({name}): {error}"
+                    );
+                    health.fault = Some(ServiceFault { words, since });
+                    health.record_failure(started, now)
+                };
                 if let Some(seconds) = logged {
                     warn!(
                         service = self.name,
@@ -500,6 +596,40 @@ impl AuthServices {
         (!account.local().is_none_or(is_own)).then_some(service)
     }
 
+    /// Whether clients of any domain log in with signed tokens.
+    pub fn take_tokens(&self) -> bool {
+        self.0.values().any(|service| service.abilities().takes_tokens)
+    }
+
+    /// Starts a task for each issuer of tokens that keeps its keys current, also while no client
+    /// logs in.
+    pub fn keep_keys_current(&self) {
+        for service in self.distinct().into_iter().filter(|one| one.abilities().takes_tokens) {
+            let service = Arc::clone(service);
+            spawn_critical("keys of an issuer of tokens", async move {
+                loop {
+                    service.backend.refresh_keys().await;
+                    aligned_sleep(jwt_key_source::CHECK_INTERVAL).await;
+                }
+            });
+        }
+    }
+
+    /// The current problems of all services.
+    pub fn faults(&self) -> Vec<ServiceFault> {
+        let fault = |service: &Arc<AuthService>| match service.abilities().takes_tokens {
+            true => service.backend.key_fault(),
+            false => service.health().fault.clone(),
+        };
+        self.distinct().into_iter().filter_map(fault).collect()
+    }
+
+    /// Each service once, although it may be for several domains.
+    fn distinct(&self) -> Vec<&Arc<AuthService>> {
+        let mut seen = BTreeSet::new();
+        self.0.values().filter(|service| seen.insert(Arc::as_ptr(service))).collect()
+    }
+
     /// The domains that have an external service, each with its service.
     pub fn domains(&self) -> impl Iterator<Item = (&str, &Arc<AuthService>)> {
         self.0.iter().map(|(domain, service)| (&**domain, service))
@@ -535,14 +665,13 @@ fn names_account(account: &BareJid, name: &str) -> bool {
     named.as_ref() == Some(account)
 }
 
-/// Reads the secret in the first line of a file.
+/// Reads the secret in the first line of a file that is not empty.
 fn read_secret(path: &Path) -> Result<Zeroizing<String>, ServiceError> {
     let text = read_text(path).map(Zeroizing::new);
     let text = text.map_err(|error| unreadable(path, &error))?;
-    match text.lines().next().map(str::trim) {
-        Some(line) if !line.is_empty() => Ok(Zeroizing::new(line.to_owned())),
-        _ => Err(ServiceError(format!("{} is empty", path.display()))),
-    }
+    let line = text_lines::lines(&text).map(str::trim).find(|line| !line.is_empty());
+    let line = line.ok_or_else(|| ServiceError(format!("{} is empty", path.display())))?;
+    Ok(Zeroizing::new(line.to_owned()))
 }
 
 fn unreadable(path: &Path, error: &dyn fmt::Display) -> ServiceError {

@@ -16,8 +16,9 @@ use zeroize::Zeroizing;
 
 use crate::session_manager::auth::pool::Pool;
 use crate::session_manager::auth::{
-    Abilities, AuthAnswer, AuthBackend, AuthOperation, ServiceError, config,
+    Abilities, AuthAnswer, AuthBackend, AuthOperation, AuthReply, ServiceError, config,
 };
+use crate::util::child_process;
 use crate::util::supervision::spawn;
 use crate::xmpp::jid::BareJid;
 
@@ -61,7 +62,7 @@ impl ProgramBackend {
 
     fn start(&self) -> Result<ProgramProcess, ServiceError> {
         let (program, arguments) = self.command.split_first().expect("the configuration names it");
-        let child = Command::new(program)
+        let child = Command::from(child_process::command(program))
             .args(arguments)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -158,7 +159,7 @@ impl AuthBackend for ProgramBackend {
         &self,
         account: &BareJid,
         operation: AuthOperation<'_>,
-    ) -> Result<AuthAnswer, ServiceError> {
+    ) -> Result<AuthReply, ServiceError> {
         let (name, domain) = (account.local().unwrap_or_default(), account.domain());
         let (question, refusal) = match operation {
             AuthOperation::LogIn(password) => {
@@ -188,7 +189,11 @@ impl AuthBackend for ProgramBackend {
             answer
         });
         let is_yes = asking.await.map_err(ServiceError::new)??;
-        Ok(if is_yes { AuthAnswer::Yes } else { refusal })
+        // the protocol has no answer for a fault, so programs answer 0 while their database is away
+        Ok(match is_yes {
+            true => AuthAnswer::Yes.into(),
+            false => AuthReply { is_doubtful: true, ..refusal.into() },
+        })
     }
 }
 
@@ -209,7 +214,7 @@ mod tests {
         let account = BareJid::parse("romeo@example.org").expect("an address");
         for _ in 0..2 {
             let answer = program.ask(&account, AuthOperation::Exists).await;
-            assert_eq!(answer, Ok(AuthAnswer::Yes), "of a new process");
+            assert_eq!(answer, Ok(AuthAnswer::Yes.into()), "of a new process");
             let late = program.ask(&account, AuthOperation::Exists).await;
             assert!(late.is_err(), "{late:?}");
         }

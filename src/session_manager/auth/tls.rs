@@ -1,23 +1,37 @@
 //! TLS settings for connections to external authentication services.
 
+use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
-use rustls::{ClientConfig, RootCertStore};
+use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};
+use rustls::pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+};
+use x509_parser::certificate::X509Certificate;
+use x509_parser::parse_x509_certificate;
 
-use crate::session_manager::auth::{ServiceError, unreadable};
+use crate::session_manager::auth::{ServiceError, pem, unreadable};
+use crate::units::utf8;
 
-/// Returns a TLS configuration that trusts the certificate authorities in `ca_file`, or those of
-/// the system if `ca_file` is `None`.
+/// Accepts a server whose own certificate is in `ca_file`, whatever names and extensions it has.
+/// Other servers need a certificate for their name from a trusted authority.
+#[derive(Debug)]
+struct PinningVerifier {
+    pinned: Vec<CertificateDer<'static>>,
+    authorities: Arc<WebPkiServerVerifier>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+/// Returns a TLS configuration that trusts the certificates in `ca_file`, as authorities and as
+/// servers. If `ca_file` is `None`, it trusts the authorities of the system.
 pub(super) fn client_config(ca_file: Option<&Path>) -> Result<Arc<ClientConfig>, ServiceError> {
-    let certificates = match ca_file {
-        Some(path) => CertificateDer::pem_file_iter(path)
-            .and_then(Iterator::collect::<Result<Vec<_>, _>>)
-            .map_err(|error| unreadable(path, &error))?,
-        None => rustls_native_certs::load_native_certs().certs,
-    };
+    let pinned = ca_file.map(read_certificates).transpose()?;
+    let certificates =
+        pinned.clone().unwrap_or_else(|| rustls_native_certs::load_native_certs().certs);
     let mut roots = RootCertStore::empty();
     let (count, _) = roots.add_parsable_certificates(certificates);
     if count == 0 {
@@ -27,11 +41,172 @@ pub(super) fn client_config(ca_file: Option<&Path>) -> Result<Arc<ClientConfig>,
             None => ServiceError::new(nothing),
         });
     }
-    let config =
-        ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_safe_default_protocol_versions()
-            .map_err(ServiceError::new)?
-            .with_root_certificates(roots)
-            .with_no_client_auth();
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let authorities =
+        WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider));
+    let verifier = PinningVerifier {
+        pinned: pinned.unwrap_or_default(),
+        authorities: authorities.build().map_err(ServiceError::new)?,
+        algorithms: provider.signature_verification_algorithms,
+    };
+    let config = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .map_err(ServiceError::new)?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier))
+        .with_no_client_auth();
     Ok(Arc::new(config))
+}
+
+/// The error for a connection that could not be made. If the certificate was refused, it says how
+/// to trust it.
+pub(super) fn connection_error(error: impl fmt::Display) -> ServiceError {
+    let text = error.to_string();
+    match text.contains("invalid peer certificate") && !text.to_lowercase().contains("expired") {
+        true => ServiceError(format!(
+            "{text}: to trust it, put the server's own certificate into ca_file"
+        )),
+        false => ServiceError(text),
+    }
+}
+
+/// Reads the certificates of a file in PEM, or the only one of a file in DER, as Windows exports it.
+fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, ServiceError> {
+    let bytes = std::fs::read(path).map(utf8).map_err(|error| unreadable(path, &error))?;
+    if parse_x509_certificate(&bytes).is_ok() {
+        return Ok(vec![bytes.into()]);
+    }
+    let text = String::from_utf8_lossy(&bytes);
+    let blocks = pem::blocks(&text).map_err(|error| unreadable(path, &error))?.into_iter();
+    Ok(blocks.filter(|(label, _)| *label == "CERTIFICATE").map(|(_, der)| der.into()).collect())
+}
+
+impl PinningVerifier {
+    /// Parses `certificate` if it is pinned. The parser of rustls refuses X.509 version 1.
+    fn pinned<'a>(&self, certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
+        self.pinned.iter().find(|pinned| pinned.as_ref() == certificate.as_ref())?;
+        parse_x509_certificate(certificate).ok().map(|(_, parsed)| parsed)
+    }
+
+    fn pinned_key(
+        &self,
+        certificate: &CertificateDer<'_>,
+    ) -> Option<SubjectPublicKeyInfoDer<'static>> {
+        self.pinned(certificate).map(|parsed| parsed.public_key().raw.to_vec().into())
+    }
+}
+
+impl ServerCertVerifier for PinningVerifier {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let Some(pinned) = self.pinned(certificate) else {
+            return self.authorities.verify_server_cert(
+                certificate,
+                intermediates,
+                name,
+                ocsp,
+                now,
+            );
+        };
+        let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
+        if now < pinned.validity().not_before.timestamp() {
+            return Err(CertificateError::NotValidYet.into());
+        }
+        if now > pinned.validity().not_after.timestamp() {
+            return Err(CertificateError::Expired.into());
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        let Some(key) = self.pinned_key(certificate) else {
+            return self.authorities.verify_tls12_signature(message, certificate, signed);
+        };
+        let key = webpki::RawPublicKeyEntity::try_from(&key);
+        let key = key.map_err(|_| CertificateError::BadEncoding)?;
+        // in TLS 1.2, a scheme does not name the curve, so it stands for several algorithms
+        let schemes = self.algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
+        let mut algorithms = schemes.flat_map(|(_, algorithms)| algorithms.iter());
+        match algorithms.any(|one| key.verify_signature(*one, message, signed.signature()).is_ok())
+        {
+            true => Ok(HandshakeSignatureValid::assertion()),
+            false => Err(CertificateError::BadSignature.into()),
+        }
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        match self.pinned_key(certificate) {
+            Some(key) => {
+                verify_tls13_signature_with_raw_key(message, &key, signed, &self.algorithms)
+            }
+            None => self.authorities.verify_tls13_signature(message, certificate, signed),
+        }
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.authorities.supported_verify_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustls::pki_types::PrivatePkcs8KeyDer;
+    use rustls::sign::{CertifiedKey, SingleCertAndKey};
+    use rustls::{ServerConfig, SupportedProtocolVersion};
+    use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+    use super::*;
+
+    /// Whether a client that has pinned `certificate` accepts a server with it and with `key`.
+    async fn is_accepted(
+        certificate: &rcgen::Certificate,
+        key: &rcgen::KeyPair,
+        version: &'static SupportedProtocolVersion,
+    ) -> bool {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        std::fs::write(file.path(), certificate.der()).expect("writable");
+        let client = TlsConnector::from(client_config(Some(file.path())).expect("a certificate"));
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let key = PrivatePkcs8KeyDer::from(key.serialize_der());
+        let key = provider.key_provider.load_private_key(key.into()).expect("a key");
+        let pair = SingleCertAndKey::from(CertifiedKey::new(vec![certificate.der().clone()], key));
+        let server =
+            ServerConfig::builder_with_provider(provider).with_protocol_versions(&[version]);
+        let server =
+            server.expect("a version").with_no_client_auth().with_cert_resolver(Arc::new(pair));
+        let (near, far) = tokio::io::duplex(16 << 10);
+        let name = ServerName::try_from("ldap.example").expect("a name");
+        let accept = TlsAcceptor::from(Arc::new(server)).accept(far);
+        tokio::join!(client.connect(name, near), accept).0.is_ok()
+    }
+
+    #[tokio::test]
+    async fn pinned_certificate_needs_its_key_and_must_not_have_expired() {
+        let [key, other] = [(); 2].map(|()| rcgen::KeyPair::generate().expect("a key"));
+        let mut params = rcgen::CertificateParams::default();
+        let certificate = params.self_signed(&key).expect("signed");
+        params.not_after = rcgen::date_time_ymd(2000, 1, 1);
+        let expired = params.self_signed(&key).expect("signed");
+        for version in rustls::ALL_VERSIONS {
+            assert!(is_accepted(&certificate, &key, version).await, "{version:?}");
+            assert!(!is_accepted(&certificate, &other, version).await, "{version:?}");
+            assert!(!is_accepted(&expired, &key, version).await, "{version:?}");
+        }
+    }
 }

@@ -7,12 +7,14 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use crate::session_manager::auth::{
-    AuthService, AuthServices, DirectoryEntry, DirectorySearch, ServiceError,
+    AuthService, AuthServices, DirectoryEntry, DirectorySearch, OBJECT_SID,
+    PRIMARY_GROUP_ATTRIBUTES, ServiceError,
 };
 use crate::session_manager::groups::config::DirectoryGroupsConfig;
 use crate::session_manager::groups::definition::{
     GROUPS_MAX, GroupDefinitions, MEMBERS_MAX, check_name,
 };
+use crate::session_manager::groups::distinguished_name::{dn_key, without_unique_id};
 use crate::xmpp::jid::{BareJid, Domain};
 
 /// Maximum number of group memberships in all directories together. An account in three groups
@@ -67,6 +69,10 @@ struct DirectoryIndex {
     names: HashMap<BareJid, String>,
     /// The members of each group.
     groups: HashMap<String, Vec<String>>,
+    /// The entries of accounts, by the id of their primary group.
+    by_primary_group: HashMap<String, Vec<String>>,
+    /// Members that may be nested groups, each with its name as the directory has spelled it.
+    unresolved: BTreeMap<String, String>,
 }
 
 /// Reads the groups of all domains whose accounts are in a directory. A partial failure is not an
@@ -132,7 +138,11 @@ impl DirectoryReading {
             }
             let name = first_value(&entry, name_attribute).unwrap_or_default();
             index.names.extend(accounts.iter().map(|jid| (jid.clone(), name.clone())));
-            index.accounts.insert(dn_key(&entry.dn), accounts);
+            let key = dn_key(&entry.dn);
+            for id in primary_groups(&entry) {
+                index.by_primary_group.entry(id).or_default().push(key.clone());
+            }
+            index.accounts.insert(key, accounts);
         }
         if index.accounts.is_empty() {
             // a mistake in the configuration is more likely than a company without accounts, so the
@@ -143,9 +153,8 @@ impl DirectoryReading {
         let search = DirectorySearch {
             base: section.base.clone(),
             filter: section.filter.clone(),
-            attributes: std::iter::once(&section.name_attribute)
-                .chain(&section.member_attributes)
-                .cloned()
+            attributes: std::iter::once(section.name_attribute.clone())
+                .chain(membership_attributes(section))
                 .collect(),
         };
         let entries = service.search(&search).await?;
@@ -158,7 +167,7 @@ impl DirectoryReading {
         let mut found = BTreeMap::new();
         for entry in &entries {
             let key = dn_key(&entry.dn);
-            index.groups.insert(key.clone(), self.all_members(section, service, entry).await?);
+            index.add_members(entry, self.all_members(section, service, entry).await?);
             match first_value(entry, &section.name_attribute) {
                 Some(name) => drop(found.insert(key, name)),
                 None => drop(self.omissions.insert(format!(
@@ -183,17 +192,12 @@ impl DirectoryReading {
         service: &AuthService,
         index: &mut DirectoryIndex,
     ) -> Result<(), ServiceError> {
-        let mut unknown: BTreeSet<String> = index
-            .groups
-            .values()
-            .flatten()
-            .filter(|name| index.is_unknown(name))
-            .cloned()
-            .collect();
-        let has_member = section.member_attributes.iter().map(|name| format!("({name}=*)"));
-        let filter = format!("(|{})", has_member.collect::<String>());
         let mut lookups = 0;
-        while let Some(dn) = unknown.pop_first() {
+        let mut missing = Vec::new();
+        while let Some((key, dn)) = index.unresolved.pop_first() {
+            if !index.is_unknown(&key) {
+                continue;
+            }
             if lookups == LOOKUPS_MAX {
                 self.omissions.insert(format!(
                     "more than {LOOKUPS_MAX} members of groups are not accounts: nested groups among them may be left out, unless directory_groups.filter finds them"
@@ -202,16 +206,28 @@ impl DirectoryReading {
             }
             lookups += 1;
             let search = DirectorySearch {
-                base: dn.clone(),
-                filter: filter.clone(),
-                attributes: section.member_attributes.clone(),
+                base: dn,
+                filter: "(objectClass=*)".to_owned(),
+                attributes: membership_attributes(section),
             };
-            let members = match service.read_entry(&search).await? {
-                Some(entry) => self.all_members(section, service, &entry).await?,
-                None => Vec::new(),
-            };
-            index.groups.insert(dn, members.clone());
-            unknown.extend(members.into_iter().filter(|name| index.is_unknown(name)));
+            let entry = service.read_entry(&search).await?;
+            let own_key = entry.as_ref().map(|entry| dn_key(&entry.dn));
+            // the directory may know more spellings of a name than `dn_key`
+            index.groups.insert(key.clone(), own_key.iter().cloned().collect());
+            match entry.zip(own_key) {
+                Some((entry, own_key)) if own_key == key || index.is_unknown(&own_key) => {
+                    let members = self.all_members(section, service, &entry).await?;
+                    index.add_members(&entry, members);
+                }
+                Some(_) => {}
+                None => missing.push(search.base),
+            }
+        }
+        if let Some(first) = missing.first() {
+            self.omissions.insert(format!(
+                "{} members of groups have no entry that auth.ldap.bind_dn may read, such as {first}",
+                missing.len()
+            ));
         }
         Ok(())
     }
@@ -254,7 +270,7 @@ impl DirectoryReading {
             let count = members.len();
             self.omissions.insert(format!("{}: only its first {count} members are read", entry.dn));
         }
-        Ok(members.iter().map(|member| dn_key(without_unique_id(member))).collect())
+        Ok(members)
     }
 
     /// Adds accounts to a group. The group may already have accounts from the directory of another
@@ -286,6 +302,23 @@ impl DirectoryReading {
 }
 
 impl DirectoryIndex {
+    /// Adds the group `entry`, with the members that it lists and the accounts whose primary group
+    /// it is.
+    fn add_members(&mut self, entry: &DirectoryEntry, listed: Vec<String>) {
+        let ids = group_ids(entry);
+        let primary = ids.iter().filter_map(|id| self.by_primary_group.get(id));
+        let mut members: Vec<String> = primary.flatten().cloned().collect();
+        for member in &listed {
+            let member = without_unique_id(member);
+            let key = dn_key(member);
+            if self.is_unknown(&key) {
+                self.unresolved.insert(key.clone(), member.to_owned());
+            }
+            members.push(key);
+        }
+        self.groups.insert(dn_key(&entry.dn), members);
+    }
+
     /// Whether `member` refers to a directory entry that has not been read yet. `member` is a value
     /// from a group's member list: a distinguished name or a plain user name. Returns `false` for a
     /// user name.
@@ -352,24 +385,34 @@ fn first_value(entry: &DirectoryEntry, attribute: &str) -> Option<String> {
     check_name(value).is_ok().then(|| value.to_owned())
 }
 
-/// Removes the identifier that may follow the distinguished name in a value of `uniqueMember`, as
-/// in `cn=romeo,dc=company#'0101'B` (RFC 4517 §3.3.21).
-fn without_unique_id(member: &str) -> &str {
-    let id = member.strip_suffix("'B").and_then(|member| member.rsplit_once("#'"));
-    id.filter(|(_, bits)| bits.bytes().all(|bit| matches!(bit, b'0' | b'1')))
-        .map_or(member, |(dn, _)| dn)
+/// The ids by which an account's entry names its primary group.
+fn primary_groups(entry: &DirectoryEntry) -> Vec<String> {
+    let unix = first_value(entry, "gidNumber").map(|number| format!("gid {number}"));
+    let relative = first_value(entry, "primaryGroupID");
+    // the number is unique only within the account's domain
+    let sid = first_value(entry, OBJECT_SID).zip(relative.as_ref());
+    let sid = sid.and_then(|(sid, id)| Some(format!("{}-{id}", sid.rsplit_once('-')?.0)));
+    let windows = sid.or(relative.map(|id| format!("rid {id}")));
+    unix.into_iter().chain(windows).collect()
 }
 
-/// Normalises a distinguished name, so that two names of the same entry are equal: removes spaces
-/// at separators, and changes ASCII letters to lower case. The result is a valid distinguished
-/// name.
-fn dn_key(dn: &str) -> String {
-    let parts = dn.split(',').map(|part| match part.split_once('=') {
-        Some((name, value)) => format!("{}={}", name.trim(), value.trim()),
-        // the rest of a value after an escaped comma: the space before it is part of the value
-        None => part.trim_end().to_owned(),
-    });
-    parts.collect::<Vec<_>>().join(",").to_ascii_lowercase()
+/// The ids by which accounts may name this group as their primary one.
+fn group_ids(entry: &DirectoryEntry) -> Vec<String> {
+    // a member that is not an account may be a person, whose `gidNumber` is that of a group
+    if ["uidNumber", "primaryGroupID"].iter().any(|name| first_value(entry, name).is_some()) {
+        return Vec::new();
+    }
+    let unix = first_value(entry, "gidNumber").map(|number| format!("gid {number}"));
+    let sid = first_value(entry, OBJECT_SID);
+    let relative = sid.as_ref().and_then(|sid| Some(sid.rsplit_once('-')?.1.to_owned()));
+    let relative = relative.or_else(|| first_value(entry, "primaryGroupToken"));
+    unix.into_iter().chain(sid).chain(relative.map(|id| format!("rid {id}"))).collect()
+}
+
+/// The attributes of a group that say who its members are.
+fn membership_attributes(section: &DirectoryGroupsConfig) -> Vec<String> {
+    let listed = section.member_attributes.iter().cloned();
+    listed.chain(PRIMARY_GROUP_ATTRIBUTES.map(str::to_owned)).collect()
 }
 
 #[cfg(test)]
@@ -383,15 +426,19 @@ mod tests {
     }
 
     #[test]
-    fn distinguished_names_are_compared_as_directories_do() {
-        let spaced = "UID = Romeo Montague , ou=People,DC=company";
-        assert_eq!(dn_key(spaced), dn_key("uid=romeo montague,OU=people, dc=company"));
-        assert_ne!(dn_key(spaced), dn_key("uid=romeo,ou=people,dc=company"));
-        assert_eq!(dn_key("CN=Montague\\, Romeo , DC=x"), "cn=montague\\, romeo,dc=x");
-        assert_eq!(without_unique_id("cn=romeo,dc=x#'0101'B"), "cn=romeo,dc=x");
-        for name in ["cn=#'x'B", "cn=romeo#1", "romeo"] {
-            assert_eq!(without_unique_id(name), name);
-        }
+    fn primary_groups_of_unix_and_active_directory_are_found() {
+        let is_member = |account: &[(&str, &[&str])], group: &[(&str, &[&str])]| {
+            primary_groups(&entry(account)).iter().any(|id| group_ids(&entry(group)).contains(id))
+        };
+        assert!(is_member(&[("gidnumber", &["513"])], &[("gidnumber", &["513"])]));
+        assert!(!is_member(&[("gidnumber", &["513"])], &[("primarygrouptoken", &["513"])]));
+        let person: [(&str, &[&str]); 2] = [("gidnumber", &["513"]), ("uidnumber", &["1"])];
+        assert!(!is_member(&person, &person));
+        assert!(is_member(&[("primarygroupid", &["513"])], &[("primarygrouptoken", &["513"])]));
+        let user: [(&str, &[&str]); 2] =
+            [("primarygroupid", &["513"]), ("objectsid", &["S-1-5-21-7-1104"])];
+        assert!(is_member(&user, &[("objectsid", &["S-1-5-21-7-513"])]));
+        assert!(!is_member(&user, &[("objectsid", &["S-1-5-21-8-513"])]), "another domain");
     }
 
     #[test]

@@ -16,6 +16,7 @@ pub mod config;
 pub mod definition;
 pub mod directory;
 pub mod directory_reader;
+mod distinguished_name;
 pub mod snapshot;
 mod stored;
 

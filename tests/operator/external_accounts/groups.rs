@@ -143,6 +143,38 @@ fn groups_of_the_directory_reach_clients_and_outlive_it() {
     assert!(!output.status.success() && text.contains("no certificate authority"), "{text}");
 }
 
+#[test]
+fn directory_groups_have_members_in_any_spelling_and_primary_members() {
+    let slapd = Slapd::start(&[("romeo", "secret")], &["romeo"]);
+    let add = |name: &str, uid: &str, more: &str| {
+        let head = format!("dn: {name},ou=people,dc=company\nchangetype: add");
+        modify(&slapd, &format!("{head}\nobjectClass: inetOrgPerson\nsn: x\nuid: {uid}\n{more}"));
+    };
+    add("cn=Klein\\, Bert", "bert", "");
+    add("cn=Özil", "mesut", "");
+    add("cn=Anna", "anna", "");
+    let unix = |gid| {
+        format!("objectClass: posixAccount\nuidNumber: 1\ngidNumber: {gid}\nhomeDirectory: /\n")
+    };
+    add("cn=Friar", "friar", &unix(7));
+    add("cn=Paris", "paris", &unix(8));
+    modify(
+        &slapd,
+        "dn: cn=chat,ou=groups,dc=company\nchangetype: modify\nadd: member\n\
+         member: cn=klein\\,  bert,ou=people,dc=company\nmember: cn=özil,ou=people,dc=company\n\
+         member: cn=gone,dc=company\n-\nadd: objectClass\nobjectClass: extensibleObject\n-\n\
+         add: memberUid\nmemberUid: Anna\n\n\
+         dn: gidNumber=7,ou=groups,dc=company\nchangetype: add\nobjectClass: posixGroup\n\
+         cn: chat\ngidNumber: 7\n",
+    );
+    let nodes = Nodes::prepare(1, &config(&slapd));
+    let config = nodes.list[0].folder.join("jabiru.toml");
+    let output = run(&["check", "-c", config.to_str().expect("text"), "groups"], "");
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(text.starts_with("chat: 5 members") && !text.contains("paris@"), "{text}");
+    assert!(text.contains("such as cn=gone,dc=company"), "{text}");
+}
+
 /// `JABIRU_ACCOUNTS` sets the number of people. The test prints the time and memory that this
 /// takes.
 #[test]

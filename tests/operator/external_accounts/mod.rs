@@ -1,7 +1,10 @@
 //! Accounts in external services: a directory, an HTTP service, an issuer of tokens, and a program.
 //! The services accept, refuse, are slow, send invalid answers, fail and recover.
 
+mod answers;
 mod groups;
+mod issuer;
+mod scripted_directory;
 mod service;
 mod slapd;
 
@@ -45,6 +48,11 @@ const TEMPORARY_FAILURE: &str = "temporary-auth-failure";
 #[track_caller]
 fn check(node: &Node, name: &str, password: &str, expected: &str) {
     assert_eq!(log_in(node, name, password), expected, "{name} {password}");
+}
+
+/// The notes of `jabiru status`.
+fn notes(node: &Node) -> String {
+    node.status().unwrap_or_default()["notes"].to_string()
 }
 
 /// A client that is available.
@@ -204,6 +212,48 @@ fn ldap_failover_and_groups() {
         accounts.sort();
         assert_eq!(accounts, ["nurse@localhost", "romeo@localhost"]);
     });
+}
+
+#[test]
+fn ldap_certificate_without_names_can_be_pinned() {
+    let mut slapd = Slapd::start(&[("romeo", "r0m30")], &["romeo"]);
+    let folder = slapd.file("");
+    let openssl = |words: &str| {
+        let mut command = std::process::Command::new("openssl");
+        support::deadline::succeed(command.current_dir(&folder).args(words.split(' ')), "");
+    };
+    // one that is an authority itself, and one without extensions from that authority
+    let new_key = "req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes";
+    openssl(&format!("{new_key} -x509 -subj /CN=own -keyout own.key -out own.pem"));
+    openssl(&format!("{new_key} -subj /CN=dc1 -keyout plain.key -out plain.csr"));
+    openssl("x509 -req -in plain.csr -CA own.pem -CAkey own.key -out plain.pem");
+    let romeo = BareJid::parse("romeo@localhost").expect("an address");
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    for (name, other) in [("own", "plain"), ("plain", "own")] {
+        slapd.restart_with(|config| {
+            let rest: Vec<&str> = config.lines().filter(|line| !line.starts_with("TLS")).collect();
+            let path = folder.join(name).display().to_string();
+            format!(
+                "TLSCertificateFile {path}.pem\nTLSCertificateKeyFile {path}.key\n{}\n",
+                rest.join("\n")
+            )
+        });
+        let ask = |trusted: &str| {
+            let section = slapd.section().replace("ldap.start_tls = false", "");
+            let text = format!(
+                "timeout = '20s'\n{section}ldap.ca_file = {:?}",
+                folder.join(format!("{trusted}.pem"))
+            );
+            let section: config::Config = toml::from_str(&text).expect("a section");
+            let services = AuthServices::new(&[section], &["localhost".parse().expect("a domain")]);
+            let services = services.expect("a directory");
+            let service = services.for_account(&romeo).expect("a service");
+            runtime.block_on(service.ask(&romeo, AuthOperation::LogIn("r0m30")))
+        };
+        assert_eq!(ask(name), Ok(AuthAnswer::Yes), "{name}");
+        let error = ask(other).expect_err("another certificate").to_string();
+        assert!(error.contains("own certificate into ca_file"), "{error}");
+    }
 }
 
 #[test]

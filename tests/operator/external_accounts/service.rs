@@ -17,6 +17,8 @@ pub(crate) enum Behavior {
     InvalidResponse,
     /// Closes the connection.
     Disconnect,
+    /// Answers with this status and body.
+    Fixed(&'static str, &'static str),
 }
 
 pub(crate) struct State {
@@ -85,7 +87,7 @@ fn serve(tcp: &TcpStream, state: &Mutex<State>) -> Option<()> {
     }
     let mut body = vec![0; length];
     reader.read_exact(&mut body).ok()?;
-    let request: Value = serde_json::from_slice(&body).ok()?;
+    let request: Value = serde_json::from_slice(&body).unwrap_or_default();
     let mut state = state.lock().expect("no panic");
     let field = |name: &str| request[name].as_str().unwrap_or_default().to_owned();
     state.questions.push(field("question"));
@@ -96,6 +98,7 @@ fn serve(tcp: &TcpStream, state: &Mutex<State>) -> Option<()> {
             return None;
         }
         Behavior::InvalidResponse => ("200 OK", "<html>It works!</html>".to_owned()),
+        Behavior::Fixed(status, body) => (status, body.to_owned()),
         Behavior::Normal if !has_secret => ("401 Unauthorized", String::new()),
         Behavior::Normal => {
             let answer = state.answer(&field("question"), field("account"), field("password"));

@@ -102,6 +102,24 @@ impl Slapd {
         wait_for("slapd listens", || std::net::TcpStream::connect(("127.0.0.1", port)).is_ok());
     }
 
+    /// Restarts the process with a changed `slapd.conf`.
+    pub(crate) fn restart_with(&mut self, change: impl FnOnce(String) -> String) {
+        self.stop();
+        let path = self.file("slapd.conf");
+        fs::write(&path, change(fs::read_to_string(&path).expect("readable"))).expect("writable");
+        self.run();
+    }
+
+    /// The keys of a section `[[auth]]` for this directory, without TLS.
+    pub(crate) fn section(&self) -> String {
+        format!(
+            "ldap.servers = ['ldap://127.0.0.1:{}']\nldap.start_tls = false\nldap.base = 'dc=company'\n\
+             ldap.bind_dn = 'cn=root,dc=company'\nldap.password_file = {:?}\n",
+            self.port,
+            self.file("root.password")
+        )
+    }
+
     pub(crate) fn stop(&mut self) {
         let mut child = self.child.take().expect("slapd is running");
         child.kill().expect("a child process");
