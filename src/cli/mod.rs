@@ -31,6 +31,7 @@ mod log_output;
 pub mod membership;
 pub mod node;
 pub mod purge;
+mod reset_identity;
 pub mod s2s;
 pub mod send;
 pub mod table;

@@ -14,11 +14,13 @@ use crate::cli::control_socket::{
     LONG_REQUEST_TIME_MAX, LoadConfig, SocketArgs, fetch_all_pages, print_json, print_response,
     send_request, send_request_with_file,
 };
+use crate::cli::reset_identity::{ResetIdentityArgs, reset_identity};
 use crate::cli::user_status::UserStatusArgs;
 use crate::cli::{Exit, import, invitations, table, user_status};
 use crate::config::Config;
 use crate::store::backup;
 use crate::units::Span;
+use crate::xmpp::jid::Domain;
 
 /// The path that `jabiru backup` sends to the node when the backup goes to standard output. The
 /// path is deliberately invalid.
@@ -173,6 +175,9 @@ enum UserCommand {
     },
     /// Check whether a given password is accepted for an account.
     Check(PasswordArgs),
+    /// Forget for whom the signed tokens (JWT) of an account are issued. The next person with a
+    /// valid token for the name gets the account, with all its data.
+    ResetIdentity(ResetIdentityArgs),
 }
 
 /// Which accounts `jabiru user list` and `jabiru user count` include.
@@ -199,9 +204,16 @@ struct UserAddArgs {
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
     /// A file with one account and its password per line, for example CSV from a spreadsheet.
-    /// Existing accounts are not changed.
+    /// More than two columns need a header with "account" and "password". Existing accounts are
+    /// not changed.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["account", "password_file"])]
     list: Option<PathBuf>,
+    /// With --list: the domain of names that have none.
+    #[arg(long, requires = "list", conflicts_with = "account")]
+    domain: Option<Domain>,
+    /// With --list: change nothing; show what would be done.
+    #[arg(long, requires = "list", conflicts_with = "account")]
+    dry_run: bool,
 }
 
 /// An account, and where its password comes from.
@@ -273,6 +285,9 @@ pub fn user(args: &UserArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
         UserCommand::Refuse { account } => {
             ControlRequest::Invitations(InvitationsRequest::Refuse { account: account.clone() })
         }
+        UserCommand::ResetIdentity(reset) => {
+            return reset_identity(reset, &args.socket, &load).err().unwrap_or(Exit::Done);
+        }
         UserCommand::Status(status) => {
             return user_status::user_status(status, &args.socket, &load);
         }
@@ -291,9 +306,12 @@ pub fn user(args: &UserArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
             }
             Err(exit) => return exit,
         },
-        UserCommand::Add(UserAddArgs { list: Some(list), .. }) => {
+        UserCommand::Add(UserAddArgs { list: Some(list), domain, dry_run, .. }) => {
+            let options = (domain.as_ref(), *dry_run);
             return match args.socket.path(&load) {
-                Ok(path) => import::import_list(SocketArgs::from_path(path), list.clone(), load),
+                Ok(path) => {
+                    import::import_list(SocketArgs::from_path(path), list.clone(), options, load)
+                }
                 Err(exit) => exit,
             };
         }
@@ -476,5 +494,5 @@ impl PasswordArgs {
 fn first_line(from: impl Read) -> io::Result<String> {
     let mut line = String::new();
     BufReader::new(from.take(4_096)).read_line(&mut line)?;
-    Ok(line.trim_end_matches(['\r', '\n']).to_owned())
+    Ok(line.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']).to_owned())
 }

@@ -5,6 +5,7 @@
 #[path = "../support/mod.rs"]
 mod support;
 
+mod account_lists;
 mod accounts;
 mod acme;
 mod alerts;

@@ -19,6 +19,8 @@ pub mod files;
 mod format;
 mod input;
 mod ledger;
+mod list_layout;
+mod list_lines;
 mod lua;
 mod mongooseim;
 mod pie;
@@ -177,27 +179,34 @@ struct ImportElement {
 }
 
 /// Reads one file and passes its records to the sink.
-type ImportReader = fn(&Path, ReadOptions<'_>, &mut ImportSink<'_>) -> Result<(), ImportFileError>;
+type ImportReader<'a> =
+    &'a dyn Fn(&Path, ReadOptions<'_>, &mut ImportSink<'_>) -> Result<(), ImportFileError>;
 
 /// Imports accounts of another server.
 pub fn import(args: &ImportArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
-    run_import(args, format::read_source, load)
+    run_import(args, &format::read_source, load)
 }
 
-/// Creates the accounts in the file `list`, which has their addresses and passwords.
+/// Creates the accounts in the file `list`, which has their addresses and passwords. `domain` is
+/// that of names without one.
 pub fn import_list(
     socket: SocketArgs,
     list: PathBuf,
+    (domain, dry_run): (Option<&crate::xmpp::jid::Domain>, bool),
     load: impl Fn() -> Result<Config, Exit>,
 ) -> Exit {
-    let (domain, dry_run, report) = (None, false, None);
-    let args = ImportArgs { socket, files: vec![list], domain, dialect: None, dry_run, report };
-    run_import(&args, |path, _, sink| account_list::read(path, sink), load)
+    let served = match account_list::served_domains(&socket, &load, domain) {
+        Ok(served) => served,
+        Err(exit) => return exit,
+    };
+    let files = vec![list];
+    let args = ImportArgs { socket, files, domain: None, dialect: None, dry_run, report: None };
+    run_import(&args, &|path, _, sink| account_list::read(path, &served, domain, sink), load)
 }
 
 fn run_import(
     args: &ImportArgs,
-    read: ImportReader,
+    read: ImportReader<'_>,
     load: impl Fn() -> Result<Config, Exit>,
 ) -> Exit {
     let path = match args.socket.path(&load) {
