@@ -11,6 +11,7 @@ mod contacted;
 mod metrics;
 pub mod reporting;
 pub mod reports;
+mod spammer_file;
 mod spammer_lists;
 pub mod spammers;
 mod strangers;

@@ -17,6 +17,7 @@ use sha2::{Digest, Sha256};
 use tracing::{info, warn};
 
 use crate::features::abuse::config::SpammerList;
+use crate::features::abuse::spammer_file;
 use crate::store::change::{ChangeError, DurableChange};
 use crate::store::engine::StoreError;
 use crate::store::{DurableTables, Table, key_of};
@@ -62,6 +63,12 @@ pub enum SpammerEntryError {
     /// exempt.
     #[error("this server, its administrators and exempt addresses cannot be blocked")]
     Protected,
+    /// The line of a file has several addresses.
+    #[error("it has several addresses: write one per line, or name the column \"jid\" in a header")]
+    SeveralAddresses,
+    /// The file has too many entries.
+    #[error("the list has more than {ENTRIES_MAX} entries: the later lines are ignored as well")]
+    TooMany,
 }
 
 /// A set of known spammers: either those of the operator's file, or those of all real-time lists
@@ -151,14 +158,16 @@ impl SpammerSet {
         protected: &ProtectedAddresses,
     ) -> (Self, Vec<(usize, SpammerEntryError)>) {
         let (mut spammers, mut faults) = (Self::default(), Vec::new());
-        for (index, line) in text.lines().enumerate() {
-            let entry = line.split('#').next().unwrap_or_default().trim();
-            if entry.is_empty() || spammers.len() >= ENTRIES_MAX {
-                continue;
+        for (line, entry) in spammer_file::entries(text) {
+            if spammers.len() >= ENTRIES_MAX {
+                // first, so that it is among the faults that are logged
+                faults.insert(0, (line, SpammerEntryError::TooMany));
+                break;
             }
-            match SpammerEntry::parse(entry, protected) {
+            let entry = entry.ok_or(SpammerEntryError::SeveralAddresses);
+            match entry.and_then(|entry| SpammerEntry::parse(entry, protected)) {
                 Ok(entry) => spammers.put(entry),
-                Err(fault) => faults.push((index + 1, fault)),
+                Err(fault) => faults.push((line, fault)),
             }
         }
         (spammers, faults)
@@ -210,6 +219,12 @@ impl Spammers {
         }
         if faults.len() > FAULTS_LOGGED_MAX {
             warn!(%path, lines = faults.len(), "lines of the list of spammers are ignored");
+        }
+        // a failed download leaves an error page, in which a word may pass for a domain
+        let is_page = text.trim_start().starts_with('<');
+        let has_no_address = faults.iter().any(|(_, fault)| *fault == SpammerEntryError::NoAddress);
+        if is_page || has_no_address && spammers.len() == 0 {
+            return warn!(%path, "the file is not a list of spammers: the old one stays");
         }
         info!(%path, entries = spammers.len(), "list of spammers read");
         self.replace(&self.file, spammers);
@@ -372,6 +387,20 @@ mod tests {
         for jid in ["b@other.example", "x@sub.spam.example", "a@hidden.example", "hidden.example"] {
             assert!(!has(jid), "{jid}");
         }
+    }
+
+    #[test]
+    fn spammers_stay_when_their_file_becomes_an_error_page() {
+        let (spammers, file) =
+            (Spammers::default(), tempfile::NamedTempFile::new().expect("a file"));
+        let is_listed_after = |text: &str| {
+            std::fs::write(file.path(), text).expect("writable");
+            spammers.read_file(file.path(), &protected());
+            spammers.has(&Jid::parse("x@spam.example").expect("an address"))
+        };
+        assert!(is_listed_after("# known\rspam.example\r"));
+        assert!(is_listed_after("<html>\nnginx\n</html>") && is_listed_after("404: Not Found"));
+        assert!(!is_listed_after("# none\n"));
     }
 
     #[test]
