@@ -58,6 +58,18 @@ impl Service {
         Notification { node, id: between(&text, " id='", "'").expect("an id").into(), text }
     }
 
+    /// Answers a notification with a result, or with an error of this type and condition.
+    fn answer(&mut self, notification: &Notification, error: Option<(&str, &str)>) {
+        let head = format!("id='{}' from='{SERVICE}' to='localhost'", notification.id);
+        self.component.send(&match error {
+            None => format!("<iq type='result' {head}/>"),
+            Some((kind, condition)) => format!(
+                "<iq type='error' {head}><error type='{kind}'>\
+                 <{condition} xmlns='urn:ietf:params:xml:ns:xmpp-stanzas'/></error></iq>"
+            ),
+        });
+    }
+
     /// Reads notifications until the PubSub nodes have these message counts.
     #[track_caller]
     fn wait_for_counts(&mut self, expected: &[(&str, usize)]) {
@@ -112,24 +124,17 @@ fn offline_user_is_notified_after_the_node_of_the_client_was_killed() {
         assert!(mentions(" from='localhost'"), "{}", one.text);
         assert!(!mentions("romeo") && !mentions("juliet") && !mentions("thou"), "{}", one.text);
     }
-    // the service does not know one client any more, and wants the other notification later. The
-    // account has another home node now, which gets these answers
+    // the service takes one notification, and wants the other one later. The account has another
+    // home node now, which gets these answers
     for one in [&first, &second] {
-        let (kind, condition) = match one.node.as_str() {
-            "n1" => ("cancel", "item-not-found"),
-            _ => ("wait", "resource-constraint"),
-        };
-        service.component.send(&format!(
-            "<iq type='error' id='{}' from='{SERVICE}' to='localhost'><error type='{kind}'>\
-             <{condition} xmlns='urn:ietf:params:xml:ns:xmpp-stanzas'/></error></iq>",
-            one.id
-        ));
+        service.answer(one, (one.node == "n2").then_some(("wait", "resource-constraint")));
     }
     service.notified.clear();
     service.wait_for_counts(&[("n2", 1)]);
-    wait_for("the registration is removed", || {
-        nodes.list[2].log().contains("push registration removed")
-    });
+    let mut juliet = log_in(&nodes.list[2], "juliet", "phone");
+    juliet.succeed("set", "", &disable(" node='n1'"));
+    juliet.send("</stream:stream>");
+    juliet.raw.read_until_closed();
     romeo.send_chat("juliet@localhost", "Speak again");
     romeo.send_chat("juliet@localhost", "bright angel!");
     service.wait_for_counts(&[("n2", 3)]);
@@ -143,6 +148,56 @@ fn offline_user_is_notified_after_the_node_of_the_client_was_killed() {
     romeo.send_chat("juliet@localhost", "Farewell");
     service.notified.clear();
     service.wait_for_counts(&[("n2", 1)]);
+}
+
+#[test]
+fn only_sixteen_refusals_in_a_row_remove_a_registration() {
+    let nodes = Nodes::start_with(1, CONFIG);
+    nodes.account("romeo", "secret");
+    nodes.account("juliet", "secret");
+    let node = &nodes.list[0];
+    let mut service = Service::at(node);
+    enable_and_disconnect(node, "phone", "n");
+    let mut romeo = online(node, "romeo", "garden");
+    let mut answered = 0.0;
+    // gives these answers to the notification of one message and to its repetitions
+    let mut notify = |answers: &[Option<(&str, &str)>]| {
+        assert!(!node.log().contains("push registration removed"), "before {answers:?}");
+        wait_for("Juliet's session has ended", || node.sessions().len() == 1);
+        romeo.send_chat("juliet@localhost", "Art thou there?");
+        for answer in answers {
+            service.notified.clear();
+            let notification = service.notification();
+            service.answer(&notification, *answer);
+            answered += 1.0;
+        }
+        let count =
+            |reason| node.metric(&format!("jabiru_router_pushed_total{{reason=\"{reason}\"}}"));
+        wait_for("the answers are counted", || {
+            count("taken") + count("failed") + count("refused") == answered
+        });
+        // the client reads its message, which ends the pause before the next notification
+        let mut phone = log_in(node, "juliet", "phone");
+        phone.send("<presence/>");
+        phone.read_until("Art thou there?");
+        phone.send("</stream:stream>");
+        phone.raw.read_until_closed();
+    };
+    // a single refusal, as at a fault of the phone's vendor, delays one notification
+    notify(&[Some(("cancel", "bad-request")), None]);
+    let refusals =
+        ["policy-violation", "item-not-found", "forbidden"].map(|it| Some(("cancel", it)));
+    notify(&refusals[..2]);
+    for refusal in refusals.iter().cycle().take(13) {
+        notify(&[*refusal]);
+    }
+    // an outage is not counted
+    notify(&[
+        Some(("wait", "bad-request")),
+        Some(("cancel", "remote-server-not-found")),
+        refusals[0],
+    ]);
+    wait_for("the registration is removed", || node.log().contains("push registration removed"));
 }
 
 #[test]

@@ -9,6 +9,7 @@ use tracing::{info, warn};
 use crate::features::push::metrics;
 use crate::features::push::notification::{PushResponse, parse_response};
 use crate::features::push::notifier::{PushNotifier, SentPushNotification};
+use crate::features::push::rate_limiter::AfterFailure;
 use crate::features::push::registrations::{PushRegistration, read_registrations, store_changes};
 use crate::router::extension::{Modules, RouterHandle, encode_request_id};
 use crate::util::supervision::spawn;
@@ -69,30 +70,30 @@ impl PushNotifier {
         };
         let SentPushNotification { account, registration, .. } = pending;
         let key = &registration.key;
-        match parse_response(answer) {
+        let now = Instant::now();
+        let next = match parse_response(answer) {
             PushResponse::Accepted => {
-                metrics::PUSH_NOTIFICATIONS.count("taken");
                 self.with_rate_limiter(&account, key, |limiter| limiter.note_accepted());
+                return metrics::PUSH_NOTIFICATIONS.count("taken");
             }
             PushResponse::TemporaryError => {
                 metrics::PUSH_NOTIFICATIONS.count("failed");
-                let now = Instant::now();
-                let failed = self.with_rate_limiter(&account, key, |limiter| {
-                    (limiter.note_failed(now), limiter.schedule_retry(now))
-                });
-                match failed {
-                    Some((true, _)) => remove_registration(router, account, registration),
-                    Some((false, Some(wait))) => {
-                        self.send_push_after(router, wait, account, registration.key);
-                    }
-                    // the client has reconnected, or another notification is pending
-                    Some((false, None)) | None => {}
-                }
+                self.with_rate_limiter(&account, key, |limiter| {
+                    limiter.note_failed(now);
+                    AfterFailure::from(limiter.schedule_retry(now))
+                })
             }
-            PushResponse::PermanentError => {
+            PushResponse::Refused => {
                 metrics::PUSH_NOTIFICATIONS.count("refused");
-                remove_registration(router, account, registration);
+                self.with_rate_limiter(&account, key, |limiter| limiter.note_refused(now))
             }
+        };
+        match next {
+            Some(AfterFailure::Retry(wait)) => {
+                self.send_push_after(router, wait, account, registration.key);
+            }
+            Some(AfterFailure::Remove) => remove_registration(router, account, registration),
+            Some(AfterFailure::Wait) | None => {}
         }
     }
 }
@@ -114,7 +115,7 @@ fn remove_registration(
         info!(
             %account,
             service = %registration.key.service,
-            "push registration removed: its service keeps failing or has rejected it"
+            "push registration removed: its service keeps refusing notifications"
         );
         if let Err(error) = store_changes(durable, &account, None, &[registration]).await {
             warn!(%error, "cannot remove a push registration");

@@ -15,9 +15,8 @@ const MESSAGE_BODY: &str = "New Message!";
 
 /// Error conditions that count as temporary, whatever the type of the error. They mean that the
 /// service or the connection to it is down.
-const TEMPORARY_CONDITIONS: [&str; 9] = [
+const TEMPORARY_CONDITIONS: [&str; 8] = [
     "internal-server-error",
-    "policy-violation",
     "recipient-unavailable",
     "remote-server-not-found",
     "remote-server-timeout",
@@ -34,8 +33,9 @@ pub(super) enum PushResponse {
     Accepted,
     /// The service, or the connection to it, has failed. A later notification may succeed.
     TemporaryError,
-    /// Permanent error: the service does not know the client, or refuses this server.
-    PermanentError,
+    /// The service refuses the notification. It may not know the client any more, but services also
+    /// answer so while the phone's vendor has a fault.
+    Refused,
 }
 
 /// Builds the payload of a notification. `messages` is the number of messages that wait for the
@@ -64,8 +64,7 @@ pub(super) fn notification_payload(registration: &PushRegistration, messages: us
     pubsub.to_bytes(CLIENT)
 }
 
-/// Classifies a push service's answer to a notification. After a permanent error, the caller
-/// removes the client's registration (XEP-0357 §7.1).
+/// Classifies a push service's answer to a notification.
 pub(super) fn parse_response(answer: &Stanza) -> PushResponse {
     if answer.kind == Kind::Iq(IqType::Result) {
         return PushResponse::Accepted;
@@ -79,7 +78,7 @@ pub(super) fn parse_response(answer: &Stanza) -> PushResponse {
     };
     match error.attribute("type") == Some("wait") || error.elements().any(is_temporary) {
         true => PushResponse::TemporaryError,
-        false => PushResponse::PermanentError,
+        false => PushResponse::Refused,
     }
 }
 
@@ -118,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn permanent_errors_are_recognized() {
+    fn refusals_and_outages_are_told_apart() {
         let answer = |kind, payload: String| {
             parse_response(&Stanza::new(Kind::Iq(kind), None, None, Bytes::from(payload)))
         };
@@ -127,13 +126,10 @@ mod tests {
             answer(IqType::Error, format!("<error type='{kind}'>{condition}</error>"))
         };
         assert_eq!(answer(IqType::Result, String::new()), PushResponse::Accepted);
-        assert_eq!(error("cancel", "item-not-found"), PushResponse::PermanentError);
-        assert_eq!(error("auth", "forbidden"), PushResponse::PermanentError);
-        assert_eq!(
-            error("cancel", "conflict"),
-            PushResponse::PermanentError,
-            "the options are wrong"
-        );
+        assert_eq!(error("cancel", "item-not-found"), PushResponse::Refused);
+        assert_eq!(error("cancel", "policy-violation"), PushResponse::Refused);
+        assert_eq!(error("auth", "forbidden"), PushResponse::Refused);
+        assert_eq!(error("cancel", "conflict"), PushResponse::Refused, "the options are wrong");
         assert_eq!(error("wait", "item-not-found"), PushResponse::TemporaryError);
         assert_eq!(error("cancel", "remote-server-not-found"), PushResponse::TemporaryError);
         assert_eq!(error("cancel", "service-unavailable"), PushResponse::TemporaryError);

@@ -15,9 +15,9 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// With a longer one, the phone shows an outdated number of messages for longer.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// How long notifications for a client may keep failing before its registration is removed. This is
-/// an unmeasured default: XEP-0357 §7.1 lets the server decide how many errors to tolerate.
-const FAILING_TIME_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+/// Number of refusals in a row after which a registration is removed. XEP-0357 §7.1 lets the server
+/// decide how many errors to tolerate; Prosody uses the same value.
+const REFUSALS_MAX: u8 = 16;
 
 /// How long a failed notification is retried automatically, counted from the first failure. After
 /// that, only a new message causes another attempt. This is an unmeasured default.
@@ -36,6 +36,8 @@ pub(super) struct PushRateLimiter {
     /// Time of the first failure since the push service last accepted a notification. `None` if
     /// there has been no such failure.
     failing_since: Option<Instant>,
+    /// Number of refusals since the push service last accepted a notification.
+    refusals: u8,
 }
 
 impl PushRateLimiter {
@@ -76,13 +78,14 @@ impl PushRateLimiter {
     /// Called on each sign that the client has been connected: it fetches its stored messages,
     /// resumes its session, or has just lost its connection.
     pub(super) fn reset(&mut self) {
-        *self = Self { failing_since: self.failing_since, ..Self::default() };
+        *self =
+            Self { failing_since: self.failing_since, refusals: self.refusals, ..Self::default() };
     }
 
     /// Whether the limiter can be removed: no messages wait for the client, and the push service is
     /// not failing.
     pub(super) fn is_idle(&self) -> bool {
-        self.messages == 0 && self.failing_since.is_none()
+        self.messages == 0 && self.failing_since.is_none() && self.refusals == 0
     }
 
     pub(super) fn is_pending(&self) -> bool {
@@ -91,13 +94,44 @@ impl PushRateLimiter {
 
     /// Records that the push service has accepted a notification.
     pub(super) fn note_accepted(&mut self) {
-        self.failing_since = None;
+        (self.failing_since, self.refusals) = (None, 0);
     }
 
-    /// Records that a notification has failed. Returns `true` if notifications have kept failing
-    /// for [`FAILING_TIME_MAX`]. The caller must then remove the registration.
-    pub(super) fn note_failed(&mut self, now: Instant) -> bool {
-        now.duration_since(*self.failing_since.get_or_insert(now)) >= FAILING_TIME_MAX
+    /// Records that the push service was unavailable.
+    pub(super) fn note_failed(&mut self, now: Instant) {
+        self.failing_since.get_or_insert(now);
+    }
+
+    /// Records that the push service has refused a notification. Only the first refusal in a row is
+    /// retried: otherwise a fault of some minutes would use up [`REFUSALS_MAX`] with one message.
+    pub(super) fn note_refused(&mut self, now: Instant) -> AfterFailure {
+        self.refusals += 1;
+        match self.refusals {
+            REFUSALS_MAX.. => {
+                // the client may register again
+                *self = Self::default();
+                AfterFailure::Remove
+            }
+            1 if self.messages > 0 => self.add_messages(now, 0).into(),
+            _ => AfterFailure::Wait,
+        }
+    }
+}
+
+/// What to do after a notification has failed or was refused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum AfterFailure {
+    /// Send it again after this delay.
+    Retry(Duration),
+    /// Nothing: the next message, or a scheduled notification, is the next attempt.
+    Wait,
+    /// Remove the registration.
+    Remove,
+}
+
+impl From<Option<Duration>> for AfterFailure {
+    fn from(delay: Option<Duration>) -> Self {
+        delay.map_or(Self::Wait, Self::Retry)
     }
 }
 
@@ -155,13 +189,17 @@ mod tests {
     }
 
     #[test]
-    fn push_service_is_given_up_after_failing_for_a_day() {
+    fn only_refusals_in_a_row_remove_a_registration() {
         let (mut limiter, now) = (PushRateLimiter::default(), Instant::now());
-        let late = now + FAILING_TIME_MAX;
-        assert!(!limiter.note_failed(now) && !limiter.note_failed(late - SECOND));
-        limiter.reset();
-        assert!(limiter.note_failed(late), "a reset does not restart the time");
-        limiter.note_accepted();
-        assert!(!limiter.note_failed(late));
+        for _ in 0..2 {
+            limiter.note_accepted();
+            for _ in 1..REFUSALS_MAX {
+                assert_ne!(limiter.note_refused(now), AfterFailure::Remove);
+                limiter.note_failed(now + 30 * 24 * RETRY_TIME_MAX);
+                limiter.reset();
+            }
+        }
+        assert_eq!(limiter.note_refused(now), AfterFailure::Remove);
+        assert!(limiter.is_idle(), "a new registration starts without refusals");
     }
 }
