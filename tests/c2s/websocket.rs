@@ -256,6 +256,7 @@ fn nginx(nodes: &Nodes, plain: u16) -> (Balancer, u16) {
     let temp_paths = format!("http {{ access_log off; {}", temp_paths.concat());
     let config = config
         .replace("http {", &temp_paths)
+        .replace("listen 80;", &format!("listen 127.0.0.1:{};", free_port()))
         .replace("listen 443", &format!("listen 127.0.0.1:{port}"))
         .replace("/etc/jabiru/tls", tls.to_str().expect("text"));
     let config = ["node1", "node2", "node3"].iter().fold(config, |config, node| {

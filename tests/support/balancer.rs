@@ -21,6 +21,8 @@ pub(crate) struct BalancedNodes {
     pub(crate) nodes: Nodes,
     plain: Vec<u16>,
     direct: Vec<u16>,
+    /// The port of the balancer that stands for port 80. It leads to the HTTP ports of the nodes.
+    pub(crate) challenges: u16,
 }
 
 impl BalancedNodes {
@@ -37,7 +39,7 @@ impl BalancedNodes {
             node.start();
         }
         nodes.wait_until_all_agree();
-        BalancedNodes { nodes, plain, direct }
+        BalancedNodes { nodes, plain, direct, challenges: free_port() }
     }
 
     pub(crate) fn haproxy(&self) -> Balancer {
@@ -66,9 +68,14 @@ impl BalancedNodes {
         let mut config = String::new();
         for line in shipped.lines().filter(|line| !line.trim_start().starts_with('#')) {
             let mut line = line.to_owned();
-            for (port, ours) in
-                [(5222, plain), (5223, direct), (5443, web), (5269, servers), (5270, others)]
-            {
+            for (port, ours) in [
+                (5222, plain),
+                (5223, direct),
+                (5443, web),
+                (5269, servers),
+                (5270, others),
+                (80, self.challenges),
+            ] {
                 let directive = format!("{} 127.0.0.1:{ours}", bind.trim_end_matches([' ', ':']));
                 line = line.replace(&format!("{bind}{port}"), &directive);
             }
@@ -81,6 +88,7 @@ impl BalancedNodes {
                         .replace(&format!("{host}:5443"), &format!("127.0.0.1:{unused_port}"))
                         .replace(&format!("{host}:5269"), &format!("127.0.0.1:{unused_port}"))
                         .replace(&format!("{host}:5270"), &format!("127.0.0.1:{unused_port}"))
+                        .replace(&format!("{host}:80 "), &format!("127.0.0.1:{} ", node.ports.http))
                         .replace("port 5280", &format!("port {}", node.ports.http));
                 }
             }

@@ -43,6 +43,7 @@ use crate::store::engine::StoreError;
 use crate::store::{DurableTables, Table};
 use crate::util::aligned_sleep::aligned_sleep;
 use crate::util::metrics;
+use crate::util::unix_time::now_seconds;
 use crate::xmpp::jid::Domain;
 
 /// Name of the folder in the data directory that holds the certificates obtained by ACME.
@@ -295,19 +296,32 @@ impl Acme {
             self.certificate_names.keys().filter(|domain| !rows.issued.contains_key(*domain));
         let is_complete = missing.next().is_none();
         let (mut changed, mut is_done) = (Vec::new(), true);
-        for (domain, issued) in
-            rows.issued.iter().filter(|(domain, _)| self.certificate_names.contains_key(*domain))
-        {
+        // each file with its name and the domain of its certificate; former certificates come first,
+        // so that their names have a certificate at all times
+        let mut files = Vec::new();
+        for domain in self.certificate_names.keys() {
+            let is_valid = |(_, former): &(&String, &IssuedCertificate)| {
+                LeafCertificate::parse(former).is_some_and(|leaf| leaf.not_after > now_seconds())
+            };
+            let all =
+                rows.former_of(domain).filter(is_valid).chain(rows.issued.get_key_value(domain));
+            files.extend(all.map(|(name, issued)| (name, domain, issued)));
+        }
+        for &(name, domain, issued) in &files {
             let Some(key) = self.keyring.open(domain, &issued.key) else {
-                warn!(
-                    domain,
-                    "cannot decrypt the key of a certificate: it was encrypted with a cookie that this node does not have"
-                );
-                is_done = false;
+                // the key of a former certificate is not encrypted again when the cookie changes: its
+                // file stays as it is
+                if name == domain {
+                    warn!(
+                        domain,
+                        "cannot decrypt the key of a certificate: it was encrypted with a cookie that this node does not have"
+                    );
+                    is_done = false;
+                }
                 continue;
             };
             let text = [&key.secret[..], issued.chain.as_bytes()].concat();
-            let path = self.folder.join(format!("{domain}.pem"));
+            let path = self.folder.join(format!("{name}.pem"));
             if fs::read(&path).is_ok_and(|before| before == text) {
                 continue;
             }
@@ -320,7 +334,8 @@ impl Acme {
             }
         }
         // an obsolete file may still be in use until all new certificates are there
-        let was_tidied = is_complete && is_done && self.remove_obsolete_files();
+        let names: BTreeSet<&str> = files.iter().map(|(name, ..)| name.as_str()).collect();
+        let was_tidied = is_complete && is_done && self.remove_obsolete_files(&names);
         if changed.is_empty() && !was_tidied {
             return is_done;
         }
@@ -331,13 +346,13 @@ impl Acme {
         is_done
     }
 
-    /// Removes the certificate files of domains that no longer need a certificate. Returns whether
-    /// any file was removed.
-    fn remove_obsolete_files(&self) -> bool {
+    /// Removes the certificate files that are not named in `kept`. Returns whether any file was
+    /// removed.
+    fn remove_obsolete_files(&self, kept: &BTreeSet<&str>) -> bool {
         let files = fs::read_dir(&self.folder).into_iter().flatten();
         let is_other = |path: &PathBuf| {
             let name = path.file_stem().and_then(|name| name.to_str());
-            name.is_none_or(|name| !self.certificate_names.contains_key(name))
+            name.is_none_or(|name| !kept.contains(name))
         };
         let others = files.filter_map(|file| Some(file.ok()?.path())).filter(is_other);
         others.filter(|path| fs::remove_file(path).is_ok()).count() > 0

@@ -34,6 +34,7 @@ use crate::store::Table;
 use crate::store::change::DurableChange;
 use crate::units::read_text;
 use crate::util::error_chain::error_chain;
+use crate::util::terminal::single_line;
 
 /// How long the authority may take for each of two steps: checking the names, and issuing the
 /// certificate.
@@ -111,10 +112,7 @@ impl From<Error> for AcmeOrderError {
 
 /// Sanitises the authority's `text` for logs and terminals, and limits its length.
 fn without_control_characters(text: &str) -> String {
-    text.chars()
-        .map(|character| if character.is_control() { ' ' } else { character })
-        .take(TEXT_CHARACTERS_MAX)
-        .collect()
+    single_line(text).chars().take(TEXT_CHARACTERS_MAX).collect()
 }
 
 fn kind(problem: &Problem) -> &str {

@@ -24,6 +24,8 @@ pub(super) const OWNER: &str = "ACME";
 
 /// Key tag for certificates. The full key is [`OWNER`], this tag and the certificate's domain.
 const CERTIFICATE: &str = "certificate ";
+/// Key tag for former certificates. The full key is [`OWNER`], this tag and `former_name`.
+const FORMER: &str = "former ";
 /// Key tag for [`OrderAttempt`] rows. The full key is [`OWNER`], this tag and the certificate's
 /// domain.
 const ATTEMPT: &str = "attempt ";
@@ -113,11 +115,29 @@ pub(super) fn account_key(directory: &str) -> Vec<u8> {
     key_of(OWNER, [ACCOUNT, directory].concat().as_bytes())
 }
 
+/// The name of a former certificate: one that was replaced, but stays in use for names that its
+/// successor lacks. `not_after` is its expiry time.
+///
+/// The name is also that of its file. Of several files with a name, the first in byte order is used,
+/// so the `_` puts it after the successor's `DOMAIN.pem`.
+#[cfg(feature = "acme")]
+pub(super) fn former_name(domain: &str, not_after: u64) -> String {
+    format!("{domain}_{not_after}")
+}
+
+/// The key of the row with a former certificate. Its value is an [`IssuedCertificate`].
+#[cfg(feature = "acme")]
+pub(super) fn former_key(name: &str) -> Vec<u8> {
+    key_of(OWNER, [FORMER, name].concat().as_bytes())
+}
+
 /// All rows about certificates, by domain.
 #[derive(Debug, Default)]
 pub(super) struct AcmeRows {
     pub(super) issued: BTreeMap<String, IssuedCertificate>,
     pub(super) attempts: BTreeMap<String, OrderAttempt>,
+    /// Former certificates, by `former_name`.
+    former: BTreeMap<String, IssuedCertificate>,
 }
 
 impl AcmeRows {
@@ -136,8 +156,22 @@ impl AcmeRows {
             let key = String::from_utf8_lossy(&key);
             insert_row(&mut rows.issued, &key, &row);
             insert_row(&mut rows.attempts, &key, &row);
+            if let Some(name) = key.strip_prefix(FORMER) {
+                rows.former
+                    .extend(IssuedCertificate::decode(&row).map(|row| (name.to_owned(), row)));
+            }
         }
         Ok(rows)
+    }
+
+    /// The former certificates of `domain`, each with its name.
+    pub(super) fn former_of<'a>(
+        &'a self,
+        domain: &'a str,
+    ) -> impl Iterator<Item = (&'a String, &'a IssuedCertificate)> {
+        self.former
+            .iter()
+            .filter(move |(name, _)| name.rsplit_once('_').is_some_and(|(of, _)| of == domain))
     }
 }
 
@@ -152,6 +186,11 @@ mod tests {
         let mut wire_format = WireFormatTest::load("acme", "rows");
         wire_format.check_encoding("key of a certificate", &IssuedCertificate::key("im.example"));
         wire_format.check_encoding("key of an attempt", &OrderAttempt::key("im.example"));
+        #[cfg(feature = "acme")]
+        wire_format.check_encoding(
+            "key of a former certificate",
+            &former_key(&former_name("im.example", 9)),
+        );
         let directory = "https://ca.example/directory".to_owned();
         let issued = IssuedCertificate {
             directory: directory.clone(),

@@ -17,7 +17,9 @@ use tracing::{debug, info, warn};
 
 use crate::admin::acme::http::SharedRetryAfter;
 use crate::admin::acme::order::{AcmeOrderError, certificate_id};
-use crate::admin::acme::rows::{AcmeRow, AcmeRows, IssuedCertificate, OWNER, OrderAttempt};
+use crate::admin::acme::rows::{
+    AcmeRow, AcmeRows, IssuedCertificate, OWNER, OrderAttempt, former_key, former_name,
+};
 use crate::admin::acme::{Acme, CHECK_INTERVAL, LeafCertificate};
 use crate::cluster::node::NodeId;
 use crate::store::Table;
@@ -148,7 +150,7 @@ impl Acme {
                     continue;
                 };
                 if is_responsible {
-                    self.attempt_order((domain, names), reason, (issued, attempt)).await;
+                    self.attempt_order((domain, names), reason, (issued, attempt), &rows).await;
                     due_since.remove(domain);
                     // the order has changed the rows: read them again
                     break;
@@ -210,6 +212,7 @@ impl Acme {
         (domain, names): (&str, &BTreeSet<String>),
         reason: RenewalReason,
         (issued, before): (Option<&IssuedCertificate>, Option<&OrderAttempt>),
+        rows: &AcmeRows,
     ) {
         let failures = before.map_or(0, |before| before.failures).saturating_add(1);
         let pause = pause(self.config.retry_interval.get(), failures, rand::random());
@@ -227,7 +230,7 @@ impl Acme {
         };
         // stored before the order is made, so that the next home node knows of the attempt if this
         // node crashes
-        if !self.store(domain, None, Some(&attempt)).await {
+        if !self.store(domain, Vec::new(), Some(&attempt)).await {
             return sleep(pause).await;
         }
         info!(domain, names = attempt.names.join(", "), "ordering a certificate");
@@ -238,7 +241,10 @@ impl Acme {
             Ok((new, error)) => (new, error),
             Err(_) => (None, Some(AcmeOrderError::Other("the authority takes too long".into()))),
         };
-        if error.is_none() && self.store(domain, new.as_ref(), None).await {
+        let changes = |new: Option<&IssuedCertificate>| {
+            new.map(|new| replacement(rows, (domain, names), new, reason)).unwrap_or_default()
+        };
+        if error.is_none() && self.store(domain, changes(new.as_ref()), None).await {
             metrics::count(metrics::ACME_ORDERS, "issued");
             return;
         }
@@ -254,7 +260,7 @@ impl Acme {
         attempt.error = error.message(self.config.challenge);
         let retry_after = *retry_after.lock().unwrap_or_else(PoisonError::into_inner);
         attempt.retry_at = now_seconds().saturating_add(pause.as_secs()).max(retry_after);
-        let is_stored = self.store(domain, new.as_ref(), Some(&attempt)).await;
+        let is_stored = self.store(domain, changes(new.as_ref()), Some(&attempt)).await;
         let retry_at = if is_stored { attempt.retry_at } else { reserved_until };
         let result = match (&new, issued) {
             (Some(_), _) if is_stored => "a certificate was ordered without some names",
@@ -305,22 +311,20 @@ impl Acme {
         }
     }
 
-    /// Stores the state of an order for `domain`. `new` is the newly issued certificate, if there
-    /// is one. `attempt` replaces the stored record of the last attempt. If `attempt` is `None`,
+    /// Stores the state of an order for `domain`. `changes` store the newly issued certificate, if
+    /// there is one. `attempt` replaces the stored record of the last attempt. If `attempt` is `None`,
     /// that record is removed. Returns whether the write succeeded.
     async fn store(
         &self,
         domain: &str,
-        new: Option<&IssuedCertificate>,
+        mut changes: Vec<DurableChange>,
         attempt: Option<&OrderAttempt>,
     ) -> bool {
         let key = OrderAttempt::key(domain);
-        let mut changes = vec![match attempt {
+        changes.push(match attempt {
             Some(attempt) => DurableChange::put(Table::Settings, key, attempt.encode()),
             None => DurableChange::remove(Table::Settings, key),
-        }];
-        let key = IssuedCertificate::key(domain);
-        changes.extend(new.map(|new| DurableChange::put(Table::Settings, key, new.encode())));
+        });
         let written = self.durable.change(changes).await;
         if let Err(error) = &written {
             warn!(domain, %error, "cannot store the state of a certificate");
@@ -362,15 +366,17 @@ impl Acme {
         if known.is_some_and(|known| known.ask_again > Instant::now()) {
             return;
         }
+        let short_interval = ASK_INTERVAL_MIN.min(Duration::from_secs(leaf.lifetime() / 10));
         let (renew_at, interval) = match known {
             // the authority is not asked about a new certificate at once: if the authority
             // suggested an immediate renewal by mistake, one order would follow the other
-            None => (None, ASK_INTERVAL_MIN.min(Duration::from_secs(leaf.lifetime() / 10))),
+            None => (None, short_interval),
             Some(known) => match self.fetch_suggestion(issued, leaf).await {
                 Ok((renew_at, interval)) => (Some(renew_at), interval),
                 Err(error) => {
                     debug!(domain, ?error, "the authority does not suggest when to renew");
-                    (known.renew_at, ASK_INTERVAL_MAX)
+                    // the suggestion is how the authority announces a revocation
+                    (known.renew_at, short_interval)
                 }
             },
         };
@@ -401,6 +407,35 @@ impl Acme {
         let spread = leaf.not_after % (end.saturating_sub(start).max(1));
         Ok((start.saturating_add(spread), interval.clamp(ASK_INTERVAL_MIN, ASK_INTERVAL_MAX)))
     }
+}
+
+/// The changes that make `new` the certificate of `domain`. If it lacks some of the wanted `names`,
+/// the unexpired certificates that have them are kept as former certificates, except a revoked one.
+fn replacement(
+    rows: &AcmeRows,
+    (domain, names): (&str, &BTreeSet<String>),
+    new: &IssuedCertificate,
+    reason: RenewalReason,
+) -> Vec<DurableChange> {
+    let covered = LeafCertificate::parse(new).map(|leaf| leaf.names).unwrap_or_default();
+    let if_needed = |issued: &IssuedCertificate| {
+        LeafCertificate::parse(issued).filter(|leaf| {
+            leaf.not_after > now_seconds()
+                && names.difference(&covered).any(|name| leaf.names.contains(name))
+        })
+    };
+    let obsolete = rows.former_of(domain).filter(|(_, former)| if_needed(former).is_none());
+    let mut changes: Vec<_> = obsolete
+        .map(|(name, _)| DurableChange::remove(Table::Settings, former_key(name)))
+        .collect();
+    if let Some(present) = rows.issued.get(domain).filter(|_| reason != RenewalReason::Revocation)
+        && let Some(leaf) = if_needed(present)
+    {
+        let key = former_key(&former_name(domain, leaf.not_after));
+        changes.push(DurableChange::put(Table::Settings, key, present.encode()));
+    }
+    changes.push(DurableChange::put(Table::Settings, IssuedCertificate::key(domain), new.encode()));
+    changes
 }
 
 /// Returns the reason to order a new certificate, or `None` if the current certificate can stay in

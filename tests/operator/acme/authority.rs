@@ -8,7 +8,7 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::thread;
 
 use rustls::pki_types::pem::PemObject;
@@ -117,8 +117,14 @@ impl Authority {
     }
 
     /// Starts an ACME directory that uses this authority, and suggests renewing each certificate at
-    /// once.
+    /// once. It answers the first request for a suggestion with an error.
     pub fn start_early_renewal_directory(&self) -> String {
+        self.start_directory(Arc::default())
+    }
+
+    /// As [`Self::start_early_renewal_directory`]. While `fault` has a status line with headers and a
+    /// body, that is the answer to every request.
+    pub fn start_directory(&self, fault: Arc<Mutex<Option<(&'static str, String)>>>) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let base_url =
             format!("https://localhost:{}", listener.local_addr().expect("bound").port());
@@ -142,6 +148,7 @@ impl Authority {
             .with_single_cert(chain, key);
         let config = Arc::new(config.expect("a matching key"));
         thread::spawn(move || {
+            let mut was_asked = false;
             for tcp in listener.incoming() {
                 let connection = ServerConnection::new(Arc::clone(&config)).expect("TLS");
                 let mut tls = StreamOwned::new(connection, tcp.expect("a connection"));
@@ -154,10 +161,17 @@ impl Authority {
                 }
                 let is_renewal = request.starts_with(b"GET /renewal/");
                 let body = if is_renewal { &window } else { &directory }.to_string();
+                let (head, body) = match fault.lock().expect("no panic").clone() {
+                    Some(fault) => fault,
+                    None if is_renewal && !std::mem::replace(&mut was_asked, true) => {
+                        ("500 Internal Server Error", String::new())
+                    }
+                    None => ("200 OK\r\nRetry-After: 3600", body),
+                };
                 let length = body.len();
                 let _ = write!(
                     tls,
-                    "HTTP/1.1 200 OK\r\nRetry-After: 3600\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}"
+                    "HTTP/1.1 {head}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}"
                 );
                 tls.conn.send_close_notify();
                 let _ = tls.flush();

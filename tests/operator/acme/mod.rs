@@ -258,3 +258,77 @@ fn another_node_orders_when_the_ordering_node_is_killed() {
         names(&nodes.list[orderer], "localhost") == both_names()
     });
 }
+
+#[test]
+fn no_answer_of_a_failing_authority_replaces_the_certificate() {
+    let public_port = free_port();
+    let authority = Authority::start(public_port, json!({}));
+    let fault = Arc::new(Mutex::new(None));
+    let (mut nodes, ports) =
+        authority::nodes(&authority.start_directory(Arc::clone(&fault)), 1, "");
+    let node = &mut nodes.list[0];
+    node.configure(&ports[0].to_string(), &public_port.to_string());
+    node.start();
+    wait_for("the node has a certificate", || names(node, "localhost") == both_names());
+    let before = certificate_for(node, "localhost");
+    let problem = |kind: &str| {
+        json!({ "type": format!("urn:ietf:params:acme:error:{kind}"), "detail": kind }).to_string()
+    };
+    let failures = || node.metric("jabiru_acme_orders_total{reason=\"failed\"}");
+    let warnings = || node.log().matches("the present one stays in use").count();
+    for answer in [
+        ("500 Internal Server Error", problem("serverInternal")),
+        ("502 Bad Gateway", "<html>Bad Gateway</html>".to_owned()),
+        ("200 OK", "<html>Maintenance</html>".to_owned()),
+        ("429 Too Many Requests\r\nRetry-After: 7200", problem("rateLimited")),
+    ] {
+        let is_limited = answer.0.starts_with("429");
+        *fault.lock().expect("no panic") = Some(answer);
+        let earlier = warnings();
+        node.jabiru(&["acme", "renew"], "");
+        wait_for("the order fails", || match is_limited {
+            true => ["next_try_seconds=71", "next_try_seconds=7200"]
+                .iter()
+                .any(|it| node.log().contains(it)),
+            false => warnings() > earlier,
+        });
+        assert!(failures() > 0.0 && acme_status(node)["error"].is_string());
+        assert_eq!(certificate_for(node, "localhost"), before);
+    }
+    *fault.lock().expect("no panic") = None;
+    node.jabiru(&["acme", "renew"], "");
+    wait_for("the certificate is renewed", || certificate_for(node, "localhost") != before);
+}
+
+#[test]
+fn name_that_fails_its_challenge_keeps_the_old_certificate() {
+    let public_port = free_port();
+    let mut authority = Authority::start(public_port, json!({}));
+    let (mut nodes, ports) = authority.nodes(1, "");
+    let node = &mut nodes.list[0];
+    node.configure(&ports[0].to_string(), &public_port.to_string());
+    node.start();
+    wait_for("the node has a certificate", || names(node, "localhost") == both_names());
+    let before = certificate_for(node, "localhost");
+    node.kill();
+    // after its restart the authority checks all names again; nothing listens at this address
+    authority.stop_pebble();
+    authority.start_pebble();
+    authority.set_address("localhost", "127.0.0.2");
+    // an eighth of the lifetime is left
+    node.placement.shift_clock("+21h");
+    node.start();
+    let other: BTreeSet<String> = ["other.localhost".to_owned()].into();
+    wait_for("the other name is renewed", || names(node, "other.localhost") == other);
+    assert_eq!(certificate_for(node, "localhost"), before);
+    let first = certificate_for(node, "other.localhost");
+    wait_for("it is renewed again", || certificate_for(node, "other.localhost") != first);
+    assert_eq!(certificate_for(node, "localhost"), before);
+
+    authority.set_address("localhost", "127.0.0.1");
+    node.jabiru(&["acme", "renew"], "");
+    wait_for("both names are renewed", || certificate_for(node, "localhost") != before);
+    assert_eq!(names(node, "localhost"), both_names());
+    let files = || fs::read_dir(node.folder.join("data/acme")).expect("a folder").count();
+    wait_for("the old certificate is deleted", || files() == 1);
+}
