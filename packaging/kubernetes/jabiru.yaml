@@ -70,6 +70,8 @@ metadata:
 spec:
   serviceName: jabiru
   replicas: 3
+  # no pod waits for another one, which may have lost its volume; updates still go one by one
+  podManagementPolicy: Parallel
   selector:
     matchLabels: {app: jabiru}
   template:

@@ -1,13 +1,16 @@
 //! What service managers, containers and packages rely on.
 
 use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
 use crate::check;
-use crate::support::{JABIRU, Nodes, deadline, succeed};
+use crate::support::balancer::BalancedNodes;
+use crate::support::{JABIRU, Nodes, STEP_TIME_MAX, deadline, succeed, wait_for};
 
 /// `systemctl start` and `systemctl stop` wait for these notifications.
 #[test]
@@ -78,6 +81,7 @@ fn configuration_for_kubernetes_is_valid() {
     fs::rename(at("cert.pem"), at("tls.crt")).expect("written");
     fs::rename(at("key.pem"), at("tls.key")).expect("written");
     let manifest = include_str!("../../packaging/kubernetes/jabiru.yaml");
+    assert!(manifest.contains("\n  podManagementPolicy: Parallel\n"), "pods wait for each other");
     let (_, text) = manifest.split_once("  jabiru.toml: |\n").expect("a configuration");
     let (text, _) = text.split_once("---\n").expect("its end");
     fs::write(at("jabiru.toml"), text.replace("\n    ", "\n")).expect("written");
@@ -108,4 +112,23 @@ fn cargo_install_finds_one_package() {
         }
     }
     assert_eq!(found, [Path::new(env!("CARGO_MANIFEST_DIR")).join("Cargo.toml")]);
+}
+
+/// The port for challenges speaks plain HTTP, as does the port for health checks that stands in for it.
+#[test]
+fn load_balancers_forward_acme_challenges_without_a_proxy_header() {
+    let nodes = BalancedNodes::start(3, "");
+    for start in [BalancedNodes::haproxy, BalancedNodes::nginx] {
+        let _balancer = start(&nodes);
+        wait_for("a node answers through port 80", || {
+            let Ok(mut tcp) = TcpStream::connect(("127.0.0.1", nodes.challenges)) else {
+                return false;
+            };
+            tcp.set_read_timeout(Some(STEP_TIME_MAX)).expect("a timeout");
+            let mut answer = String::new();
+            let _ = tcp.write_all(b"GET /readyz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
+            let _ = tcp.read_to_string(&mut answer);
+            answer.ends_with("\r\n\r\nready\n")
+        });
+    }
 }

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # An API server of Kubernetes, without machines, takes packaging/kubernetes/jabiru.yaml, and its
-# controllers make the first pod. The programs come from conda-forge by micromamba.
+# controllers make all pods, although none is ready.
+# The programs come from conda-forge by micromamba.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
@@ -63,5 +64,5 @@ run kube-controller-manager --kubeconfig config --leader-elect=false \
 kubectl create secret tls jabiru-tls --cert cert.pem --key key.pem
 kubectl create secret generic jabiru-cookie --from-literal cookie=0123456789abcdef
 kubectl apply --validate=strict --filename "$manifest"
-until_done kubectl get pod jabiru-0
+until_done kubectl get pod jabiru-0 jabiru-1 jabiru-2
 kubectl get services,poddisruptionbudgets,pods
