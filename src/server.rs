@@ -216,6 +216,7 @@ pub async fn serve(
     ));
     let abuse = abuse::new_abuse(&config, (&durable, &contacts, &sessions));
     let mut shared = hyper::http::Extensions::new();
+    shared.insert(Arc::clone(&cluster_secret));
     shared.insert(Arc::clone(&invites));
     shared.insert(Arc::clone(&abuse));
     let modules = Arc::new(extension::Modules {

@@ -1,8 +1,10 @@
 //! External service discovery (XEP-0215): the STUN and TURN servers that clients use for calls.
 //!
 //! Credentials need no communication with the TURN server: they are derived from a shared secret,
-//! and the user name contains their expiry time, as coturn and others expect.
+//! and the user name contains their expiry time, as coturn and others expect. After the time comes a
+//! pseudonym of the account, by which the TURN server counts its quota for each user.
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
@@ -12,12 +14,12 @@ use serde::{Deserialize, Serialize};
 use crate::features::config::Setting;
 use crate::router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
 use crate::sasl::hash::HashFunction;
+use crate::session_manager::cluster_secret::ClusterSecret;
 use crate::units::SecretText;
 use crate::util::unix_time::since_1970;
 use crate::xml::element::Element;
 use crate::xmpp::date::utc;
 use crate::xmpp::error::StanzaCondition;
-use crate::xmpp::jid::Jid;
 use crate::xmpp::kind::{IqType, Kind};
 use crate::xmpp::namespaces::{CLIENT, EXTERNAL_SERVICES};
 use crate::xmpp::stanza::{ChildName, Stanza};
@@ -56,6 +58,9 @@ impl Setting for Vec<ExternalService> {
 /// later calls, and a running call reuses them periodically. This is an unmeasured default.
 const CREDENTIALS_TIME: Duration = Duration::from_secs(24 * 60 * 60);
 
+/// Length of a pseudonym before it is written in hex: enough that no two accounts share one.
+const PSEUDONYM_BYTES: usize = 12;
+
 /// Answers queries for external services.
 #[derive(Debug)]
 pub struct ExternalServices {
@@ -85,19 +90,16 @@ impl Extension for ExternalServices {
             if cx.addressee != IqAddressee::Host || self.services.is_empty() {
                 return Err(StanzaCondition::ServiceUnavailable.into());
             }
-            if !request
-                .from
-                .as_ref()
-                .map(Jid::domain)
-                .is_some_and(|domain| cx.modules.serves(domain))
-            {
-                return Err(StanzaCondition::Forbidden.into());
-            }
+            let from = request.from.as_ref().filter(|from| cx.modules.serves(from.domain()));
+            let account = from.ok_or(StanzaCondition::Forbidden)?.bare_str();
+            let secret = cx.modules.shared.get::<Arc<ClusterSecret>>();
+            let secret = secret.ok_or(StanzaCondition::InternalServerError)?.secret();
+            let user = pseudonym(&*secret, account);
             let query = request.elements().map_err(|_| StanzaCondition::BadRequest)?;
             let query = query.first().ok_or(StanzaCondition::BadRequest)?;
             let answer = match (request.kind, &*child.name) {
                 (Kind::Iq(IqType::Get), "services") => {
-                    self.matching_services("services", query, cx.now)
+                    self.matching_services("services", query, &user, cx.now)
                 }
                 (Kind::Iq(IqType::Get), "credentials") => {
                     let service = query.find("service", EXTERNAL_SERVICES);
@@ -105,7 +107,7 @@ impl Extension for ExternalServices {
                     if service.attribute("host").is_none() || service.attribute("type").is_none() {
                         return Err(StanzaCondition::BadRequest.into());
                     }
-                    self.matching_services("credentials", service, cx.now)
+                    self.matching_services("credentials", service, &user, cx.now)
                 }
                 _ => return Err(StanzaCondition::BadRequest.into()),
             };
@@ -122,7 +124,13 @@ impl ExternalServices {
 
     /// Builds an element called `name` that lists the services matching the `type`, `host` and
     /// `port` attributes of `query`. If `query` lacks one of these attributes, any value matches.
-    fn matching_services(&self, name: &str, query: &Element, now: SystemTime) -> Element {
+    fn matching_services(
+        &self,
+        name: &str,
+        query: &Element,
+        user: &str,
+        now: SystemTime,
+    ) -> Element {
         let matches = |service: &&ExternalService| {
             let is = |name, value: &str| query.attribute(name).is_none_or(|wanted| wanted == value);
             let port = port(service).map(|port| port.to_string());
@@ -132,7 +140,7 @@ impl ExternalServices {
         };
         let services = self.services.iter().filter(matches);
         services.fold(Element::new(name, EXTERNAL_SERVICES), |answer, service| {
-            answer.child(service_element(service, now))
+            answer.child(service_element(service, user, now))
         })
     }
 }
@@ -154,7 +162,14 @@ fn port(service: &ExternalService) -> Option<u16> {
     service.port.or_else(|| standard_transport(&service.kind).map(|(port, _)| port))
 }
 
-fn service_element(service: &ExternalService, now: SystemTime) -> Element {
+/// The name of an account at TURN servers, the same on all nodes. STUN sends it in clear text. The
+/// key is the cluster's secret, so the operator of a TURN server cannot test guesses either.
+fn pseudonym(secret: &[u8], account: &str) -> String {
+    let hash = HashFunction::Sha256.hmac(secret, format!("TURN user\0{account}").as_bytes());
+    hash.iter().take(PSEUDONYM_BYTES).map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn service_element(service: &ExternalService, user: &str, now: SystemTime) -> Element {
     let mut element = Element::new("service", EXTERNAL_SERVICES)
         .attr("type", &service.kind)
         .attr("host", &service.host);
@@ -169,7 +184,7 @@ fn service_element(service: &ExternalService, now: SystemTime) -> Element {
     }
     let Some(secret) = &service.secret else { return element };
     let end = now + CREDENTIALS_TIME;
-    let name = since_1970(end).as_secs().to_string();
+    let name = format!("{}:{user}", since_1970(end).as_secs());
     let password = STANDARD.encode(HashFunction::Sha1.hmac(secret.0.as_bytes(), name.as_bytes()));
     element
         .attr("restricted", "true")
@@ -202,16 +217,16 @@ mod tests {
         let query = Element::parse(query.as_bytes(), EXTERNAL_SERVICES).expect("an element");
         let now = UNIX_EPOCH + Duration::from_secs(1_600_000_000);
         let answer =
-            services().matching_services("services", &query, now).to_bytes(EXTERNAL_SERVICES);
+            services().matching_services("services", &query, "u", now).to_bytes(EXTERNAL_SERVICES);
         assert_eq!(String::from_utf8_lossy(&answer), expected);
     }
 
     #[test]
     fn matching_services_have_temporary_credentials() {
         let stun = "<service type='stun' host='turn.example.org' port='3478' transport='udp'/>";
-        // password computed with: printf 1600086400 | openssl dgst -sha1 -hmac s3cret -binary
+        // password computed with: printf 1600086400:u | openssl dgst -sha1 -hmac s3cret -binary
         let turn = "<service type='turn' host='turn.example.org' port='3479' transport='udp' \
-                    restricted='true' username='1600086400' password='Zrxt5miTeuxc4TGDknlHxTd/LLQ=' \
+                    restricted='true' username='1600086400:u' password='YddifGo700kiCuYehzSL95KeXuo=' \
                     expires='2020-09-14T12:26:40Z'/>";
         check("<services/>", &format!("<services>{stun}{turn}</services>"));
         check("<services type='turn'/>", &format!("<services>{turn}</services>"));
@@ -229,7 +244,7 @@ mod tests {
             let (kind, host) = (kind.into(), "h".into());
             let (port, transport, secret) = (None, None, None);
             let service = ExternalService { kind, host, port, transport, secret };
-            let element = service_element(&service, UNIX_EPOCH).to_bytes(EXTERNAL_SERVICES);
+            let element = service_element(&service, "u", UNIX_EPOCH).to_bytes(EXTERNAL_SERVICES);
             assert_eq!(String::from_utf8_lossy(&element), expected);
         };
         check("turn", "<service type='turn' host='h' port='3478' transport='udp'/>");

@@ -11,6 +11,7 @@ mod bookmarks;
 mod carbons;
 mod client;
 mod client_state;
+mod external_services;
 mod large_rooms;
 mod last_activity;
 mod offline;
