@@ -8,7 +8,8 @@ use std::time::Duration;
 use encoding_rs::{Encoding, UTF_8};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-/// A duration, written in the configuration as a whole number and `ms`, `s`, `m`, `h` or `d`.
+/// A duration, written in the configuration as a whole number and `ms`, `s`, `m`, `h`, `d`, `w`,
+/// `mo` (30 days) or `y` (365 days).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Span(Duration);
 
@@ -39,7 +40,9 @@ impl Serialize for SecretText {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UnitError {
     /// Not a duration.
-    #[error("expected a duration like \"30s\": a whole number and ms, s, m, h or d")]
+    #[error(
+        "expected a duration like \"30s\": a whole number and ms, s, m, h or d; also w, mo (30d) or y (365d)"
+    )]
     Span,
     /// Not a size.
     #[error("expected a size like \"256KiB\": a whole number and B, KiB, MiB or GiB")]
@@ -50,6 +53,11 @@ pub enum UnitError {
 /// that a duration is formatted in the largest unit that gives a whole number.
 const SPANS: [(&str, u64); 5] =
     [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
+
+/// Units that are read, but never written: nodes compare hashes of the written form, and older
+/// versions do not read them.
+const LONG_SPANS: [(&str, u64); 3] =
+    [("y", 365 * 86_400_000), ("mo", 30 * 86_400_000), ("w", 7 * 86_400_000)];
 
 const SIZES: [(&str, u64); 4] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
 
@@ -67,6 +75,27 @@ impl Span {
     /// The duration as a [`Duration`].
     pub const fn get(self) -> Duration {
         self.0
+    }
+
+    /// The duration with its unit spelled out: `1 minute`, `30 days`.
+    pub fn in_words(self) -> String {
+        let written = self.to_string();
+        let number = written.trim_end_matches(char::is_alphabetic);
+        let unit = match written.strip_prefix(number) {
+            Some("d") => "day",
+            Some("h") => "hour",
+            Some("m") => "minute",
+            Some("s") => "second",
+            _ => "millisecond",
+        };
+        format!("{number} {unit}{}", if number == "1" { "" } else { "s" })
+    }
+
+    /// If the duration is less than an hour of whole minutes, returns their number. Where long
+    /// times are usual, the writer may have meant months.
+    pub(crate) fn minutes_meant_as_months(self) -> Option<u64> {
+        let minutes = self.0.as_secs() / 60;
+        ((1..60).contains(&minutes) && self == Self::seconds(minutes * 60)).then_some(minutes)
     }
 }
 
@@ -86,7 +115,10 @@ impl FromStr for Span {
     type Err = UnitError;
 
     fn from_str(text: &str) -> Result<Self, UnitError> {
-        read(text, &SPANS).map(|millis| Self(Duration::from_millis(millis))).ok_or(UnitError::Span)
+        read(text, &SPANS)
+            .or_else(|| read(text, &LONG_SPANS))
+            .map(Self::millis)
+            .ok_or(UnitError::Span)
     }
 }
 
@@ -183,6 +215,20 @@ mod tests {
         }
         assert_eq!("90s".parse::<Span>().map(|span| span.to_string()), Ok("90s".into()));
         assert_eq!("60s".parse::<Span>().map(|span| span.to_string()), Ok("1m".into()));
+    }
+
+    #[test]
+    fn weeks_months_and_years_are_written_as_days() {
+        for (text, written, words) in [
+            ("4w", "28d", "28 days"),
+            ("1mo", "30d", "30 days"),
+            ("1y", "365d", "365 days"),
+            ("1m", "1m", "1 minute"),
+            ("0s", "0ms", "0 milliseconds"),
+        ] {
+            let span: Span = text.parse().expect("a duration");
+            assert_eq!((&*span.to_string(), &*span.in_words()), (written, words));
+        }
     }
 
     #[test]

@@ -11,6 +11,7 @@ use crate::admin::certificates::ClusterCertificateFault;
 use crate::admin::gone_nodes::GoneNode;
 use crate::admin::machine::MachineResources;
 use crate::admin::node_report::NodeReport;
+use crate::util::shell::shell_operand;
 
 /// An alarm is raised if less than this percentage of a disk is free. `config/alerts.yml` uses the
 /// same value.
@@ -87,7 +88,8 @@ fn gone_node_alarm(gone: &GoneNode) -> Alarm {
         how => format!("{node} is gone ({how})"),
     };
     let cure = format!(
-        "start it again (`systemctl start jabiru` on its machine), or remove it with `jabiru leave {node}`"
+        "start it again (`systemctl start jabiru` on its machine), or remove it with `jabiru leave {}`",
+        shell_operand(node)
     );
     Alarm { is_critical: true, since: gone.since, ..Alarm::new(node, words, cure) }
 }

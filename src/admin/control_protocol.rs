@@ -25,6 +25,12 @@ pub const LINE_BYTES_MAX: usize = 1 << 20;
 /// The answer to a request that has more than [`LINE_BYTES_MAX`] bytes.
 pub const LINE_TOO_LONG: &str = "a command and its data may have at most 1 MiB";
 
+/// How the answer to an unknown request begins, in all versions.
+pub const NO_SUCH_COMMAND: &str = "no such command";
+
+/// The words in the answer to [`ControlRequest::Reload`] before the keys that need a restart.
+pub const NEEDS_RESTART: &str = "needs a restart";
+
 /// A command to a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "kebab-case", deny_unknown_fields)]
@@ -271,6 +277,8 @@ pub enum ControlRequest {
         /// `true` starts draining the instance, and `false` stops draining it.
         drains: bool,
     },
+    /// Report whether this node serves clients.
+    Ready,
     /// Stop this node gracefully.
     Stop,
     /// Reload the configuration of this node.
@@ -496,6 +504,9 @@ pub enum ControlResponse {
         output: String,
         /// Whether the command succeeded: its exit code is then 0, otherwise 1.
         is_done: bool,
+        /// A warning for standard error, which scripts do not read.
+        #[serde(default)]
+        warning: Option<String>,
     },
     /// The tokens of the HTTP API.
     Tokens {
@@ -780,6 +791,8 @@ pub enum TextMessageType {
     /// Notification such as an alert, to which no answer is expected. It is not stored for offline
     /// accounts.
     Headline,
+    /// Message to all occupants of a chat room.
+    Groupchat,
 }
 
 /// An operator's command about other XMPP servers.

@@ -6,13 +6,16 @@ use std::fmt::Write as _;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::admin::account_data::{self, check_roster_item};
+use crate::admin::actions::account_lookup::look_up;
 use crate::admin::actions::accounts::{self, AccountFilter};
 use crate::admin::actions::groups::{self, GroupSettings};
 use crate::admin::actions::invitations::{self, OperatorInvitation};
 use crate::admin::actions::messages::check_text;
 use crate::admin::actions::purge::{self, PurgeOptions, StoredMessageKind};
 use crate::admin::actions::{ActionError, sessions};
-use crate::admin::control_protocol::{ControlResponse, SessionInfo, TextMessageType};
+use crate::admin::control_protocol::{
+    ControlResponse, NEEDS_RESTART, PurgeRequest, SessionInfo, TextMessageType,
+};
 use crate::admin::sessions::SessionListFilter;
 use crate::admin::{Admin, messages, sessions as listed};
 use crate::features::muc::actions::{self as rooms, RoomAffiliation, RoomError};
@@ -22,6 +25,8 @@ use crate::session_manager::contact::RosterItem;
 use crate::session_manager::subscription::SubscriptionState;
 use crate::store::Table;
 use crate::store::change::ChangeError;
+use crate::units::Span;
+use crate::util::terminal::single_line;
 use crate::xml::element::Element;
 use crate::xmpp::date::{utc, utc_millis};
 use crate::xmpp::jid::BareJid;
@@ -43,7 +48,7 @@ const COMMANDS: &[CtlCommand] = &[
     (
         "add_rosteritem",
         "localuser localhost user host nick group subs",
-        "add a contact to one roster; groups have ; between them",
+        "add a contact to one roster; groups have , or ; between them",
     ),
     ("ban_account", "user host reason", "keep an account from logging in"),
     ("change_password", "user host newpass", "give an account another password"),
@@ -81,17 +86,22 @@ const COMMANDS: &[CtlCommand] = &[
     ("registered_users", "host", "list the accounts of a domain"),
     ("registered_vhosts", "", "list the domains"),
     ("reload_config", "", "read the configuration of this node again"),
-    ("send_message", "type from to subject body", "send a message: normal, chat or headline"),
+    (
+        "send_message",
+        "type from to subject body",
+        "send a message: normal, chat, headline or groupchat",
+    ),
     (
         "set_room_affiliation",
         "name service jid affiliation",
-        "make an account the owner, admin, member or outcast of a chat room, or none of them",
+        "make an account the owner, admin, member or outcast of a chat room, or none of them; \
+         jid may be two arguments: user host",
     ),
     ("set_vcard", "user host name content", "set a field of a vCard"),
     (
         "srg_create",
         "group host label description display",
-        "make a shared group; display: the groups that its members see, with ; between them",
+        "make a shared group; display: the groups that its members see, with , or ; between them",
     ),
     ("srg_delete", "group host", "remove a shared group"),
     ("srg_get_members", "group host", "list the accounts in a shared group"),
@@ -110,6 +120,11 @@ const COMMANDS: &[CtlCommand] = &[
     ("user_resources", "user host", "list the resources of an account"),
 ];
 
+/// The commands that need the account in their first two arguments to be stored here. It is looked
+/// up first, because an external service may have it.
+const ACCOUNT_COMMANDS: [&str; 6] =
+    ["add_rosteritem", "check_account", "get_last", "get_roster", "get_vcard", "set_vcard"];
+
 /// Text that a command prints. With `Ok`, the command exits with code 0; with `Err`, with code 1.
 type CtlResult = Result<String, String>;
 
@@ -119,12 +134,41 @@ pub fn has_password(command: &str) -> bool {
     matches!(command, "register" | "change_password" | "check_password")
 }
 
+/// If `words` are a command that deletes old data, returns the purge that selects the same data.
+/// `jabiru ctl` uses it to say how much would be deleted.
+pub fn purge_request(words: &[String]) -> Option<PurgeRequest> {
+    let words: Vec<&str> = words.iter().map(String::as_str).collect();
+    let (messages, domain, days) = match words[..] {
+        ["delete_old_users", days] => (None, None, days),
+        ["delete_old_users_vhost", host, days] => (None, Some(host.to_owned()), days),
+        ["delete_old_messages", days] => (Some(StoredMessageKind::Offline), None, days),
+        ["delete_old_mam_messages", kind, days] => (Some(archive_kind(kind).ok()?), None, days),
+        _ => return None,
+    };
+    let age = Span::seconds(parse_days(days).ok()?.as_secs());
+    Some(PurgeRequest { messages, age, domain, is_dry: false, from: String::new() })
+}
+
 /// Runs a command. `words` are its name and its arguments.
 pub async fn run(admin: &Admin, words: &[String]) -> ControlResponse {
-    let outcome = match words.split_first() {
-        None => Err(help()),
-        Some((name, _)) if name == "help" => Ok(help()),
-        Some((name, arguments)) => match COMMANDS.iter().find(|command| command.0 == name) {
+    let mut warning = None;
+    let outcome = match words {
+        [] => Err(help()),
+        [name, ..] if name == "help" => Ok(help()),
+        [name] if name == "reload_config" => match admin.reload_queue.request().await {
+            ControlResponse::Done { message } => {
+                warning = message.contains(NEEDS_RESTART).then_some(message);
+                Ok(String::new())
+            }
+            response => empty_result(response),
+        },
+        // the form of ejabberd 24.12 and later
+        [name, room, service, user, host, affiliation] if name == "set_room_affiliation" => {
+            let account = account_address(user, host);
+            run_command(admin, name, &[room, service, &account, affiliation].map(String::clone))
+                .await
+        }
+        [name, arguments @ ..] => match COMMANDS.iter().find(|command| command.0 == name) {
             None => Err(format!("Error: unknown command '{name}'.\n")),
             Some(command) => match check_argument_count(command, arguments.len()) {
                 Ok(()) => run_command(admin, name, arguments).await,
@@ -134,7 +178,7 @@ pub async fn run(admin: &Admin, words: &[String]) -> ControlResponse {
     };
     let is_done = outcome.is_ok();
     let (Ok(output) | Err(output)) = outcome;
-    ControlResponse::Ctl { output, is_done }
+    ControlResponse::Ctl { output, is_done, warning }
 }
 
 fn help() -> String {
@@ -165,6 +209,11 @@ fn check_argument_count(
 
 async fn run_command(admin: &Admin, name: &str, arguments: &[String]) -> CtlResult {
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    if let [user, host, ..] = arguments[..]
+        && ACCOUNT_COMMANDS.contains(&name)
+    {
+        look_up(&admin.modules, &account_address(user, host)).await.map_err(error_text)?;
+    }
     match (name, &arguments[..]) {
         ("status", _) => Ok(format!(
             "The node {} is started with status: started\njabiru {} is running in that node\n",
@@ -187,14 +236,15 @@ async fn run_command(admin: &Admin, name: &str, arguments: &[String]) -> CtlResu
                 changed => without_output(changed),
             }
         }
-        ("check_account", [user, host]) => bool_result(
-            accounts::parse_existing(&admin.modules, &account_address(user, host)).is_ok(),
-        ),
+        ("check_account", [user, host]) => {
+            let found = accounts::parse_existing(&admin.modules, &account_address(user, host));
+            check_result(found.map(|_| true))
+        }
         ("check_password", [user, host, password]) => {
             let checked =
                 accounts::check_password(&admin.modules, &account_address(user, host), password)
                     .await;
-            bool_result(checked.unwrap_or(false))
+            check_result(checked)
         }
         ("registered_users", [host]) => {
             check_served(admin, host)?;
@@ -246,9 +296,10 @@ async fn run_command(admin: &Admin, name: &str, arguments: &[String]) -> CtlResu
                 "normal" => TextMessageType::Normal,
                 "chat" => TextMessageType::Chat,
                 "headline" => TextMessageType::Headline,
+                "groupchat" => TextMessageType::Groupchat,
                 other => return Err(format!("Error: unknown type of message '{other}'\n")),
             };
-            empty_result(messages::send(admin, (from, to), kind, subject, body))
+            empty_result(messages::send(admin, (from, to), kind, subject, body).await)
         }
         ("generate_invite", [host]) => invite(admin, None, host).await,
         ("generate_invite_with_username", [user, host]) => invite(admin, Some(user), host).await,
@@ -257,13 +308,7 @@ async fn run_command(admin: &Admin, name: &str, arguments: &[String]) -> CtlResu
             delete_messages(admin, StoredMessageKind::Offline, days).await
         }
         ("delete_old_mam_messages", [kind, days]) => {
-            let kind = match *kind {
-                "all" => StoredMessageKind::Archives,
-                "chat" => StoredMessageKind::AccountArchives,
-                "groupchat" => StoredMessageKind::RoomArchives,
-                other => return Err(format!("Error: unknown type of message '{other}'\n")),
-            };
-            delete_messages(admin, kind, days).await
+            delete_messages(admin, archive_kind(kind)?, days).await
         }
         ("delete_old_users", [days]) => delete_old_accounts(admin, None, days).await,
         ("delete_old_users_vhost", [host, days]) => {
@@ -278,9 +323,7 @@ async fn run_command(admin: &Admin, name: &str, arguments: &[String]) -> CtlResu
                 "both" => SubscriptionState::Both,
                 other => return Err(format!("Error: unknown subscription '{other}'\n")),
             };
-            let groups = groups.split(';').filter(|group| !group.is_empty()).map(str::to_owned);
-            let item =
-                RosterItem { name: (*nick).to_owned(), groups: groups.collect::<BTreeSet<_>>() };
+            let item = RosterItem { name: (*nick).to_owned(), groups: parse_list(groups) };
             check_roster_item(&admin.roster_limits, &item).map_err(error_text)?;
             let jid = parse_address(contact, domain)?;
             let command = AccountCommand::Contact { jid, item: Some(item), state: Some(state) };
@@ -299,12 +342,11 @@ async fn run_command(admin: &Admin, name: &str, arguments: &[String]) -> CtlResu
             let vcard = vcard(admin, &account_address(user, host))?;
             let vcard = vcard.ok_or("error_no_vcard_found\n")?;
             let found = vcard.find(field, VCARD).ok_or("error_no_value_found_in_vcard\n")?;
-            Ok(output_line(found.own_text()))
+            Ok(output_line(single_line(&found.own_text())))
         }
         ("set_vcard", [user, host, field, content]) => {
             set_vcard_field(admin, &account_address(user, host), field, content).await
         }
-        ("reload_config", _) => empty_result(admin.reload_queue.request().await),
         ("srg_list", [host]) => {
             check_served(admin, host)?;
             let groups = groups::list(&admin.modules).map_err(error_text)?;
@@ -415,7 +457,9 @@ async fn last_activity(admin: &Admin, account: &str) -> CtlResult {
     };
     Ok(match (details.is_online, details.last_activity, details.created_at) {
         (true, ..) => format!("{}\tONLINE\n", now()),
-        (false, Some(activity), _) => format!("{}\t{}\n", utc(activity.when()), activity.status),
+        (false, Some(activity), _) => {
+            format!("{}\t{}\n", utc(activity.when()), single_line(&activity.status))
+        }
         (false, None, Some(created_at)) => {
             format!("{}\tRegistered but didn't login\n", utc(created_at))
         }
@@ -437,10 +481,23 @@ async fn delete_messages(admin: &Admin, kind: StoredMessageKind, days: &str) -> 
     }
 }
 
-fn purge_options(days: &str) -> Result<PurgeOptions, String> {
+fn archive_kind(word: &str) -> Result<StoredMessageKind, String> {
+    match word {
+        "all" => Ok(StoredMessageKind::Archives),
+        "chat" => Ok(StoredMessageKind::AccountArchives),
+        "groupchat" => Ok(StoredMessageKind::RoomArchives),
+        other => Err(format!("Error: unknown type of message '{other}'\n")),
+    }
+}
+
+fn parse_days(days: &str) -> Result<Duration, String> {
     let days: u32 =
         days.parse().map_err(|_| format!("Error: '{days}' is not a number of days\n"))?;
-    let age = Duration::from_secs(u64::from(days) * 86_400);
+    Ok(Duration::from_secs(u64::from(days) * 86_400))
+}
+
+fn purge_options(days: &str) -> Result<PurgeOptions, String> {
+    let age = parse_days(days)?;
     // no account or message is older than 1970
     let before = SystemTime::now().checked_sub(age).unwrap_or(UNIX_EPOCH);
     Ok(PurgeOptions { before, domain: None, is_dry_run: false, from: String::new() })
@@ -487,7 +544,8 @@ fn roster(admin: &Admin, account: &str) -> CtlResult {
             false => item.groups.iter().map(String::as_str).collect(),
         };
         for group in groups {
-            let (jid, name, state) = (&contact.jid, &item.name, state.word());
+            let (jid, name, state) = (&contact.jid, single_line(&item.name), state.word());
+            let group = single_line(group);
             let _ = writeln!(output, "{jid}\t{name}\t{state}\t{pending}\t{group}");
         }
     }
@@ -515,23 +573,36 @@ async fn set_vcard_field(admin: &Admin, account: &str, field: &str, content: &st
     empty_result(account_data::set_vcard(admin, account, &String::from_utf8_lossy(&vcard)).await)
 }
 
+/// Reads a list of names. ejabberd 24.02 and later separate them by commas. A list that has `;`,
+/// the separator of earlier versions, is split only there, so its names may contain commas.
+fn parse_list(list: &str) -> BTreeSet<String> {
+    let names: Vec<&str> = match list.contains(';') {
+        true => list.split(';').collect(),
+        false => list.split(',').map(str::trim).collect(),
+    };
+    names.into_iter().filter(|name| !name.is_empty()).map(str::to_owned).collect()
+}
+
 /// Creates a shared group, or changes it if it exists.
 /// - `label` is the group's name in rosters.
-/// - `display` lists the groups whose members appear in the rosters of this group's members. The
-///   names are separated by `;`, or by `\n` as in older versions of ejabberd.
+/// - `display` lists the groups whose members appear in the rosters of this group's members; if it
+///   is empty, none do. Older versions of ejabberd separate the names by `\n`.
 async fn set_group(admin: &Admin, group: &str, label: &str, display: &str) -> CtlResult {
-    let sees = display.split("\\n").flat_map(|names| names.split([';', '\n']));
-    let sees: BTreeSet<String> =
-        sees.filter(|name| !name.is_empty()).map(ToOwned::to_owned).collect();
-    if sees.is_empty() {
-        return Err("Error: the argument 'display' must name at least one group\n".into());
-    }
-    let settings = GroupSettings { label: Some(label.to_owned()), sees: Some(sees) };
+    let sees = parse_list(&display.replace("\\n", ";").replace('\n', ";"));
+    let sees = Some(sees).filter(|sees| !sees.is_empty());
+    let settings = GroupSettings { label: Some(label.to_owned()), sees };
     let stored = match groups::set(&admin.modules, group, settings.clone()).await {
-        Err(ActionError::Missing(_)) => groups::add(&admin.modules, group, settings, &[]).await,
+        Err(ActionError::Missing(_)) => {
+            groups::add(&admin.modules, group, settings.clone(), &[]).await
+        }
         stored => stored,
     };
-    without_output(stored)
+    match stored {
+        Ok(_) if settings.sees.is_none() => {
+            without_output(groups::see_no_group(&admin.modules, group).await)
+        }
+        stored => without_output(stored),
+    }
 }
 
 /// Returns the member of a shared group that the arguments `user` and `host` name: the account
@@ -648,8 +719,14 @@ fn check_served(admin: &Admin, host: &str) -> Result<(), String> {
     admin.modules.serves(host).then_some(()).ok_or_else(unknown)
 }
 
-fn bool_result(is_so: bool) -> CtlResult {
-    if is_so { Ok(String::new()) } else { Err("Error: false\n".into()) }
+/// Converts the result of a check. A failure of the store or of a service is not reported as
+/// `false`.
+fn check_result(checked: Result<bool, ActionError>) -> CtlResult {
+    match checked {
+        Ok(true) => Ok(String::new()),
+        Err(error @ ActionError::Unable(_)) => Err(error_text(error)),
+        Ok(false) | Err(_) => Err("Error: false\n".into()),
+    }
 }
 
 fn error_text(error: impl std::fmt::Display) -> String {
@@ -674,5 +751,5 @@ fn output_line(value: impl std::fmt::Display) -> String {
 }
 
 fn output_lines<'a>(lines: impl Iterator<Item = &'a str>) -> String {
-    lines.fold(String::new(), |text, line| text + line + "\n")
+    lines.fold(String::new(), |text, line| text + &single_line(line) + "\n")
 }

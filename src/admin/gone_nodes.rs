@@ -12,6 +12,7 @@ use tracing::warn;
 use crate::admin::Admin;
 use crate::util::aligned_sleep::aligned_sleep;
 use crate::util::metrics;
+use crate::util::shell::shell_operand;
 
 /// Interval at which a node checks which nodes are missing.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -68,7 +69,8 @@ pub async fn watch(admin: Arc<Admin>) {
                 *is_logged = true;
                 warn!(
                     %node, %address, %how,
-                    "a node of the cluster is gone: start it again, or remove it with `jabiru leave {node}`"
+                    "a node of the cluster is gone: start it again, or remove it with `jabiru leave {}`",
+                    shell_operand(&node)
                 );
             }
         }

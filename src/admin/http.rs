@@ -115,20 +115,24 @@ impl ProcessHealth {
     /// Checks whether a load balancer should send clients to this node. If not, the error gives the
     /// reason.
     fn check_ready(&self) -> Result<(), String> {
-        let admin = self.admin()?;
-        let cluster = &admin.cluster;
-        if admin.store_error().is_some() {
-            return Err("the store fails".into());
-        }
-        match cluster.members().get(cluster.me().id).map(|me| me.state) {
-            Some(NodeState::Serving) => Ok(()),
-            Some(NodeState::Draining) => Err("draining".into()),
-            Some(NodeState::Leaving) => Err("leaving".into()),
-            Some(NodeState::Joining) | None => Err(match cluster.readiness.obstacle() {
-                Some(obstacle) => format!("joining: {obstacle}"),
-                None => "joining".into(),
-            }),
-        }
+        check_ready(self.admin()?)
+    }
+}
+
+/// Checks whether a started node serves clients. If not, the error gives the reason.
+pub(super) fn check_ready(admin: &Admin) -> Result<(), String> {
+    let cluster = &admin.cluster;
+    if admin.store_error().is_some() {
+        return Err("the store fails".into());
+    }
+    match cluster.members().get(cluster.me().id).map(|me| me.state) {
+        Some(NodeState::Serving) => Ok(()),
+        Some(NodeState::Draining) => Err("draining".into()),
+        Some(NodeState::Leaving) => Err("leaving".into()),
+        Some(NodeState::Joining) | None => Err(match cluster.readiness.obstacle() {
+            Some(obstacle) => format!("joining: {obstacle}"),
+            None => "joining".into(),
+        }),
     }
 }
 

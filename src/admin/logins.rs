@@ -11,6 +11,7 @@ use crate::admin::report::ClusterStatus;
 use crate::cluster::node::NodeState;
 use crate::features::invitations::Invites;
 use crate::session_manager::failed_logins::{self, FailedLogins};
+use crate::util::shell::shell_operand;
 use crate::util::unix_time::since_1970;
 use crate::xmpp::jid::BareJid;
 
@@ -82,6 +83,7 @@ pub async fn report(admin: &Admin, account: &str) -> Result<LoginReport, ActionE
 /// Whether the account exists, and what prevents its logins.
 fn account_obstacles(admin: &Admin, account: &BareJid) -> Result<(bool, Vec<Alarm>), ActionError> {
     let (modules, accounts) = (&admin.modules, &admin.modules.accounts);
+    let operand = shell_operand(account);
     let obstacle = |words: String, cure: String| vec![Alarm::new("", words, cure)];
     if !modules.serves(account.domain()) {
         let domains: Vec<&str> = modules.domains.iter().map(|domain| &**domain).collect();
@@ -94,12 +96,12 @@ fn account_obstacles(admin: &Admin, account: &BareJid) -> Result<(bool, Vec<Alar
     }
     if Invites::of(modules).pending_credentials(account)?.is_some() {
         let words = format!("{account} has registered, and waits for approval");
-        let cure = format!("`jabiru user accept {account}` accepts it");
+        let cure = format!("`jabiru user accept {operand}` accepts it");
         return Ok((false, obstacle(words, cure)));
     }
     if !accounts.exists(account)? {
         let cure = format!(
-            "see whether the address is right; `jabiru user add {account}` creates the account"
+            "see whether the address is right; `jabiru user add {operand}` creates the account"
         );
         return Ok((false, obstacle(format!("there is no account {account}"), cure)));
     }
@@ -111,7 +113,7 @@ fn account_obstacles(admin: &Admin, account: &BareJid) -> Result<(bool, Vec<Alar
     let since = since_1970(ban.since());
     // a ban by an older version has no time
     let since = u64::try_from(since.as_millis()).ok().filter(|since| *since > 0);
-    let cure = format!("`jabiru unban {account}` lets it log in again");
+    let cure = format!("`jabiru unban {operand}` lets it log in again");
     Ok((true, vec![Alarm { since, ..Alarm::new("", words, cure) }]))
 }
 
@@ -125,15 +127,16 @@ fn summarize(account: &BareJid, node: String, failed: FailedLogins) -> FailedLog
 /// Explains a failed login to the operator. `reason` is the keyword that the log uses for the
 /// cause. Returns a description of the cause, and advice on what to do about it.
 fn explain_reason(account: &BareJid, reason: &str) -> (&'static str, String) {
+    let operand = shell_operand(account);
     let (words, cure) = match reason {
         "not-authorized" => {
             let cure = format!(
-                "let the user type the password again; `jabiru user password {account}` sets a new one"
+                "let the user type the password again; `jabiru user password {operand}` sets a new one"
             );
             return ("the password was wrong, or the token was invalid", cure);
         }
         "account-disabled" => {
-            let cure = format!("`jabiru unban {account}` lets it log in again");
+            let cure = format!("`jabiru unban {operand}` lets it log in again");
             return ("the password was right, but the account was banned", cure);
         }
         "credentials-expired" => {

@@ -3,9 +3,12 @@
 use bytes::Bytes;
 
 use crate::admin::Admin;
+use crate::admin::actions::account_lookup::look_up;
 use crate::admin::actions::messages;
 use crate::admin::control_protocol::{ControlResponse, TextMessageType};
 use crate::admin::responses::{done, failed, parse_jid};
+use crate::features::muc::actions::RoomError;
+use crate::features::muc::operator_message;
 use crate::session_manager::all_nodes::AllNodesResult;
 use crate::xml::element::Element;
 use crate::xmpp::jid::{Domain, Jid};
@@ -13,9 +16,9 @@ use crate::xmpp::kind::{Kind, MessageType};
 use crate::xmpp::namespaces::CLIENT;
 use crate::xmpp::stanza::Stanza;
 
-/// Sends a message as if the client `from` had sent it. If the message cannot be delivered, `from`
-/// gets the error. If `subject` is empty, the message has no subject.
-pub fn send(
+/// Sends a message as if the client `from` had sent it. If `to` is a chat room of this server, the
+/// room says it. If `subject` is empty, the message has no subject.
+pub async fn send(
     admin: &Admin,
     (from, to): (&str, &str),
     kind: TextMessageType,
@@ -33,6 +36,7 @@ pub fn send(
         TextMessageType::Chat => MessageType::Chat,
         TextMessageType::Normal => MessageType::Normal,
         TextMessageType::Headline => MessageType::Headline,
+        TextMessageType::Groupchat => MessageType::Groupchat,
     };
     let mut payload = Vec::new();
     if !subject.is_empty() {
@@ -42,39 +46,70 @@ pub fn send(
         Element::new("subject", CLIENT).text(subject).write(CLIENT, &mut payload);
     }
     Element::new("body", CLIENT).text(text).write(CLIENT, &mut payload);
-    let message = Stanza::new(Kind::Message(kind), Some(from), Some(to), payload.into());
-    let id = format!("sent-{:016x}", rand::random::<u64>());
-    route(admin, Stanza { id: Some(id.into()), ..message })
+    let message =
+        Stanza::new(Kind::Message(kind), Some(from.clone()), Some(to.clone()), payload.into());
+    if !admin.modules.muc_domains.contains(to.domain()) {
+        return route(admin, message).await;
+    }
+    if let Err(failed) = check_local(admin, &from).await {
+        return failed;
+    }
+    match (from.resource(), to.resource()) {
+        (_, None) => match operator_message::send(&admin.modules, &to.bare(), &message).await {
+            Ok(()) => done(format!("message sent: {to} has said it")),
+            Err(RoomError::Silent) => failed(format!(
+                "{to}: the room's node did not answer, or runs an older version; the message may not have been sent"
+            )),
+            Err(error) => failed(format!("{to}: {error}")),
+        },
+        (None, Some(_)) => failed(format!(
+            "{to}: only a session that is in the room can write to an occupant; name the room alone"
+        )),
+        (Some(_), Some(_)) => route(admin, message).await,
+    }
 }
 
 /// Sends a stanza as if a client had sent it. `text` is the stanza's XML, which must have the
 /// attributes `from` and `to`.
-pub fn send_stanza(admin: &Admin, text: String) -> ControlResponse {
+pub async fn send_stanza(admin: &Admin, text: String) -> ControlResponse {
     match Stanza::parse_bytes(Bytes::from(text.trim().to_owned())) {
-        Ok(stanza) => route(admin, stanza),
+        Ok(stanza) => route(admin, stanza).await,
         Err(_) => failed("not one stanza: expected a <message/>, <presence/> or <iq/>"),
     }
 }
 
-fn route(admin: &Admin, stanza: Stanza) -> ControlResponse {
+async fn route(admin: &Admin, stanza: Stanza) -> ControlResponse {
     let (Some(from), Some(to)) = (stanza.from.clone(), stanza.to.clone()) else {
         return failed("a stanza needs the attributes `from` and `to`");
     };
+    if let Err(failed) = check_local(admin, &from).await {
+        return failed;
+    }
     // accounts are checked only on domains of this server: it does not know those of components and
     // other servers
-    let check_recipient = || match to.domain() {
-        domain if admin.modules.serves(domain) => check_local(admin, &to),
-        domain if admin.modules.muc_domains.contains(domain) => Ok(()),
+    let recipient = match to.domain() {
+        domain if admin.modules.serves(domain) => check_local(admin, &to).await,
+        domain if admin.modules.muc_domains.contains(domain) => {
+            let is_groupchat = stanza.kind == Kind::Message(MessageType::Groupchat);
+            match is_groupchat && from.resource().is_none() {
+                true => {
+                    Err(failed(format!("{from} is not in {to}: only a session can be in a room")))
+                }
+                false => Ok(()),
+            }
+        }
         domain if admin.components.serves(domain) => Ok(()),
         _ if admin.router.serves_subdomain(&to) => Ok(()),
         _ => check_remote(admin, &to),
     };
-    if let Err(failed) = check_local(admin, &from).and_then(|()| check_recipient()) {
+    if let Err(failed) = recipient {
         return failed;
     }
-    let name = stanza.kind.name();
-    admin.router.inject(stanza);
-    done(format!("{name} from {from} to {to} sent"))
+    let what = format!("{} from {from} to {to}", stanza.kind.name());
+    match admin.router.send_for_operator(stanza).await {
+        Ok(()) => done(format!("{what} sent")),
+        Err(reason) => failed(format!("{what} was refused: {reason}")),
+    }
 }
 
 /// Checks that this server may exchange stanzas with the remote domain of `jid`. If not, the error
@@ -92,13 +127,14 @@ fn check_remote(admin: &Admin, jid: &Jid) -> Result<(), ControlResponse> {
 
 /// Checks that `jid` is a local domain or an existing local account. The error is the response for
 /// the operator.
-fn check_local(admin: &Admin, jid: &Jid) -> Result<(), ControlResponse> {
+async fn check_local(admin: &Admin, jid: &Jid) -> Result<(), ControlResponse> {
     if !admin.modules.serves(jid.domain()) {
         return Err(failed(format!("{jid}: its domain is not served here")));
     }
     if jid.local().is_none() {
         return Ok(());
     }
+    look_up(&admin.modules, jid.as_str()).await.map_err(failed)?;
     match admin.modules.accounts.exists(&jid.bare()) {
         Ok(true) => Ok(()),
         Ok(false) => Err(failed(format!("{}: there is no such account", jid.bare()))),

@@ -11,17 +11,20 @@ use std::time::Duration;
 
 use rustix::cmsg_space;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
+use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, Interest};
 use tokio::net::unix::OwnedWriteHalf;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::timeout;
 use tracing::{debug, warn};
 
-use crate::admin::actions;
+use crate::admin::actions::account_lookup::look_up;
+use crate::admin::actions::{self, ActionError};
 use crate::admin::api_tokens::Scope;
 use crate::admin::control_protocol::{
-    ControlRequest, ControlResponse, LINE_BYTES_MAX, LINE_TOO_LONG,
+    ControlRequest, ControlResponse, LINE_BYTES_MAX, LINE_TOO_LONG, NO_SUCH_COMMAND,
 };
+use crate::admin::http::check_ready;
 use crate::admin::report::ClusterStatus;
 use crate::admin::responses::{done, failed};
 use crate::admin::sessions::SessionListFilter;
@@ -41,8 +44,12 @@ const COMMAND_TIME_MAX: Duration = Duration::from_secs(10);
 /// Size of the first read from a connection, in bytes. Most commands are shorter.
 const FIRST_BYTES: usize = 4_096;
 
+/// Maximum number of connections that wait to be accepted; further commands wait to connect.
+const BACKLOG_MAX: i32 = 1_024;
+
 /// Binds the control socket to `path`. Only the system user that runs the server can connect. The
-/// permissions are set before the socket appears at `path`.
+/// permissions are set before the socket listens, because a connection that was made earlier would
+/// stay open.
 ///
 /// # Errors
 ///
@@ -58,8 +65,12 @@ pub fn bind(path: &Path) -> io::Result<UnixListener> {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    let listener = UnixListener::bind(&temporary)?;
+    let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+    socket.bind(&SockAddr::unix(&temporary)?)?;
     fs::set_permissions(&temporary, fs::Permissions::from_mode(0o600))?;
+    socket.listen(BACKLOG_MAX)?;
+    socket.set_nonblocking(true)?;
+    let listener = UnixListener::from_std(socket.into())?;
     fs::rename(&temporary, path)?;
     Ok(listener)
 }
@@ -121,7 +132,7 @@ pub async fn receive(stream: UnixStream) -> io::Result<ReceivedCommand> {
     let request = match line.len() {
         LINE_BYTES_MAX.. if !line.ends_with(b"\n") => Err(failed(LINE_TOO_LONG)),
         _ => serde_json::from_slice(&line)
-            .map_err(|error| failed(format!("no such command: {error}"))),
+            .map_err(|error| failed(format!("{NO_SUCH_COMMAND}: {error}"))),
     };
     Ok((request, file, writing))
 }
@@ -168,6 +179,9 @@ pub async fn respond(writing: &mut OwnedWriteHalf, response: &ControlResponse) -
 }
 
 async fn run(admin: &Arc<Admin>, request: ControlRequest, file: Option<File>) -> ControlResponse {
+    if let Err(error) = look_up_accounts(admin, &request).await {
+        return failed(error);
+    }
     match request {
         ControlRequest::Status => {
             ControlResponse::Status(Box::new(ClusterStatus::collect(admin).await))
@@ -216,9 +230,9 @@ async fn run(admin: &Arc<Admin>, request: ControlRequest, file: Option<File>) ->
             account_data::set_vcard(admin, &account, &vcard).await
         }
         ControlRequest::Send { from, to, kind, text } => {
-            messages::send(admin, (&from, &to), kind, "", &text)
+            messages::send(admin, (&from, &to), kind, "", &text).await
         }
-        ControlRequest::SendStanza { stanza } => messages::send_stanza(admin, stanza),
+        ControlRequest::SendStanza { stanza } => messages::send_stanza(admin, stanza).await,
         ControlRequest::Announce { domain, subject, text } => {
             messages::announce(admin, domain, subject, text).await
         }
@@ -260,6 +274,9 @@ async fn run(admin: &Arc<Admin>, request: ControlRequest, file: Option<File>) ->
         ControlRequest::ComponentDrain { domain, instance, drains } => {
             components::drain(admin, &domain, &instance, drains).await
         }
+        ControlRequest::Ready => {
+            check_ready(admin).map_or_else(failed, |()| done("ready".to_owned()))
+        }
         ControlRequest::Stop => lifecycle::stop(admin).await,
         ControlRequest::Reload => admin.reload_queue.request().await,
         ControlRequest::Export { account, from } => export::export(admin, &account, from).await,
@@ -283,6 +300,22 @@ async fn run(admin: &Arc<Admin>, request: ControlRequest, file: Option<File>) ->
             Err(error) => failed(error),
         },
         ControlRequest::TokenRemove { id } => remove_token(admin, &id).await,
+    }
+}
+
+/// Looks up the accounts whose data a request reads or changes: see [`look_up`].
+async fn look_up_accounts(admin: &Admin, request: &ControlRequest) -> Result<(), ActionError> {
+    match request {
+        ControlRequest::RosterAdd { account, contact, .. } => {
+            look_up(&admin.modules, account).await?;
+            look_up(&admin.modules, contact).await
+        }
+        ControlRequest::Roster { account }
+        | ControlRequest::Offline { account }
+        | ControlRequest::UserShow { account }
+        | ControlRequest::Vcard { account }
+        | ControlRequest::VcardSet { account, .. } => look_up(&admin.modules, account).await,
+        _ => Ok(()),
     }
 }
 

@@ -12,6 +12,7 @@ use crate::features::invitations::registration::{
     Applicant, RegisterError, RegistrationOutcome, needs_approval,
 };
 use crate::features::register::request::NewAccountRequest;
+use crate::util::shell::shell_operand;
 use crate::xml::element::Element;
 use crate::xmpp::error::StanzaError;
 use crate::xmpp::jid::{BareJid, Domain, Jid};
@@ -78,9 +79,10 @@ impl C2sListener {
     /// Sends the administrators a message about an account that waits for approval.
     fn notify_administrators(&self, account: &BareJid) {
         let Ok(from) = Jid::parse(account.domain()) else { return };
+        let operand = shell_operand(account);
         let text = format!(
             "{account} waits for approval. Accept or refuse it with the commands of this server, or \
-             with `jabiru user accept {account}` and `jabiru user refuse {account}`."
+             with `jabiru user accept {operand}` and `jabiru user refuse {operand}`."
         );
         let subject = Element::new("subject", CLIENT).text("New registration");
         let body = Element::new("body", CLIENT).text(text);

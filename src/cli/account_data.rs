@@ -5,9 +5,11 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 
 use crate::admin::control_protocol::{ContactSettings, ControlRequest, ControlResponse};
+use crate::cli::confirmation::{ConfirmationArgs, confirm_deletion, counted};
 use crate::cli::control_socket::{
     LoadConfig, SocketArgs, fetch_all_pages, print_json, print_response, send_request,
 };
+use crate::cli::output::escape_xml;
 use crate::cli::{Exit, table};
 use crate::config::Config;
 
@@ -89,7 +91,7 @@ pub struct OfflineArgs {
     command: Option<OfflineCommand>,
 }
 
-#[derive(Debug, Clone, Copy, Subcommand)]
+#[derive(Debug, Subcommand)]
 enum OfflineCommand {
     /// List sender, time and size of each message, but not its text.
     List {
@@ -100,7 +102,7 @@ enum OfflineCommand {
     /// Count the messages.
     Count,
     /// Delete all messages.
-    Clear,
+    Clear(ConfirmationArgs),
 }
 
 /// Arguments of `jabiru vcard`.
@@ -189,9 +191,14 @@ pub fn roster(args: &RosterArgs, load: impl Fn() -> Result<Config, Exit>) -> Exi
 /// Lists, counts or deletes the offline messages of an account.
 pub fn offline(args: &OfflineArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
     let account = args.account.clone();
-    let command = args.command.unwrap_or(OfflineCommand::List { json: false });
+    let command = args.command.as_ref().unwrap_or(&OfflineCommand::List { json: false });
+    if matches!(command, OfflineCommand::Clear(confirmation) if confirmation.is_needed())
+        && let Err(exit) = confirm_clear(args, &load)
+    {
+        return exit;
+    }
     let request = match command {
-        OfflineCommand::Clear => ControlRequest::OfflineClear { account },
+        OfflineCommand::Clear(_) => ControlRequest::OfflineClear { account },
         OfflineCommand::List { .. } | OfflineCommand::Count => ControlRequest::Offline { account },
     };
     match (send_request(&args.socket, &load, &request), command) {
@@ -211,6 +218,19 @@ pub fn offline(args: &OfflineArgs, load: impl Fn() -> Result<Config, Exit>) -> E
     }
 }
 
+/// Counts the offline messages of an account, and asks whether to delete them.
+fn confirm_clear(args: &OfflineArgs, load: LoadConfig<'_>) -> Result<(), Exit> {
+    let account = &args.account;
+    match send_request(&args.socket, load, &ControlRequest::Offline { account: account.clone() })? {
+        ControlResponse::Offline { messages } if messages.is_empty() => Ok(()),
+        ControlResponse::Offline { messages } => {
+            let messages = counted(messages.len() as u64, "offline message");
+            confirm_deletion(&format!("{messages} to {account}"))
+        }
+        other => Err(print_response(other)),
+    }
+}
+
 /// Shows or replaces the vCard of an account.
 pub fn vcard(args: &VcardArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
     let account = args.account.clone();
@@ -226,7 +246,7 @@ pub fn vcard(args: &VcardArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit 
     };
     match send_request(&args.socket, &load, &request) {
         Ok(ControlResponse::Vcard { vcard }) => {
-            println!("{vcard}");
+            println!("{}", escape_xml(&vcard));
             Exit::Done
         }
         Ok(other) => print_response(other),

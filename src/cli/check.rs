@@ -10,6 +10,7 @@ use rustls::pki_types::CertificateDer;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
+use crate::admin::acme;
 use crate::cli::Exit;
 use crate::cli::node::PasswordArgs;
 use crate::config::Config;
@@ -23,15 +24,18 @@ use crate::s2s::manager::connector::{
 };
 use crate::s2s::manager::dane::{DaneResult, Tlsa};
 use crate::s2s::manager::endpoint::S2sEndpoint;
+use crate::s2s::manager::link_error::S2sLinkError;
 use crate::s2s::manager::resolver::S2sResolver;
 use crate::s2s::manager::trust::Trust;
-use crate::s2s::negotiation::outgoing::S2sPurpose;
+use crate::s2s::negotiation::S2sProof;
+use crate::s2s::negotiation::outgoing::{S2sPurpose, S2sStreamError};
 use crate::server::startup_checks;
 use crate::session_manager::auth::{AuthAnswer, AuthOperation, AuthServices};
 use crate::session_manager::groups::definition::MEMBERS_MAX;
 use crate::session_manager::groups::directory_reader::read_groups;
 use crate::util::error_chain::error_chain;
 use crate::util::supervision::spawn;
+use crate::util::terminal::single_line;
 use crate::xmpp::domain_pair::DomainPair;
 use crate::xmpp::jid::{BareJid, Domain};
 
@@ -138,7 +142,7 @@ fn check_groups(config: &Config) -> Exit {
     };
     for (name, group) in &reading.groups {
         let members: Vec<&str> = group.accounts.keys().map(BareJid::as_str).collect();
-        println!("{name}: {} members: {}", members.len(), members.join(", "));
+        println!("{}: {} members: {}", single_line(name), members.len(), members.join(", "));
     }
     for name in &reading.oversized {
         eprintln!("jabiru: {name}: it has more than {MEMBERS_MAX} members, and is left out");
@@ -204,10 +208,12 @@ async fn check_dns(config: &Config, theirs: &Domain) -> anyhow::Result<()> {
                 match resolver.tlsa_records(theirs, endpoint).await {
                     Ok(_) if !settings.dane => {}
                     Ok(records) => print_dane_status(endpoint, &records),
-                    Err(error) => println!("  its TLSA records: {}", error_chain(&error)),
+                    Err(error) => {
+                        println!("  its TLSA records: {}", single_line(&error_chain(&error)))
+                    }
                 }
             }
-            Err(error) => println!("{endpoint}: {}", error_chain(&error)),
+            Err(error) => println!("{endpoint}: {}", single_line(&error_chain(&error))),
         }
     }
     match is_reachable {
@@ -231,7 +237,11 @@ async fn check_s2s(config: Config, theirs: Domain, from: Option<&str>) -> anyhow
     let resolver = Arc::new(S2sResolver::new(&settings)?);
     let roots = Roots::read(&settings.roots)?;
     println!("{} authorities are trusted", roots.count());
-    let certificates = Arc::new(Certificates::read(config.tls.clone())?);
+    let acme_folder = acme::folder(&config.acme, &config.server.data_dir);
+    let certificates = Arc::new(Certificates::read_with_acme(config.tls.clone(), acme_folder)?);
+    let server_only = certificates.certificate_for(ours.as_str());
+    let server_only =
+        server_only.filter(|(_, certificate)| !allows_client_authentication(certificate));
     let serves =
         Arc::new(move |domain: &str| domains.iter().any(|served| served.as_str() == domain));
     let trust = Trust::new(
@@ -259,6 +269,27 @@ async fn check_s2s(config: Config, theirs: Domain, from: Option<&str>) -> anyhow
     let result = timeout(limit, connector.connect::<()>()).await;
     drop(connector);
     printer.await?;
+    let may_be_refused = match &result {
+        Ok(Ok(stream)) => {
+            matches!(stream.outcome, NegotiationOutcome::Authenticated(S2sProof::Dialback, _))
+        }
+        Ok(Err(error)) => matches!(
+            error,
+            S2sLinkError::Stream(S2sStreamError::ClosedByPeer(_) | S2sStreamError::AuthRefused(_))
+                | S2sLinkError::Tls(_)
+                | S2sLinkError::ConnectionLost
+        ),
+        Err(_) => false,
+    };
+    if let Some((path, _)) = server_only.filter(|_| may_be_refused) {
+        println!(
+            "not authenticated by certificate; the probable cause: our certificate {} is not for client authentication, like those \
+             of Let's Encrypt. ejabberd before 25.07 and some other servers refuse it. The other \
+             server needs an upgrade or dialback (mod_s2s_dialback), or this one a certificate \
+             with that purpose",
+            path.display()
+        );
+    }
     let stream = result.map_err(|_| anyhow::anyhow!("no connection after {limit:?}"))??;
     let NegotiatedS2sStream { mut connection, outcome, .. } = stream;
     if let NegotiationOutcome::Authenticated(proof, acks) = outcome {
@@ -301,7 +332,7 @@ async fn print_steps(
                 print_certificates(&trust, &secured, &theirs);
             }
             S2sConnectStep::Failed(endpoint, error) => {
-                println!("{endpoint}: {}", error_chain(&error))
+                println!("{endpoint}: {}", single_line(&error_chain(&error)))
             }
             S2sConnectStep::Slow(endpoint) => {
                 println!("{millis} ms: {endpoint} has not answered yet: trying the next as well")
@@ -322,6 +353,13 @@ fn print_certificates(trust: &Trust, secured: &PeerTlsInfo, theirs: &Domain) {
     println!("  by the trusted authorities: {verdict}");
 }
 
+/// Whether a certificate may be shown by the side that opens a connection (RFC 5280 §4.2.1.12).
+fn allows_client_authentication(certificate: &CertificateDer<'_>) -> bool {
+    let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else { return true };
+    let purposes = parsed.extended_key_usage().ok().flatten();
+    purposes.is_none_or(|purposes| purposes.value.client_auth)
+}
+
 /// Describes a certificate in one line: its subject, alternative names, issuer and expiry date.
 fn describe_certificate(certificate: &CertificateDer<'_>) -> String {
     let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else {
@@ -339,7 +377,7 @@ fn describe_certificate(certificate: &CertificateDer<'_>) -> String {
         parsed.issuer()
     );
     // the other server chooses the names, and a terminal would obey control characters
-    text.replace(char::is_control, " ")
+    single_line(&text).into_owned()
 }
 
 /// Prints the TLSA records of another server (DANE), and says whether these records are used.

@@ -16,6 +16,7 @@ use crate::admin::control_protocol::{
 };
 use crate::admin::responses::failed;
 use crate::cli::Exit;
+use crate::cli::output::escape_json;
 use crate::config::Config;
 
 /// Time limit for a node's answer. It is long because a node that changes data waits for other
@@ -46,6 +47,11 @@ impl SocketArgs {
     /// Creates the arguments for the node whose control socket is at this path.
     pub fn from_path(path: PathBuf) -> Self {
         Self { socket: Some(path) }
+    }
+
+    /// Whether `--socket` or `JABIRU_SOCKET` names the node.
+    pub(super) fn is_given(&self) -> bool {
+        self.socket.is_some()
     }
 
     /// The path of the control socket: the one in these arguments, or else the one in the
@@ -179,7 +185,7 @@ pub fn fetch_all_pages<T>(
 
 /// Prints a value as JSON.
 pub fn print_json(value: &impl serde::Serialize) -> Exit {
-    println!("{}", serde_json::to_string_pretty(value).unwrap_or_default());
+    println!("{}", escape_json(&serde_json::to_string_pretty(value).unwrap_or_default()));
     Exit::Done
 }
 
@@ -191,7 +197,7 @@ pub fn print_response(response: ControlResponse) -> Exit {
             Exit::Done
         }
         ControlResponse::Failed { message } => {
-            eprintln!("jabiru: {message}");
+            eprint!("jabiru: {message}\n");
             Exit::Failed
         }
         other => {

@@ -1,16 +1,16 @@
 //! Command `ctl`: carries out commands of `ejabberdctl`, for scripts that were written for
 //! ejabberd.
 
-use std::io::Write;
-
 use clap::Args;
 
 use crate::admin::control_protocol::{ControlRequest, ControlResponse};
-use crate::admin::ctl::has_password;
+use crate::admin::ctl::{has_password, purge_request};
 use crate::cli::Exit;
+use crate::cli::confirmation::ConfirmationArgs;
 use crate::cli::control_socket::{
     LONG_REQUEST_TIME_MAX, SocketArgs, print_response, send_request_within,
 };
+use crate::cli::purge::confirm_purge;
 use crate::config::Config;
 
 /// Arguments of `jabiru ctl`.
@@ -18,6 +18,8 @@ use crate::config::Config;
 pub struct CtlArgs {
     #[command(flatten)]
     socket: SocketArgs,
+    #[command(flatten)]
+    confirmation: ConfirmationArgs,
     /// The command and its arguments, as for `ejabberdctl`. The command `help` lists all commands.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, required = true)]
     words: Vec<String>,
@@ -31,11 +33,19 @@ pub fn ctl(args: &CtlArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
              `jabiru user` reads it from a file, a pipe or the keyboard"
         );
     }
+    if let Some(purge) = purge_request(&args.words).filter(|_| args.confirmation.is_needed())
+        && let Err(exit) = confirm_purge(&args.socket, &load, &purge)
+    {
+        return exit;
+    }
     let request = ControlRequest::Ctl { words: args.words.clone() };
     match send_request_within(&args.socket, &load, &request, LONG_REQUEST_TIME_MAX) {
-        Ok(ControlResponse::Ctl { output, is_done }) => {
-            let written = std::io::stdout().write_all(output.as_bytes());
-            if is_done && written.is_ok() { Exit::Done } else { Exit::Failed }
+        Ok(ControlResponse::Ctl { output, is_done, warning }) => {
+            print!("{output}");
+            if let Some(warning) = warning {
+                eprintln!("jabiru: {warning}");
+            }
+            if is_done { Exit::Done } else { Exit::Failed }
         }
         Ok(other) => print_response(other),
         Err(exit) => exit,

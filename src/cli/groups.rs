@@ -10,6 +10,7 @@ use crate::cli::Exit;
 use crate::cli::control_socket::{SocketArgs, print_json, print_response, send_request};
 use crate::cli::table::format_columns;
 use crate::config::Config;
+use crate::util::terminal::single_line;
 
 /// Arguments of `jabiru group`.
 #[derive(Debug, Args)]
@@ -157,5 +158,6 @@ fn members_table(group: &GroupMembers) -> String {
     };
     rows.extend(group.members.iter().map(row));
     let description = format!("{}: sees {}", group.label, join_names(&group.sees));
+    let description = single_line(&description);
     format!("{}\n{description}", format_columns(&rows))
 }

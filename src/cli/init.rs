@@ -13,6 +13,7 @@ use toml::Value;
 use crate::cli::{Exit, keys};
 use crate::cluster::node::NodeName;
 use crate::cluster::seeds;
+use crate::util::shell::shell_word;
 use crate::xmpp::jid::Domain;
 
 /// The configuration folder of the service that the packages install.
@@ -226,7 +227,7 @@ impl NextSteps {
     fn from_args(args: &InitArgs) -> Self {
         let host = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
         Self {
-            folder: shell_quoted(&args.folder.display().to_string()),
+            folder: shell_word(args.folder.display()),
             domain: args.domains.first().map_or("", Domain::as_str).to_owned(),
             host: host.trim().to_lowercase(),
             is_system: is_system(args),
@@ -249,7 +250,8 @@ impl Display for NextSteps {
             }
         };
         writeln!(f, "Start the node:\n    {start}")?;
-        writeln!(f, "Add a user:\n    jabiru user add romeo@{domain}{config}")?;
+        let account = shell_word(format_args!("romeo@{domain}"));
+        writeln!(f, "Add a user:\n    jabiru user add {account}{config}")?;
         let name = if self.has_name { " change `name` in jabiru.toml," } else { "" };
         write!(
             f,
@@ -258,7 +260,8 @@ impl Display for NextSteps {
         match self.has_seeds {
             true => writeln!(f)?,
             false => {
-                writeln!(f, ", and run there:\n    jabiru join {host}:{CLUSTER_PORT}{config}")?
+                let seed = shell_word(format_args!("{host}:{CLUSTER_PORT}"));
+                writeln!(f, ", and run there:\n    jabiru join {seed}{config}")?
             }
         }
         if domain == "localhost" {
@@ -277,15 +280,6 @@ impl Display for NextSteps {
             "Replace tls/cert.pem and tls/key.pem with a certificate of a public authority for\n    \
              {domain} and conference.{domain}, or let the node order one: [acme] in reference.toml"
         )
-    }
-}
-
-/// Quotes a path for the command line of a shell, if necessary.
-fn shell_quoted(path: &str) -> String {
-    let is_plain = |character: char| character.is_alphanumeric() || "/._-".contains(character);
-    match path.chars().all(is_plain) {
-        true => path.to_owned(),
-        false => format!("'{}'", path.replace('\'', "'\\''")),
     }
 }
 
@@ -338,7 +332,7 @@ mod tests {
     #[test]
     fn next_steps_can_be_pasted() {
         let next = |folder: &str, is_system, has_seeds| {
-            let (folder, domain, host) = (shell_quoted(folder), "im.example".into(), "a".into());
+            let (folder, domain, host) = (shell_word(folder), "im.example".into(), "a".into());
             let (has_systemd, has_name) = (true, false);
             NextSteps { folder, domain, host, is_system, has_systemd, has_seeds, has_name }
                 .to_string()

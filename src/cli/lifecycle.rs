@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 
-use crate::admin::control_protocol::{ControlRequest, ControlResponse};
+use crate::admin::control_protocol::{ControlRequest, ControlResponse, NO_SUCH_COMMAND};
 use crate::cli::Exit;
 use crate::cli::control_socket::{
     LONG_REQUEST_TIME_MAX, LoadConfig, SocketArgs, print_response, send_request,
@@ -40,15 +40,24 @@ pub struct DrainArgs {
     deadline: Option<Span>,
 }
 
-/// Requests `/readyz` over HTTP to learn whether the node is ready, and prints the answer.
-pub fn ready(load: impl Fn() -> Result<Config, Exit>) -> Exit {
+/// Prints whether the node is ready. A node that the arguments name is asked by its control socket.
+/// Otherwise its HTTP port is asked, which every user of the machine may do, also while the node
+/// starts.
+pub fn ready(socket: &SocketArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
+    if socket.is_given()
+        && let Some(exit) = ready_by_socket(socket, &load)
+    {
+        return exit;
+    }
     let config = match load() {
         Ok(config) => config,
         Err(exit) => return exit,
     };
     let Some(address) = config.admin.http_listen.first() else {
-        eprintln!("jabiru: `ready` asks the port in `[admin] http_listen`, which is off");
-        return Exit::Usage;
+        return ready_by_socket(socket, &load).unwrap_or_else(|| {
+            eprintln!("jabiru: `ready` asks the port in `[admin] http_listen`, which is off");
+            Exit::Usage
+        });
     };
     let request_readiness = || -> io::Result<String> {
         let mut tcp = TcpStream::connect_timeout(address, READY_TIME_MAX)?;
@@ -68,6 +77,18 @@ pub fn ready(load: impl Fn() -> Result<Config, Exit>) -> Exit {
             eprintln!("jabiru: no node answers at {address}: {error}");
             Exit::NoNode
         }
+    }
+}
+
+/// Asks by the control socket. Returns `None` if the node runs a version without that request.
+fn ready_by_socket(socket: &SocketArgs, load: LoadConfig<'_>) -> Option<Exit> {
+    match send_request_within(socket, load, &ControlRequest::Ready, READY_TIME_MAX) {
+        Ok(ControlResponse::Failed { message }) if message.starts_with(NO_SUCH_COMMAND) => None,
+        Ok(ControlResponse::Failed { message }) => {
+            println!("not ready: {message}");
+            Some(Exit::Failed)
+        }
+        response => Some(response.map_or_else(|exit| exit, print_response)),
     }
 }
 

@@ -7,7 +7,11 @@ use std::sync::LazyLock;
 
 use rustix::fs::fstat;
 use tracing::{Level, Metadata};
-use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::fmt::format::{DefaultFields, Writer};
+use tracing_subscriber::fmt::{FormatFields, MakeWriter};
+
+use crate::util::terminal::single_line;
 
 /// Environment variable that systemd sets if the output of a service goes to the journal. It
 /// contains the device and inode numbers of that output stream.
@@ -36,6 +40,19 @@ fn journal_prefix(level: Level) -> &'static str {
         Level::WARN => "<4>",
         Level::INFO => "<6>",
         Level::DEBUG | Level::TRACE => "<7>",
+    }
+}
+
+/// Formats the message and the fields of a text log entry as one line without control characters.
+/// Text of users can then neither control a terminal nor forge an entry, for example for fail2ban.
+#[derive(Debug)]
+pub(super) struct SingleLineFields;
+
+impl<'a> FormatFields<'a> for SingleLineFields {
+    fn format_fields<R: RecordFields>(&self, mut line: Writer<'a>, fields: R) -> std::fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        line.write_str(&single_line(&text))
     }
 }
 
@@ -97,6 +114,17 @@ mod tests {
         };
         assert_eq!(write(journal_prefix(Level::WARN)), "<4>one\n<4>two\n");
         assert_eq!(write(""), "one\ntwo\n");
+    }
+
+    #[test]
+    fn text_of_users_stays_within_its_log_entry() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let log = tracing_subscriber::fmt().with_ansi(false).fmt_fields(SingleLineFields);
+        let log = log.with_writer(file.reopen().expect("a file")).finish();
+        let text = "a\nb\u{1b}c\u{9b}d";
+        tracing::subscriber::with_default(log, || tracing::warn!(%text, "one\ntwo"));
+        let written = std::fs::read_to_string(file.path()).expect("text");
+        assert!(written.ends_with(" one two text=a b c d\n"), "{written:?}");
     }
 
     #[test]

@@ -14,6 +14,7 @@ pub mod check;
 #[cfg(test)]
 mod compatibility;
 pub mod components;
+mod confirmation;
 pub mod control_socket;
 pub mod ctl;
 #[cfg(test)]
@@ -52,7 +53,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 use crate::admin::http;
 use crate::cli::log_filter::log_filter;
 use crate::cli::log_limiter::LogLimitLayer;
-use crate::cli::log_output::{LogOutput, level_prefix};
+use crate::cli::log_output::{LogOutput, SingleLineFields, level_prefix};
 use crate::config::{Config, ConfigOrigin, LogFormat};
 use crate::server;
 use crate::server::reload::SetLogLevel;
@@ -172,7 +173,7 @@ enum CliCommand {
     Leave(membership::LeaveArgs),
     /// Show whether this node serves clients. The exit code is 0 if it does, 1 if not, and 3 if no
     /// node answers.
-    Ready,
+    Ready(control_socket::SocketArgs),
     /// Send new clients to other nodes. Connected clients stay until they disconnect, or until a
     /// deadline. A restart ends the drain.
     Drain(lifecycle::DrainArgs),
@@ -280,7 +281,7 @@ pub fn run() -> ExitCode {
         CliCommand::Join(args) => membership::join(&args, load),
         CliCommand::Bootstrap(args) => membership::bootstrap(&args, load),
         CliCommand::Leave(args) => membership::leave(&args, load),
-        CliCommand::Ready => lifecycle::ready(load),
+        CliCommand::Ready(args) => lifecycle::ready(&args, load),
         CliCommand::Drain(args) => lifecycle::drain(&args, load),
         CliCommand::Undrain(args) => lifecycle::undrain(&args, load),
         CliCommand::Stop(args) => lifecycle::stop(&args, load),
@@ -373,7 +374,7 @@ fn start_log(level: &str, format: LogFormat, limiter: LogLimitLayer) -> SetLogLe
     }
     match format {
         LogFormat::Text => {
-            let log = log.with_filter_reloading();
+            let log = log.fmt_fields(SingleLineFields).with_filter_reloading();
             let handle = log.reload_handle();
             log.finish().with(limiter).init();
             change(handle)

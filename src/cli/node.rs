@@ -14,6 +14,7 @@ use crate::cli::control_socket::{
     LONG_REQUEST_TIME_MAX, LoadConfig, SocketArgs, fetch_all_pages, print_json, print_response,
     send_request, send_request_with_file,
 };
+use crate::cli::output::clear_screen;
 use crate::cli::reset_identity::{ResetIdentityArgs, reset_identity};
 use crate::cli::user_status::UserStatusArgs;
 use crate::cli::{Exit, import, invitations, table, user_status};
@@ -233,15 +234,14 @@ pub fn status(args: &StatusArgs, load: impl Fn() -> Result<Config, Exit>) -> Exi
         let response = send_request(&args.socket, &load, &ControlRequest::Status);
         let exit = match response {
             Ok(ControlResponse::Status(status)) => {
-                let text = match args.json {
-                    true => serde_json::to_string_pretty(&status).unwrap_or_default(),
-                    false => table::status(&status),
-                };
                 if args.watch {
-                    // clear the screen, move the cursor to its top
-                    print!("\x1b[2J\x1b[H");
+                    clear_screen();
                 }
-                println!("{text}");
+                if args.json {
+                    print_json(&status);
+                } else {
+                    println!("{}", table::status(&status));
+                }
                 if status.is_well { Exit::Done } else { Exit::Failed }
             }
             Ok(other) => print_response(other),
@@ -258,10 +258,7 @@ pub fn status(args: &StatusArgs, load: impl Fn() -> Result<Config, Exit>) -> Exi
 pub fn sessions(args: &SessionsArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
     let request = ControlRequest::Sessions { account: args.account.clone(), limit: args.limit };
     match send_request(&args.socket, &load, &request) {
-        Ok(ControlResponse::Sessions { sessions, .. }) if args.json => {
-            println!("{}", serde_json::to_string_pretty(&sessions).unwrap_or_default());
-            Exit::Done
-        }
+        Ok(ControlResponse::Sessions { sessions, .. }) if args.json => print_json(&sessions),
         Ok(ControlResponse::Sessions { sessions, count }) => {
             println!("{}", table::sessions(&sessions, count));
             Exit::Done
@@ -446,15 +443,8 @@ fn list_accounts(
     match accounts {
         Ok(accounts) if as_json => print_json(&accounts),
         Ok(accounts) => {
-            let lines: String = accounts.iter().map(|account| format!("{account}\n")).collect();
-            match io::stdout().write_all(lines.as_bytes()) {
-                // a closed pipe is not an error: the reader, for example `head`, has read enough
-                Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-                    eprintln!("jabiru: the list is incomplete: {error}");
-                    Exit::Failed
-                }
-                _ => Exit::Done,
-            }
+            print!("{}", accounts.iter().map(|account| format!("{account}\n")).collect::<String>());
+            Exit::Done
         }
         Err(exit) => exit,
     }

@@ -1,33 +1,79 @@
-//! Replacements for the printing macros of the standard library. The standard macros panic if the
-//! reader closes the pipe early, as in `jabiru user list | head`. If standard output is closed, the
-//! replacements end the command without a panic. On standard error, they ignore failures.
+//! All output of commands for terminals. The macros replace those of the standard library:
+//!
+//! - They replace control characters ([`crate::util::terminal`]). `eprintln!` prints exactly one
+//!   line. The others keep line feeds and tabs, so a caller that puts text of users into a line or
+//!   a column passes it through [`single_line`].
+//! - They do not panic if the reader closes the pipe early, as in `jabiru user list | head`.
+//!
+//! JSON and XML keep their exact values: [`escape_json`] and [`escape_xml`] write the control
+//! characters as escapes, which leaves nothing to replace.
 
 use std::fmt;
 use std::io::{self, ErrorKind, Write};
 
+use crate::util::terminal::{is_terminal_control, multi_line, single_line};
+
 /// Writes to standard output, or ends the process if that is not possible.
 pub(super) fn write_stdout(text: fmt::Arguments<'_>) {
-    let Err(error) = io::stdout().lock().write_fmt(text) else { return };
+    write_unchanged(&multi_line(&text.to_string()));
+}
+
+/// Clears the terminal, and moves the cursor to its top.
+pub(super) fn clear_screen() {
+    write_unchanged("\x1b[2J\x1b[H");
+}
+
+fn write_unchanged(text: &str) {
+    let Err(error) = io::stdout().lock().write_all(text.as_bytes()) else { return };
     if error.kind() == ErrorKind::BrokenPipe {
         std::process::exit(0);
     }
-    write_stderr(format_args!("jabiru: cannot write to standard output: {error}\n"));
+    write_stderr_line(format_args!("jabiru: cannot write to standard output: {error}"));
     std::process::exit(1);
 }
 
-/// Writes to standard error. Errors are ignored: there is no place to report them.
+/// Writes to standard error. A carriage return at the end stays: it lets the next line of progress
+/// replace this one. Errors are ignored: there is no place to report them.
 pub(super) fn write_stderr(text: fmt::Arguments<'_>) {
-    let _ = io::stderr().lock().write_fmt(text);
+    let text = text.to_string();
+    let (text, end) = text.strip_suffix('\r').map_or((&*text, ""), |text| (text, "\r"));
+    let _ = write!(io::stderr().lock(), "{}{end}", multi_line(text));
 }
 
-/// Like the macro of the standard library, but ends the process instead of panicking if it cannot
-/// write.
+/// Writes one line to standard error.
+pub(super) fn write_stderr_line(text: fmt::Arguments<'_>) {
+    write_stderr(format_args!("{}\n", single_line(&text.to_string())));
+}
+
+/// Returns JSON with the same value, in which no string has a raw control character.
+pub(super) fn escape_json(json: &str) -> String {
+    escape_controls(json, |code| format!("\\u{code:04x}"))
+}
+
+/// Returns XML with the same content, in which control characters are character references.
+pub(super) fn escape_xml(xml: &str) -> String {
+    // a parser reads each raw line end as a line feed (XML 1.0 §2.11)
+    let xml = xml.replace("\r\n", "\n").replace('\r', "\n");
+    escape_controls(&xml, |code| format!("&#x{code:x};"))
+}
+
+fn escape_controls(text: &str, escape: fn(u32) -> String) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for character in text.chars() {
+        match is_terminal_control(character) && !matches!(character, '\n' | '\t') {
+            true => escaped += &escape(character.into()),
+            false => escaped.push(character),
+        }
+    }
+    escaped
+}
+
+/// Prints text to standard output.
 macro_rules! print {
     ($($text:tt)*) => { $crate::cli::output::write_stdout(format_args!($($text)*)) };
 }
 
-/// Like the macro of the standard library, but ends the process instead of panicking if it cannot
-/// write.
+/// Prints one or more lines to standard output.
 macro_rules! println {
     () => { $crate::cli::output::write_stdout(format_args!("\n")) };
     ($($text:tt)*) => {{
@@ -35,14 +81,12 @@ macro_rules! println {
     }};
 }
 
-/// Like the macro of the standard library, but ignores errors instead of panicking.
+/// Prints exactly one line to standard error.
 macro_rules! eprintln {
-    ($($text:tt)*) => {{
-        $crate::cli::output::write_stderr(format_args!("{}\n", format_args!($($text)*)))
-    }};
+    ($($text:tt)*) => {{ $crate::cli::output::write_stderr_line(format_args!($($text)*)) }};
 }
 
-/// Like the macro of the standard library, but ignores errors instead of panicking.
+/// Prints text to standard error, which may have several lines.
 macro_rules! eprint {
     ($($text:tt)*) => { $crate::cli::output::write_stderr(format_args!($($text)*)) };
 }

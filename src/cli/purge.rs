@@ -1,11 +1,16 @@
 //! `jabiru purge`: deletes old data.
 
+use std::time::Instant;
+
 use clap::Args;
 
 use crate::admin::actions::purge::{PurgeResult, StoredMessageKind};
 use crate::admin::control_protocol::{ControlRequest, ControlResponse, PurgeRequest};
 use crate::cli::Exit;
-use crate::cli::control_socket::{SocketArgs, print_json, print_response, send_request};
+use crate::cli::confirmation::{ConfirmationArgs, confirm_deletion, counted};
+use crate::cli::control_socket::{
+    LoadConfig, SocketArgs, print_json, print_response, send_request,
+};
 use crate::config::Config;
 use crate::units::Span;
 
@@ -17,8 +22,9 @@ pub struct PurgeArgs {
     /// What to delete. Deleting `accounts` also deletes all their data. Accounts listed in
     /// `[admin] admins` are never deleted.
     what: PurgeableData,
-    /// Minimum age of what is deleted, for example 365d. The age of an account is the time since it
-    /// was last online. The age of a message is the time since it was stored.
+    /// Minimum age of what is deleted, for example 90d, 6mo or 1y; m means minutes. The age of an
+    /// account is the time since it was last online. The age of a message is the time since it was
+    /// stored.
     #[arg(long, value_name = "TIME")]
     older_than: Span,
     /// Only accounts and chat rooms of this domain.
@@ -30,6 +36,8 @@ pub struct PurgeArgs {
     /// Print the result as JSON.
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    confirmation: ConfirmationArgs,
 }
 
 /// What can be deleted.
@@ -61,41 +69,92 @@ impl PurgeableData {
 
 /// Deletes old data, and shows what was deleted.
 pub fn purge(args: &PurgeArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
-    let messages = args.what.message_kind();
-    let (mut total, mut from) = (PurgeResult::default(), Some(String::new()));
-    while let Some(at) = from {
-        let (domain, is_dry) = (args.domain.clone(), args.dry_run);
-        let request = PurgeRequest { messages, age: args.older_than, domain, is_dry, from: at };
-        match send_request(&args.socket, &load, &ControlRequest::Purge(request)) {
-            Ok(ControlResponse::Purged(mut purged)) => {
-                // an account with very many messages can be the last in one answer and the first in
-                // the next
-                if total.owners.last().is_some_and(|last| purged.owners.first() == Some(last)) {
-                    purged.owners.remove(0);
-                }
-                if !args.json {
-                    purged.owners.iter().for_each(|owner| println!("{owner}"));
-                }
-                total.owners.extend(purged.owners);
-                total.messages += purged.messages;
-                from = purged.next;
-            }
-            Ok(other) => return print_response(other),
-            Err(exit) => return exit,
+    let mut request = PurgeRequest {
+        messages: args.what.message_kind(),
+        age: args.older_than,
+        domain: args.domain.clone(),
+        is_dry: args.dry_run,
+        from: String::new(),
+    };
+    if !args.dry_run && args.confirmation.is_needed() {
+        let counted_at = Instant::now();
+        if let Err(exit) = confirm_purge(&args.socket, &load, &request) {
+            return exit;
         }
+        // what has become old enough while the question was open was not counted, and stays
+        let age = request.age.get().saturating_add(counted_at.elapsed());
+        request.age = Span::millis(u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
     }
+    let show = |owner: &String| {
+        if !args.json {
+            println!("{owner}");
+        }
+    };
+    let total = match send_until_complete(&args.socket, &load, &request, show) {
+        Ok(total) => total,
+        Err(exit) => return exit,
+    };
     if args.json {
         return print_json(&total);
     }
     let verb = if args.dry_run { "would be deleted" } else { "deleted" };
-    let count = |count: u64, noun: &str| match count {
-        1 => format!("1 {noun}"),
-        count => format!("{count} {noun}s"),
-    };
     // not on standard output, where scripts read the names
-    match messages {
-        None => eprintln!("{} {verb}", count(total.owners.len() as u64, "account")),
-        Some(_) => eprintln!("{} {verb}", count(total.messages, "message")),
+    match request.messages {
+        None => eprintln!("{} {verb}", counted(total.owners.len() as u64, "account")),
+        Some(_) => eprintln!("{} {verb}", counted(total.messages, "message")),
     }
     Exit::Done
+}
+
+/// Counts what `request` would delete, and asks the operator unless that is nothing.
+///
+/// # Errors
+/// If the node cannot count, or the operator does not agree.
+pub(super) fn confirm_purge(
+    socket: &SocketArgs,
+    load: LoadConfig<'_>,
+    request: &PurgeRequest,
+) -> Result<(), Exit> {
+    let dry_run = PurgeRequest { is_dry: true, ..request.clone() };
+    let found = send_until_complete(socket, load, &dry_run, |_| {})?;
+    if found.owners.is_empty() {
+        return Ok(());
+    }
+    let place = request.domain.as_ref().map(|domain| format!(" of {domain}")).unwrap_or_default();
+    let (what, since) = match request.messages {
+        None => (counted(found.owners.len() as u64, "account"), "with all data, last online"),
+        Some(StoredMessageKind::Offline) => (counted(found.messages, "offline message"), "stored"),
+        Some(_) => (counted(found.messages, "archived message"), "stored"),
+    };
+    let hint = request.age.minutes_meant_as_months().map(|number| format!(" (months: {number}mo)"));
+    let (age, hint) = (request.age.in_words(), hint.unwrap_or_default());
+    confirm_deletion(&format!("{what}{place}, {since} more than {age} ago{hint}"))
+}
+
+/// Repeats a request until the node has done all of it, and adds up the results. `show` gets each
+/// account or room as soon as the node has reported it.
+fn send_until_complete(
+    socket: &SocketArgs,
+    load: LoadConfig<'_>,
+    request: &PurgeRequest,
+    show: impl Fn(&String),
+) -> Result<PurgeResult, Exit> {
+    let (mut total, mut next) = (PurgeResult::default(), Some(String::new()));
+    while let Some(from) = next {
+        let request = ControlRequest::Purge(PurgeRequest { from, ..request.clone() });
+        let mut purged = match send_request(socket, load, &request)? {
+            ControlResponse::Purged(purged) => purged,
+            other => return Err(print_response(other)),
+        };
+        // an account with very many messages can be the last in one answer and the first in the
+        // next
+        if total.owners.last().is_some_and(|last| purged.owners.first() == Some(last)) {
+            purged.owners.remove(0);
+        }
+        purged.owners.iter().for_each(&show);
+        total.owners.extend(purged.owners);
+        total.messages += purged.messages;
+        next = purged.next;
+    }
+    Ok(total)
 }

@@ -12,6 +12,7 @@ use crate::cli::control_socket::{SocketArgs, print_json, print_response, send_re
 use crate::cli::table::{format_columns, format_duration};
 use crate::config::Config;
 use crate::units::Span;
+use crate::util::terminal::single_line;
 
 /// Arguments of `jabiru s2s`.
 #[derive(Debug, Args)]
@@ -68,18 +69,7 @@ pub fn s2s(args: &S2sArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
         Some(S2sCommand::Blocked) => ServersRequest::Blocked,
     };
     match send_request(&args.socket, &load, &ControlRequest::Servers(request)) {
-        Ok(ControlResponse::Servers { servers }) if args.json => {
-            match serde_json::to_string_pretty(&servers) {
-                Ok(text) => {
-                    println!("{text}");
-                    Exit::Done
-                }
-                Err(error) => {
-                    eprintln!("jabiru: {error}");
-                    Exit::Failed
-                }
-            }
-        }
+        Ok(ControlResponse::Servers { servers }) if args.json => print_json(&servers),
         Ok(ControlResponse::Servers { servers }) => {
             println!("{}", servers_table(&servers));
             Exit::Done
@@ -133,6 +123,7 @@ fn servers_table(servers: &[S2sStreamInfo]) -> String {
     let mut text = format_columns(&rows);
     for stream in servers {
         if let Some(error) = &stream.error {
+            let error = single_line(error);
             text += &format!("\n{} on {}: {error}", stream.theirs.join(" "), stream.node);
         }
     }

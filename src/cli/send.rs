@@ -18,8 +18,9 @@ pub struct SendArgs {
     /// The sender: a domain of this server, or an account on such a domain.
     #[arg(required_unless_present = "stanza")]
     from: Option<String>,
-    /// The recipient: an account, one of its sessions, or a domain. The recipient may be on another
-    /// server.
+    /// The recipient: an account, one of its sessions, or a domain, also of another server. Or a
+    /// chat room of this server: the room then says the text to its occupants, under its own
+    /// address.
     #[arg(required_unless_present = "stanza")]
     to: Option<String>,
     /// The text of the message.

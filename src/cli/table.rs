@@ -11,8 +11,14 @@ use crate::admin::control_protocol::{
 };
 use crate::admin::gone_nodes::GoneNode;
 use crate::admin::report::{ClusterStatus, NodeStatus};
+use crate::util::shell::shell_operand;
+use crate::util::terminal::single_line;
 use crate::util::unix_time::{since_1970, system_time};
 use crate::xmpp::date::utc;
+
+/// Maximum width of a column, in characters. A longer cell is printed in full, but does not widen
+/// the other rows.
+const COLUMN_WIDTH_MAX: usize = 120;
 
 /// Formats the output of `jabiru status`: a table of all nodes, followed by a summary, all
 /// problems, and informational notes.
@@ -52,7 +58,7 @@ pub fn status(status: &ClusterStatus) -> String {
     let certificates = status.certificates.iter().map(certificate_fault);
     let lines = verdict.chain(cures).chain(status.gone.iter().map(gone_node)).chain(certificates);
     let lines = lines.chain(acme_certificates(&status.acme)).chain(notes(status));
-    format!("{}\n{}", format_columns(&rows), lines.collect::<Vec<_>>().join("\n"))
+    format!("{}\n{}", format_columns(&rows), join_lines(lines))
 }
 
 /// Returns one line for each entry of `status.notes`. If `status.alarms` has advice for the
@@ -99,7 +105,8 @@ fn gone_node(gone: &GoneNode) -> String {
         None => format!("{name} is gone"),
     };
     format!(
-        "{what}: start it again (`systemctl start jabiru` on its machine), or remove it with `jabiru leave {name}`"
+        "{what}: start it again (`systemctl start jabiru` on its machine), or remove it with `jabiru leave {}`",
+        shell_operand(name)
     )
 }
 
@@ -276,19 +283,23 @@ pub(super) fn format_duration(span: Duration) -> String {
     }
 }
 
+/// Joins lines of output. Text of users in one of them cannot begin another line.
+pub(super) fn join_lines(lines: impl IntoIterator<Item = String>) -> String {
+    lines.into_iter().map(|line| single_line(&line).into_owned()).collect::<Vec<_>>().join("\n")
+}
+
 /// Aligns the cells of all rows in columns. Control characters are replaced with spaces, because
 /// some cells contain text from users, and a terminal would interpret such characters as commands.
 pub(super) fn format_columns(rows: &[Vec<String>]) -> String {
     let count = rows.iter().map(Vec::len).max().unwrap_or(0);
     let width = |at: usize| {
         let cells = rows.iter().filter_map(|row| row.get(at));
-        cells.map(|cell| cell.chars().count()).max().unwrap_or(0)
+        cells.map(|cell| cell.chars().count()).max().unwrap_or(0).min(COLUMN_WIDTH_MAX)
     };
     let widths: Vec<usize> = (0..count).map(width).collect();
     let line = |row: &Vec<String>| {
         let cells = row.iter().zip(&widths);
-        let cells =
-            cells.map(|(cell, width)| format!("{:width$}", cell.replace(char::is_control, " ")));
+        let cells = cells.map(|(cell, width)| format!("{:width$}", single_line(cell)));
         cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
     };
     rows.iter().map(line).collect::<Vec<_>>().join("\n")

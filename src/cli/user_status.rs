@@ -10,6 +10,7 @@ use crate::cli::Exit;
 use crate::cli::control_socket::{
     LoadConfig, SocketArgs, print_json, print_response, send_request,
 };
+use crate::cli::table::join_lines;
 use crate::util::unix_time::system_time;
 use crate::xmpp::date::utc;
 
@@ -66,5 +67,5 @@ fn report_text(report: &LoginReport) -> String {
             failed.cure
         ));
     }
-    lines.join("\n")
+    join_lines(lines)
 }

@@ -1,6 +1,7 @@
 //! The cookie: the secret that all nodes of a cluster share. A node that knows it is trusted
 //! completely, as with Erlang's cookie.
 
+use crate::util::shell::{shell_operand, shell_word};
 use std::fmt;
 use std::fs;
 use std::io;
@@ -48,7 +49,8 @@ pub struct Cookie(Zeroizing<Vec<u8>>);
 pub enum CookieError {
     /// The file cannot be read.
     #[error(
-        "cannot read the cookie file {path}; `jabiru cookie --write {path}` creates one, and all nodes need the same cookie"
+        "cannot read the cookie file {path}; `jabiru cookie --write {}` creates one, and all nodes need the same cookie",
+        shell_word(.path.display())
     )]
     Read {
         /// Path of the file.
@@ -58,7 +60,8 @@ pub enum CookieError {
     },
     /// Other users can read the file.
     #[error(
-        "the cookie file {path} can be read by others (mode {mode:03o}); run `chmod 600 {path}`"
+        "the cookie file {path} can be read by others (mode {mode:03o}); run `chmod 600 {}`",
+        shell_operand(.path.display())
     )]
     NotPrivate {
         /// Path of the file.

@@ -18,6 +18,20 @@ pub(super) fn limit_warnings(config: &Config) -> Vec<String> {
             "s2s.stanza_bytes_max: {stanza} is more than any listener takes; {STANZA_BYTES_MAX} is used instead, set it to that or less"
         ));
     }
+    for (key, time) in [
+        ("archive.keep", Some(config.archive.keep)),
+        ("upload.keep", Some(config.upload.keep)),
+        ("upload.profile_keep", config.upload.profile_keep),
+        ("invitations.keep", Some(config.invitations.keep)),
+        ("cluster.tombstones_kept", Some(config.cluster.tombstones_kept)),
+    ] {
+        if let Some((time, number)) = time.zip(time.and_then(Span::minutes_meant_as_months)) {
+            let words = time.in_words();
+            warnings.push(format!(
+                "{key}: \"{time}\" is {words}; if you mean months, write \"{number}mo\""
+            ));
+        }
+    }
     warnings
 }
 

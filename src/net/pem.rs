@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use x509_parser::parse_x509_certificate;
 
 use crate::units::utf8;
+use crate::util::shell::shell_word;
 
 /// Strings that identify an encrypted key. The first is the opening line of an encrypted PEM block
 /// (RFC 7468 §11). The second is a header line in the older format (RFC 1421 §4.6.1.1).
@@ -62,7 +63,8 @@ pub enum TlsError {
     },
     /// The key is encrypted with a password.
     #[error(
-        "{path} is encrypted, and the server cannot ask for its password; `openssl pkey -in {path} -out NEW` writes it without one"
+        "{path} is encrypted, and the server cannot ask for its password; `openssl pkey -in {} -out NEW` writes it without one",
+        shell_word(.path.display())
     )]
     Encrypted {
         /// The file with the encrypted key.

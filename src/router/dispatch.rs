@@ -264,6 +264,7 @@ impl Router {
         context: RouteContext,
         error: StanzaError,
     ) {
+        self.report_to_operator(stanza, error, &context.token);
         self.bounce(stanza, error);
         context.token.returned();
     }

@@ -28,6 +28,7 @@ pub mod node_requests;
 mod offline_copies;
 pub mod offline_fetch;
 pub mod offline_storage;
+mod operator_stanzas;
 mod outbound_iq;
 pub mod presence;
 pub mod presence_repair;
@@ -105,6 +106,8 @@ pub struct Router {
     /// IQ requests that are waiting for an answer. They were sent by this server itself, or by a
     /// component on behalf of an account.
     outbound_iqs: OutboundIqs,
+    /// Stanzas of operators whose commands wait to hear of a refusal.
+    operator_stanzas: operator_stanzas::OperatorStanzas,
 }
 
 /// Unfinished work of this node. If all fields are 0, the node may stop.
@@ -154,6 +157,7 @@ impl Router {
             awaiting_predecessor: DashMap::new(),
             former_sessions: DashMap::new(),
             outbound_iqs: OutboundIqs::default(),
+            operator_stanzas: DashMap::new(),
         })
     }
 

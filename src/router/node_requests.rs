@@ -11,6 +11,7 @@ use crate::router::Router;
 use crate::router::dispatch::RouteContext;
 use crate::router::extension::Effect;
 use crate::router::im::roster_admin;
+use crate::router::operator_stanzas;
 use crate::sasl::credentials::Credentials;
 use crate::session_manager::account_commands::{
     self, AccountCommand, AccountCommandDone, AccountCommandError, AccountCommandResult,
@@ -50,6 +51,7 @@ impl Router {
                 request.answer(addresses);
             }
             all_nodes::topic::ANNOUNCE => self.handle_announcement(request),
+            operator_stanzas::TOPIC => self.answer_refusal_report(request),
             offline_copies::TOPIC => self.answer_offline_copy_request(request),
             congestion::topic::SESSION | congestion::topic::DOMAIN => {
                 drop(self.modules.sessions.congestion.answer(request));

@@ -3,7 +3,7 @@
 
 use tracing::{debug, error, info, warn};
 
-use crate::admin::control_protocol::ControlResponse;
+use crate::admin::control_protocol::{ControlResponse, NEEDS_RESTART};
 use crate::admin::responses::{done, failed};
 use crate::admin::servers::close_refused;
 use crate::cluster::cookie::COOKIE_VARIABLE;
@@ -53,7 +53,7 @@ impl ReloadSummary {
             message = "configuration read again, nothing has changed".into();
         }
         if !self.needs_restart.is_empty() {
-            message += &format!("; needs a restart: {}", self.needs_restart.join(", "));
+            message += &format!("; {NEEDS_RESTART}: {}", self.needs_restart.join(", "));
         }
         message
     }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 
+use crate::accounts::check;
 use crate::support::deadline::{Deadline, lines};
 use crate::support::raw::{HEADER, Raw};
 use crate::support::{Nodes, STEP_TIME_MAX, free_port, run, wait_for};
@@ -244,7 +245,9 @@ fn output_and_exit_codes_match_ejabberdctl() {
         "srg_create|bots|localhost|Bots|Robots|bots",
         "srg_create|staff|localhost|Staff|All of us|staff",
         "srg_create|staff|localhost|Our staff|All of us|staff\\nbots",
+        "srg_create|quiet|localhost|Quiet||",
         "srg_list|localhost",
+        "srg_delete|quiet|localhost",
         "srg_user_add|romeo|localhost|staff|localhost",
         "srg_user_add|romeo|localhost|staff|localhost",
         "srg_get_members|staff|localhost",
@@ -306,4 +309,59 @@ fn invalid_commands_are_explained_and_passwords_warned_about() {
     assert_eq!(jabiru_ctl(&nodes, &["unban_account", "romeo", "localhost"]), (0, String::new()));
     let no_node = run(&["ctl", "--socket=/nowhere", "status"], "");
     assert_eq!(no_node.status.code(), Some(3));
+}
+
+#[test]
+fn lists_have_the_forms_of_old_and_new_versions_of_ejabberd() {
+    let nodes = Nodes::start(1);
+    let node = &nodes.list[0];
+    nodes.account("romeo", "secret");
+    nodes.account("juliet", "secret");
+    let ctl = |line: &str| node.jabiru(&format!("ctl|{line}").split('|').collect::<Vec<_>>(), "");
+    let groups = || {
+        let roster = ctl("get_roster|romeo|localhost");
+        roster.lines().filter_map(|line| line.rsplit('\t').next()).collect::<Vec<_>>().join("|")
+    };
+    for (list, expected) in [("A, B", "A|B"), ("A;B", "A|B"), ("Klein, Bert;", "Klein, Bert")] {
+        ctl(&format!("add_rosteritem|romeo|localhost|j|elsewhere|J|{list}|both"));
+        assert_eq!(groups(), expected);
+    }
+    ctl("delete_rosteritem|romeo|localhost|j|elsewhere");
+    ctl("srg_create|staff|localhost|Staff||staff,bots");
+    for user in ["romeo", "juliet"] {
+        ctl(&format!("srg_user_add|{user}|localhost|staff|localhost"));
+    }
+    wait_for("the members see each other", || groups() == "Staff");
+    ctl("srg_create|staff|localhost|Staff||");
+    wait_for("the members see no group", || groups().is_empty());
+
+    assert_eq!(crate::accounts::run_command(node, &["ctl", "reload_config"]), (0, String::new()));
+    node.configure("iterations = 4096", "iterations = 4097");
+    check(node, &["ctl", "reload_config"], 0, "needs a restart: sasl.iterations");
+    assert_eq!(ctl("reload_config"), "", "standard output is as that of ejabberdctl");
+}
+
+#[test]
+fn accounts_of_a_service_are_found_before_their_first_login() {
+    let accounts = tempfile::tempdir().expect("a folder");
+    for name in ["romeo", "juliet", "nurse", "paris"] {
+        fs::write(accounts.path().join(name), "secret").expect("writable");
+    }
+    let script =
+        concat!(env!("CARGO_MANIFEST_DIR"), "/tests/operator/external_accounts/accounts.py");
+    let command = format!("['/usr/bin/env', 'python3', {script:?}, {:?}]", accounts.path());
+    let nodes =
+        Nodes::start_with(1, &format!("[[auth]]\ntimeout = '20s'\nprogram.command = {command}"));
+    assert_eq!(jabiru_ctl(&nodes, &["check_account", "romeo", "localhost"]), (0, String::new()));
+    assert_eq!(
+        jabiru_ctl(&nodes, &["check_account", "x", "localhost"]),
+        (1, "Error: false\n".into())
+    );
+    assert_eq!(jabiru_ctl(&nodes, &["set_vcard", "juliet", "localhost", "FN", "J"]).0, 0);
+    assert_eq!(jabiru_ctl(&nodes, &["get_vcard", "juliet", "localhost", "FN"]), (0, "J\n".into()));
+    check(&nodes.list[0], &["send", "localhost", "nurse@localhost", "x"], 0, "sent");
+    check(&nodes.list[0], &["roster", "paris@localhost"], 0, "0 contacts");
+    // the program ends when it gets this password
+    let (exit, text) = jabiru_ctl(&nodes, &["check_password", "romeo", "localhost", "die"]);
+    assert!(exit == 1 && text.contains("does not answer"), "{text}");
 }

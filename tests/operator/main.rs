@@ -27,8 +27,10 @@ mod packaging;
 mod purge;
 mod released_json;
 mod reload;
+mod send;
 mod shared_groups;
 mod status_page;
+mod terminal;
 mod top;
 
 use self::support::run;

@@ -24,6 +24,8 @@ pub enum CertificateKind {
     Other(String),
     /// Valid for its domain and for these.
     Names(Vec<String>),
+    /// Valid, but not for client authentication.
+    ServerOnly,
 }
 
 /// The authority that all services trust.
@@ -78,6 +80,9 @@ impl Authority {
         }
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        if *kind == CertificateKind::ServerOnly {
+            params.extended_key_usages.truncate(1);
+        }
         let now = time::OffsetDateTime::now_utc();
         params.not_before = now - time::Duration::days(1);
         params.not_after = now + time::Duration::days(30);

@@ -179,6 +179,23 @@ pub async fn set(
         .await
 }
 
+/// Lets the members of a group see no group through it, not even each other. Other groups can still
+/// see them.
+///
+/// # Errors
+///
+/// [`ActionError`].
+pub async fn see_no_group(
+    modules: &Modules,
+    name: &str,
+) -> Result<ChangeConfirmation, ActionError> {
+    change_commanded(modules, |groups| {
+        groups.get_mut(name).ok_or_else(|| no_such_group(name))?.sees = Some(BTreeSet::new());
+        Ok(())
+    })
+    .await
+}
+
 /// Removes a group that was created by a command. Its members keep the contacts that they added to
 /// their rosters themselves.
 ///

@@ -1,6 +1,7 @@
 //! Actions of operators and administrators. The command line, the HTTP API and ad-hoc commands
 //! share one implementation of each action, and differ only in how they present the result.
 
+pub mod account_lookup;
 pub mod accounts;
 pub mod blocks;
 pub mod groups;

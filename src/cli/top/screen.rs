@@ -16,6 +16,7 @@ use crate::admin::alarms::Alarm;
 use crate::admin::membership::MergedEvent;
 use crate::admin::report::{ClusterStatus, NodeStatus};
 use crate::cli::table::format_duration;
+use crate::util::terminal::single_line;
 use crate::util::unix_time::{now_millis, system_time};
 use crate::xmpp::date::utc;
 
@@ -459,7 +460,7 @@ fn wrap_text(prefix: &str, text: &str, width: usize, style: Style) -> Vec<Line<'
     let indent = " ".repeat(prefix.chars().count());
     let text_width = width.saturating_sub(indent.len()).max(1);
     let mut rows: Vec<String> = Vec::new();
-    for word in text.split_whitespace() {
+    for word in single_line(text).split_whitespace() {
         match rows.last_mut() {
             Some(row) if row.chars().count() + 1 + word.chars().count() <= text_width => {
                 row.push(' ');
@@ -508,7 +509,7 @@ fn date_and_time(at: u64) -> (String, String) {
 }
 
 fn truncate(text: &str, width: usize) -> String {
-    text.chars().take(width).collect()
+    single_line(text).chars().take(width).collect()
 }
 
 fn count_and_noun(count: u64, what: &str) -> String {

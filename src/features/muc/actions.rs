@@ -81,6 +81,13 @@ pub enum RoomAdminAction {
         /// The new affiliation.
         affiliation: RoomAffiliation,
     },
+    /// Send a message to all occupants.
+    Say {
+        /// The children of the message, as XML.
+        payload: String,
+        /// Lets the room recognise the message if the command is repeated.
+        dedup_id: u64,
+    },
 }
 
 /// The answer to a [`RoomAdminCommand`].
@@ -177,7 +184,11 @@ pub async fn set_affiliation(
     send(modules, room, RoomAdminAction::Affiliate { account, affiliation }).await
 }
 
-async fn send(modules: &Modules, room: &str, action: RoomAdminAction) -> Result<(), RoomError> {
+pub(super) async fn send(
+    modules: &Modules,
+    room: &str,
+    action: RoomAdminAction,
+) -> Result<(), RoomError> {
     let room = BareJid::parse(room).map_err(|_| RoomError::Foreign)?;
     if !modules.muc_domains.contains(room.domain()) || room.local().is_none() {
         return Err(RoomError::Foreign);

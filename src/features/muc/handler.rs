@@ -208,6 +208,11 @@ impl RoomHandler<'_> {
             Kind::Message(MessageType::Groupchat) if is_to_occupant => {
                 Err(StanzaCondition::BadRequest.into())
             }
+            Kind::Message(MessageType::Groupchat)
+                if self.from.as_str() == self.state.jid.as_str() =>
+            {
+                self.handle_operator_message()
+            }
             Kind::Message(MessageType::Groupchat) => self.handle_groupchat(),
             Kind::Message(_) if is_to_occupant => self.handle_private_message(),
             Kind::Message(_) => self.handle_room_message(),

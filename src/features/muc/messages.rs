@@ -22,7 +22,7 @@ use crate::xmpp::stanza::Stanza;
 
 /// What a message changes in the room, besides being delivered.
 #[derive(Debug, PartialEq, Eq)]
-enum MessageEffect {
+pub(super) enum MessageEffect {
     /// The message is added to the history.
     History,
     /// The message sets the subject.
@@ -47,6 +47,19 @@ impl RoomHandler<'_> {
         if !may_speak {
             return Err(StanzaCondition::Forbidden.into());
         }
+        let stanza = &self.input.stanza;
+        self.send_to_all(effect, |state, id| {
+            stanzas::occupant_message(state, &occupant, stanza, id)
+        })
+    }
+
+    /// Sends the handled message to all occupants, and archives it. `build` gets the room's stanza
+    /// id for the message, and returns the message as the occupants receive it.
+    pub(super) fn send_to_all(
+        &mut self,
+        effect: MessageEffect,
+        build: impl FnOnce(&RoomState, Option<&str>) -> Result<Stanza, StanzaError>,
+    ) -> Result<(), StanzaError> {
         let dedup_id = self.input.dedup_id;
         let position = match self.context.archive {
             RoomArchiveState::On(position) if is_archivable_in_room(&self.input.stanza) => {
@@ -64,12 +77,7 @@ impl RoomHandler<'_> {
                 Some(format!("{dedup_id:016x}"))
             }
         };
-        let message = stanzas::occupant_message(
-            self.state,
-            &occupant,
-            &self.input.stanza,
-            stanza_id.as_deref(),
-        )?;
+        let message = build(self.state, stanza_id.as_deref())?;
         match effect {
             MessageEffect::History => self.add_to_history(&message),
             MessageEffect::Subject => {

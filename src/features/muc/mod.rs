@@ -27,6 +27,7 @@ pub mod fields;
 pub mod fork;
 pub mod merge;
 pub mod operator;
+pub mod operator_message;
 
 pub mod handler;
 

@@ -17,7 +17,9 @@ use std::sync::{Mutex, PoisonError};
 use self::ours::{OURS, Ours};
 use self::peer::{Kind, Peer, Proof};
 use self::person::Person;
-use self::refused::{check_cluster_is_refused, check_peer_is_refused};
+use self::refused::{
+    check_cluster_is_refused, check_missing_purpose_is_named, check_peer_is_refused,
+};
 use self::together::{check_common_features, check_shared_stream};
 use self::world::{CertificateFiles, World};
 use crate::net;
@@ -173,6 +175,11 @@ fn three_nodes_and_prosody_by_bidirectional_streams() {
 #[test]
 fn prosody_with_a_bad_certificate_is_refused() {
     run_scenario(check_peer_is_refused(Kind::Prosody));
+}
+
+#[test]
+fn check_s2s_names_why_ejabberd_refuses_a_server_certificate() {
+    run_scenario(check_missing_purpose_is_named());
 }
 
 #[test]

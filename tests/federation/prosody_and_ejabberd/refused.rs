@@ -7,6 +7,7 @@ use super::peer::{Kind, Proof};
 use super::person::Person;
 use super::world::{CertificateFiles, World};
 use crate::servers::authority::CertificateKind;
+use crate::support::run_program;
 use crate::support::wire::attribute;
 
 /// Why a certificate is not accepted.
@@ -37,6 +38,24 @@ pub async fn check_peer_is_refused(kind: Kind) {
 /// This server has an invalid certificate, and the other one requires a valid one.
 pub async fn check_cluster_is_refused(kind: Kind) {
     check_refusal(kind, OURS).await;
+}
+
+/// Debian's ejabberd accepts only certificates for client authentication; `jabiru check s2s` says so.
+pub async fn check_missing_purpose_is_named() {
+    let fixture =
+        Fixture::with_certificates(Kind::Ejabberd, Proof::External, 1, "", |world, name| {
+            (name == OURS).then(|| world.certificate_files(name, &CertificateKind::ServerOnly))
+        });
+    let node = &fixture.ours.nodes.list[0];
+    let config = format!("--config={}", node.folder.join("jabiru.toml").display());
+    let mut words: Vec<&str> = node.placement.wrapper.iter().map(String::as_str).collect();
+    words.extend([&*node.placement.program, "check", "s2s", fixture.peer.domain, &config]);
+    let output = run_program(words[0], &words[1..], "");
+    let text = String::from_utf8_lossy(&output.stdout);
+    assert!(
+        !output.status.success() && text.contains("not for client authentication"),
+        "{output:?}"
+    );
 }
 
 async fn check_refusal(kind: Kind, domain: &str) {

@@ -19,12 +19,14 @@ use crate::features::muc::affiliation::Affiliation;
 use crate::features::muc::closed_room::{self, ClosedRoom};
 use crate::features::muc::merge::close_room;
 use crate::features::muc::operator::set_affiliation;
+use crate::features::muc::operator_message;
 use crate::features::muc::room_parts::{AffiliationEntry, StoredRoom};
 use crate::features::muc::service::MucService;
 use crate::features::muc::service::replica::RoomReplica;
 use crate::features::muc::service::topic::LIST_ALL;
 use crate::features::muc::settings::RoomSettings;
 use crate::features::muc::state::RoomState;
+use crate::router::dispatch::RouteContext;
 use crate::session_manager::delivery_token::DeliveryToken;
 use crate::store::change::DurableChange;
 use crate::store::engine::StoreError;
@@ -183,6 +185,12 @@ impl MucService {
             (RoomAdminAction::Affiliate { account, affiliation }, true) => {
                 self.set_affiliation_here(room, &account, affiliation).await
             }
+            (RoomAdminAction::Say { payload, dedup_id }, true) => {
+                let input = operator_message::input(room, payload, dedup_id);
+                self.handle_in_room(room, input, RouteContext::default()).await;
+                Ok(())
+            }
+            (RoomAdminAction::Say { .. }, false) => Err(RoomError::Missing),
             (RoomAdminAction::Close { .. } | RoomAdminAction::Affiliate { .. }, false) => {
                 Err(RoomError::Missing)
             }

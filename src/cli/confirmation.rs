@@ -1,0 +1,42 @@
+//! The question before a command deletes many things.
+
+use std::io::{self, IsTerminal};
+
+use clap::Args;
+
+use crate::cli::Exit;
+
+/// The argument of commands that ask before they delete.
+#[derive(Debug, Args)]
+pub(super) struct ConfirmationArgs {
+    /// Delete without asking. The command asks only at a terminal.
+    #[arg(short, long, global = true)]
+    yes: bool,
+}
+
+impl ConfirmationArgs {
+    /// Whether to ask. Scripts are not asked: a person must both see the question and type.
+    pub(super) fn is_needed(&self) -> bool {
+        !self.yes && io::stdin().is_terminal() && io::stderr().is_terminal()
+    }
+}
+
+/// Asks whether to delete `what`.
+///
+/// # Errors
+/// [`Exit::Failed`] after any answer but yes.
+pub(super) fn confirm_deletion(what: &str) -> Result<(), Exit> {
+    eprint!("Delete {what}? This cannot be undone. [y/N] ");
+    let mut answer = String::new();
+    let is_read = io::stdin().read_line(&mut answer).is_ok();
+    if is_read && matches!(&*answer.trim().to_lowercase(), "y" | "yes") {
+        return Ok(());
+    }
+    eprintln!("jabiru: nothing was deleted");
+    Err(Exit::Failed)
+}
+
+/// Formats a number with its noun: `1 account`, `2 accounts`.
+pub(super) fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}

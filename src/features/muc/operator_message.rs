@@ -1,0 +1,51 @@
+//! Messages of the server's operator to a room. The operator is no occupant, so the room says them
+//! under its own address. They enter its history and its archive like other messages.
+
+use crate::features::muc::actions::{self, RoomAdminAction, RoomError};
+use crate::features::muc::handler::{RoomHandler, RoomInput};
+use crate::features::muc::messages::MessageEffect;
+use crate::router::extension::Modules;
+use crate::session_manager::dedup::DedupId;
+use crate::xml::element::Element;
+use crate::xmpp::error::StanzaError;
+use crate::xmpp::jid::{BareJid, Jid};
+use crate::xmpp::kind::{Kind, MessageType};
+use crate::xmpp::namespaces::{CLIENT, STANZA_ID};
+use crate::xmpp::stanza::Stanza;
+
+/// Lets `room` say the content of `message`, which must have a body.
+///
+/// # Errors
+/// [`RoomError`].
+pub async fn send(modules: &Modules, room: &BareJid, message: &Stanza) -> Result<(), RoomError> {
+    let payload = String::from_utf8_lossy(&message.payload).into_owned();
+    let dedup_id = rand::random::<DedupId>().max(1);
+    actions::send(modules, room.as_str(), RoomAdminAction::Say { payload, dedup_id }).await
+}
+
+/// The input that makes `room` say `payload`: a message from the room's own address, under which no
+/// client, component or other server can send.
+pub(super) fn input(room: &BareJid, payload: String, dedup_id: DedupId) -> RoomInput {
+    let room = Some(Jid::from(room.clone()));
+    let kind = Kind::Message(MessageType::Groupchat);
+    let stanza = Stanza::new(kind, room.clone(), room, payload.into());
+    let id = Some(format!("said-{dedup_id:016x}").into());
+    RoomInput { stanza: Stanza { id, ..stanza }, session_ref: None, dedup_id }
+}
+
+impl RoomHandler<'_> {
+    /// Handles what [`input`] has built.
+    pub(super) fn handle_operator_message(&mut self) -> Result<(), StanzaError> {
+        let stanza = self.input.stanza.clone();
+        self.send_to_all(MessageEffect::History, |state, id| {
+            let mut payload = stanza.payload.to_vec();
+            if let Some(id) = id {
+                let id = Element::new("stanza-id", STANZA_ID)
+                    .attr("by", state.jid.as_str())
+                    .attr("id", id);
+                id.write(CLIENT, &mut payload);
+            }
+            Ok(Stanza { to: None, payload: payload.into(), ..stanza })
+        })
+    }
+}

@@ -1,0 +1,115 @@
+//! Routes the stanzas that operators submit, and tells the command if the server refuses one at once.
+//! The sender's address gets the error as well, but no client may be there to see it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use dashmap::DashMap;
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::node_request::NodeRequest;
+use crate::router::Router;
+use crate::router::dispatch::RouteContext;
+use crate::router::extension::{decode_request_id, encode_request_id};
+use crate::session_manager::delivery_token::DeliveryToken;
+use crate::util::supervision::spawn;
+use crate::xmpp::error::StanzaError;
+use crate::xmpp::jid::Jid;
+use crate::xmpp::kind::Kind;
+use crate::xmpp::stanza::Stanza;
+
+/// Topic of the request that reports a refusal to the node of the command. Its body is the stanza's
+/// id, a space and the reason.
+pub(super) const TOPIC: u8 = 93;
+
+/// Prefix of the ids of operators' messages. The rest names the node of the command.
+const ID_PREFIX: &str = "sent-";
+
+/// How long a command waits until the offline store has taken or refused its message. After that,
+/// the message counts as sent. This is an unmeasured default, below the timeout of the command.
+const STORE_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// How often the command checks whether the message's delivery token has ended.
+const CHECK_INTERVAL: Duration = Duration::from_millis(2);
+
+/// The ids of the stanzas for which commands wait, each with the reason if it was refused. The limit
+/// of concurrent commands bounds it.
+pub(super) type OperatorStanzas = DashMap<Box<str>, Option<String>>;
+
+impl Router {
+    /// Routes a stanza that an operator has submitted, as if the address in its `from` had sent it.
+    ///
+    /// # Errors
+    /// The reason, if this node refuses the stanza, or the offline store does. Errors of clients,
+    /// components and other servers come later, and go only to the sender's address.
+    pub async fn send_for_operator(&self, mut stanza: Stanza) -> Result<(), String> {
+        let is_message = matches!(stanza.kind, Kind::Message(_));
+        if is_message && stanza.id.is_none() {
+            stanza.id = Some(encode_request_id(ID_PREFIX, self.me().random, rand::random()).into());
+        }
+        let Some(id) = stanza.id.clone() else {
+            self.inject(stanza);
+            return Ok(());
+        };
+        self.operator_stanzas.insert(id.clone(), None);
+        let is_offline = |to: &Jid| {
+            self.modules.serves(to.domain()) && self.modules.sessions.of(to.bare_str()).is_empty()
+        };
+        if is_message && stanza.to.as_ref().is_some_and(is_offline) {
+            let token = DeliveryToken::default().with_queue_duty(self.recovery(), &stanza);
+            let (watch, deadline) = (token.watch(), Instant::now() + STORE_TIME_MAX);
+            self.route_with(
+                stanza,
+                RouteContext { is_first: true, token, ..RouteContext::default() },
+            );
+            while !watch.has_ended() && Instant::now() < deadline {
+                sleep(CHECK_INTERVAL).await;
+            }
+        } else {
+            self.inject(stanza);
+        }
+        self.operator_stanzas.remove(&id).and_then(|(_, refusal)| refusal).map_or(Ok(()), Err)
+    }
+
+    /// If a command waits for a refused stanza, tells it the reason. The stanza's `token` does not
+    /// end before the node of the command knows it.
+    pub(super) fn report_to_operator(
+        &self,
+        stanza: &Stanza,
+        error: StanzaError,
+        token: &DeliveryToken,
+    ) {
+        let Some(id) = stanza.id.as_deref() else { return };
+        let reason = || match error.text {
+            Some(text) => format!("{} ({text})", error.condition.word()),
+            None => error.condition.word().to_owned(),
+        };
+        if let Some(mut refusal) = self.operator_stanzas.get_mut(id) {
+            *refusal = Some(reason());
+            return;
+        }
+        let Some((node, _)) = decode_request_id(ID_PREFIX, id) else { return };
+        let members = self.modules.cluster.members();
+        let Some(member) = members.others().find(|member| member.node.id.random == node) else {
+            return;
+        };
+        let (cluster, node, token) =
+            (Arc::clone(&self.modules.cluster), member.node.id, token.share());
+        let report = format!("{id} {}", reason());
+        spawn(async move {
+            // if the report is lost, the command says "sent", as it does for any later error
+            let _ = cluster.request(node, TOPIC, report.into(), STORE_TIME_MAX).await;
+            token.returned();
+        });
+    }
+
+    /// Takes another node's report that it has refused an operator's message.
+    pub(super) fn answer_refusal_report(&self, request: NodeRequest) {
+        if let Some((id, reason)) = String::from_utf8_lossy(&request.body).split_once(' ')
+            && let Some(mut refusal) = self.operator_stanzas.get_mut(id)
+        {
+            *refusal = Some(reason.to_owned());
+        }
+        request.answer(bytes::Bytes::new());
+    }
+}
