@@ -102,6 +102,10 @@ pub const MUC_ADMIN: &str = "http://jabber.org/protocol/muc#admin";
 pub const MUC_OWNER: &str = "http://jabber.org/protocol/muc#owner";
 /// Stable ids of occupants, independent of their nicknames (XEP-0421).
 pub const OCCUPANT_ID: &str = "urn:xmpp:occupant-id:0";
+/// Titles that a room gives to occupants (XEP-0317).
+pub const HATS: &str = "urn:xmpp:hats:0";
+/// The same, as Prosody and some clients named it before XEP-0317 did.
+pub const OLD_HATS: &str = "xmpp:prosody.im/protocol/hats:1";
 /// Retraction of messages (XEP-0424).
 pub const RETRACTION: &str = "urn:xmpp:message-retract:1";
 /// Retraction of messages in an earlier version of XEP-0424. Some clients still use it.

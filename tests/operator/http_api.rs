@@ -182,6 +182,38 @@ fn accounts_are_managed_on_any_node() {
 }
 
 #[test]
+fn pages_of_rooms_have_each_room_once() {
+    let (nodes, ports) = nodes(2, "");
+    nodes.account("romeo", "secret");
+    let all = &token(&nodes, "all", ALL_SCOPES);
+    let mut romeo = Raw::direct(&nodes.list[0]);
+    romeo.bind("romeo", "secret", "garden");
+    let rooms: Vec<_> = (0..90).map(|number| format!("r{number:02}@conference.{DOMAIN}")).collect();
+    // most rooms are only in the memory of their nodes, the others only on the disks
+    for (number, room) in rooms.iter().enumerate() {
+        if number % 9 == 0 {
+            let new = json!({ "room": room }).to_string();
+            check(ports[0], "POST /rooms", all, Some(&new), 201);
+            continue;
+        }
+        let x = "<x xmlns='http://jabber.org/protocol/muc'/>";
+        romeo.send(format!("<presence to='{room}/r'>{x}</presence>").as_bytes());
+        romeo.read_until("<subject/></message>");
+    }
+    for limit in [1, 7, 100] {
+        let (mut listed, mut from) = (Vec::new(), Some("a".to_owned()));
+        while let Some(room) = from {
+            let line = format!("GET /rooms?limit={limit}&from={room}");
+            let page = check(ports[1], &line, all, None, 200);
+            let summaries = page["rooms"].as_array().expect("rooms");
+            listed.extend(summaries.iter().map(|summary| summary["room"].clone()));
+            from = page["next"].as_str().map(str::to_owned);
+        }
+        assert_eq!(json!(listed), json!(rooms), "pages of {limit}");
+    }
+}
+
+#[test]
 fn rooms_are_created_listed_and_closed() {
     let (nodes, ports) = nodes(2, "");
     nodes.account("romeo", "secret");

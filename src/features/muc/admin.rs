@@ -1,12 +1,14 @@
 //! Changes of roles and affiliations (XEP-0045 §8.2 to §9.8, §10.3 to §10.8). A request is executed
 //! completely or not at all.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 
 use crate::features::muc::affiliation::{Affiliation, Role, may_affiliate, may_demote};
 use crate::features::muc::entry::SelfPresence;
+use crate::features::muc::fan_out::FanOut;
 use crate::features::muc::handler::RoomHandler;
-use crate::features::muc::limits::REASON_LIMIT;
+use crate::features::muc::limits::{REASON_LIMIT, escaped_bytes};
+use crate::features::muc::nickname::FoldedNick;
 use crate::features::muc::room_parts::{AffiliationEntry, Occupant};
 use crate::features::muc::settings::{RoomSettings, Whois};
 use crate::features::muc::stanzas::{self, PresenceDetails};
@@ -15,7 +17,7 @@ use crate::xml::element::Element;
 use crate::xmpp::error::{StanzaCondition, StanzaError};
 use crate::xmpp::jid::{BareJid, FullJid, Jid};
 use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::namespaces::{CLIENT, MUC_ADMIN};
+use crate::xmpp::namespaces::MUC_ADMIN;
 use crate::xmpp::stanza::Stanza;
 
 /// A requested change of a role or an affiliation. `parse_item` has checked that the sender may
@@ -23,6 +25,13 @@ use crate::xmpp::stanza::Stanza;
 enum AdminItem {
     Role { nick: Box<str>, role: Role, details: PresenceDetails },
     Affiliation { account: BareJid, entry: AffiliationEntry, details: PresenceDetails },
+}
+
+/// A list that a request asks for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AdminList {
+    Role(Role),
+    Affiliation(Affiliation),
 }
 
 impl AdminItem {
@@ -43,18 +52,14 @@ impl RoomHandler<'_> {
             return Err(StanzaCondition::BadRequest.into());
         }
         if self.input.stanza.kind == Kind::Iq(IqType::Get) {
-            let list =
-                items.into_iter().try_fold(Element::new("query", MUC_ADMIN), |list, item| {
-                    Ok::<_, StanzaError>(
-                        self.list_items(item)?.into_iter().fold(list, Element::child),
-                    )
-                })?;
-            return self.reply_list(list.to_bytes(CLIENT));
+            return self.reply_lists(&items);
         }
         let admin_items: Result<Vec<AdminItem>, StanzaError> =
             items.into_iter().map(|item| self.parse_item(item)).collect();
-        let admin_items = admin_items?;
+        let admin_items = last_of_each_target(admin_items?);
         self.check_owner_remains(&admin_items)?;
+        self.check_reserved_nicks(&admin_items)?;
+        self.check_fan_out(&admin_items)?;
         let changes: Vec<RoomChange> =
             admin_items.iter().filter_map(AdminItem::affiliation_change).collect();
         self.state.check_size_limits(&changes)?;
@@ -78,7 +83,7 @@ impl RoomHandler<'_> {
     fn parse_item(&self, item: &Element) -> Result<AdminItem, StanzaError> {
         let reason: Option<Box<str>> =
             item.find("reason", MUC_ADMIN).map(|reason| reason.own_text().into());
-        REASON_LIMIT.check(reason.as_ref().map_or(0, |reason| reason.len()))?;
+        REASON_LIMIT.check_text(reason.as_deref())?;
         let actor =
             self.state.occupant_by_jid(&self.from).map(|actor| actor.address.resource().into());
         let details = PresenceDetails { actor, reason, ..PresenceDetails::default() };
@@ -102,6 +107,7 @@ impl RoomHandler<'_> {
                 let nick = match (item.attribute("nick"), before) {
                     _ if affiliation < Affiliation::Member => "".into(),
                     (Some(""), _) | (None, None) => "".into(),
+                    (Some(nick), Some(before)) if *nick == *before.nick => before.nick.clone(),
                     (Some(nick), _) => {
                         let address = self.state.jid.with_resource(nick);
                         address.map_err(|_| StanzaCondition::JidMalformed)?.resource().into()
@@ -160,12 +166,103 @@ impl RoomHandler<'_> {
                 false => StanzaCondition::NotAllowed.into(),
             });
         }
-        let mut others = self.state.stored.affiliations.iter();
-        if !to.nick.is_empty() && others.any(|(jid, entry)| entry.nick == to.nick && jid != account)
+        Ok(())
+    }
+
+    /// Checks that each nickname that the request newly reserves is valid, and that afterwards only
+    /// one account has it.
+    fn check_reserved_nicks(&self, items: &[AdminItem]) -> Result<(), StanzaError> {
+        let entries = &self.state.stored.affiliations;
+        let (mut changed, mut new_nicks) = (HashSet::new(), HashSet::new());
+        for item in items {
+            let AdminItem::Affiliation { account, entry, .. } = item else { continue };
+            if entries.get(account).is_some_and(|before| before.nick == entry.nick) {
+                continue;
+            }
+            changed.insert(account);
+            if !entry.nick.is_empty() && !new_nicks.insert(FoldedNick::of_new(&entry.nick)?) {
+                return Err(StanzaCondition::Conflict.into());
+            }
+        }
+        let mut kept =
+            entries.iter().filter(|(jid, entry)| !entry.nick.is_empty() && !changed.contains(jid));
+        if !new_nicks.is_empty()
+            && kept.any(|(_, entry)| new_nicks.contains(&FoldedNick::of(&entry.nick)))
         {
             return Err(StanzaCondition::Conflict.into());
         }
         Ok(())
+    }
+
+    /// Refuses a request that would make the room send too much.
+    ///
+    /// A request with one item that concerns one occupant is never refused. Neither is one that
+    /// only removes occupants, such as the ban of a flooding domain: each can be removed only once,
+    /// and has caused as many stanzas by entering.
+    fn check_fan_out(&self, items: &[AdminItem]) -> Result<(), StanzaError> {
+        let settings = &self.state.stored.settings;
+        match items {
+            [AdminItem::Role { .. }] => return Ok(()),
+            [AdminItem::Affiliation { account, entry, .. }] => {
+                let removes = entry.affiliation == Affiliation::Outcast
+                    || settings.is_members_only
+                        && entry.affiliation == Affiliation::None
+                        && !self.has_domain_entry(account);
+                if removes || self.affected_occupants(account).count() <= 1 {
+                    return Ok(());
+                }
+            }
+            _ => {}
+        }
+        let mut fan_out = FanOut::new(self.state);
+        for item in items {
+            let (occupants, makes_moderators, details): (Vec<&Occupant>, _, _) = match item {
+                AdminItem::Role { nick, role, details } => {
+                    let occupant = self.state.occupant_by_nick(nick);
+                    (occupant.into_iter().collect(), *role == Role::Moderator, details)
+                }
+                AdminItem::Affiliation { account, entry, details } => {
+                    let occupants: Vec<_> = self.affected_occupants(account).collect();
+                    if occupants.is_empty() {
+                        fan_out.add_announcement(account.as_str().len() + entry.nick.len())?;
+                    }
+                    (occupants, entry.affiliation >= Affiliation::Admin, details)
+                }
+            };
+            let texts = [&details.actor, &details.reason].into_iter().flatten();
+            let details_bytes: usize = texts.map(|text| escaped_bytes(text)).sum();
+            for occupant in occupants {
+                let shown = occupant.shown_session();
+                let bytes =
+                    shown.map_or(0, |shown| shown.presence.len() + shown.jid.as_str().len());
+                fan_out.add_presence(bytes + details_bytes)?;
+                if makes_moderators && !self.state.may_see_addresses(occupant) {
+                    fan_out.add_moderator(occupant.sessions.len())?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether `account` is a user's, and the user's domain has an affiliation too.
+    fn has_domain_entry(&self, account: &BareJid) -> bool {
+        let domain = BareJid::parse(account.domain()).ok().filter(|domain| domain != account);
+        domain.is_some_and(|domain| self.state.stored.affiliations.contains_key(&domain))
+    }
+
+    /// The occupants to whom the affiliation of `account` applies. That of a domain applies to its
+    /// users who have none of their own.
+    fn affected_occupants<'a>(
+        &'a self,
+        account: &'a BareJid,
+    ) -> impl Iterator<Item = &'a Occupant> {
+        let is_domain = account.local().is_none();
+        self.state.occupants().filter(move |occupant| {
+            occupant.account == *account
+                || is_domain
+                    && occupant.account.domain() == account.as_str()
+                    && !self.state.stored.affiliations.contains_key(&occupant.account)
+        })
     }
 
     /// Refuses a request that would remove the room's last owner (§10.4). A room that has no owner
@@ -230,13 +327,8 @@ impl RoomHandler<'_> {
         details: &PresenceDetails,
     ) {
         let (from, to) = (self.state.affiliation(account), entry.affiliation);
-        let is_domain = account.local().is_none();
-        let is_affected = |occupant: &&Occupant| {
-            occupant.account == *account
-                || (is_domain && occupant.account.domain() == account.as_str())
-        };
-        let occupants = self.state.occupants().filter(is_affected);
-        let occupants: Vec<(Occupant, Affiliation)> = occupants
+        let occupants: Vec<(Occupant, Affiliation)> = self
+            .affected_occupants(account)
             .map(|occupant| (occupant.clone(), self.state.affiliation(&occupant.account)))
             .collect();
         let is_stored = to != Affiliation::None;
@@ -266,32 +358,61 @@ impl RoomHandler<'_> {
         }
     }
 
-    /// Lists the occupants that have a given role, or the accounts that have a given affiliation.
-    /// `item` is the `<item/>` of an admin query, and names the role or the affiliation. Fails if
-    /// the sender may not see the list.
-    fn list_items(&self, item: &Element) -> Result<Vec<Element>, StanzaError> {
+    /// Answers with the lists that `items` ask for, each of them once.
+    fn reply_lists(&mut self, items: &[&Element]) -> Result<(), StanzaError> {
+        let mut lists = Vec::new();
+        for item in items {
+            let list = match item.attribute("role") {
+                Some(role) => Role::read(role).map(AdminList::Role),
+                None => item
+                    .attribute("affiliation")
+                    .and_then(Affiliation::read)
+                    .map(AdminList::Affiliation),
+            };
+            let list = list.ok_or(StanzaCondition::BadRequest)?;
+            if !lists.contains(&list) {
+                self.may_see_list(list)?;
+                lists.push(list);
+            }
+        }
+        let items = lists.into_iter().flat_map(|list| self.list_items(list));
+        let payload = Self::list_payload(MUC_ADMIN, items)?;
+        self.reply_result(payload);
+        Ok(())
+    }
+
+    fn may_see_list(&self, list: AdminList) -> Result<(), StanzaError> {
         let own = self.state.affiliation(&self.account());
         let requester = self.state.occupant_by_jid(&self.from);
-        if let Some(role) = item.attribute("role") {
-            let role = Role::read(role).ok_or(StanzaCondition::BadRequest)?;
-            let is_moderator = requester.is_some_and(|occupant| occupant.role == Role::Moderator);
-            if !is_moderator && own < Affiliation::Admin {
-                return Err(StanzaCondition::Forbidden.into());
+        let is_open = match list {
+            AdminList::Role(_) => {
+                requester.is_some_and(|occupant| occupant.role == Role::Moderator)
             }
-            let matching = self.state.occupants().filter(|occupant| occupant.role == role);
-            return Ok(matching.map(|occupant| self.occupant_item(occupant)).collect());
+            AdminList::Affiliation(wanted) => {
+                self.state.stored.settings.whois == Whois::Anyone
+                    && wanted >= Affiliation::Member
+                    && (own >= Affiliation::Member || requester.is_some())
+            }
+        };
+        match is_open || own >= Affiliation::Admin {
+            true => Ok(()),
+            false => Err(StanzaCondition::Forbidden.into()),
         }
-        let wanted = item.attribute("affiliation").and_then(Affiliation::read);
-        let wanted = wanted.ok_or(StanzaCondition::BadRequest)?;
-        let is_open = self.state.stored.settings.whois == Whois::Anyone
-            && wanted >= Affiliation::Member
-            && (own >= Affiliation::Member || requester.is_some());
-        if own < Affiliation::Admin && !is_open {
-            return Err(StanzaCondition::Forbidden.into());
+    }
+
+    /// Lists the occupants that have a role, or the accounts that have an affiliation.
+    fn list_items(&self, list: AdminList) -> Box<dyn Iterator<Item = Element> + '_> {
+        match list {
+            AdminList::Role(role) => {
+                let matching = self.state.occupants().filter(move |other| other.role == role);
+                Box::new(matching.map(|occupant| self.occupant_item(occupant)))
+            }
+            AdminList::Affiliation(wanted) => {
+                let entries = self.state.stored.affiliations.iter();
+                let matching = entries.filter(move |(_, entry)| entry.affiliation == wanted);
+                Box::new(matching.map(|(jid, entry)| affiliation_item(jid, entry)))
+            }
         }
-        let entries = self.state.stored.affiliations.iter();
-        let matching = entries.filter(|(_, entry)| entry.affiliation == wanted);
-        Ok(matching.map(|(jid, entry)| affiliation_item(jid, entry)).collect())
     }
 
     fn occupant_item(&self, occupant: &Occupant) -> Element {
@@ -305,6 +426,18 @@ impl RoomHandler<'_> {
             None => item,
         }
     }
+}
+
+/// Keeps only the last of the items that name the same nickname or the same account.
+fn last_of_each_target(mut items: Vec<AdminItem>) -> Vec<AdminItem> {
+    let (mut nicks, mut accounts) = (HashSet::new(), HashSet::new());
+    items.reverse();
+    items.retain(|item| match item {
+        AdminItem::Role { nick, .. } => nicks.insert(nick.clone()),
+        AdminItem::Affiliation { account, .. } => accounts.insert(account.clone()),
+    });
+    items.reverse();
+    items
 }
 
 fn affiliation_item(jid: &BareJid, entry: &AffiliationEntry) -> Element {

@@ -1,7 +1,7 @@
 //! Access control for a room's archive. A user may read the archive if that user is allowed to
 //! enter the room at the time of the request (XEP-0313 §6.1.2).
 
-use crate::features::muc::affiliation::{Affiliation, Role};
+use crate::features::muc::affiliation::Role;
 use crate::features::muc::handler::RoomHandler;
 use crate::features::muc::settings::Whois;
 use crate::router::archive::rooms::{RoomArchiveState, SenderVisibility};
@@ -17,19 +17,12 @@ impl RoomHandler<'_> {
         if !matches!(self.context.archive, RoomArchiveState::On(_)) {
             return Err(StanzaCondition::ServiceUnavailable.into());
         }
-        let account = self.account();
-        let forbidden = |_| StanzaError::from(StanzaCondition::Forbidden);
-        self.may_be_in_room(&account).map_err(forbidden)?;
-        let affiliation = self.state.affiliation(&account);
-        let settings = &self.state.stored.settings;
-        let occupant = self.state.occupant_by_jid(&self.from);
-        // occupants have proved that they know the password; owners can read it in the
-        // configuration
-        let knows_password =
-            settings.password.is_empty() || occupant.is_some() || affiliation == Affiliation::Owner;
-        if !knows_password {
+        if !self.may_read_room() {
             return Err(StanzaCondition::Forbidden.into());
         }
+        let affiliation = self.state.affiliation(&self.account());
+        let settings = &self.state.stored.settings;
+        let occupant = self.state.occupant_by_jid(&self.from);
         // users who are not in the room get the role that they would have after entering
         let role = Role::initial(affiliation, settings.is_moderated);
         let role = occupant.map_or(role, |occupant| occupant.role);

@@ -57,16 +57,17 @@ impl ClosedRoom {
     /// Reads the record of a closed room from the room's stored row. Returns `None` if the room is
     /// not closed, or if the record has expired. `now` is in seconds since 1970.
     pub fn decode(stored: &[u8], now: u64) -> Option<Self> {
-        let (room, rest) = postcard::take_from_bytes::<StoredRoom>(stored).ok()?;
+        StoredRoom::decode_settings(stored).filter(|settings| !settings.is_persistent)?;
+        let (_, rest) = postcard::take_from_bytes::<StoredRoom>(stored).ok()?;
         let (closed, _) = postcard::take_from_bytes::<Self>(rest).ok()?;
-        (!room.settings.is_persistent && !closed.is_expired(now)).then_some(closed)
+        (!closed.is_expired(now)).then_some(closed)
     }
 
     /// Whether a row of the table of rooms can be removed. A row must stay if it holds a persistent
     /// room, or an unexpired record of a closed room. `now` is in seconds since 1970.
     pub fn is_expired_row(stored: &[u8], now: u64) -> bool {
-        let decoded = postcard::take_from_bytes::<StoredRoom>(stored);
-        decoded.is_ok_and(|(room, _)| !room.settings.is_persistent)
+        StoredRoom::decode_settings(stored).is_some_and(|settings| !settings.is_persistent)
+            && StoredRoom::decode(stored).is_some()
             && Self::decode(stored, now).is_none()
     }
 

@@ -63,12 +63,13 @@ impl RoomState {
 
     /// Builds the disco#info answer of the room. `history` is how many recent messages the room
     /// keeps for new occupants. `vcard` is the room's vCard, from which the avatar hash is
-    /// computed.
+    /// computed. `shows_subject`: the requester may read what is written in the room.
     pub(super) fn disco_info(
         &self,
         history: usize,
         archive: RoomArchiveState,
         vcard: Option<&Bytes>,
+        shows_subject: bool,
     ) -> Element {
         let settings = &self.stored.settings;
         let either = |condition, yes, no| if condition { yes } else { no };
@@ -87,7 +88,8 @@ impl RoomState {
         let subject = subject.and_then(|message| message.elements().ok()).unwrap_or_default();
         let subject = subject.iter().find(|element| element.is("subject", CLIENT));
         let subject = subject.map(Element::own_text).unwrap_or_default();
-        let info = form::info_form(settings, &subject, self.occupants().len(), history);
+        let subject = shows_subject.then_some(subject.as_str());
+        let info = form::info_form(settings, subject, self.occupants().len(), history);
         let hashes = vcard.map(|vcard| avatar_hashes(vcard)).unwrap_or_default();
         let info = match hashes.is_empty() {
             true => info,

@@ -5,7 +5,7 @@ use data_encoding::HEXLOWER;
 
 use crate::features::muc::affiliation::{Affiliation, Role};
 use crate::features::muc::handler::RoomHandler;
-use crate::features::muc::limits::PRESENCE_LIMIT;
+use crate::features::muc::nickname::FoldedNick;
 use crate::features::muc::room_parts::{AffiliationEntry, Occupant, OccupantSession};
 use crate::features::muc::settings::Whois;
 use crate::features::muc::stanzas::{self, PresenceDetails};
@@ -54,8 +54,7 @@ impl RoomHandler<'_> {
             return Err(StanzaError::from(StanzaCondition::JidMalformed)
                 .with_text("a nickname is required to enter a room"));
         };
-        let presence = stanzas::without_room_elements(stanza)?;
-        PRESENCE_LIMIT.check(presence.len())?;
+        let presence = stanzas::presence_payload(stanza)?;
         let elements = stanza.elements().unwrap_or_default();
         let x = elements.iter().find(|element| element.is("x", MUC));
         match (self.state.occupant_by_jid(&self.from).cloned(), x) {
@@ -85,7 +84,6 @@ impl RoomHandler<'_> {
     }
 
     fn enter(&mut self, address: FullJid, presence: Bytes, x: &Element) -> Result<(), StanzaError> {
-        check_nick(&address)?;
         let account = self.account();
         let is_new = !self.state.exists();
         // users who may not create rooms also get the `gone` error, because they may have a
@@ -100,8 +98,9 @@ impl RoomHandler<'_> {
             return Err(error);
         }
         let before = self.state.occupant_by_nick(address.resource()).cloned();
-        if !is_new {
-            self.may_enter(&account, &address, x)?;
+        match is_new {
+            true => drop(FoldedNick::of_new(address.resource())?),
+            false => self.may_enter(&account, &address, x)?,
         }
         let mut codes = Vec::new();
         if self.state.stored.settings.whois == Whois::Anyone {
@@ -152,7 +151,7 @@ impl RoomHandler<'_> {
         if !settings.password.is_empty() && password != *settings.password {
             return Err(StanzaCondition::NotAuthorized.into());
         }
-        self.may_use_nick(account, address.resource())?;
+        self.state.check_nick(account, address.resource())?;
         let occupants_max = match settings.occupants_max {
             0 => self.context.config.occupants_max,
             occupants_max => occupants_max.min(self.context.config.occupants_max),
@@ -191,15 +190,16 @@ impl RoomHandler<'_> {
         Ok(())
     }
 
-    /// Checks that no other account uses a nickname or has reserved it (§7.2.8).
-    fn may_use_nick(&self, account: &BareJid, nick: &str) -> Result<(), StanzaError> {
-        let has_other =
-            self.state.occupant_by_nick(nick).is_some_and(|occupant| occupant.account != *account);
-        let mut entries = self.state.stored.affiliations.iter();
-        if has_other || entries.any(|(jid, entry)| *entry.nick == *nick && jid != account) {
-            return Err(StanzaCondition::Conflict.into());
-        }
-        Ok(())
+    /// Whether the sender may read what is written in the room: its subject and its archive. That
+    /// is so if the sender is allowed to enter.
+    pub(super) fn may_read_room(&self) -> bool {
+        let account = self.account();
+        // occupants have proved that they know the password; owners can read it in the
+        // configuration
+        let knows_password = self.state.stored.settings.password.is_empty()
+            || self.state.occupant_by_jid(&self.from).is_some()
+            || self.state.affiliation(&account) == Affiliation::Owner;
+        knows_password && self.may_be_in_room(&account).is_ok()
     }
 
     fn send_welcome(&mut self, codes: Vec<u16>, history: HistoryRequest) {
@@ -225,11 +225,10 @@ impl RoomHandler<'_> {
         address: FullJid,
         presence: Bytes,
     ) -> Result<(), StanzaError> {
-        check_nick(&address)?;
         if self.state.occupant_by_nick(address.resource()).is_some() {
             return Err(StanzaCondition::Conflict.into());
         }
-        self.may_use_nick(&before.account, address.resource())?;
+        self.state.check_nick(&before.account, address.resource())?;
         let after = self
             .with_new_presence(Occupant { address: address.clone(), ..before.clone() }, presence);
         self.state.check_size_limits(&[RoomChange::Occupant(after.clone())])?;
@@ -349,17 +348,6 @@ impl RoomState {
             .collect();
         messages.reverse();
         messages
-    }
-}
-
-/// Validates a new nickname, which is the resource of `address`. The rules for client resources
-/// apply: they forbid invisible characters, and characters that could make one nickname look like
-/// another.
-fn check_nick(address: &FullJid) -> Result<(), StanzaError> {
-    match address.bare().with_resource(address.resource()) {
-        Ok(_) => Ok(()),
-        Err(_) => Err(StanzaError::from(StanzaCondition::JidMalformed)
-            .with_text("this nickname has characters that a nickname must not have")),
     }
 }
 

@@ -4,7 +4,6 @@ use bytes::Bytes;
 
 use crate::features::muc::entry::SelfPresence;
 use crate::features::muc::handler::{self, RoomHandler};
-use crate::features::muc::limits::PRESENCE_LIMIT;
 use crate::features::muc::room_parts::{Occupant, OccupantSession};
 use crate::features::muc::stanzas::{self, PresenceDetails};
 use crate::features::muc::state::RoomState;
@@ -43,9 +42,7 @@ impl RoomHandler<'_> {
             return;
         }
         // leaving always succeeds: a status that is too long is dropped
-        let goodbye = stanzas::without_room_elements(&self.input.stanza).unwrap_or_default();
-        let goodbye =
-            if PRESENCE_LIMIT.check(goodbye.len()).is_ok() { goodbye } else { Bytes::new() };
+        let goodbye = stanzas::presence_payload(&self.input.stanza).unwrap_or_default();
         self.remove_session(
             occupant,
             PresenceDetails { leave_payload: Some(goodbye), ..PresenceDetails::default() },

@@ -5,6 +5,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::cluster::hash::stable_hash;
+use crate::features::muc::affiliation::Affiliation;
 use crate::features::muc::room_parts::{AffiliationEntry, StoredRoom};
 use crate::features::muc::settings::RoomSettings;
 use crate::store::Table;
@@ -45,8 +46,8 @@ macro_rules! with_settings {
     };
 }
 
-fn affiliation_field(account: &BareJid) -> Vec<u8> {
-    stable_hash(account.as_str().as_bytes()).to_le_bytes()[..AFFILIATION_FIELD_BYTES].to_vec()
+fn affiliation_field(account: &str) -> Vec<u8> {
+    stable_hash(account.as_bytes()).to_le_bytes()[..AFFILIATION_FIELD_BYTES].to_vec()
 }
 
 fn encode(value: &impl Serialize) -> Option<Vec<u8>> {
@@ -58,20 +59,29 @@ fn decode<T: DeserializeOwned>(part: &[u8]) -> Option<T> {
 }
 
 fn split(stored: &[u8]) -> Option<FieldValues> {
-    let (StoredRoom { settings, affiliations, subject }, rest) =
-        postcard::take_from_bytes(stored).ok()?;
+    let (settings, rest) = postcard::take_from_bytes::<RoomSettings>(stored).ok()?;
     macro_rules! parts {
         ($($field:ident = $name:literal,)*) => {{
             let RoomSettings { $($field),* } = settings;
             [$(($name.to_vec(), encode(&$field)?)),*]
         }};
     }
-    let mut parts = FieldValues::from(with_settings!(parts));
-    for entry in affiliations {
-        if parts.insert(affiliation_field(&entry.0), encode(&entry)?).is_some() {
-            // two addresses with the same hash: the row is merged as a whole
-            return None;
-        }
+    let mut parts = Vec::from(with_settings!(parts));
+    // Each write splits the row several times, and a room can have thousands of affiliations. So
+    // their bytes are copied as they are, without building addresses.
+    let (count, mut rest) = postcard::take_from_bytes::<usize>(rest).ok()?;
+    for _ in 0..count {
+        let ((account, ..), after) =
+            postcard::take_from_bytes::<(&str, Affiliation, &str, &str)>(rest).ok()?;
+        parts.push((affiliation_field(account), rest.get(..rest.len() - after.len())?.to_vec()));
+        rest = after;
+    }
+    let (subject, rest) = postcard::take_from_bytes::<&[u8]>(rest).ok()?;
+    let count = parts.len();
+    let mut parts = FieldValues::from_iter(parts);
+    if parts.len() < count {
+        // two addresses with the same hash: the row is merged as a whole
+        return None;
     }
     if !subject.is_empty() {
         parts.insert(SUBJECT.to_vec(), subject.into());
@@ -103,7 +113,6 @@ fn join(parts: &FieldValues) -> Option<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::features::muc::affiliation::Affiliation;
     use crate::features::muc::limits::{MERGED_ROW_BYTES_MAX, ROW_BYTES_MAX};
     use crate::features::muc::settings::Whois;
 

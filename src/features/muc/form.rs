@@ -2,8 +2,9 @@
 
 use crate::features::muc::limits::SETTING_LIMIT;
 use crate::features::muc::settings::{RoomSettings, Whois};
+use crate::features::submitted_form::{SubmittedForm, invalid_form};
 use crate::xml::element::Element;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
+use crate::xmpp::error::StanzaError;
 use crate::xmpp::namespaces::DATA;
 
 /// The `FORM_TYPE` of a voice request.
@@ -50,19 +51,6 @@ fn option(field: Element, label: &str, value: &str) -> Element {
 
 fn bit(value: bool) -> &'static str {
     if value { "1" } else { "0" }
-}
-
-/// Whether the value of a boolean field is true (XEP-0004 §3.3).
-pub(super) fn is_true(value: &str) -> bool {
-    matches!(value, "1" | "true")
-}
-
-/// The values of the form field `var`.
-pub(super) fn values(form: &Element, var: &str) -> Vec<String> {
-    let fields = form.elements().filter(|child| child.is("field", DATA));
-    let fields = fields.filter(|child| child.attribute("var") == Some(var));
-    let values = fields.flat_map(Element::elements).filter(|child| child.is("value", DATA));
-    values.map(Element::own_text).collect()
 }
 
 /// The form field that turns the archive on and off. Clients know this name from Prosody; no XEP
@@ -123,63 +111,70 @@ pub(super) fn configuration_form(
 }
 
 /// Whether the submitted form turns the archive on or off; `None`: the form lacks this field.
-pub(super) fn archive_choice(form: &Element) -> Option<bool> {
-    values(form, ARCHIVE).first().map(|value| is_true(value))
+///
+/// # Errors
+/// `not-acceptable` if the form or the field is invalid.
+pub(super) fn archive_choice(form: &Element) -> Result<Option<bool>, StanzaError> {
+    SubmittedForm::read(form)?.boolean(ARCHIVE)
 }
 
 /// Parses a submitted configuration form, and returns the new settings. A setting that the form
-/// lacks keeps the value that it has in `before`.
+/// lacks keeps the value that it has in `before`. A text without a value is cleared. Unknown fields
+/// are ignored (XEP-0004 §3.2): clients send the names that several servers have for a setting.
 ///
 /// # Errors
-/// `not-acceptable` if a value is invalid or too long; the error's text tells which.
+/// `not-acceptable` if a field is repeated, or its value is invalid or too long; the error's text
+/// tells which.
 pub(super) fn parse_configuration(
     before: &RoomSettings,
     form: &Element,
 ) -> Result<RoomSettings, StanzaError> {
-    let wrong = |why| StanzaError::from(StanzaCondition::NotAcceptable).with_text(why);
-    let value = |name: &str| values(form, &format!("muc#roomconfig_{name}")).into_iter().next();
+    let form = SubmittedForm::read(form)?;
+    let value = |name: &str| form.text(&format!("muc#roomconfig_{name}"));
+    let boolean = |name: &str| form.boolean(&format!("muc#roomconfig_{name}"));
     let text = |name: &str, before: &str| -> Result<Box<str>, StanzaError> {
-        let text = value(name).unwrap_or_else(|| before.to_owned());
+        let text = value(name)?.unwrap_or_else(|| before.to_owned());
         SETTING_LIMIT.check(text.len())?;
         Ok(text.into())
     };
-    let bit = |name: &str, before: bool| value(name).map_or(before, |value| is_true(&value));
+    let bit = |name: &str, before: bool| boolean(name).map(|value| value.unwrap_or(before));
     let mut password = text("roomsecret", &before.password)?;
-    match value("passwordprotectedroom").map(|value| is_true(&value)) {
-        Some(true) if password.is_empty() => return Err(wrong("the password is missing")),
+    match boolean("passwordprotectedroom")? {
+        Some(true) if password.is_empty() => return Err(invalid_form("the password is missing")),
         Some(false) => password = "".into(),
         _ => {}
     }
-    let occupants_max = match value("maxusers").as_deref() {
+    let occupants_max = match value("maxusers")?.as_deref() {
         None => before.occupants_max,
         Some("" | "none") => 0,
-        Some(number) => number.parse().map_err(|_| wrong("maxusers must be a number"))?,
+        Some(number) => number.parse().map_err(|_| invalid_form("maxusers must be a number"))?,
     };
     Ok(RoomSettings {
         name: text("roomname", &before.name)?,
         description: text("roomdesc", &before.description)?,
-        is_persistent: bit("persistentroom", before.is_persistent),
-        is_public: bit("publicroom", before.is_public),
-        is_members_only: bit("membersonly", before.is_members_only),
-        is_moderated: bit("moderatedroom", before.is_moderated),
+        is_persistent: bit("persistentroom", before.is_persistent)?,
+        is_public: bit("publicroom", before.is_public)?,
+        is_members_only: bit("membersonly", before.is_members_only)?,
+        is_moderated: bit("moderatedroom", before.is_moderated)?,
         password,
-        whois: match value("whois").as_deref() {
+        whois: match value("whois")?.as_deref() {
             None => before.whois,
             Some("anyone") => Whois::Anyone,
             Some("moderators") => Whois::Moderators,
-            Some(_) => return Err(wrong("whois must be moderators or anyone")),
+            Some(_) => return Err(invalid_form("whois must be moderators or anyone")),
         },
-        members_invite: bit("allowinvites", before.members_invite),
-        anyone_changes_subject: bit("changesubject", before.anyone_changes_subject),
+        members_invite: bit("allowinvites", before.members_invite)?,
+        anyone_changes_subject: bit("changesubject", before.anyone_changes_subject)?,
         occupants_max,
     })
 }
 
 /// The room's form for service discovery (XEP-0045 §6.4). `occupants` is the current number of
-/// occupants, and `history` is the maximum number of messages in the history.
+/// occupants, and `history` is the maximum number of messages in the history. Without `subject`,
+/// the form has no such field.
 pub(super) fn info_form(
     settings: &RoomSettings,
-    subject: &str,
+    subject: Option<&str>,
     occupants: usize,
     history: usize,
 ) -> Element {
@@ -189,7 +184,7 @@ pub(super) fn info_form(
     [
         ("muc#roominfo_description", "text-single", &*settings.description),
         ("muc#roomconfig_roomname", "text-single", &*settings.name),
-        ("muc#roominfo_subject", "text-single", subject),
+        ("muc#roominfo_subject", "text-single", subject.unwrap_or_default()),
         ("muc#roominfo_subjectmod", "boolean", changes),
         ("muc#roominfo_changesubject", "boolean", changes),
         ("muc#roomconfig_changesubject", "boolean", changes),
@@ -198,6 +193,7 @@ pub(super) fn info_form(
         ("muc#maxhistoryfetch", "text-single", &history.to_string()),
     ]
     .into_iter()
+    .filter(|(var, ..)| subject.is_some() || *var != "muc#roominfo_subject")
     .fold(form("result", INFO), |form, (var, kind, value)| form.child(field(var, kind, "", value)))
 }
 

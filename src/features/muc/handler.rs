@@ -16,10 +16,11 @@ use crate::router::archive::rooms::{RoomArchiveState, SenderVisibility};
 use crate::session_manager::dedup::DedupId;
 use crate::session_manager::session::SessionRef;
 use crate::util::unix_time::since_1970;
+use crate::xml::element::Element;
 use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::kind::{IqType, Kind, MessageType, PresenceType};
-use crate::xmpp::namespaces::MUC;
+use crate::xmpp::namespaces::{CLIENT, MUC};
 use crate::xmpp::stanza::Stanza;
 
 /// What a room needs to know to handle a stanza, besides the stanza and its own state. The room
@@ -276,16 +277,27 @@ impl RoomHandler<'_> {
         self.send(RoomRecipients::Addresses(vec![self.from.clone()]), stanza);
     }
 
-    /// Sends an IQ result whose payload is a list, such as the room's members. If the list is too
-    /// long for one stanza, sends nothing and returns the error for the requester.
-    pub(super) fn reply_list(&mut self, payload: Bytes) -> Result<(), StanzaError> {
-        if payload.len() > LIST_BYTES_MAX {
-            return Err(StanzaError::from(StanzaCondition::ResourceConstraint)
-                .with_type(ErrorType::Cancel)
-                .with_text("the list is longer than a stanza may be"));
+    /// The payload of an IQ result with a list, such as the room's members: a `<query/>` of the
+    /// namespace `ns` around `items`. Fails as soon as the list is too long for one stanza.
+    pub(super) fn list_payload(
+        ns: &str,
+        items: impl Iterator<Item = Element>,
+    ) -> Result<Bytes, StanzaError> {
+        let mut list = Vec::new();
+        for item in items {
+            item.write(ns, &mut list);
+            if list.len() > LIST_BYTES_MAX {
+                return Err(StanzaError::from(StanzaCondition::ResourceConstraint)
+                    .with_type(ErrorType::Cancel)
+                    .with_text("the list is longer than a stanza may be"));
+            }
         }
-        self.reply_result(payload);
-        Ok(())
+        Ok(match list.is_empty() {
+            true => Element::new("query", ns).to_bytes(CLIENT),
+            false => {
+                [format!("<query xmlns='{ns}'>").as_bytes(), &list, b"</query>"].concat().into()
+            }
+        })
     }
 
     /// Answers a request with a result.

@@ -1,12 +1,16 @@
 //! Messages to the room itself: mediated invitations and their refusal (XEP-0045 §7.8.2), and voice
 //! requests (§7.13, §8.6).
 
+use std::collections::BTreeSet;
+
 use crate::features::muc::affiliation::{Affiliation, Role};
+use crate::features::muc::fan_out::FanOut;
 use crate::features::muc::form::{self, VOICE_REQUEST};
 use crate::features::muc::handler::RoomHandler;
-use crate::features::muc::limits::REASON_LIMIT;
+use crate::features::muc::limits::{ID_LIMIT, REASON_LIMIT};
 use crate::features::muc::room_parts::{AffiliationEntry, Occupant};
 use crate::features::muc::step::{RoomChange, RoomRecipients};
+use crate::features::submitted_form::{SubmittedForm, invalid_form};
 use crate::xml::element::Element;
 use crate::xmpp::error::{StanzaCondition, StanzaError};
 use crate::xmpp::jid::{BareJid, Jid};
@@ -22,6 +26,7 @@ impl RoomHandler<'_> {
     /// Handles a message that is meant for the room itself: an invitation, the refusal of one, or a
     /// request for voice. Any other message is refused.
     pub(super) fn handle_room_message(&mut self) -> Result<(), StanzaError> {
+        ID_LIMIT.check(self.input.stanza.id.as_deref().map_or(0, str::len))?;
         let elements = self.input.stanza.elements().unwrap_or_default();
         if let Some(x) = elements.iter().find(|element| element.is("x", MUC_USER)) {
             if let Some(decline) = x.find("decline", MUC_USER) {
@@ -29,14 +34,20 @@ impl RoomHandler<'_> {
             }
             let invites = x.elements().filter(|element| element.is("invite", MUC_USER));
             let invites: Vec<&Element> = invites.collect();
-            if !invites.is_empty() && invites.len() <= INVITED_MAX {
+            if invites.len() > INVITED_MAX {
+                return Err(StanzaError::from(StanzaCondition::BadRequest)
+                    .with_text("a message has at most 50 invitations"));
+            }
+            if !invites.is_empty() {
                 return self.invite(&invites);
             }
         }
-        match elements.iter().find(|element| element.is("x", DATA)) {
-            Some(form) if form::values(form, "FORM_TYPE").contains(&VOICE_REQUEST.to_owned()) => {
-                self.handle_voice_request(form)
-            }
+        let form = elements.iter().find(|element| element.is("x", DATA));
+        let form = form.ok_or(StanzaCondition::BadRequest)?;
+        let fields = SubmittedForm::read(form)?;
+        match fields.text("FORM_TYPE")?.as_deref() {
+            Some(VOICE_REQUEST) if form.attribute("type") == Some("cancel") => Ok(()),
+            Some(VOICE_REQUEST) => self.handle_voice_request(&fields),
             _ => Err(StanzaCondition::BadRequest.into()),
         }
     }
@@ -58,13 +69,20 @@ impl RoomHandler<'_> {
         }
         let invitations: Result<Vec<_>, StanzaError> =
             invites.iter().map(MediatedInvitation::read).collect();
-        let (invitations, mut members) = (invitations?, Vec::new());
-        for account in invitations.iter().map(|invitation| invitation.to.bare()) {
+        let (mut invitations, mut members) = (invitations?, Vec::new());
+        let mut invited = BTreeSet::new();
+        invitations.retain(|invitation| invited.insert(invitation.to.clone()));
+        let accounts: BTreeSet<BareJid> = invited.iter().map(Jid::bare).collect();
+        let (has_several, mut fan_out) = (accounts.len() > 1, FanOut::new(self.state));
+        for account in accounts {
             let before = self.state.affiliation(&account);
             if before == Affiliation::Outcast && affiliation < Affiliation::Admin {
                 return Err(StanzaCondition::Forbidden.into());
             }
             if self.state.stored.settings.is_members_only && before < Affiliation::Member {
+                if has_several {
+                    fan_out.add_announcement(account.as_str().len())?;
+                }
                 let affiliation = Affiliation::Member;
                 let entry = AffiliationEntry { affiliation, nick: "".into(), reason: "".into() };
                 members.push(RoomChange::Affiliation(account, Some(entry)));
@@ -118,18 +136,28 @@ impl RoomHandler<'_> {
         self.send_room_message(RoomRecipients::Addresses(vec![to]), &[body, x, direct]);
     }
 
+    /// Forwards the refusal of an invitation, if the inviter is in the room. Any user who may enter
+    /// can send one, so the sender gets no error if the inviter is absent: it would tell who is in
+    /// the room.
     fn decline(&mut self, decline: &Element) -> Result<(), StanzaError> {
+        let affiliation = self.state.affiliation(&self.account());
+        // an invitation to a room for members makes a member
+        let is_members_only = self.state.stored.settings.is_members_only;
+        if affiliation < if is_members_only { Affiliation::Member } else { Affiliation::None } {
+            return Err(StanzaCondition::Forbidden.into());
+        }
+        let reason = reason(decline)?;
         let to = decline.attribute("to").and_then(|to| Jid::parse(to).ok());
         let to = to.ok_or(StanzaCondition::JidMalformed)?;
         // an invitation may name the inviter by the address in the room
-        let inviter = match to.bare() == self.state.jid {
+        let account = to.bare();
+        let inviter = match account == self.state.jid {
             true => self.state.occupant_by_nick(to.resource().unwrap_or_default()),
-            false => self.state.occupants().find(|occupant| occupant.account == to.bare()),
+            false => self.state.occupants().find(|occupant| occupant.account == account),
         };
-        // any user may send a refusal, so the room forwards it only to occupants
-        let inviter = inviter.ok_or(StanzaCondition::ItemNotFound)?.jids();
+        let Some(inviter) = inviter.map(Occupant::jids) else { return Ok(()) };
         let forwarded = Element::new("decline", MUC_USER).attr("from", self.account().as_str());
-        let forwarded = match reason(decline)? {
+        let forwarded = match reason {
             Some(reason) => forwarded.child(Element::new("reason", MUC_USER).text(reason)),
             None => forwarded,
         };
@@ -139,13 +167,17 @@ impl RoomHandler<'_> {
     }
 
     /// Handles a visitor's request for voice, or a moderator's decision on such a request.
-    fn handle_voice_request(&mut self, form: &Element) -> Result<(), StanzaError> {
+    fn handle_voice_request(&mut self, form: &SubmittedForm<'_>) -> Result<(), StanzaError> {
         let occupant = self.occupant()?;
-        let value = |var: &str| form::values(form, var).into_iter().next().unwrap_or_default();
+        if !matches!(form.text("muc#role")?.as_deref(), None | Some("" | "participant")) {
+            return Err(invalid_form("only the role participant can be requested"));
+        }
         if occupant.role == Role::Moderator {
-            let visitor = self.state.occupant_by_nick(&value("muc#roomnick")).cloned();
+            let is_allowed = form.boolean("muc#request_allow")?.unwrap_or(false);
+            let nick = form.text("muc#roomnick")?.unwrap_or_default();
+            let visitor = self.state.occupant_by_nick(&nick).cloned();
             let visitor = visitor.ok_or(StanzaCondition::ItemNotFound)?;
-            if form::is_true(&value("muc#request_allow")) && visitor.role == Role::Visitor {
+            if is_allowed && visitor.role == Role::Visitor {
                 self.change_role(
                     &visitor,
                     Role::Participant,
@@ -216,6 +248,6 @@ impl MediatedInvitation {
 
 fn reason(element: &Element) -> Result<Option<String>, StanzaError> {
     let reason = element.find("reason", MUC_USER).map(Element::own_text);
-    REASON_LIMIT.check(reason.as_ref().map_or(0, String::len))?;
+    REASON_LIMIT.check_text(reason.as_deref())?;
     Ok(reason.filter(|reason| !reason.is_empty()))
 }

@@ -33,13 +33,18 @@ impl RoomHandler<'_> {
             DISCO_INFO => match query.attribute("node") {
                 None | Some("") => {
                     let RoomContext { config, archive, vcard, .. } = self.context;
-                    let info = self.state.disco_info(config.history_max, archive, vcard);
+                    let shows_subject = self.may_read_room();
+                    let info =
+                        self.state.disco_info(config.history_max, archive, vcard, shows_subject);
                     self.reply_result(info.to_bytes(CLIENT));
                 }
                 Some(RESERVED_NICK_NODE) => self.reply_reserved_nick(),
                 Some(_) => return Err(StanzaCondition::ItemNotFound.into()),
             },
-            DISCO_ITEMS => return self.reply_occupants(),
+            DISCO_ITEMS => match query.attribute("node") {
+                None | Some("") => return self.reply_occupants(),
+                Some(_) => return Err(StanzaCondition::ItemNotFound.into()),
+            },
             _ => return Err(StanzaCondition::ServiceUnavailable.into()),
         }
         Ok(())
@@ -64,10 +69,12 @@ impl RoomHandler<'_> {
     fn reply_occupants(&mut self) -> Result<(), StanzaError> {
         let is_occupant = self.state.occupant_by_jid(&self.from).is_some();
         let occupants = self.state.occupants().filter(|_| is_occupant);
-        let query = occupants.fold(Element::new("query", DISCO_ITEMS), |query, occupant| {
-            query.child(Element::new("item", DISCO_ITEMS).attr("jid", occupant.address.as_str()))
+        let items = occupants.map(|occupant| {
+            Element::new("item", DISCO_ITEMS).attr("jid", occupant.address.as_str())
         });
-        self.reply_list(query.to_bytes(CLIENT))
+        let list = Self::list_payload(DISCO_ITEMS, items)?;
+        self.reply_result(list);
+        Ok(())
     }
 
     /// Forwards an IQ request or an IQ answer from one occupant to another. A ping to the sender's
@@ -88,15 +95,19 @@ impl RoomHandler<'_> {
         let id = if answering.is_some() { id } else { stanza.id.clone() };
         let sender = self.state.occupant_by_jid(&self.from).or(answering);
         let sender = sender.or_else(|| self.state.occupants().find(is_account)).cloned();
+        let ns = stanza.child.as_ref().map(|child| child.ns.clone()).unwrap_or_default();
         let Some(sender) = sender else {
             return match is_request {
+                // XEP-0045 §6.6
+                true if [DISCO_INFO, DISCO_ITEMS].contains(&&*ns) => {
+                    Err(StanzaCondition::BadRequest.into())
+                }
                 // this error tells a client that it is no longer in the room (XEP-0410)
                 true => Err(StanzaCondition::NotAcceptable.into()),
                 false => Ok(()),
             };
         };
         let nick = stanza.to.as_ref().and_then(Jid::resource).unwrap_or_default();
-        let ns = stanza.child.as_ref().map(|child| child.ns.clone()).unwrap_or_default();
         if is_request && *ns == *PING && sender.address.resource() == nick {
             self.reply_result(Bytes::new());
             return Ok(());

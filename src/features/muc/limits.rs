@@ -1,6 +1,7 @@
 //! Size limits of a room: for each text that users write into it, and for the whole state.
 
 use crate::store::change::CHANGE_BYTES_MAX;
+use crate::xml::escape::escape_text;
 use crate::xmpp::error::{StanzaCondition, StanzaError};
 
 /// The maximum size of a room's state, in bytes: occupants, affiliations, settings, subject and
@@ -54,12 +55,30 @@ pub(super) const PRESENCE_LIMIT: TextLimit =
 pub(super) const SUBJECT_LIMIT: TextLimit =
     TextLimit { bytes_max: 8_192, refusal: "a subject has at most 8192 bytes" };
 
+/// Limit for the id of an invitation, a declined invitation, a request for voice or a retracted
+/// message, which the room repeats to each recipient.
+pub(super) const ID_LIMIT: TextLimit =
+    TextLimit { bytes_max: 1_023, refusal: "the id of this message has at most 1023 bytes" };
+
 /// Limit for the vCard of a room, including its avatar. The same as the default limit for the vCard
 /// of an account.
 pub(super) const VCARD_LIMIT: TextLimit =
     TextLimit { bytes_max: 131_072, refusal: "the vCard of a room has at most 131072 bytes" };
 
+/// The size of a text in XML.
+pub(super) fn escaped_bytes(text: &str) -> usize {
+    let mut escaped = Vec::new();
+    escape_text(text, &mut escaped);
+    escaped.len()
+}
+
 impl TextLimit {
+    /// As [`Self::check`], for a text that the room escapes and repeats to its recipients. Escaping
+    /// can make it five times as long, so that size counts.
+    pub(super) fn check_text(self, text: Option<&str>) -> Result<(), StanzaError> {
+        self.check(text.map_or(0, escaped_bytes))
+    }
+
     /// Checks the size of a text.
     ///
     /// # Errors
@@ -79,7 +98,9 @@ mod tests {
 
     #[test]
     fn each_refusal_names_its_limit() {
-        for limit in [REASON_LIMIT, SETTING_LIMIT, PRESENCE_LIMIT, SUBJECT_LIMIT, VCARD_LIMIT] {
+        for limit in
+            [REASON_LIMIT, SETTING_LIMIT, PRESENCE_LIMIT, SUBJECT_LIMIT, ID_LIMIT, VCARD_LIMIT]
+        {
             assert_eq!(limit.check(limit.bytes_max), Ok(()));
             let refusal = limit.check(limit.bytes_max + 1).expect_err("it is too long");
             let text = refusal.text.expect("it says why");

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use crate::features::muc::affiliation::Role;
+use crate::features::muc::fan_out;
 use crate::features::muc::handler::RoomHandler;
 use crate::features::muc::limits::{ROOM_BYTES_MAX, SUBJECT_LIMIT};
 use crate::features::muc::room_parts::{HistoryMessage, Occupant};
@@ -48,6 +49,7 @@ impl RoomHandler<'_> {
             return Err(StanzaCondition::Forbidden.into());
         }
         let stanza = &self.input.stanza;
+        fan_out::check_message(self.state, stanza)?;
         self.send_to_all(effect, |state, id| {
             stanzas::occupant_message(state, &occupant, stanza, id)
         })

@@ -23,9 +23,11 @@ pub mod state;
 pub mod step;
 
 pub mod closed_room;
+mod fan_out;
 pub mod fields;
 pub mod fork;
 pub mod merge;
+mod nickname;
 pub mod operator;
 pub mod operator_message;
 

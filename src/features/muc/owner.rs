@@ -62,13 +62,16 @@ impl RoomHandler<'_> {
             self.reply_result(Bytes::new());
             return Ok(());
         }
-        let form = query.find("x", DATA).ok_or(StanzaCondition::BadRequest)?;
+        let mut forms = query.elements().filter(|child| child.is("x", DATA));
+        let (Some(form), None) = (forms.next(), forms.next()) else {
+            return Err(StanzaCondition::BadRequest.into());
+        };
         match form.attribute("type") {
             Some("submit") => {
                 let settings = form::parse_configuration(&self.state.stored.settings, form)?;
                 self.state.check_size_limits(&[RoomChange::Settings(settings.clone())])?;
                 let before = self.context.archive.is_on();
-                let choice = form::archive_choice(form)
+                let choice = form::archive_choice(form)?
                     .filter(|choice| before.is_some_and(|before| before != *choice));
                 if choice.is_some() && self.context.stored_archive_choice.is_none() {
                     // the request is handled again when the room service has stored the choice
@@ -130,7 +133,7 @@ impl RoomHandler<'_> {
         let text = |name: &str| request.find(name, MUC_OWNER).map(Element::own_text);
         let (password, reason) = (text("password"), text("reason"));
         SETTING_LIMIT.check(password.as_ref().map_or(0, String::len))?;
-        REASON_LIMIT.check(reason.as_ref().map_or(0, String::len))?;
+        REASON_LIMIT.check_text(reason.as_deref())?;
         // an invalid address of the successor is ignored
         let successor = request.attribute("jid").and_then(|jid| Jid::parse(jid).ok());
         let mut destroy = Element::new("destroy", MUC_USER);

@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 use crate::features::muc::affiliation::Role;
 use crate::features::muc::handler::RoomHandler;
-use crate::features::muc::limits::REASON_LIMIT;
+use crate::features::muc::limits::{ID_LIMIT, REASON_LIMIT};
 use crate::features::muc::room_parts::HistoryMessage;
 use crate::features::muc::step::{RoomChange, RoomOutput, RoomRecipients};
 use crate::router::archive::id::ArchiveId;
@@ -97,7 +97,8 @@ impl RoomHandler<'_> {
         let moderator = moderator.ok_or(StanzaCondition::Forbidden)?;
         let request = RetractionRequest::read(query).ok_or(StanzaCondition::BadRequest)?;
         let RetractionRequest { id, reason } = request;
-        REASON_LIMIT.check(reason.as_ref().map_or(0, String::len))?;
+        ID_LIMIT.check_text(Some(&id))?;
+        REASON_LIMIT.check_text(reason.as_deref())?;
         let dedup_id = self.input.dedup_id;
         let (position, retraction_id) = match self.context.archive {
             RoomArchiveState::On(position) => {

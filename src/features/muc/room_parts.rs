@@ -92,6 +92,12 @@ impl StoredRoom {
         postcard::take_from_bytes(stored).ok().map(|(room, _)| room)
     }
 
+    /// Decodes only the settings, with which a row begins. The affiliations that follow can be
+    /// thousands.
+    pub fn decode_settings(stored: &[u8]) -> Option<RoomSettings> {
+        postcard::take_from_bytes(stored).ok().map(|(settings, _)| settings)
+    }
+
     /// Parses a persistent room from a server's XML export, which contains the configuration form,
     /// the affiliations and the subject. The second return value is the form's archive setting
     /// (`true` for on), or `None` if the form has no such field.
@@ -125,7 +131,7 @@ impl StoredRoom {
             Some(Stanza { from, to: None, ..message }.write())
         });
         let subject = subject.unwrap_or_default();
-        Ok((Self { settings, affiliations, subject }, archive_choice(form)))
+        Ok((Self { settings, affiliations, subject }, archive_choice(form)?))
     }
 
     /// The accounts and domains that own the room.

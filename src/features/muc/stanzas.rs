@@ -5,6 +5,7 @@
 use bytes::Bytes;
 
 use crate::features::muc::affiliation::{Affiliation, Role};
+use crate::features::muc::limits::PRESENCE_LIMIT;
 use crate::features::muc::room_parts::Occupant;
 use crate::features::muc::state::RoomState;
 use crate::features::muc::step::RemovedOccupant;
@@ -14,7 +15,9 @@ use crate::xml::pieces::pieces;
 use crate::xmpp::error::{StanzaCondition, StanzaError};
 use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::kind::{Kind, MessageType, PresenceType};
-use crate::xmpp::namespaces::{CLIENT, DELAY, MUC, MUC_USER, OCCUPANT_ID, STANZA_ID};
+use crate::xmpp::namespaces::{
+    CLIENT, DELAY, HATS, MUC, MUC_USER, OCCUPANT_ID, OLD_HATS, STANZA_ID,
+};
 use crate::xmpp::stanza::Stanza;
 
 /// What the room adds to an occupant's presence.
@@ -161,9 +164,25 @@ pub(super) fn occupant_message(
     Ok(Stanza { from, to: None, payload: payload.into(), ..stanza.clone() })
 }
 
+/// The payload of an occupant's presence as the room passes it on.
+///
+/// # Errors
+/// Those of [`PRESENCE_LIMIT`] and [`without_room_elements`].
+pub(super) fn presence_payload(stanza: &Stanza) -> Result<Bytes, StanzaError> {
+    // what is removed is small, so a far larger presence need not be parsed
+    PRESENCE_LIMIT.check(stanza.payload.len() / 8)?;
+    let payload = without_room_elements(stanza)?;
+    PRESENCE_LIMIT.check(payload.len())?;
+    Ok(payload)
+}
+
 /// The payload of a stanza to the room, without elements that only the room may add.
 pub(super) fn without_room_elements(stanza: &Stanza) -> Result<Bytes, StanzaError> {
-    const ROOM_NAMESPACES: [&str; 4] = [MUC, OCCUPANT_ID, STANZA_ID, DELAY];
+    const ROOM_NAMESPACES: [&str; 6] = [MUC, OCCUPANT_ID, STANZA_ID, DELAY, HATS, OLD_HATS];
+    // most messages declare no namespace at all
+    if memchr::memmem::find(&stanza.payload, b"xmlns").is_none() {
+        return Ok(stanza.payload.clone());
+    }
     let has = |ns: &str| memchr::memmem::find(&stanza.payload, ns.as_bytes()).is_some();
     // character references may hide a namespace
     let may_hide = memchr::memmem::find(&stanza.payload, b"&#").is_some();
@@ -180,7 +199,7 @@ pub(super) fn without_room_elements(stanza: &Stanza) -> Result<Bytes, StanzaErro
         Jid::parse(element.attribute(attribute)?).ok().map(|author| author.bare())
     };
     let is_room_element = |piece: &Raw| match &*piece.ns(CLIENT) {
-        MUC | MUC_USER | OCCUPANT_ID => true,
+        MUC | MUC_USER | OCCUPANT_ID | HATS | OLD_HATS => true,
         // remove only ids that this room has assigned; those of other entities stay (XEP-0359 §3)
         STANZA_ID if piece.name() == "stanza-id" => {
             author(piece, "by").is_none_or(|by| Some(by) == room)

@@ -170,6 +170,11 @@ impl RoomState {
         self.occupants.values()
     }
 
+    /// The number of sessions of all occupants.
+    pub(super) fn session_count(&self) -> usize {
+        self.nicks.len()
+    }
+
     /// The occupant with this nickname.
     pub fn occupant_by_nick(&self, nick: &str) -> Option<&Occupant> {
         self.occupants.get(nick)

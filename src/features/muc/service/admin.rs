@@ -3,6 +3,7 @@
 //! changes to the room. There it waits in the room's queue, which runs jobs one at a time.
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -115,21 +116,19 @@ impl MucService {
                 part.ok_or_else(|| node.name.to_string())
             });
         }
-        let (durable, disk_request) = (Arc::clone(&self.modules.durable), request.clone());
-        let persistent =
-            tokio::task::spawn_blocking(move || persistent_rooms(&durable, &disk_request)).await;
-        let persistent = persistent.map_err(|error| StoreError {
-            place: "rooms".into(),
-            reason: error.to_string().into(),
-        })??;
-        let (mut parts, mut silent) =
-            (vec![persistent, self.rooms_in_memory(&request)], Vec::new());
+        let (mut parts, mut silent) = (vec![self.rooms_in_memory(&request)], Vec::new());
         for answer in requests.join_all().await {
             match answer {
                 Ok(part) => parts.push(part),
                 Err(node) => silent.push(node),
             }
         }
+        let (durable, end) = (Arc::clone(&self.modules.durable), end_of_page(&parts));
+        let read = move || persistent_rooms(&durable, &request, end.as_deref());
+        let persistent = tokio::task::spawn_blocking(read).await.map_err(|error| {
+            StoreError { place: "rooms".into(), reason: error.to_string().into() }
+        })??;
+        parts.insert(0, persistent);
         silent.sort();
         let (rooms, next) = merge_pages(parts, limit);
         Ok(RoomPage { rooms, next, silent })
@@ -277,17 +276,18 @@ impl MucService {
     /// Lists the requested rooms that this node holds in memory as their home node.
     fn rooms_in_memory(&self, request: &RoomPageRequest) -> RoomPagePart {
         let mut rooms = BTreeMap::new();
-        for replica in &self.replicas {
-            let RoomReplica::Home(home) = replica.value() else { continue };
-            let state = &home.state;
-            let is_requested = request.matches(state.jid.as_str(), state.jid.domain());
-            if is_requested && state.exists() {
-                rooms.insert(state.jid.to_string(), summary(state));
-                if rooms.len() > request.limit + 1 {
-                    rooms.pop_last();
-                }
+        self.replicas.visit_from(&request.from, |replica| {
+            if let RoomReplica::Home(home) = replica
+                && request.matches(home.state.jid.as_str(), home.state.jid.domain())
+                && home.state.exists()
+            {
+                rooms.insert(home.state.jid.to_string(), summary(&home.state));
             }
-        }
+            match rooms.len() > request.limit {
+                true => ControlFlow::Break(()),
+                false => ControlFlow::Continue(()),
+            }
+        });
         first_page(rooms, request.limit)
     }
 }
@@ -299,25 +299,26 @@ impl RoomPageRequest {
 }
 
 /// Reads the persistent rooms from their rows on the disk. These rows do not contain the occupants.
+/// Rows from the address `end` on are not needed.
 fn persistent_rooms(
     durable: &DurableTables,
     request: &RoomPageRequest,
+    end: Option<&str>,
 ) -> Result<RoomPagePart, StoreError> {
     let (mut rooms, mut from) = (BTreeMap::new(), Some(request.from.clone().into_bytes()));
     while let Some(start) = from.take_if(|_| rooms.len() <= request.limit) {
         let (rows, next) = durable.scan(Table::Rooms, &start, READ_ROWS)?;
         for (key, row) in rows {
             let jid = std::str::from_utf8(&key).ok().and_then(|key| BareJid::parse(key).ok());
-            let Some((jid, stored)) =
-                jid.zip(closed_room::persistent_room(without_field_times(&row)))
-            else {
+            let Some((jid, settings)) = jid.zip(StoredRoom::decode_settings(&row)) else {
                 continue;
             };
-            if request.matches(jid.as_str(), jid.domain()) {
+            if settings.is_persistent && request.matches(jid.as_str(), jid.domain()) {
+                let stored = StoredRoom { settings, ..StoredRoom::default() };
                 rooms.insert(jid.to_string(), summary(&RoomState::new(jid, stored)));
             }
         }
-        from = next;
+        from = next.filter(|next| end.is_none_or(|end| next.as_slice() < end.as_bytes()));
     }
     Ok(first_page(rooms, request.limit))
 }
@@ -346,6 +347,11 @@ fn first_page(rooms: BTreeMap<String, RoomSummary>, limit: usize) -> RoomPagePar
     (summaries, None)
 }
 
+/// The first room that one of `parts` has left out.
+fn end_of_page(parts: &[RoomPagePart]) -> Option<String> {
+    parts.iter().filter_map(|(_, next)| next.clone()).min()
+}
+
 /// Merges pages of rooms from several sources into one page.
 ///
 /// The first page in `parts` comes from this node's disk. Each further page comes from the memory
@@ -355,7 +361,7 @@ fn first_page(rooms: BTreeMap<String, RoomSummary>, limit: usize) -> RoomPagePar
 /// A source may have more rooms than fit on its page. So that none of them is skipped, the merged
 /// page ends before the first room that any source has left out.
 fn merge_pages(parts: Vec<RoomPagePart>, limit: usize) -> RoomPagePart {
-    let end = parts.iter().filter_map(|(_, next)| next.clone()).min();
+    let end = end_of_page(&parts);
     let summaries = parts.into_iter().flat_map(|(summaries, _)| summaries);
     let is_before_end = |summary: &RoomSummary| end.as_ref().is_none_or(|end| summary.room < *end);
     let summaries = summaries.filter(is_before_end).map(|summary| (summary.room.clone(), summary));

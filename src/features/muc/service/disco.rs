@@ -136,10 +136,10 @@ impl MucService {
                 .filter(|(_, row)| ClosedRoom::is_expired_row(without_field_times(row), now));
             self.remove_expired_closed_rooms(expired.map(|(key, _)| key.clone()).collect());
             names.extend(rows.into_iter().filter_map(|(key, row)| {
+                let settings = StoredRoom::decode_settings(&row).filter(|room| room.is_public)?;
                 let jid = Jid::parse(std::str::from_utf8(&key).ok()?).ok()?.bare();
-                let state = RoomState::new(jid, StoredRoom::decode(&row)?);
-                let is_listed = state.stored.settings.is_public && state.jid.domain() == domain;
-                is_listed.then(|| (state.jid.clone(), state.title().into()))
+                let state = RoomState::new(jid, StoredRoom { settings, ..StoredRoom::default() });
+                (state.jid.domain() == domain).then(|| (state.jid.clone(), state.title().into()))
             }));
             match next {
                 Some(next) => from = next,

@@ -16,6 +16,7 @@ mod hooks;
 mod occupant_delivery;
 mod replica;
 mod replica_message;
+mod replicas;
 mod replication;
 mod room_rows;
 mod stored_room_counts;
@@ -42,6 +43,7 @@ use crate::features::muc::service::archive::ArchiveReadLimits;
 use crate::features::muc::service::handover::SnapshotOffer;
 use crate::features::muc::service::replica::RoomReplica;
 use crate::features::muc::service::replica_message::{PartialReplicaMessages, ReplicaMessage};
+use crate::features::muc::service::replicas::RoomReplicas;
 use crate::features::muc::service::stored_room_counts::{RoomCount, StoredRoomCounts};
 use crate::features::muc::step::RoomStep;
 use crate::router::Router;
@@ -101,7 +103,7 @@ pub struct MucService {
     /// after it was destroyed.
     admins: BTreeSet<BareJid>,
     secret: Arc<ClusterSecret>,
-    replicas: DashMap<Box<str>, RoomReplica>,
+    replicas: RoomReplicas<RoomReplica>,
     /// For each room with stanzas in transit, the node to which they were sent. Later stanzas go to
     /// the same node even if the room's home node has changed, so that they arrive in order.
     routes: Arc<FlowOrder<BareJid, NodeId>>,
@@ -159,7 +161,7 @@ impl MucService {
         secret: Arc<ClusterSecret>,
     ) -> Arc<Self> {
         let domains = domains.iter().map(|domain| domain.as_str().into()).collect();
-        let (replicas, routes) = (DashMap::new(), Arc::default());
+        let (replicas, routes) = (RoomReplicas::new(), Arc::default());
         let (members, archive_read_limits) = (Mutex::default(), ArchiveReadLimits::default());
         let (partial_messages, snapshot_offers) =
             (PartialReplicaMessages::default(), DashMap::new());

@@ -223,9 +223,14 @@ impl MucService {
                 self.send_occupant_envelope(*node, &stanzas, dedup_id, delivery_token);
             }
         }
-        for (to, stanza) in std::mem::take(&mut deliveries.elsewhere) {
-            match Stanza::parse_bytes(stanza) {
-                Ok(stanza) => self.router.route(Stanza { to: Some(to), ..stanza }),
+        // the recipients of one stanza follow each other, and share its payload
+        let elsewhere = std::mem::take(&mut deliveries.elsewhere);
+        for copies in elsewhere.chunk_by(|(_, one), (_, next)| std::ptr::eq(&**one, &**next)) {
+            let Some((_, stanza)) = copies.first() else { continue };
+            match Stanza::parse_bytes(stanza.clone()) {
+                Ok(stanza) => copies.iter().for_each(|(to, _)| {
+                    self.router.route(Stanza { to: Some(to.clone()), ..stanza.clone() });
+                }),
                 Err(error) => warn!(%error, "cannot parse a stanza that this node has written"),
             }
         }

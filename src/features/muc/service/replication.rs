@@ -195,7 +195,7 @@ impl MucService {
                 // the new home node may be lost, and another one may have the room
                 let is_home = |home| home == from || !members.contains(home);
                 let is_copy = |replica: &RoomReplica| matches!(replica, RoomReplica::Backup(copy) if is_home(copy.home_node));
-                self.replicas.remove_if(&name, |_, replica| is_copy(replica));
+                self.replicas.remove_if(&name, is_copy);
             }
             ReplicaMessage::Snapshot(mut snapshot) => {
                 snapshot.state.fork = Fork::decode(rest);

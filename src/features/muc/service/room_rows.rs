@@ -113,6 +113,12 @@ impl MucService {
             Ok(None) => return,
             Err(error) => return warn!(%error, room = %name, "cannot read a room's row"),
         };
+        // after each of this node's own writes; decoding a large room takes milliseconds
+        if let Some(RoomReplica::Home(home)) = self.replicas.get(name.as_str()).as_deref()
+            && home.row.is_applied(stamp)
+        {
+            return;
+        }
         let step = match (self.replicas.get_mut(name.as_str()).as_deref_mut(), decode_row(&row)) {
             (Some(RoomReplica::Home(home)), (Some(closed), _))
                 if home.state.stored.settings.is_persistent && !home.row.is_applied(stamp) =>

@@ -138,7 +138,7 @@ fn occupants_history_and_affiliations_have_one_limit() {
     assert!(scenario.state.sizes().total() <= ROOM_BYTES_MAX);
     // the history shrinks, and everyone can still write
     assert_eq!(
-        scenario.speak("ann", &format!("<body>{}</body>", "y".repeat(100_000))).len(),
+        scenario.speak("ann", &format!("<body>{}</body>", "y".repeat(20_000))).len(),
         refused.unwrap_or(0) + 1
     );
     assert!(scenario.state.sizes().total() <= ROOM_BYTES_MAX);

@@ -113,7 +113,7 @@ fn invitations_pass_through_the_room() {
     check(scenario.send("ann", &invite), &["cyd: the room invite", "ann: the room item"]);
     let decline = message("<decline to='hall@conference.im/ann'/>");
     check(scenario.send("cyd", &decline), &["ann: the room decline"]);
-    check(scenario.send("cyd", &message("<decline to='eve@im'/>")), &["cyd: not item-not-found"]);
+    check(scenario.send("cyd", &message("<decline to='eve@im'/>")), &[]);
     assert_eq!(scenario.enter("cyd").len(), 6, "an invited user becomes a member");
     check(scenario.send("ann", &message("")), &["ann: not bad-request"]);
 }

@@ -3,13 +3,17 @@
 //! send. Every test also checks that the steps alone are enough to reproduce the room's state.
 
 mod archive;
+mod costs;
 mod entry;
+mod forms;
 mod interoperability;
 mod limits;
 mod merge;
 mod messages;
 mod moderation;
+mod nicknames;
 mod occupancy;
+mod privacy;
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -223,6 +227,21 @@ impl RoomScenario {
         let fields: String = words.split_whitespace().map(field).collect();
         let form = format!("<x xmlns='jabber:x:data' type='submit'>{fields}</x>");
         self.query(who, "set", "muc#owner", &form)
+    }
+
+    /// Sends a message to the room itself, with `inside` in its `<x/>`.
+    fn mediate(&mut self, who: &str, inside: &str) -> Vec<String> {
+        let x = format!("<x xmlns='{MUC_USER}'>{inside}</x>");
+        self.send(who, &format!("<message to='hall@conference.im'>{x}</message>"))
+    }
+
+    /// The text of all stanzas that the last request has caused.
+    fn sent(&self) -> String {
+        let stanzas = self.last.outputs.iter().filter_map(|output| match output {
+            RoomOutput::Stanza(_, stanza) => Some(String::from_utf8_lossy(stanza)),
+            _ => None,
+        });
+        stanzas.collect()
     }
 
     fn administer(&mut self, who: &str, item: &str) -> Vec<String> {
