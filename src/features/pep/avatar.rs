@@ -346,7 +346,7 @@ async fn replace_item(
     if store.node(node)?.is_none() {
         changes.push(store.put_node(node, &PepNodeOptions::default()));
     }
-    let before = store.items(node)?;
+    let before = store.stored_items(node)?;
     let last = before.first().map_or(0, |(_, item)| item.time.saturating_add(1));
     let time = micros(cx.now).max(last);
     changes.push(store.put_item(node, id, &PepItem { time, payload }));

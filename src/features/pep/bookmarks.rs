@@ -24,6 +24,15 @@ use crate::xmpp::namespaces::{BOOKMARKS, OLD_BOOKMARKS};
 /// unmeasured default, small enough that the items for all rooms can be stored in one transaction.
 const ROOMS_MAX: usize = 500;
 
+/// Maximum of what an account's bookmarks count towards its quota. Each change parses all of them,
+/// and sends them to older clients in one stanza. This is an unmeasured default, enough for 1,000.
+pub(super) const BYTES_MAX: usize = 640 << 10;
+
+/// If the list of an older client changes more rooms than this, only the account's own clients are
+/// notified, even if others may read the node: each room is an event of its own. This is an
+/// unmeasured default.
+const SHARED_EVENTS_MAX: usize = 5;
+
 /// Id of the single PEP item in which older clients store their list of bookmarks.
 pub const OLD_ITEM_ID: &str = "current";
 
@@ -196,7 +205,7 @@ pub fn plan_changes(
     let storage = storage.ok_or(StanzaCondition::BadRequest)?;
     let existing = store.node(BOOKMARKS)?;
     let options = existing.clone().or_else(|| default_options(BOOKMARKS)).unwrap_or_default();
-    let before = bookmarks_by_room(store)?;
+    let before: BTreeMap<_, _> = parsed_bookmarks(store)?.collect();
     let mut planned = BookmarkChanges {
         changes: Vec::new(),
         notifications: Vec::new(),
@@ -241,6 +250,13 @@ pub fn plan_changes(
         }
         planned.changes.extend(removed.iter().map(|room| store.remove_item(BOOKMARKS, room)));
     }
+    if planned.notifications.len() > SHARED_EVENTS_MAX {
+        for effect in &mut planned.notifications {
+            if let Effect::SendPepEvent { access, .. } = effect {
+                *access = AccessModel::Whitelist;
+            }
+        }
+    }
     Ok(planned)
 }
 
@@ -252,11 +268,12 @@ pub fn plan_changes(
 /// [`StoreError`].
 pub fn old_list(store: &PepStore<'_>) -> Result<Element, StoreError> {
     let other_elements = read_other_elements(store)?;
-    let rooms = bookmarks_by_room(store)?;
-    Ok(rooms
-        .iter()
-        .map(|(room, (_, bookmark))| to_old(room, bookmark))
-        .fold(other_elements, Element::child))
+    let rooms = parsed_bookmarks(store)?.map(|(room, (_, bookmark))| {
+        let old = to_old(&room, &bookmark);
+        (room, old)
+    });
+    let rooms: BTreeMap<String, Element> = rooms.collect();
+    Ok(rooms.into_values().fold(other_elements, Element::child))
 }
 
 /// Reads the account's bookmarks for things other than rooms, such as web pages. They are kept in
@@ -277,15 +294,17 @@ fn read_other_elements(store: &PepStore<'_>) -> Result<Element, StoreError> {
     Ok(elements)
 }
 
-/// Returns the account's XEP-0402 bookmarks, keyed by room address. Each value is the time of
+/// Returns the account's XEP-0402 bookmarks, each with its room's address, the time of
 /// publication, in microseconds since 1970, and the `<conference/>` element.
-fn bookmarks_by_room(store: &PepStore<'_>) -> Result<BTreeMap<String, (u64, Element)>, StoreError> {
+fn parsed_bookmarks(
+    store: &PepStore<'_>,
+) -> Result<impl Iterator<Item = (String, (u64, Element))> + use<>, StoreError> {
     let rooms = items(store)?.into_iter().filter_map(|(room, item)| {
         let conference = Element::parse(&item.payload, "").ok()?;
         let is_bookmark = conference.is("conference", BOOKMARKS);
         is_bookmark.then_some((room, (item.time, conference)))
     });
-    Ok(rooms.collect())
+    Ok(rooms)
 }
 
 /// Key of the private XML row with the account's bookmarks for things other than rooms, such as web

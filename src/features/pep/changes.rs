@@ -1,19 +1,26 @@
 //! Changes of an account's PEP nodes. They run at the account's home node, one after the other, so
 //! that the preconditions of a publication still hold when the item is stored.
 
+use std::collections::HashSet;
+
 use bytes::Bytes;
 
+use crate::features::pep::item_index::{ItemIndex, NodeWrite};
 use crate::features::pep::options::PepNodeOptions;
 use crate::features::pep::pubsub_xml::{self, PepEvent};
 use crate::features::pep::request::PubsubRequest;
-use crate::features::pep::store::{PepItem, PepItemMetadata, PepStore};
+use crate::features::pep::store::{PepItem, PepStore};
 use crate::features::pep::{Pep, avatar, bookmarks, displayed_sync, subscriptions};
+use crate::features::submitted_form::invalid_form;
 use crate::router::extension::{Effect, IqContext, IqReply, IqResult};
 use crate::util::unix_time::micros;
 use crate::xml::element::Element;
 use crate::xmpp::error::{StanzaCondition, StanzaError};
 use crate::xmpp::jid::BareJid;
 use crate::xmpp::namespaces::{AVATAR_METADATA, BOOKMARKS, OLD_BOOKMARKS, PUBSUB_ERRORS};
+
+/// The text of the error for a form that cannot be applied.
+const UNSUPPORTED: &str = "an option is unknown or repeated, or has a value that is not supported";
 
 /// What a change of one PEP node needs: the request's context, the account, its PEP data and the
 /// node's name.
@@ -142,34 +149,53 @@ impl Pep {
         let existing = store.node(node)?;
         let options =
             publish_options(existing.as_ref(), default_options(node), form, self.limits.items_max)?;
-        let mut rows = Vec::new();
         if existing.is_none() {
             self.check_node_count(store)?;
             remove_former_subscribers(store, node).await?;
-            rows.push(store.put_node(node, &options));
         }
         let id = id.unwrap_or_else(|| format!("{:032x}", rand::random::<u128>()));
-        let items = store.item_metadata()?;
-        let items_max = options.stored_items_max(self.limits.items_max);
-        // also removes items left by a former node of this name
-        let removed =
-            surplus_items(&items, node, &id, if existing.is_some() { items_max } else { 0 });
-        if items_max > 0 {
-            let bytes = remaining_bytes(&items, node, &id, &removed) + payload.len();
-            if bytes > self.limits.bytes_max.bytes() {
-                return Err(StanzaError::from(StanzaCondition::ResourceConstraint)
-                    .with_text("the account's storage limit is exceeded"));
-            }
-            let time = next_item_time(&items, node, change.cx);
-            rows.push(store.put_item(node, &id, &PepItem { time, payload: payload.clone() }));
-        }
-        store.apply_changes(rows, node, &removed).await?;
-        let effects_after = change.notify(&options, PepEvent::Published(&id, &payload));
+        let mut index = self.items.indexes.take(store)?;
+        let node_options = (&options, existing.is_none());
+        let stored = self.store_item(&change, &mut index, node_options, (&id, &payload)).await;
+        self.items.keep(change.account, index);
+        stored?;
+        let effects_after = change.notify(&options, PepEvent::published(&options, &id, &payload));
         Ok(IqReply {
             payload: pubsub_xml::publish_result(node, &id),
             effects_after,
             ..IqReply::default()
         })
+    }
+
+    /// Stores a published item, if the quota allows it. `is_new`: the node is created too.
+    async fn store_item(
+        &self,
+        PepNodeChange { cx, store, node, .. }: &PepNodeChange<'_>,
+        index: &mut ItemIndex,
+        (options, is_new): (&PepNodeOptions, bool),
+        (id, payload): (&str, &Bytes),
+    ) -> Result<(), StanzaError> {
+        let now = micros(cx.now);
+        index.remove_expired(store, now).await?;
+        let items_max = options.stored_items_max(self.limits.items_max);
+        // also removes items left by a former node of this name
+        let (removed, freed) = index.surplus(node, id, if is_new { 0 } else { items_max });
+        let mut item = None;
+        if items_max > 0 {
+            let added = store.item_bytes(node, id, payload);
+            let exceeds = |bytes: usize, bytes_max: usize| bytes + added - freed > bytes_max;
+            let is_full = exceeds(index.bytes(), self.limits.bytes_max.bytes())
+                || node == BOOKMARKS && exceeds(index.node_bytes(node), bookmarks::BYTES_MAX);
+            // an account that is above its limit can still replace its items
+            if is_full && added > freed {
+                return Err(StanzaError::from(StanzaCondition::ResourceConstraint)
+                    .with_text("the account's storage limit is exceeded"));
+            }
+            item =
+                Some((id, PepItem { time: index.next_time(node, now), payload: payload.clone() }));
+        }
+        let new_options = is_new.then_some(options);
+        Ok(index.write(store, NodeWrite { node, new_options, item, removed }).await?)
     }
 
     async fn create(&self, change: PepNodeChange<'_>, form: Option<&Element>) -> IqResult {
@@ -193,8 +219,14 @@ impl Pep {
             return Ok(IqReply::default());
         }
         let items_max = after.stored_items_max(self.limits.items_max);
+        // expired items go first: with a longer lifetime they would be served again
+        let mut index = self.items.indexes.take(store)?;
+        index.remove_expired(store, micros(change.cx.now)).await?;
         let removed: Vec<String> = change.ids()?.into_iter().skip(items_max).collect();
         store.apply_changes(vec![store.put_node(node, &after)], node, &removed).await?;
+        if after.item_seconds.is_some() {
+            self.items.note(change.account, 0);
+        }
         Ok(IqReply::default())
     }
 
@@ -220,7 +252,8 @@ impl Pep {
 impl PepNodeChange<'_> {
     async fn retract(self, ids: Vec<String>, notifies: bool) -> IqResult {
         let options = self.store.node(&self.node)?.ok_or(StanzaCondition::ItemNotFound)?;
-        let existing = self.ids()?;
+        let existing: HashSet<String> =
+            self.store.items(&self.node)?.into_iter().map(|(id, _)| id).collect();
         if !ids.iter().all(|id| existing.contains(id)) {
             return Err(StanzaCondition::ItemNotFound.into());
         }
@@ -252,9 +285,9 @@ impl PepNodeChange<'_> {
         Ok(IqReply { effects_after, ..IqReply::default() })
     }
 
-    /// The ids of all items of the node, the latest first.
+    /// The ids of all stored items of the node, the latest first.
     fn ids(&self) -> Result<Vec<String>, StanzaError> {
-        Ok(self.store.items(&self.node)?.into_iter().map(|(id, _)| id).collect())
+        Ok(self.store.stored_items(&self.node)?.into_iter().map(|(id, _)| id).collect())
     }
 
     fn notify(&self, options: &PepNodeOptions, change: PepEvent<'_>) -> Vec<Effect> {
@@ -304,7 +337,7 @@ fn publish_options(
 ) -> Result<PepNodeOptions, StanzaError> {
     let options = existing.cloned().unwrap_or(new);
     let Some(form) = form else { return Ok(options) };
-    let wanted = options.apply(form).map_err(|_| precondition_error())?;
+    let wanted = options.apply(form).map_err(|_| precondition_error().with_text(UNSUPPORTED))?;
     let Some(existing) = existing else { return Ok(wanted) };
     let keeps_as_many =
         existing.stored_items_max(server_max) == wanted.stored_items_max(server_max);
@@ -320,33 +353,7 @@ fn apply_form(
     form: Option<&Element>,
 ) -> Result<PepNodeOptions, StanzaError> {
     let filled = form.map_or_else(|| Ok(options.clone()), |form| options.apply(form));
-    Ok(filled.map_err(|_| StanzaCondition::NotAcceptable)?)
-}
-
-/// Timestamp of a new item, in microseconds since 1970: later than those of the node's other items.
-fn next_item_time(items: &[PepItemMetadata], node: &str, cx: &IqContext<'_>) -> u64 {
-    let last = items.iter().filter(|item| item.node == node).map(|item| item.time).max();
-    micros(cx.now).max(last.map_or(0, |last| last.saturating_add(1)))
-}
-
-/// Returns the ids of the oldest items of `node` that must be removed to make room for the item
-/// `id`, so that the node keeps at most `items_max` items. `items` must be sorted with the latest
-/// first.
-fn surplus_items(items: &[PepItemMetadata], node: &str, id: &str, items_max: usize) -> Vec<String> {
-    let others = items.iter().filter(|item| item.node == node && item.id != id);
-    others.skip(items_max.saturating_sub(1)).map(|item| item.id.clone()).collect()
-}
-
-/// Returns the total size in bytes of the account's existing `items` that a publication leaves in
-/// place. The new item is not counted.
-///
-/// The publication goes to the PEP node `node`. There it replaces the item `id`, and deletes the
-/// items listed in `removed`.
-fn remaining_bytes(items: &[PepItemMetadata], node: &str, id: &str, removed: &[String]) -> usize {
-    let is_removed = |item: &&PepItemMetadata| {
-        item.node == node && (item.id == id || removed.contains(&item.id))
-    };
-    items.iter().filter(|item| !is_removed(item)).map(|item| item.bytes).sum()
+    filled.map_err(|_| invalid_form(UNSUPPORTED))
 }
 
 #[cfg(test)]
@@ -354,40 +361,6 @@ mod tests {
     use super::*;
     use crate::xmpp::application::Application;
     use crate::xmpp::namespaces::DATA;
-
-    fn items(text: &str) -> Vec<PepItemMetadata> {
-        let mut time = 100;
-        let item = |text: &str| {
-            let (node, id) = text.split_once('/').expect("node/id");
-            time -= 1;
-            PepItemMetadata { node: node.into(), id: id.into(), time, bytes: 10 }
-        };
-        text.split_whitespace().map(item).collect()
-    }
-
-    /// Checks which items of node `n` are removed when the item `id` is published, and the total
-    /// size of the items that remain. `existing`: the stored items as `node/id`, the latest first.
-    #[track_caller]
-    fn check(existing: &str, id: &str, items_max: usize, expected: (&str, usize)) {
-        let items = items(existing);
-        let removed = surplus_items(&items, "n", id, items_max);
-        let bytes = remaining_bytes(&items, "n", id, &removed);
-        assert_eq!(
-            (removed.join(" ").as_str(), bytes),
-            expected,
-            "{existing}, {id} of {items_max}"
-        );
-    }
-
-    #[test]
-    fn oldest_items_are_removed_first() {
-        check("", "a", 1, ("", 0));
-        check("n/a", "a", 1, ("", 0));
-        check("n/a", "b", 1, ("a", 0));
-        check("n/c m/x n/b n/a", "d", 3, ("a", 30));
-        check("n/c m/x n/b n/a", "b", 3, ("", 30));
-        check("n/c m/x n/b n/a", "d", 1, ("c b a", 10));
-    }
 
     #[test]
     fn publish_options_must_match_an_existing_node() {

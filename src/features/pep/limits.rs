@@ -9,7 +9,7 @@ use crate::units::Size;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct PepLimits {
-    /// Maximum total size of an account's items.
+    /// Maximum total size of an account's items, with their ids and 128 bytes for each.
     pub bytes_max: Size,
     /// Maximum size of one item.
     pub item_bytes_max: Size,

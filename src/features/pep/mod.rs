@@ -11,6 +11,8 @@ pub mod bookmarks;
 mod capabilities;
 mod changes;
 pub mod displayed_sync;
+mod expiry;
+mod item_index;
 pub mod limits;
 mod notifier;
 pub mod options;
@@ -24,6 +26,7 @@ mod visible_nodes;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use crate::features::pep::expiry::ItemKeeper;
 use crate::features::pep::limits::PepLimits;
 use crate::features::pep::notifier::PepNotifier;
 use crate::features::pep::options::PepNodeOptions;
@@ -35,8 +38,9 @@ use crate::router::extension::{
 };
 use crate::session_manager::access_model::AccessModel;
 use crate::session_manager::session::BoundSession;
+use crate::util::supervision::spawn_critical;
 use crate::xml::element::Element;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
+use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::namespaces::{
     CLIENT, DISCO_INFO, DISCO_ITEMS, PUBSUB, PUBSUB_ERRORS, PUBSUB_OWNER,
@@ -79,6 +83,7 @@ pub struct Pep {
     /// Limits for the PEP data of each account.
     limits: PepLimits,
     notifier: Arc<PepNotifier>,
+    items: Arc<ItemKeeper>,
 }
 
 impl Extension for Pep {
@@ -94,6 +99,10 @@ impl Extension for Pep {
             requests: &[PUBSUB, PUBSUB_OWNER],
             ..ExtensionInfo::default()
         }
+    }
+
+    fn start(&self, router: &Arc<dyn RouterHandle>) {
+        spawn_critical("expiry of PEP items", Arc::clone(&self.items).run(Arc::clone(router)));
     }
 
     fn answer<'a>(
@@ -118,7 +127,8 @@ impl Extension for Pep {
                         store.visible_node(&node)?.ok_or(StanzaCondition::ItemNotFound)?;
                     may_read(cx.modules, &account, from, &options.access)?;
                     let found = find_items(&store, &node, &ids)?;
-                    let answer = pubsub_xml::items(&node, &found, items_max, &page)?;
+                    let publisher = options.names_publisher.then_some(&account);
+                    let answer = pubsub_xml::items(&node, publisher, &found, items_max, &page)?;
                     return Ok(answer.into());
                 }
                 PubsubRequest::Subscribe { node, jid } => {
@@ -172,10 +182,7 @@ impl Extension for Pep {
             let query = Element::new("query", ns).attr("node", node);
             let query = match ns {
                 DISCO_INFO => node_info(query, &options),
-                _ => store.visible_items(node)?.into_iter().fold(query, |query, (id, _)| {
-                    let item = Element::new("item", DISCO_ITEMS).attr("jid", account.as_str());
-                    query.child(item.attr("name", id))
-                }),
+                _ => item_list(query, &account, store.visible_items(node)?)?,
             };
             Ok(query.to_bytes(CLIENT).into())
         };
@@ -290,7 +297,7 @@ impl PresenceHooks for Pep {
 impl Pep {
     /// Creates the extension with these limits for each account.
     pub fn new(limits: PepLimits) -> Self {
-        Self { limits, notifier: Arc::default() }
+        Self { limits, notifier: Arc::default(), items: Arc::default() }
     }
 }
 
@@ -320,6 +327,24 @@ fn node_info(query: Element, options: &PepNodeOptions) -> Element {
         false => identity.attr("name", options.title.as_str()),
     };
     query.child(identity).child(Element::new("feature", DISCO_INFO).attr("var", PUBSUB))
+}
+
+/// Adds the ids of a node's items to a disco#items answer, unless they are too long for one.
+fn item_list(
+    query: Element,
+    account: &BareJid,
+    items: Vec<(String, PepItem)>,
+) -> Result<Element, StanzaError> {
+    let bytes = |id: &str| pubsub_xml::escaped_bytes(id) + account.as_str().len();
+    if items.iter().map(|(id, _)| bytes(id)).sum::<usize>() > pubsub_xml::ANSWER_BYTES_MAX {
+        return Err(StanzaError::from(StanzaCondition::ResourceConstraint)
+            .with_type(ErrorType::Cancel)
+            .with_text("the list is longer than a stanza may be: request the items in pages"));
+    }
+    let item = |id: String| {
+        Element::new("item", DISCO_ITEMS).attr("jid", account.as_str()).attr("name", id)
+    };
+    Ok(items.into_iter().map(|(id, _)| item(id)).fold(query, Element::child))
 }
 
 /// Returns the items of a PEP node that have the given `ids`, as pairs of id and item, with the

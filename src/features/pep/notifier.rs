@@ -88,25 +88,32 @@ impl PepNotifier {
             self.avatar_hashes.rebroadcast(&**router, &account);
         }
         let modules = router.modules();
-        let circular = Circular::new(event);
         let is_here = |jid: &BareJid| !modules.sessions.local_sessions(jid).is_empty();
         let readers = notified_accounts(modules, &account, access, is_here);
         let readers: BTreeSet<BareJid> = readers.into_iter().collect();
-        let subscribers = subscribers(modules, &account, node, access);
+        let subscribers: BTreeSet<Jid> =
+            subscribers(modules, &account, node, access).into_iter().collect();
         let others =
             subscribers.iter().map(Jid::bare).filter(|subscriber| !readers.contains(subscriber));
-        for reader in readers.iter().cloned().chain(others) {
-            for session in modules.sessions.local_sessions(&reader) {
-                // the lock is held while the event is written, so that the event follows the last
-                // item that `send_last_items_of_account` sends
-                let interests = session.pep_interests();
-                let is_interested = interests.nodes.contains(node) && readers.contains(&reader);
-                if (is_interested || is_subscribed(&subscribers, session.jid.as_jid()))
-                    && session.is_available()
-                    && is_event_allowed(&**router, event, &reader)
-                {
-                    router.write_to_session(&session, circular.to(session.jid.as_jid()));
-                }
+        let accounts = readers.iter().cloned().chain(others);
+        let sessions: Vec<_> =
+            accounts.flat_map(|reader| modules.sessions.local_sessions(&reader)).collect();
+        let wants_event = |session: &BoundSession, interests: &PepInterests| {
+            interests.nodes.contains(node) && readers.contains(&session.jid.bare())
+                || is_subscribed(&subscribers, session.jid.as_jid())
+        };
+        let wanting =
+            sessions.iter().filter(|session| wants_event(session, &session.pep_interests()));
+        let circular = Circular::new(&pubsub_xml::event_for(event, wanting.count()));
+        for session in &sessions {
+            // the lock is held while the event is written, so that the event follows the last item
+            // that `send_last_items_of_account` sends
+            let interests = session.pep_interests();
+            if wants_event(session, &interests)
+                && session.is_available()
+                && is_event_allowed(&**router, event, &session.jid.bare())
+            {
+                router.write_to_session(session, circular.to(session.jid.as_jid()));
             }
         }
     }
@@ -256,7 +263,11 @@ pub(super) fn subscribers(
     node: &str,
     access: &AccessModel,
 ) -> Vec<Jid> {
-    let subscribers = PepStore::of(&modules.durable, account).subscribers(node);
+    let store = PepStore::of(&modules.durable, account);
+    let subscribers = match access {
+        AccessModel::Whitelist => store.subscriber(node, account).map(Vec::from_iter),
+        _ => store.subscribers(node),
+    };
     let mut subscribers = subscribers.unwrap_or_default();
     subscribers.retain(|subscriber| {
         let contact = modules.contacts.contact(account, &subscriber.bare());
@@ -283,18 +294,15 @@ pub(super) fn last_event(
     node: &str,
     reader: &BareJid,
 ) -> Result<Option<Stanza>, StoreError> {
-    let items = PepStore::of(&router.modules().durable, account).visible_items(node)?;
-    let event = items
-        .first()
-        .map(|(id, item)| pubsub_xml::event(account, node, PepEvent::Published(id, &item.payload)));
+    let store = PepStore::of(&router.modules().durable, account);
+    let (items, options) = (store.visible_items(node)?, store.node(node)?.unwrap_or_default());
+    let event = items.first().map(|(id, item)| {
+        pubsub_xml::event(account, node, PepEvent::published(&options, id, &item.payload))
+    });
     Ok(event.filter(|event| is_event_allowed(router, event, reader)))
 }
 
 /// Whether a client's full JID, or the bare JID of its account, is among the subscribers.
-pub(super) fn is_subscribed(subscribers: &[Jid], client: &Jid) -> bool {
-    subscribers.iter().any(|subscriber| {
-        let has_same_resource =
-            subscriber.resource().is_none() || subscriber.resource() == client.resource();
-        has_same_resource && subscriber.bare_str() == client.bare_str()
-    })
+pub(super) fn is_subscribed(subscribers: &BTreeSet<Jid>, client: &Jid) -> bool {
+    subscribers.contains(client) || subscribers.contains(&Jid::from(client.bare()))
 }

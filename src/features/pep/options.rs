@@ -4,8 +4,10 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use crate::features::submitted_form::{FormField, SubmittedForm};
 use crate::session_manager::access_model::AccessModel;
 use crate::xml::element::Element;
+use crate::xmpp::error::StanzaError;
 use crate::xmpp::namespaces::DATA;
 
 /// `FORM_TYPE` of the configuration form.
@@ -21,15 +23,38 @@ const TEXT_BYTES_MAX: usize = 255;
 /// Maximum total size in bytes of the names of the roster groups that may read a PEP node.
 const GROUPS_BYTES_MAX: usize = 1_023;
 
-/// Options with a fixed value. A form with another value for one of them is refused.
-const FIXED: [(&str, &str); 3] =
-    [("deliver_notifications", "1"), ("deliver_payloads", "1"), ("publish_model", "publishers")];
+/// Maximum size in bytes of a PEP node's description. This is an unmeasured default.
+const DESCRIPTION_BYTES_MAX: usize = 1_023;
 
+/// Boolean options with a fixed value. A form with another value for one of them is refused.
+const FIXED_FLAGS: [(&str, bool); 7] = [
+    ("deliver_notifications", true),
+    ("deliver_payloads", true),
+    ("notify_config", false),
+    ("presence_based_delivery", false),
+    ("purge_offline", false),
+    ("subscribe", true),
+    ("tempsub", false),
+];
+
+/// Other options with a fixed value. Empty: the option is not set.
+const FIXED_TEXTS: [(&str, &str); 8] = [
+    ("body_xslt", ""),
+    ("children", ""),
+    ("collection", ""),
+    ("dataform_xslt", ""),
+    ("language", ""),
+    ("node_type", "leaf"),
+    ("notification_type", "headline"),
+    ("publish_model", "publishers"),
+];
+
+const ITEM_REPLIES: [&str; 2] = ["owner", "publisher"];
 const ACCESS_MODELS: [&str; 4] = ["open", "presence", "roster", "whitelist"];
 const SEND_LAST_VALUES: [&str; 3] = ["never", "on_sub", "on_sub_and_presence"];
 
-/// Configuration of a PEP node. Add new struct fields only at the end, because the encoding on disk
-/// has no field names.
+/// Configuration of a PEP node. The encoding on disk has no field names. Fields that serde skips
+/// are stored after the others, where older versions ignore them: see [`Self::encode`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PepNodeOptions {
     /// Who may read the node.
@@ -50,7 +75,22 @@ pub struct PepNodeOptions {
     /// Type of the items' payloads, usually their namespace. The server does not check published
     /// items against this type.
     pub payload_type: String,
+    /// How many seconds after its publication an item expires; `None`: never.
+    #[serde(skip)]
+    pub item_seconds: Option<u32>,
+    /// Whether replies are meant for an item's publisher, whom the item therefore names.
+    #[serde(skip)]
+    pub names_publisher: bool,
+    /// Whether the account is notified when a user subscribes or unsubscribes.
+    #[serde(skip)]
+    pub notify_sub: bool,
+    /// The node's description for users.
+    #[serde(skip)]
+    pub description: String,
 }
+
+/// The fields of [`PepNodeOptions`] that serde skips, in their order.
+type LaterOptions = (Option<u32>, bool, bool, String);
 
 /// The occasions on which a client is sent the last item of a PEP node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,6 +109,12 @@ pub enum SendLastItem {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InvalidPepOptions;
 
+impl From<StanzaError> for InvalidPepOptions {
+    fn from(_: StanzaError) -> Self {
+        Self
+    }
+}
+
 /// Defaults of XEP-0163 §5.
 impl Default for PepNodeOptions {
     fn default() -> Self {
@@ -81,13 +127,17 @@ impl Default for PepNodeOptions {
             notify_delete: true,
             title: String::new(),
             payload_type: String::new(),
+            item_seconds: None,
+            names_publisher: false,
+            notify_sub: false,
+            description: String::new(),
         }
     }
 }
 
 impl PepNodeOptions {
     /// Returns a copy of this configuration with the values from `form` applied. Options that are
-    /// not in the form keep their value, and unknown fields are ignored.
+    /// not in the form keep their value, and a form with an unknown field is refused.
     ///
     /// This method also serves to check publish options (XEP-0060 §7.1.5): they match a
     /// configuration if applying them leaves it unchanged.
@@ -101,34 +151,37 @@ impl PepNodeOptions {
         }
         let mut options = self.clone();
         let (mut access, mut groups) = (self.access.word(), self.access.groups());
-        let mut seen = BTreeSet::new();
-        for field in form.elements().filter(|child| child.is("field", DATA)) {
-            let var = field.attribute("var").ok_or(InvalidPepOptions)?;
-            if !seen.insert(var) {
-                return Err(InvalidPepOptions);
-            }
-            let values = field.elements().filter(|child| child.is("value", DATA));
-            let values: Vec<String> = values.map(Element::own_text).collect();
+        for (var, field) in SubmittedForm::read(form)?.fields() {
             if var == "FORM_TYPE" {
-                match values.as_slice() {
-                    [kind] if [NODE_CONFIG, PUBLISH_OPTIONS].contains(&kind.as_str()) => continue,
-                    _ => return Err(InvalidPepOptions),
-                }
+                one_of(&[NODE_CONFIG, PUBLISH_OPTIONS], field)?;
+                continue;
             }
-            let Some(name) = var.strip_prefix("pubsub#") else { continue };
-            match name {
-                "access_model" => access = one_of(&ACCESS_MODELS, &values)?,
-                "roster_groups_allowed" => groups = parse_groups(values)?,
-                "max_items" => options.items_max = parse_items_max(&values)?,
-                "persist_items" => options.is_persistent = parse_bool(&values)?,
-                "send_last_published_item" => {
-                    options.send_last = SendLastItem::read(one_of(&SEND_LAST_VALUES, &values)?)
+            match var.strip_prefix("pubsub#").ok_or(InvalidPepOptions)? {
+                "access_model" => access = one_of(&ACCESS_MODELS, field)?,
+                "roster_groups_allowed" => groups = parse_groups(field)?,
+                "max_items" => options.items_max = parse_limit(&field.text()?)?,
+                "item_expire" => {
+                    options.item_seconds = match field.text()?.as_str() {
+                        "" => None,
+                        seconds => parse_limit(seconds)?,
+                    }
                 }
-                "notify_retract" => options.notify_retract = parse_bool(&values)?,
-                "notify_delete" => options.notify_delete = parse_bool(&values)?,
-                "title" => options.title = parse_text(values)?,
-                "type" => options.payload_type = parse_text(values)?,
-                _ => check_fixed_option(name, &values)?,
+                "persist_items" => options.is_persistent = field.boolean()?,
+                "send_last_published_item" => {
+                    options.send_last = SendLastItem::read(one_of(&SEND_LAST_VALUES, field)?)
+                }
+                "itemreply" => {
+                    // `none` is ejabberd's name for items that name no publisher
+                    let reply = one_of(&["none", "owner", "publisher"], field)?;
+                    options.names_publisher = reply == "publisher";
+                }
+                "notify_retract" => options.notify_retract = field.boolean()?,
+                "notify_delete" => options.notify_delete = field.boolean()?,
+                "notify_sub" => options.notify_sub = field.boolean()?,
+                "title" => options.title = parse_text(field, TEXT_BYTES_MAX)?,
+                "description" => options.description = parse_text(field, DESCRIPTION_BYTES_MAX)?,
+                "type" => options.payload_type = parse_text(field, TEXT_BYTES_MAX)?,
+                name => check_fixed_option(name, field)?,
             }
         }
         options.access = match access {
@@ -143,19 +196,23 @@ impl PepNodeOptions {
     /// The configuration form with the current values (§8.2.2).
     pub fn to_form(&self) -> Element {
         let flag = |value: bool| if value { "1" } else { "0" };
-        let items_max =
-            self.items_max.map_or_else(|| "max".to_owned(), |items_max| items_max.to_string());
+        let limit = |limit: Option<u32>| limit.map_or("max".to_owned(), |limit| limit.to_string());
+        let (items_max, item_seconds) = (limit(self.items_max), limit(self.item_seconds));
+        let item_reply = if self.names_publisher { "publisher" } else { "owner" };
         let groups = self.access.groups();
         let groups: Vec<&str> = groups.iter().map(String::as_str).collect();
         let kind = [NODE_CONFIG];
         let fields = [
             field("FORM_TYPE", "hidden", &kind, &[]),
             field("pubsub#title", "text-single", &[&self.title], &[]),
+            field("pubsub#description", "text-single", &[&self.description], &[]),
             field("pubsub#type", "text-single", &[&self.payload_type], &[]),
             field("pubsub#access_model", "list-single", &[self.access.word()], &ACCESS_MODELS),
             field("pubsub#roster_groups_allowed", "list-multi", &groups, &groups),
             field("pubsub#persist_items", "boolean", &[flag(self.is_persistent)], &[]),
             field("pubsub#max_items", "text-single", &[&items_max], &[]),
+            field("pubsub#item_expire", "text-single", &[&item_seconds], &[]),
+            field("pubsub#itemreply", "list-single", &[item_reply], &ITEM_REPLIES),
             field(
                 "pubsub#send_last_published_item",
                 "list-single",
@@ -164,8 +221,37 @@ impl PepNodeOptions {
             ),
             field("pubsub#notify_retract", "boolean", &[flag(self.notify_retract)], &[]),
             field("pubsub#notify_delete", "boolean", &[flag(self.notify_delete)], &[]),
+            field("pubsub#notify_sub", "boolean", &[flag(self.notify_sub)], &[]),
         ];
         fields.into_iter().fold(Element::new("x", DATA).attr("type", "form"), Element::child)
+    }
+
+    /// Encodes the configuration as the value of a row. The fields that older versions lack follow
+    /// only if one of them is set.
+    pub fn encode(&self) -> Vec<u8> {
+        let later: LaterOptions =
+            (self.item_seconds, self.names_publisher, self.notify_sub, self.description.clone());
+        let encoded = match later == LaterOptions::default() {
+            true => postcard::to_stdvec(self),
+            false => postcard::to_stdvec(&(self, later)),
+        };
+        encoded.expect("it has only fields that postcard knows")
+    }
+
+    /// Decodes the value of a row; `None` if it is invalid.
+    pub fn decode(row: &[u8]) -> Option<Self> {
+        let (options, rest) = postcard::take_from_bytes::<Self>(row).ok()?;
+        if rest.is_empty() {
+            return Some(options);
+        }
+        let (item_seconds, names_publisher, notify_sub, description) =
+            postcard::from_bytes::<LaterOptions>(rest).ok()?;
+        Some(Self { item_seconds, names_publisher, notify_sub, description, ..options })
+    }
+
+    /// [`Self::item_seconds`] in microseconds, the unit of an item's time.
+    pub fn item_micros(&self) -> Option<u64> {
+        self.item_seconds.map(|seconds| u64::from(seconds) * 1_000_000)
     }
 
     /// Maximum number of items that are stored; 0 if the node does not store items. `server_max` is
@@ -204,28 +290,14 @@ fn field(var: &str, kind: &str, values: &[&str], known: &[&str]) -> Element {
     values.iter().map(value).fold(field, Element::child)
 }
 
-fn single_value(values: &[String]) -> Result<&str, InvalidPepOptions> {
-    match values {
-        [value] => Ok(value),
-        _ => Err(InvalidPepOptions),
-    }
-}
-
-fn one_of(known: &[&'static str], values: &[String]) -> Result<&'static str, InvalidPepOptions> {
-    let value = single_value(values)?;
+fn one_of(known: &[&'static str], field: FormField<'_>) -> Result<&'static str, InvalidPepOptions> {
+    let value = field.text()?;
     known.iter().copied().find(|word| *word == value).ok_or(InvalidPepOptions)
 }
 
-fn parse_bool(values: &[String]) -> Result<bool, InvalidPepOptions> {
-    match single_value(values)? {
-        "1" | "true" => Ok(true),
-        "0" | "false" => Ok(false),
-        _ => Err(InvalidPepOptions),
-    }
-}
-
-fn parse_items_max(values: &[String]) -> Result<Option<u32>, InvalidPepOptions> {
-    match single_value(values)? {
+/// Parses a positive number, or `max` for no limit of the node's own.
+fn parse_limit(text: &str) -> Result<Option<u32>, InvalidPepOptions> {
+    match text {
         "max" => Ok(None),
         number => match number.parse() {
             Ok(0) | Err(_) => Err(InvalidPepOptions),
@@ -234,27 +306,28 @@ fn parse_items_max(values: &[String]) -> Result<Option<u32>, InvalidPepOptions> 
     }
 }
 
-fn parse_text(mut values: Vec<String>) -> Result<String, InvalidPepOptions> {
-    let value = values.pop().unwrap_or_default();
-    match values.is_empty() && value.len() <= TEXT_BYTES_MAX {
-        true => Ok(value),
-        false => Err(InvalidPepOptions),
-    }
+fn parse_text(field: FormField<'_>, bytes_max: usize) -> Result<String, InvalidPepOptions> {
+    Some(field.text()?).filter(|text| text.len() <= bytes_max).ok_or(InvalidPepOptions)
 }
 
-fn parse_groups(values: Vec<String>) -> Result<BTreeSet<String>, InvalidPepOptions> {
-    let groups: BTreeSet<String> = values.into_iter().collect();
-    match groups.iter().map(|group| group.len().max(1)).sum::<usize>() <= GROUPS_BYTES_MAX {
+fn parse_groups(field: FormField<'_>) -> Result<BTreeSet<String>, InvalidPepOptions> {
+    let groups: BTreeSet<String> = field.values().collect();
+    match groups.iter().map(String::len).sum::<usize>() <= GROUPS_BYTES_MAX {
         true => Ok(groups),
         false => Err(InvalidPepOptions),
     }
 }
 
-fn check_fixed_option(name: &str, values: &[String]) -> Result<(), InvalidPepOptions> {
-    let Some((_, fixed)) = FIXED.iter().find(|(known, _)| *known == name) else { return Ok(()) };
-    let value = single_value(values)?;
-    let matches = value == *fixed || (*fixed == "1" && parse_bool(values)?);
-    if matches { Ok(()) } else { Err(InvalidPepOptions) }
+/// Accepts an option that cannot be changed, if the field has the value that always applies.
+fn check_fixed_option(name: &str, field: FormField<'_>) -> Result<(), InvalidPepOptions> {
+    let is_fixed_value = match FIXED_FLAGS.iter().find(|(known, _)| *known == name) {
+        Some((_, fixed)) => field.boolean()? == *fixed,
+        None => {
+            let value = field.text()?;
+            FIXED_TEXTS.iter().any(|(known, fixed)| *known == name && *fixed == value)
+        }
+    };
+    if is_fixed_value { Ok(()) } else { Err(InvalidPepOptions) }
 }
 
 /// Names of access models in forms.
@@ -314,7 +387,8 @@ mod tests {
     fn form_changes_only_its_fields() {
         let options = PepNodeOptions::default().apply(&form(
             "access_model=roster roster_groups_allowed=A,B max_items=max persist_items=false \
-             send_last_published_item=never notify_retract=0 notify_delete=0 title=T type=urn:t",
+             send_last_published_item=never notify_retract=0 notify_delete=0 title=T type=urn:t \
+             item_expire=86400 itemreply=publisher notify_sub=true description=D",
         ));
         let groups = ["A".to_owned(), "B".to_owned()].into();
         let expected = PepNodeOptions {
@@ -326,13 +400,22 @@ mod tests {
             notify_delete: false,
             title: "T".into(),
             payload_type: "urn:t".into(),
+            item_seconds: Some(86_400),
+            names_publisher: true,
+            notify_sub: true,
+            description: "D".into(),
         };
         assert_eq!(options, Ok(expected));
         check("", Ok(""));
         check("max_items=1 access_model=presence", Ok(""));
         check("access_model=open persist_items=true", Ok("persist_items=1 access_model=open"));
         check("max_items=4294967295", Ok("max_items=4294967295"));
-        check("unheard_of=1 deliver_payloads=true publish_model=publishers", Ok(""));
+        check("deliver_payloads=true publish_model=publishers notify_config=false", Ok(""));
+        check("notification_type=headline node_type=leaf collection= item_expire=", Ok(""));
+        check("item_expire=max itemreply=owner title= description=", Ok(""));
+        let movim = "persist_items=true max_items=max itemreply=publisher notify_sub=true \
+                     notify_retract=true access_model=presence item_expire=86400";
+        check(movim, Ok("max_items=max itemreply=publisher notify_sub=1 item_expire=86400"));
         check(&format!("FORM_TYPE={NODE_CONFIG}"), Ok(""));
         check(&format!("FORM_TYPE={PUBLISH_OPTIONS} max_items=2"), Ok("max_items=2"));
     }
@@ -351,6 +434,16 @@ mod tests {
             "send_last_published_item=always",
             "publish_model=open",
             "deliver_payloads=0",
+            "persist_items=",
+            "notification_type=normal",
+            "notify_config=1",
+            "node_type=collection",
+            "purge_offline=1",
+            "max_payload_size=10",
+            "unheard_of=1",
+            "item_expire=0",
+            "item_expire=soon",
+            "itemreply=all",
             "title=a,b",
             "FORM_TYPE=urn:other",
         ] {

@@ -3,26 +3,34 @@
 
 use bytes::Bytes;
 
+use crate::features::pep::options::PepNodeOptions;
 use crate::features::pep::request::ItemPage;
 use crate::features::pep::store::PepItem;
 use crate::xml::element::Element;
-use crate::xml::escape::escape_attribute;
+use crate::xml::escape::{escape_attribute, write_attribute};
 use crate::xmpp::error::StanzaCondition;
 use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::kind::{Kind, MessageType};
-use crate::xmpp::namespaces::{PUBSUB, PUBSUB_EVENT, RESULT_SET};
+use crate::xmpp::namespaces::{CLIENT, PUBSUB, PUBSUB_EVENT, RESULT_SET};
 use crate::xmpp::stanza::Stanza;
 
 /// Maximum total size in bytes of the items in one answer. Clients can request the remaining items
 /// separately (XEP-0060 §6.5.4). The first item is always included, whatever its size. The value is
 /// half the default of `[c2s] outbox_bytes_max`.
-const ANSWER_BYTES_MAX: usize = 512 << 10;
+pub(super) const ANSWER_BYTES_MAX: usize = 512 << 10;
+
+/// Maximum total size of the copies that one cluster node makes of an event, for its own clients or
+/// for other servers. Above it, recipients get only the item's id, and fetch the item if they want
+/// it. Refusing the publication instead would let strangers prevent it by subscribing.
+const COPIES_BYTES_MAX: usize = 12 << 20;
 
 /// A change of a PEP node that clients are notified of.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PepEvent<'a> {
     /// An item with this id and this payload was published.
     Published(&'a str, &'a Bytes),
+    /// The same, and the item names the account as its publisher.
+    PublishedByAccount(&'a str, &'a Bytes),
     /// The items with these ids were removed.
     Retracted(&'a [String]),
     /// All items were removed.
@@ -31,14 +39,25 @@ pub enum PepEvent<'a> {
     Deleted,
 }
 
+impl<'a> PepEvent<'a> {
+    /// The publication of an item in a node with this configuration.
+    pub fn published(options: &PepNodeOptions, id: &'a str, payload: &'a Bytes) -> Self {
+        match options.names_publisher {
+            true => Self::PublishedByAccount(id, payload),
+            false => Self::Published(id, payload),
+        }
+    }
+}
+
 /// The message that notifies clients of a change (XEP-0060 §7.1.2.1, §7.2.2.1, §8.4, §8.5), without
 /// a recipient.
 pub fn event(account: &BareJid, node: &str, event: PepEvent<'_>) -> Stanza {
     let mut out = format!("<event xmlns='{PUBSUB_EVENT}'>").into_bytes();
     match event {
-        PepEvent::Published(id, payload) => {
+        PepEvent::Published(id, payload) | PepEvent::PublishedByAccount(id, payload) => {
+            let publisher = matches!(event, PepEvent::PublishedByAccount(..)).then_some(account);
             open_tag("items", "node", node, &mut out);
-            item(id, payload, &mut out);
+            item(id, publisher, payload, &mut out);
             out.extend_from_slice(b"</items>");
         }
         PepEvent::Retracted(ids) => {
@@ -61,6 +80,41 @@ pub fn event(account: &BareJid, node: &str, event: PepEvent<'_>) -> Stanza {
     out.extend_from_slice(b"</event>");
     let from = Some(account.clone().into());
     Stanza::new(Kind::Message(MessageType::Headline), from, None, out.into())
+}
+
+/// The form in which `event` is sent to this many recipients: without the payload of its item if
+/// the copies would exceed [`COPIES_BYTES_MAX`] (XEP-0060 §7.1.2.2).
+pub(super) fn event_for(event: &Stanza, recipients: usize) -> Stanza {
+    if event.payload.len() * recipients <= COPIES_BYTES_MAX {
+        return event.clone();
+    }
+    let parsed = Element::parse(&event.payload, CLIENT).ok();
+    let items = parsed.as_ref().and_then(|parsed| parsed.find("items", PUBSUB_EVENT));
+    let Some((items, item)) = items.zip(items.and_then(|items| items.find("item", PUBSUB_EVENT)))
+    else {
+        return event.clone();
+    };
+    let without_children = |element: &Element| {
+        let attributes = ["node", "id", "publisher"].into_iter();
+        let attributes = attributes.filter_map(|name| Some((name, element.attribute(name)?)));
+        let empty = Element::new(&element.name, PUBSUB_EVENT);
+        attributes.fold(empty, |empty, (name, value)| empty.attr(name, value))
+    };
+    let items = without_children(items).child(without_children(item));
+    Stanza {
+        payload: Element::new("event", PUBSUB_EVENT).child(items).to_bytes(""),
+        ..event.clone()
+    }
+}
+
+/// The message that tells an account of a new or ended subscription to its node (XEP-0060 §8.8.4).
+/// `state` is `subscribed` or `none`.
+pub(super) fn subscription_event(account: &BareJid, node: &str, jid: &Jid, state: &str) -> Stanza {
+    let subscription = Element::new("subscription", PUBSUB_EVENT).attr("node", node);
+    let subscription = subscription.attr("jid", jid.as_str()).attr("subscription", state);
+    let payload = Element::new("event", PUBSUB_EVENT).child(subscription).to_bytes("");
+    let account: Jid = account.clone().into();
+    Stanza::new(Kind::Message(MessageType::Headline), Some(account.clone()), Some(account), payload)
 }
 
 /// Answer to a publication (XEP-0060 §7.1.2).
@@ -89,7 +143,7 @@ fn subscription(node: &str, jid: &Jid) -> Element {
 }
 
 /// Builds the answer to a request for items (§6.5.3). `items` are the requested items: by default,
-/// all items of the PEP node. `page` selects a range of them.
+/// all items of the PEP node. `page` selects a range of them. Each names `publisher`, if any.
 ///
 /// The answer contains at most `items_max` items and `ANSWER_BYTES_MAX` bytes. A range that does
 /// not fit is cut at its end, or at its start if the client pages backwards (`page.before`). If the
@@ -101,6 +155,7 @@ fn subscription(node: &str, jid: &Jid) -> Element {
 /// was removed after the client fetched the previous page (XEP-0059 §2.4).
 pub fn items(
     node: &str,
+    publisher: Option<&BareJid>,
     items: &[(String, PepItem)],
     items_max: Option<usize>,
     page: &ItemPage,
@@ -115,14 +170,15 @@ pub fn items(
     let wanted = items.get(from..until).unwrap_or_default();
     let limit = items_max.unwrap_or(usize::MAX);
     let from = match page.before.is_some() {
-        true => from + wanted.len() - fitting_count(wanted.iter().rev().take(limit)),
+        true => from + wanted.len() - fitting_count(wanted.iter().rev().take(limit), publisher),
         false => from,
     };
     let wanted = items.get(from..until).unwrap_or_default();
-    let page = wanted.get(..fitting_count(wanted.iter().take(limit))).unwrap_or_default();
+    let page =
+        wanted.get(..fitting_count(wanted.iter().take(limit), publisher)).unwrap_or_default();
     let mut out = format!("<pubsub xmlns='{PUBSUB}'>").into_bytes();
     open_tag("items", "node", node, &mut out);
-    page.iter().for_each(|(id, entry)| item(id, &entry.payload, &mut out));
+    page.iter().for_each(|(id, entry)| item(id, publisher, &entry.payload, &mut out));
     out.extend_from_slice(b"</items>");
     // with a limit of 0, the client asks for the number of items (XEP-0059 §2.7)
     if page.len() < items.len() || items_max == Some(0) {
@@ -141,18 +197,34 @@ pub fn items(
 
 /// Returns how many items from the start of `items` fit into one answer. The first item is always
 /// included, whatever its size.
-fn fitting_count<'a>(items: impl Iterator<Item = &'a (String, PepItem)>) -> usize {
+fn fitting_count<'a>(
+    items: impl Iterator<Item = &'a (String, PepItem)>,
+    publisher: Option<&BareJid>,
+) -> usize {
     let mut bytes = 0;
-    let fits = |(_, item): &&(String, PepItem)| {
+    let fits = |(id, item): &&(String, PepItem)| {
         let is_first = bytes == 0;
-        bytes += item.payload.len();
+        bytes += escaped_bytes(id) + item.payload.len();
+        bytes += publisher.map_or(0, |publisher| publisher.as_str().len());
         is_first || bytes <= ANSWER_BYTES_MAX
     };
     items.take_while(fits).count()
 }
 
-fn item(id: &str, payload: &Bytes, out: &mut Vec<u8>) {
-    open_tag("item", "id", id, out);
+/// The size of `text` as the value of an attribute.
+pub(super) fn escaped_bytes(text: &str) -> usize {
+    let mut escaped = Vec::new();
+    escape_attribute(text, &mut escaped);
+    escaped.len()
+}
+
+fn item(id: &str, publisher: Option<&BareJid>, payload: &Bytes, out: &mut Vec<u8>) {
+    out.extend_from_slice(b"<item");
+    write_attribute("id", id, out);
+    if let Some(publisher) = publisher {
+        write_attribute("publisher", publisher.as_str(), out);
+    }
+    out.push(b'>');
     out.extend_from_slice(payload);
     out.extend_from_slice(b"</item>");
 }
@@ -195,6 +267,26 @@ mod tests {
         check(PepEvent::Deleted, "<delete node='n&apos;'></delete>");
     }
 
+    #[test]
+    fn large_event_for_many_has_no_payload() {
+        let account = BareJid::parse("a@b").expect("an address");
+        let payload = Bytes::from(format!("<a xmlns='u'>{}</a>", "x".repeat(100_000)));
+        let event = event(&account, "n", PepEvent::PublishedByAccount("1", &payload));
+        assert_eq!(event_for(&event, 100), event);
+        let items = "<items node='n'><item id='1' publisher='a@b'/></items>";
+        let expected = format!("<event xmlns='{PUBSUB_EVENT}'>{items}</event>");
+        assert_eq!(event_for(&event, 1_000).payload, expected);
+    }
+
+    #[test]
+    fn ids_count_towards_the_size_of_an_answer() {
+        let item = PepItem { time: 0, payload: Bytes::from_static(b"<a/>") };
+        let all: Vec<_> =
+            (0..500).map(|number| (format!("{number:&>3000}"), item.clone())).collect();
+        let answer = items("n", None, &all, None, &ItemPage::default()).expect("no item is named");
+        assert!(answer.len() < ANSWER_BYTES_MAX + (40 << 10), "{}", answer.len());
+    }
+
     /// Checks which of the items `a` to `e` an answer contains if each has this size, and whether
     /// the answer says that there are more.
     #[track_caller]
@@ -208,7 +300,7 @@ mod tests {
         let item = PepItem { time: 0, payload };
         let all: Vec<_> = ["a", "b", "c", "d", "e"].map(|id| (id.to_owned(), item.clone())).into();
         let page = ItemPage { after: after.map(Into::into), before: before.map(Into::into) };
-        let text = items("n", &all, items_max, &page).expect("the named items exist");
+        let text = items("n", None, &all, items_max, &page).expect("the named items exist");
         let answer = Element::parse(&text, "").expect("an element");
         let list = answer.find("items", PUBSUB).expect("items");
         let ids: String = list.elements().filter_map(|item| item.attribute("id")).collect();
@@ -229,8 +321,8 @@ mod tests {
         check_items(200 << 10, None, after("b"), ("cd", true));
         check_items(ANSWER_BYTES_MAX + 1, None, all, ("a", true));
         let missing = ItemPage { after: Some("a".into()), before: None };
-        assert_eq!(items("n", &[], None, &missing), Err(StanzaCondition::ItemNotFound));
-        let empty = items("n", &[], Some(0), &ItemPage::default()).expect("no item is named");
+        assert_eq!(items("n", None, &[], None, &missing), Err(StanzaCondition::ItemNotFound));
+        let empty = items("n", None, &[], Some(0), &ItemPage::default()).expect("no item is named");
         assert!(String::from_utf8_lossy(&empty).contains("<count>0</count>"));
     }
 
@@ -245,6 +337,6 @@ mod tests {
         check_items(1, None, (Some("d"), Some("b")), ("", true));
         check_items(200 << 10, None, before(""), ("de", true));
         let missing = ItemPage { after: None, before: Some("a".into()) };
-        assert_eq!(items("n", &[], None, &missing), Err(StanzaCondition::ItemNotFound));
+        assert_eq!(items("n", None, &[], None, &missing), Err(StanzaCondition::ItemNotFound));
     }
 }

@@ -4,6 +4,7 @@
 //! account. A new home node starts without such records, so it sends presence probes to the
 //! contacts when the account next publishes something.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,6 +18,7 @@ use crate::features::pep::notifier::{
     subscribers,
 };
 use crate::features::pep::options::SendLastItem;
+use crate::features::pep::pubsub_xml;
 use crate::router::extension::{Effect, RouterHandle};
 use crate::session_manager::access_model::AccessModel;
 use crate::session_manager::pep_interests::{PepInterests, PepNodeNames};
@@ -184,32 +186,31 @@ impl PepNotifier {
     ) {
         let Some(account) = event.from.as_ref().map(Jid::bare) else { return };
         let modules = router.modules();
-        let send = |recipient: Jid| {
-            if is_event_allowed(router, event, &recipient.bare()) {
-                let to = Some(recipient);
-                router.apply_effects(vec![Effect::Route(Stanza { to, ..event.clone() })]);
-            }
-        };
-        let mut subscribers = subscribers(modules, &account, node, access);
-        subscribers.retain(|subscriber| !modules.serves(subscriber.domain()));
-        subscribers.iter().cloned().for_each(send);
-        let mut readers = notified_accounts(modules, &account, access, |_| false);
-        readers.retain(|reader| !modules.serves(reader.domain()));
-        if readers.is_empty() {
-            return;
-        }
-        let (recipients, was_complete) = {
+        let is_remote = |domain: &str| !modules.serves(domain);
+        let subscribers = subscribers(modules, &account, node, access).into_iter();
+        let subscribers: BTreeSet<Jid> =
+            subscribers.filter(|jid| is_remote(jid.domain())).collect();
+        let readers = notified_accounts(modules, &account, access, |_| false).into_iter();
+        let readers: BTreeSet<BareJid> = readers.filter(|jid| is_remote(jid.domain())).collect();
+        let mut recipients: Vec<Jid> = subscribers.iter().cloned().collect();
+        let mut was_complete = true;
+        if !readers.is_empty() {
             let mut remote = self.remote_clients_of(&account);
             let interested = remote.clients.iter().filter(|(client, interests)| {
                 interests.nodes.contains(node)
                     && readers.contains(&client.bare())
                     && !is_subscribed(&subscribers, client.as_jid())
             });
-            let recipients: Vec<Jid> =
-                interested.map(|(client, _)| client.as_jid().clone()).collect();
-            (recipients, std::mem::replace(&mut remote.is_complete, true))
-        };
-        recipients.into_iter().for_each(send);
+            recipients.extend(interested.map(|(client, _)| client.as_jid().clone()));
+            was_complete = std::mem::replace(&mut remote.is_complete, true);
+        }
+        let event = pubsub_xml::event_for(event, recipients.len());
+        for recipient in recipients {
+            if is_event_allowed(router, &event, &recipient.bare()) {
+                let to = Some(recipient);
+                router.apply_effects(vec![Effect::Route(Stanza { to, ..event.clone() })]);
+            }
+        }
         if !was_complete {
             probe_remote_contacts(router, &account);
         }

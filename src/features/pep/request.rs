@@ -1,6 +1,8 @@
 //! Parses requests to an account's PEP nodes (XEP-0060 §6 to §8); the published payload is not
 //! parsed. No I/O.
 
+use std::collections::HashSet;
+
 use bytes::Bytes;
 
 use crate::xml::element::Element;
@@ -18,6 +20,10 @@ pub const NODE_BYTES_MAX: usize = 1_023;
 /// Maximum size of an item's id in bytes. A longer id is refused. The value is the maximum size of
 /// a full JID (RFC 7622 §3.1), because clients use JIDs as ids (XEP-0402, XEP-0490).
 pub const ID_BYTES_MAX: usize = 3_071;
+
+/// Maximum size of the `<retract/>` elements in the event that one request causes, and of which
+/// each subscriber gets a copy. This is an unmeasured default, enough for 250 UUIDs.
+const RETRACTED_BYTES_MAX: usize = 16 << 10;
 
 /// A PubSub request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -148,19 +154,26 @@ impl PubsubRequest {
                 publish(first, node()?, child_form(&parts, "publish-options")?)
             }
             (PUBSUB, true, "retract") => {
-                let notifies = first.attribute("notify");
-                let notifies = notifies.is_some_and(|value| ["1", "true"].contains(&&*value));
-                let ids = ids(first)?;
-                match ids.is_empty() {
-                    true => Err(pubsub_error("item-required")),
-                    false => Ok(Self::Retract { node: node()?, ids, notifies }),
-                }
+                let notifies = match first.attribute("notify").as_deref() {
+                    Some("1" | "true") => true,
+                    None | Some("0" | "false") => false,
+                    Some(_) => return Err(StanzaCondition::BadRequest.into()),
+                };
+                let ids = retracted_ids(first)?;
+                Ok(Self::Retract { node: node()?, ids, notifies })
             }
             (PUBSUB, true, "create") => {
                 Ok(Self::Create { node: node()?, options: child_form(&parts, "configure")? })
             }
             (PUBSUB, false, "items") => items(first, node()?, &parts),
             (PUBSUB, true, "subscribe") => {
+                let options = child_form(&parts, "options")?;
+                let mut fields = options.iter().flat_map(Element::elements);
+                if fields.any(|field| field.attribute("var").is_some_and(|var| var != "FORM_TYPE"))
+                {
+                    return Err(StanzaError::from(StanzaCondition::FeatureNotImplemented)
+                        .with_text("subscriptions have no options"));
+                }
                 Ok(Self::Subscribe { node: node()?, jid: subscriber(first)? })
             }
             (PUBSUB, true, "unsubscribe") => {
@@ -273,28 +286,51 @@ fn checked_id(id: impl Into<String>) -> Result<String, StanzaError> {
     }
 }
 
-/// The ids of the `<item/>` elements inside `element`.
+/// The ids in a request to retract items.
+fn retracted_ids(retract: &Raw) -> Result<Vec<String>, StanzaError> {
+    let ids = ids(retract)?;
+    let bytes = ids.iter().map(|id| id.len() + "<retract id=''></retract>".len());
+    match bytes.sum::<usize>() {
+        0 => Err(pubsub_error("item-required")),
+        1..=RETRACTED_BYTES_MAX => Ok(ids),
+        _ => Err(StanzaError::from(StanzaCondition::NotAcceptable)
+            .with_text("one request retracts items whose ids have at most 16 KiB together")),
+    }
+}
+
+/// The ids of the `<item/>` elements inside `element`, each of them once.
 fn ids(element: &Raw) -> Result<Vec<String>, StanzaError> {
     let items = parse_element(element)?.into_elements().filter(|child| child.name == "item");
     let id = |item: Element| {
         let id = item.attribute("id").filter(|id| !id.is_empty());
         checked_id(id.ok_or_else(|| pubsub_error("item-required"))?)
     };
-    items.map(id).collect()
+    let mut ids = items.map(id).collect::<Result<Vec<_>, _>>()?;
+    let mut seen = HashSet::new();
+    ids.retain(|id| seen.insert(id.clone()));
+    Ok(ids)
 }
 
 /// The form inside the element `name` of a request; `None` if there is none, or if the client has
 /// cancelled the form.
 fn child_form(parts: &[Raw], name: &str) -> Result<Option<Element>, StanzaError> {
-    let part = parts.iter().find(|part| part.is(name, PUBSUB, PUBSUB));
+    let part = at_most_one(parts.iter().filter(|part| part.is(name, PUBSUB, PUBSUB)))?;
     Ok(part.map(form).transpose()?.flatten())
 }
 
 /// The form that an element contains; `None` if there is none, or if the client has cancelled the
 /// form (§8.2.4).
 fn form(part: &Raw) -> Result<Option<Element>, StanzaError> {
-    let form = parse_element(part)?.into_elements().find(|child| child.is("x", DATA));
+    let form = at_most_one(parse_element(part)?.into_elements().filter(|x| x.is("x", DATA)))?;
     Ok(form.filter(|form| form.attribute("type") != Some("cancel")))
+}
+
+/// Refuses repeated options: if the first were taken, a restriction in the second would be lost.
+fn at_most_one<T>(mut found: impl Iterator<Item = T>) -> Result<Option<T>, StanzaError> {
+    match (found.next(), found.next()) {
+        (first, None) => Ok(first),
+        _ => Err(StanzaCondition::BadRequest.into()),
+    }
 }
 
 fn parse_element(part: &Raw) -> Result<Element, StanzaError> {
@@ -382,6 +418,27 @@ mod tests {
         check_error(PUBSUB, "<options node='n' jid='a@b'/>", other, None);
         check_error(PUBSUB_OWNER, "<affiliations node='n'/>", other, None);
         check_error(PUBSUB_OWNER, "<publish node='n'/>", other, None);
+    }
+
+    #[test]
+    fn repeated_parts_count_once_or_are_refused() {
+        let retract = |items: &str| format!("<retract node='n'>{items}</retract>");
+        let repeated = retract(&"<item id='a'/><item id='b'/>".repeat(1_000));
+        let ids = vec!["a".to_owned(), "b".to_owned()];
+        let expected = PubsubRequest::Retract { node: "n".into(), ids, notifies: false };
+        assert_eq!(read(IqType::Set, PUBSUB, &repeated), Ok(expected));
+        let many: String = (0..1_000).map(|number| format!("<item id='{number}'/>")).collect();
+        check_error(PUBSUB, &retract(&many), StanzaCondition::NotAcceptable, None);
+        let form = "<x xmlns='jabber:x:data' type='submit'><field var='pubsub#digest'/></x>";
+        for inside in [
+            format!("<create node='n'/><configure>{form}{form}</configure>"),
+            format!("<create node='n'/><configure/><configure>{form}</configure>"),
+            "<retract node='n' notify='yes'><item id='a'/></retract>".to_owned(),
+        ] {
+            check_error(PUBSUB, &inside, StanzaCondition::BadRequest, None);
+        }
+        let subscribe = format!("<subscribe node='n' jid='a@b'/><options>{form}</options>");
+        check_error(PUBSUB, &subscribe, StanzaCondition::FeatureNotImplemented, None);
     }
 
     #[test]

@@ -2,6 +2,7 @@
 //! so no item is lost if both sides of a network split publish different items.
 
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -9,7 +10,8 @@ use serde::{Deserialize, Serialize};
 use crate::features::pep::options::PepNodeOptions;
 use crate::store::change::{ChangeError, DurableChange};
 use crate::store::engine::StoreError;
-use crate::store::{DurableTables, Table, key_of};
+use crate::store::{DurableTables, Table, key_of, owner_of};
+use crate::util::unix_time::micros;
 use crate::xmpp::jid::{BareJid, Jid};
 
 /// The part of a row's key that marks the row as the configuration of a PEP node. This part comes
@@ -24,6 +26,10 @@ const SUBSCRIBERS: &str = "s";
 /// 512 KiB that a transaction may have (`CHANGE_BYTES_MAX`). So the same transaction can also store
 /// an item of the default maximum size.
 pub const BATCH_MAX: usize = 32;
+
+/// What a row takes besides its key and the payload: its timestamp, its entry in the engine, and
+/// the item's time. This is an unmeasured default. It also limits an account's number of items.
+const ROW_BYTES: usize = 128;
 
 /// A published item.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,7 +50,7 @@ pub struct PepItemMetadata {
     pub id: String,
     /// Time of publication in microseconds since 1970.
     pub time: u64,
-    /// Size of the payload in bytes.
+    /// What the item counts towards the quota: [`PepStore::item_bytes`].
     pub bytes: usize,
 }
 
@@ -70,7 +76,7 @@ impl<'a> PepStore<'a> {
     /// [`StoreError`].
     pub fn node(&self, node: &str) -> Result<Option<PepNodeOptions>, StoreError> {
         let row = self.durable.get(Table::Pubsub, &node_key(self.account, node))?;
-        row.as_deref().map(decode).transpose()
+        row.as_deref().map(decode_options).transpose()
     }
 
     /// All PEP nodes of the account with their configurations, sorted by name.
@@ -80,23 +86,45 @@ impl<'a> PepStore<'a> {
     /// [`StoreError`].
     pub fn nodes(&self) -> Result<Vec<(String, PepNodeOptions)>, StoreError> {
         let rows = self.durable.rows_of_owner(Table::Pubsub, &key_prefix(self.account, NODES))?;
-        rows.into_iter().map(|(name, row)| Ok((text(name)?, decode(&row)?))).collect()
+        rows.into_iter().map(|(name, row)| Ok((text(name)?, decode_options(&row)?))).collect()
     }
 
-    /// The item with this id, or `None` if the node has no such item.
+    /// The item with this id, or `None` if the node has no such item or it has expired.
     ///
     /// # Errors
     /// [`StoreError`].
     pub fn item(&self, node: &str, id: &str) -> Result<Option<PepItem>, StoreError> {
         let row = self.durable.get(Table::Pubsub, &item_key(self.account, node, id))?;
-        row.as_deref().map(decode).transpose()
+        let Some(item) = row.as_deref().map(decode::<PepItem>).transpose()? else {
+            return Ok(None);
+        };
+        Ok((item.time >= self.live_since(node)?).then_some(item))
     }
 
-    /// All items of a node with their ids, the latest first.
+    /// The time of the oldest item of a node that has not expired.
+    fn live_since(&self, node: &str) -> Result<u64, StoreError> {
+        let lifetime = self.node(node)?.and_then(|options| options.item_micros());
+        Ok(lifetime.map_or(0, |lifetime| (micros(SystemTime::now()) + 1).saturating_sub(lifetime)))
+    }
+
+    /// The items of a node that have not expired, with their ids, the latest first.
     ///
     /// # Errors
     /// [`StoreError`].
     pub fn items(&self, node: &str) -> Result<Vec<(String, PepItem)>, StoreError> {
+        let mut items = self.stored_items(node)?;
+        if !items.is_empty() {
+            let since = self.live_since(node)?;
+            items.retain(|(_, item)| item.time >= since);
+        }
+        Ok(items)
+    }
+
+    /// As [`Self::items`], with the expired items that are still on the disk.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn stored_items(&self, node: &str) -> Result<Vec<(String, PepItem)>, StoreError> {
         let owner = format!("{}\0{node}", key_prefix(self.account, ITEMS));
         let rows = self.durable.rows_of_owner(Table::Pubsub, &owner)?.into_iter();
         let items = rows.map(|(id, row)| Ok((text(id)?, decode::<PepItem>(&row)?)));
@@ -105,7 +133,12 @@ impl<'a> PepStore<'a> {
         Ok(items)
     }
 
-    /// Metadata of all items of all nodes, the latest first.
+    /// What an item counts towards the account's quota: its key, its payload and its row.
+    pub fn item_bytes(&self, node: &str, id: &str, payload: &[u8]) -> usize {
+        self.account.as_str().len() + node.len() + id.len() + payload.len() + ROW_BYTES
+    }
+
+    /// Metadata of all stored items of all nodes, the latest first.
     ///
     /// # Errors
     ///
@@ -116,7 +149,8 @@ impl<'a> PepStore<'a> {
             let PepItem { time, payload } = decode(&row)?;
             let key = text(key)?;
             let (node, id) = key.split_once('\0').ok_or_else(unreadable)?;
-            Ok(PepItemMetadata { node: node.into(), id: id.into(), time, bytes: payload.len() })
+            let bytes = self.item_bytes(node, id, &payload);
+            Ok(PepItemMetadata { node: node.into(), id: id.into(), time, bytes })
         };
         let mut items = rows.into_iter().map(metadata).collect::<Result<Vec<_>, StoreError>>()?;
         items.sort_by(|a, b| (b.time, &b.id).cmp(&(a.time, &a.id)));
@@ -134,23 +168,14 @@ impl<'a> PepStore<'a> {
         rows.into_iter().map(|(_, row)| decode(&row)).collect()
     }
 
-    /// The nodes to which `reader` has subscribed, each with the subscribed address.
+    /// The address with which `reader` has subscribed to a node, if any.
     ///
     /// # Errors
     ///
     /// [`StoreError`].
-    pub fn subscriptions(&self, reader: &BareJid) -> Result<Vec<(String, Jid)>, StoreError> {
-        let rows =
-            self.durable.rows_of_owner(Table::Pubsub, &key_prefix(self.account, SUBSCRIBERS))?;
-        let mut subscriptions = Vec::new();
-        for (key, row) in rows {
-            let key = text(key)?;
-            let (node, subscriber) = key.split_once('\0').ok_or_else(unreadable)?;
-            if subscriber == reader.as_str() {
-                subscriptions.push((node.to_owned(), decode(&row)?));
-            }
-        }
-        Ok(subscriptions)
+    pub fn subscriber(&self, node: &str, reader: &BareJid) -> Result<Option<Jid>, StoreError> {
+        let row = self.durable.get(Table::Pubsub, &subscriber_key(self.account, node, reader))?;
+        row.as_deref().map(decode).transpose()
     }
 
     /// Stores `changes`, and deletes from `node` the items whose ids are in `removed`. The first
@@ -183,7 +208,7 @@ impl<'a> PepStore<'a> {
 
     /// Returns the change that creates a PEP node, or replaces its configuration.
     pub fn put_node(&self, node: &str, options: &PepNodeOptions) -> DurableChange {
-        DurableChange::put(Table::Pubsub, node_key(self.account, node), encode(options))
+        DurableChange::put(Table::Pubsub, node_key(self.account, node), options.encode())
     }
 
     /// Returns the change that deletes a PEP node. The items and the subscribers remain, because
@@ -213,6 +238,21 @@ impl<'a> PepStore<'a> {
     pub fn remove_item(&self, node: &str, id: &str) -> DurableChange {
         DurableChange::remove(Table::Pubsub, item_key(self.account, node, id))
     }
+}
+
+/// The owner of a row, if it is a valid address, and the key that follows all rows of that owner.
+type NextAccount = (Option<BareJid>, Vec<u8>);
+
+/// Finds the account of the first row at or after the key `from`, without reading its other rows.
+pub(super) fn next_account(
+    durable: &DurableTables,
+    from: &[u8],
+) -> Result<Option<NextAccount>, StoreError> {
+    // the key of the next page begins with that of the row, even if the row was removed
+    let (_, Some(key)) = durable.scan(Table::Pubsub, from, 1)? else { return Ok(None) };
+    let owner = owner_of(&key);
+    let account = std::str::from_utf8(owner).ok().and_then(|owner| BareJid::parse(owner).ok());
+    Ok(Some((account, [owner, &[1]].concat())))
 }
 
 /// Returns the key prefix for one kind of an account's PEP data. `what` is the kind: `NODES`,
@@ -246,6 +286,10 @@ fn decode<'b, T: Deserialize<'b>>(value: &'b (impl AsRef<[u8]> + ?Sized)) -> Res
     postcard::from_bytes(value.as_ref()).map_err(|_| unreadable())
 }
 
+fn decode_options(row: &[u8]) -> Result<PepNodeOptions, StoreError> {
+    PepNodeOptions::decode(row).ok_or_else(unreadable)
+}
+
 fn unreadable() -> StoreError {
     StoreError { place: "pubsub".into(), reason: "a node or an item cannot be read".into() }
 }
@@ -255,7 +299,6 @@ mod tests {
     use super::*;
     use crate::features::pep::options::SendLastItem;
     use crate::session_manager::access_model::AccessModel;
-    use crate::store::owner_of;
     use crate::util::wire_format::WireFormatTest;
 
     #[test]
@@ -284,8 +327,19 @@ mod tests {
                 payload_type,
                 ..PepNodeOptions::default()
             };
-            wire_format.check_codec(name, &node, encode, |bytes| decode(bytes).ok());
+            wire_format.check_codec(name, &node, PepNodeOptions::encode, PepNodeOptions::decode);
         }
+        let node = PepNodeOptions {
+            item_seconds: Some(86_400),
+            names_publisher: true,
+            notify_sub: true,
+            description: "D".into(),
+            ..PepNodeOptions::default()
+        };
+        let name = "a node: item_expire, itemreply, notify_sub, description";
+        wire_format.check_codec(name, &node, PepNodeOptions::encode, PepNodeOptions::decode);
+        // older versions read the row with serde alone
+        assert_eq!(decode(&node.encode()).ok(), Some(PepNodeOptions::default()));
         let item = PepItem { time: 1_790_000_000_000_000, payload: Bytes::from_static(b"<a/>") };
         wire_format.check_codec("an item", &item, encode, |bytes| decode(bytes).ok());
         wire_format.finish();

@@ -1,6 +1,8 @@
 //! Explicit subscriptions to PEP nodes (XEP-0060 §6), which depend neither on the capabilities of
 //! the client nor on the roster. `notifier` delivers the notifications.
 
+use std::collections::BTreeSet;
+
 use crate::features::pep::may_read;
 use crate::features::pep::options::SendLastItem;
 use crate::features::pep::pubsub_xml::{self, PepEvent};
@@ -8,7 +10,7 @@ use crate::features::pep::store::{BATCH_MAX, PepStore};
 use crate::router::extension::{Effect, IqContext, IqReply, IqResult};
 use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use crate::xmpp::jid::Jid;
-use crate::xmpp::namespaces::PUBSUB_ERRORS;
+use crate::xmpp::namespaces::{BOOKMARKS, OLD_BOOKMARKS, PUBSUB_ERRORS};
 use crate::xmpp::stanza::Stanza;
 
 /// Maximum number of subscribers of a PEP node; further ones are refused. This is an
@@ -31,9 +33,8 @@ pub(super) async fn subscribe(
     }
     let options = store.visible_node(node)?.ok_or(StanzaCondition::ItemNotFound)?;
     may_read(cx.modules, store.account, from, &options.access)?;
-    let subscribers = store.subscribers(node)?;
-    let is_known = subscribers.iter().any(|subscriber| subscriber.bare() == reader);
-    if !is_known && subscribers.len() >= SUBSCRIBERS_MAX {
+    let before = store.subscriber(node, &reader)?;
+    if before.is_none() && store.subscribers(node)?.len() >= SUBSCRIBERS_MAX {
         let error = pubsub_error(StanzaCondition::PolicyViolation, "too-many-subscriptions");
         return Err(error.with_type(ErrorType::Wait));
     }
@@ -44,10 +45,17 @@ pub(super) async fn subscribe(
         store.visible_items(node)?
     };
     let last = items.first().map(|(id, item)| {
-        let event = pubsub_xml::event(store.account, node, PepEvent::Published(id, &item.payload));
+        let event = pubsub_xml::event(
+            store.account,
+            node,
+            PepEvent::published(&options, id, &item.payload),
+        );
         Effect::Route(Stanza { to: Some(jid.clone()), ..event })
     });
-    let effects_after = last.into_iter().collect();
+    let news = (options.notify_sub && before.as_ref() != Some(&jid)).then(|| {
+        Effect::Route(pubsub_xml::subscription_event(store.account, node, &jid, "subscribed"))
+    });
+    let effects_after = last.into_iter().chain(news).collect();
     Ok(IqReply {
         payload: pubsub_xml::subscribe_result(node, &jid),
         effects_after,
@@ -67,21 +75,25 @@ pub(super) async fn unsubscribe(
     if reader != from.bare() {
         return Err(StanzaCondition::Forbidden.into());
     }
-    if !store.subscribers(node)?.iter().any(|subscriber| subscriber.bare() == reader) {
+    let Some(subscribed) = store.subscriber(node, &reader)? else {
         return Err(pubsub_error(StanzaCondition::UnexpectedRequest, "not-subscribed"));
-    }
+    };
+    let notifies = store.visible_node(node)?.is_some_and(|options| options.notify_sub);
     store.durable.change([store.remove_subscriber(node, &reader)]).await?;
-    Ok(IqReply::default())
+    let news = notifies.then(|| {
+        Effect::Route(pubsub_xml::subscription_event(store.account, node, &subscribed, "none"))
+    });
+    Ok(IqReply { effects_after: news.into_iter().collect(), ..IqReply::default() })
 }
 
 /// Lists the subscriptions that the account of `from` has to the PEP nodes in `store`. If `only`
 /// names a node, lists only the subscription to that node.
 pub(super) fn list_subscriptions(store: &PepStore<'_>, from: &Jid, only: Option<&str>) -> IqResult {
-    let mut all = Vec::new();
-    for (node, jid) in store.subscriptions(&from.bare())? {
-        if only.is_none_or(|only| only == node) && store.visible_node(&node)?.is_some() {
-            all.push((node, jid));
-        }
+    let stored = store.nodes()?.into_iter().map(|(node, _)| node);
+    let nodes: BTreeSet<String> = stored.chain([BOOKMARKS.into(), OLD_BOOKMARKS.into()]).collect();
+    let (reader, mut all) = (from.bare(), Vec::new());
+    for node in nodes.into_iter().filter(|node| only.is_none_or(|only| only == node)) {
+        all.extend(store.subscriber(&node, &reader)?.map(|jid| (node, jid)));
     }
     Ok(pubsub_xml::subscriptions(&all).into())
 }

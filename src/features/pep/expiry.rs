@@ -1,0 +1,148 @@
+//! Removes expired items from the disk (`pubsub#item_expire`). Readers do not depend on this:
+//! [`PepStore`] leaves out an item from the moment at which it expires.
+//!
+//! An account's home node notes when the next item expires. Such notes are lost when nodes stop or
+//! accounts move, so each node also looks through the nodes of its accounts once an hour.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime};
+
+use tokio::time::{Instant, MissedTickBehavior, interval};
+use tracing::warn;
+
+use crate::features::pep::item_index::{ItemIndex, ItemIndexes};
+use crate::features::pep::store::{self, PepStore};
+use crate::router::extension::{Modules, RouterHandle};
+use crate::store::engine::StoreError;
+use crate::util::supervision::lock;
+use crate::util::unix_time::micros;
+use crate::xmpp::error::StanzaError;
+use crate::xmpp::jid::BareJid;
+
+// Unmeasured defaults.
+
+/// How often the task looks for work.
+const TICK: Duration = Duration::from_secs(1);
+/// Maximum number of accounts whose items are removed in one tick; others wait for the next.
+const REMOVALS_PER_TICK_MAX: usize = 100;
+/// Number of accounts that a search looks at in one tick: a million take less than an hour.
+const SEARCHED_PER_TICK: usize = 500;
+/// The time from the start of the node to the first search, in which the cluster settles.
+const FIRST_SEARCH_AFTER: Duration = Duration::from_secs(60);
+/// The time from the end of a search to the start of the next.
+const SEARCH_PAUSE: Duration = Duration::from_secs(3_600);
+/// Maximum number of notes. Beyond it, the latest is dropped, and a search finds its account.
+const NOTES_MAX: usize = 100_000;
+
+/// The items of this node's accounts: their indexes, and when they expire.
+#[derive(Debug, Default)]
+pub(super) struct ItemKeeper {
+    pub(super) indexes: ItemIndexes,
+    /// Times in microseconds since 1970 at which an item of an account expires.
+    notes: Mutex<BTreeSet<(u64, BareJid)>>,
+}
+
+impl ItemKeeper {
+    /// Puts an account's index back, and notes when its next item expires.
+    pub(super) fn keep(&self, account: &BareJid, index: ItemIndex) {
+        if let Some(time) = index.next_expiry() {
+            self.note(account, time);
+        }
+        self.indexes.keep(account, index);
+    }
+
+    /// Arranges for the account's expired items to be removed at `time`.
+    pub(super) fn note(&self, account: &BareJid, time: u64) {
+        let mut notes = lock(&self.notes);
+        notes.insert((time, account.clone()));
+        if notes.len() > NOTES_MAX {
+            notes.pop_last();
+        }
+    }
+
+    /// Removes expired items as long as the server runs.
+    pub(super) async fn run(self: Arc<Self>, router: Arc<dyn RouterHandle>) {
+        let mut ticks = interval(TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut search_at, mut from) = (Instant::now() + FIRST_SEARCH_AFTER, Vec::new());
+        loop {
+            ticks.tick().await;
+            self.take_due().into_iter().for_each(|account| self.queue_removal(&router, account));
+            if Instant::now() < search_at {
+                continue;
+            }
+            let (keeper, modules) = (Arc::clone(&self), Arc::clone(router.modules()));
+            let start = std::mem::take(&mut from);
+            match tokio::task::spawn_blocking(move || keeper.search(&modules, start)).await {
+                Ok(Ok(Some(next))) => {
+                    from = next;
+                    continue;
+                }
+                Ok(Err(error)) => warn!(%error, "cannot look for expired PEP items"),
+                // a panic has been logged
+                Ok(Ok(None)) | Err(_) => {}
+            }
+            search_at = Instant::now() + SEARCH_PAUSE;
+        }
+    }
+
+    fn take_due(&self) -> BTreeSet<BareJid> {
+        let (now, mut notes) = (micros(SystemTime::now()), lock(&self.notes));
+        let mut due = BTreeSet::new();
+        while due.len() < REMOVALS_PER_TICK_MAX && notes.first().is_some_and(|(at, _)| *at <= now) {
+            due.extend(notes.pop_first().map(|(_, account)| account));
+        }
+        due
+    }
+
+    /// Notes this node's accounts that have a PEP node whose items expire. Begins at the key
+    /// `from`, and returns the key at which to go on.
+    fn search(&self, modules: &Modules, mut from: Vec<u8>) -> Result<Option<Vec<u8>>, StoreError> {
+        for _ in 0..SEARCHED_PER_TICK {
+            let Some((account, next)) = store::next_account(&modules.durable, &from)? else {
+                return Ok(None);
+            };
+            from = next;
+            let Some(account) = account.filter(|account| is_home(modules, account)) else {
+                continue;
+            };
+            match PepStore::of(&modules.durable, &account).nodes() {
+                Ok(nodes) if nodes.iter().all(|(_, options)| options.item_seconds.is_none()) => {}
+                Ok(_) => self.note(&account, 0),
+                Err(error) => warn!(%error, %account, "cannot read the PEP nodes of an account"),
+            }
+        }
+        Ok(Some(from))
+    }
+
+    fn queue_removal(self: &Arc<Self>, router: &Arc<dyn RouterHandle>, account: BareJid) {
+        let (keeper, modules) = (Arc::clone(self), Arc::clone(router.modules()));
+        let name = account.clone();
+        let job = async move {
+            if is_home(&modules, &account)
+                && let Err(error) = keeper.remove_expired(&modules, &account).await
+            {
+                warn!(?error, %account, "cannot remove expired PEP items");
+            }
+        };
+        // if the queue is full or the removal fails, the next search finds the account
+        router.run_in_account_queue(name.as_str(), Box::pin(job));
+    }
+
+    async fn remove_expired(
+        &self,
+        modules: &Modules,
+        account: &BareJid,
+    ) -> Result<(), StanzaError> {
+        let store = PepStore::of(&modules.durable, account);
+        let mut index = self.indexes.take(&store)?;
+        index.remove_expired(&store, micros(SystemTime::now())).await?;
+        self.keep(account, index);
+        Ok(())
+    }
+}
+
+fn is_home(modules: &Modules, account: &BareJid) -> bool {
+    modules.cluster.members().home_node(account.as_str().as_bytes()) == modules.cluster.me().id
+}
