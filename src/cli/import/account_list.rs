@@ -163,8 +163,10 @@ impl AccountList<'_> {
         if filled(row) == 0 || is_header || has_hash && address(name).is_none() {
             return None;
         }
-        // a bare name may be a password in the wrong column
-        let shown = address(name).filter(|_| self.domains.is_account(name));
+        // a bare name may be a password in the wrong column, and a line with another separator may
+        // be one valid address that begins with the password
+        let is_safe = self.domains.is_account(name) && !name.contains([',', ';', '|']);
+        let shown = address(name).filter(|_| is_safe);
         let refuse = |why: &str| Some(refused(shown.as_ref(), why));
         if has_hash {
             return refuse(
@@ -329,6 +331,7 @@ mod tests {
             (b"b@im,Bert,hunter2", "more than two columns"),
             (b"b@im hunter2 horse", "separated as in the other lines"),
             (b"b@im;hunter2", "separated as in the other lines"),
+            (b"hunter2;b@im", "separated as in the other lines"),
             (b"hunter2,b@im", "another order"),
             (b"x@hunter2,b", "not served here"),
             (b"hunter2,b", "--domain"),

@@ -56,6 +56,8 @@ fn check_outage(node: &Node, token: &str, cause: &str, set: impl Fn(bool)) {
     set(false);
     wait_for("the service is asked again", || log_in(node, "juliet", "wrong") != TEMPORARY_FAILURE);
     assert_eq!(token_result(node, token), SUCCESS, "{cause}");
+    // this also makes the next request to a directory begin with the bind of `bind_dn`
+    check(node, "romeo", "r0m30", SUCCESS);
     assert!(!notes(node).contains("authentication service"), "{}", notes(node));
 }
 
@@ -92,7 +94,13 @@ fn login_tokens_end_with_a_new_password_or_a_lock_in_the_directory() {
 fn each_answer_of_a_directory() {
     let directory = ScriptedDirectory::start();
     let (port, good) = (directory.port, Script::default());
-    let ldap = format!("ldap.servers = ['ldap://127.0.0.1:{port}']\nldap.start_tls = false");
+    let secret = tempfile::NamedTempFile::new().expect("a file");
+    fs::write(secret.path(), "searches").expect("writable");
+    let ldap = format!(
+        "ldap.servers = ['ldap://127.0.0.1:{port}']\nldap.start_tls = false\n\
+         ldap.bind_dn = 'cn=jabiru'\nldap.password_file = {:?}",
+        secret.path()
+    );
     let nodes = Nodes::start_with(1, &format!("{ALWAYS_ASKED}{ldap}"));
     let node = &nodes.list[0];
     let token = new_token(node, "r0m30");
@@ -101,6 +109,7 @@ fn each_answer_of_a_directory() {
         (Script { bind: 8, ..good }, "it requires TLS"),
         (Script { bind: 7, ..good }, "rc=7"),
         (Script { bind: 51, ..good }, "rc=51"),
+        (Script { service_bind: 49, ..good }, "refuses auth.ldap.bind_dn"),
         (Script { entries: 0, search: 32, ..good }, "rc=32"),
         (Script { entries: 0, search: 10, ..good }, "rc=10"),
     ] {
@@ -151,6 +160,13 @@ fn each_answer_of_an_http_service() {
         service.set(Behavior::Fixed("200 OK", answer));
         check(node, "romeo", "r0m30", NOT_AUTHORIZED);
         service.set(Behavior::Normal);
+        assert_ne!(token_result(node, &token), SUCCESS, "{answer}");
+        // the same answer to `exists`
+        let token = new_token(node, "r0m30");
+        service.set(Behavior::Fixed("200 OK", answer));
+        assert_eq!(token_result(node, &token), NOT_AUTHORIZED, "{answer}");
+        service.set(Behavior::Normal);
+        check(node, "romeo", "r0m30", SUCCESS);
         assert_ne!(token_result(node, &token), SUCCESS, "{answer}");
     }
 

@@ -151,6 +151,7 @@ fn jwt_keys_are_fetched_at_an_unknown_id_and_outlive_their_issuer() {
         (Behavior::Fixed("502 Bad Gateway", ERROR_PAGE), "status 502"),
         (Behavior::Fixed("200 OK", "0123456789abcdef0123456789abcdef"), "other than public keys"),
         (Behavior::Disconnect, "key_url"),
+        (Behavior::NoResponse, "no answer within"),
     ] {
         // after a restart, the next fetch for an unknown id is allowed at once
         issuer.set(keys(&new));

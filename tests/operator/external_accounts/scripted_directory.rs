@@ -7,8 +7,10 @@ use std::sync::{Arc, Mutex};
 /// How the directory answers the next requests.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Script {
-    /// The result code of a bind that is not anonymous.
+    /// The result code of the bind of an account.
     pub(crate) bind: u8,
+    /// The result code of a bind with the password `searches`.
+    pub(crate) service_bind: u8,
     /// The result code of a search.
     pub(crate) search: u8,
     /// The number of entries that a search finds.
@@ -22,7 +24,7 @@ pub(crate) struct ScriptedDirectory {
 
 impl Default for Script {
     fn default() -> Self {
-        Self { bind: 0, search: 0, entries: 1 }
+        Self { bind: 0, service_bind: 0, search: 0, entries: 1 }
     }
 }
 
@@ -75,7 +77,10 @@ fn serve(mut tcp: &TcpStream, script: &Mutex<Script>) -> Option<()> {
     let script = *script.lock().expect("no panic");
     let result = |tag, code| value(0x30, &[&id, &value(tag, &[&[10, 1, code, 4, 0, 4, 0]])]);
     let answer = match operation {
-        0x60 => result(0x61, if request.ends_with(&[4, 0, 0x80, 0]) { 0 } else { script.bind }),
+        0x60 => result(
+            0x61,
+            if request.ends_with(b"searches") { script.service_bind } else { script.bind },
+        ),
         0x63 => {
             let names = value(0x31, &[&value(4, &[b"romeo"]), &value(4, &[b"juliet"])]);
             let attributes = value(0x30, &[&value(0x30, &[&value(4, &[b"uid"]), &names])]);
