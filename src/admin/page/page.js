@@ -131,7 +131,9 @@ function size(bytes) {
   return `${Math.round(bytes / 1024 ** unit)} ${units[unit]}`;
 }
 /** Shows text between backticks as commands. @param {string} text @returns {Child[]} */
-const worded = (text) => text.split('`').map((part, index) => (index % 2 ? h('code', {}, part) : part));
+const worded = (text) =>
+  // a backtick in a quoted word belongs to a name, and does not end the command
+  text.split(/`((?:'[^']*'|\\.|[^`'\\])*)`/).map((part, index) => (index % 2 ? h('code', {}, part) : part));
 /** @param {string} text */
 const sentence = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 /** The text of an alarm as a sentence. If it begins with `name`, its first letter is not changed. @param {Alarm} alarm @param {string} [name] */
