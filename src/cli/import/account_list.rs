@@ -40,7 +40,9 @@ pub(super) fn served_domains(
 ) -> Result<Vec<String>, Exit> {
     let request = ControlRequest::Ctl { words: vec!["registered_vhosts".into()] };
     let served: Vec<String> = match send_request(socket, load, &request)? {
-        ControlResponse::Ctl { output, is_done: true } => output.lines().map(Into::into).collect(),
+        ControlResponse::Ctl { output, is_done: true, .. } => {
+            output.lines().map(Into::into).collect()
+        }
         other => return Err(print_response(other)),
     };
     match domain.filter(|domain| !served.iter().any(|one| one == domain.as_str())) {
