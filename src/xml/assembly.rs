@@ -6,21 +6,15 @@ use smallvec::SmallVec;
 
 use crate::xml::characters::{self, Step, is_space};
 use crate::xml::error::XmlError;
-use crate::xml::escape::attribute_value;
 use crate::xml::head::{Attribute, Head, Ns, Raw, Span};
 use crate::xml::header::Root;
 use crate::xml::limits::Limits;
 use crate::xml::namespaces::Scope;
 use crate::xml::tag::{self, EndOfTag, Kind, Next, QName, Reader};
 
-/// Maximum length in bytes of a namespace that is compared to detect duplicate attributes.
-///
-/// If a tag has two attributes with the same local name, such as `a:x` and `b:x`, their namespaces
-/// must differ. Comparing long namespaces could take seconds for one stanza. So if the namespace of
-/// `a` or `b` exceeds this limit, the tag is rejected without a comparison.
-///
-/// This is an unmeasured default, well above the length of any known namespace.
-const COMPARED_NS_BYTES_MAX: usize = 256;
+/// Number of attributes of a tag that are compared in pairs to find a duplicate. More of them are
+/// sorted. This is an unmeasured default: few tags have more.
+const COMPARED_MAX: usize = 8;
 
 /// State of a first-level element that is not complete yet.
 #[derive(Debug, Default)]
@@ -227,9 +221,9 @@ impl Assembly {
         limits: &Limits,
         root: &Root,
     ) -> Result<(SmallVec<[Attribute; 6]>, Kind), XmlError> {
-        let mut attributes = SmallVec::new();
+        let mut attributes: SmallVec<[Attribute; 6]> = SmallVec::new();
         let mut prefixed: SmallVec<[QName; 4]> = SmallVec::new();
-        let (mut plain, mut declared) = (0u16, 0u16);
+        let (mut plain, mut declared) = (0, 0);
         let kind = loop {
             match reader.attribute()? {
                 Next::End(kind) => break kind,
@@ -242,30 +236,36 @@ impl Assembly {
                             prefixed.push(name);
                         }
                     }
-                    if plain > limits.attributes_max {
+                    if plain > usize::from(limits.attributes_max) {
                         return Err(XmlError::TooManyAttributes);
                     }
-                    if declared > limits.namespaces_max {
+                    if declared > usize::from(limits.namespaces_max) {
                         return Err(XmlError::TooManyNamespaces);
                     }
                     let is_duplicate =
                         |known: &Attribute| known.name.bytes(bytes) == name.whole.bytes(bytes);
-                    if attributes.iter().any(is_duplicate) {
+                    if attributes.len() < COMPARED_MAX && attributes.iter().any(is_duplicate) {
                         return Err(XmlError::NotWellFormed);
                     }
                     attributes.push(Attribute { name: name.whole, value });
                 }
             }
         };
-        for (index, name) in prefixed.iter().enumerate() {
-            let ns = self.scope.of_attribute(*name, bytes);
-            let ns = ns.inspect_err(|_| self.inherited = root.declared(name.prefix.of(bytes)))?;
-            for other in prefixed.iter().take(index) {
-                let same_name = other.local.bytes(bytes) == name.local.bytes(bytes);
-                if same_name && may_be_same_ns(self.scope.of_attribute(*other, bytes)?, ns) {
+        if attributes.len() > COMPARED_MAX {
+            let mut names: Vec<_> = attributes.iter().map(|one| one.name.bytes(bytes)).collect();
+            refuse_duplicates(&mut names)?;
+        }
+        if !prefixed.is_empty() {
+            // `a:x` and `b:x` are duplicates if both prefixes stand for the same namespace
+            let mut names: SmallVec<[(u64, &[u8]); 4]> = SmallVec::new();
+            for name in prefixed {
+                let Some(ns_hash) = self.scope.hash_of_attribute(name, bytes) else {
+                    self.inherited = root.declared(name.prefix.of(bytes));
                     return Err(XmlError::NotWellFormed);
-                }
+                };
+                names.push((ns_hash, name.local.bytes(bytes)));
             }
+            refuse_duplicates(&mut names)?;
         }
         Ok((attributes, kind))
     }
@@ -390,12 +390,13 @@ impl Assembly {
     }
 }
 
-/// Whether two namespaces may be equal. Both arguments are still XML-escaped. They are unescaped
-/// for the comparison, so `&#117;` equals `u`. If either is longer than [`COMPARED_NS_BYTES_MAX`],
-/// returns `true` without comparing.
-fn may_be_same_ns(one: &str, other: &str) -> bool {
-    one.len().max(other.len()) > COMPARED_NS_BYTES_MAX
-        || attribute_value(one) == attribute_value(other)
+/// Sorts the names of the attributes of a tag, and fails if two of them are equal.
+fn refuse_duplicates<T: Ord>(names: &mut [T]) -> Result<(), XmlError> {
+    names.sort_unstable();
+    match names.is_sorted_by(|one, next| one < next) {
+        true => Ok(()),
+        false => Err(XmlError::NotWellFormed),
+    }
 }
 
 /// Rejects `<?…`: a processing instruction, which is forbidden, or an XML declaration in the wrong

@@ -5,17 +5,11 @@
 //! first pass the validating stream parser (`framer`), which limits both. Forwarded XML is never
 //! parsed into a tree.
 
-use quick_xml::NsReader;
+use quick_xml::Reader;
 use quick_xml::events::{BytesStart, Event};
-use quick_xml::name::{NamespaceResolver, ResolveResult};
 
-use crate::xml::escape::{attribute_value, escape_text, unescape, write_attribute};
-
-/// Maximum number of characters in a namespace. Longer namespaces are truncated.
-///
-/// Each element holds a copy of its namespace, so thousands of long ones could take gigabytes. This
-/// is an unmeasured default, well above the length of any known namespace.
-const NS_CHARS_MAX: usize = 1_000;
+use crate::xml::bindings::{AttributePrefix, Bindings};
+use crate::xml::escape::{attribute_value, character_of_reference, escape_text, write_attribute};
 
 /// An element with its content.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,34 +60,31 @@ impl Element {
     /// # Errors
     /// [`NotAnElement`].
     pub fn parse_all(bytes: &[u8], default_ns: &str) -> Result<Vec<Self>, NotAnElement> {
-        let mut reader = NsReader::from_str(std::str::from_utf8(bytes).map_err(|_| NotAnElement)?);
-        // the framer has limited the declarations; it accepts more than the reader by default
-        reader.resolver_mut().set_max_namespace_bindings(usize::MAX);
+        let mut reader = Reader::from_str(std::str::from_utf8(bytes).map_err(|_| NotAnElement)?);
+        let mut bindings = Bindings::default();
         let mut outside = Self::new("", "");
         let mut open: Vec<Self> = Vec::new();
         loop {
-            let (ns, event) = reader.read_resolved_event().map_err(|_| NotAnElement)?;
-            let ns = match ns {
-                ResolveResult::Bound(ns) => namespace(ns.0),
-                ResolveResult::Unbound => default_ns.to_owned(),
-                ResolveResult::Unknown(_) => return Err(NotAnElement),
-            };
-            match event {
-                Event::Start(tag) => open.push(Self::of(&tag, ns, reader.resolver())?),
+            match reader.read_event().map_err(|_| NotAnElement)? {
+                Event::Start(tag) if open.len() < usize::from(u16::MAX) => {
+                    open.push(Self::of(&tag, &mut bindings, default_ns)?);
+                }
                 Event::Empty(tag) => {
-                    let element = Self::of(&tag, ns, reader.resolver())?;
+                    let element = Self::of(&tag, &mut bindings, default_ns)?;
+                    bindings.close();
                     open.last_mut().unwrap_or(&mut outside).children.push(Node::Element(element));
                 }
                 Event::End(_) => {
                     let element = open.pop().ok_or(NotAnElement)?;
+                    bindings.close();
                     open.last_mut().unwrap_or(&mut outside).children.push(Node::Element(element));
                 }
                 Event::Text(text) => push_text(&mut open, &text),
                 Event::CData(text) => push_text(&mut open, &text),
-                Event::GeneralRef(name) => {
-                    let reference = format!("&{};", &*name);
-                    push_text(&mut open, &unescape(&reference));
-                }
+                Event::GeneralRef(name) => match character_of_reference(&name) {
+                    Some(character) => push_text(&mut open, character.encode_utf8(&mut [0; 4])),
+                    None => push_text(&mut open, &format!("&{};", &*name)),
+                },
                 Event::Eof if open.is_empty() => break,
                 _ => return Err(NotAnElement),
             }
@@ -191,43 +182,42 @@ impl Element {
         out.into()
     }
 
+    /// Creates the element that a start tag begins, and opens it in `bindings`.
     fn of(
         tag: &BytesStart<'_>,
-        ns: String,
-        declarations: &NamespaceResolver,
+        bindings: &mut Bindings,
+        default_ns: &str,
     ) -> Result<Self, NotAnElement> {
-        let mut element = Self::new(tag.local_name().as_ref(), "");
-        element.ns = ns;
+        bindings.open();
+        let mut attributes = Vec::new();
+        let mut has_prefixes = false;
         for attribute in tag.attributes() {
             let attribute = attribute.map_err(|_| NotAnElement)?;
             let name = attribute.key.as_ref();
-            match name.split_once(':') {
-                None if name == "xmlns" => continue,
-                Some(("xmlns", _)) => continue,
-                None | Some(("xml", _)) => {}
-                Some((prefix, _)) => {
-                    // an undeclared prefix has no meaning, and would make the written element
-                    // malformed
-                    let (ResolveResult::Bound(ns), _) =
-                        declarations.resolve_attribute(attribute.key)
-                    else {
-                        continue;
-                    };
-                    // truncating the namespace could make it equal to another one, and so turn two
-                    // attributes into duplicates
-                    if ns.0.len() > NS_CHARS_MAX {
-                        continue;
-                    }
-                    let declaration = format!("xmlns:{prefix}");
-                    if element.attribute(&declaration).is_none() {
-                        element.attributes.push((declaration, attribute_value(ns.0).into_owned()));
-                    }
+            let declared = match name.split_once(':') {
+                None if name == "xmlns" => "",
+                Some(("xmlns", prefix)) => prefix,
+                parts => {
+                    has_prefixes |= parts.is_some_and(|(prefix, _)| prefix != "xml");
+                    let value = attribute_value(&attribute.value).into_owned();
+                    attributes.push((name.to_owned(), value));
+                    continue;
                 }
+            };
+            if !bindings.declare(declared, &attribute.value) {
+                return Err(NotAnElement);
             }
-            let value = attribute_value(&attribute.value).into_owned();
-            element.attributes.push((name.to_owned(), value));
         }
-        Ok(element)
+        if has_prefixes {
+            attributes = with_declarations(attributes, bindings);
+        }
+        let whole = tag.name();
+        let (prefix, name) = match whole.0.split_once(':') {
+            Some((prefix, name)) => (Some(prefix), name),
+            None => (None, whole.0),
+        };
+        let ns = bindings.of_element(prefix, default_ns).ok_or(NotAnElement)?;
+        Ok(Self { name: name.to_owned(), ns, attributes, children: Vec::new() })
     }
 
     /// The child elements, taken out of this element without a copy.
@@ -239,15 +229,24 @@ impl Element {
     }
 }
 
-/// Returns the namespace in a declaration such as `xmlns='…'`, truncated to about [`NS_CHARS_MAX`]
-/// characters. `raw` is the text between the quotes, with escapes such as `&amp;` not yet decoded.
-fn namespace(raw: &str) -> String {
-    if raw.len() <= NS_CHARS_MAX {
-        return attribute_value(raw).into_owned();
+/// Inserts the declaration of each prefix before the first attribute that uses it. Leaves out the
+/// attributes whose prefix is [`AttributePrefix::Unusable`].
+fn with_declarations(
+    attributes: Vec<(String, String)>,
+    bindings: &mut Bindings,
+) -> Vec<(String, String)> {
+    let mut all = Vec::with_capacity(attributes.len() + 1);
+    for (name, value) in attributes {
+        if let Some((prefix, _)) = name.split_once(':').filter(|(prefix, _)| *prefix != "xml") {
+            match bindings.of_attribute(prefix) {
+                AttributePrefix::Undeclared(ns) => all.push((["xmlns:", prefix].concat(), ns)),
+                AttributePrefix::Declared => {}
+                AttributePrefix::Unusable => continue,
+            }
+        }
+        all.push((name, value));
     }
-    // cut first: to resolve all references in a long value for each element would take seconds
-    let start: String = raw.chars().take(NS_CHARS_MAX).collect();
-    attribute_value(&start).into_owned()
+    all
 }
 
 /// Adds text to the last of the `open` elements, which is the innermost one. Does nothing if no
@@ -265,6 +264,7 @@ fn push_text(open: &mut [Element], text: &str) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::xml::bindings::{LONG_NS_BYTES_MAX, NS_CHARS_MAX, SHORT_NS_BYTES_MAX};
 
     #[test]
     fn element_is_parsed_and_written() {
@@ -318,6 +318,29 @@ mod tests {
         assert_eq!(element.ns, "\u{e9}".repeat(NS_CHARS_MAX));
         assert!(element.elements().all(|child| child.ns == element.ns));
         assert_eq!(element.attribute("p:c"), None);
+    }
+
+    #[test]
+    fn copies_of_a_long_namespace_are_limited() {
+        let long = "u".repeat(NS_CHARS_MAX);
+        let children = "<b p:c=''/>".repeat(8_000);
+        let text = format!("<a xmlns='{long}' xmlns:p='{long}'>{children}<d xmlns='v'/></a>");
+        let element = Element::parse(text.as_bytes(), "c").expect("one element");
+        assert_eq!(element.elements().count(), 8_001);
+        assert!(element.find("b", &long).is_some() && element.find("d", "v").is_some());
+        let written = element.to_bytes("c").len();
+        assert!(written < LONG_NS_BYTES_MAX + 8_000 * (SHORT_NS_BYTES_MAX + 20), "{written}");
+    }
+
+    #[test]
+    fn declarations_end_with_their_element() {
+        let text = "<a xmlns:p='u'><p:b xmlns:p='v' xmlns='w'><c/></p:b><p:d/><e/></a>";
+        let element = Element::parse(text.as_bytes(), "c").expect("one element");
+        assert_eq!(
+            element.to_bytes("c"),
+            "<a><b xmlns='v'><c xmlns='w'/></b><d xmlns='u'/><e/></a>"
+        );
+        assert_eq!(Element::parse(b"<a><b xmlns:p='u'/><p:c/></a>", "c"), Err(NotAnElement));
     }
 
     #[test]

@@ -6,6 +6,10 @@ use memchr::memmem::Finder;
 
 use crate::xml::characters::{character_of, run_until};
 
+/// Size up to which an attribute value is written between single quotes, with all markup escaped.
+/// This is an unmeasured default, above the size of any address.
+const FULLY_ESCAPED_BYTES_MAX: usize = 4 << 10;
+
 /// Appends `text` to `out`, escaped for use between tags.
 pub fn escape_text(text: &str, out: &mut Vec<u8>) {
     escape(text, out, |byte| match byte {
@@ -21,7 +25,12 @@ pub fn escape_text(text: &str, out: &mut Vec<u8>) {
 /// Appends `text` to `out`, escaped for an attribute value in single or double quotes. The caller
 /// writes the quotes.
 pub fn escape_attribute(text: &str, out: &mut Vec<u8>) {
-    escape(text, out, |byte| match byte {
+    escape(text, out, attribute_reference);
+}
+
+/// The reference that stands for a byte in an attribute value, if it gets one.
+fn attribute_reference(byte: u8) -> Option<&'static [u8]> {
+    match byte {
         b'<' => Some(b"&lt;"),
         b'>' => Some(b"&gt;"),
         b'&' => Some(b"&amp;"),
@@ -32,7 +41,7 @@ pub fn escape_attribute(text: &str, out: &mut Vec<u8>) {
         b'\n' => Some(b"&#xA;"),
         b'\r' => Some(b"&#xD;"),
         _ => None,
-    });
+    }
 }
 
 /// Appends ` name='value'` with the value escaped, or nothing if there is no value.
@@ -40,9 +49,28 @@ pub fn write_attribute<'a>(name: &str, value: impl Into<Option<&'a str>>, out: &
     let Some(value) = value.into() else { return };
     out.push(b' ');
     out.extend_from_slice(name.as_bytes());
-    out.extend_from_slice(b"='");
-    escape_attribute(value, out);
-    out.push(b'\'');
+    out.push(b'=');
+    write_quoted(value, out);
+}
+
+/// Appends an attribute value with its quotes.
+///
+/// A long value gets only the references that XML requires, between the quotes that it contains
+/// less often. So it is hardly longer than it was when it arrived, instead of up to six times.
+pub(crate) fn write_quoted(value: &str, out: &mut Vec<u8>) {
+    if value.len() <= FULLY_ESCAPED_BYTES_MAX {
+        out.push(b'\'');
+        escape_attribute(value, out);
+        return out.push(b'\'');
+    }
+    let count = |quote: u8| memchr::memchr_iter(quote, value.as_bytes()).count();
+    let quote = if count(b'\'') > count(b'"') { b'"' } else { b'\'' };
+    out.push(quote);
+    escape(value, out, |byte| match byte {
+        b'>' | b'\'' | b'"' if byte != quote => None,
+        _ => attribute_reference(byte),
+    });
+    out.push(quote);
 }
 
 fn escape(text: &str, out: &mut Vec<u8>, replace: impl Fn(u8) -> Option<&'static [u8]>) {
@@ -111,7 +139,7 @@ pub fn unescape(raw: &str) -> Cow<'_, str> {
     Cow::Owned(text)
 }
 
-fn character_of_reference(name: &str) -> Option<char> {
+pub(super) fn character_of_reference(name: &str) -> Option<char> {
     match name {
         "lt" => Some('<'),
         "gt" => Some('>'),
@@ -135,6 +163,16 @@ mod tests {
             let mut out = Vec::new();
             escape_text(text, &mut out);
             assert_eq!(unescape(std::str::from_utf8(&out).expect("UTF-8")), text);
+        }
+    }
+
+    #[test]
+    fn long_attribute_value_does_not_grow() {
+        for (part, quote) in [("\">", '\''), ("'>", '"')] {
+            let (long, mut out) = (part.repeat(FULLY_ESCAPED_BYTES_MAX), Vec::new());
+            write_attribute("a", format!("{long}{quote}<").as_str(), &mut out);
+            let escaped = if quote == '"' { "&quot;" } else { "&apos;" };
+            assert!(out == format!(" a={quote}{long}{escaped}&lt;{quote}").as_bytes(), "{part}");
         }
     }
 

@@ -38,9 +38,9 @@ impl Limits {
     /// Loose limits for input that is checked again later with the configured limits. Used for
     /// WebSocket and BOSH clients.
     ///
-    /// The only limits are 256 attributes and 256 namespace declarations per tag, because parsing
-    /// time grows with the cube of these numbers. Both limits apply to WebSocket and BOSH clients
-    /// even if the configured limits are higher.
+    /// The only limits are 256 attributes and 256 namespace declarations per tag. They apply to
+    /// WebSocket messages and to the start tag of a BOSH request, even if the configured limits are
+    /// higher. The caller must limit the size of the input.
     pub const fn checked_again() -> Self {
         Self { attributes_max: 256, namespaces_max: 256, ..Self::passed() }
     }

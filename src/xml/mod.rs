@@ -6,6 +6,7 @@
 //! framer, that the server itself has to interpret (see `element`).
 
 mod assembly;
+mod bindings;
 pub mod characters;
 pub mod element;
 pub mod error;

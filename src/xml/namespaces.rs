@@ -1,5 +1,9 @@
 //! Resolves the namespace prefixes within an element.
 
+use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::LazyLock;
+
 use smallvec::SmallVec;
 
 use crate::xml::error::XmlError;
@@ -7,8 +11,16 @@ use crate::xml::escape::attribute_value;
 use crate::xml::head::{Ns, Span};
 use crate::xml::tag::QName;
 
-const XML_URI: &str = "http://www.w3.org/XML/1998/namespace";
-const XMLNS_URI: &str = "http://www.w3.org/2000/xmlns/";
+pub(super) const XML_URI: &str = "http://www.w3.org/XML/1998/namespace";
+pub(super) const XMLNS_URI: &str = "http://www.w3.org/2000/xmlns/";
+
+/// Number of declarations that are searched one by one. Further ones are found by the hash of their
+/// prefix, so that the time of a lookup does not grow with their number. This is an unmeasured
+/// default: few stanzas have more declarations in force at a time.
+const SCANNED_MAX: usize = 8;
+
+/// Hashes prefixes and namespaces. Its key is random, so a peer cannot produce collisions.
+static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
 /// A namespace declaration that is in force at the current position in the element.
 #[derive(Debug, Clone, Copy)]
@@ -16,6 +28,41 @@ struct NamespaceDeclaration {
     /// Empty for the default namespace.
     prefix: Span,
     uri: Span,
+    /// Hash of the unescaped namespace. It is 0 for the default namespace and the prefix `xml`.
+    uri_hash: u64,
+}
+
+/// Finds the declarations after the first [`SCANNED_MAX`] by the hash of their prefix.
+#[derive(Debug, Default)]
+struct PrefixIndex {
+    /// For each hash, the position of the innermost declaration in `entries`.
+    innermost: HashMap<u64, usize>,
+    /// For each declaration, the hash of its prefix, and the position of the declaration with the
+    /// same hash that it hides.
+    entries: Vec<(u64, Option<usize>)>,
+}
+
+impl PrefixIndex {
+    fn push(&mut self, prefix: &[u8]) {
+        let hash = HASHER.hash_one(prefix);
+        let hidden = self.innermost.insert(hash, self.entries.len());
+        self.entries.push((hash, hidden));
+    }
+
+    fn truncate(&mut self, length: usize) {
+        for (hash, hidden) in self.entries.drain(length.min(self.entries.len())..).rev() {
+            match hidden {
+                Some(hidden) => self.innermost.insert(hash, hidden),
+                None => self.innermost.remove(&hash),
+            };
+        }
+    }
+
+    /// Positions of the declarations whose prefix has the same hash, innermost first.
+    fn candidates(&self, prefix: &[u8]) -> impl Iterator<Item = usize> {
+        let innermost = self.innermost.get(&HASHER.hash_one(prefix)).copied();
+        std::iter::successors(innermost, |position| self.entries.get(*position)?.1)
+    }
 }
 
 /// The namespace declarations in force at the current position, outermost first. The list is empty
@@ -23,6 +70,8 @@ struct NamespaceDeclaration {
 #[derive(Debug, Default)]
 pub struct Scope {
     declarations: SmallVec<[NamespaceDeclaration; 2]>,
+    /// Exists only while more than [`SCANNED_MAX`] declarations are in force.
+    index: Option<Box<PrefixIndex>>,
 }
 
 impl Scope {
@@ -35,6 +84,11 @@ impl Scope {
     /// Removes the declarations that were added after [`Self::mark`] returned `mark`.
     pub fn back(&mut self, mark: usize) {
         self.declarations.truncate(mark);
+        match &mut self.index {
+            Some(index) if mark > SCANNED_MAX => index.truncate(mark - SCANNED_MAX),
+            Some(_) => self.index = None,
+            None => {}
+        }
     }
 
     /// Adds a namespace declaration to this scope if the attribute `name` is `xmlns` or
@@ -66,7 +120,14 @@ impl Scope {
         if !allowed {
             return Err(XmlError::NotWellFormed);
         }
-        self.declarations.push(NamespaceDeclaration { prefix, uri });
+        let uri_hash = match prefix.bytes(bytes) {
+            b"" | b"xml" => 0,
+            _ => HASHER.hash_one(&value),
+        };
+        if self.declarations.len() >= SCANNED_MAX {
+            self.index.get_or_insert_default().push(prefix.bytes(bytes));
+        }
+        self.declarations.push(NamespaceDeclaration { prefix, uri, uri_hash });
         Ok(true)
     }
 
@@ -75,7 +136,7 @@ impl Scope {
     pub fn of_element(&self, name: QName, bytes: &[u8]) -> Option<Ns> {
         let prefix = name.prefix.bytes(bytes);
         match self.find(prefix, bytes) {
-            Some(uri) => Some(Ns::Declared(uri)),
+            Some(declaration) => Some(Ns::Declared(declaration.uri)),
             None if prefix.is_empty() => Some(Ns::Inherited),
             None if prefix == b"xml" => Some(Ns::Xml),
             None => None,
@@ -91,17 +152,29 @@ impl Scope {
         let prefix = name.prefix.bytes(bytes);
         match self.find(prefix, bytes) {
             _ if prefix.is_empty() => Ok(""),
-            Some(uri) => Ok(uri.of(bytes)),
+            Some(declaration) => Ok(declaration.uri.of(bytes)),
             None if prefix == b"xml" => Ok(XML_URI),
             None => Err(XmlError::NotWellFormed),
         }
     }
 
-    fn find(&self, prefix: &[u8], bytes: &[u8]) -> Option<Span> {
-        let innermost_first = self.declarations.iter().rev();
-        innermost_first
-            .into_iter()
-            .find(|declaration| declaration.prefix.bytes(bytes) == prefix)
-            .map(|declaration| declaration.uri)
+    /// Returns a hash of the namespace of a prefixed attribute, or `None` if the prefix is not
+    /// declared. Unlike [`Self::of_attribute`], it takes no longer for a long namespace.
+    pub(super) fn hash_of_attribute(&self, name: QName, bytes: &[u8]) -> Option<u64> {
+        match name.prefix.bytes(bytes) {
+            b"xml" => Some(0),
+            prefix => self.find(prefix, bytes).map(|declaration| declaration.uri_hash),
+        }
+    }
+
+    fn find(&self, prefix: &[u8], bytes: &[u8]) -> Option<&NamespaceDeclaration> {
+        let has_prefix =
+            |declaration: &&NamespaceDeclaration| declaration.prefix.bytes(bytes) == prefix;
+        let Some(index) = &self.index else {
+            return self.declarations.iter().rev().find(has_prefix);
+        };
+        let (scanned, indexed) = self.declarations.split_at_checked(SCANNED_MAX)?;
+        let candidates = index.candidates(prefix).filter_map(|position| indexed.get(position));
+        candidates.chain(scanned.iter().rev()).find(has_prefix)
     }
 }

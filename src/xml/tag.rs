@@ -1,6 +1,8 @@
 //! Reads one complete tag, from `<` to `>`: its name and its attributes. Prefixes are resolved in
 //! `namespaces`.
 
+use bytes::BytesMut;
+
 use crate::xml::characters::{self, Step, is_name, is_name_start, is_space};
 use crate::xml::error::XmlError;
 use crate::xml::head::Span;
@@ -45,6 +47,16 @@ pub struct EndOfTag {
 /// name is validated later.
 pub fn may_follow(byte: u8) -> bool {
     byte == b'/' || !byte.is_ascii() || is_name_start(char::from(byte))
+}
+
+/// Copies the start tag at the beginning of `bytes` as an element without content, so that it can
+/// be parsed alone. Returns `None` if the tag is incomplete.
+pub(crate) fn as_empty_element(bytes: &[u8]) -> Option<BytesMut> {
+    let tag = bytes.get(..EndOfTag::default().find(bytes)? - 1)?;
+    let mut element = BytesMut::with_capacity(tag.len() + 2);
+    element.extend_from_slice(tag.strip_suffix(b"/").unwrap_or(tag));
+    element.extend_from_slice(b"/>");
+    Some(element)
 }
 
 impl EndOfTag {

@@ -30,7 +30,7 @@ impl Circular {
         let length = self.before.len() + TO_BYTES + recipient.as_str().len() + self.after.len();
         let mut out = Vec::with_capacity(length);
         out.extend_from_slice(&self.before);
-        attribute(" to='", Some(recipient.as_str()), &mut out);
+        attribute(" to=", Some(recipient.as_str()), &mut out);
         out.extend_from_slice(&self.after);
         out.into()
     }

@@ -33,6 +33,10 @@ pub enum JidError {
 /// Maximum length of a part after normalisation, in bytes (RFC 7622 §3.1).
 pub const PART_BYTES_MAX: usize = 1023;
 
+/// Maximum size of a part before it is normalised, which takes time and can make it 11 times as
+/// large. Normalisation turns four bytes into one at best, unless it deletes invisible characters.
+const UNPREPARED_BYTES_MAX: usize = 4 * PART_BYTES_MAX;
+
 /// Maximum length of a label of a domain, in bytes (RFC 1035 §2.3.4).
 pub(super) const LABEL_BYTES_MAX: usize = 63;
 
@@ -158,6 +162,9 @@ fn normalise_once<'a>(
     text: &'a str,
     prepare: impl Fn(&str) -> Option<Cow<'_, str>>,
 ) -> Option<Cow<'a, str>> {
+    if text.len() > UNPREPARED_BYTES_MAX {
+        return None;
+    }
     let once = prepare(text)?.into_owned();
     let again = prepare(&once)?;
     (again == once).then_some(Cow::Owned(once))

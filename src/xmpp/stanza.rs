@@ -9,11 +9,12 @@ use bytes::{Bytes, BytesMut};
 
 use crate::xml::element::{Element, NotAnElement};
 use crate::xml::error::XmlError;
-use crate::xml::escape::{attribute_value, escape_attribute};
+use crate::xml::escape::{attribute_value, write_quoted};
 use crate::xml::framer::{Frame, Framer};
 use crate::xml::head::Raw;
 use crate::xml::limits::Limits;
 use crate::xml::pieces::children;
+use crate::xml::tag::as_empty_element;
 use crate::xmpp::error::{StanzaCondition, StanzaError};
 use crate::xmpp::jid::Jid;
 use crate::xmpp::kind::{IqType, Kind, MessageType, PresenceType};
@@ -170,6 +171,12 @@ impl Stanza {
         }
     }
 
+    /// As [`Stanza::parse_bytes`] for a message or presence, but reads only the start tag. The
+    /// payload of the result is empty.
+    pub(crate) fn parse_start_tag(bytes: &[u8]) -> Result<Self, XmlError> {
+        Self::parse_bytes(as_empty_element(bytes).ok_or(XmlError::NotWellFormed)?.freeze())
+    }
+
     /// The child elements.
     ///
     /// # Errors
@@ -188,7 +195,7 @@ impl Stanza {
     pub fn write(&self) -> Bytes {
         let mut out = Vec::with_capacity(self.written_bytes());
         self.write_before_to(&mut out);
-        attribute(" to='", self.to.as_ref().map(Jid::as_str), &mut out);
+        attribute(" to=", self.to.as_ref().map(Jid::as_str), &mut out);
         self.write_after_to(&mut out);
         Bytes::from(out)
     }
@@ -219,17 +226,17 @@ impl Stanza {
     pub(super) fn write_before_to(&self, out: &mut Vec<u8>) {
         out.push(b'<');
         out.extend_from_slice(self.kind.name().as_bytes());
-        attribute(" from='", self.from.as_ref().map(Jid::as_str), out);
+        attribute(" from=", self.from.as_ref().map(Jid::as_str), out);
     }
 
     pub(super) fn write_after_to(&self, out: &mut Vec<u8>) {
-        attribute(" id='", self.id.as_deref(), out);
+        attribute(" id=", self.id.as_deref(), out);
         if let Some(word) = self.kind.word() {
             out.extend_from_slice(b" type='");
             out.extend_from_slice(word.as_bytes());
             out.push(b'\'');
         }
-        attribute(" xml:lang='", self.lang.as_deref(), out);
+        attribute(" xml:lang=", self.lang.as_deref(), out);
         out.extend_from_slice(&self.extra);
         if self.payload.is_empty() {
             out.extend_from_slice(b"/>");
@@ -300,9 +307,9 @@ impl Fault {
         let mut out = vec![b'<'];
         out.extend_from_slice(self.name.as_bytes());
         // `from` tells the client what has failed, for example which room it could not enter
-        attribute(" from='", self.to.as_deref().filter(|to| !to.is_empty()), &mut out);
-        attribute(" to='", Some(to.as_str()), &mut out);
-        attribute(" id='", self.id.as_deref(), &mut out);
+        attribute(" from=", self.to.as_deref().filter(|to| !to.is_empty()), &mut out);
+        attribute(" to=", Some(to.as_str()), &mut out);
+        attribute(" id=", self.id.as_deref(), &mut out);
         out.extend_from_slice(b" type='error'>");
         self.error.write(&mut out);
         out.extend_from_slice(b"</");
@@ -348,13 +355,12 @@ fn payload(raw: &Raw, declares_prefix: bool) -> Bytes {
     }
 }
 
-/// Writes an attribute, if it has a value. `opening` is everything before the value, for example
-/// ` to='`.
+/// Writes an attribute, if it has a value. `opening` is everything before the quote, for example
+/// ` to=`.
 pub(super) fn attribute(opening: &str, value: Option<&str>, out: &mut Vec<u8>) {
     let Some(value) = value else { return };
     out.extend_from_slice(opening.as_bytes());
-    escape_attribute(value, out);
-    out.push(b'\'');
+    write_quoted(value, out);
 }
 
 /// Whether `piece`, a direct child of a stream's root, is a stanza.

@@ -217,6 +217,30 @@ fn stream_starts_with_a_utf_8_header() {
 }
 
 #[test]
+fn prefixes_and_duplicates_are_found_among_many() {
+    use XmlError::NotWellFormed;
+    let declared: String = (0..14).map(|n| format!(" xmlns:p{n}='u{n}'")).collect();
+    let within = |content: &str| format!("<a{declared}>{content}</a>");
+    assert_accepted(&within("<p0:b p13:x='' p12:x=''/><p13:b/>"));
+    assert_refused(within("<p14:b/>"), NotWellFormed);
+    assert_refused(within("<b xmlns:q='u'/><q:b/>"), NotWellFormed);
+    // an inner declaration hides an outer one, until its element ends
+    for prefix in ["p0", "p13"] {
+        let both = format!("<c {prefix}:x='' p12:x=''/>");
+        let hiding = format!("<b xmlns:{prefix}='&#117;12'>");
+        assert_refused(within(&format!("{hiding}{both}</b>")), NotWellFormed);
+        assert_accepted(&within(&format!("{hiding}</b>{both}")));
+    }
+    let attributes: String = (0..40).map(|n| format!(" a{n}=''")).collect();
+    for name in ["a0", "a20", "a39"] {
+        assert_refused(format!("<a{attributes} {name}=''/>"), NotWellFormed);
+    }
+    let long = "u".repeat(2_000);
+    assert_accepted(&format!("<a xmlns:p='{long}1' xmlns:q='{long}2' p:x='' q:x=''/>"));
+    assert_refused(format!("<a xmlns:p='{long}' xmlns:q='{long}' p:x='' q:x=''/>"), NotWellFormed);
+}
+
+#[test]
 fn sizes_are_limited() {
     use XmlError::{TooDeep, TooLarge, TooManyAttributes, TooManyElements, TooManyNamespaces};
     let limits = Limits::client();
