@@ -38,6 +38,14 @@ pub fn decode_message(message: Bytes) -> Result<Bytes, XmlError> {
     if !rest.iter().all(|byte| is_space(*byte)) {
         return Err(XmlError::NotWellFormed);
     }
+    decode_element(raw)
+}
+
+/// As [`decode_message`], for an element that is already parsed.
+///
+/// # Errors
+/// [`XmlError::NotWellFormed`] for a stream header.
+pub fn decode_element(raw: Raw) -> Result<Bytes, XmlError> {
     match (raw.name(), &*raw.ns("")) {
         ("open", ns) => Ok(stream_header(&raw, if ns == FRAMING { STREAM } else { CLIENT })),
         ("close", FRAMING) => Ok("</stream:stream>".into()),

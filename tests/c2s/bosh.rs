@@ -22,10 +22,14 @@ impl Request {
 }
 
 fn http(node: &Node, method: &str, headers: &str, body: &str) -> Request {
+    http_at(node, "/http-bind", method, headers, body)
+}
+
+fn http_at(node: &Node, path: &str, method: &str, headers: &str, body: &str) -> Request {
     let mut http = Raw::https(node.ports.web);
     let length = body.len();
     let head = format!(
-        "{method} /http-bind HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\
+        "{method} {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\
          Content-Length: {length}\r\n{headers}\r\n"
     );
     http.send(&[head.as_bytes(), body.as_bytes()].concat());
@@ -303,4 +307,40 @@ fn strophe_client_chats_over_bosh() {
     strophe.send_command("close r");
     strophe.wait_for("r offline");
     wait_for("only juliet is left", || nodes.list[1].sessions() == ["juliet@localhost/tcp"]);
+}
+
+#[test]
+fn session_is_found_before_the_payload_is_read_with_its_limits() {
+    let mut nodes = Nodes::prepare(2, "");
+    for node in &mut nodes.list {
+        node.configure("[c2s]\n", "[c2s]\ndepth_max = 10\n");
+        node.start();
+    }
+    nodes.wait_until_all_agree();
+    nodes.account("romeo", "r0m30");
+    let node = &nodes.list[0];
+    // the payload is not even well-formed
+    let unknown = "<body xmlns='http://jabber.org/protocol/httpbind' rid='1' sid='00-1'><a></body>";
+    for path in ["/http-bind", "/http-bind/", "/bosh", "/bosh/"] {
+        let response = http_at(node, path, "POST", "", unknown).response();
+        assert!(response.contains("condition='item-not-found'"), "{path}: {response}");
+    }
+    for (payload, condition) in [
+        ("<a/>".repeat(10_000), "condition='policy-violation'"),
+        ("<a></b>".to_owned(), "condition='bad-request'"),
+        // the stream refuses more than 32 elements before the login
+        (format!("<a>{}</a>", "<b/>".repeat(32)), "<policy-violation "),
+    ] {
+        let mut client = Client { sid: create_session(node).1, rid: 100 };
+        let response = client.send_next(&nodes.list[1], &payload).response();
+        assert!(response.contains(condition), "{condition}: {response}");
+    }
+    // stanzas before one that is too deep are delivered
+    let mut listener = Raw::direct(node);
+    listener.bind("romeo", "r0m30", "tcp");
+    let mut client = Client::log_in(&nodes.list, "romeo", "r0m30");
+    let payload = message("romeo@localhost/tcp", "before") + &"<a>".repeat(100_000);
+    let request = client.send_next(node, &payload);
+    client.read_until(node, request, "<policy-violation ");
+    assert!(listener.read_until("<body>before").contains("<body>before"));
 }

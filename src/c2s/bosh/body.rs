@@ -2,15 +2,16 @@
 
 use std::time::Duration;
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 
-use crate::net::websocket_framing::decode_message;
+use crate::net::websocket_framing::{decode_element, decode_message};
+use crate::xml::error::XmlError;
 use crate::xml::escape::{attribute_value, write_attribute};
 use crate::xml::framer::{Frame, Framer};
 use crate::xml::head::Raw;
 use crate::xml::header::{Prolog, declaration};
 use crate::xml::limits::Limits;
-use crate::xml::pieces::children;
+use crate::xml::tag::as_empty_element;
 use crate::xmpp::namespaces::{FRAMING, HTTP_BIND, STREAM, XBOSH};
 
 /// The version of BOSH that this server supports: major and minor number.
@@ -18,6 +19,21 @@ const VERSION: (u32, u32) = (1, 6);
 
 /// Maximum request id (XEP-0124 §14.1: 2^53 - 1).
 const RID_MAX: u64 = 9_007_199_254_740_991;
+
+/// Maximum size of the start tag of a request, with the XML declaration. This is an unmeasured
+/// default: clients send some hundred bytes.
+pub(super) const START_TAG_BYTES_MAX: usize = 16 << 10;
+
+/// Maximum number of child elements of `<body/>`. This is an unmeasured default.
+const PAYLOAD_ELEMENTS_MAX: usize = 8_192;
+
+/// Maximum number of bytes by which the child elements of a request grow when they get copies of
+/// the namespace declarations of `<body/>`. This is an unmeasured default.
+const INHERITED_BYTES_MAX: usize = 64 << 10;
+
+/// Number of bytes that the framer gets at a time. It copies its input whenever an element inherits
+/// a declaration.
+const FRAMED_BYTES: usize = 4 << 10;
 
 /// A BOSH request: the parsed `<body/>` element.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,7 +47,8 @@ pub(in crate::c2s) struct BoshBody {
     pub(in crate::c2s) ack: Option<u64>,
     /// What the client wants besides transferring `payload`.
     pub(in crate::c2s) purpose: BoshPurpose,
-    /// The child elements of `<body/>`: what the client sends on its XMPP stream.
+    /// The child elements of `<body/>`: what the client sends on its XMPP stream. Empty until
+    /// [`BoshBody::read_payload`] has read them.
     pub(in crate::c2s) payload: Vec<Bytes>,
 }
 
@@ -70,21 +87,40 @@ pub(in crate::c2s) struct BoshSessionParameters {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::c2s) struct BadRequest;
 
+/// Error: the payload of a request is refused. The server then ends the BOSH session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::c2s) enum BoshPayloadError {
+    /// It is not a sequence of well-formed elements.
+    Malformed,
+    /// It exceeds a limit of requests.
+    TooLarge,
+}
+
+impl BoshPayloadError {
+    /// The terminal condition (XEP-0124 §17.2).
+    pub(in crate::c2s) fn condition(self) -> &'static str {
+        match self {
+            Self::Malformed => "bad-request",
+            Self::TooLarge => "policy-violation",
+        }
+    }
+}
+
 impl BoshBody {
-    /// Parses the body of an HTTP request.
+    /// Parses the start tag in the body of an HTTP request. That is enough to find the session,
+    /// which knows the limits for the rest: see [`Self::read_payload`].
     ///
     /// # Errors
     ///
-    /// The body is not a `<body/>` element of BOSH, or one of its attributes is missing or invalid.
-    pub(in crate::c2s) fn read(body: Bytes) -> Result<Self, BadRequest> {
-        let mut rest = BytesMut::from(body);
-        match declaration(&rest) {
-            Ok(Prolog::Ends(length)) => rest.advance(length),
-            Ok(Prolog::Cut) | Err(_) => return Err(BadRequest),
-        }
-        let frame = Framer::inside(Limits::checked_again()).next(&mut rest);
+    /// The body does not begin a `<body/>` element of BOSH, or one of its attributes is missing or
+    /// invalid.
+    pub(in crate::c2s) fn read_start_tag(request: &[u8]) -> Result<Self, BadRequest> {
+        let start = request.get(..START_TAG_BYTES_MAX).unwrap_or(request);
+        let Ok(Prolog::Ends(length)) = declaration(start) else { return Err(BadRequest) };
+        let mut element = start.get(length..).and_then(as_empty_element).ok_or(BadRequest)?;
+        let frame = Framer::inside(Limits::checked_again()).next(&mut element);
         let Ok(Some(Frame::Element(body))) = frame else { return Err(BadRequest) };
-        if !body.is("body", HTTP_BIND, "") || !rest.iter().all(u8::is_ascii_whitespace) {
+        if !body.is("body", HTTP_BIND, "") {
             return Err(BadRequest);
         }
         let rid = number(&body, "rid")?.filter(|rid| *rid <= RID_MAX).ok_or(BadRequest)?;
@@ -99,22 +135,34 @@ impl BoshBody {
                 None => BoshPurpose::Transfer,
             },
         };
-        // the payload of these requests is ignored (XEP-0206 §5)
-        let has_payload = !matches!(purpose, BoshPurpose::Begin(_) | BoshPurpose::Restart(_));
-        let payload = if has_payload { children(&body).map_err(|_| BadRequest)? } else { vec![] };
-        let payload = payload.into_iter().map(|element| decode_message(element.bytes));
-        let payload = payload.collect::<Result<_, _>>().map_err(|_| BadRequest)?;
-        Ok(Self { rid, sid, ack: number(&body, "ack")?, purpose, payload })
+        Ok(Self { rid, sid, ack: number(&body, "ack")?, purpose, payload: Vec::new() })
     }
 
-    /// Returns the number of bytes that this request adds to the XMPP stream. They are the payload
-    /// and, if the request restarts the stream, the new stream header.
+    /// Parses the child elements in the body of the HTTP request. `bytes_max` is the size limit of
+    /// the whole request, and `limits` apply to each element.
     ///
-    /// Until the client has authenticated, the server limits this size for each request.
-    pub(super) fn bytes(&self) -> usize {
-        let header =
-            if let BoshPurpose::Restart(header) = &self.purpose { header.len() } else { 0 };
-        header + self.payload.iter().map(Bytes::len).sum::<usize>()
+    /// Reading stops within the first element that exceeds `limits`. What has been read of it ends
+    /// the payload, so that the XMPP stream refuses it with the same stream error as on any other
+    /// connection.
+    ///
+    /// # Errors
+    ///
+    /// [`BoshPayloadError`].
+    pub(in crate::c2s) fn read_payload(
+        &mut self,
+        request: &[u8],
+        bytes_max: usize,
+        limits: Limits,
+    ) -> Result<(), BoshPayloadError> {
+        if request.len() > bytes_max {
+            return Err(BoshPayloadError::TooLarge);
+        }
+        let elements = read_children(request, limits)?;
+        // the payload of these requests is ignored (XEP-0206 §5)
+        if !matches!(self.purpose, BoshPurpose::Begin(_) | BoshPurpose::Restart(_)) {
+            self.payload = elements;
+        }
+        Ok(())
     }
 
     /// Whether the client only waits for data: the request transfers no elements and has no other
@@ -135,6 +183,52 @@ impl BoshSessionParameters {
             acknowledges: number(body, "ack")?.is_some(),
             version: client_version(body).map_or(VERSION, |version| version.min(VERSION)),
         })
+    }
+}
+
+/// Splits the content of `<body/>` into elements. The framer reads `<body/>` as the root of a
+/// stream, so that it applies `limits` to each child.
+fn read_children(request: &[u8], limits: Limits) -> Result<Vec<Bytes>, BoshPayloadError> {
+    use BoshPayloadError::{Malformed, TooLarge};
+    let mut framer = Framer::new(Limits { attributes_max: u16::MAX, ..Limits::checked_again() });
+    let (mut buffer, mut unread) = (BytesMut::new(), request);
+    let (mut elements, mut elements_bytes) = (Vec::new(), 0);
+    loop {
+        match framer.next(&mut buffer) {
+            Ok(None) if unread.is_empty() => return Err(Malformed),
+            Ok(None) => {
+                let (next, rest) = unread.split_at(unread.len().min(FRAMED_BYTES));
+                buffer.extend_from_slice(next);
+                unread = rest;
+            }
+            Ok(Some(Frame::Open(_))) => framer.set_limits(limits),
+            Ok(Some(Frame::Element(element))) => {
+                elements_bytes += element.bytes.len();
+                if elements.len() >= PAYLOAD_ELEMENTS_MAX
+                    || elements_bytes > request.len() + INHERITED_BYTES_MAX
+                {
+                    return Err(TooLarge);
+                }
+                // a slice would keep the whole buffer of the framer alive
+                elements
+                    .push(Bytes::copy_from_slice(&decode_element(element).map_err(|_| Malformed)?));
+            }
+            Ok(Some(Frame::Close)) => {
+                let is_end = buffer.iter().chain(unread).all(u8::is_ascii_whitespace);
+                return if is_end { Ok(elements) } else { Err(Malformed) };
+            }
+            Err(
+                XmlError::TooLarge
+                | XmlError::TooDeep
+                | XmlError::TooManyAttributes
+                | XmlError::TooManyNamespaces
+                | XmlError::TooManyElements,
+            ) => {
+                elements.push(buffer.freeze());
+                return Ok(elements);
+            }
+            Err(_) => return Err(Malformed),
+        }
     }
 }
 
@@ -206,7 +300,13 @@ mod tests {
 
     fn read(attributes: &str, payload: &str) -> Result<BoshBody, BadRequest> {
         let text = format!("<body xmlns='{HTTP_BIND}' {attributes}>{payload}</body>");
-        BoshBody::read(text.into())
+        read_whole(&text)
+    }
+
+    fn read_whole(text: &str) -> Result<BoshBody, BadRequest> {
+        let mut body = BoshBody::read_start_tag(text.as_bytes())?;
+        body.read_payload(text.as_bytes(), 1 << 20, Limits::client()).map_err(|_| BadRequest)?;
+        Ok(body)
     }
 
     #[test]
@@ -251,7 +351,30 @@ mod tests {
         };
         assert!(read(&format!("rid='4' to='a'{}", many(50)), "").is_ok());
         assert_eq!(read(&format!("rid='4' to='a'{}", many(20_000)), ""), Err(BadRequest));
-        assert_eq!(read("rid='5' sid='s'", &format!("<a{}/>", many(20_000))), Err(BadRequest));
+    }
+
+    #[test]
+    fn reading_stops_within_an_element_that_exceeds_the_limits() {
+        let payload = format!("<presence/>{}", "<a>".repeat(100_000));
+        let request = read("rid='5' sid='s'", &payload).expect("a request");
+        let [presence, rest] = &request.payload[..] else { panic!("{request:?}") };
+        assert_eq!(presence, "<presence/>");
+        assert!(rest.len() <= FRAMED_BYTES);
+        let framed = Framer::inside(Limits::client()).next(&mut BytesMut::from(&rest[..]));
+        assert_eq!(framed, Err(XmlError::TooDeep));
+    }
+
+    #[test]
+    fn number_and_growth_of_elements_are_limited() {
+        let count = |declared: &str, element: &str, count: usize| {
+            let request = read(&format!("rid='5' sid='s' {declared}"), &element.repeat(count));
+            request.map(|request| request.payload.len())
+        };
+        assert_eq!(count("", "<a/>", PAYLOAD_ELEMENTS_MAX), Ok(PAYLOAD_ELEMENTS_MAX));
+        assert_eq!(count("", "<a/>", PAYLOAD_ELEMENTS_MAX + 1), Err(BadRequest));
+        let long = format!("xmlns:p='{}'", "u".repeat(1_000));
+        assert_eq!(count(&long, "<p:a/>", 50), Ok(50));
+        assert_eq!(count(&long, "<p:a/>", 100), Err(BadRequest));
     }
 
     #[test]
@@ -294,7 +417,7 @@ mod tests {
             "<body xmlns='http://jabber.org/protocol/httpbind' rid='1' sid='s' pause='x'/>",
             "<!DOCTYPE a><body xmlns='http://jabber.org/protocol/httpbind' rid='1' sid='s'/>",
         ] {
-            assert_eq!(BoshBody::read(Bytes::from(text)), Err(BadRequest), "{text}");
+            assert_eq!(read_whole(text), Err(BadRequest), "{text}");
         }
     }
 

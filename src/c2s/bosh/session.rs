@@ -11,12 +11,13 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::debug;
 
+use crate::c2s::bosh::BoshSessionEntry;
 use crate::c2s::bosh::ack_proxy::{AckProxy, AckProxyAction};
-use crate::c2s::bosh::body::{BoshBody, BoshPurpose};
+use crate::c2s::bosh::body::{BoshBody, BoshPurpose, START_TAG_BYTES_MAX, terminate_body};
 use crate::c2s::bosh::exchange::{BoshExchange, BoshReply};
-use crate::c2s::bosh::{BoshSessionEntry, SMALL_REQUEST_BYTES_MAX};
 use crate::net::websocket_framing::WebSocketEncoder;
 use crate::xml::element::Element;
+use crate::xml::limits::Limits;
 use crate::xmpp::namespaces::FRAMING;
 
 /// How long the task waits for the XMPP stream to close after the BOSH session has ended. This is
@@ -40,8 +41,33 @@ const READ_BYTES: usize = 4 * 1024;
 
 const STREAM_CLOSE: &[u8] = b"</stream:stream>";
 
-/// A request with the channel for its answer.
-pub(in crate::c2s) type BoshRequest = (BoshBody, BoshReply);
+/// A request on its way to its session.
+#[derive(Debug)]
+pub(in crate::c2s) struct BoshRequest {
+    /// What its start tag says.
+    pub(in crate::c2s) body: BoshBody,
+    /// The body of the HTTP request. The session reads the payload from it.
+    pub(in crate::c2s) bytes: Bytes,
+    pub(in crate::c2s) reply: BoshReply,
+}
+
+/// The configured limits, as they apply to requests.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::c2s) struct BoshLimits {
+    /// Maximum size of a request until the client has authenticated.
+    pub(in crate::c2s) unauthenticated_bytes_max: usize,
+    /// Limits of each element. A request may carry stanzas behind the element that authenticates
+    /// the client, so the XMPP stream applies the stricter limits of the time before.
+    pub(in crate::c2s) element: Limits,
+}
+
+impl BoshLimits {
+    /// Derives them from the limits of a stream before and after authentication.
+    pub(in crate::c2s) fn new(unauthenticated: Limits, authenticated: Limits) -> Self {
+        let unauthenticated_bytes_max = unauthenticated.stanza_bytes_max + START_TAG_BYTES_MAX;
+        Self { unauthenticated_bytes_max, element: authenticated }
+    }
+}
 
 pub(in crate::c2s) struct BoshSession {
     exchange: BoshExchange,
@@ -51,17 +77,19 @@ pub(in crate::c2s) struct BoshSession {
     unwritten: BytesMut,
     /// Whether the client has authenticated. Before that, large requests are refused.
     is_trusted: bool,
+    limits: BoshLimits,
 }
 
 impl BoshSession {
     /// Creates a session; `header` opens its stream.
-    pub(in crate::c2s) fn new(exchange: BoshExchange, header: &Bytes) -> Self {
+    pub(in crate::c2s) fn new(exchange: BoshExchange, header: &Bytes, limits: BoshLimits) -> Self {
         Self {
             exchange,
             ack_proxy: AckProxy::default(),
             websocket_encoder: WebSocketEncoder::default(),
             unwritten: BytesMut::from(&header[..]),
             is_trusted: false,
+            limits,
         }
     }
 
@@ -79,8 +107,8 @@ impl BoshSession {
             let deadline = self.exchange.deadline();
             tokio::select! {
                 request = requests.recv(), if self.unwritten.len() < UNWRITTEN_BYTES_MAX => {
-                    let Some((body, reply)) = request else { break };
-                    self.handle_request(body, reply);
+                    let Some(request) = request else { break };
+                    self.handle_request(request);
                 }
                 written = writer.write_buf(&mut self.unwritten), if !self.unwritten.is_empty() => {
                     // the stream has ended; its last bytes are still read below
@@ -120,11 +148,15 @@ impl BoshSession {
         let _ = timeout(time_max, end).await;
     }
 
-    fn handle_request(&mut self, request: BoshBody, reply: BoshReply) {
-        if !self.is_trusted && request.bytes() > SMALL_REQUEST_BYTES_MAX {
-            return self.exchange.finish("policy-violation");
+    fn handle_request(&mut self, BoshRequest { mut body, bytes, reply }: BoshRequest) {
+        let bytes_max =
+            if self.is_trusted { usize::MAX } else { self.limits.unauthenticated_bytes_max };
+        if let Err(error) = body.read_payload(&bytes, bytes_max, self.limits.element) {
+            // this fails if the connection of the request is lost
+            let _ = reply.send(terminate_body(Some(error.condition())));
+            return self.exchange.finish(error.condition());
         }
-        for request in self.exchange.accept_request(request, reply, Instant::now()) {
+        for request in self.exchange.accept_request(body, reply, Instant::now()) {
             if let BoshPurpose::Restart(header) = &request.purpose {
                 self.unwritten.extend_from_slice(header);
             }

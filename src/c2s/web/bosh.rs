@@ -25,7 +25,7 @@ use tracing::{Instrument, debug, debug_span, warn};
 
 use crate::c2s::bosh::body::{BoshBody, BoshPurpose, BoshSessionParameters, terminate_body};
 use crate::c2s::bosh::exchange::{BoshExchange, BoshReply};
-use crate::c2s::bosh::session::BoshSession;
+use crate::c2s::bosh::session::{BoshLimits, BoshRequest, BoshSession};
 use crate::c2s::bosh::{BoshSessionEntry, NewBoshStream, SMALL_REQUEST_BYTES_MAX};
 use crate::c2s::listener::C2sListener;
 use crate::c2s::pending_client::{C2sTransport, PendingClient};
@@ -40,8 +40,14 @@ use crate::net::socket::Socket;
 use crate::util::drain::ShutdownWatch;
 use crate::util::supervision::spawn;
 
-/// URL path of BOSH requests.
+/// URL path of BOSH requests that the server announces.
 pub(super) const PATH: &str = "/http-bind";
+
+/// Whether requests for this URL path are for BOSH. Clients that were configured for ejabberd use
+/// `/bosh`, and either path may end with a slash.
+pub(super) fn is_bosh_path(path: &str) -> bool {
+    matches!(path.strip_suffix('/').unwrap_or(path), PATH | "/bosh")
+}
 
 /// Numbers that identify the types of requests between nodes.
 mod topic {
@@ -228,9 +234,15 @@ impl C2sListener {
         sender: BoshRequestSource,
         body: Bytes,
     ) -> Result<Bytes, BoshRefusal> {
-        let Ok(request) = BoshBody::read(body.clone()) else {
+        let Ok(mut request) = BoshBody::read_start_tag(&body) else {
             return Ok(terminate_body(Some("bad-request")));
         };
+        if request.sid.is_none() {
+            let BoshLimits { unauthenticated_bytes_max, element } = self.bosh_limits();
+            if let Err(error) = request.read_payload(&body, unauthenticated_bytes_max, element) {
+                return Ok(terminate_body(Some(error.condition())));
+            }
+        }
         let (reply, answer) = oneshot::channel();
         let not_found = || terminate_body(Some("item-not-found"));
         match (&request.sid, &request.purpose) {
@@ -253,7 +265,8 @@ impl C2sListener {
                     Some(session) => {
                         // if the session has just ended, dropping `reply` reports that to the
                         // client
-                        let _ = session.send((request, reply)).await;
+                        let _ =
+                            session.send(BoshRequest { body: request, bytes: body, reply }).await;
                     }
                     None if matches!(sender, BoshRequestSource::Client(_)) => {
                         return self.forward_bosh_request(sid, body).await;
@@ -264,6 +277,10 @@ impl C2sListener {
             _ => return Ok(not_found()),
         }
         Ok(answer.await.unwrap_or_else(|_| not_found()))
+    }
+
+    fn bosh_limits(&self) -> BoshLimits {
+        BoshLimits::new(self.unauthenticated_limits(), self.authenticated_limits())
     }
 
     /// Starts a BOSH session on this node. `rid` is the request id of the client's first request.
@@ -298,7 +315,7 @@ impl C2sListener {
         self.bosh.sessions.insert(sid.clone(), sender);
         let entry = BoshSessionEntry(Arc::clone(&self.bosh.sessions), sid.clone());
         let exchange = BoshExchange::new(&sid, rid, parameters, reply, tokio::time::Instant::now());
-        let session = BoshSession::new(exchange, &parameters.header);
+        let session = BoshSession::new(exchange, &parameters.header, self.bosh_limits());
         spawn(async move {
             session.run(session_stream, requests, entry).await;
         });

@@ -195,7 +195,7 @@ impl C2sListener {
     ) -> Response<Body> {
         let peer = address.ip();
         let client = request::client_address(&request, peer, &self.config.proxy_protocol.trusted);
-        let is_bosh = self.config.bosh.enabled && request.uri().path() == bosh::PATH;
+        let is_bosh = self.config.bosh.enabled && bosh::is_bosh_path(request.uri().path());
         usage.is_bosh.store(is_bosh, Ordering::Relaxed);
         if is_bosh {
             usage.begin_transfer();
