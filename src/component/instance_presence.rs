@@ -35,7 +35,7 @@ impl InstancePresence {
         if !stanza.starts_with(b"<presence") {
             return;
         }
-        let Ok(stanza) = Stanza::parse_bytes(stanza.clone()) else { return };
+        let Ok(stanza) = Stanza::parse_start_tag(stanza) else { return };
         let Some(from) = stanza.from.as_ref().and_then(Jid::to_full) else { return };
         let Some(to) = stanza.to else { return };
         match stanza.kind {

@@ -167,6 +167,7 @@ impl Router {
         token.delivered();
         match stanza.kind {
             Kind::Presence(PresenceType::Available | PresenceType::Unavailable) => {
+                let Some(stanza) = self.presence_within_limit(session, stanza) else { return };
                 self.handle_broadcast_presence(session, &stanza);
             }
             Kind::Presence(PresenceType::Error) => {}

@@ -32,6 +32,7 @@ mod operator_stanzas;
 mod outbound_iq;
 pub mod presence;
 pub mod presence_repair;
+mod presence_size;
 pub mod probes;
 pub mod recent_subscriptions;
 pub mod resumption;

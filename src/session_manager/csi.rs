@@ -24,6 +24,10 @@ const HELD_BACK_MAX: usize = 500;
 /// output queue, so the stanzas fit there when they are sent.
 const HELD_BACK_BYTES_MAX: usize = 256 << 10;
 
+/// Larger messages are written at once, so that they are not parsed again for each inactive
+/// recipient. This is an unmeasured default, well above the size of a chat state.
+const CHAT_STATE_BYTES_MAX: usize = 16 << 10;
+
 /// Whether a client is active, inactive or disconnected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum CsiState {
@@ -68,10 +72,16 @@ impl CsiBuffer {
         if self.state == CsiState::Active || is_full {
             return Some(bytes);
         }
-        if !bytes.starts_with(b"<presence") && !bytes.starts_with(b"<message") {
+        let may_be_chat_state =
+            bytes.starts_with(b"<message") && bytes.len() <= CHAT_STATE_BYTES_MAX;
+        if !bytes.starts_with(b"<presence") && !may_be_chat_state {
             return Some(bytes);
         }
-        let Ok(stanza) = Stanza::parse_bytes(bytes.clone()) else { return Some(bytes) };
+        let stanza = match may_be_chat_state {
+            true => Stanza::parse_bytes(bytes.clone()),
+            false => Stanza::parse_start_tag(&bytes),
+        };
+        let Ok(stanza) = stanza else { return Some(bytes) };
         let key = match stanza.kind {
             Kind::Presence(PresenceType::Available | PresenceType::Unavailable) => {
                 let Some(from) = stanza.from else { return Some(bytes) };

@@ -394,3 +394,30 @@ fn direct_tls_and_proxy_protocol() {
     assert!(proxied.read_until_closed().contains("<system-shutdown "));
     assert!(raw.read_until_closed().contains("<system-shutdown "));
 }
+
+#[test]
+fn presence_whose_copies_would_fill_the_queue_is_refused() {
+    let nodes = Nodes::start_with(1, CONFIG);
+    nodes.account("romeo", "secret");
+    let mut gateway = Component::online(&nodes.list[0], "gw.localhost", "s3cret");
+    let mut romeo = Raw::direct(&nodes.list[0]);
+    romeo.bind("romeo", "secret", "r");
+    romeo.send(b"<presence/>");
+    for number in 0..50 {
+        let contact = format!("c{number}@gw.localhost");
+        gateway
+            .send(&format!("<presence type='subscribe' from='{contact}' to='romeo@localhost'/>"));
+        romeo.read_until(&contact);
+        romeo.send(format!("<presence type='subscribed' to='{contact}'/>").as_bytes());
+        gateway.read_until("type='subscribed'");
+    }
+    let presence = |attributes: &str, text: &str, count: usize| {
+        format!("<presence {attributes}><status>{}</status></presence>", text.repeat(count))
+    };
+    romeo.send(presence("id='large'", "a", 200_000).as_bytes());
+    assert!(romeo.read_until("</presence>").contains("<policy-violation "));
+    romeo.send(presence("id='small'", "b", 5_000).as_bytes());
+    romeo.send(presence("type='unavailable'", "c", 200_000).as_bytes());
+    let received = gateway.read_until("type='unavailable'/>");
+    assert!(received.contains("bbbb") && !received.contains("aaaa") && !received.contains("cccc"));
+}

@@ -1,0 +1,54 @@
+//! Limits the total size of the copies that one presence of a client causes.
+//!
+//! Each contact gets a copy. Without a limit, one stanza could fill the queue of a component or of
+//! another server, whose connection would end for all users.
+
+use bytes::Bytes;
+
+use crate::router::Router;
+use crate::session_manager::session::BoundSession;
+use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
+use crate::xmpp::kind::{Kind, PresenceType};
+use crate::xmpp::stanza::Stanza;
+
+/// Maximum total size of the copies: half of the default queue of a component.
+const COPIES_BYTES_MAX: usize = 8 << 20;
+
+/// Size up to which presence goes to any number of recipients. This is an unmeasured default, above
+/// what clients send with a long status text.
+const SMALL_PRESENCE_BYTES_MAX: usize = 4 << 10;
+
+impl Router {
+    /// Returns the presence that is to be broadcast for a session.
+    ///
+    /// If its copies would be too large, available presence is refused. Unavailable presence is
+    /// sent without its content, because contacts must learn that the session has gone.
+    pub(super) fn presence_within_limit(
+        &self,
+        session: &BoundSession,
+        presence: Stanza,
+    ) -> Option<Stanza> {
+        let attributes = [&presence.id, &presence.lang].into_iter().flatten();
+        let bytes = presence.payload.len()
+            + presence.extra.len()
+            + attributes.map(|value| value.len()).sum::<usize>();
+        if bytes <= SMALL_PRESENCE_BYTES_MAX {
+            return Some(presence);
+        }
+        let account = session.jid.bare();
+        let watchers = self.presence_watchers(&account, &self.presence_contacts(&account)).len();
+        let is_unavailable = presence.kind == Kind::Presence(PresenceType::Unavailable);
+        let directed = if is_unavailable { session.sent_presence().directed_to.len() } else { 0 };
+        if bytes.saturating_mul(watchers + directed) <= COPIES_BYTES_MAX {
+            return Some(presence);
+        }
+        if is_unavailable {
+            return Some(Stanza::new(presence.kind, presence.from, None, Bytes::new()));
+        }
+        let error = StanzaError::from(StanzaCondition::PolicyViolation)
+            .with_type(ErrorType::Modify)
+            .with_text("this presence is too large: its copies may have at most 8 MiB together");
+        self.bounce(&presence, error);
+        None
+    }
+}
