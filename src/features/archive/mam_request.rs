@@ -19,6 +19,10 @@ const PAGE_MAX: usize = 250;
 /// Maximum number of message ids in one query. A query with more is refused with `bad-request`.
 const IDS_MAX: usize = PAGE_MAX;
 
+/// Maximum size of the `queryid`, which each result repeats. This is an unmeasured default: clients
+/// send some dozen bytes.
+const QUERY_ID_BYTES_MAX: usize = 1_023;
+
 /// Maximum total number of addresses in the `always` and `never` lists of an account's preferences.
 /// More are refused with `resource-constraint`.
 ///
@@ -60,6 +64,10 @@ pub fn parse_query(element: &Element, find: FindMessage<'_>) -> Result<MamQuery,
         read_set(set, &mut query, find)?;
     }
     let id = element.attribute("queryid").map(str::to_owned);
+    if id.as_ref().is_some_and(|id| id.len() > QUERY_ID_BYTES_MAX) {
+        let error = StanzaError::from(StanzaCondition::NotAcceptable);
+        return Err(error.with_text("the queryid is too long"));
+    }
     Ok(MamQuery { query, id, is_flipped: element.find("flip-page", MAM).is_some() })
 }
 

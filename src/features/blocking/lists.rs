@@ -68,6 +68,11 @@ impl AccountBlockList {
         self.contains(address.as_str())
     }
 
+    /// Whether the list has no entry.
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     fn contains(&self, address: &str) -> bool {
         self.0.binary_search_by(|entry| (**entry).cmp(address)).is_ok()
     }

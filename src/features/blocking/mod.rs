@@ -3,7 +3,7 @@
 
 mod lists;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -133,8 +133,7 @@ impl StanzaHooks for Blocking {
         if !blocked.covers(account, from) {
             // an invitation sent by a chat room must not come from a blocked user either
             let is_blocked = |inviter: Jid| blocked.covers(account, &inviter);
-            let is_invited =
-                !blocked.addresses().is_empty() && inviter(stanza).is_some_and(is_blocked);
+            let is_invited = !blocked.is_empty() && inviter(stanza).is_some_and(is_blocked);
             return if is_invited { HookVerdict::Ignore } else { HookVerdict::Pass };
         }
         blocked_sender_verdict(stanza)
@@ -293,6 +292,10 @@ fn newly_covered(
     }
     let is_newly_covered =
         |jid: &Jid| more.covers(account.as_str(), jid) && !less.covers(account.as_str(), jid);
+    let mut sessions: BTreeMap<&str, Vec<&Jid>> = BTreeMap::new();
+    for jid in changed.iter().filter(|jid| jid.resource().is_some() && is_newly_covered(jid)) {
+        sessions.entry(jid.bare_str()).or_default().push(jid);
+    }
     let mut covered = Vec::new();
     for contact in affected_contacts(modules, account, changed)? {
         let bare = Jid::from(contact.jid.clone());
@@ -300,11 +303,7 @@ fn newly_covered(
             covered.push((contact, bare));
             continue;
         }
-        let sessions = changed.iter().filter(|jid| {
-            jid.resource().is_some()
-                && jid.bare_str() == contact.jid.as_str()
-                && is_newly_covered(jid)
-        });
+        let sessions = sessions.remove(contact.jid.as_str()).into_iter().flatten();
         covered.extend(sessions.map(|jid| (contact.clone(), jid.clone())));
     }
     Ok(covered)
