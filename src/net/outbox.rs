@@ -10,7 +10,7 @@
 //! Items can be held back: they then wait in a second queue, so that older items can be written
 //! first.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -19,6 +19,18 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use tokio::sync::Notify;
+
+/// Whether an item waits while the outbox holds items back. The number names the item's flow:
+/// items that must stay in order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HoldRule {
+    /// The item does not wait.
+    Never,
+    /// The item waits.
+    Always(u64),
+    /// The item waits if an earlier one of its flow does.
+    BehindFlow(u64),
+}
 
 /// Maximum number of items that the connection takes from the outbox at once. The value assumes
 /// that 64 chat messages are enough to fill a socket buffer (not measured).
@@ -116,6 +128,8 @@ struct OutboxQueue<T> {
     items: VecDeque<OutboxItem<T>>,
     /// Items that wait until older ones are written: see [`Outbox::hold_back`].
     held_back: VecDeque<OutboxItem<T>>,
+    /// The flows of the items in `held_back`. Stale while that is empty.
+    held_flows: BTreeSet<u64>,
     hold_count: usize,
     /// Whether the connection has ended and [`Outbox::take_separately`] was called. Held-back items
     /// then stay in `held_back` until a caller takes them out.
@@ -161,6 +175,7 @@ impl<T> Outbox<T> {
         let queue = OutboxQueue {
             items: VecDeque::new(),
             held_back: VecDeque::new(),
+            held_flows: BTreeSet::new(),
             hold_count: 0,
             is_detached: false,
             bytes: 0,
@@ -209,7 +224,7 @@ impl<T> Outbox<T> {
     /// # Errors
     /// [`OutboxError`] if the outbox is full or closed. The error contains the item.
     pub fn push(&self, bytes: Bytes, token: T) -> Result<(), OutboxError<T>> {
-        self.push_or_hold(bytes, token, |_| true)
+        self.push_or_hold(bytes, token, |_| HoldRule::Never)
     }
 
     /// Puts items in front of all others, for example items that an earlier connection to the peer
@@ -242,9 +257,8 @@ impl<T> Outbox<T> {
         Ok(())
     }
 
-    /// Appends an item, or holds it back while [`Self::hold_back`] is in effect. If
-    /// `passes(&bytes)` returns `true`, the item is never held back. The limits are the same as for
-    /// [`Self::push`].
+    /// Appends an item, or holds it back while [`Self::hold_back`] is in effect and
+    /// `rule(&bytes)` says so. The limits are the same as for [`Self::push`].
     ///
     /// # Errors
     /// [`OutboxError`], with the item.
@@ -252,7 +266,7 @@ impl<T> Outbox<T> {
         &self,
         bytes: Bytes,
         token: T,
-        passes: impl FnOnce(&[u8]) -> bool,
+        rule: impl FnOnce(&[u8]) -> HoldRule,
     ) -> Result<(), OutboxError<T>> {
         let item = OutboxItem { bytes, token };
         let mut queue = self.lock();
@@ -276,7 +290,7 @@ impl<T> Outbox<T> {
         queue.is_overrun |= is_overrun;
         queue.bytes = bytes;
         self.counted_bytes.store(counted_bytes, Ordering::Relaxed);
-        let is_held_back = queue.hold_count > 0 && !passes(&item.bytes);
+        let is_held_back = queue.hold_count > 0 && queue.holds(rule(&item.bytes));
         let items = if is_held_back { &mut queue.held_back } else { &mut queue.items };
         items.push_back(item);
         queue.wake_reader();
@@ -489,6 +503,21 @@ impl<T> OutboxQueue<T> {
         }
     }
 
+    /// Whether an item with this rule is held back. If so, notes its flow.
+    fn holds(&mut self, rule: HoldRule) -> bool {
+        if self.held_back.is_empty() {
+            self.held_flows.clear();
+        }
+        match rule {
+            HoldRule::Never => false,
+            HoldRule::Always(flow) => {
+                self.held_flows.insert(flow);
+                true
+            }
+            HoldRule::BehindFlow(flow) => self.held_flows.contains(&flow),
+        }
+    }
+
     fn release_held_back(&mut self) {
         if !self.held_back.is_empty() {
             self.items.append(&mut self.held_back);
@@ -545,7 +574,9 @@ mod tests {
     fn held_back_items_are_returned_separately() {
         let outbox = Outbox::new(100);
         let push = |item: &'static str| {
-            outbox.push_or_hold(Bytes::from_static(item.as_bytes()), 0, |_| false).expect("room");
+            outbox
+                .push_or_hold(Bytes::from_static(item.as_bytes()), 0, |_| HoldRule::Always(0))
+                .expect("room");
         };
         outbox.hold_back();
         push("b");
@@ -666,7 +697,8 @@ mod tests {
         let outbox = Outbox::new(100);
         let push = |item: &'static str| outbox.push(Bytes::from(item), 0).expect("room");
         let push_or_hold = |item: &'static str| {
-            outbox.push_or_hold(Bytes::from(item), 0, |item| item == b"free").expect("room")
+            let rule = if item == "free" { HoldRule::Never } else { HoldRule::Always(0) };
+            outbox.push_or_hold(Bytes::from(item), 0, |_| rule).expect("room")
         };
         push_or_hold("a");
         outbox.hold_back();
@@ -687,13 +719,13 @@ mod tests {
     fn held_back_items_are_written_by_finish_and_returned_by_close() {
         let outbox = Outbox::new(100);
         outbox.hold_back();
-        outbox.push_or_hold(Bytes::from("a"), 0, |_| false).expect("room");
+        outbox.push_or_hold(Bytes::from("a"), 0, |_| HoldRule::Always(0)).expect("room");
         outbox.finish(Bytes::from("end"));
         assert_eq!(take(&outbox), "a");
         assert_eq!(take(&outbox), "last end");
         let outbox = Outbox::new(100);
         outbox.hold_back();
-        outbox.push_or_hold(Bytes::from("a"), 7, |_| false).expect("room");
+        outbox.push_or_hold(Bytes::from("a"), 7, |_| HoldRule::Always(0)).expect("room");
         let returned = outbox.close();
         assert_eq!(returned.iter().map(|item| item.token).collect::<Vec<_>>(), [7]);
         assert_eq!(outbox.len(), 0);

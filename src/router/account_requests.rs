@@ -13,6 +13,7 @@ use crate::router::dispatch::{HOPS_MAX, RouteContext};
 use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
 use crate::router::extension::{Effect, IqAddressee, IqResult};
 use crate::router::im::subscriptions::{self, SubscriptionAttempt};
+use crate::session_manager::delivery_token::{DeliveryToken, Transit};
 use crate::session_manager::recovery::ReplyDuty;
 use crate::session_manager::session::{BoundSession, CHANGE_TIME_MAX, INTERESTED};
 use crate::xmpp::error::{StanzaCondition, StanzaError, StreamCondition, StreamError};
@@ -113,7 +114,14 @@ impl Router {
     }
 
     /// Handles a stanza that the server answers on behalf of an account.
-    pub(super) fn answer_for_account(&self, stanza: Stanza, to: &BareJid, context: RouteContext) {
+    pub(super) fn answer_for_account(
+        &self,
+        stanza: Stanza,
+        to: &BareJid,
+        mut context: RouteContext,
+    ) {
+        // later stanzas do not wait until the server has answered
+        context.transit = Transit::default();
         let stanza = match stanza.kind.is_request() {
             true => match self.delegate(stanza) {
                 Some(stanza) => stanza,
@@ -143,6 +151,7 @@ impl Router {
                 },
             ),
             kind if kind.is_subscription() => {
+                let transit = Transit::delaying(&context.token);
                 self.run_in_account_queue(
                     to.as_str(),
                     stanza,
@@ -151,7 +160,7 @@ impl Router {
                         let config = &router.config;
                         let result =
                             subscriptions::receive_request(&router.modules, config, &stanza).await;
-                        router.finish_subscription_change(&stanza, result);
+                        router.finish_subscription_change(&stanza, result, &transit);
                     },
                 );
             }
@@ -172,13 +181,14 @@ impl Router {
             true => SubscriptionAttempt::Repeated,
             false => SubscriptionAttempt::First,
         };
+        let transit = Transit::delaying(&context.token);
         self.run_in_account_queue(
             account.as_str(),
             stanza,
             context,
             move |router, stanza| async move {
                 let result = subscriptions::send_request(&router.modules, &stanza, attempt).await;
-                router.finish_subscription_change(&stanza, result);
+                router.finish_subscription_change(&stanza, result, &transit);
             },
         );
     }
@@ -199,7 +209,8 @@ impl Router {
         } else {
             context.follows_account_change = session.account_changed_within(CHANGE_TIME_MAX);
         }
-        self.route_with(stanza, context);
+        let pair = self.own_requests_of(&stanza);
+        self.send_after_subscriptions(pair, stanza, context, Self::route_with);
     }
 
     /// Queues `job`, which handles `stanza`, in the queue of `account`. The stanza counts as
@@ -251,16 +262,34 @@ impl Router {
         }
     }
 
+    /// Carries out the effects of a subscription stanza. `transit` is kept until the stanza has
+    /// reached the nodes of its recipient's sessions, or has left for another domain.
     fn finish_subscription_change(
         &self,
         stanza: &Stanza,
         result: Result<Vec<Effect>, StanzaError>,
+        transit: &Transit,
     ) {
-        match result {
-            Ok(effects) => self.apply_effects(effects),
+        let effects = match result {
+            Ok(effects) => effects,
             Err(error) => {
                 warn!(condition = error.condition.word(), "could not change a subscription");
-                self.bounce(stanza, error);
+                return self.bounce(stanza, error);
+            }
+        };
+        let is_same = |other: &Stanza| other.kind == stanza.kind && other.from == stanza.from;
+        for effect in effects {
+            match effect {
+                Effect::Route(routed) if is_same(&routed) => {
+                    let token = DeliveryToken::default().with_transit(transit.clone());
+                    self.route_with(routed, RouteContext { token, ..RouteContext::default() });
+                }
+                Effect::Write(session_refs, written) if is_same(&written) => {
+                    let context =
+                        RouteContext { transit: transit.clone(), ..RouteContext::default() };
+                    self.deliver(&written, session_refs.into_iter().collect(), context);
+                }
+                other => self.apply_effects(vec![other]),
             }
         }
     }

@@ -49,7 +49,7 @@ impl Router {
             }
             kind if kind.is_subscription() => {
                 session.note_account_change();
-                self.send_subscription_stanza(stanza, RouteContext::default());
+                self.send_subscription_in_order(stanza);
             }
             kind if kind.is_request() && *to == Jid::from(session.jid.bare()) => {
                 self.handle_own_account_request(session, stanza);

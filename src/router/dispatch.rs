@@ -17,7 +17,7 @@ use crate::router::Router;
 use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader, SessionRefs, StanzaEnvelopeToken};
 use crate::session_manager::congestion::is_from_own_account;
 use crate::session_manager::dedup::DedupId;
-use crate::session_manager::delivery_token::DeliveryToken;
+use crate::session_manager::delivery_token::{DeliveryToken, Transit};
 use crate::session_manager::session::{
     BoundSession, SessionRef, SessionWriteError, SessionWriteOutcome,
 };
@@ -61,8 +61,9 @@ pub struct RouteContext {
     pub token: DeliveryToken,
     /// Sessions that have not accepted the stanza.
     pub tried: SessionRefs,
-    /// Whether the stanza is being routed for the first time. If so, a message still has to be
-    /// archived, and copied to the recipient's other sessions (carbons).
+    /// Whether the stanza is being routed for the first time. If so, it must not overtake earlier
+    /// stanzas between the same addresses, and a message still has to be archived, and copied to
+    /// the recipient's other sessions (carbons).
     pub is_first: bool,
     /// The stanza may have been handled before, by a node that was lost or by a task that has
     /// failed.
@@ -81,6 +82,9 @@ pub struct RouteContext {
     /// Whether the stanza has already waited for a connection to an external component. A stanza
     /// for a component waits only once.
     pub has_waited: bool,
+    /// Kept until the nodes of the recipient's sessions have the stanza. Later stanzas between the
+    /// same addresses may be waiting for that.
+    pub transit: Transit,
 }
 
 impl Router {
@@ -118,8 +122,11 @@ impl Router {
                 let command = EnvelopeCommand::Sessions(session_refs.clone());
                 let header =
                     EnvelopeHeader { command, hops: context.hops + 1, dedup_id: context.dedup_id };
-                let envelope_token =
-                    StanzaEnvelopeToken::with_time(context.token.share(), context.time);
+                let envelope_token = StanzaEnvelopeToken::with_time(
+                    context.token.share(),
+                    context.time,
+                    context.transit.clone(),
+                );
                 self.modules.cluster.deliver_with_token(owner, header.pack(&bytes), envelope_token);
             }
         }

@@ -154,7 +154,7 @@ pub fn retry_context(
     token: EnvelopeToken,
     reason: ReturnReason,
 ) -> (RouteContext, u64) {
-    let StanzaEnvelopeToken { token, time } =
+    let StanzaEnvelopeToken { token, time, .. } =
         token.into_inner::<StanzaEnvelopeToken>().unwrap_or_default();
     let context = RouteContext {
         hops: header.hops.saturating_sub(1),

@@ -5,7 +5,7 @@
 //! holder of a stanza's delivery token is responsible for the stanza, until a client, another node
 //! or a store has taken it over.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -14,8 +14,9 @@ use smallvec::SmallVec;
 use crate::cluster::envelope_token::{EnvelopeObserver, EnvelopeToken};
 use crate::session_manager::access_model::AccessModel;
 use crate::session_manager::dedup::DedupId;
-use crate::session_manager::delivery_token::DeliveryToken;
+use crate::session_manager::delivery_token::{DeliveryToken, Transit};
 use crate::session_manager::session::{SessionNumber, SessionRef};
+use crate::util::supervision::lock;
 use crate::xmpp::jid::Jid;
 
 /// The sessions that get a stanza. Usually there is only one.
@@ -92,6 +93,9 @@ pub enum EnvelopeCommand {
     /// next step depends on whose archive it is:
     /// - The recipient's: it delivers the message.
     /// - The sender's: it sends carbon copies.
+    ///
+    /// A stanza of another kind is sent with this command to stay behind earlier messages. No
+    /// version archives it; it is only delivered.
     Archive {
         /// The account in whose archive the message belongs.
         party: ArchiveParty,
@@ -197,11 +201,14 @@ pub(super) struct StanzaEnvelopeToken {
     /// If the envelope is returned, the offline store uses this time to place the message before
     /// later ones from the same sender.
     pub(super) time: u64,
+    /// Ends when the receiving node has the envelope.
+    transit: Mutex<Transit>,
 }
 
 impl EnvelopeObserver for StanzaEnvelopeToken {
     fn on_copied(&self) {
         self.token.note_replicated();
+        drop(std::mem::take(&mut *lock(&self.transit)));
     }
 
     fn on_processed(self: Arc<Self>) {
@@ -217,15 +224,15 @@ impl StanzaEnvelopeToken {
     /// Wraps a stanza's delivery token in an `EnvelopeToken`. This node keeps the result and stays
     /// responsible for the stanza until the receiving node acknowledges the envelope.
     pub(super) fn envelope_token(token: DeliveryToken) -> EnvelopeToken {
-        Self::with_time(token, 0)
+        Self::with_time(token, 0, Transit::default())
     }
 
     /// Like [`Self::envelope_token`], for a message that was sent at `time`, in microseconds since
-    /// 1970.
-    pub(super) fn with_time(token: DeliveryToken, time: u64) -> EnvelopeToken {
+    /// 1970. `transit` is kept until the receiving node has the envelope.
+    pub(super) fn with_time(token: DeliveryToken, time: u64, transit: Transit) -> EnvelopeToken {
         match token.duty() {
-            None if time == 0 => EnvelopeToken::default(),
-            _ => EnvelopeToken::of(Self { token, time }),
+            None if time == 0 && transit.is_empty() => EnvelopeToken::default(),
+            _ => EnvelopeToken::of(Self { token, time, transit: Mutex::new(transit) }),
         }
     }
 }

@@ -9,7 +9,8 @@ use crate::router::Router;
 use crate::router::dispatch::{HOPS_MAX, RouteContext};
 use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
 use crate::router::extension::HookVerdict;
-use crate::session_manager::delivery_token::DeliveryToken;
+use crate::router::pair_order::Way;
+use crate::session_manager::delivery_token::{DeliveryToken, Transit};
 use crate::xmpp::kind::Kind;
 use crate::xmpp::stanza::Stanza;
 
@@ -36,7 +37,8 @@ impl Router {
         let is_presence = matches!(stanza.kind, Kind::Presence(_));
         match order {
             InboundOrder::AfterSubscription if is_presence && !stanza.kind.is_subscription() => {
-                self.deliver_in_account_queue(stanza, context);
+                let (pair, next) = (self.pair_of(&stanza), Self::deliver_in_account_queue);
+                self.send_in_order(pair, Way::AccountQueues, stanza, context, next);
             }
             InboundOrder::Independent | InboundOrder::AfterSubscription => {
                 self.route_with(stanza, context)
@@ -66,7 +68,8 @@ impl Router {
             let header = EnvelopeHeader::new(EnvelopeCommand::AccountQueue, context.hops + 1);
             return self.send_envelope(home, &header, &stanza.write(), context.token);
         }
-        let next_context = RouteContext { hops: context.hops, ..RouteContext::default() };
+        let transit = Transit::delaying(&context.token);
+        let next_context = RouteContext { hops: context.hops, transit, ..RouteContext::default() };
         self.run_in_account_queue(account.as_str(), stanza, context, |router, stanza| async move {
             router.route_with(stanza, next_context);
         });

@@ -29,7 +29,9 @@ mod offline_copies;
 pub mod offline_fetch;
 pub mod offline_storage;
 mod operator_stanzas;
+mod ordered_routing;
 mod outbound_iq;
+pub mod pair_order;
 pub mod presence;
 pub mod presence_repair;
 mod presence_size;
@@ -61,11 +63,14 @@ use crate::router::envelope::SessionRefs;
 use crate::router::extension::{CopySide, HookVerdict, Modules};
 use crate::router::local_router::LocalRouter;
 use crate::router::offline_storage::UnstoredMessages;
+use crate::router::ordered_routing::WaitingStanza;
 use crate::router::outbound_iq::OutboundIqs;
+use crate::router::pair_order::PairOrder;
 use crate::router::presence_repair::PresenceExchange;
 use crate::router::resumption::{FormerSession, is_better_stored};
 use crate::session_manager::congestion::Congestion;
 use crate::session_manager::delivery::{self, DeliveryCandidate, DeliveryPlan};
+use crate::session_manager::delivery_token::Transit;
 use crate::session_manager::recovery::RecoverySender;
 use crate::session_manager::session::{DISCONNECTED, SessionNumber, SessionRef};
 use crate::xmpp::error::{StanzaCondition, StanzaError};
@@ -109,13 +114,15 @@ pub struct Router {
     outbound_iqs: OutboundIqs,
     /// Stanzas of operators whose commands wait to hear of a refusal.
     operator_stanzas: operator_stanzas::OperatorStanzas,
+    /// The order of the stanzas that enter the cluster at this node.
+    pair_order: PairOrder<WaitingStanza>,
 }
 
 /// Unfinished work of this node. If all fields are 0, the node may stop.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct UnfinishedWork {
-    /// Number of accounts with jobs in their queue, plus the number of messages that wait to be
-    /// archived.
+    /// Number of accounts with jobs in their queue, plus the number of pairs of addresses with
+    /// waiting stanzas, plus the number of messages that wait to be archived.
     pub accounts: usize,
     /// Messages from the offline store that are being delivered to sessions, or that were delivered
     /// and are not yet removed from the store.
@@ -159,6 +166,7 @@ impl Router {
             former_sessions: DashMap::new(),
             outbound_iqs: OutboundIqs::default(),
             operator_stanzas: DashMap::new(),
+            pair_order: PairOrder::default(),
         })
     }
 
@@ -215,7 +223,9 @@ impl Router {
     /// The work that only this node can finish.
     pub fn unfinished_work(&self) -> UnfinishedWork {
         let mut work = UnfinishedWork {
-            accounts: self.account_queues.count() + self.archive().waiting_count(),
+            accounts: self.account_queues.count()
+                + self.pair_order.waiting_count()
+                + self.archive().waiting_count(),
             offline_deliveries: self.modules.offline.delivering_count(),
             unacknowledged_envelopes: self.modules.cluster.undelivered(),
             ..UnfinishedWork::default()
@@ -233,7 +243,16 @@ impl Router {
         let Some(to) = stanza.to.clone() else { return context.token.returned() };
         trace!(kind = stanza.kind.name(), %to, "stanza routed");
         if !self.modules.serves(to.domain()) {
-            return self.route_to_other_domain(stanza, &to, context);
+            if !context.is_first {
+                return self.route_to_other_domain(stanza, context);
+            }
+            let pair = self.pair_of(&stanza);
+            return self.send_after_subscriptions(
+                pair,
+                stanza,
+                context,
+                Self::route_to_other_domain,
+            );
         }
         match to.local() {
             None => {
@@ -250,12 +269,14 @@ impl Router {
     /// Routes a stanza for a domain in which this server hosts no accounts. The stanza goes to the
     /// first service that serves the domain. If there is none and the domain is the subdomain of an
     /// extension, the stanza goes to that extension.
-    fn route_to_other_domain(&self, stanza: Stanza, to: &Jid, context: RouteContext) {
+    fn route_to_other_domain(&self, stanza: Stanza, mut context: RouteContext) {
+        // from here on, the service keeps the order
+        context.transit = Transit::default();
         let unrouted = self.services().try_fold((stanza, context), |(stanza, context), service| {
             service.route(stanza, context)
         });
         let Some((stanza, context)) = unrouted else { return };
-        if self.serves_subdomain(to) {
+        if stanza.to.as_ref().is_some_and(|to| self.serves_subdomain(to)) {
             self.handle_host_stanza(stanza);
             return context.token.delivered();
         }
@@ -264,6 +285,14 @@ impl Router {
 
     /// Routes a stanza that is addressed to an account of this server, by bare or full JID.
     fn deliver_to_account(&self, stanza: Stanza, to: &Jid, context: RouteContext) {
+        match context.is_first {
+            true => self.send_to_account_in_order(stanza, to, context, Self::filter_and_deliver),
+            false => self.filter_and_deliver(stanza, context),
+        }
+    }
+
+    fn filter_and_deliver(&self, stanza: Stanza, context: RouteContext) {
+        let Some(to) = &stanza.to.clone() else { return context.token.returned() };
         match self.local_router.filter_arriving(&stanza) {
             HookVerdict::Pass => {}
             HookVerdict::Reject(error) => return self.return_to_sender(&stanza, context, error),
@@ -274,7 +303,6 @@ impl Router {
             self.report_remote_stanza(&stanza);
         }
         if context.is_first
-            && matches!(stanza.kind, Kind::Message(_))
             && let Some(archive) = self.archive_routing()
         {
             return archive.route_via_archive(self, stanza, to, context);

@@ -11,11 +11,14 @@ use crate::cluster::node::NodeId;
 use crate::net::outbox::OutboxItem;
 use crate::router::Router;
 use crate::router::dispatch::RouteContext;
-use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader, address_batches};
+use crate::router::envelope::{
+    EnvelopeCommand, EnvelopeHeader, StanzaEnvelopeToken, address_batches,
+};
 use crate::router::extension::{HookVerdict, VisibleAccounts};
 use crate::router::im::presence;
+use crate::router::pair_order::{Way, WayGuard};
 use crate::session_manager::contacts::PresenceContacts;
-use crate::session_manager::delivery_token::DeliveryToken;
+use crate::session_manager::delivery_token::{DeliveryToken, Transit};
 use crate::session_manager::session::{
     BoundSession, DIRECTED_MAX, SessionWriteError, SessionWriteOutcome,
 };
@@ -172,9 +175,9 @@ impl Router {
     }
 
     /// Sends a presence stanza to these accounts: to their sessions in this cluster, or to their
-    /// servers.
+    /// servers. It overtakes no earlier stanza of its sender.
     pub(super) fn broadcast_presence(&self, stanza: &Stanza, accounts: Vec<BareJid>) {
-        let mut nodes: BTreeMap<NodeId, Vec<Jid>> = BTreeMap::new();
+        let mut nodes: BTreeMap<NodeId, (Vec<Jid>, Vec<WayGuard>)> = BTreeMap::new();
         let mut copy = stanza.clone();
         for account in accounts {
             let is_local = self.modules.serves(account.domain());
@@ -188,25 +191,68 @@ impl Router {
                 continue;
             }
             if !is_local {
-                self.route_with(copy.clone(), RouteContext::default());
+                self.route(copy.clone());
+                continue;
             }
-            for owner in owners {
-                nodes.entry(owner).or_default().push(account.clone().into());
+            let pair = self.pair_of(&copy);
+            let guards: Option<SmallVec<[WayGuard; 2]>> =
+                owners.iter().map(|_| self.pair_order.begin(pair, Way::Straight).ok()).collect();
+            let Some(guards) = guards.filter(|_| !self.pair_order.has_detour(pair)) else {
+                let (context, next) = (RouteContext::default(), Self::send_presence_to_account);
+                self.send_in_order(pair, Way::Straight, copy.clone(), context, next);
+                continue;
+            };
+            for (owner, guard) in owners.into_iter().zip(guards) {
+                let (accounts, guards) = nodes.entry(owner).or_default();
+                accounts.push(account.clone().into());
+                guards.push(guard);
             }
         }
-        for (owner, accounts) in nodes {
-            self.send_presence_to_node(owner, stanza, &accounts);
+        for (owner, (accounts, guards)) in nodes {
+            self.send_presence_in_transit(owner, stanza, &accounts, &Transit::of(guards));
+        }
+    }
+
+    /// Sends broadcast presence to the one account in its `to`, behind an earlier stanza.
+    fn send_presence_to_account(&self, stanza: Stanza, context: RouteContext) {
+        let Some(to) = stanza.to.clone() else { return context.token.returned() };
+        match self.archive_routing().filter(|_| self.must_follow_detour(&stanza)) {
+            Some(archive) => match self.local_router.filter_arriving(&stanza) {
+                HookVerdict::Pass => archive.route_via_archive(self, stanza, &to, context),
+                HookVerdict::Reject(_) | HookVerdict::Ignore => context.token.returned(),
+            },
+            None => {
+                for owner in self.nodes_with_sessions(&to.bare()) {
+                    let accounts = std::slice::from_ref(&to);
+                    self.send_presence_in_transit(owner, &stanza, accounts, &context.transit);
+                }
+                context.token.forwarded();
+            }
         }
     }
 
     pub(super) fn send_presence_to_node(&self, owner: NodeId, stanza: &Stanza, accounts: &[Jid]) {
+        self.send_presence_in_transit(owner, stanza, accounts, &Transit::default());
+    }
+
+    /// Sends presence to the sessions of `accounts` on one node, and keeps `transit` until that
+    /// node has it.
+    fn send_presence_in_transit(
+        &self,
+        owner: NodeId,
+        stanza: &Stanza,
+        accounts: &[Jid],
+        transit: &Transit,
+    ) {
         if owner == self.me() {
             return self.write_presence_to_accounts(stanza, accounts);
         }
         let bytes = Stanza { to: None, ..stanza.clone() }.write();
         for batch in address_batches(accounts) {
             let header = EnvelopeHeader::new(EnvelopeCommand::Presence(batch.to_vec()), 1);
-            self.modules.cluster.deliver(owner, header.pack(&bytes));
+            let token =
+                StanzaEnvelopeToken::with_time(DeliveryToken::default(), 0, transit.clone());
+            self.modules.cluster.deliver_with_token(owner, header.pack(&bytes), token);
         }
     }
 
@@ -263,7 +309,7 @@ impl Router {
             service.route_directed_presence(session, presence)
         });
         if let Some(presence) = unrouted {
-            self.route_with(presence, RouteContext::default());
+            self.route(presence);
         }
     }
 

@@ -111,23 +111,24 @@ const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Waits until the other nodes have processed everything that this node has sent them so far. This
 /// keeps a fast node from running ahead of slow ones. Gives up after `CATCH_UP_TIME_MAX`.
-///
-/// It works by sending each node a request and waiting for the answer. A node handles requests and
-/// stanzas in order of arrival, so its answer shows that it has caught up. Any request would do. An
-/// empty [`topic::ADDRESSES`] request is used because every version of this server answers it.
 pub async fn wait_until_caught_up(cluster: &Arc<Cluster>) {
-    let no_sessions: Bytes =
-        postcard::to_stdvec(&Vec::<SessionNumber>::new()).unwrap_or_default().into();
     let mut requests = JoinSet::new();
     for member in cluster.members().others() {
-        let (cluster, node, no_sessions) =
-            (Arc::clone(cluster), member.node.id, no_sessions.clone());
-        requests.spawn(async move {
-            let answer = cluster.request(node, topic::ADDRESSES, no_sessions, CATCH_UP_TIME_MAX);
-            drop(answer.await);
-        });
+        let (cluster, node) = (Arc::clone(cluster), member.node.id);
+        requests.spawn(async move { wait_for_node(&cluster, node, CATCH_UP_TIME_MAX).await });
     }
     while requests.join_next().await.is_some() {}
+}
+
+/// Waits until `node` has processed everything that this node has sent it so far, or is lost. Gives
+/// up after `time_max`.
+///
+/// It works by sending the node a request and waiting for the answer. A node handles requests and
+/// stanzas in order of arrival, so its answer shows that it has caught up. Any request would do. An
+/// empty [`topic::ADDRESSES`] request is used because every version of this server answers it.
+pub async fn wait_for_node(cluster: &Arc<Cluster>, node: NodeId, time_max: Duration) {
+    let no_sessions = postcard::to_stdvec(&Vec::<SessionNumber>::new()).unwrap_or_default();
+    drop(cluster.request(node, topic::ADDRESSES, no_sessions.into(), time_max).await);
 }
 
 /// Builds the answer to a [`topic::ADDRESSES`] request, whose body is `request`. For each requested

@@ -15,6 +15,7 @@
 //! lets a session recognise the message if it arrives twice. An "archive" is the message archive of
 //! an account (XEP-0313).
 
+use std::any::Any;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, Weak};
 
@@ -45,6 +46,36 @@ impl TokenWatch {
     /// Whether the token has no holder any more: each has ended or dropped it.
     pub fn has_ended(&self) -> bool {
         self.0.strong_count() == 0
+    }
+}
+
+/// Stands for a stanza that has not yet reached the nodes of its recipient's sessions, so that
+/// later stanzas could overtake it. Unlike a token, it ends when its last clone is dropped, and
+/// does not wait for a client. The default value stands for nothing.
+#[derive(Debug, Clone, Default)]
+pub struct Transit(Option<Arc<dyn Any + Send + Sync>>);
+
+impl Transit {
+    /// Keeps `guard` until the stanza has arrived.
+    pub fn of(guard: impl Any + Send + Sync) -> Self {
+        Self(Some(Arc::new(guard)))
+    }
+
+    /// Keeps `token` from ending until the stanza has arrived. The node that holds the other end of
+    /// the token learns of the arrival by its acknowledgement.
+    pub fn delaying(token: &DeliveryToken) -> Self {
+        struct Share(DeliveryToken);
+        impl Drop for Share {
+            fn drop(&mut self) {
+                std::mem::take(&mut self.0).forwarded();
+            }
+        }
+        Self::of(Share(token.share()))
+    }
+
+    /// Whether this value stands for nothing.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_none()
     }
 }
 
@@ -108,6 +139,9 @@ pub enum Duty {
     /// they may go to the same instance, but must wait before they go to a different instance. When
     /// the token with this duty ends, the guard is dropped and the wrapped token ends.
     Component(FlowGuard<u64, Option<SessionRef>>, DeliveryToken),
+    /// The stanza counts as in transit until the token with this duty ends. The wrapped token then
+    /// ends too.
+    InTransit(Transit, DeliveryToken),
 }
 
 /// How a holder has ended its token. The variants are ordered from the best outcome to the worst.
@@ -190,7 +224,8 @@ impl DeliveryToken {
                 Duty::RecipientArchive(_, token)
                 | Duty::SenderArchive(_, token)
                 | Duty::LocalArchive(token)
-                | Duty::Component(_, token),
+                | Duty::Component(_, token)
+                | Duty::InTransit(_, token),
             ) => token.dedup_id(),
             Some(Duty::OfflineCopy(copy)) => copy.dedup_id,
             Some(Duty::OfflineStore(delivery)) => delivery.dedup_id(),
@@ -204,6 +239,11 @@ impl DeliveryToken {
         } else {
             Self::new(Duty::WithDedupId(dedup_id, self))
         }
+    }
+
+    /// Wraps the token in one that keeps `transit` until it ends.
+    pub fn with_transit(self, transit: Transit) -> Self {
+        Self::new(Duty::InTransit(transit, self))
     }
 
     /// Returns a token that keeps a stanza from being lost while it waits in a queue.
@@ -295,7 +335,8 @@ impl DeliveryToken {
             Some(
                 Duty::WithDedupId(_, token)
                 | Duty::RecipientArchive(_, token)
-                | Duty::Component(_, token),
+                | Duty::Component(_, token)
+                | Duty::InTransit(_, token),
             ) => token.is_awaited(),
             Some(Duty::OfflineCopy(copy)) => copy.check_token(Self::is_awaited),
             _ => false,
@@ -309,7 +350,8 @@ impl DeliveryToken {
             Some(
                 Duty::WithDedupId(_, token)
                 | Duty::RecipientArchive(_, token)
-                | Duty::Component(_, token),
+                | Duty::Component(_, token)
+                | Duty::InTransit(_, token),
             ) => token.needs_ack(),
             Some(Duty::OfflineCopy(copy)) => copy.check_token(Self::needs_ack),
             _ => false,
@@ -326,7 +368,8 @@ impl DeliveryToken {
             Some(
                 Duty::WithDedupId(_, token)
                 | Duty::RecipientArchive(_, token)
-                | Duty::Component(_, token),
+                | Duty::Component(_, token)
+                | Duty::InTransit(_, token),
             ) => token.release_sender(),
             Some(Duty::OfflineCopy(copy)) => copy.release_sender(),
             _ => {}
@@ -368,7 +411,9 @@ impl SharedToken {
         }
         match &self.duty {
             Duty::Client(client_token) => client_token.note_safe(),
-            Duty::WithDedupId(_, token) | Duty::Component(_, token) => token.note_replicated(),
+            Duty::WithDedupId(_, token) | Duty::Component(_, token) | Duty::InTransit(_, token) => {
+                token.note_replicated()
+            }
             Duty::RecipientArchive(_, token) => {
                 token.note_safe_archive();
                 token.note_replicated();
@@ -414,7 +459,8 @@ impl Duty {
             | Self::RecipientArchive(_, token)
             | Self::SenderArchive(_, token)
             | Self::LocalArchive(token)
-            | Self::Component(_, token) => {
+            | Self::Component(_, token)
+            | Self::InTransit(_, token) => {
                 token.delivered();
             }
             Self::OfflineCopy(copy) => copy.note_acknowledged(),
@@ -428,7 +474,8 @@ impl Duty {
             | Self::RecipientArchive(_, token)
             | Self::SenderArchive(_, token)
             | Self::LocalArchive(token)
-            | Self::Component(_, token) => {
+            | Self::Component(_, token)
+            | Self::InTransit(_, token) => {
                 token.stored();
             }
             Self::OfflineCopy(copy) => copy.keep(),

@@ -7,6 +7,7 @@
 //! the second copy.
 
 use std::collections::BTreeSet;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
@@ -15,7 +16,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use crate::cluster::ephemeral_rows::SessionRow;
-use crate::net::outbox::{Outbox, OutboxError, OutboxItem};
+use crate::net::outbox::{HoldRule, Outbox, OutboxError, OutboxItem};
 use crate::session_manager::client_tokens::ClientTokens;
 use crate::session_manager::csi::{CsiBuffer, CsiState};
 use crate::session_manager::dedup::{DedupId, DedupWindow};
@@ -297,10 +298,25 @@ impl BoundSession {
 
     fn push(&self, bytes: Bytes, token: DeliveryToken) -> Result<(), SessionWriteError> {
         let is_stored = matches!(token.duty(), Some(Duty::OfflineStore(_)));
-        self.check_overflow(match bytes.starts_with(b"<message") && !is_stored {
-            true => self.outbox.push_or_hold(bytes, token, is_archive_result),
-            false => self.outbox.push(bytes, token),
+        self.check_overflow(match is_stored {
+            true => self.outbox.push(bytes, token),
+            false => self.outbox.push_or_hold(bytes, token, |stanza| self.hold_rule(stanza)),
         })
+    }
+
+    /// Whether a stanza waits during a [`MessageHold`]. A new message does. Another stanza waits
+    /// only behind a message of the same sender, and never if it is from the account itself.
+    fn hold_rule(&self, stanza: &[u8]) -> HoldRule {
+        let from = written_sender(stanza);
+        let mut flow = DefaultHasher::new();
+        from.split(|byte| *byte == b'/').next().hash(&mut flow);
+        if stanza.starts_with(b"<message") && !is_archive_result(stanza) {
+            HoldRule::Always(flow.finish())
+        } else if from.is_empty() || from == self.jid.as_jid().bare_str().as_bytes() {
+            HoldRule::Never
+        } else {
+            HoldRule::BehindFlow(flow.finish())
+        }
     }
 
     fn check_overflow(
@@ -421,11 +437,18 @@ impl BoundSession {
     }
 }
 
+/// The `from` of a stanza that this server has written. Empty if it has none.
+fn written_sender(stanza: &[u8]) -> &[u8] {
+    const START: &[u8] = b" from='";
+    let tag = stanza.split(|byte| *byte == b'>').next().unwrap_or_default();
+    let value = memchr::memmem::find(tag, START).and_then(|at| tag.get(at + START.len()..));
+    value.and_then(|value| value.split(|byte| *byte == b'\'').next()).unwrap_or_default()
+}
+
 /// Whether a message answers an archive query (XEP-0313 §4.2).
 ///
-/// While offline messages are delivered, a session holds back new messages, but not IQs
-/// (`MessageHold`). Messages from the archive are exempt, because they must reach the client before
-/// the IQ that ends the query.
+/// While offline messages are delivered, a session holds back new messages (`MessageHold`).
+/// Messages from an archive are treated like IQs, so that a query does not wait.
 ///
 /// Only the first child of the message is checked, because a `<result/>` is always the only child.
 fn is_archive_result(message: &[u8]) -> bool {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use dashmap::DashMap;
 use dashmap::mapref::one::RefMut;
+use hashbrown::DefaultHashBuilder;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
@@ -25,7 +26,7 @@ const ROUTE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 pub struct FlowOrder<K: Eq + Hash, R> {
     /// The state of each flow. No other lock is taken while this map is locked, so a `FlowGuard`
     /// can be dropped anywhere without risk of deadlock.
-    flows: DashMap<K, FlowState<R>>,
+    flows: DashMap<K, FlowState<R>, DefaultHashBuilder>,
 }
 
 /// Marks a stanza as in transit. Drop the guard once later stanzas can no longer overtake the
@@ -57,7 +58,7 @@ struct FlowState<R> {
 
 impl<K: Eq + Hash, R> Default for FlowOrder<K, R> {
     fn default() -> Self {
-        Self { flows: DashMap::new() }
+        Self { flows: DashMap::default() }
     }
 }
 
@@ -86,6 +87,18 @@ impl<K: Eq + Hash + Clone, R: Copy + Eq> FlowOrder<K, R> {
         Err(FlowWaiter { order: Arc::clone(self), key: key.clone() })
     }
 
+    /// Registers a stanza that must wait in any case, as [`Self::begin`] does for one that could
+    /// overtake others. `route` is the route that it will take.
+    pub fn waiter(self: &Arc<Self>, key: &K, route: R) -> FlowWaiter<K, R> {
+        self.lock(key, route).waiter_count += 1;
+        FlowWaiter { order: Arc::clone(self), key: key.clone() }
+    }
+
+    /// Whether no stanza of the flow is in transit or waiting. Cheaper than [`Self::begin`].
+    pub fn is_idle(&self, key: &K) -> bool {
+        !self.flows.contains_key(key)
+    }
+
     fn lock(&self, key: &K, route: R) -> RefMut<'_, K, FlowState<R>> {
         let new = || FlowState { route, guard_count: 0, waiter_count: 0, drained: None };
         self.flows.entry(key.clone()).or_insert_with(new)
@@ -99,6 +112,11 @@ impl<K: Eq + Hash + Clone, R: Copy + Eq> FlowOrder<K, R> {
 }
 
 impl<K: Eq + Hash + Clone, R: Copy + Eq> FlowWaiter<K, R> {
+    /// The flow in which the stanza waits.
+    pub fn key(&self) -> &K {
+        &self.key
+    }
+
     /// Waits until the stanza can be sent without overtaking an earlier one, or until `time_max`
     /// has passed. Then registers the stanza as in transit, and returns its route and its guard.
     /// The closure `route` is called on each check, and must return the route that the stanza would

@@ -13,6 +13,7 @@ mod support;
 mod bidirectional;
 mod dns;
 mod incoming_streams;
+mod order;
 mod outgoing_streams;
 mod parallel_connections;
 mod prosody_and_ejabberd;

@@ -1,8 +1,8 @@
 //! Simulates a whole cluster in one thread, with all random choices from one seed. The cluster has
 //! two to nine nodes, or many. The network loses, delays, cuts and resets connections. Nodes are
 //! killed, frozen, restarted or leave, while they change rows and send envelopes. `durable`
-//! simulates durable tables with their disks, `rooms` chat rooms. Sockets and stanzas are tested by
-//! the program `cluster`.
+//! simulates durable tables with their disks, `rooms` chat rooms, `order` the ways of stanzas.
+//! Sockets are tested by the program `cluster`.
 //!
 //! The faults of a `Run` are drawn from its seed. When they are over, the run checks the
 //! invariants that `checks` lists. A run that fails prints its seed.
@@ -16,6 +16,7 @@ mod durable;
 mod events;
 mod gossip;
 mod network;
+mod order;
 mod rooms;
 mod run;
 mod world;
@@ -124,6 +125,11 @@ fn fields_of_durable_rows_merge_independently() {
 #[test]
 fn rooms_keep_changes_of_both_sides_of_a_partition() {
     simulate("rooms", SEEDS, |seed| rooms::Run::new(seed).run_and_check());
+}
+
+#[test]
+fn stanzas_of_a_pair_arrive_in_order_on_all_ways() {
+    simulate("order", SEEDS / 5, order::run_and_check);
 }
 
 #[test]

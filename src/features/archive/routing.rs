@@ -3,7 +3,8 @@
 //! message passes through the home nodes of both accounts. Each node adds the message to its
 //! account's archive and assigns an id. The recipient's home node then delivers the message, and
 //! the sender's home node sends copies to the sender's other sessions. Delivery does not wait for a
-//! disk.
+//! disk. While a message is on its way by the recipient's home node, other stanzas between the same
+//! addresses take that way too, so that they do not overtake it.
 //!
 //! A home node acknowledges a message only when another node has it on disk too. If the home node
 //! dies before that, the node where the message entered the cluster resends it to the new home
@@ -28,11 +29,12 @@ use crate::router::archive::stanza_id::{ForgedStanzaId, with_stanza_id, without_
 use crate::router::dispatch::{HOPS_MAX, RouteContext};
 use crate::router::envelope::{ArchiveParty, EnvelopeCommand, EnvelopeHeader};
 use crate::router::extension::HookVerdict;
-use crate::session_manager::delivery_token::{DeliveryToken, Duty};
+use crate::session_manager::delivery_token::{DeliveryToken, Duty, Transit};
 use crate::util::flow_order::{FlowGuard, FlowOrder, FlowWaiter};
 use crate::util::supervision::spawn;
 use crate::xmpp::error::StanzaCondition;
 use crate::xmpp::jid::{BareJid, Jid};
+use crate::xmpp::kind::Kind;
 use crate::xmpp::stanza::Stanza;
 
 /// Limit for one account's queue of resent messages. They wait there while this node checks whether
@@ -103,7 +105,14 @@ impl ArchiveRouting for ArchiveRouter {
         if is_conversation(stanza.kind) {
             return self.send_to_archive_in_order(router, stanza, ArchiveParty::Recipient, context);
         }
-        match without_forged_ids(stanza, &to.bare()) {
+        let checked = match stanza.kind {
+            Kind::Message(_) => without_forged_ids(stanza, &to.bare()),
+            Kind::Presence(_) | Kind::Iq(_) => Ok(stanza),
+        };
+        match checked {
+            Ok(stanza) if router.must_follow_detour(&stanza) => {
+                self.send_to_archive_in_order(router, stanza, ArchiveParty::Recipient, context);
+            }
             Ok(stanza) => router.plan_and_deliver(stanza, to, context, |stanza| stanza),
             Err(ForgedStanzaId(stanza)) => {
                 router.return_to_sender(&stanza, context, StanzaCondition::NotAcceptable.into());
@@ -198,15 +207,26 @@ impl ArchiveRouter {
             return context.token.returned();
         };
         context.dedup_id = match (context.token.dedup_id(), party) {
+            // the answer of a component has the id of its request
+            _ if stanza.kind.is_answer() && context.dedup_id != 0 => context.dedup_id,
             (0, _) => rand::random(),
             (dedup_id, ArchiveParty::Recipient) => dedup_id,
             // each archive has its own deduplication id for the message
             (dedup_id, ArchiveParty::Sender | ArchiveParty::RoomReader) => dedup_id.rotate_left(32),
         };
         context.time = router.modules.offline.next_sent_time();
-        context.token.expect_archive();
         let home = router.home_node_of(&account);
-        match self.transfers.begin(&account, home) {
+        let transfer = self.transfers.begin(&account, home);
+        let is_delivered_at_once = home == router.me() && transfer.is_ok() && !context.is_repeated;
+        if party == ArchiveParty::Recipient && !is_delivered_at_once {
+            if transfer.is_err() {
+                context.token = router.recoverable_token(&stanza, context.token);
+            }
+            context.token = router.begin_detour(&stanza, context.token);
+            context.transit = Transit::default();
+        }
+        context.token.expect_archive();
+        match transfer {
             Ok(transfer) => {
                 self.start_archive_transfer(router, stanza, party, context, home, transfer)
             }
@@ -383,6 +403,12 @@ impl ArchiveRouter {
         let Some((account, contact)) = party.account_and_contact(&stanza) else {
             return context.token.returned();
         };
+        if !is_conversation(stanza.kind) {
+            // it has only followed earlier messages
+            let Some(to) = stanza.to.clone() else { return context.token.returned() };
+            let context = RouteContext { is_first: true, ..context };
+            return router.plan_and_deliver(stanza, &to, context, |stanza| stanza);
+        }
         let stanza = match (without_forged_ids(stanza, &account), party) {
             (Ok(stanza), _) => stanza,
             (Err(ForgedStanzaId(stanza)), ArchiveParty::Recipient) => {

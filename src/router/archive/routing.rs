@@ -25,9 +25,10 @@ pub trait ArchiveRouting: fmt::Debug + Send + Sync {
     fn archive_for_sender(&self, router: &Router, message: &Stanza, context: &RouteContext)
     -> bool;
 
-    /// Archives and delivers a message that has just entered the cluster and is addressed to `to`,
-    /// an account of this server. A message that does not belong in the archive is only delivered.
-    fn route_via_archive(&self, router: &Router, message: Stanza, to: &Jid, context: RouteContext);
+    /// Archives and delivers a stanza that has just entered the cluster and is addressed to `to`,
+    /// an account of this server. A stanza that does not belong in the archive is only delivered,
+    /// behind the earlier messages of its sender.
+    fn route_via_archive(&self, router: &Router, stanza: Stanza, to: &Jid, context: RouteContext);
 
     /// Archives a private message that a chat room has delivered, if its recipient is an account of
     /// this server.

@@ -20,7 +20,7 @@ use self::person::Person;
 use self::refused::{
     check_cluster_is_refused, check_missing_purpose_is_named, check_peer_is_refused,
 };
-use self::together::{check_common_features, check_shared_stream};
+use self::together::{check_common_features, check_room_history, check_shared_stream};
 use self::world::{CertificateFiles, World};
 use crate::net;
 use crate::servers::authority::CertificateKind;
@@ -99,7 +99,11 @@ impl Fixture {
         let mut world = World::build(count + 1);
         let all: Vec<usize> = (0..count).collect();
         let domain = kind.domain();
-        world.set_dns_records(&[(OURS, &all), (domain, &[count])]);
+        world.set_dns_records(&[
+            (OURS, &all),
+            (domain, &[count]),
+            (&format!("rooms.{domain}"), &[count]),
+        ]);
         let certificate_for = |name: &str| {
             custom(&world, name)
                 .unwrap_or_else(|| world.certificate_files(name, &CertificateKind::Valid))
@@ -170,6 +174,11 @@ fn one_node_and_prosody_by_bidirectional_streams() {
 fn three_nodes_and_prosody_by_bidirectional_streams() {
     run_scenario(check_common_features(Kind::Prosody, Proof::Bidirectional, 3));
     run_scenario(check_shared_stream(3));
+}
+
+#[test]
+fn history_of_a_prosody_room_arrives_before_the_end_of_its_query() {
+    run_scenario(check_room_history());
 }
 
 #[test]

@@ -214,7 +214,9 @@ fn prosody_config(
          authentication = \"internal_hashed\"\n\
          ssl = {{ certificate = {chain:?}; key = {key:?}; cafile = {root:?}; \
          capath = \"{folder}/data\" }}\n\
-         VirtualHost \"{domain}\"\n",
+         VirtualHost \"{domain}\"\n\
+         Component \"rooms.{domain}\" \"muc\"\n\
+         modules_enabled = {{ \"muc_mam\" }}\nmuc_room_locking = false\n",
         disabled =
             if proof != Proof::Dialback { "modules_disabled = { \"dialback\" }\n" } else { "" },
         chain = certificate_files.chain,

@@ -99,6 +99,38 @@ pub async fn check_shared_stream(count: usize) {
     }
 }
 
+/// Clients on each of three nodes query the archive of a room at Prosody. One of them is neither on
+/// the node of the connection nor on the account's home node.
+pub async fn check_room_history() {
+    const MESSAGES: usize = 3;
+    let fixture = Fixture::start(Kind::Prosody, Proof::Dialback, 3, "[archive]");
+    let room = format!("tea@rooms.{}", fixture.peer.domain);
+    let mut anna = fixture.remote_client("anna").await;
+    let join = "<x xmlns='http://jabber.org/protocol/muc'/>";
+    anna.send(&format!("<presence to='{room}/anna'>{join}</presence>")).await;
+    for id in 0..MESSAGES {
+        let body = "<body>hi</body>";
+        anna.send(&format!("<message to='{room}' type='groupchat' id='{id}'>{body}</message>"))
+            .await;
+        anna.read_message(&id.to_string()).await;
+    }
+    for (user, node) in
+        ["romeo", "juliet"].into_iter().flat_map(|user| [0, 1, 2].map(|at| (user, at)))
+    {
+        let mut reader = fixture.local_client(user, node).await;
+        for _ in 0..5 {
+            let query = "<query xmlns='urn:xmpp:mam:2'/>";
+            reader.send(&format!("<iq type='set' id='query' to='{room}'>{query}</iq>")).await;
+            for at in 0..=MESSAGES {
+                let next = reader.read_until("the history", |stanza| stanza.contains(&room)).await;
+                let expected = if at < MESSAGES { "<result " } else { "<fin " };
+                assert!(next.contains(expected), "{user} on node {node}: {next}");
+            }
+        }
+        reader.log_out().await;
+    }
+}
+
 fn anna_of(domain: &str) -> String {
     format!("anna@{domain}")
 }

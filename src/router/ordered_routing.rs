@@ -1,0 +1,191 @@
+//! Sends the stanzas that enter the cluster at this node in the order of their pair of addresses.
+//! `pair_order` decides when each may leave.
+
+use std::sync::Arc;
+
+use tracing::debug;
+
+use crate::router::Router;
+use crate::router::archive::content::is_conversation;
+use crate::router::dispatch::RouteContext;
+use crate::router::pair_order::{Enqueued, Pair, PairWaiter, WAIT_TIME_MAX, Way, WayGuard};
+use crate::session_manager::all_nodes;
+use crate::session_manager::delivery_token::{DeliveryToken, Transit};
+use crate::util::supervision::{catch_panic, spawn};
+use crate::xmpp::error::StanzaCondition;
+use crate::xmpp::jid::Jid;
+use crate::xmpp::kind::{Kind, PresenceType};
+use crate::xmpp::stanza::Stanza;
+
+/// Routes a stanza further when it is its turn.
+pub(super) type NextStep = fn(&Router, Stanza, RouteContext);
+
+/// A stanza that waits for earlier ones of its pair.
+#[derive(Debug)]
+pub(super) struct WaitingStanza {
+    stanza: Stanza,
+    context: RouteContext,
+    way: Way,
+    next: NextStep,
+    /// For a subscription stanza of a client: holds back its later requests to its own account,
+    /// which must find the roster changed.
+    own_requests: Option<WayGuard>,
+}
+
+impl Router {
+    /// Passes a stanza for the account `to` on to `next`, in the order of its pair.
+    pub(super) fn send_to_account_in_order(
+        &self,
+        stanza: Stanza,
+        to: &Jid,
+        context: RouteContext,
+        next: NextStep,
+    ) {
+        let pair = self.pair_of(&stanza);
+        let way = if stanza.kind.is_subscription() {
+            Way::AccountQueues
+        } else if !is_conversation(stanza.kind) || self.archive_routing().is_none() {
+            Way::Straight
+        } else if self.pair_order.is_free(pair) {
+            // most messages
+            return next(self, stanza, context);
+        } else if self.home_node_of(&to.bare()) == self.me() {
+            Way::Straight
+        } else {
+            Way::HomeNode
+        };
+        self.send_in_order(pair, way, stanza, context, next);
+    }
+
+    /// Passes a stanza on to `next` when no subscription stanza of `pair` is in transit. For
+    /// stanzas whose order is otherwise kept by their domain service or their account queue.
+    pub(super) fn send_after_subscriptions(
+        &self,
+        pair: Pair,
+        stanza: Stanza,
+        context: RouteContext,
+        next: NextStep,
+    ) {
+        match self.pair_order.is_free(pair) {
+            true => next(self, stanza, context),
+            false => self.send_in_order(pair, Way::Straight, stanza, context, next),
+        }
+    }
+
+    /// Sends a subscription stanza of a client to the home node of its account, in the order of its
+    /// pair.
+    pub(super) fn send_subscription_in_order(&self, stanza: Stanza) {
+        let (pair, way) = (self.pair_of(&stanza), Way::AccountQueues);
+        let begun = match self.pair_order.has_detour(pair) {
+            true => Err(self.pair_order.begin_waiting(pair, way)),
+            false => self.pair_order.begin(pair, way),
+        };
+        let (context, next) = (RouteContext::default(), Self::send_subscription_stanza);
+        let mut waiting = WaitingStanza { stanza, context, way, next, own_requests: None };
+        match begun {
+            Ok(guard) => self.send_on_way(waiting, guard),
+            Err(waiter) => {
+                let own_requests = self.own_requests_of(&waiting.stanza);
+                waiting.own_requests = self.pair_order.begin(own_requests, way).ok();
+                self.enqueue_in_pair(waiter, waiting);
+            }
+        }
+    }
+
+    /// Passes a stanza that takes `way` on to `next`, at once or when earlier ones have arrived.
+    pub(super) fn send_in_order(
+        &self,
+        pair: Pair,
+        way: Way,
+        stanza: Stanza,
+        context: RouteContext,
+        next: NextStep,
+    ) {
+        let waiting = WaitingStanza { stanza, context, way, next, own_requests: None };
+        match self.pair_order.begin(pair, way) {
+            Ok(guard) => self.send_on_way(waiting, guard),
+            Err(waiter) => self.enqueue_in_pair(waiter, waiting),
+        }
+    }
+
+    /// The pair of a stanza's sender and recipient.
+    pub(super) fn pair_of(&self, stanza: &Stanza) -> Pair {
+        self.pair_order.pair(bare_str(stanza.from.as_ref()), bare_str(stanza.to.as_ref()))
+    }
+
+    /// The pair in which the requests of a stanza's sender to its own account wait.
+    pub(super) fn own_requests_of(&self, stanza: &Stanza) -> Pair {
+        self.pair_order.pair(bare_str(stanza.from.as_ref()), "")
+    }
+
+    /// Whether an earlier stanza between the same addresses may still be on its way by the
+    /// recipient's home node, so that `stanza` must take that way too.
+    pub(crate) fn must_follow_detour(&self, stanza: &Stanza) -> bool {
+        self.pair_order.has_detour(self.pair_of(stanza))
+    }
+
+    /// Makes later stanzas between the same addresses follow `stanza` by the recipient's home node,
+    /// until the returned token ends. That token takes the place of `token`.
+    pub(crate) fn begin_detour(&self, stanza: &Stanza, token: DeliveryToken) -> DeliveryToken {
+        token.with_transit(Transit::of(self.pair_order.begin_detour(self.pair_of(stanza))))
+    }
+
+    fn send_on_way(&self, waiting: WaitingStanza, guard: WayGuard) {
+        let WaitingStanza { stanza, mut context, way, next, own_requests } = waiting;
+        match way {
+            Way::Straight => context.transit = Transit::of(guard),
+            // later stanzas follow this one, and need not wait for it
+            Way::HomeNode => drop(guard),
+            Way::AccountQueues => context.token = context.token.with_transit(Transit::of(guard)),
+        }
+        next(self, stanza, context);
+        drop(own_requests);
+    }
+
+    fn enqueue_in_pair(&self, waiter: PairWaiter, mut waiting: WaitingStanza) {
+        let (pair, way) = (*waiter.key(), waiting.way);
+        let Stanza { payload, extra, id, .. } = &waiting.stanza;
+        let bytes = payload.len() + extra.len() + id.as_deref().map_or(0, str::len);
+        waiting.context.token = self.recoverable_token(&waiting.stanza, waiting.context.token);
+        match self.pair_order.enqueue(waiter, way, waiting, bytes) {
+            Enqueued::First => {
+                if let Some(router) = self.shared() {
+                    spawn(router.drain_pair(pair));
+                }
+            }
+            Enqueued::Behind => {}
+            // a sender cannot repeat the end of its session
+            Enqueued::PairFull(WaitingStanza { stanza, context, .. })
+                if stanza.kind != Kind::Presence(PresenceType::Unavailable) =>
+            {
+                debug!("stanza refused: too many wait between the same addresses");
+                self.return_to_sender(&stanza, context, StanzaCondition::ResourceConstraint.into());
+            }
+            Enqueued::PairFull(waiting) | Enqueued::NodeFull(waiting) => {
+                debug!("stanza sent without waiting for earlier ones: too many stanzas wait");
+                (waiting.next)(self, waiting.stanza, waiting.context);
+            }
+        }
+    }
+
+    async fn drain_pair(self: Arc<Self>, pair: Pair) {
+        let reach_home_node = |waiting: &WaitingStanza| {
+            let home = waiting.stanza.to.as_ref().map(|to| self.home_node_of(&to.bare()));
+            let cluster = Arc::clone(&self.modules.cluster);
+            async move {
+                if let Some(home) = home {
+                    all_nodes::wait_for_node(&cluster, home, WAIT_TIME_MAX).await;
+                }
+            }
+        };
+        // a panic must not leave the rest of the queue waiting
+        let send = |waiting, guard| {
+            catch_panic(|| self.send_on_way(waiting, guard));
+        };
+        self.pair_order.drain(pair, reach_home_node, send).await;
+    }
+}
+
+fn bare_str(jid: Option<&Jid>) -> &str {
+    jid.map_or("", Jid::bare_str)
+}

@@ -1,0 +1,219 @@
+//! Decides when a stanza may leave the node where it entered, so that it overtakes no earlier
+//! stanza between the same two addresses (RFC 6120 §10.1). This file does no I/O;
+//! `ordered_routing` carries the decisions out.
+//!
+//! Stanzas on the same [`Way`] stay in order by themselves. When the way changes:
+//!
+//! | earlier stanza | later stanza |
+//! |---|---|
+//! | by the home node | takes the same way without waiting: see [`PairOrder::has_detour`] |
+//! | straight | waits until the nodes of the recipient's sessions have the earlier one |
+//! | by account queues | waits until the earlier one has passed them and has reached those nodes |
+//!
+//! While a stanza waits, later ones of its pair wait behind it.
+
+use std::collections::VecDeque;
+use std::hash::BuildHasher;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use dashmap::DashMap;
+use hashbrown::DefaultHashBuilder;
+
+use crate::util::flow_order::{FlowGuard, FlowOrder, FlowWaiter};
+
+/// Maximum time that a stanza waits for the earlier stanzas of its pair. It is then sent anyway.
+/// This is an unmeasured default, far longer than it takes to detect a lost node.
+pub const WAIT_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// Maximum size of the waiting stanzas of one pair. Further ones are refused. This is an unmeasured
+/// default, more than a stream delivers while a subscription is stored.
+const PAIR_BYTES_MAX: usize = 16 << 20;
+
+/// Maximum size of the waiting stanzas of all pairs. Above it, the queues take no more stanzas,
+/// and a pair without a queue does not wait, so that other senders cannot have its stanzas
+/// refused. This is an unmeasured default.
+const NODE_BYTES_MAX: usize = 64 << 20;
+
+/// What a waiting stanza counts besides its own size: an estimate of its entry in the queue.
+const ENTRY_BYTES: usize = 512;
+
+/// A sender and a recipient, as a hash of their bare JIDs. If two pairs have the same hash, the
+/// stanzas of one may wait for those of the other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct Pair(u64);
+
+/// How a stanza travels from the node where it entered to its recipient.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Way {
+    /// Straight to the nodes of the recipient's sessions.
+    Straight,
+    /// By the recipient's home node, which passes it on at once: a message for an archive.
+    HomeNode,
+    /// By the account queues of home nodes, where it waits for disks: a subscription stanza.
+    AccountQueues,
+}
+
+/// Marks a stanza as in transit on its [`Way`]. Stanzas of the pair that take another way wait
+/// until the guard is dropped.
+pub type WayGuard = FlowGuard<Pair, Way>;
+
+/// Marks a stanza as on its way by a home node. Drop it when the stanza is with the recipient's
+/// sessions or in the offline store, or later: no stanza waits for it.
+pub type DetourGuard = FlowGuard<Pair, ()>;
+
+/// Why a stanza cannot be sent at once. The caller passes it to [`PairOrder::enqueue`].
+pub type PairWaiter = FlowWaiter<Pair, Way>;
+
+/// The order of all pairs whose stanzas enter at this node. `T` is a waiting stanza.
+#[derive(Debug)]
+pub struct PairOrder<T> {
+    hasher: DefaultHashBuilder,
+    ways: Arc<FlowOrder<Pair, Way>>,
+    detours: Arc<FlowOrder<Pair, ()>>,
+    /// The queue of each pair for which [`Self::drain`] is due or running.
+    queues: DashMap<Pair, PairQueue<T>, DefaultHashBuilder>,
+    /// The size of all queues.
+    bytes: AtomicUsize,
+}
+
+#[derive(Debug)]
+struct PairQueue<T> {
+    entries: VecDeque<QueueEntry<T>>,
+    bytes: usize,
+}
+
+#[derive(Debug)]
+struct QueueEntry<T> {
+    stanza: T,
+    way: Way,
+    bytes: usize,
+    waiter: PairWaiter,
+}
+
+/// What [`PairOrder::enqueue`] has done with a stanza.
+#[derive(Debug, PartialEq, Eq)]
+#[must_use]
+pub enum Enqueued<T> {
+    /// The stanza has begun a queue. The caller must run [`PairOrder::drain`].
+    First,
+    /// The stanza waits behind others.
+    Behind,
+    /// The pair's queue is full. The caller refuses the stanza.
+    PairFull(T),
+    /// The queues of other pairs are full. The caller sends the stanza at once.
+    NodeFull(T),
+}
+
+impl<T> Default for PairOrder<T> {
+    fn default() -> Self {
+        Self {
+            hasher: DefaultHashBuilder::default(),
+            ways: Arc::default(),
+            detours: Arc::default(),
+            queues: DashMap::default(),
+            bytes: AtomicUsize::new(0),
+        }
+    }
+}
+
+impl<T> PairOrder<T> {
+    /// The pair of two bare JIDs.
+    pub fn pair(&self, from: &str, to: &str) -> Pair {
+        Pair(self.hasher.hash_one((from, to)))
+    }
+
+    /// Whether any stanza of the pair can be sent at once. A stanza that later ones need not wait
+    /// for can then do without [`Self::begin`].
+    pub fn is_free(&self, pair: Pair) -> bool {
+        self.ways.is_idle(&pair)
+    }
+
+    /// Registers a stanza that is about to be sent on `way`.
+    ///
+    /// # Errors
+    /// The stanza must wait.
+    pub fn begin(&self, pair: Pair, way: Way) -> Result<WayGuard, PairWaiter> {
+        self.ways.begin(&pair, way)
+    }
+
+    /// Registers a stanza that must wait even if no other way is in use.
+    pub fn begin_waiting(&self, pair: Pair, way: Way) -> PairWaiter {
+        self.ways.waiter(&pair, way)
+    }
+
+    /// Registers a stanza that is sent by the recipient's home node.
+    pub fn begin_detour(&self, pair: Pair) -> DetourGuard {
+        self.detours.follow(&pair, ()).1
+    }
+
+    /// Whether a stanza of the pair may still be on its way by the recipient's home node. A stanza
+    /// that would go straight must then follow it, with a [`DetourGuard`] of its own.
+    pub fn has_detour(&self, pair: Pair) -> bool {
+        !self.detours.is_idle(&pair)
+    }
+
+    /// Appends a stanza of size `bytes` to the queue of its pair.
+    pub fn enqueue(&self, waiter: PairWaiter, way: Way, stanza: T, bytes: usize) -> Enqueued<T> {
+        let (pair, bytes) = (*waiter.key(), bytes + ENTRY_BYTES);
+        let is_node_full = self.bytes.load(Ordering::Relaxed) + bytes > NODE_BYTES_MAX;
+        let (mut queue, enqueued) = match self.queues.entry(pair) {
+            dashmap::Entry::Vacant(_) if is_node_full => return Enqueued::NodeFull(stanza),
+            dashmap::Entry::Vacant(vacant) => {
+                (vacant.insert(PairQueue { entries: VecDeque::new(), bytes: 0 }), Enqueued::First)
+            }
+            dashmap::Entry::Occupied(queue) => {
+                if is_node_full || queue.get().bytes + bytes > PAIR_BYTES_MAX {
+                    return Enqueued::PairFull(stanza);
+                }
+                (queue.into_ref(), Enqueued::Behind)
+            }
+        };
+        queue.bytes += bytes;
+        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        queue.entries.push_back(QueueEntry { stanza, way, bytes, waiter });
+        enqueued
+    }
+
+    /// Passes the waiting stanzas of a pair to `send`, each when it cannot overtake an earlier one,
+    /// and returns when none is left.
+    ///
+    /// A stanza for account queues cannot follow a detour, because it passes its sender's home node
+    /// first. It waits for `reach_home_node` instead, which must return when the recipient's home
+    /// node has all that this node has sent to it.
+    pub async fn drain<F: Future<Output = ()>>(
+        &self,
+        pair: Pair,
+        reach_home_node: impl Fn(&T) -> F,
+        send: impl Fn(T, WayGuard),
+    ) {
+        while let Some(QueueEntry { stanza, way, waiter, .. }) = self.next_entry(pair) {
+            let (_, guard) = waiter.wait(WAIT_TIME_MAX, || way).await;
+            if way == Way::AccountQueues && self.has_detour(pair) {
+                reach_home_node(&stanza).await;
+            }
+            send(stanza, guard);
+            drop(waiter);
+            tokio::task::coop::consume_budget().await;
+        }
+    }
+
+    /// Number of pairs with waiting stanzas.
+    pub fn waiting_count(&self) -> usize {
+        self.queues.len()
+    }
+
+    /// Takes the first stanza of a queue. Removes the queue if there is none.
+    fn next_entry(&self, pair: Pair) -> Option<QueueEntry<T>> {
+        let mut next = None;
+        self.queues.remove_if_mut(&pair, |_, queue| {
+            next = queue.entries.pop_front();
+            let bytes = next.as_ref().map_or(0, |entry| entry.bytes);
+            queue.bytes -= bytes;
+            self.bytes.fetch_sub(bytes, Ordering::Relaxed);
+            next.is_none()
+        });
+        next
+    }
+}
