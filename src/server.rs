@@ -223,6 +223,7 @@ pub async fn serve(
         domains,
         muc_domains,
         reserved_domains: reserved_domains(&config),
+        uploading_domains: config.component.uploading_domains(),
         data_dir: data_dir.clone(),
         roster_items_max: config.im.roster_items_max,
         cluster: Arc::clone(&cluster),

@@ -160,4 +160,10 @@ impl Config {
             std::iter::once(domain).chain(&component.also).map(move |domain| (domain, component))
         })
     }
+
+    /// The domains of the components that may upload files.
+    pub fn uploading_domains(&self) -> BTreeSet<Box<str>> {
+        let uploading = self.all_domains().filter(|(_, component)| component.privileges.upload);
+        uploading.map(|(domain, _)| domain.as_str().into()).collect()
+    }
 }

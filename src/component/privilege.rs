@@ -31,6 +31,9 @@ pub struct Privileges {
     pub presence: PresencePermission,
     /// Requests that the component may send on behalf of accounts, by namespace.
     pub iq: BTreeMap<String, PrivilegeAccess>,
+    /// Whether the component may upload files in its own name (XEP-0363). XEP-0356 does not have
+    /// this privilege, so it is not announced.
+    pub upload: bool,
 }
 
 /// Which types of requests a component may send on behalf of accounts.
@@ -74,7 +77,7 @@ impl Privileges {
     /// `own_domain` is the domain that this server uses as the sender. If it is `None`, the message
     /// has no `from`. `to` is the component's domain.
     pub(super) fn announcement(&self, own_domain: Option<&Domain>, to: &Domain) -> Option<Stanza> {
-        if *self == Self::default() {
+        if *self == (Self { upload: self.upload, ..Self::default() }) {
             return None;
         }
         let perm = |access: &str, kind: &str| {
@@ -137,7 +140,12 @@ pub(super) fn perform_privileged_action(
         return Some(stanza);
     };
     match action {
-        PrivilegedAction::SendMessage(message) => listener.router.inject(message),
+        PrivilegedAction::SendMessage(message) => {
+            let refusal = listener.router.send_for_account(message).err();
+            if let Some(error) = refusal.and_then(|error| stanza.error(error)) {
+                instance.send_request(&error);
+            }
+        }
         PrivilegedAction::Refused(condition) => {
             if let Some(error) = stanza.error(condition.into()) {
                 instance.send_request(&error);

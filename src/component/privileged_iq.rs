@@ -13,7 +13,6 @@ use tracing::warn;
 use crate::cluster::node_request::NodeRequest;
 use crate::component::delivery::ComponentService;
 use crate::router::dispatch::RouteContext;
-use crate::router::extension::IqAddressee;
 use crate::util::supervision::spawn;
 use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use crate::xmpp::kind::{IqType, Kind};
@@ -77,8 +76,7 @@ impl ComponentService {
             request,
             RouteContext::default(),
             |router, request| async move {
-                let answer = match router.local_router.answer(&request, IqAddressee::Account).await
-                {
+                let answer = match router.answer_privileged(&request).await {
                     Ok(reply) => {
                         router.apply_effects(reply.effects_before);
                         let result = request.result(reply.payload);

@@ -12,6 +12,7 @@ use crate::router::account_queues::AccountQueueFull;
 use crate::router::dispatch::{HOPS_MAX, RouteContext};
 use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
 use crate::router::extension::{Effect, IqAddressee, IqResult};
+use crate::router::im::roster_admin;
 use crate::router::im::subscriptions::{self, SubscriptionAttempt};
 use crate::session_manager::delivery_token::{DeliveryToken, Transit};
 use crate::session_manager::recovery::ReplyDuty;
@@ -246,6 +247,15 @@ impl Router {
         if let Err(AccountQueueFull((stanza, context))) = queued {
             debug!(%account, "account queue is full");
             self.return_to_sender(&stanza, context, StanzaCondition::ResourceConstraint.into());
+        }
+    }
+
+    /// Answers a request to an account that a privileged component makes in the account's name. It
+    /// differs from a client's request in one point: a roster set can set the subscription.
+    pub(crate) async fn answer_privileged(&self, request: &Stanza) -> IqResult {
+        match roster_admin::set_with_subscription(&self.modules, &self.config, request).await {
+            Some(answer) => answer,
+            None => self.local_router.answer(request, IqAddressee::Account).await,
         }
     }
 

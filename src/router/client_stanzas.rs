@@ -58,6 +58,27 @@ impl Router {
         }
     }
 
+    /// Sends a message in the name of the account in its `from`, as if one of the account's clients
+    /// had sent it (XEP-0356 §5).
+    ///
+    /// # Errors
+    /// The error that such a client would get, for example because the recipient is blocked.
+    pub fn send_for_account(&self, message: Stanza) -> Result<(), StanzaError> {
+        // an address without an account has no archive and no other sessions
+        if !message.from.as_ref().is_some_and(|from| self.account_exists(from)) {
+            self.route(message);
+            return Ok(());
+        }
+        match self.local_router.filter_sent(&message) {
+            HookVerdict::Pass => {}
+            HookVerdict::Reject(error) => return Err(error),
+            HookVerdict::Ignore => return Ok(()),
+        }
+        let token = self.recoverable_token(&message, DeliveryToken::default());
+        self.send_message(message, RouteContext { token, ..RouteContext::default() });
+        Ok(())
+    }
+
     /// Sends a message from an account of this server to its recipient. Also sends copies to the
     /// sender's archive and to the sender's other sessions.
     ///

@@ -96,6 +96,8 @@ pub struct Modules {
     /// components and of other servers. If an extension asks for one of them as its subdomain, it
     /// does not get that subdomain.
     pub reserved_domains: BTreeSet<Box<str>>,
+    /// The domains of components that may upload files.
+    pub uploading_domains: BTreeSet<Box<str>>,
     /// This node's data directory.
     pub data_dir: PathBuf,
     /// Maximum number of items in one roster (`[im] roster_items_max`).

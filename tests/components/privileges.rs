@@ -105,6 +105,78 @@ fn privileged_component_acts_for_accounts() {
 }
 
 #[test]
+fn gateway_writes_adds_contacts_and_uploads_as_slidge_does() {
+    let extra = "[component.domains.\"gw.localhost\"]\nsecret = \"s3cret\"\n\
+        [component.domains.\"gw.localhost\".privileges]\nmessage = true\nroster = \"both\"\n\
+        upload = true\niq = { \"urn:xmpp:http:upload:0\" = \"get\" }\n\
+        [component.domains.\"other.gw\"]\nsecret = \"s3cret\"\n[archive]\n";
+    let nodes = Nodes::start_with(3, extra);
+    nodes.account("romeo", "r0m30");
+    let mut romeo = Raw::direct(&nodes.list[1]);
+    romeo.bind("romeo", "r0m30", "orchard");
+    romeo.send(b"<iq type='set' id='c'><enable xmlns='urn:xmpp:carbons:2'/></iq>");
+    romeo.send(b"<iq type='get' id='r'><query xmlns='jabber:iq:roster'/></iq><presence/>");
+    romeo.read_until("<presence from='romeo@localhost/orchard'");
+    let mut gateway = Component::online(&nodes.list[0], "gw.localhost", "s3cret");
+    let mut other = Component::online(&nodes.list[2], "other.gw", "s3cret");
+    wait_for_components(&nodes, 2);
+    // a contact with a subscription sees the user at once
+    gateway.send(
+        "<iq from='gw.localhost' to='romeo@localhost' type='set' id='s'><query xmlns='jabber:iq:roster'>\
+         <item jid='ann@gw.localhost' subscription='both' name='Ann'><group>G</group></item></query></iq>",
+    );
+    let push = romeo.read_until("</query></iq>");
+    assert!(push.contains("jid='ann@gw.localhost' subscription='both' name='Ann'"), "{push}");
+    gateway.read_until("<presence from='romeo@localhost/orchard' to='ann@gw.localhost'");
+    // what the user has written on the other network
+    let message = "<message from='gw.localhost' to='localhost' id='m'><privilege xmlns='urn:xmpp:privilege:2'>\
+        <forwarded xmlns='urn:xmpp:forward:0'><message xmlns='jabber:client' from='romeo@localhost' \
+        to='ann@gw.localhost' type='chat'><body>from the phone</body></message></forwarded></privilege></message>";
+    gateway.send(message);
+    gateway.read_until("<body>from the phone</body>");
+    let copy = romeo.read_until("</sent>");
+    assert!(copy.contains("from the phone") && copy.contains("<stanza-id "), "{copy}");
+    romeo.send(b"<iq type='set' id='q'><query xmlns='urn:xmpp:mam:2'/></iq>");
+    let archive = romeo.read_until("<fin ");
+    assert_eq!(archive.matches("from the phone").count(), 1, "{archive}");
+    romeo.send(b"<iq type='set' id='b'><block xmlns='urn:xmpp:blocking'><item jid='ann@gw.localhost'/></block></iq>");
+    romeo.read_until("id='b' type='result'");
+    wait_for("a message to a blocked contact is refused", || {
+        gateway.send(message);
+        gateway.read_until("</message>").contains("<blocked ")
+    });
+    // slots in its own name and in the user's
+    let request = "<request xmlns='urn:xmpp:http:upload:0' filename='a.png' size='4'/>";
+    let own =
+        |from| format!("<iq from='{from}' to='upload.localhost' type='get' id='u'>{request}</iq>");
+    gateway.send(&own("gw.localhost"));
+    gateway.read_until("id='u' type=");
+    let slot = gateway.read_until("</iq>");
+    let url = slot.split("<put url='").nth(1).and_then(|rest| rest.split('\'').next());
+    let path = url.and_then(|url| url.splitn(4, '/').nth(3)).unwrap_or_else(|| panic!("{slot}"));
+    for (node, request, expected) in [
+        (0, format!("PUT /{path} HTTP/1.1\r\nContent-Length: 4\r\n"), " 201 "),
+        (2, format!("GET /{path} HTTP/1.1\r\n"), "\r\n\r\nfile"),
+    ] {
+        let body = if node == 0 { "file" } else { "" };
+        let mut web = Raw::https(nodes.list[node].ports.web);
+        web.send(format!("{request}Host: localhost\r\nConnection: close\r\n\r\n{body}").as_bytes());
+        let response = web.read_until(expected);
+        assert!(response.contains(expected), "{response}");
+    }
+    gateway.send(&format!(
+        "<iq from='gw.localhost' to='romeo@localhost' type='get' id='p'><privileged_iq \
+         xmlns='urn:xmpp:privilege:2'><iq xmlns='jabber:client' from='romeo@localhost' \
+         to='upload.localhost' type='get' id='x'>{request}</iq></privileged_iq></iq>"
+    ));
+    let slot = gateway.read_until("</privilege></iq>");
+    assert!(slot.contains("<put url="), "{slot}");
+    other.send(&own("other.gw"));
+    other.read_until("id='u' type=");
+    assert!(other.read_until("</iq>").contains("<not-allowed "));
+}
+
+#[test]
 fn delegated_namespaces_are_answered_by_the_component() {
     let extra =
         "[component.domains.\"gw.localhost\"]\nsecret = \"s3cret\"\ndelegation = [\"u:one\"]\n";

@@ -63,9 +63,14 @@ impl Extension for Upload {
             let (Some(from), IqAddressee::Host) = (&request.from, cx.addressee) else {
                 return Err(StanzaCondition::ServiceUnavailable.into());
             };
-            if from.local().is_none() || !cx.modules.serves(from.domain()) {
+            // a component chooses its own addresses, so they share one quota
+            let account = if cx.modules.uploading_domains.contains(from.domain()) {
+                from.domain().into()
+            } else if from.local().is_some() && cx.modules.serves(from.domain()) {
+                from.bare_str().into()
+            } else {
                 return Err(StanzaCondition::NotAllowed.into());
-            }
+            };
             let is_slot_request =
                 request.kind == Kind::Iq(IqType::Get) && &*child.name == "request";
             let element = Element::parse(&request.payload, CLIENT).ok().filter(|_| is_slot_request);
@@ -86,7 +91,6 @@ impl Extension for Upload {
                 let error = StanzaError::from(StanzaCondition::ResourceConstraint);
                 return Err(error.with_text("this server has no space for files now"));
             }
-            let account = from.bare().as_str().into();
             let media_type = element.attribute("content-type").unwrap_or(UNKNOWN_MEDIA_TYPE).into();
             let purpose = match element.find("profile", UPLOAD_PURPOSE) {
                 Some(_) => FilePurpose::Profile,

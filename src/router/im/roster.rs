@@ -94,18 +94,11 @@ fn get(modules: &Modules, account: &BareJid, known: Option<&str>) -> IqResult {
 
 impl Roster {
     async fn set(&self, modules: &Modules, account: &BareJid, query: &Element) -> IqResult {
-        let mut items = query.elements();
-        let (Some(item), None) = (items.next(), items.next()) else {
-            return Err(StanzaCondition::BadRequest.into());
-        };
-        let jid = item.attribute("jid").filter(|_| item.is("item", ROSTER));
-        let jid = Jid::parse(jid.ok_or(StanzaCondition::BadRequest)?)
-            .map_err(|_| StanzaCondition::JidMalformed)?
-            .bare();
+        let (jid, item) = only_item(query)?;
         if item.attribute("subscription") == Some("remove") {
             return remove(modules, account, &jid).await;
         }
-        let wanted = self.read(item)?;
+        let wanted = read_item(&self.config, item)?;
         let before = modules.contacts.own_contact(account, &jid)?;
         let shared =
             modules.contacts.shared_contact(account, &jid).and_then(|contact| contact.item);
@@ -122,28 +115,41 @@ impl Roster {
         let effects_before = push(modules, account, &after)?;
         Ok(IqReply { effects_before, ..IqReply::default() })
     }
+}
 
-    /// Reads and checks the item of a roster set (§2.1.2, §2.3.3).
-    fn read(&self, item: &Element) -> Result<RosterItem, StanzaError> {
-        let name = item.attribute("name").unwrap_or_default().to_owned();
-        let too_long = |text: &str| text.len() > self.config.roster_name_bytes_max;
-        if too_long(&name) {
+/// The item of a roster set, which must have exactly one, and its contact (§2.1.5).
+pub(super) fn only_item(query: &Element) -> Result<(BareJid, &Element), StanzaError> {
+    let mut items = query.elements();
+    let (Some(item), None) = (items.next(), items.next()) else {
+        return Err(StanzaCondition::BadRequest.into());
+    };
+    let jid = item.attribute("jid").filter(|_| item.is("item", ROSTER));
+    let jid = Jid::parse(jid.ok_or(StanzaCondition::BadRequest)?)
+        .map_err(|_| StanzaCondition::JidMalformed)?
+        .bare();
+    Ok((jid, item))
+}
+
+/// Reads and checks the item of a roster set (§2.1.2, §2.3.3).
+pub(super) fn read_item(config: &Config, item: &Element) -> Result<RosterItem, StanzaError> {
+    let name = item.attribute("name").unwrap_or_default().to_owned();
+    let too_long = |text: &str| text.len() > config.roster_name_bytes_max;
+    if too_long(&name) {
+        return Err(StanzaCondition::NotAcceptable.into());
+    }
+    let mut groups = BTreeSet::new();
+    for group in item.elements().filter(|child| child.is("group", ROSTER)) {
+        let group = group.own_text();
+        if group.is_empty() || too_long(&group) {
             return Err(StanzaCondition::NotAcceptable.into());
         }
-        let mut groups = BTreeSet::new();
-        for group in item.elements().filter(|child| child.is("group", ROSTER)) {
-            let group = group.own_text();
-            if group.is_empty() || too_long(&group) {
-                return Err(StanzaCondition::NotAcceptable.into());
-            }
-            if !groups.insert(group) {
-                return Err(StanzaCondition::BadRequest.into());
-            }
+        if !groups.insert(group) {
+            return Err(StanzaCondition::BadRequest.into());
         }
-        match groups.len() > self.config.roster_groups_max {
-            true => Err(StanzaCondition::NotAcceptable.into()),
-            false => Ok(RosterItem { name, groups }),
-        }
+    }
+    match groups.len() > config.roster_groups_max {
+        true => Err(StanzaCondition::NotAcceptable.into()),
+        false => Ok(RosterItem { name, groups }),
     }
 }
 

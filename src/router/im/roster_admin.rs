@@ -1,16 +1,23 @@
-//! Roster changes that come from an operator or an invitation instead of a client. They run one
-//! after the other at the account's home node, the only node that changes the account.
+//! Roster changes that come from an operator, an invitation or a privileged component instead of a
+//! client. They run one after the other at the account's home node, the only node that changes the
+//! account.
 //!
 //! Each function changes the roster of one account only. If the contact is also an account of this
 //! server, the contact's roster needs a separate change (see `mirrored`).
 
-use crate::router::extension::{Effect, Modules};
+use crate::router::extension::{Effect, IqReply, IqResult, Modules};
+use crate::router::im::config::Config;
 use crate::router::im::{presence, roster};
 use crate::session_manager::account_commands::AccountCommandError;
 use crate::session_manager::contact::{Contact, ContactSubscription, RosterItem};
 use crate::session_manager::subscription::SubscriptionState;
 use crate::store::change::ChangeConfirmation;
+use crate::xml::element::Element;
+use crate::xmpp::error::{StanzaCondition, StanzaError};
 use crate::xmpp::jid::BareJid;
+use crate::xmpp::kind::{IqType, Kind};
+use crate::xmpp::namespaces::{CLIENT, ROSTER};
+use crate::xmpp::stanza::{ChildName, Stanza};
 
 /// The confirmation that the change was stored, and the effects that notify clients and contacts.
 pub type RosterChangeResult = Result<(ChangeConfirmation, Vec<Effect>), AccountCommandError>;
@@ -63,6 +70,43 @@ pub async fn set_contact(
         effects.push(send_presence(contact, account));
     }
     Ok((confirmation, effects))
+}
+
+/// Answers a roster set of a privileged component (XEP-0356 §4) whose item names a subscription.
+/// Gateways add their contacts in this way. Returns `None` for any other request.
+pub async fn set_with_subscription(
+    modules: &Modules,
+    config: &Config,
+    request: &Stanza,
+) -> Option<IqResult> {
+    let is_roster = |child: &ChildName| &*child.ns == ROSTER && &*child.name == "query";
+    if request.kind != Kind::Iq(IqType::Set) || !request.child.as_ref().is_some_and(is_roster) {
+        return None;
+    }
+    let account = request.to.as_ref()?.bare();
+    let query = Element::parse(&request.payload, CLIENT).ok()?;
+    let (contact, item) = roster::only_item(&query).ok()?;
+    let (has_to, has_from) = match item.attribute("subscription")? {
+        "none" => (false, false),
+        "to" => (true, false),
+        "from" => (false, true),
+        "both" => (true, true),
+        _ => return None,
+    };
+    let set = async {
+        let item = roster::read_item(config, item)?;
+        let before = modules.contacts.own_contact(&account, &contact)?.subscription.state;
+        // pending requests stay if the subscription does
+        let is_changed = (before.has_to(), before.has_from()) != (has_to, has_from);
+        let state = is_changed.then(|| SubscriptionState::of(has_to, has_from));
+        match set_contact(modules, &account, &contact, (Some(item), state)).await {
+            Ok((_, effects_before)) => Ok(IqReply { effects_before, ..IqReply::default() }),
+            Err(AccountCommandError::Change(error)) => Err(StanzaError::from(error)),
+            Err(AccountCommandError::RosterFull) => Err(roster::full_roster_error()),
+            Err(_) => Err(StanzaCondition::NotAllowed.into()),
+        }
+    };
+    Some(set.await)
 }
 
 /// Removes a contact from the account's roster. The contact gets the same stanzas as after a
