@@ -10,6 +10,7 @@ use memchr::memmem::Finder;
 
 use crate::cluster::ephemeral_rows::SessionRow;
 use crate::cluster::ephemeral_table::TableEntry;
+use crate::router::archive::content::amends_earlier_message;
 use crate::router::extension::{
     Answer, CopySide, Effect, Extension, ExtensionInfo, HookVerdict, IqContext, IqReply,
     MessageHooks, Modules, SessionFlagChange, StanzaHooks,
@@ -223,6 +224,7 @@ fn is_conversation(element: &Element) -> bool {
     element.is("body", CLIENT)
         || [RECEIPTS, CHAT_MARKERS, CHAT_STATES, CONFERENCE].contains(&element.ns.as_str())
         || is_invitation(element)
+        || amends_earlier_message(element)
 }
 
 fn is_invitation(element: &Element) -> bool {

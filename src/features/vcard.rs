@@ -72,11 +72,8 @@ impl Vcard {
             return Err(StanzaError::from(StanzaCondition::NotAcceptable)
                 .with_text("this vCard exceeds the server's size limit"));
         }
-        let is_empty = vcard.head.children == 0;
-        let change = match is_empty {
-            true => DurableChange::remove(Table::Vcard, key(&account)),
-            false => DurableChange::put(Table::Vcard, key(&account), vcard.bytes.clone()),
-        };
+        // an empty vCard is stored too: unlike a missing one, it is shown to everyone
+        let change = DurableChange::put(Table::Vcard, key(&account), vcard.bytes.clone());
         cx.modules.durable.change([change]).await?;
         Ok(IqReply {
             effects_after: avatar::publish_from_vcard(cx, &account, &vcard).await?,

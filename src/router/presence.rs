@@ -33,7 +33,13 @@ impl Router {
     /// Handles broadcast presence from a session (RFC 6121 §4.2, §4.4, §4.5).
     pub(super) fn handle_broadcast_presence(&self, session: &BoundSession, stanza: &Stanza) {
         if stanza.kind == Kind::Presence(PresenceType::Unavailable) {
+            let was_available = session.is_available();
             self.modules.sessions.set_priority(session, None);
+            // the broadcast reaches only available sessions, but its sender gets it too (§4.5.2)
+            if was_available {
+                let to = Some(session.jid.bare().into());
+                self.write_to_session(session, Stanza { to, ..stanza.clone() }.write());
+            }
             return self.end_presence(session, stanza);
         }
         let priority = presence::priority(stanza);

@@ -106,6 +106,8 @@ pub const OCCUPANT_ID: &str = "urn:xmpp:occupant-id:0";
 pub const HATS: &str = "urn:xmpp:hats:0";
 /// The same, as Prosody and some clients named it before XEP-0317 did.
 pub const OLD_HATS: &str = "xmpp:prosody.im/protocol/hats:1";
+/// Reactions to messages (XEP-0444).
+pub const REACTIONS: &str = "urn:xmpp:reactions:0";
 /// Retraction of messages (XEP-0424).
 pub const RETRACTION: &str = "urn:xmpp:message-retract:1";
 /// Retraction of messages in an earlier version of XEP-0424. Some clients still use it.

@@ -8,7 +8,8 @@ use crate::xml::element::Element;
 use crate::xml::escape::may_hold;
 use crate::xmpp::kind::{Kind, MessageType};
 use crate::xmpp::namespaces::{
-    CALLS, CHAT_MARKERS, CLIENT, CONFERENCE, HINTS, MUC_USER, OLD_OPENPGP, OPENPGP, RECEIPTS,
+    CALLS, CHAT_MARKERS, CLIENT, CONFERENCE, FASTENING, HINTS, MUC_USER, OLD_OPENPGP,
+    OLD_RETRACTION, OPENPGP, REACTIONS, RECEIPTS, RETRACTION,
 };
 use crate::xmpp::stanza::Stanza;
 
@@ -17,8 +18,8 @@ use crate::xmpp::stanza::Stanza;
 static HINTS_FINDER: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(HINTS));
 
 /// Whether a one-to-one message is worth archiving (XEP-0313 §6.1, XEP-0334 §4): true for texts
-/// (encrypted or not), invitations, calls, receipts and read markers, but not for typing
-/// notifications.
+/// (encrypted or not), invitations, calls, retractions, reactions, receipts and read markers, but
+/// not for typing notifications.
 pub fn is_archivable(message: &Stanza) -> bool {
     is_conversation(message.kind) && has_archivable_content(message, |_| false)
 }
@@ -45,6 +46,7 @@ fn has_archivable_content(message: &Stanza, is_also_archived: impl Fn(&Element) 
     let is_archived = |child: &Element| {
         child.is("body", CLIENT)
             || is_user_content(child)
+            || amends_earlier_message(child)
             || child.is("received", RECEIPTS)
             || (child.ns == CHAT_MARKERS && child.name != "markable")
             // the progress of a call, except ringing (XEP-0353)
@@ -68,6 +70,14 @@ pub fn is_user_content(element: &Element) -> bool {
         ("x", MUC_USER) => has("invite"),
         _ => false,
     }
+}
+
+/// Whether an element retracts an earlier message (XEP-0424) or reacts to it (XEP-0444). Every
+/// device that shows the earlier message needs it, also if it comes without a body.
+pub fn amends_earlier_message(element: &Element) -> bool {
+    element.is("retract", RETRACTION)
+        || element.is("reactions", REACTIONS)
+        || (element.is("apply-to", FASTENING) && element.find("retract", OLD_RETRACTION).is_some())
 }
 
 /// Whether this is a message of type `chat` or `normal`, the types of one-to-one conversations.

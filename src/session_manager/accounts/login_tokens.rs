@@ -219,9 +219,10 @@ impl AccountStore {
         let new =
             new.and_then(|mechanism| LoginToken::generate(mechanism, &credentials, now, lifetime));
         let change = match (login.invalidates_token, &new) {
-            (true, None) => Some(DurableChange::remove(Table::Last, key)),
-            (true, Some(_)) => {
-                let device = DeviceTokens { new: new.clone(), current: None };
+            (true, _) => {
+                // kept as expired, so that its client is told to use the password (XEP-0484 §4.2)
+                let current = device.current.take().map(|token| LoginToken { expires: 0, ..token });
+                let device = DeviceTokens { new: new.clone(), current };
                 Some(DurableChange::put(Table::Last, key, device.encode()))
             }
             (false, _) => {

@@ -161,7 +161,7 @@ fn invalid_fast_token_is_refused_with_the_reason() {
     // the client invalidates its token
     let last = device_and_fast.replace("<fast ", "<fast invalidate='true' ");
     check("romeo", &token, &last, "romeo@localhost");
-    refused(&token, "not-authorized");
+    refused(&token, "credentials-expired");
     let token = new_token("r0m30");
     nodes.list[1].jabiru(&["ban", "romeo@localhost"], "");
     nodes.list[1].jabiru(&["unban", "romeo@localhost"], "");
