@@ -236,7 +236,7 @@ impl Router {
             |(stanza, context)| async move {
                 // if the job ends early, some delivery tokens cause the stanza to be handled again;
                 // then its sender needs no error
-                let needs_error = context.token.duty().is_none();
+                let needs_error = !context.token.is_recoverable();
                 let reply_duty = needs_error.then(|| ReplyDuty::new(router.recovery(), &stanza));
                 router.wait_for_lost_node_changes().await;
                 job(router, stanza).await;

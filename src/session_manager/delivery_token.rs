@@ -213,6 +213,14 @@ impl DeliveryToken {
         self.0.as_deref().map(|token| &token.duty)
     }
 
+    /// Whether the stanza is handled again if this token is abandoned.
+    pub fn is_recoverable(&self) -> bool {
+        match self.duty() {
+            Some(Duty::InTransit(_, token)) => token.is_recoverable(),
+            duty => duty.is_some(),
+        }
+    }
+
     /// The message's deduplication id. 0 if the message has none.
     pub fn dedup_id(&self) -> DedupId {
         match self.duty() {
