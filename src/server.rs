@@ -289,6 +289,7 @@ pub async fn serve(
         settings_hashes: RwLock::new(config.shared_hashes()),
         leave_lock: tokio::sync::Mutex::default(),
         roster_limits: config.im.clone(),
+        archive_limits: config.archive.clone(),
         administrators: admins(&config).collect(),
         uploads: Arc::clone(&uploads),
         started,

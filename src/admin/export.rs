@@ -1,30 +1,36 @@
 //! Exports the data of an account or a chat room in the format of XEP-0227, page by page: for
 //! moving to another server, and for requests for personal data.
 
-use std::collections::BTreeMap;
-
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
 use crate::admin::Admin;
 use crate::admin::control_protocol::{ControlResponse, ExportCursor};
 use crate::admin::import::{PIE, PIE_MAM, PIE_SCRAM};
-use crate::admin::import_converter::archive_preferences;
+use crate::admin::import_converter::{archive_preferences, push_registrations};
+use crate::admin::import_elements;
 use crate::admin::responses::{failed, parse_bare_jid};
 use crate::features::muc::closed_room;
+use crate::features::pep::bookmarks;
 use crate::features::pep::store::PepStore;
 use crate::sasl::hash::HashFunction;
 use crate::session_manager::contact::Contact;
 use crate::store::Table;
 use crate::store::engine::StoreError;
 use crate::store::fields::without_field_times;
+use crate::util::unix_time::since_1970;
 use crate::xml::element::Element;
 use crate::xmpp::jid::BareJid;
-use crate::xmpp::namespaces::{BLOCKING, CLIENT, PRIVATE, PUBSUB, PUBSUB_OWNER, ROSTER};
+use crate::xmpp::namespaces::{
+    BLOCKING, CLIENT, OLD_BOOKMARKS, PRIVACY, PRIVATE, PUBSUB, PUBSUB_OWNER, ROSTER,
+};
 
 /// Maximum number of offline messages on one page of an export. Also the page size of the list of
 /// chat rooms.
 const PAGE_MESSAGES_MAX: usize = 256;
+
+/// The privacy list that holds the blocked addresses. ejabberd has this name for it.
+const BLOCKED_LIST: &str = "Blocked contacts";
 
 /// Returns one page of the exported data of an account or chat room. `from` is the position at
 /// which the page begins. If it is `None`, the first page is returned.
@@ -123,11 +129,12 @@ fn published_items(pep_store: &PepStore<'_>, node: &str) -> Result<Vec<Element>,
     let element = |(id, item): (String, crate::features::pep::store::PepItem)| {
         let published = Element::new("item", PUBSUB).attr("id", id);
         let payload = Element::parse(&item.payload, PUBSUB).ok();
-        let published = payload.into_iter().fold(published, Element::child);
-        let items = Element::new("items", PUBSUB).attr("node", node).child(published);
-        Element::new("pubsub", PUBSUB).child(items)
+        payload.into_iter().fold(published, Element::child)
     };
-    Ok(items.map(element).collect())
+    // Prosody needs this element for a node without items as well
+    let items =
+        items.map(element).fold(Element::new("items", PUBSUB).attr("node", node), Element::child);
+    Ok(vec![Element::new("pubsub", PUBSUB).child(items)])
 }
 
 /// Returns the elements for the first page of an account's export. This page holds all of the
@@ -159,21 +166,59 @@ fn first_page_elements(admin: &Admin, jid: &BareJid) -> Result<Option<Vec<Elemen
     elements.extend(vcard(admin, jid)?);
     let private = admin.durable.rows_of_owner(Table::Private, jid.as_str())?;
     let private = private.iter().filter_map(|(_, row)| Element::parse(row, PRIVATE).ok());
+    // a server without XEP-0402 needs the bookmarks of rooms here
+    let pep_store = PepStore::of(&admin.durable, jid);
+    let bookmarks = Some(bookmarks::old_list(&pep_store)?).filter(has_children);
+    let private = private.filter(|element| !element.is("storage", OLD_BOOKMARKS)).chain(bookmarks);
     elements.push(private.fold(Element::new("query", PRIVATE), Element::child));
-    let blocked = admin.durable.rows_of_owner(Table::Blocked, jid.as_str())?;
-    let blocked = blocked.into_iter().filter_map(|(key, _)| String::from_utf8(key).ok());
-    let blocked = blocked.map(|address| Element::new("item", BLOCKING).attr("jid", address));
-    elements.push(blocked.fold(Element::new("blocklist", BLOCKING), Element::child));
+    elements.extend(blocked_addresses(admin, jid)?);
     let preferences = admin.durable.get(Table::Archive, jid.as_str().as_bytes())?;
     elements.extend(preferences.and_then(|row| archive_preferences::row_to_element(&row)));
-    let nodes: BTreeMap<_, _> = PepStore::of(&admin.durable, jid).nodes()?.into_iter().collect();
-    let configure = |(node, options): (String, crate::features::pep::options::PepNodeOptions)| {
-        Element::new("configure", PUBSUB_OWNER).attr("node", node).child(options.to_form())
-    };
-    let nodes = nodes.into_iter().map(configure);
-    elements.push(nodes.fold(Element::new("pubsub", PUBSUB_OWNER), Element::child));
-    elements.retain(|element| element.elements().next().is_some() || element.name == "presence");
+    elements.push(pep_nodes(&pep_store)?);
+    elements.retain(|element| has_children(element) || element.name == "presence");
+    let seconds = |time| since_1970(time).as_secs();
+    let ban = admin.modules.accounts.ban(jid)?;
+    elements.extend(ban.map(|ban| import_elements::ban(&ban.reason, seconds(ban.since()))));
+    let last = admin.modules.last_activity.get(jid)?;
+    elements.extend(
+        last.map(|last| import_elements::last_activity(seconds(last.when()), &last.status)),
+    );
+    elements.extend(push_registrations::export(&admin.modules, jid)?);
     Ok(Some(elements))
+}
+
+fn has_children(element: &Element) -> bool {
+    element.elements().next().is_some()
+}
+
+/// The blocked addresses as XEP-0191 lists them, and as the privacy list that XEP-0227 §4.8 has.
+fn blocked_addresses(admin: &Admin, jid: &BareJid) -> Result<Vec<Element>, StoreError> {
+    let mut blocklist = Element::new("blocklist", BLOCKING);
+    let mut list = Element::new("list", PRIVACY).attr("name", BLOCKED_LIST);
+    let rows = admin.durable.rows_of_owner(Table::Blocked, jid.as_str())?;
+    for (order, (key, _)) in rows.iter().enumerate() {
+        let address = String::from_utf8_lossy(key);
+        blocklist = blocklist.child(Element::new("item", BLOCKING).attr("jid", &*address));
+        let rule = Element::new("item", PRIVACY).attr("type", "jid").attr("value", &*address);
+        list = list.child(rule.attr("action", "deny").attr("order", order.to_string()));
+    }
+    let default = Element::new("default", PRIVACY).attr("name", BLOCKED_LIST);
+    let lists = Element::new("query", PRIVACY).child(default).child(list);
+    Ok(if rows.is_empty() { Vec::new() } else { vec![blocklist, lists] })
+}
+
+/// The options and the subscribers of all PEP nodes.
+fn pep_nodes(pep_store: &PepStore<'_>) -> Result<Element, StoreError> {
+    let mut all = Element::new("pubsub", PUBSUB_OWNER);
+    for (node, options) in pep_store.nodes()? {
+        let configure = Element::new("configure", PUBSUB_OWNER).attr("node", node.as_str());
+        all = all.child(configure.child(options.to_form()));
+        let subscribers = pep_store.subscribers(&node)?;
+        let subscribers = subscribers.iter().map(|jid| (jid.as_str(), "subscribed"));
+        let lists = import_elements::pep_subscriptions(&node, subscribers).into_elements();
+        all = lists.filter(has_children).fold(all, Element::child);
+    }
+    Ok(all)
 }
 
 /// Reads the vCard of an account or a chat room, if it has one. A room's vCard contains the room's

@@ -21,19 +21,29 @@ use zeroize::Zeroizing;
 use crate::admin::import_converter::ImportConverter;
 pub use crate::admin::import_converter::LastTimes;
 pub use crate::admin::import_converter::archive_preferences::preferences_element;
+pub use crate::admin::import_converter::remarks::ImportRemark;
+use crate::admin::import_converter::remarks::Remarks;
+use crate::admin::import_domain::DomainConverter;
+pub use crate::admin::import_elements::PIE_JABIRU;
 use crate::admin::{Admin, hashing_queue};
+use crate::cluster::hash::stable_hash;
 use crate::cluster::node::ClusterNode;
 use crate::features::muc::closed_room;
 use crate::features::muc::room_parts::StoredRoom;
 use crate::sasl::credentials::{Credentials, Iterations, ScramKeys, check_password};
 use crate::sasl::hash::HashFunction;
+use crate::session_manager::account_commands::{self, AccountCommand};
+use crate::session_manager::accounts::AccountBan;
 use crate::session_manager::accounts::sha512_keys::sha512_keys_change;
 use crate::session_manager::sha1_accounts::Sha1Accounts;
-use crate::store::Table;
 use crate::store::change::{CHANGE_BYTES_MAX, DurableChange};
 use crate::store::engine::StoreError;
 use crate::store::fields::without_field_times;
+use crate::store::{Table, key_of};
+use crate::util::unix_time::micros;
 use crate::xml::element::Element;
+use crate::xml::framer::{Frame, Framer};
+use crate::xml::limits::Limits;
 use crate::xmpp::jid::BareJid;
 
 /// Namespace of XEP-0227.
@@ -42,8 +52,6 @@ pub const PIE: &str = "urn:xmpp:pie:0";
 pub const PIE_SCRAM: &str = "urn:xmpp:pie:0#scram";
 /// Namespace of the message archives in XEP-0227.
 pub const PIE_MAM: &str = "urn:xmpp:pie:0#mam";
-/// Namespace of the data that XEP-0227 has no element for, such as bans and shared groups.
-pub const PIE_JABIRU: &str = "urn:jabiru:pie:0";
 
 /// Maximum number of rows that are written in one batch.
 const BATCH_ROWS_MAX: usize = 256;
@@ -51,6 +59,13 @@ const BATCH_ROWS_MAX: usize = 256;
 /// Maximum total size of the rows that are written in one batch, in bytes. A row that exceeds this
 /// size is written alone.
 const BATCH_BYTES_MAX: usize = CHANGE_BYTES_MAX / 2;
+
+/// The second part of the key of a row in the table `Last` that marks a ban as imported. A hash of
+/// the ban follows. With this mark, a repeated import does not renew a ban that was lifted here.
+const IMPORTED_BAN: &str = "imported ban ";
+
+/// Number of levels that XEP-0227 puts around a stanza or the payload of an item.
+const WRAPPER_DEPTH: u16 = 4;
 
 const UNSUPPORTED_HASH: &str = "its password is hashed in a way that is not supported";
 
@@ -83,10 +98,17 @@ struct WriteBarrier {
 }
 
 /// One part of an import: an account or chat room with all or some of its data.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImportPart {
-    /// Bare JID of the account or chat room.
+    /// Bare JID of the account or chat room; the domain if `is_domain_data` is set.
     pub account: String,
+    /// Whether the elements belong to a domain and to no account, such as shared groups.
+    #[serde(default)]
+    pub is_domain_data: bool,
+    /// For the data of a domain in a dry run: the accounts that it names and that the run would
+    /// have created.
+    #[serde(default)]
+    pub planned_accounts: Vec<String>,
     /// The account's password, if the other server stored it as plain text.
     pub password: Option<String>,
     /// Data of the account or chat room: elements as XEP-0227 defines them.
@@ -124,7 +146,16 @@ pub struct ImportResult {
     /// Whether the account or chat room belongs to a domain that this cluster does not serve.
     #[serde(default)]
     pub is_foreign: bool,
-    /// Elements that were not imported, or only partly. Each entry is the element's index in
+    /// Whether an account that is [`ImportOutcome::Unclaimed`] exists here.
+    #[serde(default)]
+    pub is_here: bool,
+    /// What was left out of elements that were imported.
+    #[serde(default)]
+    pub remarks: Vec<ImportRemark>,
+    /// Advice for the operator.
+    #[serde(default)]
+    pub warnings: Vec<String>,
+    /// Elements that were not imported. Each entry is the element's index in
     /// [`ImportPart::elements`] and the reason.
     pub left: Vec<(usize, String)>,
     /// Proof that this import may add more data to the account. Later parts of the account must
@@ -136,6 +167,14 @@ pub struct ImportResult {
     /// [`ImportPart::last_times`], so that its messages stay in order.
     #[serde(default)]
     pub last_times: LastTimes,
+}
+
+/// What the import of one part has found, also if the part is refused.
+#[derive(Default)]
+struct PartFindings {
+    left: Vec<(usize, String)>,
+    remarks: Remarks,
+    last_times: LastTimes,
 }
 
 /// What was done with an account or chat room.
@@ -235,17 +274,105 @@ async fn import_part(
     settings: &ImportSettings,
     barrier: &mut WriteBarrier,
 ) -> ImportResult {
-    let (account, mut last_times) = (part.account.clone(), part.last_times);
-    let is_foreign = BareJid::parse(&account).is_ok_and(|jid| !is_served(admin, &jid));
-    let mut left = Vec::new();
-    let imported =
-        try_import_part(admin, part, settings, barrier, (&mut left, &mut last_times)).await;
+    let (account, jid) = (part.account.clone(), BareJid::parse(&part.account).ok());
+    let is_foreign = jid.as_ref().is_some_and(|jid| !is_served(admin, jid));
+    let mut found = PartFindings { last_times: part.last_times, ..PartFindings::default() };
+    let imported = match part.is_domain_data {
+        true => {
+            barrier.unready = None;
+            import_domain_data(admin, &part, settings, &mut found).await
+        }
+        false => try_import_part(admin, part, settings, barrier, &mut found).await,
+    };
     let (outcome, ticket) = match imported {
         Ok(ImportOutcome::Unclaimed) => (ImportOutcome::Unclaimed, None),
         Ok(outcome) => (outcome, Some(ticket_for(&account))),
         Err(why) => (ImportOutcome::Refused(why), None),
     };
-    ImportResult { account, outcome, is_foreign, left, ticket, last_times }
+    let is_here = outcome == ImportOutcome::Unclaimed
+        && jid.is_some_and(|jid| admin.modules.accounts.exists(&jid).is_ok_and(|exists| exists));
+    let PartFindings { left, remarks: Remarks { all: remarks, warnings, .. }, last_times } = found;
+    ImportResult {
+        account,
+        outcome,
+        is_foreign,
+        is_here,
+        remarks,
+        warnings,
+        left,
+        ticket,
+        last_times,
+    }
+}
+
+/// Parses an element of a part. What is stored is later sent to clients unchecked, so the element
+/// must be XML that a client could have sent.
+fn parse_element(text: &str) -> Result<Element, String> {
+    let client = Limits::client();
+    let limits = Limits {
+        stanza_bytes_max: usize::MAX,
+        depth_max: client.depth_max + WRAPPER_DEPTH,
+        // a room has an element for each affiliation
+        elements_max: if text.starts_with("<room") { u32::MAX } else { client.elements_max },
+        ..client
+    };
+    match Framer::inside(limits).next(&mut text.as_bytes().into()) {
+        Ok(Some(Frame::Element(_))) => {
+            Element::parse(text.as_bytes(), "").map_err(|_| "it cannot be read".into())
+        }
+        Ok(_) => Err("it cannot be read".into()),
+        Err(error) => Err(format!("clients could not read its XML: {error}")),
+    }
+}
+
+async fn import_domain_data(
+    admin: &Admin,
+    part: &ImportPart,
+    settings: &ImportSettings,
+    found: &mut PartFindings,
+) -> Result<ImportOutcome, String> {
+    let converter = DomainConverter::new(admin, &part.account, &part.planned_accounts);
+    let mut converter = converter.map_err(|error| error.to_string())?;
+    let mut changes = Vec::new();
+    for (at, text) in part.elements.iter().enumerate() {
+        converter.remarks.element = at;
+        match parse_element(text).and_then(|element| converter.convert(&element)) {
+            Ok(rows) => changes.extend(rows),
+            Err(why) => found.left.push((at, why)),
+        }
+    }
+    found.remarks = converter.remarks;
+    if !settings.is_dry {
+        write_changes(admin, new_rows(admin, changes)?).await?;
+    }
+    Ok(ImportOutcome::Continued)
+}
+
+/// The first change for each key, if this cluster has never had a row with that key.
+fn new_rows(admin: &Admin, changes: Vec<DurableChange>) -> Result<Vec<DurableChange>, String> {
+    let (mut seen, mut new) = (HashSet::new(), Vec::new());
+    for change in changes {
+        let (table, key, _) = change.summary();
+        let has_had = admin.durable.has_row_or_tombstone(table, key);
+        if !has_had.map_err(|error| error.to_string())? && seen.insert((table, key.to_vec())) {
+            new.push(change);
+        }
+    }
+    Ok(new)
+}
+
+/// Bans an account that is not banned yet, unless an earlier import has brought this ban.
+async fn import_ban(admin: &Admin, jid: &BareJid, ban: AccountBan) -> Result<(), String> {
+    let hash = stable_hash(format!("{} {}", micros(ban.since()), ban.reason).as_bytes());
+    let key = key_of(jid.as_str(), format!("{IMPORTED_BAN}{hash:x}").as_bytes());
+    let mark = new_rows(admin, vec![DurableChange::put(Table::Last, key, "")])?;
+    let is_banned = admin.modules.accounts.ban(jid).map_err(|error| error.to_string())?.is_some();
+    if !mark.is_empty() && !is_banned {
+        let banned =
+            account_commands::send(&admin.cluster, jid, &AccountCommand::Ban(ban.reason)).await;
+        banned.map_err(|error| format!("it cannot be banned: {error}"))?;
+    }
+    write_changes(admin, mark).await
 }
 
 /// Whether the domain of `jid` is one that this cluster serves, for accounts or for chat rooms.
@@ -259,10 +386,10 @@ fn ticket_for(account: &str) -> String {
 
 async fn try_import_part(
     admin: &Arc<Admin>,
-    part: ImportPart,
+    mut part: ImportPart,
     settings: &ImportSettings,
     barrier: &mut WriteBarrier,
-    (left, last_times): (&mut Vec<(usize, String)>, &mut LastTimes),
+    found: &mut PartFindings,
 ) -> Result<ImportOutcome, String> {
     let jid =
         BareJid::parse(&part.account).map_err(|_| "its name is not a valid address".to_owned())?;
@@ -278,27 +405,42 @@ async fn try_import_part(
     if part.is_continued && part.ticket != Some(ticket_for(&part.account)) {
         return Err("the account itself was not imported".into());
     }
-    let elements = part.elements.iter().enumerate();
-    let elements = elements.map(|(at, text)| (at, Element::parse(text.as_bytes(), "")));
+    let PartFindings { left, remarks, last_times } = found;
     let mut converter = ImportConverter::new(admin, &jid, part.archived, part.last_times);
     let mut keys = Vec::new();
-    for (at, element) in elements {
-        let result = match element {
+    for (at, text) in std::mem::take(&mut part.elements).into_iter().enumerate() {
+        converter.remarks.element = at;
+        let result = match parse_element(&text) {
+            Ok(element) if element.name.ends_with("-credentials") && part.is_continued => {
+                Err("the account has its password from an earlier entry".into())
+            }
             Ok(element) if element.name == "scram-credentials" => {
+                let usable = parse_scram_keys(&element).map(drop).map_err(str::to_owned);
                 keys.push(element);
-                Ok(())
+                usable
+            }
+            // Tigase writes a password as text in this element
+            Ok(element) if element.name == "plain-credentials" => {
+                let password = element.find("password", &element.ns).map(Element::own_text);
+                let password = password.and_then(|text| STANDARD.decode(text.trim()).ok());
+                let password = password.and_then(|bytes| String::from_utf8(bytes).ok());
+                let is_valid = password.is_some();
+                part.password = part.password.take().or(password);
+                if is_valid { Ok(()) } else { Err("its password is not valid base64".into()) }
             }
             Ok(element) if is_closed && element.name == "archive" => {
                 Err("the room was closed here".into())
             }
             Ok(element) => converter.convert(&element),
-            Err(_) => Err("it cannot be read".into()),
+            Err(why) => Err(why),
         };
         if let Err(why) = result {
             left.push((at, why));
         }
     }
     *last_times = converter.last_times();
+    *remarks = std::mem::take(&mut converter.remarks);
+    let ban = converter.ban.take();
     let (first, outcome) = match (is_room, converter.converted_room()) {
         (true, _) if part.is_continued => (Vec::new(), ImportOutcome::Continued),
         (true, Some(room)) => (Vec::new(), room_outcome(admin, &jid, room)?),
@@ -306,31 +448,23 @@ async fn try_import_part(
         // reported twice
         (true, None) if !left.is_empty() => return Err(left.remove(0).1),
         (true, None) => return Err("it has no configuration".into()),
-        (false, _) => account_outcome(admin, &jid, &part, &keys, settings).await?,
+        (false, _) => account_outcome(admin, &jid, &part, (&keys, ban.as_ref()), settings).await?,
     };
     // rows that refer to a new account are written after the row of the account
     let (mut missing, first): (Vec<_>, Vec<_>) =
         first.into_iter().partition(|change| change.summary().0.belongs_to_accounts());
     let changes = converter.into_changes();
-    let mut seen = HashSet::new();
-    let has_had = |change: &DurableChange| -> Result<bool, StoreError> {
-        let (table, key, _) = change.summary();
-        admin.durable.has_row_or_tombstone(table, key)
-    };
     barrier.wait().await;
     if !settings.is_dry && !first.is_empty() {
         write_changes(admin, first).await?;
         // this node must have read the new account before it writes rows that refer to it
         admin.durable.flush().await;
     }
-    for change in changes {
-        let (table, key, _) = change.summary();
-        let is_new = seen.insert((table, key.to_vec()));
-        if is_new && !has_had(&change).map_err(|error| error.to_string())? {
-            missing.push(change);
-        }
-    }
     if !settings.is_dry {
+        if let Some(ban) = ban {
+            import_ban(admin, &jid, ban).await?;
+        }
+        missing.extend(new_rows(admin, changes)?);
         // a client that enters a room without a row creates a new one, whose archive is emptied
         let (rooms, others) =
             missing.into_iter().partition(|change| change.summary().0 == Table::Rooms);
@@ -376,18 +510,16 @@ async fn account_outcome(
     admin: &Arc<Admin>,
     jid: &BareJid,
     part: &ImportPart,
-    keys: &[Element],
+    (keys, ban): (&[Element], Option<&AccountBan>),
     settings: &ImportSettings,
 ) -> Result<(Vec<DurableChange>, ImportOutcome), String> {
     let accounts = &admin.modules.accounts;
+    let creation = |credentials| accounts.creation_change_with_ban(jid, credentials, ban.cloned());
     if accounts.auth_service(jid).is_some() && !part.is_continued {
         // an external service checks the passwords, so none is imported
         return Ok(match accounts.exists(jid).map_err(|error| error.to_string())? {
             true => (Vec::new(), ImportOutcome::Known),
-            false => (
-                vec![accounts.creation_change(jid, Credentials::without_keys())],
-                ImportOutcome::Made,
-            ),
+            false => (vec![creation(Credentials::without_keys())], ImportOutcome::Made),
         });
     }
     let known = accounts.credentials(jid).map_err(|error| error.to_string())?;
@@ -398,7 +530,11 @@ async fn account_outcome(
             None => Err("the account itself was not imported".into()),
         };
     }
-    let imported = parse_credentials(keys)?;
+    let imported = match parse_credentials(keys) {
+        Err(_) if part.password.is_some() || ban.is_some() => None,
+        imported => imported?,
+    };
+    let has_keys = |known: &Credentials| known.shares_keys_with(known);
     match (known, imported, &part.password) {
         (Some(known), Some(imported), _) if known.shares_keys_with(&imported) => {
             Ok((Vec::new(), ImportOutcome::Known))
@@ -409,6 +545,9 @@ async fn account_outcome(
                 Some(true) => Ok((Vec::new(), ImportOutcome::Known)),
                 _ => Err("there is such an account with another password".into()),
             }
+        }
+        (Some(known), None, None) if ban.is_some() && !has_keys(&known) => {
+            Ok((Vec::new(), ImportOutcome::Known))
         }
         (Some(_), ..) => Err("there is such an account with another password".into()),
         (None, Some(imported), _) => {
@@ -421,7 +560,7 @@ async fn account_outcome(
             }
             let sha1_mark = has_only_sha1.then(|| Sha1Accounts::mark_change(jid));
             let sha512_keys = sha512_keys_change(jid, &imported);
-            let account = accounts.creation_change(jid, imported);
+            let account = creation(imported);
             let others = sha1_mark.into_iter().chain(sha512_keys);
             Ok((std::iter::once(account).chain(others).collect(), ImportOutcome::Made))
         }
@@ -435,8 +574,12 @@ async fn account_outcome(
             let hashed = hashed.ok_or("its password could not be hashed")?;
             let hashed = hashed.map_err(|error| error.to_string())?;
             let sha512_keys = sha512_keys_change(jid, &hashed);
-            let account = accounts.creation_change(jid, hashed);
+            let account = creation(hashed);
             Ok((std::iter::once(account).chain(sha512_keys).collect(), ImportOutcome::Made))
+        }
+        // the account keeps its name from being registered again
+        (None, None, None) if ban.is_some() => {
+            Ok((vec![creation(Credentials::without_keys())], ImportOutcome::Made))
         }
         (None, None, None) => Err("it has no password that can be imported".into()),
     }

@@ -3,36 +3,46 @@
 //! pieces, called parts. Each part gets its own converter.
 
 pub(super) mod archive_preferences;
+mod pep;
+pub(super) mod push_registrations;
+pub(super) mod remarks;
+mod room;
 mod room_message;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::SystemTime;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::admin::Admin;
+use crate::admin::import_converter::remarks::Remarks;
+use crate::admin::import_elements::PIE_JABIRU;
 use crate::features::muc::room_parts::StoredRoom;
-use crate::features::pep::bookmarks;
 use crate::features::pep::options::PepNodeOptions;
-use crate::features::pep::store::{self, PepStore};
 use crate::features::private;
 use crate::router::archive::ArchivePosition;
-use crate::session_manager::access_model::AccessModel;
+use crate::session_manager::accounts::AccountBan;
 use crate::session_manager::contact::{Contact, RosterItem};
 use crate::session_manager::contacts::ContactStore;
+use crate::session_manager::last_activity::LastActivity;
 use crate::session_manager::offline::OfflineStore;
 use crate::session_manager::subscription::{SubscriptionStanza, SubscriptionState};
-use crate::store::change::DurableChange;
+use crate::store::change::{CHANGE_BYTES_MAX, DurableChange};
+use crate::store::engine::KEY_BYTES_MAX;
 use crate::store::{Table, key_of};
-use crate::util::unix_time::micros;
+use crate::util::unix_time::{micros, now_seconds};
 use crate::xml::element::Element;
 use crate::xmpp::date;
 use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::namespaces::{
-    BLOCKING, BOOKMARKS, CLIENT, DATA, DELAY, FORWARD, MAM, OLD_BOOKMARKS, PRIVACY, PRIVATE,
-    PUBSUB, PUBSUB_OWNER, ROSTER, VCARD,
+    BLOCKING, CLIENT, DELAY, FORWARD, MAM, OLD_BOOKMARKS, PRIVACY, PRIVATE, PUBSUB, PUBSUB_OWNER,
+    ROSTER, VCARD,
 };
 use crate::xmpp::stanza::Stanza;
+
+/// Maximum size in bytes of the reason for a ban, as for `jabiru ban`. A longer one is cut.
+const BAN_REASON_BYTES_MAX: usize = 1_023;
 
 /// Tolerance for archived messages whose timestamps are out of order, in microseconds. Other
 /// servers export timestamps in whole seconds, so only the file shows the exact order.
@@ -50,6 +60,8 @@ pub struct LastTimes {
     pub archived: u64,
     /// Time of the last offline message.
     pub offline: u64,
+    /// Number of archived messages that were young enough to be imported.
+    pub kept: u64,
 }
 
 /// Converts one part of the data of an account or chat room, and collects the rows until they are
@@ -65,7 +77,19 @@ pub(super) struct ImportConverter<'a> {
     pep_nodes: BTreeMap<String, PepNodeOptions>,
     /// State of the converted chat room; `None` if no element has described one.
     room: Option<StoredRoom>,
+    /// The account's ban; `None` if no element has described one.
+    pub(super) ban: Option<AccountBan>,
+    pub(super) remarks: Remarks,
     changes: Vec<DurableChange>,
+    /// The values of `changes` by their keys, to find two entries for one row.
+    values: HashMap<(Table, Vec<u8>), Option<Bytes>>,
+    /// Rows that were made from the formats of older clients. A row with the same key that the
+    /// files contain goes before them.
+    derived_changes: Vec<DurableChange>,
+    /// Whether an item of the node for avatars was converted.
+    has_avatar: bool,
+    /// See [`LastTimes::kept`].
+    kept: u64,
     /// Position of the last converted message in the account's archive.
     last_archived: ArchivePosition,
     /// Time of the last offline message, in microseconds since 1970. The next message is stored
@@ -90,6 +114,12 @@ fn parse_micros(text: &str) -> Option<u64> {
     u64::try_from(date::parse(text)?).ok()
 }
 
+/// The time in an attribute, in seconds since 1970: 0 if it is unknown, and never in the future.
+pub(super) fn seconds(element: &Element, name: &str) -> u64 {
+    let seconds = element.attribute(name).and_then(|seconds| seconds.parse::<u64>().ok());
+    seconds.unwrap_or(0).min(now_seconds())
+}
+
 impl<'a> ImportConverter<'a> {
     /// Creates the converter for one part of the data of `account`. `archived` is the number of
     /// archived messages in the earlier parts. `last_times` holds the timestamps of the last
@@ -106,7 +136,13 @@ impl<'a> ImportConverter<'a> {
             contacts: BTreeMap::new(),
             pep_nodes: BTreeMap::new(),
             room: None,
+            ban: None,
+            remarks: Remarks::default(),
             changes: Vec::new(),
+            values: HashMap::new(),
+            derived_changes: Vec::new(),
+            has_avatar: false,
+            kept: last_times.kept,
             last_archived: ArchivePosition { micros: last_times.archived, number: archived },
             last_offline_time: last_times.offline,
             last_item_time: micros(SystemTime::now()),
@@ -116,7 +152,8 @@ impl<'a> ImportConverter<'a> {
     /// Returns the timestamps of the last converted messages. The caller passes them to the
     /// converter for the account's next part.
     pub(super) fn last_times(&self) -> LastTimes {
-        LastTimes { archived: self.last_archived.micros, offline: self.last_offline_time }
+        let (archived, offline) = (self.last_archived.micros, self.last_offline_time);
+        LastTimes { archived, offline, kept: self.kept }
     }
 
     /// The converted chat room. `None` if no element has described one.
@@ -126,7 +163,7 @@ impl<'a> ImportConverter<'a> {
 
     /// The rows of all converted elements.
     pub(super) fn into_changes(mut self) -> Vec<DurableChange> {
-        let pep_store = PepStore::of(&self.admin.durable, self.account);
+        let pep_store = self.pep_store();
         let mut changes: Vec<DurableChange> = self
             .pep_nodes
             .iter()
@@ -140,7 +177,31 @@ impl<'a> ImportConverter<'a> {
         changes
             .extend(room.map(|row| DurableChange::put(Table::Rooms, self.account.as_str(), row)));
         changes.append(&mut self.changes);
+        changes.append(&mut self.derived_changes);
         changes
+    }
+
+    fn is_room(&self) -> bool {
+        self.admin.modules.muc_domains.contains(self.account.domain())
+    }
+
+    /// A row that the store refuses would fail the write of all the account's rows.
+    fn check_size(&self, row: &DurableChange) -> ConversionResult {
+        match row.summary().1.len() < KEY_BYTES_MAX && row.size_bytes() <= CHANGE_BYTES_MAX {
+            true => Ok(()),
+            false => left_out("it is too large, or its name is too long"),
+        }
+    }
+
+    fn put(&mut self, row: DurableChange) -> ConversionResult {
+        self.check_size(&row)?;
+        let (table, key, _) = row.summary();
+        let value = self.values.entry((table, key.to_vec())).or_insert(row.value().cloned());
+        if value.as_ref() != row.value() {
+            return left_out("an earlier entry has the same name");
+        }
+        self.changes.push(row);
+        Ok(())
     }
 
     /// Converts one element.
@@ -150,25 +211,46 @@ impl<'a> ImportConverter<'a> {
     /// The element, or some of its content, cannot be imported. The error says why.
     pub(super) fn convert(&mut self, element: &Element) -> ConversionResult {
         let each = |this: &mut Self, convert_child: fn(&mut Self, &Element) -> ConversionResult| {
+            // clients fetch a roster again if they do not know its version
+            this.remarks.add_unread_attributes(element, &["ver", "version"]);
             element.elements().map(|child| convert_child(this, child)).fold(Ok(()), Result::and)
         };
         match (element.name.as_str(), element.ns.as_str()) {
+            ("vCard", VCARD) => {
+                self.put(DurableChange::put(
+                    Table::Vcard,
+                    self.account.as_str(),
+                    element.to_bytes(""),
+                ))?;
+                if self.is_room() { Ok(()) } else { self.publish_vcard_picture(element) }
+            }
+            ("prefs", MAM) => self.convert_archive_preferences(element),
+            ("archive", _) => each(self, Self::convert_archived_message),
+            ("room", _) => self.convert_room(element),
+            (name, ns) if self.is_room() => {
+                Err(format!("<{name} xmlns='{ns}'/> is not supported for a chat room"))
+            }
             ("query", ROSTER) => each(self, Self::convert_contact),
             ("presence", CLIENT) => self.convert_subscription_request(element),
             ("offline-messages", _) => each(self, Self::convert_offline_message),
-            ("vCard", VCARD) => {
-                let vcard = element.to_bytes("");
-                self.changes.push(DurableChange::put(Table::Vcard, self.account.as_str(), vcard));
-                Ok(())
-            }
             ("query", PRIVATE) => each(self, Self::convert_private_xml),
             ("query", PRIVACY) => self.convert_privacy_lists(element),
             ("blocklist", BLOCKING) => each(self, Self::convert_blocked_item),
             ("pubsub", PUBSUB_OWNER) => each(self, Self::convert_pep_node),
             ("pubsub", PUBSUB) => each(self, Self::convert_pep_items),
-            ("prefs", MAM) => self.convert_archive_preferences(element),
-            ("archive", _) => each(self, Self::convert_archived_message),
-            ("room", _) => self.convert_room(element),
+            ("ban", PIE_JABIRU) => {
+                let mut reason = element.own_text();
+                reason.truncate(reason.floor_char_boundary(BAN_REASON_BYTES_MAX));
+                self.ban.get_or_insert(AccountBan::at(reason, seconds(element, "since")));
+                Ok(())
+            }
+            ("last-activity", PIE_JABIRU) => match seconds(element, "at") {
+                0 => left_out("its last activity has no time"),
+                at => self.put(LastActivity::at(at, &element.own_text()).to_change(self.account)),
+            },
+            ("push", PIE_JABIRU) => {
+                self.put(push_registrations::to_row(&self.admin.modules, self.account, element)?)
+            }
             (name, ns) => Err(format!("<{name} xmlns='{ns}'/> is not supported")),
         }
     }
@@ -179,22 +261,39 @@ impl<'a> ImportConverter<'a> {
         if jid == *self.account {
             return left_out("an account cannot be its own contact");
         }
-        let name = item.attribute("name").unwrap_or_default().to_owned();
+        if self.contacts.get(&jid).is_some_and(|contact| contact.item.is_some()) {
+            return Err(format!("the contact {jid}: an earlier entry has the same address"));
+        }
+        self.remarks.add_unread(
+            item,
+            &["jid", "name", "subscription", "ask", "approved"],
+            &["group"],
+        );
+        let mut name = item.attribute("name").unwrap_or_default().to_owned();
         let groups =
             item.elements().filter(|child| child.is("group", ROSTER)).map(Element::own_text);
-        let groups: std::collections::BTreeSet<String> =
+        let mut groups: std::collections::BTreeSet<String> =
             groups.filter(|group| !group.is_empty()).collect();
         let limits = &self.admin.roster_limits;
         let is_long = |text: &String| text.len() > limits.roster_name_bytes_max;
         if is_long(&name) || groups.iter().any(is_long) || groups.len() > limits.roster_groups_max {
-            return Err(format!("the contact {jid}: its name or its groups are too long"));
+            let why = format!("the contact {jid}: its name or its groups are too long");
+            self.remarks.add("names and groups of contacts", why);
+            name.truncate(name.floor_char_boundary(limits.roster_name_bytes_max));
+            let fitting = groups.into_iter().filter(|group| !is_long(group));
+            groups = fitting.take(limits.roster_groups_max).collect();
         }
         let mut state = match item.attribute("subscription") {
             Some("to") => SubscriptionState::To,
             Some("from") => SubscriptionState::From,
             Some("both") => SubscriptionState::Both,
             Some("remove") => return Ok(()),
-            _ => SubscriptionState::None,
+            None | Some("none" | "") => SubscriptionState::None,
+            Some(word) => {
+                let why = format!("the contact {jid}: the subscription {word} is not known");
+                self.remarks.add("subscriptions of contacts", why);
+                SubscriptionState::None
+            }
         };
         if item.attribute("ask") == Some("subscribe") {
             state = state.send(SubscriptionStanza::Subscribe).state;
@@ -242,32 +341,21 @@ impl<'a> ImportConverter<'a> {
         // twice.
         let time = time.unwrap_or(0).max(self.last_offline_time + 1);
         self.last_offline_time = time;
-        self.changes.push(OfflineStore::import_change(self.account, time, stanza.write()));
-        Ok(())
+        self.put(OfflineStore::import_change(self.account, time, stanza.write()))
     }
 
     fn convert_private_xml(&mut self, element: &Element) -> ConversionResult {
         if element.is("storage", OLD_BOOKMARKS) {
-            let pep_store = PepStore::of(&self.admin.durable, self.account);
-            let now = SystemTime::now();
-            let plan = bookmarks::plan_changes(&pep_store, &element.to_bytes(""), now);
-            let plan = plan.map_err(|_| "its bookmarks cannot be read".to_owned())?;
-            self.changes.extend(plan.changes.into_iter().filter(|change| !change.summary().2));
-            if plan.other_elements.elements().next().is_none() {
-                return Ok(());
-            }
-            self.changes.extend(private::import_change(self.account, &plan.other_elements));
-            return Ok(());
+            return self.convert_old_bookmarks(element);
         }
         match private::import_change(self.account, element) {
-            Some(row) => self.changes.push(row),
-            None => return left_out("private XML without a namespace"),
+            Some(row) => self.put(row),
+            None => left_out("private XML without a namespace"),
         }
-        Ok(())
     }
 
     /// Converts privacy lists to blocked addresses (XEP-0191). Only the default list is used,
-    /// because the other lists were not in force. Each rule that denies all stanzas for one address
+    /// because the other lists were not in force. Each rule that denies the messages of one address
     /// becomes a block. Without a default list, nothing is blocked.
     fn convert_privacy_lists(&mut self, query: &Element) -> ConversionResult {
         let default = query.find("default", PRIVACY).and_then(|child| child.attribute("name"));
@@ -279,77 +367,42 @@ impl<'a> ImportConverter<'a> {
                 result = Err(format!("the privacy list {name}: it was not in force"));
                 continue;
             }
-            for item in list.elements() {
-                let is_block = item.attribute("type") == Some("jid")
-                    && item.attribute("action") == Some("deny")
-                    && item.elements().next().is_none();
-                match item.attribute("value").filter(|_| is_block) {
-                    Some(value) => result = result.and(self.add_block(value)),
-                    None => {
-                        let why = "a rule of a privacy list: only blocked addresses are supported";
-                        result = left_out(why);
-                    }
-                }
-            }
+            list.elements().for_each(|item| self.convert_privacy_rule(item));
         }
         result
     }
 
+    fn convert_privacy_rule(&mut self, item: &Element) {
+        let denies_messages = item.attribute("action") == Some("deny")
+            && (item.elements().next().is_none() || item.find("message", PRIVACY).is_some());
+        let address = item.attribute("value").filter(|_| item.attribute("type") == Some("jid"));
+        let result = match address {
+            Some(address) if denies_messages => self.add_block(address),
+            // what no rule denies is allowed anyway
+            None if item.attribute("action") == Some("allow") => Ok(()),
+            _ => left_out("a rule of a privacy list: only blocked addresses are supported"),
+        };
+        if let Err(why) = result {
+            self.remarks.add("rules of privacy lists", why);
+        }
+    }
+
     fn convert_blocked_item(&mut self, item: &Element) -> ConversionResult {
+        self.remarks.add_unread(item, &["jid"], &[]);
         self.add_block(item.attribute("jid").unwrap_or_default())
     }
 
     fn add_block(&mut self, address: &str) -> ConversionResult {
         let Ok(jid) = Jid::parse(address) else { return left_out("a blocked address is invalid") };
         let key = key_of(self.account.as_str(), jid.as_str().as_bytes());
-        self.changes.push(DurableChange::put(Table::Blocked, key, ""));
-        Ok(())
-    }
-
-    /// Converts the options of a PEP node. An access model that is not supported becomes
-    /// `whitelist`.
-    fn convert_pep_node(&mut self, configure: &Element) -> ConversionResult {
-        let Some(node) = configure.attribute("node") else { return left_out("a node has no name") };
-        let mut options = default_node_options(node);
-        let mut result = Ok(());
-        let fields = configure.find("x", DATA).into_iter().flat_map(Element::elements);
-        for field in fields.filter(|child| child.is("field", DATA)) {
-            let form = Element::new("x", DATA).attr("type", "submit").child(field.clone());
-            let name = field.attribute("var").unwrap_or_default();
-            match options.apply(&form) {
-                Ok(changed) => options = changed,
-                Err(_) if name == "pubsub#access_model" => {
-                    options.access = AccessModel::Whitelist;
-                    result =
-                        Err(format!("the node {node}: only its owner may read it from now on"));
-                }
-                // other options only affect how many items are kept and who is notified
-                Err(_) => {}
-            }
-        }
-        self.pep_nodes.insert(node.to_owned(), options);
-        result
-    }
-
-    fn convert_pep_items(&mut self, items: &Element) -> ConversionResult {
-        let Some(node) = items.attribute("node") else { return left_out("a node has no name") };
-        self.pep_nodes.entry(node.to_owned()).or_insert_with(|| default_node_options(node));
-        let pep_store = PepStore::of(&self.admin.durable, self.account);
-        for item in items.elements().filter(|child| child.is("item", PUBSUB)) {
-            let payload = item.elements().next().map(|payload| payload.to_bytes(""));
-            self.last_item_time = self.last_item_time.saturating_add(1);
-            let stored =
-                store::PepItem { time: self.last_item_time, payload: payload.unwrap_or_default() };
-            let id = item.attribute("id").unwrap_or("current");
-            self.changes.push(pep_store.put_item(node, id, &stored));
-        }
-        Ok(())
+        self.put(DurableChange::put(Table::Blocked, key, ""))
     }
 
     /// Converts the archive preferences of an account or chat room. For a chat room, they only
     /// determine whether its messages are archived.
     fn convert_archive_preferences(&mut self, prefs: &Element) -> ConversionResult {
-        if self.admin.modules.muc_domains.contains(self.account.domain()) {
+        self.remarks.add_unread(prefs, &["default"], &["always", "never"]);
+        if self.is_room() {
             let is_archived = prefs.attribute("default") != Some("never");
             let archive = self.admin.router.archive();
             self.changes.extend(archive.room_choice_change(self.account, is_archived));
@@ -360,40 +413,40 @@ impl<'a> ImportConverter<'a> {
 
     fn convert_archived_message(&mut self, result: &Element) -> ConversionResult {
         let archive = self.admin.router.archive();
+        self.remarks.add_unread(result, &["id", "queryid"], &["forwarded"]);
         // An archive may be read in blocks that are not in order, and a clock may have been wrong
         // for a while. So only messages of about the same time are moved behind the last one.
         let time = archived_time(result).unwrap_or(u64::MAX);
         if self.last_archived.micros.saturating_sub(time) > SAME_TIME_MICROS {
             self.last_archived.micros = 0;
         }
-        let last = &mut self.last_archived;
-        let row = match self.admin.modules.muc_domains.contains(self.account.domain()) {
+        let (is_room, last) = (self.is_room(), &mut self.last_archived);
+        let row = match is_room {
             true => room_message::to_row(&**archive, self.account, result, last)?,
             false => archive.import_message(self.account, None, result, last)?,
         };
+        // The message has taken its position even if it is too old. So the other messages get the
+        // same positions when the import is repeated with a longer time.
+        let (keep, messages_max) =
+            (self.admin.archive_limits.keep, self.admin.archive_limits.messages_max);
+        if time / 1_000_000 < now_seconds().saturating_sub(keep.get().as_secs()) {
+            self.remarks.warn(format!(
+                "the files have archived messages that are older than [archive] keep = \"{keep}\", \
+                 which are left out: to keep them, raise it on all nodes and import again"
+            ));
+            return left_out("an archived message is older than [archive] keep");
+        }
+        self.check_size(&row)?;
         self.changes.push(row);
-        Ok(())
-    }
-
-    fn convert_room(&mut self, room: &Element) -> ConversionResult {
-        if !self.admin.modules.muc_domains.contains(self.account.domain()) {
-            return left_out("its domain has no chat rooms here ([muc] domains)");
+        self.kept += 1;
+        if self.kept <= messages_max as u64 {
+            return Ok(());
         }
-        let default_reason = "its configuration is not supported";
-        let (stored, archive_choice) = StoredRoom::import(self.account, room)
-            .map_err(|error| error.text.unwrap_or(default_reason).to_owned())?;
-        let affiliation_count = stored.affiliations.len();
-        let stored = stored.without_excess_affiliations();
-        let excess = affiliation_count - stored.affiliations.len();
-        self.room = Some(stored);
-        let archive = self.admin.router.archive();
-        self.changes.extend(
-            archive_choice.and_then(|is_on| archive.room_choice_change(self.account, is_on)),
-        );
-        match excess {
-            0 => Ok(()),
-            _ => Err(format!("{excess} of its {affiliation_count} affiliations: they do not fit")),
-        }
+        self.remarks.warn(format!(
+            "an archive has more than [archive] messages_max = {messages_max} messages, and loses \
+             its oldest: --dry-run shows how many; raise the limit on all nodes before the import"
+        ));
+        left_out("an archived message displaces the oldest one ([archive] messages_max)")
     }
 }
 
@@ -402,18 +455,4 @@ impl<'a> ImportConverter<'a> {
 fn archived_time(result: &Element) -> Option<u64> {
     let delay = result.find("forwarded", FORWARD)?.find("delay", DELAY)?;
     parse_micros(delay.attribute("stamp")?)
-}
-
-/// Returns the options for a PEP node that is imported without a configuration. If the node holds
-/// private data, such as bookmarks, only its owner may read it.
-fn default_node_options(node: &str) -> PepNodeOptions {
-    let is_private = [BOOKMARKS, OLD_BOOKMARKS].contains(&node) || node.starts_with("urn:xmpp:mds");
-    match is_private {
-        true => PepNodeOptions {
-            access: AccessModel::Whitelist,
-            items_max: None,
-            ..PepNodeOptions::default()
-        },
-        false => PepNodeOptions::default(),
-    }
 }

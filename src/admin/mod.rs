@@ -26,6 +26,8 @@ mod hashing_queue;
 pub mod http;
 pub mod import;
 mod import_converter;
+mod import_domain;
+pub mod import_elements;
 mod import_files;
 pub mod invitations;
 pub mod lifecycle;
@@ -135,6 +137,8 @@ pub struct Admin {
     pub leave_lock: tokio::sync::Mutex<()>,
     /// Limits for rosters (`[im]`).
     pub roster_limits: im::config::Config,
+    /// Limits for archives (`[archive]`).
+    pub archive_limits: crate::router::archive::config::Config,
     /// Accounts that can administer the server from their clients.
     pub administrators: BTreeSet<BareJid>,
     /// The files that people have uploaded.

@@ -1,19 +1,28 @@
 //! Command `export`: accounts with all their data, in the format of XEP-0227.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{OpenOptions, Permissions};
+use std::fs::{DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, BufWriter, Write};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
-use std::path::PathBuf;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 
-use crate::admin::control_protocol::{ControlRequest, ControlResponse};
-use crate::admin::import::PIE;
+use crate::admin::control_protocol::{ControlRequest, ControlResponse, GroupRequest};
+use crate::admin::import::{PIE, PIE_JABIRU, PIE_MAM, PIE_SCRAM};
+use crate::admin::import_elements::shared_group;
 use crate::cli::Exit;
 use crate::cli::control_socket::{SocketArgs, print_response, send_request};
+use crate::cli::import::entries::with_xml_characters;
 use crate::config::Config;
+use crate::xml::element::Element;
 use crate::xml::escape::escape_attribute;
+use crate::xmpp::namespaces::PUBSUB;
+
+/// The local parts of accounts or chat rooms, by domain.
+type Hosts = BTreeMap<String, BTreeSet<String>>;
 
 /// Arguments of `jabiru export`.
 #[derive(Debug, Args)]
@@ -29,6 +38,10 @@ pub struct ExportArgs {
     /// output.
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
+    /// Write one file ACCOUNT.xml for each account into this folder, as Prosody reads them. They
+    /// have no chat rooms and no shared groups.
+    #[arg(long, value_name = "FOLDER", conflicts_with = "output")]
+    folder: Option<PathBuf>,
 }
 
 /// Why an export ended early.
@@ -64,51 +77,145 @@ fn try_export(
     args: &ExportArgs,
     load: &dyn Fn() -> Result<Config, Exit>,
 ) -> Result<(), ExportError> {
-    let mut hosts: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    let users = |from| ControlRequest::UserList {
+        from,
+        domain: None,
+        inactive: None,
+        without_scram_sha_512: false,
+    };
+    let all_rooms = fetch_names(args, load, |from| ControlRequest::RoomList { from })?;
+    let all_rooms: BTreeSet<String> = all_rooms.into_iter().collect();
     let names = match args.accounts.is_empty() {
         false => args.accounts.clone(),
-        true => {
-            let mut all = fetch_names(args, load, |from| ControlRequest::UserList {
-                from,
-                domain: None,
-                inactive: None,
-                without_scram_sha_512: false,
-            })?;
-            all.extend(fetch_names(args, load, |from| ControlRequest::RoomList { from })?);
-            all
-        }
+        true => fetch_names(args, load, users)?.into_iter().chain(all_rooms.clone()).collect(),
     };
+    let (mut accounts, mut rooms) = (Hosts::new(), Hosts::new());
     for jid in names {
         let Some((name, domain)) = jid.split_once('@') else {
             eprintln!("jabiru: {jid:?} is not an account");
             return Err(ExportError::Node(Exit::Usage));
         };
         if args.domain.as_deref().is_none_or(|wanted| wanted == domain) {
+            let hosts = if all_rooms.contains(&jid) { &mut rooms } else { &mut accounts };
             hosts.entry(domain.to_owned()).or_default().insert(name.to_owned());
         }
     }
+    if let Some(folder) = &args.folder {
+        return write_folder(args, load, &accounts, folder);
+    }
+    let is_everything = args.accounts.is_empty() && args.domain.is_none();
+    let groups = if is_everything { fetch_groups(args, load)? } else { Vec::new() };
     let mut out: Box<dyn Write> = match &args.output {
         None => Box::new(BufWriter::new(io::stdout().lock())),
-        Some(path) => {
-            let mut options = OpenOptions::new();
-            let file = options.write(true).create(true).truncate(true).mode(0o600).open(path)?;
-            // the mode above applies only to a new file
-            if file.metadata()?.is_file() {
-                file.set_permissions(Permissions::from_mode(0o600))?;
-            }
-            Box::new(BufWriter::new(file))
-        }
+        Some(path) => Box::new(create_private(path)?),
     };
+    write_document(&mut out, |out| {
+        write_hosts(args, load, &accounts, out)?;
+        // ejabberd stops at a domain without accounts, and at each element that it does not know
+        // outside of a <user/>. It creates no account for a <user/> without a password.
+        let shelter = accounts.keys().next().filter(|_| !rooms.is_empty() || !groups.is_empty());
+        if let Some(domain) = shelter {
+            let domain = escaped(domain);
+            writeln!(
+                out,
+                "<host jid='{domain}'><user name=''><j:services xmlns:j='{PIE_JABIRU}'>"
+            )?;
+        }
+        write_hosts(args, load, &rooms, out)?;
+        groups.iter().try_for_each(|group| writeln!(out, "{}", text_of(group)))?;
+        if shelter.is_some() {
+            writeln!(out, "</j:services></user></host>")?;
+        }
+        Ok(())
+    })
+}
+
+fn write_folder(
+    args: &ExportArgs,
+    load: &dyn Fn() -> Result<Config, Exit>,
+    accounts: &Hosts,
+    folder: &Path,
+) -> Result<(), ExportError> {
+    DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+    for (domain, name) in
+        accounts.iter().flat_map(|(domain, names)| names.iter().map(move |name| (domain, name)))
+    {
+        let file_name = format!("{name}@{domain}.xml");
+        // no address of an account has a slash, but an argument may
+        if file_name.contains('/') {
+            eprintln!("jabiru: {name}@{domain} is not an account");
+            return Err(ExportError::Node(Exit::Usage));
+        }
+        let one = Hosts::from([(domain.clone(), BTreeSet::from([name.clone()]))]);
+        let mut out = create_private(&folder.join(file_name))?;
+        write_document(&mut out, |out| write_hosts(args, load, &one, out))?;
+    }
+    Ok(())
+}
+
+/// Creates a file that only its owner can read.
+fn create_private(path: &Path) -> io::Result<BufWriter<File>> {
+    let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
+    // the mode above applies only to a new file
+    if file.metadata()?.is_file() {
+        file.set_permissions(Permissions::from_mode(0o600))?;
+    }
+    Ok(BufWriter::new(file))
+}
+
+fn write_document(
+    out: &mut dyn Write,
+    content: impl FnOnce(&mut dyn Write) -> Result<(), ExportError>,
+) -> Result<(), ExportError> {
     writeln!(out, "<?xml version='1.0' encoding='UTF-8'?>\n<server-data xmlns='{PIE}'>")?;
+    content(out)?;
+    writeln!(out, "</server-data>")?;
+    Ok(out.flush()?)
+}
+
+fn write_hosts(
+    args: &ExportArgs,
+    load: &dyn Fn() -> Result<Config, Exit>,
+    hosts: &Hosts,
+    out: &mut dyn Write,
+) -> Result<(), ExportError> {
     for (domain, names) in hosts {
-        writeln!(out, "<host jid='{}'>", escaped(&domain))?;
+        writeln!(out, "<host jid='{}'>", escaped(domain))?;
         for name in names {
-            export_account(args, load, (&name, &domain), &mut *out)?;
+            export_account(args, load, (name, domain), out)?;
         }
         writeln!(out, "</host>")?;
     }
-    writeln!(out, "</server-data>")?;
-    Ok(out.flush()?)
+    Ok(())
+}
+
+/// Fetches the shared groups and members that commands have defined. Those of the configuration
+/// and of a directory come from there again.
+fn fetch_groups(
+    args: &ExportArgs,
+    load: &dyn Fn() -> Result<Config, Exit>,
+) -> Result<Vec<Element>, ExportError> {
+    let ask = |request| {
+        send_request(&args.socket, load, &ControlRequest::Group(request)).map_err(ExportError::Node)
+    };
+    let groups = match ask(GroupRequest::List)? {
+        ControlResponse::Groups { groups } => groups,
+        other => return Err(ExportError::Node(print_response(other))),
+    };
+    let mut elements = Vec::new();
+    for info in groups.into_iter().filter(|info| info.sources.iter().any(|by| by == "command")) {
+        let group = match ask(GroupRequest::Show { group: info.group })? {
+            ControlResponse::Group(group) => group,
+            other => return Err(ExportError::Node(print_response(other))),
+        };
+        let members = group.members.into_iter().filter(|member| member.by == "command");
+        let members = members.map(|member| {
+            Element::new("member", PIE_JABIRU).attr("jid", member.member).attr("name", member.name)
+        });
+        let empty = shared_group(&group.group, &group.label, group.sees, [""; 0]);
+        elements.push(members.fold(empty, Element::child));
+    }
+    Ok(elements)
 }
 
 /// Fetches the addresses of all accounts or chat rooms, page by page.
@@ -143,6 +250,7 @@ fn export_account(
 ) -> Result<(), ExportError> {
     let mut from = None;
     let mut has_begun = false;
+    let mut lists = ListWriter::default();
     loop {
         let request = ControlRequest::Export { account: format!("{name}@{domain}"), from };
         let (elements, next) =
@@ -157,15 +265,83 @@ fn export_account(
         if !has_begun {
             writeln!(out, "<user name='{}'>", escaped(name))?;
             has_begun = true;
+            if let Some(keys) = elements.first().and_then(|first| keys_for_ejabberd(first)) {
+                writeln!(out, "{}", text_of(&keys))?;
+            }
         }
         for element in elements {
-            writeln!(out, "{element}")?;
+            lists.write(&with_xml_characters(&element), out)?;
         }
         match next {
             Some(next) => from = Some(next),
-            None => return Ok(writeln!(out, "</user>")?),
+            None => {
+                lists.end(out)?;
+                return Ok(writeln!(out, "</user>")?);
+            }
         }
     }
+}
+
+/// Joins the pages of an account's lists, because other servers read only the first `<archive/>`,
+/// `<pubsub/>` and `<offline-messages/>` of an account.
+#[derive(Default)]
+struct ListWriter {
+    /// The name of the list whose end tag is not written yet.
+    open: Option<&'static str>,
+}
+
+impl ListWriter {
+    fn write(&mut self, element: &str, out: &mut dyn Write) -> io::Result<()> {
+        let lists = [("offline-messages", PIE), ("pubsub", PUBSUB), ("archive", PIE_MAM)];
+        let list = lists.into_iter().find_map(|(name, ns)| {
+            let content = element.strip_prefix(&format!("<{name} xmlns='{ns}'>"))?;
+            Some((name, ns, content.strip_suffix(&format!("</{name}>"))?))
+        });
+        let Some((name, ns, content)) = list else {
+            self.close(out)?;
+            return writeln!(out, "{element}");
+        };
+        if self.open != Some(name) {
+            self.close(out)?;
+            self.open = Some(name);
+            match ns {
+                PIE => write!(out, "<{name}>")?,
+                _ => writeln!(out, "<{name} xmlns='{ns}'>")?,
+            }
+        }
+        // ejabberd stops at white space between offline messages
+        if ns == PIE { write!(out, "{content}") } else { writeln!(out, "{content}") }
+    }
+
+    fn close(&mut self, out: &mut dyn Write) -> io::Result<()> {
+        self.open.take().map_or(Ok(()), |name| writeln!(out, "</{name}>"))
+    }
+
+    /// Ends the last list. That is the archive, without which `prosody-migrator` stops.
+    fn end(&mut self, out: &mut dyn Write) -> io::Result<()> {
+        let has_archive = self.open == Some("archive");
+        self.close(out)?;
+        if has_archive { Ok(()) } else { writeln!(out, "<archive xmlns='{PIE_MAM}'/>") }
+    }
+}
+
+/// The SCRAM keys in the element `keys` as ejabberd reads them. It takes the first element of this
+/// name in any namespace, and needs the values in Base64 twice. Other servers pass over it.
+fn keys_for_ejabberd(keys: &str) -> Option<Element> {
+    let keys = Element::parse(keys.as_bytes(), "").ok();
+    let keys = keys.filter(|keys| keys.is("scram-credentials", PIE_SCRAM))?;
+    let values = keys.elements().map(|value| {
+        let text = value.own_text();
+        let text = if value.name == "iter-count" { text } else { STANDARD.encode(text) };
+        Element::new(&value.name, PIE_JABIRU).text(text)
+    });
+    let start =
+        Element::new(&keys.name, PIE_JABIRU).attr("mechanism", keys.attribute("mechanism")?);
+    Some(values.fold(start, Element::child))
+}
+
+fn text_of(element: &Element) -> String {
+    String::from_utf8_lossy(&element.to_bytes("")).into_owned()
 }
 
 fn escaped(text: &str) -> String {

@@ -106,6 +106,11 @@ impl AccountBan {
         Self { reason, since: now_seconds() }
     }
 
+    /// A ban that started at `since`, in seconds since 1970; 0 if that is unknown.
+    pub fn at(reason: String, since: u64) -> Self {
+        Self { reason, since }
+    }
+
     /// When the ban started; 1970 if that is unknown.
     pub fn since(&self) -> SystemTime {
         system_time(Duration::from_secs(self.since))
@@ -278,7 +283,18 @@ impl AccountStore {
     /// Builds the database change that creates an account, without applying it. The caller must
     /// apply it before the changes to the account's other rows.
     pub fn creation_change(&self, account: &BareJid, credentials: Credentials) -> DurableChange {
-        let row = AccountRow { credentials, status: AccountStatus::default() };
+        self.creation_change_with_ban(account, credentials, None)
+    }
+
+    /// Like [`Self::creation_change`], for an account that may be banned from its start.
+    pub fn creation_change_with_ban(
+        &self,
+        account: &BareJid,
+        credentials: Credentials,
+        ban: Option<AccountBan>,
+    ) -> DurableChange {
+        let status = AccountStatus { ban, ..AccountStatus::default() };
+        let row = AccountRow { credentials, status };
         DurableChange::put(Table::Accounts, key(account), row.encode())
             .with_precondition(Precondition::Absent)
     }

@@ -40,9 +40,15 @@ impl LastActivity {
         Self { seconds: now_seconds(), status }
     }
 
-    #[cfg(test)]
-    pub(super) fn at(seconds: u64, status: &str) -> Self {
-        Self { seconds, status: status.into() }
+    /// Creates a record with a time in seconds since 1970. A status text that is too long is cut.
+    pub fn at(seconds: u64, status: &str) -> Self {
+        Self { seconds, status: status[..status.floor_char_boundary(STATUS_BYTES_MAX)].into() }
+    }
+
+    /// The change that stores this record for `account`.
+    pub fn to_change(&self, account: &BareJid) -> DurableChange {
+        let value = postcard::to_stdvec(self).expect("it has only fields that postcard knows");
+        DurableChange::put(Table::Last, account.as_str(), value)
     }
 
     /// When the account's last session ended.
@@ -76,7 +82,6 @@ impl LastSeen {
         account: &BareJid,
         activity: &LastActivity,
     ) -> Result<ChangeConfirmation, ChangeError> {
-        let value = postcard::to_stdvec(activity).expect("it has only fields that postcard knows");
-        self.durable.change([DurableChange::put(Table::Last, account.as_str(), value)]).await
+        self.durable.change([activity.to_change(account)]).await
     }
 }

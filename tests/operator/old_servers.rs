@@ -65,6 +65,18 @@ impl OldServer {
     /// Starts ejabberd, which has its data in its own database. When it stops, it exports all data
     /// to `move.sql`, and the accounts to files of XEP-0227.
     pub(super) fn ejabberd() -> OldServer {
+        OldServer::ejabberd_with("", "")
+    }
+
+    /// Starts ejabberd, and lets it import a file of XEP-0227, which must succeed.
+    pub(super) fn ejabberd_importing(file: &str) -> OldServer {
+        let import = format!("ok = ejabberd_piefxis:import_file(<<\"{file}\">>), ");
+        OldServer::ejabberd_with("  mod_blocking: {}\n  mod_privacy: {}\n", &import)
+    }
+
+    /// `modules` are further lines of the configuration, and `first` is Erlang code that runs before
+    /// clients connect.
+    fn ejabberd_with(modules: &str, first: &str) -> OldServer {
         let (folder, port) = (tempfile::tempdir().expect("a folder"), free_port());
         let path = folder.path().display().to_string();
         // the export looks for an SQL database, and must give up soon
@@ -75,11 +87,11 @@ impl OldServer {
              modules:\n  mod_mam: {{ default: always }}\n\
              \x20 mod_muc: {{ default_room_options: {{ mam: true }} }}\n  mod_muc_admin: {{}}\n\
              \x20 mod_offline: {{}}\n  mod_private: {{}}\n  mod_register: {{ ip_access: all }}\n\
-             \x20 mod_roster: {{}}\n  mod_vcard: {{}}\n"
+             \x20 mod_roster: {{}}\n  mod_vcard: {{}}\n{modules}"
         );
         fs::write(folder.path().join("ejabberd.yml"), config).expect("writable");
         let script = format!(
-            "{{ok, _}} = application:ensure_all_started(ejabberd), io:format(\"{READY}~n\"), \
+            "{{ok, _}} = application:ensure_all_started(ejabberd), {first}io:format(\"{READY}~n\"), \
              io:get_line(\"\"), \
              0 = ejabberd_ctl:process([\"export2sql\", \"{DOMAIN}\", \"{path}/move.sql\"]), \
              0 = ejabberd_ctl:process([\"export_piefxis\", \"{path}\"]), halt(0)."
@@ -99,9 +111,19 @@ impl OldServer {
 
     /// Starts Prosody with this value of `storage`. Its data is in the folder `data`.
     pub(super) fn prosody(storage: &str) -> OldServer {
+        OldServer::prosody_with(storage, "", |_| {})
+    }
+
+    /// Starts Prosody with further `modules`, after `prepare` has filled its folder of data.
+    pub(super) fn prosody_with(
+        storage: &str,
+        modules: &str,
+        prepare: impl FnOnce(&Path),
+    ) -> OldServer {
         let (folder, port) = (tempfile::tempdir().expect("a folder"), free_port());
         let path = folder.path().display();
         fs::create_dir(folder.path().join("data")).expect("writable");
+        prepare(&folder.path().join("data"));
         // Prosody has one thread, so these settings reduce its work: fewer iterations for each
         // password, no archive expiry (which rewrites a list of all accounts for each new one), and
         // less frequent garbage collection (by default after each 5 % of growth).
@@ -113,7 +135,7 @@ impl OldServer {
              authentication = \"internal_hashed\"\ndefault_iteration_count = 4096\n\
              archive_expires_after = \"never\"\ngc = {{ threshold = 400 }}\n\
              modules_disabled = {{ \"s2s\" }}\n\
-             modules_enabled = {{ \"roster\"; \"saslauth\"; \"register_ibr\"; \"vcard\"; \"mam\" }}\n\
+             modules_enabled = {{ \"roster\"; \"saslauth\"; \"register_ibr\"; \"vcard\"; \"mam\"; {modules} }}\n\
              VirtualHost \"{DOMAIN}\"\n\
              Component \"conference.{DOMAIN}\" \"muc\"\nmodules_enabled = {{ \"muc_mam\" }}\n"
         );
@@ -222,7 +244,7 @@ impl OldServer {
         client
     }
 
-    fn connect(&self) -> Raw {
+    pub(super) fn connect(&self) -> Raw {
         let tcp = TcpStream::connect(self.address).expect("the server listens");
         tcp.set_read_timeout(Some(STEP_TIME_MAX)).expect("a timeout");
         tcp.set_nodelay(true).expect("a socket");

@@ -33,9 +33,12 @@ pub(super) fn to_row(
     if stanza.from.as_ref().is_none_or(|from| from.bare() != *room) {
         return Err("an archived message is not from an occupant of the room");
     }
+    // the id of the result stays the id of the message, so a copy of it stays true
     let is_added_by_room = |element: &Element| {
         element.ns == MUC_USER
-            || element.is("stanza-id", STANZA_ID) && element.attribute("by") == Some(room.as_str())
+            || element.is("stanza-id", STANZA_ID)
+                && element.attribute("by") == Some(room.as_str())
+                && element.attribute("id") != result.attribute("id")
     };
     let elements = stanza.elements().map_err(|_| INVALID)?;
     let kept = elements.iter().filter(|element| !is_added_by_room(element));

@@ -96,7 +96,6 @@ pub(super) enum ImportRecord {
     },
     /// Data that belongs to a domain and to no account: a shared group, an invitation or a
     /// tombstone (`elements`). It comes outside of the records of an account.
-    #[allow(dead_code)]
     DomainData {
         /// The domain; empty for data of the whole server.
         domain: String,

@@ -75,13 +75,18 @@ impl InvitationToken {
 
     /// Parses a token that may have been typed by hand: ignores case and surrounding spaces.
     /// `None`: the text cannot be a token.
+    ///
+    /// The token of an imported invitation is in URL-safe Base64, and its case matters.
     pub fn parse(text: &str) -> Option<Self> {
         let text = text.trim();
-        if text.len() != TOKEN_CHARACTERS {
-            return None;
+        let own = Zeroizing::new(text.to_ascii_lowercase());
+        if own.len() == TOKEN_CHARACTERS && own.bytes().all(|byte| ALPHABET.contains(&byte)) {
+            return Some(Self(own));
         }
-        let text = Zeroizing::new(text.to_ascii_lowercase());
-        text.bytes().all(|byte| ALPHABET.contains(&byte)).then_some(Self(text))
+        let is_imported = (16..=64).contains(&text.len())
+            && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+            && text.bytes().any(|byte| byte.is_ascii_uppercase());
+        is_imported.then(|| Self(Zeroizing::new(text.to_owned())))
     }
 
     /// The token as text, as links and web pages contain it.

@@ -17,6 +17,7 @@
 pub mod approval;
 pub mod apps;
 pub mod config;
+mod import;
 pub mod invitation;
 pub mod page;
 pub mod registration;

@@ -34,6 +34,7 @@ use crate::session_manager::groups::config::DirectoryGroupsConfig;
 use crate::session_manager::groups::definition::{GroupDefinitions, GroupMember, MEMBERS_MAX};
 use crate::session_manager::groups::directory::DirectoryFault;
 use crate::session_manager::groups::snapshot::{DomainAccounts, GroupSnapshot, GroupView};
+pub use crate::session_manager::groups::stored::import_changes;
 use crate::session_manager::groups::stored::{
     COMMANDS, DIRECTORY, DirectoryWriteCounts, RowsInUse, StoredGroups,
 };

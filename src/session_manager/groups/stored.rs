@@ -210,6 +210,12 @@ impl StoredGroups {
     }
 }
 
+/// Returns the rows of an imported group, as if commands had defined it: first the row of the
+/// group, then those of its members.
+pub fn import_changes(name: &str, group: &GroupDefinition) -> Vec<DurableChange> {
+    row_changes(COMMANDS, name, None, Some(group))
+}
+
 /// Returns the row changes that turn the group `before` into `after`. `None` stands for a group
 /// that does not exist. `owner` is the key prefix: [`COMMANDS`] or [`DIRECTORY`]. When a group is
 /// removed, the rows of its members are removed before the group's own row, so that an interrupted

@@ -1,40 +1,44 @@
 //! Builds the elements for data that XEP-0227 has no element for. `jabiru export` writes the same
 //! elements. Times are in seconds since 1970, and 0 if they are unknown.
-#![allow(dead_code)]
 
-use crate::admin::import::PIE_JABIRU;
 use crate::xml::element::Element;
 use crate::xmpp::namespaces::{PUBSUB_OWNER, PUSH};
 
+/// Namespace of the data that XEP-0227 has no element for, such as bans and shared groups.
+pub const PIE_JABIRU: &str = "urn:jabiru:pie:0";
+
 /// An invitation that was not used yet (XEP-0379, XEP-0401).
 #[derive(Debug, Default)]
-pub(super) struct Invitation<'a> {
+pub struct Invitation<'a> {
     /// The secret in its link.
-    pub(super) token: &'a str,
+    pub token: &'a str,
     /// The account that becomes a contact of the invited person; empty if there is none.
-    pub(super) inviter: &'a str,
+    pub inviter: &'a str,
     /// Whether it allows the creation of an account.
-    pub(super) allows_registration: bool,
+    pub allows_registration: bool,
     /// The local part that the new account must have; empty if any is allowed.
-    pub(super) username: &'a str,
-    pub(super) is_reusable: bool,
-    pub(super) created_at: u64,
-    pub(super) expires_at: u64,
+    pub username: &'a str,
+    /// Whether it can be used several times.
+    pub is_reusable: bool,
+    /// When it was created.
+    pub created_at: u64,
+    /// When it expires.
+    pub expires_at: u64,
 }
 
 /// The ban of an account.
-pub(super) fn ban(reason: &str, since: u64) -> Element {
+pub fn ban(reason: &str, since: u64) -> Element {
     Element::new("ban", PIE_JABIRU).attr("since", since.to_string()).text(reason)
 }
 
 /// When an account was last online, and its status text (XEP-0012).
-pub(super) fn last_activity(at: u64, status: &str) -> Element {
+pub fn last_activity(at: u64, status: &str) -> Element {
     Element::new("last-activity", PIE_JABIRU).attr("at", at.to_string()).text(status)
 }
 
 /// A registration with a push service (XEP-0357 §5). `client` is the resource of the client, or
 /// empty. `options` is the form with the publish options.
-pub(super) fn push_registration(
+pub fn push_registration(
     service: &str,
     node: &str,
     client: &str,
@@ -48,7 +52,7 @@ pub(super) fn push_registration(
 
 /// A shared group. Its members have the members of the groups `sees` in their rosters. A member is
 /// an account, or a domain with all its accounts.
-pub(super) fn shared_group(
+pub fn shared_group(
     name: &str,
     label: &str,
     sees: impl IntoIterator<Item = impl Into<String>>,
@@ -63,7 +67,7 @@ pub(super) fn shared_group(
 }
 
 /// The element for an invitation.
-pub(super) fn invitation(invitation: &Invitation<'_>) -> Element {
+pub fn invitation(invitation: &Invitation<'_>) -> Element {
     Element::new("invitation", PIE_JABIRU)
         .attr("token", invitation.token)
         .attr("inviter", invitation.inviter)
@@ -76,19 +80,19 @@ pub(super) fn invitation(invitation: &Invitation<'_>) -> Element {
 
 /// The mark that keeps the local part `name` of a removed account or a destroyed room from being
 /// used again. `reason` and `new_address` may be empty.
-pub(super) fn tombstone(name: &str, at: u64, reason: &str, new_address: &str) -> Element {
+pub fn tombstone(name: &str, at: u64, reason: &str, new_address: &str) -> Element {
     let tombstone = Element::new("tombstone", PIE_JABIRU).attr("name", name);
     tombstone.attr("at", at.to_string()).attr("moved-to", new_address).text(reason)
 }
 
 /// Marks a `<room/>` whose protection is not understood: it is imported as members-only and
 /// hidden, and the report says `why`.
-pub(super) fn close_room(room: Element, why: &str) -> Element {
+pub fn close_room(room: Element, why: &str) -> Element {
     room.child(Element::new("restricted", PIE_JABIRU).text(why))
 }
 
 /// The affiliations with a PEP node, as pairs of an address and a word of XEP-0060 §4.1.
-pub(super) fn pep_affiliations<'a>(
+pub fn pep_affiliations<'a>(
     node: &str,
     entries: impl IntoIterator<Item = (&'a str, &'a str)>,
 ) -> Element {
@@ -96,7 +100,7 @@ pub(super) fn pep_affiliations<'a>(
 }
 
 /// The subscriptions to a PEP node, as pairs of an address and a word of XEP-0060 §4.2.
-pub(super) fn pep_subscriptions<'a>(
+pub fn pep_subscriptions<'a>(
     node: &str,
     entries: impl IntoIterator<Item = (&'a str, &'a str)>,
 ) -> Element {

@@ -1,0 +1,66 @@
+//! Converts a persistent chat room: its options, affiliations and subject.
+
+use crate::admin::import_converter::{ConversionResult, ImportConverter, left_out};
+use crate::admin::import_elements::PIE_JABIRU;
+use crate::features::muc::affiliation::Affiliation;
+use crate::features::muc::room_parts::StoredRoom;
+use crate::xml::element::Element;
+use crate::xmpp::jid::Jid;
+use crate::xmpp::namespaces::{DATA, MUC_ADMIN};
+
+/// Options that this server lacks, each with the values that describe what all its rooms do.
+const FIXED_OPTIONS: [(&str, &[&str]); 2] =
+    [("muc#roomconfig_allowpm", &["anyone"]), ("muc#roomconfig_enablelogging", &["0", "false"])];
+
+impl ImportConverter<'_> {
+    pub(super) fn convert_room(&mut self, room: &Element) -> ConversionResult {
+        if !self.is_room() {
+            return left_out("its domain has no chat rooms here ([muc] domains)");
+        }
+        let default_reason = "its configuration is not supported";
+        let (stored, archive_choice) = StoredRoom::import(self.account, room)
+            .map_err(|error| error.text.unwrap_or(default_reason).to_owned())?;
+        self.remarks.add_unread(room, &[], &["x", "query", "message", "restricted"]);
+        let own = StoredRoom::default().export(Some(true));
+        if let Some(forms) = room.find("x", DATA).zip(own.find("x", DATA)) {
+            self.remarks.add_unknown_fields("room option", forms, |name, value| {
+                FIXED_OPTIONS.iter().any(|(fixed, same)| *fixed == name && same.contains(&value))
+            });
+        }
+        let restrictions = room.elements().filter(|child| child.is("restricted", PIE_JABIRU));
+        let mut restrictions: Vec<String> = restrictions.map(Element::own_text).collect();
+        for item in room.find("query", MUC_ADMIN).into_iter().flat_map(Element::elements) {
+            self.remarks.add_unread(item, &["jid", "affiliation", "nick"], &["reason"]);
+            let jid = item.attribute("jid").unwrap_or_default();
+            let word = item.attribute("affiliation").unwrap_or_default();
+            let has_address = Jid::parse(jid).is_ok();
+            if !has_address || Affiliation::read(word).is_none() {
+                let why = format!("{jid} as {word}: the affiliation is not valid");
+                self.remarks.add("affiliations with chat rooms", why);
+                restrictions.extend(has_address.then(|| format!("{word} may be a ban")));
+            }
+        }
+        let bans = |room: &StoredRoom| {
+            let entries = room.affiliations.values();
+            entries.filter(|entry| entry.affiliation == Affiliation::Outcast).count()
+        };
+        let (count, ban_count) = (stored.affiliations.len(), bans(&stored));
+        let mut stored = stored.without_excess_affiliations();
+        let excess = count - stored.affiliations.len();
+        for _ in 0..excess {
+            let why = format!("{excess} of its {count} affiliations: they do not fit");
+            self.remarks.add("affiliations with chat rooms", why);
+        }
+        restrictions.extend((bans(&stored) < ban_count).then(|| "not all bans fit".to_owned()));
+        for why in restrictions {
+            (stored.settings.is_members_only, stored.settings.is_public) = (true, false);
+            let why = format!("it is members-only and hidden from now on: {why}");
+            self.remarks.add("access to chat rooms", why);
+        }
+        self.room = Some(stored);
+        let archive = self.admin.router.archive();
+        let choice =
+            archive_choice.and_then(|is_on| archive.room_choice_change(self.account, is_on));
+        choice.map_or(Ok(()), |choice| self.put(choice))
+    }
+}
