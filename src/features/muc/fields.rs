@@ -1,16 +1,15 @@
 //! Splits the rows of the table of rooms into fields: each setting, each affiliation and the
 //! subject. After a network split, each field is merged independently, and its latest value wins.
 
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 use crate::cluster::hash::stable_hash;
 use crate::features::muc::affiliation::Affiliation;
-use crate::features::muc::room_parts::{AffiliationEntry, StoredRoom};
+use crate::features::muc::limits::MERGED_ROW_BYTES_MAX;
+use crate::features::muc::room_parts::StoredRoom;
 use crate::features::muc::settings::RoomSettings;
 use crate::store::Table;
 use crate::store::fields::{FieldCodec, FieldValues};
-use crate::xmpp::jid::BareJid;
 
 /// How a row of the table of rooms is split into fields, and joined again.
 pub const FIELDS: FieldCodec = FieldCodec { table: Table::Rooms, split, join };
@@ -25,6 +24,11 @@ const UNKNOWN_FIELDS: &[u8] = b"more";
 /// of the account's address, because the full address would take too much space. No other field
 /// name has this length.
 const AFFILIATION_FIELD_BYTES: usize = 6;
+
+/// An account and its `AffiliationEntry`, borrowed from a row. Each write splits and joins the row
+/// several times, and a room can have thousands of affiliations. So their bytes are copied as they
+/// are, without building addresses.
+type RawEntry<'a> = (&'a str, Affiliation, &'a str, &'a str);
 
 /// Invokes the macro `$what` with a list that pairs each field of [`RoomSettings`] with the name
 /// under which it is stored. These names must never change.
@@ -54,7 +58,7 @@ fn encode(value: &impl Serialize) -> Option<Vec<u8>> {
     postcard::to_stdvec(value).ok()
 }
 
-fn decode<T: DeserializeOwned>(part: &[u8]) -> Option<T> {
+fn decode<'a, T: Deserialize<'a>>(part: &'a [u8]) -> Option<T> {
     postcard::from_bytes(part).ok()
 }
 
@@ -67,12 +71,9 @@ fn split(stored: &[u8]) -> Option<FieldValues> {
         }};
     }
     let mut parts = Vec::from(with_settings!(parts));
-    // Each write splits the row several times, and a room can have thousands of affiliations. So
-    // their bytes are copied as they are, without building addresses.
     let (count, mut rest) = postcard::take_from_bytes::<usize>(rest).ok()?;
     for _ in 0..count {
-        let ((account, ..), after) =
-            postcard::take_from_bytes::<(&str, Affiliation, &str, &str)>(rest).ok()?;
+        let ((account, ..), after) = postcard::take_from_bytes::<RawEntry<'_>>(rest).ok()?;
         parts.push((affiliation_field(account), rest.get(..rest.len() - after.len())?.to_vec()));
         rest = after;
     }
@@ -92,7 +93,7 @@ fn split(stored: &[u8]) -> Option<FieldValues> {
     Some(parts)
 }
 
-fn join(parts: &FieldValues) -> Option<Vec<u8>> {
+fn join<'a>(parts: &'a FieldValues) -> Option<Vec<u8>> {
     macro_rules! settings {
         ($($field:ident = $name:literal,)*) => {
             RoomSettings { $($field: decode(parts.get(&$name[..])?)?),* }
@@ -100,12 +101,16 @@ fn join(parts: &FieldValues) -> Option<Vec<u8>> {
     }
     let settings = with_settings!(settings);
     let affiliations = parts.iter().filter(|(name, _)| name.len() == AFFILIATION_FIELD_BYTES);
-    let affiliations = affiliations.map(|(_, part)| decode::<(BareJid, AffiliationEntry)>(part));
-    let affiliations = affiliations.collect::<Option<_>>()?;
-    let subject = parts.get(SUBJECT).cloned().unwrap_or_default().into();
+    let with_account = |(_, part): (_, &'a Vec<u8>)| Some((decode::<RawEntry<'a>>(part)?.0, part));
+    let mut affiliations = affiliations.map(with_account).collect::<Option<Vec<_>>>()?;
+    affiliations.sort_unstable();
+    let mut stored = encode(&(settings, affiliations.len()))?;
+    affiliations.into_iter().for_each(|(_, part)| stored.extend_from_slice(part));
+    stored.extend(encode(&parts.get(SUBJECT).cloned().unwrap_or_default())?);
     // the two sides of a split may each have filled the room
-    let room = StoredRoom { settings, affiliations, subject }.without_excess_affiliations();
-    let mut stored = room.encode();
+    if stored.len() > MERGED_ROW_BYTES_MAX {
+        stored = StoredRoom::decode(&stored)?.without_excess_affiliations().encode();
+    }
     stored.extend(parts.get(UNKNOWN_FIELDS).into_iter().flatten());
     Some(stored)
 }
@@ -113,8 +118,10 @@ fn join(parts: &FieldValues) -> Option<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::features::muc::limits::{MERGED_ROW_BYTES_MAX, ROW_BYTES_MAX};
+    use crate::features::muc::limits::ROW_BYTES_MAX;
+    use crate::features::muc::room_parts::AffiliationEntry;
     use crate::features::muc::settings::Whois;
+    use crate::xmpp::jid::BareJid;
 
     fn room(accounts: &[&str]) -> StoredRoom {
         let entry = |account: &&str| {

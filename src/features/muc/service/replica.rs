@@ -112,20 +112,14 @@ impl KnownRoomRow {
         Some(self.content.replace(room.clone()))
     }
 
-    /// Records that this node has written `room` to the row. `stored` is the row's timestamp and
-    /// content, as read back from disk afterwards.
+    /// Records that this node has written `room` to the row. `stamp` is the row's timestamp, as
+    /// read back from disk afterwards.
     ///
-    /// The timestamp is recorded so that this write is not mistaken for another node's change. It
-    /// is not recorded if the content on disk differs from `room`. That happens after a disk
-    /// failure, or if another node has also written the row.
-    pub(super) fn record_written(
-        &mut self,
-        room: StoredRoom,
-        stored: Option<(RowTimestamp, StoredRoom)>,
-    ) {
-        if let Some((stamp, _)) = stored.filter(|(_, stored)| *stored == room) {
-            self.stamp = Some(stamp);
-        }
+    /// The timestamp is recorded so that this write is not mistaken for another node's change. Pass
+    /// `None` if the content on disk differs from `room`. That happens after a disk failure, or if
+    /// another node has also written the row.
+    pub(super) fn record_written(&mut self, room: StoredRoom, stamp: Option<RowTimestamp>) {
+        self.stamp = stamp.or(self.stamp);
         self.content = Some(room);
     }
 }

@@ -50,6 +50,7 @@ impl MucService {
                 DurableChange::put(Table::Rooms, name.as_str(), room.encode())
             }
         };
+        let encoded = change.value().cloned().unwrap_or_default();
         let result = self.write_room_row(name, change, known).await;
         self.stored_room_counts.record(name, written.as_ref());
         if let Err(error) = result {
@@ -58,12 +59,13 @@ impl MucService {
         }
         let stored =
             self.modules.durable.get_with_timestamp(Table::Rooms, name.as_str().as_bytes());
-        let stored = stored.ok().flatten();
-        let stored = stored
-            .and_then(|(stamp, row)| Some((stamp, StoredRoom::decode(without_field_times(&row))?)));
+        // a newer version may have appended fields
+        let is_as_written = |row: &Bytes| without_field_times(row).starts_with(&encoded);
+        let stamp = stored.ok().flatten().filter(|(_, row)| is_as_written(row));
+        let stamp = stamp.map(|(stamp, _)| stamp);
         if let Some(RoomReplica::Home(home)) = self.replicas.get_mut(name.as_str()).as_deref_mut() {
             match written {
-                Some(room) => home.row.record_written(room, stored),
+                Some(room) => home.row.record_written(room, stamp),
                 None => home.row = KnownRoomRow::default(),
             }
         }
@@ -165,21 +167,21 @@ mod tests {
         let mut known = KnownRoomRow::default();
         assert_eq!(known.update_from_disk(stamp(1), &stored_room("a")), Some(None));
         assert_eq!(known.update_from_disk(stamp(1), &stored_room("a")), None);
-        known.record_written(stored_room("b"), Some((stamp(2), stored_room("b"))));
+        known.record_written(stored_room("b"), Some(stamp(2)));
         assert_eq!(known.update_from_disk(stamp(2), &stored_room("b")), None);
         assert_eq!(
             known.update_from_disk(stamp(3), &stored_room("c")),
             Some(Some(stored_room("b")))
         );
         // the other nodes have `d`, but this node's disk has failed and has an older row
-        known.record_written(stored_room("d"), Some((stamp(3), stored_room("c"))));
+        known.record_written(stored_room("d"), None);
         assert_eq!(known.update_from_disk(stamp(3), &stored_room("c")), None);
         assert_eq!(
             known.update_from_disk(stamp(4), &stored_room("d")),
             Some(Some(stored_room("d")))
         );
         // another node has written the row too, and this node has not read that change yet
-        known.record_written(stored_room("e"), Some((stamp(6), stored_room("ef"))));
+        known.record_written(stored_room("e"), None);
         assert_eq!(
             known.update_from_disk(stamp(6), &stored_room("ef")),
             Some(Some(stored_room("e")))
