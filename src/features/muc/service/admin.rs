@@ -44,8 +44,8 @@ pub const PAGE_MAX: usize = 1_000;
 /// fields and for escaping.
 const PAGE_BYTES_MAX: usize = 256 << 10;
 
-/// Number of rows that are read from the disk at a time.
-const READ_ROWS: usize = 256;
+/// Number of rows that are read from the disk at a time. One can have more than 500 KiB.
+const READ_ROWS: usize = 16;
 
 /// How long a node may take to list its rooms. This is an unmeasured default.
 const LIST_TIME_MAX: Duration = Duration::from_secs(2);

@@ -37,8 +37,8 @@ const LISTED_MAX: usize = 1_000;
 /// rooms with long names.
 const LISTED_BYTES_MAX: usize = 512 << 10;
 
-/// Number of rows that are read from the disk at a time.
-const READ_ROWS: usize = 256;
+/// Number of rows that are read from the disk at a time. One can have more than 500 KiB.
+const READ_ROWS: usize = 16;
 
 /// How long to wait for another node's list of rooms. After this time, the client receives a list
 /// without that node's rooms. This is an unmeasured default.
