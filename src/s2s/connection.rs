@@ -24,6 +24,7 @@ use crate::router::recent_subscriptions::RecentSubscriptions;
 use crate::s2s::S2sListener;
 use crate::s2s::manager::incoming_streams::IncomingStreamGuard;
 use crate::s2s::manager::stream_sender::PeerNotReading;
+use crate::s2s::manager::stream_sender::event_or_capacity;
 use crate::s2s::manager::transit::TransitToken;
 use crate::s2s::manager::trust::S2sPeerTrust;
 use crate::s2s::negotiation::incoming::{
@@ -213,10 +214,10 @@ impl<'a> S2sConnection<'a> {
                 event = self.reverse.next() => {
                     S2sConnectionEvent::Reverse(event)
                 }
-                event = open.next_event_unless_paused(
+                event = event_or_capacity(self.reverse.outbox(), open.next_event_unless_paused(
                     self.reverse.outbox(),
                     paused_until.is_some(),
-                ) => S2sConnectionEvent::Connection(event),
+                )) => S2sConnectionEvent::Connection(event),
             };
             match event {
                 S2sConnectionEvent::Connection(Ok(ConnectionEvent::Read))

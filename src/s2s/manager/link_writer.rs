@@ -23,7 +23,7 @@ use crate::s2s::manager::link::{S2sLink, S2sLinkResumption};
 use crate::s2s::manager::link_rate_limiter::S2sLinkRateLimiter;
 use crate::s2s::manager::links::S2sLinks;
 use crate::s2s::manager::received_stanza::ReceivedS2sStanza;
-use crate::s2s::manager::stream_sender::{PeerNotReading, S2sStreamSender};
+use crate::s2s::manager::stream_sender::{PeerNotReading, S2sStreamSender, event_or_capacity};
 use crate::s2s::manager::transit::TransitToken;
 use crate::s2s::manager::trust::S2sPeerTrust;
 use crate::s2s::negotiation::outgoing::{
@@ -193,9 +193,12 @@ impl<'a, T: OutboxToken + Unpin> S2sLinkWriter<'a, T> {
                 && write_paused_until.is_none();
             let stanzas_max = self.write_limiter.stanzas_max();
             tokio::select! {
-                event = self.connection.next_event_unless_paused(
+                event = event_or_capacity(
                     self.sender.outbox(),
-                    read_paused_until.is_some(),
+                    self.connection.next_event_unless_paused(
+                        self.sender.outbox(),
+                        read_paused_until.is_some(),
+                    ),
                 ) => match event {
                     Ok(ConnectionEvent::Read) => {}
                     // the peer has closed the connection but not the stream, which can be resumed

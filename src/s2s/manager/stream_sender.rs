@@ -4,6 +4,10 @@
 //! each stanza until it is acknowledged. When the stream ends, the sender returns the stanzas that
 //! the peer may not have received.
 
+use std::future::poll_fn;
+use std::io;
+use std::pin::pin;
+use std::task::Poll;
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -11,6 +15,7 @@ use bytes::Bytes;
 use crate::net::ack;
 use crate::net::ack_tracker::OutboxToken;
 use crate::net::ack_window::{AckTooHigh, AckWindow};
+use crate::net::connection::ConnectionEvent;
 use crate::net::outbox::{Outbox, OutboxItem};
 use crate::xmpp::stanza::is_stanza;
 
@@ -225,6 +230,27 @@ impl<T: OutboxToken> S2sStreamSender<T> {
         unwritten.retain(|item| is_stanza(&item.bytes));
         unwritten
     }
+}
+
+/// Waits for `event` of the connection that writes `outbox`. If the outbox is full, also
+/// returns [`ConnectionEvent::Read`] as soon as the connection has taken enough from it, so that
+/// the caller takes further stanzas without waiting for the peer to send anything.
+///
+/// # Errors
+/// Those of `event`.
+pub async fn event_or_capacity<T: OutboxToken>(
+    outbox: &Outbox<T>,
+    event: impl Future<Output = io::Result<ConnectionEvent>>,
+) -> io::Result<ConnectionEvent> {
+    let was_full = outbox.len() >= OUTBOX_BYTES_MAX;
+    let mut event = pin!(event);
+    poll_fn(|cx| match event.as_mut().poll(cx) {
+        Poll::Pending if was_full && outbox.len() < OUTBOX_BYTES_MAX => {
+            Poll::Ready(Ok(ConnectionEvent::Read))
+        }
+        polled => polled,
+    })
+    .await
 }
 
 #[cfg(test)]
