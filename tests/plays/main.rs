@@ -6,12 +6,16 @@
 //! `JABIRU_PLAYS=folder` those of another folder.
 //!
 //! The module `clients` has the scenarios of real clients, which have a format of their own.
+//! The module `budget` sends the requests of all scenarios at their largest size.
 
 #![allow(unreachable_pub)]
 
+#[path = "../servers/mod.rs"]
+mod servers;
 #[path = "../support/mod.rs"]
 mod support;
 
+mod budget;
 mod client;
 mod clients;
 mod matching;

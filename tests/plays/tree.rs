@@ -127,7 +127,8 @@ impl Tree {
         self.name.1 == name
     }
 
-    fn write(&self, parent: &str, out: &mut String) {
+    /// Appends the element. `parent` is the default namespace around it.
+    pub fn write(&self, parent: &str, out: &mut String) {
         let (ns, name) = &self.name;
         out.push('<');
         out.push_str(name);

@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use programs::NameServer;
 use runner::{SectionOutcome, run_scenario};
-use scenario::Scenario;
+use scenario::{Scenario, ScenarioStep};
 use servers::TestServer;
 
 /// Scenarios that run at the same time. They wait more than they compute.
@@ -55,6 +55,18 @@ fn read_scenarios(folder: &str) -> Vec<Scenario> {
             .unwrap_or_else(|(line, why)| panic!("{folder}/{name}.client:{line}: {why}"))
     };
     files.iter().map(read).filter(|scenario| scenario.file.contains(&wanted)).collect()
+}
+
+/// All texts that the clients send, with the names of values still in them.
+pub fn sent_texts() -> Vec<String> {
+    let sections = read_scenarios(SCENARIOS).into_iter().flat_map(|scenario| scenario.sections);
+    let steps = sections.flat_map(|section| section.lines).map(|line| line.step);
+    let texts = steps.flat_map(|step| match step {
+        ScenarioStep::Send(text) | ScenarioStep::QueryItems(text) => vec![text],
+        ScenarioStep::Authenticate(login) => vec![login.first, login.next],
+        _ => Vec::new(),
+    });
+    texts.collect()
 }
 
 /// Index of the scenario, index of the server, and the outcome of each section.
