@@ -188,6 +188,7 @@ pub async fn serve(
     let registry = NodeRegistry::new(Arc::clone(&durable));
     let accounts = AccountStore::new(Arc::clone(&durable), config.sasl.iterations)
         .with_sha512_keys(config.sasl.has_sha512_keys())
+        .with_removed_names_kept(config.register.removed_names_kept.get())
         .with_services(ExternalAccounts::new(services));
     let accounts = Arc::new(accounts);
     let cluster_secret = Arc::new(ClusterSecret::new(Arc::clone(&durable), Arc::clone(&keyring)));
@@ -262,6 +263,12 @@ pub async fn serve(
         Arc::<ComponentService>::clone(&component_service),
         Arc::<RemoteServers>::clone(&remote_servers),
     ]);
+    router.attach_account_end_listeners(vec![
+        Arc::new(im::account_end::ContactsListener(config.im.clone())),
+        Arc::<MucService>::clone(&rooms),
+        Arc::<Invites>::clone(&invites),
+        Arc::<features::upload::Uploads>::clone(&uploads),
+    ]);
     let component = components::new_handler(&config, secrets, &component_service, &certificates)?;
     let s2s = federation.start(&config, &certificates, (&router, remote_servers))?;
     let draining = Arc::new(NodeDrain::new(
@@ -334,6 +341,7 @@ pub async fn serve(
     )?);
 
     router.finish_removals();
+    spawn_critical("removals of accounts", Arc::clone(&router).complete_removals());
     spawn_critical("recovery", Arc::clone(&router).recover_abandoned(abandoned));
     spawn_critical(
         "sessions of removed accounts",

@@ -227,6 +227,9 @@ pub enum ControlRequest {
         /// refuse requests with unknown fields.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         everything: bool,
+        /// If not empty: restore only these accounts. Serialised only then, like `everything`.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        accounts: Vec<crate::xmpp::jid::BareJid>,
     },
     /// Join the cluster of another node.
     Join {

@@ -43,6 +43,7 @@ pub mod reload;
 pub mod report;
 mod request_origin;
 pub mod responses;
+mod restore;
 pub mod servers;
 pub mod session_history;
 pub mod sessions;

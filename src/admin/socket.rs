@@ -27,6 +27,7 @@ use crate::admin::control_protocol::{
 use crate::admin::http::check_ready;
 use crate::admin::report::ClusterStatus;
 use crate::admin::responses::{done, failed};
+use crate::admin::restore::{restore, row_count_text};
 use crate::admin::sessions::SessionListFilter;
 use crate::admin::{
     Admin, abuse, account_data, accounts, api_tokens, components, ctl, export, groups, import,
@@ -34,7 +35,7 @@ use crate::admin::{
 };
 use crate::session_manager::all_nodes::AllNodesResult;
 use crate::store::backup::BackupSummary;
-use crate::store::restore::{RestoreOptions, RestoreSummary};
+use crate::store::restore::RestoreOptions;
 use crate::units::Span;
 use crate::util::supervision::spawn;
 
@@ -251,10 +252,11 @@ async fn run(admin: &Arc<Admin>, request: ControlRequest, file: Option<File>) ->
                 Err(error) => failed(error),
             }
         }
-        ControlRequest::Restore { file: path, overwrite, everything } => {
-            match admin.durable.restore(path, file, RestoreOptions { overwrite, everything }).await
-            {
-                Ok(restored) => done(restored_text(&restored)),
+        ControlRequest::Restore { file: path, overwrite, everything, accounts } => {
+            let accounts = accounts.iter().map(ToString::to_string).collect();
+            let options = RestoreOptions { overwrite, everything, accounts };
+            match restore(admin, (path, file), options).await {
+                Ok(text) => done(text),
                 Err(error) => failed(error),
             }
         }
@@ -366,28 +368,5 @@ async fn remove_token(admin: &Admin, id: &str) -> ControlResponse {
     match api_tokens::remove(admin, id).await {
         Ok(()) => done(format!("the token {id} is removed")),
         Err(error) => failed(error),
-    }
-}
-
-fn restored_text(summary: &RestoreSummary) -> String {
-    let mut text = format!(
-        "{} restored, {} left as they are",
-        row_count_text(summary.restored),
-        row_count_text(summary.kept)
-    );
-    let removed =
-        (summary.removed > 0).then(|| format!("{} removed since", row_count_text(summary.removed)));
-    let outdated = summary.left_out.iter().map(|(what, count)| format!("{what} ({count})"));
-    let left_out: Vec<String> = removed.into_iter().chain(outdated).collect();
-    if !left_out.is_empty() {
-        text.push_str(&format!("; left out: {}; --all brings them back", left_out.join(", ")));
-    }
-    text
-}
-
-fn row_count_text(count: u64) -> String {
-    match count {
-        1 => "1 row".into(),
-        count => format!("{count} rows"),
     }
 }

@@ -5,6 +5,7 @@ pub mod client_certificates;
 pub mod config;
 mod connection;
 pub mod listener;
+mod login_state;
 mod logins;
 pub mod negotiation;
 mod negotiation_actions;

@@ -6,12 +6,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tracing::info;
 
+use crate::c2s::login_state::LoginState;
 use crate::c2s::negotiation::{
-    ClientResumeRequest, InlineFeatures, ResumedClientStream, SaslAccountLookup, VerifiedFastToken,
+    ClientResumeRequest, InlineFeatures, LOGIN_OUTDATED, ResumedClientStream, SaslAccountLookup,
+    VerifiedFastToken,
 };
 use crate::c2s::pending_client::PendingClient;
 use crate::c2s::resumption::ResumedSession;
-use crate::sasl::failure::SaslFailure;
+use crate::sasl::failure::{SaslFailure, SaslRefusal};
 use crate::sasl::plain::PlainPasswordCheck;
 use crate::sasl::token::{FastTokenLogin, TokenMechanism};
 use crate::session_manager::accounts::login_tokens::IssuedLoginToken;
@@ -23,7 +25,10 @@ use crate::xmpp::jid::{BareJid, FullJid};
 use crate::xmpp::namespaces::FAST;
 
 impl PendingClient<'_> {
-    pub(super) fn look_up_account(&self, account: &BareJid) -> SaslAccountLookup {
+    pub(super) fn look_up_account(&mut self, account: &BareJid) -> SaslAccountLookup {
+        if self.note_login_state(account).is_err() {
+            return SaslAccountLookup::Unavailable;
+        }
         if self.listener.accounts.auth_service(account).is_some() {
             return SaslAccountLookup::External;
         }
@@ -35,6 +40,39 @@ impl PendingClient<'_> {
                 SaslAccountLookup::Unavailable
             }
         }
+    }
+
+    fn note_login_state(&mut self, account: &BareJid) -> Result<(), SaslFailure> {
+        self.login_state = LoginState::read(&self.listener.accounts, account).map_err(|error| {
+            info!(%error, "cannot read an account");
+            SaslFailure::TemporaryAuthFailure
+        })?;
+        Ok(())
+    }
+
+    /// Checks that the account is the one that the client has authenticated for, with the same
+    /// password, and that it is not disabled.
+    fn check_login_state(&self, account: &BareJid) -> Result<(), StanzaError> {
+        let refusal = StanzaError::from(StanzaCondition::NotAuthorized);
+        let current = LoginState::read(&self.listener.accounts, account)?;
+        if current.is_none() || current != self.login_state {
+            return Err(refusal.with_text(LOGIN_OUTDATED));
+        }
+        if self.listener.accounts.may_be_used(account)? { Ok(()) } else { Err(refusal) }
+    }
+
+    /// Lets the external service of the account check a password.
+    pub(super) async fn verify_externally(
+        &mut self,
+        account: &BareJid,
+        password: &str,
+    ) -> Result<(), SaslRefusal> {
+        self.listener.accounts.log_in(account, password).await?;
+        // the first login creates the account's row
+        if self.login_state.is_none() {
+            self.note_login_state(account)?;
+        }
+        Ok(())
     }
 
     /// Looks for `account` among the registrations that wait for an administrator's approval.
@@ -74,9 +112,10 @@ impl PendingClient<'_> {
     /// contains the server's proof that it also knows the token. It also contains a new token if
     /// the client has requested one, or if the old token must be replaced.
     pub(super) async fn redeem_token(
-        &self,
+        &mut self,
         login: &FastTokenLogin,
     ) -> Result<VerifiedFastToken, SaslFailure> {
+        self.note_login_state(&login.account)?;
         let lifetime = self.listener.config.token_time_max.get();
         let (server_proof, new_token) = self.listener.accounts.redeem(login, lifetime).await?;
         Ok(VerifiedFastToken {
@@ -93,6 +132,10 @@ impl PendingClient<'_> {
         device: &str,
         mechanism: TokenMechanism,
     ) -> Bytes {
+        // the token would be bound to a password that the client may not know
+        if self.check_login_state(account).is_err() {
+            return Bytes::new();
+        }
         let lifetime = self.listener.config.token_time_max.get();
         let token = self.listener.accounts.issue_token(account, device, mechanism, lifetime).await;
         token.as_ref().map_or_else(Bytes::new, token_element)
@@ -100,20 +143,21 @@ impl PendingClient<'_> {
 
     /// Creates a session and returns its full JID. If `resource` is `None`, the server chooses one.
     ///
-    /// Fails if the account was disabled during the login. To avoid a race, the account is checked
-    /// after the session is in the session table. If the account is disabled before the check, the
-    /// check fails. If it is disabled later, the code that disables it finds and closes the
-    /// session.
+    /// Fails if the account was removed or disabled during the login, or got another password. The
+    /// account is checked before the session can replace another one, and again after it is in the
+    /// session table. If the account is disabled later, the code that disables it finds and closes
+    /// the session.
     pub(super) fn bind(
         &mut self,
         account: &BareJid,
         resource: Option<&str>,
     ) -> Result<FullJid, StanzaError> {
+        self.check_login_state(account)?;
         let outbox = Arc::clone(&self.outbox);
         let session = self.listener.sessions.bind(account, resource, self.address, outbox)?;
-        if !self.listener.accounts.may_be_used(account).unwrap_or(true) {
+        if let Err(error) = self.check_login_state(account) {
             self.listener.sessions.release(&session);
-            return Err(StanzaCondition::NotAuthorized.into());
+            return Err(error);
         }
         let jid = session.jid.clone();
         self.session = Some(session);
@@ -146,6 +190,7 @@ impl PendingClient<'_> {
         account: BareJid,
         previous: ClientResumeRequest,
     ) -> Option<ResumedClientStream> {
+        self.check_login_state(&account).ok()?;
         let connection = (self.address, &self.outbox);
         let resumed = self.listener.resume(account, previous, connection).await?;
         let ResumedSession { session, stream_management, h, answer } = resumed;

@@ -20,6 +20,7 @@ use tokio_rustls::TlsAcceptor;
 use tracing::debug;
 
 use crate::c2s::listener::C2sListener;
+use crate::c2s::login_state::LoginState;
 use crate::c2s::negotiation::{
     ClientChannel, ClientStreamAction, ClientStreamEvent, ClientStreamMachine,
     EstablishedClientStream,
@@ -82,6 +83,8 @@ pub struct PendingClient<'a> {
     /// The state of stream management, if the client has enabled it. The number says how many
     /// stanzas the client has received: the `h` of its `<resume/>`, or 0 for a new session.
     pub(super) stream_management: Option<(StreamManagementState, u32)>,
+    /// The state of the account when the last attempt to authenticate began.
+    pub(super) login_state: Option<LoginState>,
     /// Whether the client has received a registration form.
     has_form: Arc<AtomicBool>,
 }
@@ -143,6 +146,7 @@ impl<'a> PendingClient<'a> {
             session: None,
             transfer: None,
             stream_management: None,
+            login_state: None,
             has_form: Arc::default(),
         }
     }
@@ -381,7 +385,7 @@ impl<'a> PendingClient<'a> {
                 }
                 ClientStreamAction::VerifyExternally(PasswordLogin { account, password }) => {
                     ClientStreamEvent::ExternallyVerified(
-                        self.listener.accounts.log_in(&account, &password).await,
+                        self.verify_externally(&account, &password).await,
                     )
                 }
                 ClientStreamAction::VerifyFastToken(login) => {

@@ -199,6 +199,10 @@ data_dir = \"{data}\"
 certificate = \"tls/cert.pem\"
 key = \"tls/key.pem\"
 
+[register]
+# a newcomer would get the messages that are meant for the former holder of a name
+removed_names_kept = \"365d\"
+
 [cluster]
 {name}# some of the nodes, the same list on all of them: \"node1.example.org:4369\"
 seeds = {}

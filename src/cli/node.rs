@@ -113,6 +113,10 @@ pub struct RestoreArgs {
     /// backup.
     #[arg(long)]
     all: bool,
+    /// Restore only this account, with all its data, even if it was removed. If another account has
+    /// the name by now, that account gets the data. May be repeated.
+    #[arg(long = "account", value_name = "NAME", value_parser = crate::xmpp::jid::BareJid::parse)]
+    accounts: Vec<crate::xmpp::jid::BareJid>,
 }
 
 /// Arguments of `jabiru user`.
@@ -403,8 +407,12 @@ pub fn restore(args: &RestoreArgs, load: impl Fn() -> Result<Config, Exit>) -> E
         Ok(file) => file,
         Err(error) => return report_file_error(&args.file, &error),
     };
-    let request =
-        ControlRequest::Restore { file: path, overwrite: args.overwrite, everything: args.all };
+    let request = ControlRequest::Restore {
+        file: path,
+        overwrite: args.overwrite,
+        everything: args.all,
+        accounts: args.accounts.clone(),
+    };
     send_request_with_file(&args.socket, &load, &request, LONG_REQUEST_TIME_MAX, Some(file.as_fd()))
         .map_or_else(|exit| exit, print_response)
 }

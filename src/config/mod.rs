@@ -282,6 +282,8 @@ impl Config {
         let xep = xep.replace(",\"outage_status_urls\":[]", "");
         let register = serde_json::to_string(&self.register).unwrap_or_default();
         let register = register.replace(",\"approval\":false", "");
+        let usual = serde_json::to_string(&crate::units::Span::seconds(0)).unwrap_or_default();
+        let register = register.replace(&format!(",\"removed_names_kept\":{usual}"), "");
         let hashes = [
             ("server.domains", hash(&self.server.domains)),
             ("acme", hash(&self.acme.shared())),
@@ -290,7 +292,7 @@ impl Config {
             ("session_manager", hash(&self.session_manager)),
             // Older versions have other defaults for this section and report it as `archive`. With
             // another name, the hashes are not compared.
-            ("[archive]", hash(&self.archive)),
+            ("[archive]", stable_hash(self.archive.shared_json().as_bytes())),
             ("im", stable_hash(im.as_bytes())),
             ("group", hash(&self.group)),
             ("directory_groups", hash(&self.directory_groups)),

@@ -1,28 +1,37 @@
 //! Removes accounts with all their data. An account is first marked as being removed, on all nodes.
 //! From then on, it does not exist for users. The mark is deleted last, so that an interrupted
-//! removal can be continued later.
+//! removal can be continued later. Before that, everything else that names the account is told of
+//! its end ([`AccountEndListener`](crate::router::extension::AccountEndListener)).
 //!
 //! Each account has a home node, which makes all changes of the account, one after the other in the
 //! account queue. An incarnation of an account is its life from creation to removal.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
+use tokio::sync::Notify;
 use tracing::{info, warn};
 
+use crate::net::rate_limit::UseRateLimit;
 use crate::router::Router;
-use crate::router::extension::Effect;
+use crate::router::account_end::{change_holders, search};
+use crate::router::account_end_delivery::ADDRESSES_MAX;
+use crate::router::extension::{Effect, EndedAccounts, RouterHandle};
 use crate::router::im::subscriptions;
 use crate::session_manager::account_commands::AccountCommandError;
+use crate::session_manager::accounts::removed_names::RemovedName;
+use crate::session_manager::accounts::{AccountPage, AccountStore};
 use crate::session_manager::sessions::bound_at;
 use crate::store::Table;
 use crate::store::change::{
     CHANGE_BYTES_MAX, ChangeConfirmation, ChangeError, DurableChange, Precondition,
 };
 use crate::store::engine::StoreError;
+use crate::store::node_registry::NodeRegistry;
 use crate::store::row_owners::AccountIncarnation;
-use crate::util::supervision::{for_each_caught, spawn};
+use crate::util::supervision::{for_each_caught, lock, spawn};
 use crate::xmpp::error::{StreamCondition, StreamError};
 use crate::xmpp::jid::BareJid;
 
@@ -49,6 +58,49 @@ const SYNC_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// `belongs_to_former_account` allows for it when it compares the creation time of an account with
 /// the time at which a session was bound.
 const CLOCK_SKEW_MILLIS_MAX: u64 = 2_000;
+
+/// How many removals in a minute tell the listeners by themselves. Listeners search all accounts
+/// and rooms, so further removals, as in a purge, are told together by
+/// [`Router::complete_removals`]. This is an unmeasured default.
+const SINGLE_ENDS_PER_MINUTE_MAX: u32 = 30;
+
+/// How long [`Router::complete_removals`] collects removals, and waits after a failure. This is an
+/// unmeasured default.
+const BATCH_PAUSE: Duration = Duration::from_secs(1);
+
+/// The pause after a failure doubles up to this time.
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// How often the names of removed accounts are checked for expiry.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(3_600);
+
+/// Decides when the listeners are told of the end of accounts.
+#[derive(Debug)]
+pub(super) struct RemovalSchedule {
+    /// The state of the limit [`SINGLE_ENDS_PER_MINUTE_MAX`].
+    single_ends: Mutex<Instant>,
+    /// Wakes [`Router::complete_removals`].
+    has_work: Notify,
+    /// Whether nodes have joined that may have missed the end of accounts.
+    may_have_missed: AtomicBool,
+}
+
+impl Default for RemovalSchedule {
+    fn default() -> Self {
+        Self {
+            single_ends: Mutex::new(Instant::now()),
+            has_work: Notify::new(),
+            may_have_missed: AtomicBool::new(false),
+        }
+    }
+}
+
+impl RemovalSchedule {
+    fn allows_single_end(&self) -> bool {
+        let limit = UseRateLimit::new(SINGLE_ENDS_PER_MINUTE_MAX, Duration::from_secs(60));
+        limit.try_use(&mut lock(&self.single_ends), Instant::now())
+    }
+}
 
 /// Whether a session's account has been removed and created again since the session was bound.
 ///
@@ -77,22 +129,222 @@ fn belongs_to_former_account(
 }
 
 impl Router {
-    /// Removes an account: informs its contacts, closes its sessions, and deletes its data. To be
-    /// called only at the account's home node, by a job in the account queue.
+    /// Removes an account: informs its contacts, closes its sessions, deletes its data, and tells
+    /// the listeners. If they are told later, the account stays marked until then. To be called only
+    /// at the account's home node, by a job in the account queue.
     pub(super) async fn remove_account(
         &self,
         account: &BareJid,
     ) -> Result<ChangeConfirmation, AccountCommandError> {
-        self.modules.accounts.begin_removal(account).await?;
+        let accounts = &self.modules.accounts;
+        let marked = match accounts.begin_removal(account).await {
+            // an account of an external service can be named before its first login creates a row
+            Err(ChangeError::Missing) if accounts.auth_service(account).is_some() => {
+                self.announce_end(self.ending_now([account])?).await?;
+                return Err(ChangeError::Missing.into());
+            }
+            marked => marked?,
+        };
+        self.empty_account(account).await?;
+        if self.removals.allows_single_end() {
+            match self.announce_end(self.ending_now([account])?).await {
+                Ok(is_complete) => return self.delete_mark(account, is_complete).await,
+                Err(error) => {
+                    info!(%account, %error, "the removal of an account is completed later")
+                }
+            }
+        }
+        self.removals.has_work.notify_one();
+        Ok(marked)
+    }
+
+    /// Makes sure that nothing is left of a former account with this name, which is about to be
+    /// given to a new one. To be called like [`Self::remove_account`].
+    pub(super) async fn free_name(&self, account: &BareJid) -> Result<(), AccountCommandError> {
+        let unfinished = |error| {
+            let text = "the removal of the former account with this name is not complete";
+            ChangeError::Store(format!("{text} ({error}): try again"))
+        };
+        if self.modules.accounts.is_being_removed(account)? {
+            self.empty_account(account).await?;
+            let announced = self.announce_end(self.ending_now([account])?).await;
+            return self.delete_mark(account, announced.map_err(unfinished)?).await.map(drop);
+        }
+        let removed = self.modules.accounts.removed_name(account)?;
+        if let Some(removed) = removed.filter(|removed| !removed.is_complete) {
+            let ended = EndedAccounts([(account.clone(), removed.at_millis)].into());
+            self.announce_end(ended).await.map_err(unfinished)?;
+        }
+        self.delete_account_data(account).await
+    }
+
+    /// The event for accounts that are marked as being removed.
+    fn ending_now<'a>(
+        &self,
+        accounts: impl IntoIterator<Item = &'a BareJid>,
+    ) -> Result<EndedAccounts, StoreError> {
+        let mut ended = EndedAccounts::default();
+        for account in accounts {
+            // the clock may have been ahead when the account was created
+            let incarnation = self.modules.accounts.incarnation(account)?;
+            let created_millis = incarnation.map_or(0, AccountIncarnation::created_millis);
+            let now = self.modules.durable.cluster_time_millis();
+            ended.0.insert(account.clone(), now.max(created_millis));
+        }
+        Ok(ended)
+    }
+
+    /// Informs the contacts of a marked account, closes its sessions, and deletes its own data.
+    async fn empty_account(&self, account: &BareJid) -> Result<(), AccountCommandError> {
         let effects = subscriptions::end_all_subscriptions(&self.modules, account)
             .map_err(|_| ChangeError::Store("the roster cannot be read".into()))?;
         self.apply_effects(effects);
         self.apply_effects(vec![Effect::CloseSessions(account.clone())]);
-        self.delete_account_data(account).await?;
-        self.modules.contacts.groups().remove_account(account).await?;
+        self.delete_account_data(account).await
+    }
+
+    /// Frees the name of a marked account whose end the listeners have heard of. `is_complete` says
+    /// whether those of all nodes have.
+    async fn delete_mark(
+        &self,
+        account: &BareJid,
+        is_complete: bool,
+    ) -> Result<ChangeConfirmation, AccountCommandError> {
         let confirmation = self.modules.accounts.finish_removal(account).await?;
         info!(%account, "account removed");
+        // the time is that of the tombstone, which this node's disk may get later than others
+        self.modules.durable.flush().await;
+        let tombstone = self.modules.accounts.removed_name(account)?;
+        let now = self.modules.durable.cluster_time_millis();
+        let at_millis = tombstone.map_or(now, |removed| removed.at_millis.max(now));
+        let change =
+            AccountStore::removed_name_change(account, RemovedName { at_millis, is_complete });
+        if let Err(error) = self.modules.durable.change([change]).await {
+            // the tombstone stands in for the row
+            info!(%account, %error, "cannot record that an account was removed");
+        }
         Ok(confirmation)
+    }
+
+    /// Completes the removals whose listeners have not been told, and tells them again if a node
+    /// may have missed it. Also forgets removed names when they are not kept any more. Runs forever.
+    pub async fn complete_removals(self: Arc<Self>) {
+        let mut pause = BATCH_PAUSE;
+        let mut expiry = tokio::time::interval(EXPIRY_INTERVAL);
+        loop {
+            tokio::select! {
+                () = self.removals.has_work.notified() => {}
+                _ = expiry.tick() => {
+                    if let Err(error) = self.forget_expired_names().await {
+                        warn!(%error, "cannot forget the names of removed accounts");
+                    }
+                    continue;
+                }
+            }
+            tokio::time::sleep(pause).await;
+            let may_have_missed = self.removals.may_have_missed.swap(false, Ordering::Relaxed);
+            let mut result = self.complete_marked().await;
+            if may_have_missed {
+                result = result.and(self.repeat_missed_ends().await);
+            }
+            match result {
+                Ok(()) => pause = BATCH_PAUSE,
+                Err(error) => {
+                    warn!(%error, "cannot complete the removal of accounts yet: their names stay taken");
+                    pause = RETRY_PAUSE_MAX.min(2 * pause);
+                    self.removals.may_have_missed.fetch_or(may_have_missed, Ordering::Relaxed);
+                    self.removals.has_work.notify_one();
+                }
+            }
+        }
+    }
+
+    async fn complete_marked(self: &Arc<Self>) -> Result<(), ChangeError> {
+        let handle: Arc<dyn RouterHandle> = Arc::<Self>::clone(self);
+        for accounts in self.own_accounts(AccountStore::being_removed).await?.chunks(ADDRESSES_MAX)
+        {
+            let mut ended = self.ending_now(accounts)?;
+            // A name may have been given away since the search. The mark is read after the time of
+            // the end is taken, so a later account is younger than that time.
+            ended.0.retain(|account, _| {
+                self.modules.accounts.is_being_removed(account).is_ok_and(|is_marked| is_marked)
+            });
+            let is_complete = self.announce_end(ended.clone()).await?;
+            let (accounts, ended) = (Vec::from_iter(ended.accounts().cloned()), Arc::new(ended));
+            let complete = |account: BareJid| {
+                let (router, ended) = (Arc::clone(self), Arc::clone(&ended));
+                async move {
+                    let is_same = !ended.unused(&router.modules, [&account])?.is_empty();
+                    if !is_same || !router.modules.accounts.is_being_removed(&account)? {
+                        return Ok(());
+                    }
+                    let failed = |error| ChangeError::Store(format!("{account}: {error}"));
+                    router.empty_account(&account).await.map_err(failed)?;
+                    router.delete_mark(&account, is_complete).await.map(drop).map_err(failed)
+                }
+            };
+            change_holders(&handle, accounts, complete).await?;
+        }
+        Ok(())
+    }
+
+    /// Repeats the end of accounts that were removed while a node was away or ran an older version.
+    async fn repeat_missed_ends(&self) -> Result<(), ChangeError> {
+        if !self.is_synced_with_all() || !NodeRegistry::are_all_members(&self.modules.durable)? {
+            // `finish_removals` asks again when that has changed
+            return Ok(());
+        }
+        for accounts in self.own_accounts(AccountStore::removed).await?.chunks(ADDRESSES_MAX) {
+            let mut ended = EndedAccounts::default();
+            for account in accounts {
+                let removed = self.modules.accounts.removed_name(account)?;
+                if let Some(removed) = removed.filter(|removed| !removed.is_complete) {
+                    ended.0.insert(account.clone(), removed.at_millis);
+                }
+            }
+            if ended.0.is_empty() {
+                continue;
+            }
+            let is_complete = self.announce_end(ended.clone()).await?;
+            let change = |(account, at_millis): (&BareJid, &u64)| {
+                let removed = RemovedName { at_millis: *at_millis, is_complete };
+                AccountStore::removed_name_change(account, removed)
+            };
+            let changes: Vec<DurableChange> = ended.0.iter().map(change).collect();
+            self.modules.durable.change(changes).await?;
+        }
+        Ok(())
+    }
+
+    async fn forget_expired_names(&self) -> Result<(), ChangeError> {
+        let accounts = Arc::clone(&self.modules.accounts);
+        if !accounts.is_home_of_removed_names() || !self.is_synced_with_all() {
+            return Ok(());
+        }
+        for changes in search(move || accounts.expired_name_changes()).await?.chunks(ADDRESSES_MAX)
+        {
+            self.modules.durable.change(changes.to_vec()).await?;
+        }
+        Ok(())
+    }
+
+    /// The accounts on all pages of a list that have this node as their home node.
+    async fn own_accounts(
+        &self,
+        page: fn(&AccountStore, &str) -> Result<AccountPage<String>, StoreError>,
+    ) -> Result<Vec<BareJid>, ChangeError> {
+        let (store, members) = (Arc::clone(&self.modules.accounts), self.modules.cluster.members());
+        search(move || {
+            let (mut own, mut from) = (Vec::new(), Some(String::new()));
+            while let Some(start) = from {
+                let (mut names, next) = page(&store, &start)?;
+                names.retain(|name| members.home_node(name.as_bytes()) == members.me());
+                own.extend(names.iter().filter_map(|name| BareJid::parse(name).ok()));
+                from = next;
+            }
+            Ok(own)
+        })
+        .await
     }
 
     /// Deletes all data of an account that is removed, or marked as being removed. The mark itself
@@ -284,6 +536,8 @@ impl Router {
         if !is_synced {
             return Ok(());
         }
+        self.removals.may_have_missed.store(true, Ordering::Relaxed);
+        self.removals.has_work.notify_one();
         from = String::new();
         loop {
             let (removed, next) = self.modules.accounts.removed(&from)?;

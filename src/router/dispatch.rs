@@ -177,7 +177,9 @@ impl Router {
         fault("write", &bytes);
         if bytes.starts_with(b"<presence") {
             self.note_presence_sender(session_ref, &bytes);
-        } else if self.refuse_unpermitted_iq(session_ref, &bytes) {
+        } else if self.refuse_unpermitted_iq(session_ref, &bytes)
+            || self.is_refused_for_session(session_ref, &bytes)
+        {
             return token.returned();
         }
         match self.modules.sessions.write(session_ref.number, bytes, token, context.dedup_id) {

@@ -7,7 +7,7 @@
 //! [`Extension::answer`] is asynchronous.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::future::ready;
 use std::path::PathBuf;
@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use crate::cluster::ephemeral_rows::SessionRow;
 use crate::cluster::ephemeral_table::TableEntry;
@@ -434,6 +435,12 @@ pub trait Extension: fmt::Debug + Send + Sync {
         None
     }
 
+    /// Returns the listener for the end of an account, if the extension names accounts outside of
+    /// their own rows. Called once, when the server starts.
+    fn account_end_listener(&self) -> Option<Arc<dyn AccountEndListener>> {
+        None
+    }
+
     /// Returns the hooks that inspect every stanza, if the extension has any. Called once, when the
     /// server starts.
     fn stanza_hooks(&self) -> Option<Arc<dyn StanzaHooks>> {
@@ -479,6 +486,18 @@ pub trait StanzaHooks: fmt::Debug + Send + Sync {
         let _ = (modules, stanza);
         HookVerdict::Pass
     }
+
+    /// Inspects an encoded message just before it is written to a session of this node. Only this
+    /// node knows the session's state, such as the rooms that it has entered.
+    fn filter_for_session(
+        &self,
+        modules: &Modules,
+        session: SessionRef,
+        message: &Bytes,
+    ) -> HookVerdict {
+        let _ = (modules, session, message);
+        HookVerdict::Pass
+    }
 }
 
 /// Hooks that see every message sent by or to an account of this server. They may change or copy
@@ -516,6 +535,48 @@ pub trait MessageHooks: fmt::Debug + Send + Sync {
     fn is_copied(&self, message: &Stanza) -> bool {
         let _ = message;
         false
+    }
+}
+
+/// The future of a hook of [`AccountEndListener`].
+pub type AccountEndFuture<T = ()> = Pin<Box<dyn Future<Output = Result<T, ChangeError>> + Send>>;
+
+/// Accounts that have ended, each with the time of its end in milliseconds since 1970. Part of the
+/// protocol between nodes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EndedAccounts(pub BTreeMap<BareJid, u64>);
+
+/// A part of the server that names accounts, and must not pass on what a removed account had to a
+/// later account of the same name.
+///
+/// A **holder** is an account or a room whose data names an ended account. The name is not free
+/// until both hooks of all listeners have succeeded. After an error or the loss of a node they are
+/// called again, so repeating them must be harmless.
+pub trait AccountEndListener: fmt::Debug + Send + Sync {
+    /// Called first, on one node. Changes the rows that any node may change, and returns the
+    /// holders that their home nodes have to change.
+    fn begin(
+        self: Arc<Self>,
+        modules: Arc<Modules>,
+        ended: Arc<EndedAccounts>,
+    ) -> AccountEndFuture<Vec<BareJid>> {
+        let _ = (modules, ended);
+        Box::pin(ready(Ok(Vec::new())))
+    }
+
+    /// Called on every node. Changes what only this node has, and `holders`: those of all
+    /// listeners' holders whose home node is this one.
+    ///
+    /// A node of an older version has no listeners. Its holders are given to the node that has
+    /// called [`Self::begin`].
+    fn on_each_node(
+        self: Arc<Self>,
+        router: Arc<dyn RouterHandle>,
+        ended: Arc<EndedAccounts>,
+        holders: Vec<BareJid>,
+    ) -> AccountEndFuture {
+        let _ = (router, ended, holders);
+        Box::pin(ready(Ok(())))
     }
 }
 

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use crate::router::dispatch::RouteContext;
 use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
 use crate::router::extension::{
-    AccountJob, CopySide, Effect, Modules, PresenceHooks, RequestAnswer, RouterHandle,
+    AccountJob, CopySide, Effect, HookVerdict, Modules, PresenceHooks, RequestAnswer, RouterHandle,
     VisibleAccounts, WaitingPlace,
 };
 use crate::router::resumption::are_all_disconnected;
@@ -74,6 +74,21 @@ impl RouterHandle for Router {
 }
 
 impl Router {
+    /// Whether an extension keeps a stanza from a session of this node. If so, its sender has been
+    /// sent the extension's error.
+    pub(super) fn is_refused_for_session(&self, session: SessionRef, bytes: &Bytes) -> bool {
+        if !bytes.starts_with(b"<message") {
+            return false;
+        }
+        let verdict = self.local_router.filter_for_session(session, bytes);
+        if let HookVerdict::Reject(error) = verdict
+            && let Ok(message) = Stanza::parse_bytes(bytes.clone())
+        {
+            self.bounce(&message, error);
+        }
+        verdict != HookVerdict::Pass
+    }
+
     /// Starts the tasks of the extensions. Called once, when the server starts.
     pub fn start_extensions(&self) {
         if let Some(router) = self.extension_handle() {

@@ -12,10 +12,11 @@ use std::time::{Instant, SystemTime};
 use crate::router::archive::routing::ArchiveRouting;
 use crate::router::archive::{MessageArchive, NoArchive};
 use crate::router::extension::{
-    CopySide, Effect, Extension, HookVerdict, IqAddressee, IqContext, IqResult, MessageHooks,
-    Modules, OfflineClientHooks, PresenceHooks, RouterHandle, SessionFlagChange, StanzaHooks,
-    decode_request_id,
+    AccountEndListener, CopySide, Effect, Extension, HookVerdict, IqAddressee, IqContext, IqResult,
+    MessageHooks, Modules, OfflineClientHooks, PresenceHooks, RouterHandle, SessionFlagChange,
+    StanzaHooks, decode_request_id,
 };
+use crate::session_manager::session::SessionRef;
 use crate::xmpp::error::StanzaCondition;
 use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::namespaces::{DISCO_INFO, DISCO_ITEMS};
@@ -189,6 +190,16 @@ impl LocalRouter {
     /// The extensions' verdict on a stanza that arrives for an account of this server.
     pub fn filter_arriving(&self, stanza: &Stanza) -> HookVerdict {
         self.first_objection(|hooks| hooks.filter_arriving(&self.modules, stanza))
+    }
+
+    /// Runs the hooks for a message that is about to be written to a session of this node.
+    pub fn filter_for_session(&self, session: SessionRef, message: &bytes::Bytes) -> HookVerdict {
+        self.first_objection(|hooks| hooks.filter_for_session(&self.modules, session, message))
+    }
+
+    /// The extensions' listeners for the end of an account.
+    pub fn account_end_listeners(&self) -> impl Iterator<Item = Arc<dyn AccountEndListener>> {
+        self.extensions.iter().filter_map(|extension| extension.account_end_listener())
     }
 
     /// Whether the extensions allow a stanza between two accounts of this server. The stanza must

@@ -5,6 +5,8 @@
 //! it. The home node makes all changes of an account. Stanzas for other domains go to a
 //! [`DomainService`].
 
+pub mod account_end;
+mod account_end_delivery;
 mod account_lookup;
 pub mod account_queues;
 pub mod account_removal;
@@ -116,6 +118,9 @@ pub struct Router {
     operator_stanzas: operator_stanzas::OperatorStanzas,
     /// The order of the stanzas that enter the cluster at this node.
     pair_order: PairOrder<WaitingStanza>,
+    /// The listeners for the end of an account. Set once, when the server starts.
+    account_end_listeners: OnceLock<Vec<Arc<dyn account_end::AccountEndListener>>>,
+    removals: account_removal::RemovalSchedule,
 }
 
 /// Unfinished work of this node. If all fields are 0, the node may stop.
@@ -167,6 +172,8 @@ impl Router {
             outbound_iqs: OutboundIqs::default(),
             operator_stanzas: DashMap::new(),
             pair_order: PairOrder::default(),
+            account_end_listeners: OnceLock::new(),
+            removals: account_removal::RemovalSchedule::default(),
         })
     }
 

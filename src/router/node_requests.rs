@@ -8,6 +8,7 @@ use tracing::{info, warn};
 
 use crate::cluster::node_request::NodeRequest;
 use crate::router::Router;
+use crate::router::account_end_delivery::is_account_end;
 use crate::router::dispatch::RouteContext;
 use crate::router::extension::Effect;
 use crate::router::im::roster_admin;
@@ -36,6 +37,7 @@ impl Router {
     pub fn answer_node_request(&self, request: NodeRequest) -> Option<NodeRequest> {
         match request.topic {
             account_commands::TOPIC => self.queue_account_command(request),
+            all_nodes::topic::KICK if is_account_end(&request) => self.answer_account_end(request),
             all_nodes::topic::KICK => {
                 let address = std::str::from_utf8(&request.body).ok();
                 let ended = address.and_then(|text| Jid::parse(text).ok()).map_or(0, |address| {
@@ -161,10 +163,7 @@ impl Router {
         if self.modules.accounts.exists(account)? {
             return Err(ChangeError::Exists.into());
         }
-        match self.modules.accounts.is_being_removed(account)? {
-            true => drop(self.remove_account(account).await?),
-            false => self.delete_account_data(account).await?,
-        }
+        self.free_name(account).await?;
         let confirmation = self.modules.accounts.add(account, credentials).await?;
         info!(%account, "account added");
         Ok(confirmation)

@@ -11,6 +11,7 @@
 
 pub mod external_accounts;
 pub mod login_tokens;
+pub mod removed_names;
 pub mod sha512_keys;
 mod token_identities;
 
@@ -27,6 +28,7 @@ use crate::session_manager::accounts::sha512_keys::sha512_keys_change;
 use crate::store::change::{ChangeConfirmation, ChangeError, DurableChange, Precondition};
 use crate::store::engine::StoreError;
 use crate::store::fields::{FieldCodec, FieldValues, without_field_times};
+use crate::store::restore::AccountLikeness;
 use crate::store::row_owners::AccountIncarnation;
 use crate::store::{DurableTables, Table};
 use crate::util::unix_time::{now_seconds, system_time};
@@ -55,6 +57,8 @@ pub struct AccountStore {
     pub(super) has_sha512_keys: bool,
     /// The external services that manage the accounts of some domains.
     pub(super) external: ExternalAccounts,
+    /// For how long clients cannot register the name of a removed account.
+    removed_names_kept: Duration,
 }
 
 /// The ban of a disabled account: its reason, and when it began. New fields may only be appended.
@@ -145,6 +149,26 @@ impl AccountRow {
     }
 }
 
+/// Compares the row of an account in a backup with the current one.
+pub fn compare_rows(backup: &[u8], current: &[u8]) -> AccountLikeness {
+    let (Some(backup), Some(current)) = (AccountRow::decode(backup), AccountRow::decode(current))
+    else {
+        return AccountLikeness::OtherKeys;
+    };
+    let has_no_keys = |row: &AccountRow| {
+        row.credentials.fingerprint() == Credentials::without_keys().fingerprint()
+    };
+    if current.status.is_being_removed {
+        AccountLikeness::BeingRemoved
+    } else if backup.credentials.shares_keys_with(&current.credentials) {
+        AccountLikeness::SameKeys
+    } else if has_no_keys(&backup) && has_no_keys(&current) {
+        AccountLikeness::NoKeys
+    } else {
+        AccountLikeness::OtherKeys
+    }
+}
+
 fn split(stored: &[u8]) -> Option<FieldValues> {
     let (AccountRow { mut credentials, status }, rest) = AccountRow::decode_prefix(stored)?;
     credentials.is_disabled = false;
@@ -175,7 +199,13 @@ impl AccountStore {
     /// Creates the store for the accounts in `durable`. `iterations` is the SCRAM iteration count
     /// for new passwords.
     pub fn new(durable: Arc<DurableTables>, iterations: Iterations) -> Self {
-        Self { durable, iterations, has_sha512_keys: false, external: ExternalAccounts::default() }
+        Self {
+            durable,
+            iterations,
+            has_sha512_keys: false,
+            external: ExternalAccounts::default(),
+            removed_names_kept: Duration::ZERO,
+        }
     }
 
     /// Sets whether accounts get keys for SCRAM-SHA-512, and can log in with them.

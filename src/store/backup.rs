@@ -95,6 +95,12 @@ pub enum BackupError {
     /// The file is truncated or was modified.
     #[error("{0} is damaged or not complete; nothing was changed")]
     Damaged(PathBuf),
+    /// The backup lacks an account that was to be restored.
+    #[error("the backup has no account {0}; nothing was changed")]
+    NoAccount(String),
+    /// An account that was to be restored is still being removed.
+    #[error("{0} is still being removed: try again in a moment; nothing was changed")]
+    BeingRemoved(String),
     /// The store cannot be read.
     #[error(transparent)]
     Store(#[from] StoreError),

@@ -63,6 +63,7 @@ mod commit_thread;
 mod driver;
 mod queries;
 pub mod restore;
+mod restored_accounts;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::AtomicU64;

@@ -146,6 +146,18 @@ impl NodeRegistry {
         self.cached_rows().get(name.as_str()).is_some_and(|row| row.removed.is_some())
     }
 
+    /// Whether all nodes of the cluster, except removed ones, are members at present.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn are_all_members(durable: &Arc<DurableTables>) -> Result<bool, StoreError> {
+        let rows =
+            Self { durable: Arc::clone(durable), cache: ValueCache::default() }.read_all()?;
+        let members = durable.cluster().members();
+        let is_member = |name: &str| members.iter().any(|member| member.node.name.as_str() == name);
+        Ok(rows.iter().all(|(name, row)| row.removed.is_some() || is_member(name)))
+    }
+
     fn cached_rows(&self) -> Arc<BTreeMap<String, NodeRow>> {
         self.cache.get_or_read(self.durable.write_count(Table::Nodes), || self.read_all())
     }

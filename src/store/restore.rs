@@ -4,6 +4,9 @@
 //!
 //! A row of the backup that is missing in the cluster normally counts as removed. But if the
 //! cluster has lost its data since the backup, missing rows count as lost, and are restored.
+//!
+//! Nothing of an account is restored if its name belongs to another account by now
+//! (`restored_accounts`), unless the operator names that account.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -17,8 +20,10 @@ use tracing::info;
 use crate::store::backup::{BackupError, BackupRow, SHA512_KEYS, TOKEN_IDENTITY, read_backup_file};
 use crate::store::change::{ChangeConfirmation, ChangeError, DurableChange, Precondition};
 use crate::store::engine::StoreError;
-use crate::store::fields::{split_field_times, without_field_times};
+use crate::store::fields::without_field_times;
 use crate::store::merge::restored_value;
+pub use crate::store::restored_accounts::{AccountLikeness, RowFormats};
+use crate::store::restored_accounts::{RestoredAccounts, is_created_again};
 use crate::store::row::{DurableRow, hlc_from_millis, millis_from_hlc};
 use crate::store::{DurableTables, Table, owner_of};
 
@@ -26,13 +31,16 @@ use crate::store::{DurableTables, Table, owner_of};
 const PARALLEL_ROWS_MAX: usize = 1_024;
 
 /// Options of the restore command.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct RestoreOptions {
     /// Overwrite existing rows that differ from the backup. Otherwise they stay as they are.
     pub overwrite: bool,
     /// Also restore rows that are left out by default: those that were removed since the backup,
     /// and those that may be outdated, such as offline messages and blocked addresses.
     pub everything: bool,
+    /// If not empty: restore only these accounts, with everything of them, even if their names
+    /// belong to other accounts by now.
+    pub accounts: BTreeSet<String>,
 }
 
 /// How many rows of a backup were restored or left out.
@@ -47,6 +55,8 @@ pub struct RestoreSummary {
     /// Number of rows that were left out because [`RestoreOptions::everything`] was not set. The
     /// key names the kind of row, such as `waiting messages`.
     pub left_out: BTreeMap<&'static str, u64>,
+    /// Accounts that were left out, because their names belong to other accounts.
+    pub other_holders: BTreeSet<String>,
 }
 
 /// If a restore skips `table` by default, returns the label under which
@@ -86,6 +96,19 @@ enum RestoreDecision {
     Keep,
     KeepRemoved,
     Skip(&'static str),
+    /// The row is not counted: it was not asked for, or is that of a name's former holder.
+    Ignore,
+    /// Make this change to the existing row.
+    Edit(DurableChange),
+}
+
+/// What is the same for all rows of one restore.
+#[derive(Clone, Copy)]
+struct RestoreContext<'a> {
+    options: &'a RestoreOptions,
+    formats: RowFormats,
+    /// `false` if the cluster has lost its data since the backup.
+    is_same_store: bool,
 }
 
 impl DurableTables {
@@ -101,8 +124,18 @@ impl DurableTables {
         self: &Arc<Self>,
         path: PathBuf,
         file: Option<File>,
-        options: RestoreOptions,
+        mut options: RestoreOptions,
+        formats: RowFormats,
     ) -> Result<RestoreSummary, BackupError> {
+        options.everything |= !options.accounts.is_empty();
+        for account in &options.accounts {
+            let current = self.get(Table::Accounts, account.as_bytes())?;
+            let likeness = current.map(|row| (formats.compare_accounts)(&row, &row));
+            if likeness == Some(AccountLikeness::BeingRemoved) {
+                return Err(BackupError::BeingRemoved(account.clone()));
+            }
+        }
+        let mut unseen = options.accounts.clone();
         let (part_sender, mut part_receiver) = tokio::sync::mpsc::channel(2);
         let durable = Arc::clone(self);
         let reader_task = tokio::task::spawn_blocking(move || {
@@ -112,6 +145,9 @@ impl DurableTables {
             let mut is_same_store = Ok(false);
             read_backup_file(&file, &path, |part| {
                 for backup_row in part {
+                    if backup_row.table == Table::Accounts {
+                        unseen.remove(backup_row.owner());
+                    }
                     if matches!(is_same_store, Ok(false)) {
                         is_same_store = durable.is_same_as_backup(&backup_row);
                     }
@@ -119,6 +155,9 @@ impl DurableTables {
                 true
             })?;
             let is_same_store = is_same_store?;
+            if let Some(account) = unseen.pop_first() {
+                return Err(BackupError::NoAccount(account));
+            }
             read_backup_file(&file, &path, |part| {
                 part_sender.blocking_send((part, is_same_store)).is_ok()
             })
@@ -126,10 +165,9 @@ impl DurableTables {
         let mut summary = RestoreSummary::default();
         let mut changes = JoinSet::new();
         let mut table = Table::Accounts;
-        // accounts that were removed and created again since the backup
-        let mut recreated_accounts = BTreeSet::new();
+        let mut accounts = RestoredAccounts::default();
         while let Some((part, is_same_store)) = part_receiver.recv().await {
-            for backup_row in part {
+            for mut backup_row in part {
                 // Before the next table begins, all rows of this one must be on the local disk,
                 // which may get them later than other disks. Otherwise an account's rows could be
                 // restored before the account itself.
@@ -140,17 +178,23 @@ impl DurableTables {
                 if is_next {
                     self.flush().await;
                 }
-                if backup_row.table == Table::Accounts && self.is_other_account(&backup_row)? {
-                    recreated_accounts.insert(backup_row.key.clone());
+                if backup_row.table == Table::Rooms {
+                    backup_row.value = accounts.clean_room(formats, backup_row.value.clone());
                 }
-                let is_of_recreated_account = backup_row.table.belongs_to_accounts()
-                    && recreated_accounts.contains(owner_of(&backup_row.key));
-                match self.decide_restore(
-                    &backup_row,
-                    options,
-                    is_same_store || is_of_recreated_account,
-                )? {
+                let context = RestoreContext { options: &options, formats, is_same_store };
+                let decision = match backup_row.table {
+                    Table::Accounts => self.decide_account(&backup_row, context, &mut accounts)?,
+                    Table::Rooms => self.decide_room(&backup_row, context, &accounts)?,
+                    _ => self.decide_other_row(&backup_row, context, &accounts)?,
+                };
+                match decision {
                     RestoreDecision::Write => {}
+                    RestoreDecision::Ignore => continue,
+                    RestoreDecision::Edit(change) => {
+                        let durable = Arc::clone(self);
+                        changes.spawn(async move { durable.change([change]).await });
+                        continue;
+                    }
                     RestoreDecision::Keep => {
                         summary.kept += 1;
                         continue;
@@ -182,6 +226,7 @@ impl DurableTables {
             count_result(Some(result), &mut summary)?;
         }
         reader_task.await.unwrap_or(Err(BackupError::Stopping))?;
+        summary.other_holders = accounts.other_holders;
         info!(restored = ?summary, "backup restored");
         Ok(summary)
     }
@@ -197,17 +242,82 @@ impl DurableTables {
         }))
     }
 
-    /// Whether the account in `backup_row` and the current account of that name are two different
-    /// accounts. That happens if the account was removed and created again after the backup. It
-    /// also happens if both sides of a network split created an account with that name.
-    fn is_other_account(&self, backup_row: &BackupRow) -> Result<bool, StoreError> {
-        let backup_incarnation =
-            split_field_times(&backup_row.value).1.map_or(0, |times| times.incarnation);
-        let current_incarnation =
-            self.account_times(&backup_row.key)?.map_or(0, |account| account.incarnation);
-        Ok(backup_incarnation > 0
-            && current_incarnation > 0
-            && backup_incarnation != current_incarnation)
+    /// Decides what to do with the row of an account, and notes in `accounts` what follows for the
+    /// rows that name it.
+    fn decide_account(
+        &self,
+        backup_row: &BackupRow,
+        RestoreContext { options, formats, is_same_store }: RestoreContext<'_>,
+        accounts: &mut RestoredAccounts,
+    ) -> Result<RestoreDecision, StoreError> {
+        let name = backup_row.owner();
+        let is_named = options.accounts.contains(name);
+        if !is_named && self.has_other_holder(backup_row, formats, is_same_store)? {
+            accounts.other_holders.insert(name.to_owned());
+            return Ok(RestoreDecision::Ignore);
+        }
+        let decision = match is_named || options.accounts.is_empty() {
+            true => self.decide_restore(backup_row, options, is_same_store)?,
+            false => RestoreDecision::Ignore,
+        };
+        let is_missing = self.get(Table::Accounts, &backup_row.key)?.is_none();
+        if is_named || is_missing && matches!(decision, RestoreDecision::Write) {
+            accounts.revived.insert(name.to_owned());
+        } else if is_missing {
+            accounts.absent.insert(name.to_owned());
+        }
+        Ok(decision)
+    }
+
+    /// A room that stays as it is gets back the affiliations of revived accounts, which their
+    /// removal has taken.
+    fn decide_room(
+        &self,
+        backup_row: &BackupRow,
+        RestoreContext { options, formats, is_same_store }: RestoreContext<'_>,
+        accounts: &RestoredAccounts,
+    ) -> Result<RestoreDecision, StoreError> {
+        let decision = match options.accounts.is_empty() {
+            true => self.decide_restore(backup_row, options, is_same_store)?,
+            false => RestoreDecision::Ignore,
+        };
+        if accounts.revived.is_empty() || matches!(decision, RestoreDecision::Write) {
+            return Ok(decision);
+        }
+        let current = self.get(Table::Rooms, &backup_row.key)?;
+        let current = current.filter(|current| !is_created_again(&backup_row.value, current));
+        let edit = current.and_then(|current| {
+            let backup = without_field_times(&backup_row.value);
+            let is_revived = |account: &str| accounts.revived.contains(account);
+            let room = (formats.room_with)(without_field_times(&current), backup, &is_revived)?;
+            Some(DurableChange::put(Table::Rooms, backup_row.key.clone(), room).based_on(current))
+        });
+        Ok(edit.map_or(decision, RestoreDecision::Edit))
+    }
+
+    fn decide_other_row(
+        &self,
+        backup_row: &BackupRow,
+        RestoreContext { options, formats, is_same_store }: RestoreContext<'_>,
+        accounts: &RestoredAccounts,
+    ) -> Result<RestoreDecision, StoreError> {
+        let concerns = |names: &BTreeSet<String>| {
+            let is_in = |account: &str| names.contains(account);
+            !names.is_empty()
+                && (is_in(backup_row.owner()) || backup_row.grants_to(formats, &is_in))
+        };
+        let is_asked_for = options.accounts.is_empty() || concerns(&options.accounts);
+        if !is_asked_for || concerns(&accounts.other_holders) {
+            return Ok(RestoreDecision::Ignore);
+        }
+        let decision = self.decide_restore(backup_row, options, is_same_store)?;
+        Ok(match decision {
+            RestoreDecision::Write if concerns(&accounts.absent) => match options.everything {
+                true => RestoreDecision::Ignore,
+                false => RestoreDecision::KeepRemoved,
+            },
+            decision => decision,
+        })
     }
 
     /// Decides what to do with a row of a backup. If `missing_were_removed` is true, a row that is
@@ -216,7 +326,7 @@ impl DurableTables {
     fn decide_restore(
         &self,
         backup_row: &BackupRow,
-        options: RestoreOptions,
+        options: &RestoreOptions,
         missing_were_removed: bool,
     ) -> Result<RestoreDecision, StoreError> {
         // keys for SCRAM-SHA-512 and the subject of tokens belong to the password, which is restored

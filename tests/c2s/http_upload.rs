@@ -15,7 +15,7 @@ fn request_slot(client: &mut Raw, size: usize, name: &str, media_type: &str) -> 
     client.read_until("</iq>")
 }
 
-fn slot(client: &mut Raw, size: usize, name: &str, media_type: &str) -> String {
+pub(crate) fn slot(client: &mut Raw, size: usize, name: &str, media_type: &str) -> String {
     url_of(&request_slot(client, size, name, media_type))
 }
 

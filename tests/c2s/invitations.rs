@@ -10,7 +10,7 @@ use crate::support::{Node, Nodes, wait_for};
 const USERS_INVITE: &str = "[invitations]\naccounts = \"users\"\n";
 
 /// The token in an invitation link.
-fn token(link: &str) -> String {
+pub(crate) fn token(link: &str) -> String {
     let rest = link.split("preauth=").nth(1).or_else(|| link.split("/invite/").nth(1));
     let rest = rest.unwrap_or_else(|| panic!("a token in {link}"));
     rest.chars().take_while(char::is_ascii_alphanumeric).collect()
@@ -28,7 +28,7 @@ fn preauth(token: &str) -> String {
 }
 
 /// Registers an account as Conversations does.
-fn register(node: &Node, token: &str, name: &str, password: &str) -> String {
+pub(crate) fn register(node: &Node, token: &str, name: &str, password: &str) -> String {
     let mut raw = open_stream(node);
     let response = send_iq(&mut raw, "type='set'", &preauth(token));
     if response.contains("type='error'") {
@@ -40,7 +40,7 @@ fn register(node: &Node, token: &str, name: &str, password: &str) -> String {
 }
 
 /// Sends an HTTP request as a browser does, and returns the response.
-fn browse(node: &Node, request: &str, body: &str) -> String {
+pub(crate) fn browse(node: &Node, request: &str, body: &str) -> String {
     let mut raw = Raw::https(node.ports.web);
     let length = body.len();
     let head = format!("{request} HTTP/1.1\r\nhost: localhost\r\ncontent-length: {length}\r\n");

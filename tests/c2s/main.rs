@@ -8,7 +8,9 @@ mod servers;
 #[path = "../support/mod.rs"]
 mod support;
 
+mod account_end;
 mod ad_hoc_commands;
+mod archive_quota;
 mod bosh;
 mod flow_control;
 mod http_upload;

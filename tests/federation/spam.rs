@@ -171,3 +171,25 @@ fn spammer_lists_from_a_file_and_a_service() {
         !is_refused(&mut tybalt, &to, &format!("m{tries}"), "Tybalt")
     });
 }
+
+#[test]
+fn links_in_group_messages_come_only_from_rooms_that_were_entered() {
+    let rules = "[abuse]\nlinks = false\n";
+    let services = start(vec![Plan::new(A).nodes(2).add_config(rules), Plan::new(B)]);
+    // the other server is connected to the first node
+    let mut juliet = Person::online(&services[0], 1, "juliet");
+    let mut romeo = Person::online(&services[1], 0, "romeo");
+    let to = format!("{}/phone", juliet.jid);
+    let link = |id| {
+        format!(
+            "<message to='{to}' type='groupchat' id='{id}'><body>www.{id}.example</body></message>"
+        )
+    };
+    romeo.send(&link("spam"));
+    romeo.read_until("<policy-violation");
+    // a room is entered by directed presence
+    juliet.send(&format!("<presence to='{}'><status>entering</status></presence>", romeo.jid));
+    romeo.read_until("entering");
+    romeo.send(&link("news"));
+    assert!(!juliet.read_until("www.news.example").contains("spam"));
+}

@@ -40,6 +40,7 @@ impl From<InviteError> for ActionError {
             InviteError::Lifetime => Self::argument("valid_seconds", message),
             InviteError::Inviter(_) | InviteError::Missing(_) => Self::Missing(message),
             InviteError::Exists(_)
+            | InviteError::Kept(_)
             | InviteError::Outside(_)
             | InviteError::Full
             | InviteError::Off => Self::Refused(message),

@@ -32,6 +32,9 @@ use crate::xml::head::{Header, Raw};
 use crate::xmpp::error::{StanzaError, StreamError};
 use crate::xmpp::jid::{BareJid, Domain, FullJid};
 
+/// Text of the error with which binding fails if the client's authentication is not valid any more.
+pub const LOGIN_OUTDATED: &str = "the account or its password has changed: log in again";
+
 /// Settings for the negotiation of clients' streams, the same for all clients.
 #[derive(Clone)]
 pub struct ClientStreamSettings {

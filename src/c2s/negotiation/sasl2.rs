@@ -376,6 +376,9 @@ impl Sasl2Completion {
                     self.has_conflict = true;
                     Ok(self.bind(cx))
                 }
+                StanzaCondition::NotAuthorized if error.text == Some(super::LOGIN_OUTDATED) => {
+                    self.stream.fail_attempt(SASL2, SaslFailure::NotAuthorized, cx)
+                }
                 StanzaCondition::NotAuthorized => {
                     self.stream.fail_attempt(SASL2, SaslFailure::AccountDisabled, cx)
                 }

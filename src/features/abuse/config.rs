@@ -87,6 +87,11 @@ impl Config {
             || !self.files
     }
 
+    /// Whether strangers may not send links, or may not send files.
+    pub fn forbids_content(&self) -> bool {
+        !self.links || !self.files
+    }
+
     /// Whether the server must record the addresses that each account writes to. This is so if a
     /// limit for strangers or a list of spammers is configured. These limits and lists do not apply
     /// to senders that the account has written to.

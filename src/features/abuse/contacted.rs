@@ -92,6 +92,11 @@ impl ContactedAddresses {
         Ok(self.is_cached(account, other) || stored()?.is_some())
     }
 
+    /// Empties the cache, after stored addresses were removed.
+    pub(super) fn clear_cache(&self) {
+        self.cache.clear();
+    }
+
     fn cache_key(&self, account: &Jid, other: &Jid) -> u64 {
         self.hasher.hash_one((account.bare_str(), other.bare_str()))
     }
@@ -141,7 +146,7 @@ fn row_time(row: &[u8]) -> u64 {
     postcard::take_from_bytes(row).map_or(0, |(time, _)| time)
 }
 
-fn key(account: &BareJid, other: &BareJid) -> Vec<u8> {
+pub(super) fn key(account: &BareJid, other: &BareJid) -> Vec<u8> {
     key_of(account.as_str(), &[CONTACTED_PREFIX, other.as_str().as_bytes()].concat())
 }
 

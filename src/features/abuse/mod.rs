@@ -4,10 +4,12 @@
 //! A sender is a stranger to an account if the account neither has the sender in its roster nor has
 //! written to the sender. `features/abuse/reporting` applies the rules to stanzas.
 
+mod account_end;
 pub mod block_table;
 pub mod blocks;
 pub mod config;
 mod contacted;
+mod content;
 mod metrics;
 pub mod reporting;
 pub mod reports;
@@ -22,6 +24,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use tracing::{debug, info, warn};
 
 use crate::features::abuse::blocks::OperatorBlocks;
@@ -35,14 +38,17 @@ use crate::net::network::Network;
 use crate::router::extension::Modules;
 use crate::session_manager::contact::Contact;
 use crate::session_manager::contacts::ContactStore;
+use crate::session_manager::session::SessionNumber;
 use crate::session_manager::sessions::SessionRegistry;
 use crate::store::engine::StoreError;
 use crate::store::{DurableTables, Table};
 use crate::util::aligned_sleep::aligned_sleep;
 use crate::util::supervision::spawn_critical;
+use crate::xml::element::Element;
 use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError, StreamCondition, StreamError};
 use crate::xmpp::jid::{BareJid, Jid};
 use crate::xmpp::kind::{IqType, Kind, MessageType, PresenceType};
+use crate::xmpp::namespaces::MUC_USER;
 use crate::xmpp::stanza::Stanza;
 
 /// How often a node checks for changes to the operators' blocks and to the lists of spammers. This
@@ -94,6 +100,8 @@ pub struct AbuseFilter {
     rules: RwLock<Arc<AbuseRules>>,
     /// Whether any limit for strangers is configured.
     limits_strangers: AtomicBool,
+    /// Whether strangers may not send links, or may not send files.
+    forbids_content: AtomicBool,
     /// Whether the limits for strangers also apply when the sender is an account of this server.
     limits_local_accounts: AtomicBool,
     /// Whether the server records the addresses that each account writes to, so that they no longer
@@ -233,6 +241,7 @@ impl AbuseFilter {
             contacted,
             rules: RwLock::new(AbuseRules::new(config.clone(), &local)),
             limits_strangers: AtomicBool::default(),
+            forbids_content: AtomicBool::default(),
             limits_local_accounts: AtomicBool::default(),
             records_contacted: AtomicBool::default(),
             local,
@@ -256,6 +265,7 @@ impl AbuseFilter {
         let is_on = config.limits_strangers();
         self.limits_local_accounts.store(is_on && config.own_accounts, Ordering::Release);
         self.records_contacted.store(config.needs_contacted_addresses(), Ordering::Release);
+        self.forbids_content.store(config.forbids_content(), Ordering::Release);
         let rules = AbuseRules::new(config, &self.local);
         *self.rules.write().unwrap_or_else(PoisonError::into_inner) = rules;
         self.limits_strangers.store(is_on, Ordering::Release);
@@ -301,7 +311,10 @@ impl AbuseFilter {
         if self.spammers.has(from) && !(is_for_account && self.knows(to, from)) {
             return self.refuse(stanza, to, AbuseRefusal::Listed);
         }
-        if !limits_strangers || is_for_room || matches!(stanza.kind, Kind::Iq(_)) {
+        if is_for_room {
+            return self.check_invitations(stanza, from, to);
+        }
+        if !limits_strangers || matches!(stanza.kind, Kind::Iq(_)) {
             return AbuseVerdict::Pass;
         }
         let checked = CheckedStanza { stanza, from, to, is_recipient_local: true };
@@ -331,6 +344,9 @@ impl AbuseFilter {
             Kind::Presence(PresenceType::Subscribe) => (false, true),
             _ => return AbuseVerdict::Pass,
         };
+        if limits_local_accounts && self.local.conferences.contains(to.domain()) {
+            return self.check_invitations(stanza, from, to);
+        }
         let is_own_service = !is_recipient_local && self.is_local_domain(to.domain());
         if is_own_service || to.local().is_none() || from.bare_str() == to.bare_str() {
             return AbuseVerdict::Pass;
@@ -353,6 +369,85 @@ impl AbuseFilter {
             self.contacted.record(from, to);
         }
         AbuseVerdict::Pass
+    }
+
+    /// Decides whether a message may be written to a session of this node.
+    ///
+    /// A message of type `groupchat` passes the other checks, because a room is a stranger to its
+    /// occupants. Only the session's node knows whether the session has entered such a room.
+    pub fn check_for_session(&self, session: SessionNumber, message: &Bytes) -> AbuseVerdict {
+        if !self.forbids_content.load(Ordering::Acquire)
+            || memchr::memmem::find(message, b"groupchat").is_none()
+        {
+            return AbuseVerdict::Pass;
+        }
+        let stanza = Stanza::parse_bytes(message.clone()).ok();
+        let stanza = stanza.filter(|stanza| stanza.kind == Kind::Message(MessageType::Groupchat));
+        let (Some(stanza), Some(session)) = (stanza, self.tables.sessions.local(session)) else {
+            return AbuseVerdict::Pass;
+        };
+        let Some(from) = stanza.from.as_ref().filter(|from| self.may_be_stranger(from)) else {
+            return AbuseVerdict::Pass;
+        };
+        let has_entered =
+            session.sent_presence().directed_to.iter().any(|to| to.bare_str() == from.bare_str());
+        if has_entered {
+            return AbuseVerdict::Pass;
+        }
+        let elements = stanza.elements().unwrap_or_default();
+        match self.forbidden_content(&elements, from, session.jid.as_jid()) {
+            Some(refusal) => {
+                metrics::ABUSE_REFUSED.count(refusal.metric_label());
+                AbuseVerdict::Refuse(refusal)
+            }
+            None => AbuseVerdict::Pass,
+        }
+    }
+
+    /// Checks the invitations and declines that a room of this server is asked to pass on to
+    /// accounts. They arrive there from the room, which is not checked.
+    fn check_invitations(&self, stanza: &Stanza, from: &Jid, room: &Jid) -> AbuseVerdict {
+        if !self.forbids_content.load(Ordering::Acquire)
+            || !matches!(stanza.kind, Kind::Message(kind) if kind != MessageType::Groupchat)
+            || !self.may_be_stranger(from)
+        {
+            return AbuseVerdict::Pass;
+        }
+        let elements = stanza.elements().unwrap_or_default();
+        let requests = elements.iter().filter(|element| element.is("x", MUC_USER));
+        let refusal = requests.flat_map(Element::elements).find_map(|request| {
+            let to = Jid::parse(request.attribute("to")?).ok()?;
+            self.local.domains.contains(to.domain()).then_some(())?;
+            self.forbidden_content(std::slice::from_ref(request), from, &to)
+        });
+        refusal.map_or(AbuseVerdict::Pass, |refusal| self.refuse(stanza, room, refusal))
+    }
+
+    /// Whether the rules for strangers apply to this sender at all.
+    fn may_be_stranger(&self, sender: &Jid) -> bool {
+        match self.local.domains.contains(sender.domain()) {
+            true => {
+                self.limits_local_accounts.load(Ordering::Acquire)
+                    && sender.local().is_some()
+                    && !self.local.admins.contains(&sender.bare())
+            }
+            false => !self.is_local_domain(sender.domain()),
+        }
+    }
+
+    /// The reason why `from` may not send these elements to the account `to`, if there is one.
+    fn forbidden_content(
+        &self,
+        elements: &[Element],
+        from: &Jid,
+        to: &Jid,
+    ) -> Option<AbuseRefusal> {
+        let rules = self.rules();
+        let is_free = || {
+            let is_own = from.bare_str() == to.bare_str();
+            is_own || rules.exempts(from) || rules.exempts(to) || self.knows(to, from)
+        };
+        content::check(&rules.config, elements).err().filter(|_| !is_free())
     }
 
     /// Whether this server uses `domain` for accounts, chat rooms or a component.

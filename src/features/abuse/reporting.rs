@@ -4,16 +4,20 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use bytes::Bytes;
 use tracing::{info, warn};
 
 use crate::features::abuse::AbuseFilter;
 use crate::features::abuse::AbuseVerdict;
+use crate::features::abuse::account_end::StrangersListener;
 use crate::features::abuse::metrics;
 use crate::features::abuse::reports::AbuseReport;
 use crate::features::abuse::spammer_lists;
 use crate::router::extension::{
-    Effect, Extension, ExtensionInfo, HookVerdict, Modules, RouterHandle, StanzaHooks,
+    AccountEndListener, Effect, Extension, ExtensionInfo, HookVerdict, Modules, RouterHandle,
+    StanzaHooks,
 };
+use crate::session_manager::session::SessionRef;
 use crate::util::supervision::spawn_critical;
 use crate::xml::element::Element;
 use crate::xmpp::jid::{BareJid, Domain, Jid};
@@ -55,6 +59,10 @@ impl Extension for Reporting {
     fn stanza_hooks(&self) -> Option<Arc<dyn StanzaHooks>> {
         Some(Arc::new(Self))
     }
+
+    fn account_end_listener(&self) -> Option<Arc<dyn AccountEndListener>> {
+        Some(Arc::new(StrangersListener))
+    }
 }
 
 impl StanzaHooks for Reporting {
@@ -64,6 +72,15 @@ impl StanzaHooks for Reporting {
 
     fn filter_sent(&self, modules: &Modules, stanza: &Stanza) -> HookVerdict {
         AbuseFilter::of(modules).check_outgoing(stanza).into()
+    }
+
+    fn filter_for_session(
+        &self,
+        modules: &Modules,
+        session: SessionRef,
+        message: &Bytes,
+    ) -> HookVerdict {
+        AbuseFilter::of(modules).check_for_session(session.number, message).into()
     }
 }
 

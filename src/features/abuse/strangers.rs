@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use dashmap::DashMap;
 use hashbrown::DefaultHashBuilder;
 
-use crate::features::abuse::AbuseRefusal;
 use crate::features::abuse::config::Config;
+use crate::features::abuse::{AbuseRefusal, content};
 use crate::net::rate_limit::UseRateLimit;
 use crate::router::archive::content::is_user_content;
 use crate::xml::element::Element;
@@ -34,13 +34,6 @@ const KNOWN_SECONDS: u64 = 600;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 const DAY_SECONDS: u64 = 86_400;
-
-/// Names and namespaces of elements that point to a file: XEP-0066, XEP-0385, XEP-0447.
-const FILES: [(&str, &str); 3] = [
-    ("x", "jabber:x:oob"),
-    ("reference", "urn:xmpp:reference:0"),
-    ("file-sharing", "urn:xmpp:sfs:0"),
-];
 
 /// Counts what strangers have sent, and decides whether they may send more.
 #[derive(Debug)]
@@ -121,7 +114,14 @@ impl StrangerLimits {
         let key = self.key(from.bare_str(), to.bare_str());
         let pair = self.pairs.get(&key).map(|pair| *pair).unwrap_or_default();
         let is_message = matches!(stanza.kind, Kind::Message(_));
-        if pair.known_until > seconds || (is_message && !may_have_text(stanza)) {
+        if pair.known_until > seconds {
+            return Ok(());
+        }
+        let forbidden = match is_recipient_local && rules.forbids_content() {
+            true => content::check(rules, &stanza.elements().unwrap_or_default()).err(),
+            false => None,
+        };
+        if forbidden.is_none() && is_message && !may_have_text(stanza) {
             return Ok(());
         }
         let is_new = pair.until <= seconds;
@@ -130,7 +130,8 @@ impl StrangerLimits {
         let is_over = is_recipient_local && is_message && is_over;
         if !(is_new
             || is_over
-            || (is_message && is_recipient_local && !(rules.links && rules.files)))
+            || is_message && is_recipient_local && rules.forbids_content()
+            || forbidden.is_some())
         {
             self.count(key, pair, is_message);
             return Ok(());
@@ -144,6 +145,9 @@ impl StrangerLimits {
             );
             return Ok(());
         }
+        if let Some(refusal) = forbidden {
+            return Err(refusal);
+        }
         if is_message {
             let elements = stanza.elements().unwrap_or_default();
             let is_content = |element: &Element| {
@@ -154,12 +158,6 @@ impl StrangerLimits {
             }
             if is_over {
                 return Err(AbuseRefusal::Unanswered);
-            }
-            if is_recipient_local && !rules.files && elements.iter().any(is_file) {
-                return Err(AbuseRefusal::Files);
-            }
-            if is_recipient_local && !rules.links && elements.iter().any(has_link) {
-                return Err(AbuseRefusal::Links);
             }
         }
         if is_new {
@@ -186,6 +184,15 @@ impl StrangerLimits {
     /// addresses.
     pub(super) fn has_written(&self, from: &Jid, to: &Jid) -> bool {
         self.pairs.contains_key(&self.key(from.bare_str(), to.bare_str()))
+    }
+
+    /// Forgets which senders are known to which recipients, so that the rosters are read again.
+    pub(super) fn forget_known(&self) {
+        self.pairs.iter_mut().for_each(|mut pair| {
+            if pair.known_until > 0 {
+                *pair = StrangerCounter::default();
+            }
+        });
     }
 
     fn key(&self, from: &str, to: &str) -> u64 {
@@ -263,25 +270,10 @@ pub(super) fn is_answer(stanza: &Stanza) -> bool {
     elements.iter().any(|element| accepts_call(element) || is_user_content(element))
 }
 
-fn is_file(element: &Element) -> bool {
-    FILES.iter().any(|(name, ns)| element.is(name, ns))
-}
-
 /// Whether an element is a `<subject/>`. The limits for strangers treat a subject like a body,
 /// because some clients show the subject even if the message has no body.
 fn is_subject(element: &Element) -> bool {
     element.is("subject", CLIENT)
-}
-
-fn has_link(element: &Element) -> bool {
-    if is_file(element) {
-        return true;
-    }
-    if !element.is("body", CLIENT) && !is_subject(element) {
-        return false;
-    }
-    let text = element.own_text().to_lowercase();
-    ["://", "www.", "xmpp:"].iter().any(|prefix| text.contains(prefix))
 }
 
 #[cfg(test)]

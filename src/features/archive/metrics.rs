@@ -14,6 +14,12 @@ pub(super) const ARCHIVE_REFUSED: Metric = Metric {
     reasons: &[],
 };
 
+pub(super) const ARCHIVE_LIMITED: Metric = Metric {
+    name: "jabiru_archive_limited_total",
+    description: "Messages that were returned to their senders, because of `[archive] sender_bytes_max` (quota) or `free_bytes_min` (disk).",
+    reasons: &["quota", "disk"],
+};
+
 pub(super) const ARCHIVE_BYTES: Metric = Metric {
     name: "jabiru_archive_bytes",
     description: "Size of this node's message archives: all files in the folder `archives` of `data_dir`.",
@@ -26,4 +32,5 @@ pub(super) const ARCHIVE_FILES: Metric = Metric {
     reasons: &[],
 };
 
-pub(super) const ALL: &[Metric] = &[ARCHIVE_STORED, ARCHIVE_REFUSED, ARCHIVE_BYTES, ARCHIVE_FILES];
+pub(super) const ALL: &[Metric] =
+    &[ARCHIVE_STORED, ARCHIVE_REFUSED, ARCHIVE_LIMITED, ARCHIVE_BYTES, ARCHIVE_FILES];

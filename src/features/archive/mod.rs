@@ -9,6 +9,7 @@ pub mod log;
 pub mod mam_request;
 pub mod mam_xml;
 mod metrics;
+mod quota;
 pub mod reader;
 pub mod replicated_log;
 mod room_requests;
@@ -19,13 +20,15 @@ use std::sync::{Arc, OnceLock};
 
 use crate::features::announcements::FeatureAnnouncement;
 use crate::features::archive::mam_request::MamQuery;
+use crate::features::archive::quota::ArchiveQuota;
 use crate::features::archive::routing::ArchiveRouter;
 use crate::features::archive::store::ArchiveStore;
 use crate::router::archive::MessageArchive;
 use crate::router::archive::config::Config;
 use crate::router::archive::routing::ArchiveRouting;
 use crate::router::extension::{
-    Answer, Effect, Extension, ExtensionInfo, IqContext, IqReply, IqResult, Modules, RouterHandle,
+    AccountEndListener, Answer, Effect, Extension, ExtensionInfo, IqContext, IqReply, IqResult,
+    Modules, RouterHandle, StanzaHooks,
 };
 use crate::session_manager::session::SessionRef;
 use crate::xml::element::Element;
@@ -41,6 +44,8 @@ pub struct MessageArchiveManagement {
     config: Config,
     /// The store of the archives. The first call of [`Self::store`] creates it.
     store: OnceLock<Arc<ArchiveStore>>,
+    /// `None` if archives are turned off.
+    quota: Option<Arc<ArchiveQuota>>,
 }
 
 /// All extensions for archives. If archives are turned off, the extensions announce no features.
@@ -52,7 +57,11 @@ pub fn all(config: &Config) -> Vec<Box<dyn Extension>> {
         Box::new(FeatureAnnouncement::new(info)) as Box<dyn Extension>
     };
     vec![
-        Box::new(MessageArchiveManagement { config: config.clone(), store: OnceLock::new() }),
+        Box::new(MessageArchiveManagement {
+            config: config.clone(),
+            store: OnceLock::new(),
+            quota: config.enabled.then(|| ArchiveQuota::new(config.clone())),
+        }),
         announcement("XEP-0359: Unique and Stable Stanza IDs", &[STANZA_ID]),
         announcement("XEP-0059: Result Set Management", &[RESULT_SET]),
         announcement("XEP-0441: Message Archive Management Preferences", &[]),
@@ -113,6 +122,17 @@ impl Extension for MessageArchiveManagement {
 
     fn start(&self, router: &Arc<dyn RouterHandle>) {
         self.store(router.modules()).start_tasks();
+        if let Some(quota) = &self.quota {
+            quota.start(router.modules(), self.store(router.modules()));
+        }
+    }
+
+    fn stanza_hooks(&self) -> Option<Arc<dyn StanzaHooks>> {
+        Some(self.quota.clone()?)
+    }
+
+    fn account_end_listener(&self) -> Option<Arc<dyn AccountEndListener>> {
+        Some(self.quota.clone()?)
     }
 
     fn message_archive(&self, modules: &Modules) -> Option<Arc<dyn MessageArchive>> {

@@ -242,6 +242,17 @@ impl Invites {
         Ok(stored.and_then(|stored| RegistrationRow::decode(&stored)))
     }
 
+    /// Returns the change that removes the registration of an account, if it has one that was
+    /// requested until the time `until`, in seconds since 1970.
+    pub(super) fn registration_removal(
+        &self,
+        account: &BareJid,
+        until: u64,
+    ) -> Result<Option<DurableChange>, StoreError> {
+        let row = self.registration_row(account)?.filter(|row| row.requested_at <= until);
+        Ok(row.map(|_| DurableChange::remove(Table::Settings, key(account))))
+    }
+
     /// Returns changes that remove all expired registrations, whether or not an administrator has
     /// decided about them.
     pub(super) fn expired_registrations(&self) -> Result<Vec<DurableChange>, StoreError> {

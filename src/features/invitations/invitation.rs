@@ -150,6 +150,11 @@ impl Invitation {
         self.token_hash.ct_eq(&token.hash()).into()
     }
 
+    /// Whether the invitation is by or for an account of which `is_account` is true.
+    pub(super) fn names(&self, is_account: impl Fn(&str) -> bool) -> bool {
+        is_account(&self.inviter) || is_account(&format!("{}@{}", self.username, self.domain))
+    }
+
     /// When the invitation was created.
     pub fn creation_time(&self) -> SystemTime {
         system_time(Duration::from_secs(self.created_at))

@@ -8,12 +8,14 @@
 //! | `registration` | creates accounts, with an invitation, with approval, or freely |
 //! | `uses` | makes sure that an invitation is used once |
 //! | `approval` | registrations that wait for an administrator |
+//! | `account_end` | ends the invitations of a removed account |
 //! | `page`, `apps` | the page that the link leads to |
 //!
 //! This module stores all its rows in the settings table, for compatibility with older server
 //! versions: their nodes preserve unknown rows in that table, and can even coordinate the writes to
 //! them.
 
+mod account_end;
 pub mod approval;
 pub mod apps;
 pub mod config;
@@ -38,7 +40,7 @@ use crate::session_manager::accounts::AccountStore;
 use crate::store::change::{ChangeError, DurableChange, Precondition};
 use crate::store::engine::StoreError;
 use crate::store::value_cache::ValueCache;
-use crate::store::{DurableTables, Table, key_of};
+use crate::store::{DurableTables, Table, key_of, owner_of};
 use crate::util::unix_time::now_seconds;
 use crate::xmpp::jid::{BareJid, Domain};
 
@@ -185,6 +187,11 @@ pub enum InviteError {
     /// An operator wants to reserve a username for which there is already an account.
     #[error("the account {0} exists already")]
     Exists(BareJid),
+    /// An operator wants to reserve the username of a recently removed account.
+    #[error(
+        "{0} was removed, and [register] removed_names_kept keeps its name from registration: `jabiru user add` can give it away"
+    )]
+    Kept(BareJid),
     /// This server cannot create accounts on the domain, because an external service manages them
     /// (`[[auth]]`).
     #[error("another service manages the accounts of {0}: create the account there")]
@@ -213,7 +220,8 @@ pub enum InvitationLookup {
     Open(Invitation),
     /// The invitation can be used only once, and was used.
     Used(Invitation),
-    /// The invitation has expired, or its inviter was removed or banned.
+    /// The invitation has expired, its inviter was removed or banned, or it is for a new account
+    /// and such invitations are turned off.
     Expired,
     /// No invitation has this token.
     Unknown,
@@ -430,6 +438,9 @@ impl Invites {
         match options.is_by_operator {
             false if self.policy.rules.is_reserved(&account) => return Err(invalid()),
             true if self.accounts.exists(&account)? => return Err(InviteError::Exists(account)),
+            true if self.accounts.is_name_kept(&account)? => {
+                return Err(InviteError::Kept(account));
+            }
             _ => {}
         }
         Ok(account.local().unwrap_or_default().to_owned())
@@ -477,16 +488,31 @@ impl Invites {
         if !invitation.is_reusable && self.last_use(&token.invitation_id(), "")?.is_some() {
             return Ok(InvitationLookup::Used(invitation));
         }
-        let is_valid =
-            invitation.expires_at > now_seconds() && self.is_inviter_valid(&invitation)?;
+        let is_usable =
+            invitation.allows_registration || invitation.purpose == LinkPurpose::Contact;
+        let is_valid = is_usable
+            && invitation.expires_at > now_seconds()
+            && self.is_inviter_valid(&invitation)?;
         Ok(if is_valid { InvitationLookup::Open(invitation) } else { InvitationLookup::Expired })
     }
 
-    /// The stored invitation with this token; `None`: there is none.
+    /// The stored invitation with this token; `None`: there is none. It allows registration only
+    /// if the configuration still does.
     fn stored_invitation(&self, token: &InvitationToken) -> Result<Option<Invitation>, StoreError> {
         let stored = self.durable.get(Table::Settings, &key(&token.invitation_id()))?;
         let invitation = stored.and_then(|stored| Invitation::decode(&stored));
-        Ok(invitation.filter(|invitation| invitation.matches(token)))
+        let mut invitation = invitation.filter(|invitation| invitation.matches(token));
+        if let Some(invitation) = &mut invitation {
+            invitation.allows_registration &= self.policy.config.accounts != Inviters::Nobody;
+        }
+        Ok(invitation)
+    }
+
+    /// Whether a row of the settings table is an invitation by or for an account of which
+    /// `is_account` is true.
+    pub fn row_names(key: &[u8], value: &[u8], is_account: &dyn Fn(&str) -> bool) -> bool {
+        owner_of(key) == NAME.as_bytes()
+            && Invitation::decode(value).is_some_and(|invitation| invitation.names(is_account))
     }
 
     /// Whether the inviter's account still exists and is not banned. Always `true` for an

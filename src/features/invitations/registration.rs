@@ -79,7 +79,7 @@ pub enum RegistrationOutcome {
 /// Why a registration failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RegisterError {
-    /// The username is taken, or reserved by an invitation.
+    /// The username is taken, reserved by an invitation, or was that of a recently removed account.
     #[error("this username is taken")]
     Taken,
     /// The configuration reserves the username.
@@ -237,6 +237,9 @@ impl Invites {
             if !policy.is_open {
                 return Err(RegisterError::Closed);
             }
+            if self.accounts.is_name_kept(applicant.account)? {
+                return Err(RegisterError::Taken);
+            }
             let operation = AuthOperation::Register(applicant.password);
             if let Some(result) = self.accounts.forward(applicant.account, operation).await {
                 return result.map(|()| RegistrationOutcome::Created).map_err(RegisterError::from);
@@ -276,6 +279,9 @@ impl Invites {
             "" => {}
             name if applicant.account.local() == Some(name) => {}
             _ => return Err(RegisterError::OtherName),
+        }
+        if self.accounts.is_name_kept(applicant.account)? {
+            return Err(RegisterError::Taken);
         }
         self.redeem((&invitation, &token), applicant).await.map(|()| RegistrationOutcome::Created)
     }

@@ -6,6 +6,7 @@
 //! events. `avatar`, `bookmarks` and `displayed_sync` are extensions that keep their data in nodes
 //! for which there are special rules.
 
+mod account_end;
 pub mod avatar;
 pub mod bookmarks;
 mod capabilities;
@@ -33,8 +34,8 @@ use crate::features::pep::options::PepNodeOptions;
 use crate::features::pep::request::PubsubRequest;
 use crate::features::pep::store::{PepItem, PepStore};
 use crate::router::extension::{
-    Answer, Extension, ExtensionInfo, IqAddressee, IqContext, IqResult, Modules, PresenceHooks,
-    RouterHandle, VisibleAccounts,
+    AccountEndListener, Answer, Extension, ExtensionInfo, IqAddressee, IqContext, IqResult,
+    Modules, PresenceHooks, RouterHandle, VisibleAccounts,
 };
 use crate::session_manager::access_model::AccessModel;
 use crate::session_manager::session::BoundSession;
@@ -103,6 +104,10 @@ impl Extension for Pep {
 
     fn start(&self, router: &Arc<dyn RouterHandle>) {
         spawn_critical("expiry of PEP items", Arc::clone(&self.items).run(Arc::clone(router)));
+    }
+
+    fn account_end_listener(&self) -> Option<Arc<dyn AccountEndListener>> {
+        Some(Arc::new(account_end::PepListener))
     }
 
     fn answer<'a>(

@@ -168,6 +168,22 @@ impl<'a> PepStore<'a> {
         rows.into_iter().map(|(_, row)| decode(&row)).collect()
     }
 
+    /// The subscriptions to all nodes: the name of the node, and the subscribed address.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError`].
+    pub fn all_subscriptions(&self) -> Result<Vec<(String, Jid)>, StoreError> {
+        let rows =
+            self.durable.rows_of_owner(Table::Pubsub, &key_prefix(self.account, SUBSCRIBERS))?;
+        let subscription = |(key, row): (Vec<u8>, Bytes)| {
+            let key = text(key)?;
+            let (node, _) = key.split_once('\0').ok_or_else(unreadable)?;
+            Ok((node.to_owned(), decode(&row)?))
+        };
+        rows.into_iter().map(subscription).collect()
+    }
+
     /// The address with which `reader` has subscribed to a node, if any.
     ///
     /// # Errors

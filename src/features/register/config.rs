@@ -26,6 +26,8 @@ pub struct Config {
     pub per_address_max: u32,
     /// The interval to which `per_address_max` applies.
     pub per_address_interval: Span,
+    /// For how long clients cannot register the name of a removed account, even with an invitation.
+    pub removed_names_kept: Span,
 }
 
 impl Default for Config {
@@ -55,6 +57,7 @@ impl Default for Config {
             reserved: reserved.map(str::to_owned).to_vec(),
             per_address_max: 5,
             per_address_interval: Span::seconds(3_600),
+            removed_names_kept: Span::seconds(0),
         }
     }
 }

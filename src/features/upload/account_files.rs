@@ -61,6 +61,12 @@ impl AccountFiles {
         Ok(rows.iter().filter_map(|(rest, row)| parse_row(rest, row)).collect())
     }
 
+    /// Reads the files of an account from the store, each with the key of its row.
+    pub(super) fn with_keys(&self, account: &str) -> Result<Vec<(Vec<u8>, FileId)>, StoreError> {
+        let files = self.files_of_account(account)?;
+        Ok(files.iter().map(|entry| (key(account, entry.file), entry.file)).collect())
+    }
+
     /// Records a slot that was granted to an account.
     pub(super) async fn add(
         &self,

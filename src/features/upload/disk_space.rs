@@ -2,7 +2,7 @@
 //! accounts and messages, and the node refuses files that would leave less free space.
 
 use std::io::{self, ErrorKind};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
@@ -32,6 +32,15 @@ pub enum FileOrigin {
     /// that file, so a refusal is worse than for a new upload. The copy may therefore use up to
     /// half of the reserved space.
     Copy,
+}
+
+/// The free space in bytes on the disk that contains `folder`. May block.
+///
+/// # Errors
+/// The folder cannot be read.
+pub fn free_bytes(folder: &Path) -> io::Result<u64> {
+    let disk = statvfs(folder)?;
+    Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
 impl DiskSpace {
@@ -85,8 +94,7 @@ impl DiskSpace {
         if free_bytes_min == 0 {
             return Ok(());
         }
-        let disk = statvfs(&self.folder)?;
-        let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+        let free = free_bytes(&self.folder)?;
         if free >= free_bytes_min.saturating_add(bytes) {
             return Ok(());
         }

@@ -186,7 +186,9 @@ impl UploadFiles {
     /// Removes a complete file whose upload has failed, for example because no other node could
     /// store a copy.
     pub(super) async fn remove(&self, file: FileId) {
-        if let Err(error) = tokio::fs::remove_file(self.path(file)).await {
+        if let Err(error) = tokio::fs::remove_file(self.path(file)).await
+            && error.kind() != ErrorKind::NotFound
+        {
             warn!(%error, "cannot remove an uploaded file");
         }
     }

@@ -9,6 +9,7 @@
 //! the account. Each granted slot is recorded in a table, so that it counts towards the account's
 //! quota.
 
+mod account_end;
 mod account_files;
 pub mod config;
 mod daily_uploads;
@@ -156,7 +157,7 @@ impl Uploads {
             files: Arc::new(files),
             disk_space,
             daily_uploads: Mutex::default(),
-            account_files: AccountFiles::new(durable),
+            account_files: AccountFiles::new(Arc::clone(&durable)),
             grant_locks: Default::default(),
             transfer_permits: Arc::new(Semaphore::new(TRANSFERS_MAX)),
             fetch_permits: Semaphore::new(FETCHES_MAX),
@@ -173,6 +174,9 @@ impl Uploads {
             }
             self.remove_stale_records().await;
             self.remove_expired_links().await;
+            if let Err(error) = self.tidy_deleted_files().await {
+                warn!(%error, "cannot delete the uploaded files of removed accounts");
+            }
         }
     }
 
@@ -183,10 +187,10 @@ impl Uploads {
     }
 
     /// Decodes the token from an upload or download URL into the slot that it describes. Returns
-    /// `None` if the token is invalid or the file has expired.
+    /// `None` if the token is invalid, or the file has expired or was deleted with its account.
     pub fn slot(&self, token: &str) -> Option<UploadSlot> {
         let slot = slot::open(&*self.cluster_secret.secret(), token)?;
-        (self.seconds_left(&slot) > 0).then_some(slot)
+        (self.seconds_left(&slot) > 0 && !self.is_deleted(slot.file)).then_some(slot)
     }
 
     /// Seconds until the file expires, or 0 if it has expired.

@@ -3,7 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::units::Span;
+use crate::units::{Size, Span};
+use crate::xmpp::jid::BareJid;
 
 /// The section `[archive]`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,6 +20,13 @@ pub struct Config {
     pub keep: Span,
     /// Maximum number of messages in one archive. The oldest are removed first.
     pub messages_max: usize,
+    /// Maximum size of what one sender has put into all archives within `keep`. 0 means no limit.
+    pub sender_bytes_max: Size,
+    /// Senders without `sender_bytes_max`: accounts and domains.
+    pub exempt: Vec<BareJid>,
+    /// While this node's disk has less free space, all nodes accept only a little for archives. 0
+    /// means no limit.
+    pub free_bytes_min: Size,
 }
 
 /// Which conversations of an account are archived. The lists `always` and `never` in the account's
@@ -37,18 +45,34 @@ pub enum ArchivePolicy {
 impl Default for Config {
     fn default() -> Self {
         // unmeasured defaults: a client that was offline for four weeks misses nothing; 10,000
-        // messages take about 5 MB
+        // messages take about 5 MB; a sender may write 30,000 messages of 500 bytes to other
+        // accounts each day; uploads are refused well before the floor of free space
         Self {
             enabled: true,
             rooms: true,
             default: ArchivePolicy::Always,
             keep: Span::seconds(28 * 86_400),
             messages_max: 10_000,
+            sender_bytes_max: Size::kibibytes(1 << 20),
+            exempt: Vec::new(),
+            free_bytes_min: Size::kibibytes(256 << 10),
         }
     }
 }
 
 impl Config {
+    /// The settings that must be the same on all nodes, in the form that nodes compare. Keys that
+    /// older versions lack are left out while they have their defaults.
+    pub fn shared_json(&self) -> String {
+        let Self { sender_bytes_max, exempt, free_bytes_min, .. } = Self::default();
+        let usual = serde_json::json!({ "exempt": exempt, "sender_bytes_max": sender_bytes_max, "free_bytes_min": free_bytes_min });
+        let json = serde_json::to_string(&Self { free_bytes_min, ..self.clone() });
+        let defaults = usual.as_object().into_iter().flatten();
+        defaults.fold(json.unwrap_or_default(), |json, (key, value)| {
+            json.replace(&format!(",\"{key}\":{value}"), "")
+        })
+    }
+
     /// The numeric settings of this section, each with its key, its value and the permitted range.
     /// A configuration with a value outside its range is refused. Times are in milliseconds.
     pub fn bounds(&self) -> [(&'static str, u64, std::ops::RangeInclusive<u64>); 2] {

@@ -2,6 +2,7 @@
 //! carries out. `session_manager/subscription` defines how a request changes the state of a
 //! subscription.
 
+pub mod account_end;
 pub mod config;
 pub mod presence;
 pub mod roster;

@@ -309,7 +309,7 @@ fn recipient_sessions(
     recipients.map(|entry| SessionRef { owner: entry.owner, number: entry.number }).collect()
 }
 
-fn push_if_changed(
+pub(super) fn push_if_changed(
     modules: &Modules,
     account: &BareJid,
     before: &Contact,

@@ -7,6 +7,7 @@
 //! The holder of a stanza's delivery token is responsible for the stanza, until a client, another
 //! node or a store has taken it over.
 
+mod account_end;
 pub mod admin;
 mod archive;
 mod disco;

@@ -1,0 +1,98 @@
+//! `jabiru restore`: what a restore has to know about the rows of accounts, rooms and invitations,
+//! and the text of its result. `store::restore` does the rest.
+
+use std::fs::File;
+use std::path::PathBuf;
+
+use crate::admin::Admin;
+use crate::features::invitations::Invites;
+use crate::features::muc::affiliation::Affiliation;
+use crate::features::muc::closed_room::persistent_room;
+use crate::session_manager::accounts;
+use crate::store::backup::BackupError;
+use crate::store::restore::{RestoreOptions, RestoreSummary, RowFormats};
+use crate::util::shell::shell_word;
+
+/// Maximum number of accounts that the result names. Further ones are counted, and named in the
+/// log.
+const NAMED_MAX: usize = 100;
+
+const FORMATS: RowFormats = RowFormats {
+    compare_accounts: accounts::compare_rows,
+    setting_names: Invites::row_names,
+    room_without,
+    room_with,
+};
+
+/// Restores a backup, and returns the text for the operator.
+///
+/// # Errors
+/// [`BackupError`].
+pub(super) async fn restore(
+    admin: &Admin,
+    (path, file): (PathBuf, Option<File>),
+    options: RestoreOptions,
+) -> Result<String, BackupError> {
+    Ok(restored_text(&admin.durable.restore(path, file, options, FORMATS).await?))
+}
+
+fn room_without(row: &[u8], is_left_out: &dyn Fn(&str) -> bool) -> Option<Vec<u8>> {
+    let mut room = persistent_room(row)?;
+    let count = room.affiliations.len();
+    room.affiliations.retain(|account, entry| {
+        entry.affiliation == Affiliation::Outcast || !is_left_out(account.as_str())
+    });
+    (room.affiliations.len() < count).then(|| room.encode())
+}
+
+fn room_with(current: &[u8], backup: &[u8], is_back: &dyn Fn(&str) -> bool) -> Option<Vec<u8>> {
+    let mut room = persistent_room(current)?;
+    let count = room.affiliations.len();
+    for (account, mut entry) in persistent_room(backup)?.affiliations {
+        if is_back(account.as_str()) && !room.affiliations.contains_key(&account) {
+            if room.affiliations.values().any(|other| other.nick == entry.nick) {
+                entry.nick = Box::default();
+            }
+            room.affiliations.insert(account, entry);
+        }
+    }
+    (room.affiliations.len() > count).then(|| room.encode())
+}
+
+fn restored_text(summary: &RestoreSummary) -> String {
+    let mut text = format!(
+        "{} restored, {} left as they are",
+        row_count_text(summary.restored),
+        row_count_text(summary.kept)
+    );
+    let removed =
+        (summary.removed > 0).then(|| format!("{} removed since", row_count_text(summary.removed)));
+    let outdated = summary.left_out.iter().map(|(what, count)| format!("{what} ({count})"));
+    let left_out: Vec<String> = removed.into_iter().chain(outdated).collect();
+    if !left_out.is_empty() {
+        text.push_str(&format!("; left out: {}; --all brings them back", left_out.join(", ")));
+    }
+    if let Some(first) = summary.other_holders.first() {
+        let named: Vec<&str> =
+            summary.other_holders.iter().take(NAMED_MAX).map(String::as_str).collect();
+        let more = match summary.other_holders.len() - named.len() {
+            0 => String::new(),
+            count => format!(" and {count} more, which the log names"),
+        };
+        text.push_str(&format!(
+            "\nleft out, because the name belongs to another account than in the backup: {}{more}\n\
+             if it is the same person, `jabiru restore --account {} FILE` brings the data back",
+            named.join(", "),
+            shell_word(first)
+        ));
+    }
+    text
+}
+
+/// A number of rows, as text.
+pub(super) fn row_count_text(count: u64) -> String {
+    match count {
+        1 => "1 row".into(),
+        count => format!("{count} rows"),
+    }
+}

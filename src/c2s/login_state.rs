@@ -1,0 +1,29 @@
+//! What a client has authenticated against. A login takes several steps, between which the account
+//! may be removed and created again, or get another password.
+
+use crate::session_manager::accounts::AccountStore;
+use crate::store::engine::StoreError;
+use crate::store::row_owners::AccountIncarnation;
+use crate::xmpp::jid::BareJid;
+
+/// The state of an account that a proof of identity is valid for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct LoginState {
+    account: BareJid,
+    incarnation: Option<AccountIncarnation>,
+    /// Changes whenever a password is set.
+    password: Vec<u8>,
+}
+
+impl LoginState {
+    /// Reads the current state; `None` if the account does not exist. It must be read before the
+    /// credentials that the client's proof is checked with.
+    pub(super) fn read(
+        accounts: &AccountStore,
+        account: &BareJid,
+    ) -> Result<Option<Self>, StoreError> {
+        let incarnation = accounts.incarnation(account)?;
+        let password = accounts.credentials(account)?.map(|credentials| credentials.fingerprint());
+        Ok(password.map(|password| Self { account: account.clone(), incarnation, password }))
+    }
+}

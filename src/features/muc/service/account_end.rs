@@ -1,0 +1,236 @@
+//! Removes the affiliations and reserved nicknames of an account that has ended, in all rooms, and
+//! tells their occupants. Bans stay. A room may lose its last owner this way: it then has none
+//! until an operator names one.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use tracing::info;
+
+use crate::features::muc::actions::{self, RoomError};
+use crate::features::muc::affiliation::{Affiliation, Role};
+use crate::features::muc::closed_room::persistent_room;
+use crate::features::muc::handler::{finish_step, stanza_output};
+use crate::features::muc::merge::apply_merged_changes;
+use crate::features::muc::room_parts::StoredRoom;
+use crate::features::muc::service::MucService;
+use crate::features::muc::service::replica::RoomReplica;
+use crate::features::muc::state::RoomState;
+use crate::features::muc::step::{RoomChange, RoomRecipients, RoomRowAction, RoomStep};
+use crate::router::account_end::{
+    AccountEndFuture, AccountEndListener, EndedAccounts, change_holders, search,
+};
+use crate::router::extension::{Modules, RouterHandle};
+use crate::session_manager::delivery_token::DeliveryToken;
+use crate::store::Table;
+use crate::store::change::ChangeError;
+use crate::store::engine::StoreError;
+use crate::store::fields::without_field_times;
+use crate::xml::element::Element;
+use crate::xmpp::jid::BareJid;
+use crate::xmpp::kind::{Kind, MessageType};
+use crate::xmpp::namespaces::{CLIENT, MUC_USER};
+use crate::xmpp::stanza::Stanza;
+
+/// Number of rows that are read from the disk at a time.
+const READ_ROWS: usize = 256;
+
+impl AccountEndListener for MucService {
+    /// Finds the persistent rooms, loaded or not.
+    fn begin(
+        self: Arc<Self>,
+        modules: Arc<Modules>,
+        ended: Arc<EndedAccounts>,
+    ) -> AccountEndFuture<Vec<BareJid>> {
+        Box::pin(search(move || {
+            let (mut rooms, mut from) = (Vec::new(), Some(Vec::new()));
+            while let Some(start) = from {
+                let (rows, next) = modules.durable.scan(Table::Rooms, &start, READ_ROWS)?;
+                let naming = rows.iter().filter(|(_, row)| row_names(row, &ended));
+                rooms.extend(
+                    naming.filter_map(|(key, _)| BareJid::parse(str::from_utf8(key).ok()?).ok()),
+                );
+                from = next;
+            }
+            Ok(rooms)
+        }))
+    }
+
+    fn on_each_node(
+        self: Arc<Self>,
+        router: Arc<dyn RouterHandle>,
+        ended: Arc<EndedAccounts>,
+        holders: Vec<BareJid>,
+    ) -> AccountEndFuture {
+        Box::pin(async move {
+            let mut rooms: BTreeSet<BareJid> = self.loaded_rooms_naming(&ended);
+            rooms
+                .extend(holders.into_iter().filter(|holder| !self.modules.serves(holder.domain())));
+            let change = |room| Arc::clone(&self).end_affiliations(room, Arc::clone(&ended));
+            change_holders(&router, rooms, change).await
+        })
+    }
+}
+
+impl MucService {
+    /// The rooms in this node's memory that name an ended account. A backup copy counts if its home
+    /// node is lost, because the room may then be nowhere else.
+    fn loaded_rooms_naming(&self, ended: &EndedAccounts) -> BTreeSet<BareJid> {
+        let members = self.modules.cluster.members();
+        let naming = self.replicas.iter().filter_map(|replica| {
+            let state = match replica.value() {
+                RoomReplica::Home(home) => &home.state,
+                RoomReplica::Backup(copy) if !members.contains(copy.home_node) => &copy.state,
+                RoomReplica::Backup(_) => return None,
+            };
+            let is_naming = affiliated(&state.stored, ended).next().is_some();
+            is_naming.then(|| state.jid.clone())
+        });
+        naming.collect()
+    }
+
+    /// Must run in the room's queue.
+    async fn end_affiliations(
+        self: Arc<Self>,
+        room: BareJid,
+        ended: Arc<EndedAccounts>,
+    ) -> Result<(), ChangeError> {
+        if !self.has_home_replica(&room) {
+            let home = self.modules.cluster.members().home_node(room.as_str().as_bytes());
+            if home != self.router.me() {
+                return self.end_affiliations_elsewhere(&room, &ended).await;
+            }
+            self.router.wait_for_lost_node_changes().await;
+            self.become_room_home_node(&room).await;
+        }
+        self.apply_stored_row(&room).await;
+        let accounts = match self.replicas.get(room.as_str()).as_deref() {
+            Some(RoomReplica::Home(home)) => {
+                affiliated(&home.state.stored, &ended).cloned().collect()
+            }
+            _ => Vec::new(),
+        };
+        let accounts = ended.unused(&self.modules, &accounts)?;
+        let outdated_row = self.row_to_change(&room, &ended)?.map(|(row, _)| row);
+        let step = match self.replicas.get_mut(room.as_str()).as_deref_mut() {
+            Some(RoomReplica::Home(home)) if !accounts.is_empty() => {
+                Some(remove_affiliations(&mut home.state, &accounts))
+            }
+            // an earlier attempt has changed the room, but could not write its row
+            Some(RoomReplica::Home(home)) if home.state.stored.settings.is_persistent => {
+                outdated_row.map(|row| RoomStep {
+                    row_action: RoomRowAction::Write,
+                    row_before: Some(row),
+                    ..RoomStep::default()
+                })
+            }
+            _ => None,
+        };
+        if let Some(step) = step {
+            let has_ended = step.has_room_ended && step.is_replicated();
+            self.carry_out_step(&room, step, DeliveryToken::default()).await;
+            if has_ended {
+                self.clear_room_data(&room).await;
+            }
+            self.modules.durable.flush().await;
+        }
+        if !self.room_exists_here(&room) || self.is_room_completely_stored(&room) {
+            self.unload_room(&room);
+        }
+        match self.row_to_change(&room, &ended)? {
+            Some(_) => Err(ChangeError::Store(format!("the room {room} cannot be stored"))),
+            None => Ok(()),
+        }
+    }
+
+    /// Changes a persistent room whose home node runs an older version or has just changed, by the
+    /// commands of operators.
+    async fn end_affiliations_elsewhere(
+        &self,
+        room: &BareJid,
+        ended: &EndedAccounts,
+    ) -> Result<(), ChangeError> {
+        let Some((_, accounts)) = self.row_to_change(room, ended)? else {
+            let is_moving = self.replicas.get(room.as_str()).is_some();
+            let moving = || Err(ChangeError::Store(format!("the room {room} is being moved")));
+            return if is_moving { moving() } else { Ok(()) };
+        };
+        let set = |account: &BareJid, affiliation| {
+            actions::set_affiliation(&self.modules, room.as_str(), account.clone(), affiliation)
+        };
+        for account in &accounts {
+            let mut result = set(account, Affiliation::None).await;
+            if let Err(RoomError::Conflict(_)) = result {
+                // Operators cannot remove the last owner. The room's own address takes that place,
+                // because no client can have it.
+                result = set(room, Affiliation::Owner).await;
+                result = result.and(set(account, Affiliation::None).await);
+            }
+            match result {
+                Ok(()) | Err(RoomError::Missing | RoomError::Foreign) => {}
+                Err(error) => return Err(ChangeError::Store(format!("{room}: {error}"))),
+            }
+        }
+        Ok(())
+    }
+
+    /// The room as it is on this node's disk, and the ended accounts that it names. `None` if it
+    /// names none.
+    fn row_to_change(
+        &self,
+        room: &BareJid,
+        ended: &EndedAccounts,
+    ) -> Result<Option<(StoredRoom, Vec<BareJid>)>, StoreError> {
+        let row = self.modules.durable.get(Table::Rooms, room.as_str().as_bytes())?;
+        let Some(stored) = row.and_then(|row| persistent_room(without_field_times(&row))) else {
+            return Ok(None);
+        };
+        let accounts = ended.unused(&self.modules, affiliated(&stored, ended))?;
+        Ok((!accounts.is_empty()).then_some((stored, accounts)))
+    }
+}
+
+/// The ended accounts that have an affiliation other than a ban.
+fn affiliated<'a>(
+    room: &'a StoredRoom,
+    ended: &'a EndedAccounts,
+) -> impl Iterator<Item = &'a BareJid> {
+    ended.accounts().filter(move |account| {
+        let entry = room.affiliations.get(*account);
+        entry.is_some_and(|entry| entry.affiliation != Affiliation::Outcast)
+    })
+}
+
+fn row_names(row: &[u8], ended: &EndedAccounts) -> bool {
+    // decoding parses every address, which is much slower than this search
+    let is_in_row =
+        |account: &BareJid| memchr::memmem::find(row, account.as_str().as_bytes()).is_some();
+    ended.accounts().any(is_in_row)
+        && persistent_room(without_field_times(row))
+            .is_some_and(|room| affiliated(&room, ended).next().is_some())
+}
+
+fn remove_affiliations(state: &mut RoomState, accounts: &[BareJid]) -> RoomStep {
+    let was_persistent = state.stored.settings.is_persistent;
+    let had_owner = state.stored.owners().next().is_some();
+    let mut step = RoomStep { dedup_id: rand::random(), ..RoomStep::default() };
+    let changes = accounts.iter().map(|account| RoomChange::Affiliation(account.clone(), None));
+    apply_merged_changes(state, changes.collect(), &mut step);
+    // as for any change of an account that is not in the room (XEP-0045 §9.4); clients encrypt
+    // their messages for the members that they know of
+    for account in accounts {
+        let item = Element::new("item", MUC_USER)
+            .attr("affiliation", Affiliation::None.word())
+            .attr("jid", account.as_str())
+            .attr("role", Role::None.word());
+        let payload = Element::new("x", MUC_USER).child(item).to_bytes(CLIENT);
+        let from = Some(state.jid.clone().into());
+        let message = Stanza::new(Kind::Message(MessageType::Normal), from, None, payload);
+        let recipients = RoomRecipients::SeeingAddresses { except: "".into() };
+        step.outputs.push(stanza_output(recipients, &message));
+    }
+    if had_owner && state.stored.owners().next().is_none() {
+        info!(room = %state.jid, "a room has no owner: the account of its last one was removed");
+    }
+    finish_step(state, step, was_persistent)
+}

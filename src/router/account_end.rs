@@ -1,0 +1,153 @@
+//! What the listeners for the end of an account ([`AccountEndListener`]) share: the search for
+//! accounts that name it, and changes in their queues. `router/account_removal` raises the event.
+
+use std::sync::Arc;
+
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+
+pub use crate::router::extension::{AccountEndFuture, AccountEndListener, EndedAccounts};
+use crate::router::extension::{Modules, RouterHandle};
+use crate::store::change::ChangeError;
+use crate::store::engine::StoreError;
+use crate::store::{Table, key_of};
+use crate::xmpp::jid::BareJid;
+
+/// Up to this many ended accounts are looked up one by one in the rows of another account. For
+/// more, all its rows are read. This is an unmeasured default.
+const LOOKUPS_MAX: usize = 8;
+
+/// Maximum number of accounts or rooms that a listener changes at a time. Further ones wait. This
+/// is an unmeasured default, enough for changes to share commits.
+const PARALLEL_CHANGES_MAX: usize = 64;
+
+impl EndedAccounts {
+    /// The ended accounts whose names are not in use again. A listener calls this right before a
+    /// change, so that an event that is handled late takes nothing from a new account.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn unused<'a>(
+        &self,
+        modules: &Modules,
+        accounts: impl IntoIterator<Item = &'a BareJid>,
+    ) -> Result<Vec<BareJid>, StoreError> {
+        let mut unused = Vec::new();
+        for account in accounts {
+            let Some(ended_millis) = self.0.get(account) else { continue };
+            let current = modules.accounts.incarnation(account)?;
+            if current.is_none_or(|current| current.created_millis() <= *ended_millis) {
+                unused.push(account.clone());
+            }
+        }
+        Ok(unused)
+    }
+
+    /// The ended accounts for which `owner` has a row in `table`, whose keys must consist of the
+    /// owner and an address.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn named_in(
+        &self,
+        modules: &Modules,
+        table: Table,
+        owner: &BareJid,
+    ) -> Result<Vec<BareJid>, StoreError> {
+        let mut named = Vec::new();
+        if self.0.len() <= LOOKUPS_MAX {
+            for account in self.accounts() {
+                let key = key_of(owner.as_str(), account.as_str().as_bytes());
+                named.extend(modules.durable.get(table, &key)?.map(|_| account.clone()));
+            }
+        } else {
+            let rows = modules.durable.rows_of_owner(table, owner.as_str())?;
+            let has_row = |account: &&BareJid| {
+                rows.binary_search_by(|(key, _)| key[..].cmp(account.as_str().as_bytes())).is_ok()
+            };
+            named.extend(self.accounts().filter(has_row).cloned());
+        }
+        Ok(named)
+    }
+
+    /// The accounts that have ended.
+    pub fn accounts(&self) -> impl ExactSizeIterator<Item = &BareJid> {
+        self.0.keys()
+    }
+
+    /// Whether this account has ended.
+    pub fn contains(&self, account: &BareJid) -> bool {
+        self.0.contains_key(account)
+    }
+}
+
+/// Runs a search of the store on a blocking thread.
+///
+/// # Errors
+/// The error of `search`.
+pub async fn search<T: Send + 'static>(
+    search: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
+) -> Result<T, ChangeError> {
+    Ok(tokio::task::spawn_blocking(search).await.map_err(|_| aborted())??)
+}
+
+/// Returns the existing accounts for which `is_holder` is true.
+///
+/// # Errors
+/// If the store cannot be read.
+pub async fn find_accounts(
+    modules: Arc<Modules>,
+    is_holder: impl Fn(&Modules, &BareJid) -> Result<bool, StoreError> + Send + 'static,
+) -> Result<Vec<BareJid>, ChangeError> {
+    search(move || {
+        let (mut holders, mut from) = (Vec::new(), Some(String::new()));
+        while let Some(start) = from {
+            let (accounts, next) = modules.accounts.list(&start)?;
+            for account in accounts.iter().filter_map(|name| BareJid::parse(name).ok()) {
+                if is_holder(&modules, &account)? {
+                    holders.push(account);
+                }
+            }
+            from = next;
+        }
+        Ok(holders)
+    })
+    .await
+}
+
+/// Runs `change` for each holder, in the holder's queue, and waits for all of them.
+///
+/// # Errors
+/// The first error. The other holders are changed all the same.
+pub async fn change_holders<F>(
+    router: &Arc<dyn RouterHandle>,
+    holders: impl IntoIterator<Item = BareJid>,
+    change: impl Fn(BareJid) -> F,
+) -> Result<(), ChangeError>
+where
+    F: Future<Output = Result<(), ChangeError>> + Send + 'static,
+{
+    let (mut running, mut result) = (JoinSet::new(), Ok(()));
+    for holder in holders {
+        if running.len() >= PARALLEL_CHANGES_MAX
+            && let Some(finished) = running.join_next().await
+        {
+            result = result.and(finished.unwrap_or_else(|_| Err(aborted())));
+        }
+        let ((sender, receiver), job) = (oneshot::channel(), change(holder.clone()));
+        // a full queue drops the job and with it the sender
+        router.run_in_account_queue(
+            holder.as_str(),
+            Box::pin(async move { drop(sender.send(job.await)) }),
+        );
+        running.spawn(async move {
+            let busy = |_| Err(ChangeError::Store(format!("{holder} is busy")));
+            receiver.await.unwrap_or_else(busy)
+        });
+    }
+    running.join_all().await.into_iter().fold(result, Result::and)
+}
+
+fn aborted() -> ChangeError {
+    ChangeError::Store("a task was aborted".into())
+}

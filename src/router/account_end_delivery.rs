@@ -1,0 +1,183 @@
+//! Brings the end of accounts (`router/account_end`) to the listeners on all nodes, and waits for
+//! their answers.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tokio::task::JoinSet;
+use tracing::warn;
+
+use crate::cluster::node::NodeId;
+use crate::cluster::node_request::{NodeRequest, NodeRequestError};
+use crate::router::Router;
+use crate::router::account_end::{AccountEndListener, EndedAccounts};
+use crate::router::extension::RouterHandle;
+use crate::session_manager::all_nodes::{encode_count, topic};
+use crate::store::change::ChangeError;
+use crate::store::node_registry::NodeRegistry;
+use crate::util::supervision::spawn;
+use crate::xmpp::jid::BareJid;
+
+/// The first byte of an [`AccountEndRequest`], which has the topic [`topic::KICK`]. No address
+/// begins with this byte. So a node of an older version answers at once that it has closed no
+/// session, whereas it would not answer an unknown topic.
+const MARK: u8 = 0xFF;
+
+/// Maximum number of accounts in one event, and of holders in one request. An address has at most
+/// 2 KiB, so a request fits into `NODE_REQUEST_BYTES_MAX`.
+pub(super) const ADDRESSES_MAX: usize = 250;
+
+/// How long the listeners of a node may take for one request. They go on after that, so a repeated
+/// request finds less to do. Shorter than the time limit of account commands.
+const ANSWER_TIME_MAX: Duration = Duration::from_secs(8);
+
+/// Asks a node to call [`AccountEndListener::on_each_node`]. Fields may be appended.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct AccountEndRequest {
+    ended: EndedAccounts,
+    holders: Vec<BareJid>,
+}
+
+/// Whether a node that has answered has listeners.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum NodeAnswer {
+    Done,
+    OlderVersion,
+}
+
+impl AccountEndRequest {
+    fn encode(&self) -> Vec<u8> {
+        postcard::to_extend(self, vec![MARK]).expect("it has only fields that postcard knows")
+    }
+
+    fn decode(body: &[u8]) -> Option<Self> {
+        postcard::from_bytes(body.strip_prefix(&[MARK])?).ok()
+    }
+}
+
+/// Whether a request with the topic [`topic::KICK`] is about the end of accounts.
+pub(super) fn is_account_end(request: &NodeRequest) -> bool {
+    request.body.first() == Some(&MARK)
+}
+
+impl Router {
+    /// Adds the listeners that are not extensions. Called once, when the server starts.
+    ///
+    /// # Panics
+    /// If it is called a second time.
+    pub fn attach_account_end_listeners(&self, others: Vec<Arc<dyn AccountEndListener>>) {
+        let listeners = self.local_router.account_end_listeners().chain(others).collect();
+        assert!(self.account_end_listeners.set(listeners).is_ok(), "the router has listeners");
+    }
+
+    fn account_end_listeners(&self) -> Vec<Arc<dyn AccountEndListener>> {
+        self.account_end_listeners.get().cloned().unwrap_or_default()
+    }
+
+    /// Tells all listeners on all members that accounts have ended. Returns whether that has
+    /// reached the whole cluster: `false` if a node is away or runs an older version.
+    pub(super) async fn announce_end(&self, ended: EndedAccounts) -> Result<bool, ChangeError> {
+        let (ended, members) = (Arc::new(ended), self.modules.cluster.members());
+        // the search reads this node's disk, which may get rows later than other disks
+        self.modules.durable.flush().await;
+        let mut by_node: BTreeMap<NodeId, Vec<BareJid>> =
+            members.iter().map(|member| (member.node.id, Vec::new())).collect();
+        for listener in self.account_end_listeners() {
+            for holder in listener.begin(Arc::clone(&self.modules), Arc::clone(&ended)).await? {
+                let home = members.home_node(holder.as_str().as_bytes());
+                by_node.entry(home).or_default().push(holder);
+            }
+        }
+        let mut requests = JoinSet::new();
+        for (node, mut holders) in by_node {
+            let (router, ended) = (self.shared().ok_or_else(stopping)?, Arc::clone(&ended));
+            holders.sort_unstable();
+            holders.dedup();
+            requests.spawn(async move { router.tell_node(node, ended, holders).await });
+        }
+        let answers: Result<Vec<_>, _> = requests.join_all().await.into_iter().collect();
+        let have_listeners = !answers?.contains(&NodeAnswer::OlderVersion);
+        // a room that has moved in the meantime may have been on neither node when that was asked
+        let is_stable = self.modules.cluster.members() == members;
+        Ok(have_listeners && is_stable && NodeRegistry::are_all_members(&self.modules.durable)?)
+    }
+
+    async fn tell_node(
+        self: Arc<Self>,
+        node: NodeId,
+        ended: Arc<EndedAccounts>,
+        mut holders: Vec<BareJid>,
+    ) -> Result<NodeAnswer, ChangeError> {
+        loop {
+            let part = holders.split_off(holders.len().saturating_sub(ADDRESSES_MAX));
+            let request = AccountEndRequest { ended: EndedAccounts::clone(&ended), holders: part };
+            let body = Bytes::from(request.encode());
+            let answer = self.modules.cluster.request(node, topic::KICK, body, ANSWER_TIME_MAX);
+            let silent = |error: NodeRequestError| ChangeError::Store(format!("{node}: {error}"));
+            let answer = answer.await.map_err(silent)?;
+            if answer == encode_count(0) {
+                holders.extend(request.holders);
+                self.call_listeners(ended, holders).await?;
+                return Ok(NodeAnswer::OlderVersion);
+            }
+            let unreadable = |_| ChangeError::Store(format!("{node}: unreadable answer"));
+            postcard::from_bytes::<Result<(), ChangeError>>(&answer).map_err(unreadable)??;
+            if holders.is_empty() {
+                return Ok(NodeAnswer::Done);
+            }
+        }
+    }
+
+    /// Calls this node's listeners for a request of which [`is_account_end`] is true.
+    pub(super) fn answer_account_end(&self, request: NodeRequest) {
+        let Some(AccountEndRequest { ended, holders }) = AccountEndRequest::decode(&request.body)
+        else {
+            return warn!("cannot decode the end of an account");
+        };
+        let Some(router) = self.shared() else { return };
+        spawn(async move {
+            let result = router.call_listeners(Arc::new(ended), holders).await;
+            request.answer(postcard::to_stdvec(&result).expect("an answer can be written").into());
+        });
+    }
+
+    async fn call_listeners(
+        self: Arc<Self>,
+        ended: Arc<EndedAccounts>,
+        holders: Vec<BareJid>,
+    ) -> Result<(), ChangeError> {
+        // the rows that `AccountEndListener::begin` has written may still be on their way to disk
+        self.modules.durable.flush().await;
+        let mut result = Ok(());
+        for listener in self.account_end_listeners() {
+            let router: Arc<dyn RouterHandle> = Arc::<Self>::clone(&self);
+            let done = listener.on_each_node(router, Arc::clone(&ended), holders.clone());
+            result = result.and(done.await);
+        }
+        result
+    }
+}
+
+fn stopping() -> ChangeError {
+    ChangeError::Store("this node is stopping".into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::util::wire_format::WireFormatTest;
+
+    #[test]
+    fn account_end_keeps_its_wire_format() {
+        let mut wire_format = WireFormatTest::load("account_end", "request");
+        let jid = |text| BareJid::parse(text).expect("an address");
+        let ended = EndedAccounts([(jid("a@im"), 300)].into());
+        let request = AccountEndRequest { ended, holders: vec![jid("b@im")] };
+        let (encode, decode) = (AccountEndRequest::encode, AccountEndRequest::decode);
+        wire_format.check_codec("an end", &request, encode, decode);
+        wire_format.finish();
+    }
+}

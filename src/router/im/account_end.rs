@@ -1,0 +1,118 @@
+//! Ends what other accounts have granted to an account that has ended: subscriptions, requests and
+//! approvals in advance, and its membership of shared groups. It stays in their rosters.
+//!
+//! The removal itself notifies the contacts in the account's roster, also on other servers. This
+//! listener finds the accounts that such a stanza does not reach, or that are not in that roster.
+
+use std::sync::Arc;
+
+use crate::router::account_end::{
+    AccountEndFuture, AccountEndListener, EndedAccounts, change_holders, find_accounts,
+};
+use crate::router::extension::{Effect, Modules, RouterHandle};
+use crate::router::im::config::Config;
+use crate::router::im::{presence, subscriptions};
+use crate::session_manager::contact::ContactSubscription;
+use crate::store::Table;
+use crate::store::change::ChangeError;
+use crate::store::engine::StoreError;
+use crate::xmpp::jid::BareJid;
+use crate::xmpp::kind::{Kind, PresenceType};
+
+/// The listener for subscriptions and shared groups.
+#[derive(Debug)]
+pub struct ContactsListener(pub Config);
+
+impl AccountEndListener for ContactsListener {
+    fn begin(
+        self: Arc<Self>,
+        modules: Arc<Modules>,
+        ended: Arc<EndedAccounts>,
+    ) -> AccountEndFuture<Vec<BareJid>> {
+        Box::pin(async move {
+            for account in ended.unused(&modules, ended.accounts())? {
+                modules.contacts.groups().remove_account(&account).await?;
+            }
+            let is_holder = move |modules: &Modules, account: &BareJid| {
+                Ok(!ended_contacts(modules, &ended, account)?.is_empty())
+            };
+            find_accounts(modules, is_holder).await
+        })
+    }
+
+    fn on_each_node(
+        self: Arc<Self>,
+        router: Arc<dyn RouterHandle>,
+        ended: Arc<EndedAccounts>,
+        mut holders: Vec<BareJid>,
+    ) -> AccountEndFuture {
+        holders.retain(|holder| router.modules().serves(holder.domain()));
+        Box::pin(async move {
+            change_holders(&router, holders, |account| {
+                let (this, router, ended) =
+                    (Arc::clone(&self), Arc::clone(&router), Arc::clone(&ended));
+                async move {
+                    let contacts = ended_contacts(router.modules(), &ended, &account)?;
+                    for contact in ended.unused(router.modules(), &contacts)? {
+                        this.end_subscriptions(&*router, &account, &contact).await?;
+                    }
+                    Ok(())
+                }
+            })
+            .await
+        })
+    }
+}
+
+impl ContactsListener {
+    /// Handles the stanzas that `contact` would have sent to end all subscriptions with `account`.
+    /// They change nothing if the removal's own stanzas came first.
+    async fn end_subscriptions(
+        &self,
+        router: &dyn RouterHandle,
+        account: &BareJid,
+        contact: &BareJid,
+    ) -> Result<(), ChangeError> {
+        let modules = router.modules();
+        let failed = |_| ChangeError::Store(format!("cannot change the roster of {account}"));
+        for kind in [PresenceType::Unsubscribe, PresenceType::Unsubscribed] {
+            let (from, to) = (contact.clone().into(), account.clone().into());
+            let stanza = presence::empty_presence(kind, from, Some(to));
+            let effects = subscriptions::receive_request(modules, &self.0, &stanza).await;
+            let mut effects = effects.map_err(failed)?;
+            // the account may have blocked the contact
+            effects.retain(|effect| match effect {
+                Effect::Write(_, stanza) if matches!(stanza.kind, Kind::Presence(_)) => {
+                    router.is_allowed(stanza)
+                }
+                _ => true,
+            });
+            router.apply_effects(effects);
+        }
+        let before = modules.contacts.own_contact(account, contact)?;
+        if before.subscription.is_approved {
+            let mut after = before.clone();
+            after.subscription.is_approved = false;
+            modules.contacts.save_computed(account, &before, &after).await?;
+            let pushes = subscriptions::push_if_changed(modules, account, &before, &after);
+            router.apply_effects(pushes.map_err(failed)?);
+        }
+        Ok(())
+    }
+}
+
+/// The ended accounts with which `account` has a subscription, a request or an approval.
+fn ended_contacts(
+    modules: &Modules,
+    ended: &EndedAccounts,
+    account: &BareJid,
+) -> Result<Vec<BareJid>, StoreError> {
+    let mut contacts = Vec::new();
+    for contact in ended.named_in(modules, Table::Subscriptions, account)? {
+        let subscription = modules.contacts.own_contact(account, &contact)?.subscription;
+        if subscription != ContactSubscription::default() {
+            contacts.push(contact);
+        }
+    }
+    Ok(contacts)
+}

@@ -1,0 +1,136 @@
+//! Decides for a restore which accounts of a backup are the accounts that have these names in the
+//! cluster. What a former holder of a name had must not go to another person.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use crate::store::backup::BackupRow;
+use crate::store::engine::StoreError;
+use crate::store::fields::{split_field_times, with_field_times_of, without_field_times};
+use crate::store::{DurableTables, Table, owner_of};
+
+/// A test for the name of an account.
+type AccountTest<'a> = &'a dyn Fn(&str) -> bool;
+
+/// What a restore has to know about values, whose formats other modules define. The functions get
+/// and return values without field times.
+#[derive(Debug, Clone, Copy)]
+pub struct RowFormats {
+    /// Compares the row of an account in the backup with the current one.
+    pub compare_accounts: fn(&[u8], &[u8]) -> AccountLikeness,
+    /// Whether the value of the setting with this key names one of the accounts.
+    pub setting_names: fn(&[u8], &[u8], AccountTest<'_>) -> bool,
+    /// Returns a room without the affiliations of the accounts, or `None` if it has none of them.
+    /// Bans stay.
+    pub room_without: fn(&[u8], AccountTest<'_>) -> Option<Vec<u8>>,
+    /// Returns the current room, which is the first argument, with the affiliations that the
+    /// accounts have in the room of the backup. `None` if it lacks none.
+    pub room_with: fn(&[u8], &[u8], AccountTest<'_>) -> Option<Vec<u8>>,
+}
+
+/// How the current row of an account compares with that in a backup.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AccountLikeness {
+    /// Both have the same salted keys, so one is a copy of the other.
+    SameKeys,
+    /// The keys differ.
+    OtherKeys,
+    /// Neither has keys: an external service checks the passwords.
+    NoKeys,
+    /// The current account is being removed.
+    BeingRemoved,
+}
+
+/// The accounts of a backup that need special treatment. A backup begins with its accounts.
+#[derive(Debug, Default)]
+pub(super) struct RestoredAccounts {
+    /// The name belongs to another account.
+    pub(super) other_holders: BTreeSet<String>,
+    /// The account does not exist, and is not restored.
+    pub(super) absent: BTreeSet<String>,
+    /// The account was removed and is brought back.
+    pub(super) revived: BTreeSet<String>,
+}
+
+impl RestoredAccounts {
+    pub(super) fn is_left_out(&self, account: &str) -> bool {
+        self.other_holders.contains(account) || self.absent.contains(account)
+    }
+
+    /// Takes from a room of the backup the affiliations of accounts that are left out.
+    pub(super) fn clean_room(&self, formats: RowFormats, value: Bytes) -> Bytes {
+        if self.other_holders.is_empty() && self.absent.is_empty() {
+            return value;
+        }
+        let is_left_out = |account: &str| self.is_left_out(account);
+        match (formats.room_without)(without_field_times(&value), &is_left_out) {
+            Some(cleaned) => with_field_times_of(&value, &cleaned),
+            None => value,
+        }
+    }
+}
+
+impl BackupRow {
+    /// The first part of the key: for most rows an account or a room.
+    pub(super) fn owner(&self) -> &str {
+        str::from_utf8(owner_of(&self.key)).unwrap_or_default()
+    }
+
+    /// Whether a row of another owner grants something to one of the accounts. Blocks do not.
+    pub(super) fn grants_to(&self, formats: RowFormats, is_account: AccountTest<'_>) -> bool {
+        let mut parts = self.key.split(|byte| *byte == 0).skip(1);
+        let is_named = |part: &[u8]| str::from_utf8(part).is_ok_and(is_account);
+        match self.table {
+            Table::Roster | Table::Subscriptions => parts.any(is_named),
+            // a subscriber
+            Table::Pubsub => parts.next() == Some(&b"s"[..]) && parts.last().is_some_and(is_named),
+            Table::Settings => {
+                parts.any(is_named) || (formats.setting_names)(&self.key, &self.value, is_account)
+            }
+            Table::Accounts
+            | Table::Offline
+            | Table::Private
+            | Table::Vcard
+            | Table::Blocked
+            | Table::Last
+            | Table::Nodes
+            | Table::Archive
+            | Table::Rooms
+            | Table::Push => false,
+        }
+    }
+}
+
+impl DurableTables {
+    /// Whether the name of the account in `backup_row` belongs to another account. That happens if
+    /// the account was removed and the name was given away, or if both sides of a network split
+    /// created it. `is_same_store` is false if the cluster has lost its data since the backup.
+    pub(super) fn has_other_holder(
+        &self,
+        backup_row: &BackupRow,
+        formats: RowFormats,
+        is_same_store: bool,
+    ) -> Result<bool, StoreError> {
+        let Some(current) = self.get(Table::Accounts, &backup_row.key)? else { return Ok(false) };
+        let backup = &backup_row.value;
+        let likeness =
+            (formats.compare_accounts)(without_field_times(backup), without_field_times(&current));
+        Ok(match likeness {
+            AccountLikeness::BeingRemoved => true,
+            // an earlier restore has brought the account back, as a new incarnation
+            AccountLikeness::SameKeys => false,
+            // the first login after the loss has created the row again
+            AccountLikeness::NoKeys if !is_same_store => false,
+            AccountLikeness::OtherKeys | AccountLikeness::NoKeys => {
+                is_created_again(backup, &current)
+            }
+        })
+    }
+}
+
+/// Whether `current` is a later account or room than the one with the same name in a backup.
+pub(super) fn is_created_again(backup: &[u8], current: &[u8]) -> bool {
+    let incarnation = |value| split_field_times(value).1.map_or(0, |times| times.incarnation);
+    incarnation(current) > 0 && incarnation(current) != incarnation(backup)
+}
