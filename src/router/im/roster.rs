@@ -354,10 +354,10 @@ mod tests {
 
     #[test]
     fn roster_items_are_validated() {
-        let roster = Roster { config: Config::default() };
+        let config = Config::default();
         let read = |text: &str| {
             let item = Element::parse(text.as_bytes(), ROSTER).expect("one element");
-            roster.read(&item).map_err(|error| error.condition.word())
+            read_item(&config, &item).map_err(|error| error.condition.word())
         };
         assert!(read("<item jid='a@b' subscription='both' ask='x'/>").is_ok());
         assert_eq!(read("<item><group/></item>"), Err("not-acceptable"));
