@@ -9,6 +9,8 @@ use crate::admin::import_converter::seconds;
 use crate::admin::import_elements::PIE_JABIRU;
 use crate::features::invitations::Invites;
 use crate::features::muc::closed_room::{self, ClosedRoom};
+use crate::session_manager::accounts::AccountStore;
+use crate::session_manager::accounts::removed_names::RemovedName;
 use crate::session_manager::groups::definition::{
     GROUPS_MAX, GroupDefinition, GroupDefinitions, GroupMember, MEMBERS_MAX, check_name,
 };
@@ -193,14 +195,24 @@ impl<'a> DomainConverter<'a> {
     }
 
     fn convert_removed_account(
-        &self,
+        &mut self,
         jid: &BareJid,
-        _tombstone: &Element,
+        tombstone: &Element,
     ) -> Result<Vec<DurableChange>, String> {
-        match self.existing_account(jid.as_str()) {
-            Ok(_) => Err("there is such an account".into()),
-            Err(_) => Err("add its name to [register] reserved to keep it from strangers".into()),
+        if self.existing_account(jid.as_str()).is_ok() {
+            return Err("there is such an account".into());
         }
+        let at_millis = removal_time(tombstone) * 1_000;
+        let removed = RemovedName { at_millis, is_complete: true };
+        if !self.admin.modules.accounts.is_kept(removed) {
+            self.remarks.warn(
+                "anyone may register the name of an account that was removed longer ago than \
+                 [register] removed_names_kept: to prevent that, raise it and import again"
+                    .into(),
+            );
+            return Err("it is older than [register] removed_names_kept".into());
+        }
+        Ok(vec![AccountStore::removed_name_change(jid, removed)])
     }
 }
 

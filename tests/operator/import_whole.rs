@@ -301,7 +301,7 @@ fn compressed_files_and_standard_input_are_read() {
 
 #[test]
 fn groups_invitations_and_tombstones_move_in() {
-    let nodes = Nodes::start(1);
+    let nodes = Nodes::start_with(1, "[register]\nremoved_names_kept = \"30d\"");
     let node = &nodes.list[0];
     let ns = "xmlns='urn:jabiru:pie:0'";
     let group = |members: &[&str]| {
@@ -311,6 +311,7 @@ fn groups_invitations_and_tombstones_move_in() {
     let token = "Ab-cdEFgh_ijKLmn01opQRst";
     let text = format!(
         "<server-data xmlns='urn:xmpp:pie:0'><host jid='{DOMAIN}'>{}\
+         <tombstone {ns} name='former'/><tombstone {ns} name='ancient' at='1'/>\
          <invitation {ns} token='{token}' registers='true' expires='9999999999'/>\
          <user name='ann' password='x'/><user name='bob' password='x'/></host>\
          <host jid='other.localhost'><user name='cy' password='x'/>{}</host>\
@@ -322,6 +323,7 @@ fn groups_invitations_and_tombstones_move_in() {
         group(&["cy@other.localhost"]),
     );
     let report = import_document(&nodes, &text);
+    check_row(&report, "tombstones", "3 2 1");
     check_row(&report, "members of shared groups", "4 3 1");
     check_row(&report, "room option muc#roomconfig_colour", "1 0 1");
     let mut ann = client(node, "ann");
@@ -342,6 +344,12 @@ fn groups_invitations_and_tombstones_move_in() {
         &format!("<preauth xmlns='urn:xmpp:pars:0' token='{token}'/>"),
     );
     assert!(answer.contains("type='result'"), "{answer}");
+    for (name, expected) in [("former", "type='error'"), ("ancient", "type='result'")] {
+        let account = format!("<username>{name}</username><password>long enough</password>");
+        let request = format!("<query xmlns='jabber:iq:register'>{account}</query>");
+        let answer = ask(&mut guest, "type='set'", &request);
+        assert!(answer.contains(expected), "{name}: {answer}");
+    }
 }
 
 /// Older versions of ejabberd write the keys in place of the password, and another namespace.

@@ -72,7 +72,8 @@ impl AccountStore {
         Ok(is_recent || self.is_being_removed(account)?)
     }
 
-    fn is_kept(&self, removed: RemovedName) -> bool {
+    /// Whether a removal at this time keeps its name from registration.
+    pub fn is_kept(&self, removed: RemovedName) -> bool {
         let age = self.durable.cluster_time_millis().saturating_sub(removed.at_millis);
         Duration::from_millis(age) < self.removed_names_kept
     }
