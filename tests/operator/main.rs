@@ -20,6 +20,7 @@ mod failed_logins;
 mod http_api;
 mod import;
 mod import_whole;
+mod imported_dumps;
 mod imported_files;
 mod imported_ids;
 mod large_imports;

@@ -7,25 +7,6 @@ use crate::xmpp::jid::Jid;
 use crate::xmpp::namespaces::{CLIENT, DELAY, FORWARD, MAM, MUC_USER};
 use crate::xmpp::stanza::Stanza;
 
-/// The account or chat room to which imported data belongs. Each variant holds a bare JID.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum DataOwner {
-    /// An account.
-    Account(String),
-    /// A chat room, whose archive is imported.
-    Room(String),
-}
-
-/// An archived message in a table of ejabberd or MongooseIM.
-pub(super) struct ArchivedMessage {
-    /// The owner of the archive.
-    pub(super) owner: DataOwner,
-    /// When the message was archived, in microseconds since 1970.
-    pub(super) micros: u64,
-    /// The message; `None` if it cannot be read.
-    pub(super) message: Option<Element>,
-}
-
 /// Wraps an archived message in an element of XEP-0227. `id` is the message's id in the old
 /// server's archive. `stamp` is the time at which the message was archived, in the format of
 /// XEP-0082.

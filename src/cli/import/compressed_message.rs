@@ -4,7 +4,7 @@
 //! format, which ejabberd defines in `xml_compress.erl`. In this format, one-byte codes ("numbers")
 //! replace frequent elements and attributes, and the addresses of the two parties.
 
-use crate::xml::element::Element;
+use crate::cli::import::stored_xml::{NOT_WELL_FORMED, XmlResult, parse_xml};
 use crate::xml::escape::{escape_text, write_attribute};
 use crate::xmpp::namespaces::{
     CHAT_MARKERS, CHAT_STATES, CLIENT, CONFERENCE, DELAY, HINTS, MUC_USER, PUBSUB_EVENT, RECEIPTS,
@@ -152,15 +152,12 @@ struct Decompressor<'a> {
 
 /// Parses a compressed or uncompressed message from the table `archive`. `owner` is the bare
 /// address of the account or chat room that owns the archive. `peer` is the address of the other
-/// party, as stored in the table. Returns `None` if the message is not valid.
-pub(super) fn parse_message(stored: &str, owner: &str, peer: &str) -> Option<Element> {
-    let Some(rest) = stored.strip_prefix(COMPRESSED) else {
-        return Element::parse(stored.as_bytes(), CLIENT).ok();
-    };
+/// party, as stored in the table.
+pub(super) fn parse_message(stored: &str, owner: &str, peer: &str) -> XmlResult {
+    let Some(rest) = stored.strip_prefix(COMPRESSED) else { return parse_xml(stored) };
     let mut message = Decompressor { rest, owner, peer, xml: Vec::new() };
-    let number = message.number()?;
-    message.node(number, CLIENT, 0)?;
-    Element::parse(&message.xml, CLIENT).ok()
+    message.number().and_then(|number| message.node(number, CLIENT, 0)).ok_or(NOT_WELL_FORMED)?;
+    parse_xml(&message.xml)
 }
 
 impl<'a> Decompressor<'a> {
@@ -280,7 +277,7 @@ mod tests {
             "\x01\x06\x08\x04\x02/x\x0b\x02\x08\x02\x01\x051 < 2\x04\x08\x01\x08xml:lang\x02de\x02\x09\
              \x04\x14\x05\x02/x\x02\x04\x03\x05urn:x\x01x\x02\x02\x01y\x02\x01F\x01{long}\x04\x04\x04"
         );
-        let parse = |stored: &str| parse_message(stored, "romeo@d", "juliet@d/pc");
+        let parse = |stored: &str| parse_message(stored, "romeo@d", "juliet@d/pc").ok();
         let message = parse(&stored).expect("a message").to_bytes("");
         assert_eq!(
             String::from_utf8_lossy(&message),
@@ -305,7 +302,7 @@ mod tests {
             ["", "\x01", "\x01\x28", "\x01\x06\x00", "\x01\x06\x20", deep.as_str(), long.as_str()]
         {
             assert_eq!(
-                parse_message(stored, "a@b", &"c".repeat(1_000)),
+                parse_message(stored, "a@b", &"c".repeat(1_000)).ok(),
                 None,
                 "{} bytes",
                 stored.len()

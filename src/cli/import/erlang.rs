@@ -10,6 +10,10 @@ const DEPTH_MAX: usize = 64;
 /// server accepts so large a message from a client.
 const BINARY_BYTES_MAX: usize = 8 << 20;
 
+/// Maximum number of terms within one term. The largest legal ones are the options of a chat room,
+/// with eight terms for each affiliation. This is an unmeasured default.
+const TERMS_MAX: usize = 500_000;
+
 /// First byte of every term in the external format.
 pub(super) const FORMAT_VERSION: u8 = 131;
 
@@ -45,18 +49,20 @@ impl ErlangTerm {
         }
     }
 
-    /// Treats this term as a list of `{Key, Value}` pairs, and returns the value for the key
-    /// `name`. Returns `None` if there is no such pair.
-    pub(super) fn get(&self, name: &str) -> Option<&Self> {
-        self.parts().iter().find_map(|pair| match pair.parts() {
-            [key, value] if key.text() == Some(name) => Some(value),
-            _ => None,
-        })
+    /// Treats this term as a property list: each entry is `{Name, Value}`, or a name alone, which
+    /// stands for itself. Returns `None` if the term is anything else.
+    pub(super) fn properties(&self) -> Option<Vec<(&str, &Self)>> {
+        let Self::List(entries) = self else { return None };
+        let properties = entries.iter().map(|entry| match entry.parts() {
+            [name, value] => Some((name.text()?, value)),
+            _ => Some((entry.text()?, entry)),
+        });
+        properties.collect()
     }
 
-    /// Parses one term. `None` if the text is not valid.
+    /// Parses one term. A map becomes a list of pairs. `None` if the text is not valid.
     pub(super) fn parse(text: &str) -> Option<Self> {
-        let mut reader = ErlangParser { text, at: 0 };
+        let mut reader = ErlangParser { text, at: 0, count: 0 };
         let term = reader.term(0)?;
         reader.peek().is_none().then_some(term)
     }
@@ -69,18 +75,20 @@ impl ErlangTerm {
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let bytes = bytes.strip_prefix(&[FORMAT_VERSION])?;
         let Some(compressed) = bytes.strip_prefix(&[COMPRESSED]) else {
-            return ErlangDecoder { rest: bytes }.term(0);
+            return ErlangDecoder { rest: bytes, count: 0 }.term(0);
         };
-        let mut decoder = ErlangDecoder { rest: compressed };
+        let mut decoder = ErlangDecoder { rest: compressed, count: 0 };
         let size = decoder.number(4).filter(|size| *size <= BINARY_BYTES_MAX)?;
         let data = decompress_to_vec_zlib_with_limit(decoder.rest, size).ok()?;
-        ErlangDecoder { rest: &data }.term(0)
+        ErlangDecoder { rest: &data, count: 0 }.term(0)
     }
 }
 
 /// Decodes a term in the external format.
 struct ErlangDecoder<'a> {
     rest: &'a [u8],
+    /// The number of terms so far.
+    count: usize,
 }
 
 impl<'a> ErlangDecoder<'a> {
@@ -109,7 +117,8 @@ impl<'a> ErlangDecoder<'a> {
     }
 
     fn term(&mut self, depth: usize) -> Option<ErlangTerm> {
-        if depth > DEPTH_MAX {
+        self.count += 1;
+        if depth > DEPTH_MAX || self.count > TERMS_MAX {
             return None;
         }
         Some(match self.number(1)? {
@@ -146,6 +155,8 @@ impl<'a> ErlangDecoder<'a> {
 struct ErlangParser<'a> {
     text: &'a str,
     at: usize,
+    /// The number of terms so far.
+    count: usize,
 }
 
 impl ErlangParser<'_> {
@@ -166,12 +177,14 @@ impl ErlangParser<'_> {
     }
 
     fn term(&mut self, depth: usize) -> Option<ErlangTerm> {
-        if depth > DEPTH_MAX {
+        self.count += 1;
+        if depth > DEPTH_MAX || self.count > TERMS_MAX {
             return None;
         }
         match self.peek()? {
             '[' => self.parts("]", depth).map(ErlangTerm::List),
             '{' => self.parts("}", depth).map(ErlangTerm::Tuple),
+            '#' => self.map(depth).map(ErlangTerm::List),
             '<' => self.binary(),
             '"' => self.quoted('"').map(ErlangTerm::Text),
             '\'' => self.quoted('\'').map(ErlangTerm::Word),
@@ -193,9 +206,22 @@ impl ErlangParser<'_> {
         Some(parts)
     }
 
+    /// Parses `#{Key => Value, …}`.
+    fn map(&mut self, depth: usize) -> Option<Vec<ErlangTerm>> {
+        self.take("#{").then_some(())?;
+        let mut pairs = Vec::new();
+        while !self.take("}") {
+            let key = self.term(depth + 1)?;
+            self.take("=>").then_some(())?;
+            pairs.push(ErlangTerm::Tuple(vec![key, self.term(depth + 1)?]));
+            self.take(",");
+        }
+        Some(pairs)
+    }
+
     fn word(&mut self) -> Option<String> {
         let rest = self.text.get(self.at..)?;
-        let is_part = |character: char| character.is_alphanumeric() || "_@.#-".contains(character);
+        let is_part = |character: char| character.is_alphanumeric() || "_@.#+-".contains(character);
         let length = rest.find(|character| !is_part(character)).unwrap_or(rest.len());
         self.at += length;
         rest.get(..length).filter(|word| !word.is_empty()).map(ToOwned::to_owned)
@@ -244,38 +270,56 @@ impl ErlangParser<'_> {
             let next = self.text.get(self.at..)?.chars().next()?;
             self.at += next.len_utf8();
             match next {
-                '\\' => {
-                    let next = self.text.get(self.at..)?.chars().next()?;
-                    self.at += next.len_utf8();
-                    out.push(match next {
-                        'n' => '\n',
-                        'r' => '\r',
-                        't' => '\t',
-                        other => other,
-                    });
-                }
+                '\\' => out.push(self.escaped()?),
                 next if next == quote => return Some(out),
                 next => out.push(next),
             }
         }
     }
+
+    /// Parses what follows a backslash.
+    fn escaped(&mut self) -> Option<char> {
+        let rest = self.text.get(self.at..)?;
+        let octal = rest.bytes().take(3).take_while(|byte| matches!(byte, b'0'..=b'7')).count();
+        let (code, length) = match rest.strip_prefix("x{") {
+            Some(digits) => {
+                let length = digits.bytes().take(7).position(|byte| byte == b'}')?;
+                (u32::from_str_radix(digits.get(..length)?, 16).ok()?, length + 3)
+            }
+            None if octal > 0 => (u32::from_str_radix(rest.get(..octal)?, 8).ok()?, octal),
+            None => {
+                let next = rest.chars().next()?;
+                let codes = [8, 9, 10, 11, 12, 13, 27, 32, 127];
+                let known = "btnvfresd".find(next).and_then(|at| codes.get(at).copied());
+                (known.unwrap_or(u32::from(next)), next.len_utf8())
+            }
+        };
+        self.at += length;
+        char::from_u32(code)
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::HashMap;
+
     use super::*;
 
     #[test]
     fn options_of_a_room_are_read() {
         let text = "[{title,<<\"The \\\"Hall\\\"\">>},{public,true},{max_users,200},{subject,[]},\
+                    {escapes,\"\\e\\101\\x{2600}\\s\"},{map,#{a => 1.0e+3}},\
                     {lang,<<195,169>>},{name,<<\"é\"/utf8>>},\n \
                     {affiliations,[{{<<\"a\">>,<<\"b\">>,<<>>},{owner,<<>>}}]}]";
         let term = ErlangTerm::parse(text).expect("a term");
-        let value = |name: &str| term.get(name).and_then(ErlangTerm::text);
+        let options: HashMap<_, _> = term.properties().expect("a list").into_iter().collect();
+        let value = |name: &str| options[name].text();
+        assert_eq!(value("escapes"), Some("\u{1b}A\u{2600} "));
+        assert_eq!(options["map"].parts()[0].parts()[1].text(), Some("1.0e+3"));
         assert_eq!(value("title"), Some("The \"Hall\""));
         assert_eq!((value("public"), value("max_users")), (Some("true"), Some("200")));
         assert_eq!((value("lang"), value("name")), (Some("é"), Some("é")));
-        let affiliations = term.get("affiliations").expect("there").parts();
+        let affiliations = options["affiliations"].parts();
         let [who, what] = affiliations[0].parts() else { panic!("{affiliations:?}") };
         assert_eq!(who.parts()[0].text(), Some("a"));
         assert_eq!(what.parts()[0].text(), Some("owner"));
@@ -304,6 +348,8 @@ mod tests {
         for text in ["", "[", "{a,}", "[a b]", "<<\"a\"", "<<300>>", "\"a", "a b", "<a>"] {
             assert_eq!(ErlangTerm::parse(text), None, "{text}");
         }
-        assert_eq!(ErlangTerm::parse(&"[".repeat(100_000)), None);
+        for start in ["[", "#{"] {
+            assert_eq!(ErlangTerm::parse(&start.repeat(100_000)), None);
+        }
     }
 }

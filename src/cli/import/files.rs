@@ -25,7 +25,7 @@ use crate::cli::control_socket::{
     LONG_REQUEST_TIME_MAX, LoadConfig, SocketArgs, fetch_all_pages, print_response, send_request,
     send_request_with_file,
 };
-use crate::cli::import::lua::{LuaParser, LuaTable, LuaValue};
+use crate::cli::import::lua::{LuaEntry, LuaList, LuaTable, LuaValue};
 use crate::config::Config;
 use crate::features::upload::imported_files::{
     FileImportOutcome, ImportedFile, RANDOM_PART_BYTES_MIN,
@@ -142,21 +142,18 @@ fn accounts_by_uploader(
 /// Reads Prosody's record of the files in `folder`, by their random parts. It is empty if Prosody
 /// keeps it in a database: the files then have no uploader and no media type.
 fn prosody_uploads(folder: &Path) -> HashMap<String, ProsodyUpload> {
-    let text = fs::read(folder.with_file_name("uploads.list")).unwrap_or_default();
-    let (mut parser, mut uploads) = (LuaParser::new(&text), HashMap::new());
+    let mut uploads = HashMap::new();
+    let Ok(file) = fs::File::open(folder.with_file_name("uploads.list")) else { return uploads };
+    let mut list = LuaList::new(std::io::BufReader::new(file));
     let text_of = |table: &LuaTable, name| table.get(name)?.text().map(str::to_owned);
-    loop {
-        match parser.next_item() {
-            Ok(Some(item)) => {
-                let attributes = item.get("attr").and_then(LuaValue::table);
-                let media_type = attributes.and_then(|table| text_of(table, "content-type"));
-                let upload = ProsodyUpload { uploader: text_of(&item, "with"), media_type };
-                uploads.extend(text_of(&item, "key").map(|key| (key, upload)));
-            }
-            Err(_) if parser.skip_damaged_item() => {}
-            Ok(None) | Err(_) => return uploads,
-        }
+    while let Ok(Some(item)) = list.next_item() {
+        let Ok(LuaEntry { table: item, .. }) = item else { continue };
+        let attributes = item.get("attr").and_then(LuaValue::table);
+        let media_type = attributes.and_then(|table| text_of(table, "content-type"));
+        let upload = ProsodyUpload { uploader: text_of(&item, "with"), media_type };
+        uploads.extend(text_of(&item, "key").map(|key| (key, upload)));
     }
+    uploads
 }
 
 fn name_of(path: &Path) -> Option<&str> {

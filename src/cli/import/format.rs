@@ -1,10 +1,16 @@
 //! Chooses the reader for an input of `jabiru import`.
 
-use std::io;
+#[cfg(test)]
+mod ejabberd_tests;
+
+use std::io::{self, BufRead};
 use std::path::Path;
 
+use crate::cli::import::ejabberd::{self, EjabberdRows};
+use crate::cli::import::prosody_sql::{self, ProsodyRows};
 use crate::cli::import::source::{self, ImportFileError, ImportSink, ReadOptions};
-use crate::cli::import::{ejabberd, pie, prosody, prosody_sql, sql};
+use crate::cli::import::sql::SqlDump;
+use crate::cli::import::{pie, prosody_files, prosody_groups};
 
 /// Detects the format of a file or folder, and reads it.
 pub(super) fn read_source(
@@ -15,32 +21,51 @@ pub(super) fn read_source(
     if path.is_dir() {
         // some stores may be in files, and others in the database
         let (has_files, database) =
-            (prosody::is_data_folder(path), path.join(prosody_sql::DATABASE_FILE));
-        if has_files {
-            prosody::read_all(path, sink)?;
+            (prosody_files::is_data_folder(path), path.join(prosody_sql::DATABASE_FILE));
+        if !has_files && !database.is_file() {
+            let why = io::Error::other("this folder has no data of Prosody");
+            return Err(ImportFileError::file(path)(why));
         }
-        if database.is_file() {
-            return prosody_sql::read(&database, sink);
-        }
-        let why = io::Error::other("this folder has no data of Prosody");
-        return if has_files { Ok(()) } else { Err(ImportFileError::file(path)(why)) };
+        prosody_files::read(path, sink)?;
+        return if database.is_file() { read_dump(&database, options, sink) } else { Ok(()) };
     }
-    let mut start = Vec::new();
-    let first = source::open_text(path).and_then(|mut text| {
-        let read = io::BufRead::fill_buf(&mut text)?;
-        start.extend_from_slice(read);
-        Ok(())
-    });
-    first.map_err(ImportFileError::file(path))?;
-    match start.trim_ascii_start().first() {
+    match first_character(path).map_err(ImportFileError::file(path))? {
         Some(b'<') => pie::read(path, sink),
-        Some(_) => {
-            let is_known = |table: &str| prosody_sql::is_table(table) || ejabberd::is_table(table);
-            match sql::find_table(path, is_known)? {
-                Some(table) if prosody_sql::is_table(&table) => prosody_sql::read(path, sink),
-                _ => ejabberd::read(path, options.domain, sink),
-            }
-        }
+        Some(b'[') => prosody_groups::read(path, sink),
+        Some(_) => read_dump(path, options, sink),
         None => Err(ImportFileError::file(path)(io::Error::other("is empty"))),
     }
+}
+
+/// The first byte of a file that is not white space.
+fn first_character(path: &Path) -> io::Result<Option<u8>> {
+    let mut text = source::open_text(path)?;
+    loop {
+        let available = text.fill_buf()?;
+        let (length, first) = (available.len(), available.trim_ascii_start().first().copied());
+        if length == 0 || first.is_some() {
+            return Ok(first);
+        }
+        text.consume(length);
+    }
+}
+
+/// Reads a SQL dump or an SQLite database. Nothing is passed on before its end is reached.
+fn read_dump(
+    path: &Path,
+    options: ReadOptions<'_>,
+    sink: &mut ImportSink<'_>,
+) -> Result<(), ImportFileError> {
+    let mut dump = SqlDump::new(path);
+    let (mut ejabberd, mut prosody) = (EjabberdRows::new(options.domain), ProsodyRows::new());
+    let is_known = |table: &str| prosody_sql::is_table(table) || ejabberd::is_table(table);
+    dump.read_rows(options.dialect, is_known, |dump, row| {
+        match prosody_sql::is_table(&row.table.name) {
+            true => prosody.add(dump, row),
+            false => ejabberd.add(dump, row),
+        }
+    })?;
+    ejabberd.send(&mut dump, sink)?;
+    prosody.send(&mut dump, sink)?;
+    dump.tally.report(sink)
 }

@@ -90,8 +90,21 @@ fn with_start(mut input: impl Read + 'static) -> io::Result<(Vec<u8>, Box<dyn Bu
     Ok((start.clone(), Box::new(io::Cursor::new(start).chain(BufReader::new(input)))))
 }
 
-/// Copies a pipe to a file without a name, because the content has keys of passwords. The file is
-/// in `/var/tmp` unless `TMPDIR` is set: `/tmp` is often kept in memory.
+/// `/var/tmp` unless `TMPDIR` is set: `/tmp` is often kept in memory.
+pub(super) fn temporary_folder() -> PathBuf {
+    std::env::var_os("TMPDIR").map_or_else(|| "/var/tmp".into(), PathBuf::from)
+}
+
+/// Creates a file without a name, because the content of an import has keys of passwords.
+pub(super) fn temporary_file() -> io::Result<File> {
+    let name = temporary_folder().join(format!("jabiru-import-{:016x}", rand::random::<u64>()));
+    let file =
+        OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&name)?;
+    std::fs::remove_file(&name)?;
+    Ok(file)
+}
+
+/// Copies a pipe to a temporary file.
 fn copy_of(path: &Path) -> io::Result<Arc<File>> {
     let mut copies = COPIES.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(copy) = copies.get(path) {
@@ -101,16 +114,12 @@ fn copy_of(path: &Path) -> io::Result<Arc<File>> {
         true => Box::new(io::stdin().lock()),
         false => Box::new(File::open(path)?),
     };
-    let folder = std::env::var_os("TMPDIR").map_or_else(|| "/var/tmp".into(), PathBuf::from);
-    let name = folder.join(format!("jabiru-import-{:016x}", rand::random::<u64>()));
-    let copy = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&name);
-    let copy = copy.and_then(|mut copy| {
-        std::fs::remove_file(&name)?;
+    let copy = temporary_file().and_then(|mut copy| {
         io::copy(&mut input, &mut copy)?;
         Ok(Arc::new(copy))
     });
     let copy = copy.map_err(|error| {
-        let folder = folder.display();
+        let folder = temporary_folder().display().to_string();
         io::Error::other(format!("it cannot be copied to {folder} (set by TMPDIR): {error}"))
     })?;
     copies.insert(path.to_owned(), Arc::clone(&copy));

@@ -1,6 +1,5 @@
 //! Accounts for what a reader does not pass on. Each named thing of the input is read, or on the
 //! reader's short list of what does not matter, or counted in the report.
-#![allow(dead_code)]
 
 use std::cell::Cell;
 use std::collections::BTreeMap;

@@ -1,10 +1,21 @@
 //! Parses the Lua literals in Prosody's data files, without executing any code. A file contains
 //! either a single value, `return { … };`, or a list of items, each written as `item({ … });`.
 
+use std::io::{self, BufRead, Read};
 use std::str::FromStr;
+
+use crate::cli::import::ledger::Fields;
 
 /// Maximum depth of nested tables.
 const DEPTH_MAX: usize = 128;
+
+/// Maximum number of values in a file's single value, or in an item. A roster has about ten for
+/// each contact. This is an unmeasured default.
+pub(super) const VALUES_MAX: usize = 250_000;
+
+/// Maximum size in bytes of a file with a single value, or of an item. This is an unmeasured
+/// default.
+pub(super) const TEXT_BYTES_MAX: usize = 16 << 20;
 
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum LuaValue {
@@ -16,6 +27,8 @@ pub(super) enum LuaValue {
     Number(f64),
     /// A text.
     Text(String),
+    /// A text that is not UTF-8.
+    Bytes(Vec<u8>),
     /// A table.
     Table(LuaTable),
 }
@@ -37,15 +50,40 @@ pub(super) struct LuaError {
     pub(super) why: &'static str,
 }
 
+/// The value of a file, or one item of a list.
+#[derive(Debug, PartialEq)]
+pub(super) struct LuaEntry {
+    pub(super) table: LuaTable,
+    /// The line at which it begins; the first is 1.
+    pub(super) line: u64,
+    /// Whether the table has a [`LuaValue::Bytes`] somewhere.
+    pub(super) has_bytes: bool,
+}
+
+/// Reads the items of a list file, and holds only one of them in memory.
+///
+/// Prosody begins each item on a new line, and writes no line feed within a text. So a line that
+/// begins with `item(` ends the item before it, also if that one is damaged.
+pub(super) struct LuaList<R> {
+    input: R,
+    /// The lines of the current item.
+    text: Vec<u8>,
+    /// The position in `text` up to which it is parsed, and the number of that line.
+    parsed: (usize, u64),
+    /// The first line of the next item.
+    next_text: Vec<u8>,
+    /// The number of lines that were read.
+    line_count: u64,
+}
+
 /// Parser with its position in the text.
-#[derive(Debug)]
-pub(super) struct LuaParser<'a> {
+struct LuaParser<'a> {
     text: &'a [u8],
     at: usize,
-    /// The byte offset and the line number at which the latest `item(…)` begins. The method
-    /// `Self::line` starts counting lines at this offset, because counting from the start of the
-    /// file would be slow.
-    item_start: (usize, u64),
+    /// The line at which `text` begins.
+    first_line: u64,
+    value_count: usize,
+    has_bytes: bool,
 }
 
 impl LuaValue {
@@ -54,6 +92,14 @@ impl LuaValue {
         match self {
             Self::Text(text) => Some(text),
             _ => None,
+        }
+    }
+
+    /// The bytes of a text, also if it is not UTF-8; `None` if the value has another type.
+    pub(super) fn bytes(&self) -> Option<&[u8]> {
+        match self {
+            Self::Bytes(bytes) => Some(bytes),
+            _ => self.text().map(str::as_bytes),
         }
     }
 
@@ -105,75 +151,114 @@ impl LuaTable {
         self.common_value()?.table()
     }
 
+    /// The entries whose key is a string, of which the import names those that are not read.
+    pub(super) fn fields(&self) -> Fields<&LuaValue> {
+        self.named().collect()
+    }
+
     /// All entries whose key is a string.
     pub(super) fn named(&self) -> impl Iterator<Item = (&str, &LuaValue)> {
         self.named.iter().filter_map(|(name, value)| Some((name.text()?, value)))
     }
 }
 
-impl<'a> LuaParser<'a> {
-    /// Starts at the beginning of a text.
-    pub(super) fn new(text: &'a [u8]) -> Self {
-        Self { text, at: 0, item_start: (0, 1) }
+/// Reads a file that contains a single table: `return { … };`.
+pub(super) fn read_value(input: impl Read) -> io::Result<Result<LuaEntry, LuaError>> {
+    let mut text = Vec::new();
+    input.take(TEXT_BYTES_MAX as u64 + 1).read_to_end(&mut text)?;
+    let mut parser = LuaParser::new(&text, 1);
+    let entry = parser.entry(&["return"], "expected `return`", "");
+    Ok(entry.and_then(|entry| match parser.peek() {
+        None => Ok(entry),
+        Some(_) => Err(parser.error("expected the end of the file")),
+    }))
+}
+
+impl<R: BufRead> LuaList<R> {
+    pub(super) fn new(input: R) -> Self {
+        Self { input, text: Vec::new(), parsed: (0, 1), next_text: Vec::new(), line_count: 0 }
     }
 
-    /// The line where the latest item begins; the first line is 1.
-    pub(super) fn item_line(&self) -> u64 {
-        self.item_start.1
+    /// Reads the next `item({ … });`. Returns `None` at the end of the file. After a damaged item,
+    /// the list goes on with the next one.
+    pub(super) fn next_item(&mut self) -> io::Result<Option<Result<LuaEntry, LuaError>>> {
+        loop {
+            let (at, line) = self.parsed;
+            let mut parser = LuaParser::new(self.text.get(at..).unwrap_or_default(), line);
+            if parser.is_oversized() || parser.peek().is_some() {
+                let item = parser.entry(&["item", "("], "expected `item(`", ")");
+                let end = if item.is_ok() { at + parser.at } else { self.text.len() };
+                self.parsed = (end, parser.line());
+                return Ok(Some(item));
+            }
+            self.read_lines()?;
+            if self.text.is_empty() {
+                return Ok(None);
+            }
+        }
+    }
+
+    /// Fills `text` with the lines of the next item.
+    fn read_lines(&mut self) -> io::Result<()> {
+        self.text = std::mem::take(&mut self.next_text);
+        self.parsed = (0, self.line_count.max(1));
+        loop {
+            self.next_text.clear();
+            let mut line = self.input.by_ref().take(TEXT_BYTES_MAX as u64 + 1);
+            if line.read_until(b'\n', &mut self.next_text)? == 0 {
+                return Ok(());
+            }
+            if !self.next_text.ends_with(b"\n") {
+                self.input.skip_until(b'\n')?;
+            }
+            self.line_count += 1;
+            if self.next_text.starts_with(b"item(") && !self.text.is_empty() {
+                return Ok(());
+            }
+            if self.text.len() <= TEXT_BYTES_MAX {
+                self.text.extend_from_slice(&self.next_text);
+            }
+        }
+    }
+}
+
+impl<'a> LuaParser<'a> {
+    fn new(text: &'a [u8], first_line: u64) -> Self {
+        Self { text, at: 0, first_line, value_count: 0, has_bytes: false }
     }
 
     /// The current line.
     fn line(&self) -> u64 {
-        let (start, line) = self.item_start;
-        let read = self.text.get(start..self.at).unwrap_or_default();
-        line + memchr::memchr_iter(b'\n', read).count() as u64
+        let read = self.text.get(..self.at).unwrap_or(self.text);
+        self.first_line + memchr::memchr_iter(b'\n', read).count() as u64
     }
 
-    /// Reads a file that contains a single value: `return { … };`.
-    ///
-    /// # Errors
-    /// The file does not have this form, or the value is not valid.
-    pub(super) fn parse_return(mut self) -> Result<LuaValue, LuaError> {
-        self.expect(b"return", "expected `return`")?;
-        let value = self.value(0)?;
+    fn is_oversized(&self) -> bool {
+        self.text.len() > TEXT_BYTES_MAX
+    }
+
+    /// Reads a table between the tokens `before` and the token `after`, which may be empty. `why`
+    /// is the error if the former are missing.
+    fn entry(
+        &mut self,
+        before: &[&str],
+        why: &'static str,
+        after: &str,
+    ) -> Result<LuaEntry, LuaError> {
+        if self.is_oversized() {
+            return Err(self.error("it has more than 16 MiB"));
+        }
+        self.peek();
+        let line = self.line();
+        before.iter().try_for_each(|token| self.expect(token.as_bytes(), why))?;
+        let LuaValue::Table(table) = self.value(0)? else {
+            return Err(self.error("expected a table"));
+        };
+        if !after.is_empty() {
+            self.expect(after.as_bytes(), "expected `)`")?;
+        }
         self.take(b";");
-        match self.peek() {
-            None => Ok(value),
-            Some(_) => Err(self.error("expected the end of the file")),
-        }
-    }
-
-    /// Reads the next `item({ … });` of a list file, and returns its table. Returns `None` at the
-    /// end of the file.
-    ///
-    /// # Errors
-    /// The next item does not have this form, or its table is not valid.
-    pub(super) fn next_item(&mut self) -> Result<Option<LuaTable>, LuaError> {
-        if self.peek().is_none() {
-            return Ok(None);
-        }
-        self.item_start = (self.at, self.line());
-        self.expect(b"item", "expected `item`")?;
-        self.expect(b"(", "expected `(`")?;
-        let value = self.value(0)?;
-        self.expect(b")", "expected `)`")?;
-        self.take(b";");
-        match value {
-            LuaValue::Table(table) => Ok(Some(table)),
-            _ => Err(self.error("expected a table")),
-        }
-    }
-
-    /// Skips an item for which `next_item` has returned an error, by moving to the next line that
-    /// begins with `item(`. Returns `false` if there is no such line.
-    pub(super) fn skip_damaged_item(&mut self) -> bool {
-        let (start, _) = self.item_start;
-        let rest = self.text.get(start..).unwrap_or_default();
-        let line_end = memchr::memmem::find(rest, b"\nitem(");
-        if let Some(line_end) = line_end {
-            self.at = start + line_end + 1;
-        }
-        line_end.is_some()
+        Ok(LuaEntry { table, line, has_bytes: self.has_bytes })
     }
 
     fn error(&self, why: &'static str) -> LuaError {
@@ -211,10 +296,19 @@ impl<'a> LuaParser<'a> {
     }
 
     fn value(&mut self, depth: usize) -> Result<LuaValue, LuaError> {
+        self.value_count += 1;
         match self.peek() {
+            _ if self.value_count > VALUES_MAX => Err(self.error("it has too many values")),
+            Some(b'(') => {
+                let special =
+                    [("(1/0)", f64::INFINITY), ("(-1/0)", f64::NEG_INFINITY), ("(0/0)", f64::NAN)];
+                let found = special.into_iter().find(|(text, _)| self.take(text.as_bytes()));
+                let number = found.map(|(_, number)| LuaValue::Number(number));
+                number.ok_or_else(|| self.error("expected a value"))
+            }
             Some(b'{') if depth >= DEPTH_MAX => Err(self.error("tables are nested too deeply")),
             Some(b'{') => self.table(depth + 1).map(LuaValue::Table),
-            Some(quote @ (b'"' | b'\'')) => self.quoted(quote).map(LuaValue::Text),
+            Some(quote @ (b'"' | b'\'')) => self.quoted(quote),
             Some(_) => match self.word() {
                 b"true" => Ok(LuaValue::Boolean(true)),
                 b"false" => Ok(LuaValue::Boolean(false)),
@@ -276,7 +370,7 @@ impl<'a> LuaParser<'a> {
     }
 
     /// Reads a quoted string, and resolves the escape sequences of Lua 5.1.
-    fn quoted(&mut self, quote: u8) -> Result<String, LuaError> {
+    fn quoted(&mut self, quote: u8) -> Result<LuaValue, LuaError> {
         self.at += 1;
         let mut bytes = Vec::new();
         loop {
@@ -292,7 +386,9 @@ impl<'a> LuaParser<'a> {
                 _ => return Err(self.error("a line ends within a text")),
             }
         }
-        String::from_utf8(bytes).map_err(|_| self.error("a text is not UTF-8"))
+        let text = String::from_utf8(bytes);
+        self.has_bytes |= text.is_err();
+        Ok(text.map_or_else(|error| LuaValue::Bytes(error.into_bytes()), LuaValue::Text))
     }
 
     fn escape(&mut self, out: &mut Vec<u8>) -> Result<(), LuaError> {
@@ -326,7 +422,7 @@ mod tests {
     use super::*;
 
     fn value(text: &str) -> Result<LuaValue, LuaError> {
-        LuaParser::new(text.as_bytes()).parse_return()
+        read_value(text.as_bytes()).expect("in memory").map(|entry| LuaValue::Table(entry.table))
     }
 
     #[test]
@@ -344,40 +440,48 @@ mod tests {
         assert_eq!(second.list, [LuaValue::Number(-15.0)]);
     }
 
+    /// The line of each item, with its values or its error.
+    fn items(text: &[u8]) -> Vec<(u64, Result<Vec<LuaValue>, &'static str>)> {
+        let mut list = LuaList::new(text);
+        let items = std::iter::from_fn(|| list.next_item().expect("in memory"));
+        let described = items.map(|item| match item {
+            Ok(item) => (item.line, Ok(item.table.list)),
+            Err(error) => (error.line, Err(error.why)),
+        });
+        described.collect()
+    }
+
+    fn number(number: f64) -> Result<Vec<LuaValue>, &'static str> {
+        Ok(vec![LuaValue::Number(number)])
+    }
+
     #[test]
     fn a_list_is_read_item_by_item() {
-        let mut reader = LuaParser::new(b"item({ 1; });\n-- note\nitem({ 2 });\nitem({ 3;\n");
-        for expected in [1.0, 2.0] {
-            let item = reader.next_item().expect("whole").expect("an item");
-            assert_eq!(item.list, [LuaValue::Number(expected)]);
-        }
-        assert_eq!(
-            reader.next_item(),
-            Err(LuaError { line: 5, why: "the file ends within a value" })
-        );
+        let found = items(b"item({ 1; });\n-- note\nitem({ 2 }); item({ (1/0) })\nitem({ 3;\n");
+        let last = (5, Err("the file ends within a value"));
+        assert_eq!(found, [(1, number(1.0)), (3, number(2.0)), (3, number(f64::INFINITY)), last]);
     }
 
     #[test]
     fn items_after_a_damaged_one_are_read() {
-        let text = b"item({ 1; });\nitem({ \"a;\nitem({ \"\\255\"; });\n\0\n\
-            item({\n2; });\nitem({ 3";
-        let mut reader = LuaParser::new(text);
-        let mut found = Vec::new();
-        loop {
-            match reader.next_item() {
-                Ok(None) => break,
-                Ok(Some(item)) => found.push((reader.item_line(), item.list)),
-                Err(error) => {
-                    found.push((error.line, Vec::new()));
-                    if !reader.skip_damaged_item() {
-                        break;
-                    }
-                }
-            }
-        }
-        let number = |number| vec![LuaValue::Number(number)];
-        let expected = [(1, number(1.0)), (3, vec![]), (3, vec![]), (5, number(2.0)), (7, vec![])];
+        let found = items(b"item({ 1; });\nitem({ \"a;\nitem({ \"\\255\"; });\n\0\nitem({\n2; });");
+        let expected = [
+            (1, number(1.0)),
+            (3, Err("a line ends within a text")),
+            (3, Ok(vec![LuaValue::Bytes(vec![255])])),
+            (4, Err("expected `item(`")),
+            (5, number(2.0)),
+        ];
         assert_eq!(found, expected);
+    }
+
+    #[test]
+    fn items_after_an_oversized_one_are_read() {
+        let long = format!("item({{ \"{}\" }});\n", "x".repeat(TEXT_BYTES_MAX));
+        let many = format!("item({{{}}});\n", "1,".repeat(VALUES_MAX));
+        let found = items(format!("{long}{many}item({{ 1 }});").as_bytes());
+        let errors = ["it has more than 16 MiB", "it has too many values"];
+        assert_eq!(found, [(1, Err(errors[0])), (2, Err(errors[1])), (3, number(1.0))]);
     }
 
     #[test]
@@ -390,7 +494,7 @@ mod tests {
             "return { } x",
             "return \"\\999\"",
             "local x = 1 return x",
-            "return \"\\255\"",
+            "return (1)",
             "",
         ] {
             assert!(value(text).is_err(), "{text}");

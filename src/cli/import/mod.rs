@@ -10,7 +10,6 @@
 
 mod account_list;
 mod archived_message;
-mod archives;
 mod compressed_message;
 mod dispatcher;
 mod ejabberd;
@@ -24,12 +23,18 @@ mod list_layout;
 mod list_lines;
 mod lua;
 mod mongooseim;
+mod options;
 mod pie;
 mod prosody;
+mod prosody_files;
+mod prosody_groups;
 mod prosody_sql;
 mod report;
 mod source;
+mod spool;
 mod sql;
+mod stored_xml;
+mod tally;
 mod worker;
 
 use std::fs::File;

@@ -2,22 +2,25 @@
 //! passwords, offline and archived messages, chat rooms and published items.
 
 use std::collections::HashMap;
-use std::time::{Duration, UNIX_EPOCH};
 
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use crate::admin::import::preferences_element;
-use crate::cli::import::archived_message::{ArchivedMessage, DataOwner, room_message};
+use crate::admin::import_elements::push_registration;
+use crate::cli::import::archived_message::{archive_element, room_message};
 use crate::cli::import::erlang::{self, ErlangTerm};
-use crate::cli::import::prosody::{form_field, offline_message};
-use crate::cli::import::source::{decode_hex, scram_credentials};
-use crate::cli::import::sql::SqlRow;
+use crate::cli::import::options::{form_field, submitted_form};
+use crate::cli::import::source::scram_credentials;
+use crate::cli::import::sql::row::SqlRow;
+use crate::cli::import::stored_xml::{
+    NOT_WELL_FORMED, XmlResult, offline_message, parse_json, parse_xml, stamp_of_micros,
+};
+use crate::features::pep::options::PUBLISH_OPTIONS;
 use crate::router::archive::config::ArchivePolicy;
 use crate::xml::element::Element;
 use crate::xml::escape::{escape_text, write_attribute};
-use crate::xmpp::date::utc_millis;
 use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::namespaces::{CLIENT, DATA, PUBSUB};
+use crate::xmpp::namespaces::CLIENT;
 use crate::xmpp::stanza::Stanza;
 
 /// Length of the marker that names a hash function in the column `pass_details`, such as
@@ -49,61 +52,69 @@ pub(super) fn password_keys(details: &str) -> Vec<Element> {
     hashes.split(',').filter_map(of_hash).collect()
 }
 
-/// The message in a row of `offline_message`. Returns `None` if its XML or its time is not valid.
-pub(super) fn stored_message(row: &SqlRow<'_>) -> Option<Element> {
-    let message = Element::parse(row.text("packet").as_bytes(), CLIENT).ok()?;
-    let message = match message.attribute("from") {
-        Some(_) => message,
-        None => message.attr("from", row.text("from_jid")),
-    };
-    let micros = Duration::from_micros(row.text("timestamp").parse().ok()?);
-    let stamp = utc_millis(UNIX_EPOCH.checked_add(micros)?);
-    let to = format!("{}@{}", row.text("username"), row.text("server"));
-    Some(offline_message(message, Some(stamp), &to))
+/// Joins the parts of an address. `name` and `resource` may be empty.
+pub(super) fn address(name: &str, domain: &str, resource: &str) -> String {
+    let at = if name.is_empty() { "" } else { "@" };
+    let slash = if resource.is_empty() { "" } else { "/" };
+    format!("{name}{at}{domain}{slash}{resource}")
 }
 
-/// Reads an archived message from a row of `table`, which is either `mam_muc_message` (archives of
-/// chat rooms) or `mam_message` (archives of accounts). `owners` maps the ids in these tables to
-/// the addresses of accounts and rooms. Returns `None` if the owner of the archive is not in
-/// `owners`.
+/// Converts a row of `offline_message`, which waits for the account `to`.
+pub(super) fn stored_message(to: &str, row: &SqlRow) -> XmlResult {
+    let (from, micros) = (row.text("from_jid"), row.text("timestamp").parse());
+    let message = parse_xml(row.bytes("packet"))?;
+    let has_sender = message.attribute("from").is_some();
+    let message = if has_sender { message } else { message.attr("from", from) };
+    let stamp = stamp_of_micros(micros.map_err(|_| "its time is not valid")?)?;
+    Ok(offline_message(message, Some(stamp), to))
+}
+
+/// Converts a row of `mam_message` or `mam_muc_message`, in the archive of `owner`. `senders` maps
+/// the ids in these tables to addresses.
 pub(super) fn archived_message(
-    table: &str,
-    row: &SqlRow<'_>,
-    owners: &HashMap<String, String>,
-) -> Option<ArchivedMessage> {
-    // the last byte of an id is the number of the node that has archived the message
-    let micros = row.text("id").parse::<u64>().unwrap_or_default() >> 8;
-    let message = archived_element(row.text("message"));
-    let (owner, message) = if table == "mam_muc_message" {
-        let room = owners.get(row.text("room_id"))?;
-        let sender = owners.get(row.text("sender_id")).map(String::as_str);
-        let nick = row.text("nick_name");
-        let message = message.and_then(|message| room_message(&message, room, nick, sender));
-        (DataOwner::Room(room.clone()), message)
-    } else {
-        let account = owners.get(row.text("user_id"))?;
-        let message = message.and_then(|message| exchanged_message(&message, account, row));
-        (DataOwner::Account(account.clone()), message)
+    owner: &str,
+    row: &SqlRow,
+    senders: &HashMap<String, String>,
+) -> XmlResult {
+    let [id, sender, nick] = ["id", "sender_id", "nick_name"].map(|column| row.text(column));
+    let parties = ["remote_bare_jid", "remote_resource", "from_jid", "direction"];
+    let parties = parties.map(|column| row.text(column));
+    let message = archived_element(&row.bytes("message"))?;
+    let message = match row.table.name == "mam_muc_message" {
+        true => room_message(&message, owner, nick, senders.get(sender).map(String::as_str)),
+        false => exchanged_message(&message, owner, parties),
     };
-    Some(ArchivedMessage { owner, micros, message })
+    let id: u64 = id.parse().map_err(|_| "its id is not valid")?;
+    // the last byte of an id is the number of the node that has archived the message
+    let stamp = stamp_of_micros(id >> 8)?;
+    Ok(archive_element(&external_id(id), stamp, message.ok_or("it is not a valid stanza")?))
 }
 
-/// Sets `from` and `to` on a message from the archive of `account`.
-///
-/// The other party's address and the direction of the message are read from `row`. Returns `None`
-/// if the message or an address is not valid.
-fn exchanged_message(message: &Element, account: &str, row: &SqlRow<'_>) -> Option<Element> {
-    let account = BareJid::parse(account).ok()?;
-    let contact = expand_address(row.text("remote_bare_jid"), &account);
-    let contact = match row.text("remote_resource") {
-        "" => contact,
-        resource => format!("{contact}/{resource}"),
+/// The id of an archived message as clients know it: in base 32, with capital letters.
+fn external_id(id: u64) -> String {
+    let places = (0..=id.max(1).ilog2() / 5).rev();
+    let digits = places.filter_map(|place| char::from_digit(((id >> (5 * place)) & 31) as u32, 32));
+    digits.map(|digit| digit.to_ascii_uppercase()).collect()
+}
+
+/// Sets `from` and `to` on a message from the archive of `account`, from the columns that name
+/// the two parties. Returns `None` if the message or an address is not valid.
+fn exchanged_message(
+    message: &Element,
+    account: &str,
+    [contact, contact_resource, sender, direction]: [&str; 4],
+) -> Option<Element> {
+    let contact = expand_address(contact, &BareJid::parse(account).ok()?);
+    let contact = Jid::parse(&address("", &contact, contact_resource)).ok()?;
+    let (from, to) = match direction {
+        "I" => (contact, Jid::parse(account).ok()?),
+        _ => {
+            let (_, resource) = sender.split_once('/').unwrap_or_default();
+            (Jid::parse(&address("", account, resource)).ok()?, contact)
+        }
     };
-    let (account, contact) = (Some(account.into()), Some(Jid::parse(&contact).ok()?));
     let message = Stanza::parse_bytes(message.to_bytes(CLIENT)).ok()?;
-    let (from, to) =
-        if row.text("direction") == "I" { (contact, account) } else { (account, contact) };
-    Element::parse(&Stanza { from, to, ..message }.write(), CLIENT).ok()
+    Element::parse(&Stanza { from: Some(from), to: Some(to), ..message }.write(), CLIENT).ok()
 }
 
 /// Expands a bare address that MongooseIM has shortened in the archive of `account`. The short
@@ -124,38 +135,30 @@ fn expand_address(short: &str, account: &BareJid) -> String {
     }
 }
 
-/// One account's archive preferences, as rows of `mam_config`. Each row has a contact's address and
-/// a letter that says when to archive: `A` (always) or `N` (never). The row with an empty address
-/// gives the default, which can also be `R` (roster contacts only).
-pub(super) type PreferenceRows = Vec<(String, String)>;
-
-/// Converts an account's rows of `mam_config` to a `<prefs/>` element (XEP-0441). Each row gives
-/// the archiving policy for one contact's address. The row without an address gives the default
-/// policy.
-pub(super) fn archive_preferences(rows: PreferenceRows) -> Element {
-    let default = rows.iter().find(|(address, _)| address.is_empty());
-    let default = match default.map(|(_, letter)| letter.as_str()) {
-        Some("N") => ArchivePolicy::Never,
-        Some("R") => ArchivePolicy::Roster,
-        _ => ArchivePolicy::Always,
+/// Converts an account's rows of `mam_config` to a `<prefs/>` element (XEP-0441). Each row has a
+/// contact's address and a letter that says when to archive: `A` (always) or `N` (never). The row
+/// with an empty address gives the default, which can also be `R` (roster contacts only).
+pub(super) fn archive_preferences(rows: &[SqlRow]) -> Element {
+    let rows = rows.iter().map(|row| (row.text("remote_jid"), row.text("behaviour")));
+    let default = match rows.clone().find(|(address, _)| address.is_empty()) {
+        None | Some((_, "A")) => ArchivePolicy::Always,
+        Some((_, "R")) => ArchivePolicy::Roster,
+        Some(_) => ArchivePolicy::Never,
     };
-    let exceptions = rows.into_iter().filter(|(address, _)| !address.is_empty());
-    preferences_element(default, exceptions.map(|(address, letter)| (address, letter == "A")))
+    let exceptions = rows.filter(|(address, _)| !address.is_empty());
+    preferences_element(default, exceptions.map(|(address, it)| (address.to_owned(), it == "A")))
 }
 
 /// Parses the column `message` of an archive table. MongooseIM stores a compressed Erlang term
-/// there by default, but can also store XML. Returns `None` if the message is not valid.
-fn archived_element(stored: &str) -> Option<Element> {
-    let bytes = match stored.strip_prefix("\\x") {
-        Some(digits) => decode_hex(digits)?,
-        None => stored.as_bytes().to_vec(),
-    };
-    if !bytes.starts_with(&[erlang::FORMAT_VERSION]) {
-        return Element::parse(&bytes, CLIENT).ok();
+/// there by default, but can also store XML.
+fn archived_element(stored: &[u8]) -> XmlResult {
+    if !stored.starts_with(&[erlang::FORMAT_VERSION]) {
+        return parse_xml(stored);
     }
+    let term = ErlangTerm::decode(stored).ok_or("it is no valid Erlang term, or too large")?;
     let mut text = Vec::new();
-    write_xml(&ErlangTerm::decode(&bytes)?, &mut text)?;
-    Element::parse(&text, CLIENT).ok()
+    write_xml(&term, &mut text).ok_or(NOT_WELL_FORMED)?;
+    parse_xml(text)
 }
 
 /// Converts an Erlang term to XML and appends it to `out`. An element is stored as
@@ -180,55 +183,50 @@ fn write_xml(node: &ErlangTerm, out: &mut Vec<u8>) -> Option<()> {
     Some(())
 }
 
-/// Converts a MongooseIM chat room to ejabberd's format: one Erlang term that holds both the
-/// options and the affiliations. `options` is the JSON from the table `muc_rooms`. Returns `None`
-/// if it cannot be parsed.
-pub(super) fn room_options(options: &str, affiliations: Vec<ErlangTerm>) -> Option<ErlangTerm> {
-    let pair = |name: String, value| ErlangTerm::Tuple(vec![ErlangTerm::Word(name), value]);
-    let value = |value| match value {
-        Value::String(text) => ErlangTerm::Text(text),
-        other => ErlangTerm::Word(other.to_string()),
-    };
-    let options: Map<String, Value> = serde_json::from_str(options).ok()?;
-    let options = options.into_iter().map(|(name, option)| pair(name, value(option)));
-    let affiliations = pair("affiliations".into(), ErlangTerm::List(affiliations));
-    Some(ErlangTerm::List(options.chain([affiliations]).collect()))
+/// Parses JSON to the term that ejabberd stores in its place: an object becomes a list of pairs.
+/// Returns `None` if the text is not valid.
+pub(super) fn json_term(text: &str) -> Option<ErlangTerm> {
+    fn term(value: Value) -> ErlangTerm {
+        let pair = |(name, value)| ErlangTerm::Tuple(vec![ErlangTerm::Word(name), term(value)]);
+        match value {
+            Value::String(text) => ErlangTerm::Text(text),
+            Value::Array(values) => ErlangTerm::List(values.into_iter().map(term).collect()),
+            Value::Object(pairs) => ErlangTerm::List(pairs.into_iter().map(pair).collect()),
+            Value::Null => ErlangTerm::List(Vec::new()),
+            other => ErlangTerm::Word(other.to_string()),
+        }
+    }
+    parse_json(text).map(term)
 }
 
-/// Converts a row of `muc_room_aff` to an affiliation in ejabberd's format.
-pub(super) fn affiliation(row: &SqlRow<'_>) -> ErlangTerm {
+/// The address and the affiliation in a row of `muc_room_aff`.
+pub(super) fn affiliation(row: &SqlRow) -> (String, &str) {
     let word = match row.text("aff") {
         "1" => "owner",
         "2" => "member",
         "3" => "admin",
         "4" => "outcast",
-        _ => "none",
+        "5" => "none",
+        unknown => unknown,
     };
-    let text = |column: &str| ErlangTerm::Text(row.text(column).to_owned());
-    let account = ErlangTerm::Tuple(vec![text("luser"), text("lserver"), text("resource")]);
-    ErlangTerm::Tuple(vec![account, ErlangTerm::Word(word.into())])
+    (address(row.text("luser"), row.text("lserver"), ""), word)
 }
 
-/// The configuration of a PEP node, from the column `options` of `pubsub_nodes`.
-pub(super) fn node_form(options: &str) -> Element {
-    let options: Map<String, Value> = serde_json::from_str(options).unwrap_or_default();
-    let fields = options.into_iter().filter_map(|(name, value)| {
-        let value = match value {
-            Value::String(text) => text,
-            Value::Bool(_) | Value::Number(_) => value.to_string(),
-            _ => return None,
-        };
-        Some(form_field(&format!("pubsub#{name}"), &value))
+/// Converts a row of `event_pusher_push_subscription`.
+pub(super) fn push_subscription(row: &SqlRow) -> XmlResult {
+    let (service, node) = (row.text("pubsub_jid"), row.text("node"));
+    let at = row.text("created_at").parse::<u64>().unwrap_or_default() / 1_000_000;
+    let form = json_term(row.text("form"));
+    let form = form.as_ref().and_then(ErlangTerm::properties).ok_or("its form cannot be read")?;
+    let fields = form.iter().filter(|(name, _)| *name != "FORM_TYPE");
+    let fields = fields.map(|(name, value)| {
+        form_field(
+            name,
+            value.text().into_iter().chain(value.parts().iter().filter_map(ErlangTerm::text)),
+        )
     });
-    fields.fold(Element::new("x", DATA).attr("type", "submit"), Element::child)
-}
-
-/// The item in a row of `pubsub_items`.
-pub(super) fn published_item(row: &SqlRow<'_>) -> Element {
-    let item = Element::new("item", PUBSUB).attr("id", row.text("itemid"));
-    // the column has the payload within `<item/>`
-    let stored = Element::parse(row.text("payload").as_bytes(), CLIENT).ok();
-    stored.iter().flat_map(Element::elements).cloned().fold(item, Element::child)
+    let fields = std::iter::once(form_field("FORM_TYPE", [PUBLISH_OPTIONS])).chain(fields);
+    Ok(push_registration(service, node, "", at, (!form.is_empty()).then(|| submitted_form(fields))))
 }
 
 #[cfg(test)]
@@ -238,6 +236,14 @@ mod tests {
 
     use super::*;
     use crate::sasl::hash::HashFunction;
+
+    /// The expected texts are those of Erlang's `integer_to_binary(Id, 32)`.
+    #[test]
+    fn id_of_an_archived_message_is_in_base_32() {
+        for (id, expected) in [(0, "0"), (31, "V"), (32, "10"), (u64::MAX, "FVVVVVVVVVVVV")] {
+            assert_eq!(external_id(id), expected);
+        }
+    }
 
     /// Checks the examples in MongooseIM's description of its password format against their
     /// passwords.

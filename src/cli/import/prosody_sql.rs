@@ -1,46 +1,36 @@
-//! Reads the tables of Prosody's SQL storage (`mod_storage_sql`). Prosody calls each kind of data,
-//! such as rosters or archives, a store.
-
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+//! Reads the tables of Prosody's SQL storage (`mod_storage_sql`).
 
 use serde_json::Value;
 
-use crate::cli::import::archived_message::DataOwner;
-use crate::cli::import::archives::AccountDataBlock;
-use crate::cli::import::ejabberd::TABLES_BYTES_MAX;
-use crate::cli::import::lua::{LuaTable, LuaValue};
-use crate::cli::import::prosody::{
-    ACCOUNT_VALUES, LEFT_STORES, ProsodyListEntry, ROOM_ARCHIVES, account_records, send_room,
-    shows_addresses, storage_time, store_elements,
-};
-use crate::cli::import::source::{ImportFileError, ImportOrigin, ImportRecord, ImportSink};
-use crate::cli::import::sql::{SqlRow, read_rows};
-use crate::xml::element::Element;
-use crate::xmpp::namespaces::CLIENT;
+use crate::cli::import::lua::{self, LuaTable, LuaValue};
+use crate::cli::import::prosody::stanza::stanza_element;
+use crate::cli::import::prosody::{ListEntry, ProsodyConverter, StoreKey};
+use crate::cli::import::source::{ImportFileError, ImportSink};
+use crate::cli::import::spool::Spool;
+use crate::cli::import::sql::row::SqlRow;
+use crate::cli::import::sql::{PackedRow, SqlDump};
+use crate::cli::import::stored_xml::{parse_json, parse_xml, skipped};
 
 /// Default file name of the SQLite database that Prosody creates in its data folder if it is
 /// configured with `storage = "sql"`.
 pub(super) const DATABASE_FILE: &str = "prosody.sqlite";
 
-/// Name of the table in which Prosody stores key-value data, such as the contacts of a roster.
-/// Messages and published items are in another table, `LISTS`.
+/// Name of the table with a row for each key of a Lua table, such as each contact of a roster.
 const VALUES: &str = "prosody";
 
 /// Name of the table in which Prosody stores lists: messages and published items.
 const LISTS: &str = "prosodyarchive";
 
-/// Name of the store (Prosody's word for a kind of data) with the configurations of chat rooms.
-const ROOMS: &str = "config";
+/// Collects the rows of a dump, and passes them on as records.
+pub(super) struct ProsodyRows {
+    rows: Spool<(StoreKey, PackedRow)>,
+}
 
-/// The stores (kinds of data) of one account or chat room, by name.
-type ProsodyStores = BTreeMap<String, (ImportOrigin, LuaTable)>;
-
-/// The contents of Prosody's table [`VALUES`]. They are kept in memory, because the rows of an
-/// account may be anywhere in the table.
-#[derive(Default)]
-struct ProsodyValues {
-    by_jid: BTreeMap<String, ProsodyStores>,
+/// The rows of one owner in one store of [`VALUES`].
+struct TableRows {
+    key: StoreKey,
+    first_line: u64,
+    rows: Vec<SqlRow>,
     bytes: usize,
 }
 
@@ -49,139 +39,94 @@ pub(super) fn is_table(name: &str) -> bool {
     [VALUES, LISTS].contains(&name)
 }
 
-/// Reads a dump, or an SQLite database.
-pub(super) fn read(path: &Path, sink: &mut ImportSink<'_>) -> Result<(), ImportFileError> {
-    let mut values = ProsodyValues::default();
-    let wants = |table: &str| table == VALUES;
-    read_rows(path, wants, &mut |origin, _, row| values.add_row(origin, row, sink))?;
-    let rooms_with_addresses = values.rooms_with_addresses();
-    values.send_records(sink)?;
-    read_lists(path, &rooms_with_addresses, sink)
-}
+impl ProsodyRows {
+    pub(super) fn new() -> Self {
+        Self { rows: Spool::new() }
+    }
 
-impl ProsodyValues {
-    fn add_row(
-        &mut self,
-        origin: ImportOrigin,
-        row: &SqlRow<'_>,
+    pub(super) fn add(&mut self, dump: &mut SqlDump, row: SqlRow) -> Result<(), ImportFileError> {
+        let [host, user, store] = ["host", "user", "store"].map(|it| row.text(it).to_owned());
+        let (key, origin) = (StoreKey { host, user, store }, dump.origin(row.line));
+        let Some(position) = key.sort_key(row.table.name == LISTS, &origin, &mut dump.tally) else {
+            return Ok(());
+        };
+        let number = row.text("sort_id").parse().unwrap_or_default();
+        self.rows.add(position.number(number), &(key, dump.pack(row)))
+    }
+
+    /// Passes on the records of all rows that were added.
+    pub(super) fn send(
+        self,
+        dump: &mut SqlDump,
         sink: &mut ImportSink<'_>,
     ) -> Result<(), ImportFileError> {
-        let (user, store) = (row.text("user"), row.text("store"));
-        // data without a user belongs to the whole host
-        let is_read = store == ROOMS || ACCOUNT_VALUES.contains(&store);
-        if user.is_empty() || !is_read {
-            return Ok(());
-        }
-        row.report_damage(&origin, VALUES, sink)?;
-        self.bytes += row.size_bytes();
-        if self.bytes > TABLES_BYTES_MAX {
-            let why = "more than fits in memory: `prosody-migrator` writes files instead".into();
-            return Err(ImportFileError::Content { origin, why });
-        }
-        let jid = format!("{user}@{}", row.text("host"));
-        let Some(value) = decode_value(row.text("type"), row.text("value")) else {
-            let what = format!("{jid}: a value of the store {store}");
-            return sink(origin, ImportRecord::Skipped { what, why: "it cannot be read".into() });
-        };
-        let stores = self.by_jid.entry(jid).or_default();
-        let first = || (origin, LuaTable::default());
-        let (_, table) = stores.entry(store.to_owned()).or_insert_with(first);
-        match (row.text("key"), value) {
-            // all values whose keys are not strings share one row
-            ("", LuaValue::Table(others)) => table.extend(others),
-            ("", _) => {}
-            (key, value) => table.insert(LuaValue::Text(key.to_owned()), value),
-        }
-        Ok(())
-    }
-
-    /// The addresses of the chat rooms whose occupants see each other's real addresses.
-    fn rooms_with_addresses(&self) -> BTreeSet<String> {
-        let rooms = self
-            .by_jid
-            .iter()
-            .filter(|(_, stores)| stores.get(ROOMS).is_some_and(|(_, room)| shows_addresses(room)));
-        rooms.map(|(jid, _)| jid.clone()).collect()
-    }
-
-    fn send_records(self, sink: &mut ImportSink<'_>) -> Result<(), ImportFileError> {
-        for (jid, mut stores) in self.by_jid {
-            if let Some((origin, room)) = stores.remove(ROOMS) {
-                send_room(&origin, &jid, &room, sink)?;
+        let (mut sorted, mut converter) = (self.rows.into_sorted()?, ProsodyConverter::default());
+        let mut table: Option<TableRows> = None;
+        while let Some((key, row)) = sorted.next_value()? {
+            let row = dump.unpack(row);
+            if let Some(finished) = table.take_if(|table| table.key != key) {
+                finished.send(&mut converter, dump, sink)?;
+            }
+            if row.table.name == LISTS {
+                converter.send_entry(&key, &dump.origin(row.line), list_entry(&row), sink)?;
+                // `with` is the other party, which the message names as well
+                dump.finish_row(&row, &["type", "with"], sink)?;
                 continue;
             }
-            let Some((first, _)) = stores.values().next() else { continue };
-            let first = first.clone();
-            match stores.remove("accounts") {
-                Some((origin, account)) => account_records(jid, &account)
-                    .into_iter()
-                    .try_for_each(|record| sink(origin.clone(), record))?,
-                None => sink(first.clone(), ImportRecord::AccountData { jid })?,
+            let first = || TableRows { key, first_line: row.line, rows: Vec::new(), bytes: 0 };
+            let table = table.get_or_insert_with(first);
+            table.bytes += row.values.size_bytes();
+            if table.bytes <= lua::TEXT_BYTES_MAX {
+                table.rows.push(row);
             }
-            // older versions store blocked addresses as privacy lists
-            if stores.contains_key("blocklist") {
-                stores.remove("privacy");
-            }
-            for (store, (origin, table)) in &stores {
-                let mut elements = store_elements(store, table).into_iter();
-                elements
-                    .try_for_each(|element| sink(origin.clone(), ImportRecord::Data(element)))?;
-            }
-            sink(first, ImportRecord::AccountEnd)?;
         }
-        Ok(())
+        if let Some(last) = table {
+            last.send(&mut converter, dump, sink)?;
+        }
+        converter.finish(sink)
     }
 }
 
-/// Reads the messages and published items in the dump or database at `path`, and passes them to
-/// `sink`. Each unsupported store is reported once per host.
-///
-/// A room message keeps its sender's real address only if the room is in `rooms_with_addresses`
-/// (the non-anonymous rooms).
-fn read_lists(
-    path: &Path,
-    rooms_with_addresses: &BTreeSet<String>,
-    sink: &mut ImportSink<'_>,
-) -> Result<(), ImportFileError> {
-    let mut block = AccountDataBlock::default();
-    let mut skipped: BTreeMap<String, (ImportOrigin, &str)> = BTreeMap::new();
-    // some of the stores that are not supported are in `VALUES`
-    read_rows(path, is_table, &mut |origin, table, row| {
-        let store = row.text("store");
-        if let Some(&(_, why)) = LEFT_STORES.iter().find(|(name, _)| *name == store) {
-            let what = format!("the store {store} of {}", row.text("host"));
-            skipped.entry(what).or_insert((origin, why));
-            return Ok(());
+impl TableRows {
+    fn send(
+        self,
+        converter: &mut ProsodyConverter,
+        dump: &mut SqlDump,
+        sink: &mut ImportSink<'_>,
+    ) -> Result<(), ImportFileError> {
+        let (mut table, mut unreadable_lines) = (LuaTable::default(), Vec::new());
+        for row in &self.rows {
+            match (row.text("key"), decode_value(row.text("type"), row.text("value"))) {
+                // all values whose keys are not strings share one row
+                ("", Some(LuaValue::Table(others))) => table.extend(others),
+                ("", _) | (_, None) => unreadable_lines.push(row.line),
+                (key, Some(value)) => table.insert(LuaValue::Text(key.to_owned()), value),
+            }
         }
-        if table != LISTS || !ProsodyListEntry::is_supported(store) {
-            return Ok(());
+        let is_damaged =
+            !unreadable_lines.is_empty() || self.rows.iter().any(|it| it.damage().next().is_some());
+        let table = match self.bytes > lua::TEXT_BYTES_MAX {
+            true => Err("it has more than 16 MiB"),
+            false if is_damaged && self.key.is_needed_whole() => Err("a value is not valid"),
+            false => Ok(&table),
+        };
+        converter.send_table(&self.key, &dump.origin(self.first_line), table, sink)?;
+        for line in unreadable_lines {
+            let what = format!("a value of the store {}", self.key.store);
+            sink(dump.origin(line), skipped(what, "it cannot be read"))?;
         }
-        row.report_damage(&origin, table, sink)?;
-        let jid = format!("{}@{}", row.text("user"), row.text("host"));
-        let stanza = Element::parse(row.text("value").as_bytes(), CLIENT).ok();
-        let is_in_room = store == ROOM_ARCHIVES;
-        // Prosody can also log who enters a chat room, but does not return that to clients
-        if is_in_room && stanza.as_ref().is_some_and(|stanza| stanza.name == "presence") {
-            return Ok(());
-        }
-        let entry = stanza.map(|stanza| ProsodyListEntry {
-            key: row.get("key").map(ToOwned::to_owned),
-            stamp: row.text("when").parse().ok().and_then(storage_time),
-            stanza,
-        });
-        let shows_addresses = rooms_with_addresses.contains(&jid);
-        let element = entry.and_then(|entry| entry.into_element(store, &jid, shows_addresses));
-        let (what, why) =
-            (format!("an entry of the store {store}"), "it is not a valid stanza".into());
-        let record = element.map_or(ImportRecord::Skipped { what, why }, ImportRecord::Data);
-        let number = row.text("sort_id").parse().unwrap_or_default();
-        let owner = if is_in_room { DataOwner::Room(jid) } else { DataOwner::Account(jid) };
-        block.add(owner, number, origin, record, row.size_bytes(), sink)
-    })?;
-    block.flush(sink)?;
-    skipped.into_iter().try_for_each(|(what, (origin, why))| {
-        sink(origin, ImportRecord::Skipped { what, why: why.into() })
-    })
+        self.rows.iter().try_for_each(|row| dump.finish_row(row, &[], sink))
+    }
+}
+
+fn list_entry(row: &SqlRow) -> ListEntry {
+    let (key, when) = (row.text("key").to_owned(), row.text("when").parse().ok());
+    // a module may store a stanza as a table
+    let stanza = match decode_value(row.text("type"), row.text("value")) {
+        Some(LuaValue::Table(table)) => stanza_element(&table),
+        _ => parse_xml(row.text("value")),
+    };
+    ListEntry { key, when, stanza }
 }
 
 /// Decodes a value of the table [`VALUES`] from the columns `type` and `value` of its row. Returns
@@ -191,7 +136,7 @@ fn decode_value(kind: &str, value: &str) -> Option<LuaValue> {
         "string" => Some(LuaValue::Text(value.to_owned())),
         "number" => value.parse().ok().map(LuaValue::Number),
         "boolean" => value.parse().ok().map(LuaValue::Boolean),
-        "json" => serde_json::from_str(value).ok().map(lua_value),
+        "json" => parse_json(value).map(lua_value),
         _ => None,
     }
 }
@@ -237,7 +182,8 @@ fn lua_value(json: Value) -> LuaValue {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use crate::cli::import::format::read_source;
+    use crate::cli::import::source::ReadOptions;
     use crate::cli::import::source::tests::describe_records;
 
     /// Rows as Prosody 0.12 writes them, dumped by `sqlite3`.
@@ -262,7 +208,7 @@ INSERT INTO prosodyarchive VALUES(2,'old.example','romeo','pep_urn:x:1','k',1797
 INSERT INTO prosodyarchive VALUES(1,'old.example','romeo','offline','u',1797617602,'','xml','<message from=''nurse@old.example/pc''><body>hi</body></message>');
 INSERT INTO prosodyarchive VALUES(3,'rooms.old.example','hall','muc_log','v',1797617602,'message<groupchat','xml','<message from=''hall@rooms.old.example/R''/>');
 INSERT INTO prosodyarchive VALUES(4,'rooms.old.example','hall','muc_log','w',1797617602,'presence','xml','<presence from=''hall@rooms.old.example/R''/>');
-INSERT INTO prosody VALUES('old.example','romeo','cloud_notify','push.example','json','{}');
+INSERT INTO prosody VALUES('old.example','romeo','cloud_notify','push.example','json','{"jid":"push.example"}');
 COMMIT;
 "#;
 
@@ -270,46 +216,44 @@ COMMIT;
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("dump.sql");
         std::fs::write(&path, text).expect("writable");
-        describe_records(|sink| read(&path, sink))
+        describe_records(|sink| read_source(&path, ReadOptions::default(), sink))
     }
 
     #[test]
     fn rows_of_an_account_are_gathered() {
-        let expected = [
+        let parts = [
             "data of nurse@old.example",
-            "<prefs xmlns='urn:xmpp:mam:2' default='never'><always><jid>romeo@old.example</jid>\
-             </always><never/></prefs>",
             "<blocklist xmlns='urn:xmpp:blocking'><item jid='spam@x'/></blocklist>",
+            "default='never'><always><jid>romeo@old.example</jid></always><never/></prefs>",
             "romeo@old.example \"r0m30\"",
-            "<query xmlns='jabber:iq:roster'><item jid='juliet@old.example' subscription='both'>\
-             <group>Capulet</group></item></query>",
+            "<item jid='juliet@old.example' subscription='both'><group>Capulet</group></item>",
             "<presence xmlns='jabber:client' from='nurse@old.example' type='subscribe'/>",
             "<vCard xmlns='vcard-temp'><FN>Romeo</FN></vCard>",
+            "line 10: a value of the store private: it cannot be read",
+            "<enable xmlns='urn:xmpp:push:0' jid='push.example'",
+            "from='nurse@old.example/pc' to='romeo@old.example'><body>hi</body>\
+             <delay xmlns='urn:xmpp:delay' from='old.example' stamp='2026-12-18T18:13:22.000Z'/>",
+            "<items node='urn:x:1'><item id='k'><a xmlns='urn:x:1'/></item></items>",
+            "hall@rooms.old.example",
+            "<item jid='romeo@old.example' affiliation='owner'/>",
+            "archive of hall@rooms.old.example",
+            "<result xmlns='urn:xmpp:mam:2' id='v'>",
         ];
         let found = read_dump(DUMP);
-        let unreadable = "romeo@old.example: a value of the store private: it cannot be read";
-        assert_eq!(found[..2], [&format!("line 10: {unreadable}"), "hall@rooms.old.example"]);
-        assert!(found[2].contains("<value>The Hall</value>"), "{}", found[2]);
-        assert!(found[2].contains("<item jid='romeo@old.example' affiliation='owner'/>"));
-        assert_eq!(found[3..10], expected);
-        let expected = [
-            "data of romeo@old.example",
-            "<offline-messages xmlns='urn:xmpp:pie:0'><message xmlns='jabber:client' \
-             from='nurse@old.example/pc' to='romeo@old.example'><body>hi</body>\
-             <delay xmlns='urn:xmpp:delay' from='old.example' stamp='2026-12-18T18:13:22Z'/>\
-             </message></offline-messages>",
-            "<pubsub xmlns='http://jabber.org/protocol/pubsub'><items node='urn:x:1'>\
-             <item id='k'><a xmlns='urn:x:1'/></item></items></pubsub>",
-            "archive of hall@rooms.old.example",
-            "<archive xmlns='urn:xmpp:pie:0#mam'><result xmlns='urn:xmpp:mam:2' id='v'>\
-             <forwarded xmlns='urn:xmpp:forward:0'>\
-             <delay xmlns='urn:xmpp:delay' stamp='2026-12-18T18:13:22Z'/>\
-             <message xmlns='jabber:client' from='hall@rooms.old.example/R'/></forwarded></result>\
-             </archive>",
-            "line 22: the store cloud_notify of old.example: clients register again for push \
-             notifications",
-        ];
-        assert_eq!(found[10..], expected);
+        assert_eq!(found.len(), parts.len(), "{found:?}");
+        for (record, part) in found.iter().zip(parts) {
+            assert!(record.contains(part), "{part} is not in {record}");
+        }
+    }
+
+    #[test]
+    fn account_with_a_value_that_cannot_be_read_is_left_out() {
+        let row = "INSERT INTO prosody VALUES('old.example','romeo','accounts','disabled','x','');";
+        let found = read_dump(&format!("{DUMP}{row}")).join("\n");
+        assert!(
+            found.contains("its password cannot be read") && !found.contains("r0m30"),
+            "{found}"
+        );
     }
 
     #[test]

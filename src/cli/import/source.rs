@@ -34,7 +34,6 @@ pub(super) struct ReadOptions<'a> {
     /// The domain of accounts whose domain is not in the file.
     pub(super) domain: Option<&'a str>,
     /// The dialect of a SQL dump.
-    #[allow(dead_code)]
     pub(super) dialect: Option<SqlDialect>,
 }
 

@@ -1,0 +1,68 @@
+//! Dumps as the versions of ejabberd and MongooseIM and the tools of their databases write them.
+
+use crate::import::import;
+use crate::support::raw::Raw;
+use crate::support::{DOMAIN, Nodes};
+
+fn import_dump(nodes: &Nodes, dump: &str, flags: &[&str]) -> (i32, String) {
+    let folder = tempfile::tempdir().expect("a folder");
+    let path = folder.path().join("move.sql");
+    std::fs::write(&path, dump.replace("DOMAIN", DOMAIN)).expect("writable");
+    import(nodes, &[&[path.to_str().expect("text"), "--domain", DOMAIN][..], flags].concat())
+}
+
+/// Logs in, and returns the answer to one request.
+fn query(nodes: &Nodes, (user, password): (&str, &str), payload: &str) -> String {
+    let mut client = Raw::direct(&nodes.list[0]);
+    client.bind(user, password, "new");
+    client.send(format!("<iq type='get' id='q'>{payload}</iq>").as_bytes());
+    client.read_until("</iq>")
+}
+
+/// The export is that of a second domain, for PostgreSQL, with `auth_scram_hash: sha256`.
+#[test]
+fn export_of_ejabberd_is_imported() {
+    let dump = "-- \n-- Mnesia table: passwd\n--\n\
+        INSERT INTO users(username, password, serverkey, salt, iterationcount) VALUES ('ann', \
+        'sha256:bpSY5Ze9NUH+I35LC3gVq+DpBfK46iXBxvhAKqVu9pE=', \
+        'VpYlBuxyzeCI1KnctrefdljpB1mk3Gp7sBI/t11+NkQ=', 'MDEyMzQ1Njc4OWFiY2RlZg==', 4096);\n\
+        INSERT INTO privacy_default_list(username, name) VALUES ('ann', 'b');\n\
+        INSERT INTO privacy_list(username, name, id) VALUES ('ann', 'b', 1);\n\
+        insert into privacy_list_data(id, t, value, action, ord, match_all, match_iq) \
+        values (1, 'j', 'spam@x', 'd', 0, CAST(1 as boolean), CAST(0 as boolean));\n\
+        insert into pubsub_node(host,node,nodeid) values ('bob@other.localhost', 'n', 1);\n\
+        insert into pubsub_node_option(nodeid,name,val) values (1, 'access_model', 'open');\n";
+    let nodes = Nodes::start(1);
+    let (exit, text) = import_dump(&nodes, dump, &[]);
+    assert!(exit == 0 && text.contains("it belongs to another domain"), "{text}");
+    let blocked = query(&nodes, ("ann", "secret"), "<blocklist xmlns='urn:xmpp:blocking'/>");
+    assert!(blocked.contains("spam@x"), "{blocked}");
+}
+
+#[test]
+fn dump_that_does_not_show_its_dialect_needs_an_option() {
+    let nodes = Nodes::start(1);
+    let dump = |name| format!(r"INSERT INTO users (username, password) VALUES ('{name}', 'a\\b');");
+    let (exit, text) = import_dump(&nodes, &dump("ann"), &[]);
+    assert!(exit == 1 && text.contains("--dialect"), "{text}");
+    for (name, dialect, password) in [("ann", "mysql", r"a\b"), ("bob", "sqlite", r"a\\b")] {
+        let (exit, text) = import_dump(&nodes, &dump(name), &["--dialect", dialect]);
+        assert_eq!(exit, 0, "{text}");
+        Raw::direct(&nodes.list[0]).bind(name, password, "new");
+    }
+}
+
+#[test]
+fn published_items_of_mongooseim_6_8_are_imported() {
+    let dump = "COPY public.pubsub_item (service_domain, service_user, node_id, item_id, payload, \
+        published_at) FROM stdin;\nDOMAIN\tann\tkeys\ti\t<key xmlns='keys'>k1</key>\t1\n\\.\n\
+        COPY public.pubsub_node (service_domain, service_user, node_id, access_model, max_items) \
+        FROM stdin;\nDOMAIN\tann\tkeys\topen\t\\N\n\\.\n\
+        COPY public.users (username, server, password) FROM stdin;\nann\tDOMAIN\tx\n\\.\n";
+    let nodes = Nodes::start(1);
+    let (exit, text) = import_dump(&nodes, dump, &[]);
+    assert_eq!(exit, 0, "{text}");
+    let request = "<pubsub xmlns='http://jabber.org/protocol/pubsub'><items node='keys'/></pubsub>";
+    let items = query(&nodes, ("ann", "x"), request);
+    assert!(items.contains(">k1</key>"), "{items}");
+}
