@@ -25,6 +25,8 @@ pub struct RosterSummary {
     pub items: usize,
     /// Number of subscription requests that the account has not answered yet.
     pub requests: usize,
+    /// The size of all names and groups: see [`text_bytes`].
+    pub text_bytes: usize,
     /// The sum of the hashes of all items, from which the roster's version is computed.
     sum: u64,
 }
@@ -53,6 +55,7 @@ impl RosterSummary {
         Self {
             items: self.items + usize::from(contact.item.is_some()),
             requests: self.requests + usize::from(contact.subscription.state.is_pending_in()),
+            text_bytes: self.text_bytes + text_bytes(contact),
             sum: self.sum.wrapping_add(hash(contact)),
         }
     }
@@ -62,9 +65,17 @@ impl RosterSummary {
         Self {
             items: less(self.items, contact.item.is_some()),
             requests: less(self.requests, contact.subscription.state.is_pending_in()),
+            text_bytes: self.text_bytes.saturating_sub(text_bytes(contact)),
             sum: self.sum.wrapping_sub(hash(contact)),
         }
     }
+}
+
+/// The number of bytes that a contact's name and groups take in a roster, without XML escapes.
+pub fn text_bytes(contact: &Contact) -> usize {
+    let Some(item) = &contact.item else { return 0 };
+    let groups = item.groups.iter().map(|group| "<group></group>".len() + group.len());
+    item.name.len() + groups.sum::<usize>()
 }
 
 /// Computes a roster's version from the sum of the hashes of its items.

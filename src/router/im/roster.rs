@@ -15,6 +15,7 @@ use crate::router::extension::{
 use crate::router::im::config::Config;
 use crate::router::im::presence;
 use crate::session_manager::contact::{Contact, ContactSubscription, RosterItem};
+use crate::session_manager::roster_summary::text_bytes;
 use crate::session_manager::session::INTERESTED;
 use crate::store::engine::StoreError;
 use crate::xml::element::Element;
@@ -23,6 +24,13 @@ use crate::xmpp::jid::{BareJid, FullJid, Jid};
 use crate::xmpp::kind::{IqType, Kind};
 use crate::xmpp::namespaces::{CLIENT, ROSTER};
 use crate::xmpp::stanza::{ChildName, Stanza};
+
+/// Maximum size of all names and groups in a roster, in bytes for each contact that it may have.
+/// Without it, one request for a full roster could take 255 MB. This is an unmeasured default.
+const TEXT_BYTES_PER_ITEM_MAX: usize = 256;
+
+/// The names and groups of a roster may have this size even if few contacts are allowed.
+const TEXT_BYTES_MAX_MIN: usize = 1 << 20;
 
 /// The protocol extension that answers roster requests.
 #[derive(Debug)]
@@ -110,6 +118,7 @@ impl Roster {
             return Err(full_roster_error());
         }
         let after = Contact { item: wanted, ..before.clone() };
+        check_text_bytes(modules, account, &before, &after)?;
         modules.contacts.save(account, &before, &after).await?;
         // a roster set that changes nothing causes a push as well (§2.3.2)
         let effects_before = push(modules, account, &after)?;
@@ -156,6 +165,23 @@ pub(super) fn read_item(config: &Config, item: &Element) -> Result<RosterItem, S
 /// Whether an account's roster has [`Modules::roster_items_max`] items or more.
 pub(super) fn is_full(modules: &Modules, account: &BareJid) -> Result<bool, StoreError> {
     Ok(modules.contacts.roster_summary(account)?.items >= modules.roster_items_max)
+}
+
+/// Refuses a change of a contact by which the names and groups of a roster exceed their limit. A
+/// change that makes them shorter is always allowed.
+pub(super) fn check_text_bytes(
+    modules: &Modules,
+    account: &BareJid,
+    before: &Contact,
+    after: &Contact,
+) -> Result<(), StanzaError> {
+    let added = text_bytes(after).saturating_sub(text_bytes(before));
+    let bytes_max = (modules.roster_items_max * TEXT_BYTES_PER_ITEM_MAX).max(TEXT_BYTES_MAX_MIN);
+    if added > 0 && modules.contacts.roster_summary(account)?.text_bytes + added > bytes_max {
+        let why = "the names and groups in the roster are too long";
+        return Err(StanzaError::from(StanzaCondition::ResourceConstraint).with_text(why));
+    }
+    Ok(())
 }
 
 /// The error for an attempt to add a contact to a full roster.

@@ -8,6 +8,7 @@
 
 mod model;
 mod person;
+mod size;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
