@@ -2,6 +2,8 @@
 //! archive is read only through [`ArchiveEntries`].
 
 use std::cmp::{max, min};
+use std::collections::BTreeSet;
+use std::ops::Bound::{Excluded, Unbounded};
 
 use crate::features::archive::store::record::ArchiveEntry;
 use crate::router::archive::id::ArchiveId;
@@ -12,8 +14,8 @@ use crate::xmpp::jid::Jid;
 /// limit on a client's send queue (`c2s.outbox_bytes_max`).
 const PAGE_BYTES: usize = 256 << 10;
 
-/// Maximum number of messages that are read at once.
-const READ_MAX: usize = 64;
+/// Maximum number of messages that are read at once. The largest ones then take 16 MiB.
+const READ_MAX: usize = 32;
 
 /// Reads the messages of one archive, in the order of their ids.
 pub trait ArchiveEntries {
@@ -123,6 +125,32 @@ enum Direction {
     Back,
 }
 
+/// The messages of an archive that have one of `ids`. Those between them are not read.
+struct SelectedEntries<'a, Rows> {
+    rows: &'a Rows,
+    ids: BTreeSet<ArchiveId>,
+}
+
+impl<Rows: ArchiveEntries> SelectedEntries<'_, Rows> {
+    fn first_of<'a>(
+        &self,
+        mut ids: impl Iterator<Item = &'a ArchiveId>,
+    ) -> Result<Vec<ArchiveEntry>, StoreError> {
+        let first = ids.find_map(|id| find_entry(self.rows, *id).transpose());
+        first.into_iter().collect()
+    }
+}
+
+impl<Rows: ArchiveEntries> ArchiveEntries for SelectedEntries<'_, Rows> {
+    fn after(&self, after: Option<ArchiveId>, _: usize) -> Result<Vec<ArchiveEntry>, StoreError> {
+        self.first_of(self.ids.range((after.map_or(Unbounded, Excluded), Unbounded)))
+    }
+
+    fn before(&self, before: Option<ArchiveId>, _: usize) -> Result<Vec<ArchiveEntry>, StoreError> {
+        self.first_of(self.ids.range((Unbounded, before.map_or(Unbounded, Excluded))).rev())
+    }
+}
+
 /// Reads the page that a query asks for.
 ///
 /// # Errors
@@ -135,11 +163,22 @@ pub fn select_page(
         RsmPosition::After(id) | RsmPosition::Before(id) => Some(id),
         RsmPosition::First | RsmPosition::Last => None,
     };
-    for id in query.ids.iter().chain(&query.after).chain(&query.before).chain(&page_id) {
+    let ids: BTreeSet<ArchiveId> = query.ids.iter().copied().collect();
+    for id in ids.iter().chain(&query.after).chain(&query.before).chain(&page_id) {
         if find_entry(rows, *id)?.is_none() {
             return Err(ArchivePageError::UnknownId);
         }
     }
+    match ids.is_empty() {
+        true => read_page(rows, query),
+        false => read_page(&SelectedEntries { rows, ids }, query),
+    }
+}
+
+fn read_page(
+    rows: &impl ArchiveEntries,
+    query: &ArchiveQuery,
+) -> Result<ArchivePage, ArchivePageError> {
     let query_range = ArchiveIdRange::of(query);
     let (range, direction) = match query.page {
         RsmPosition::First => (query_range, Direction::Forward),
@@ -259,7 +298,6 @@ impl ArchiveQuery {
     fn matches(&self, entry: &ArchiveEntry) -> bool {
         self.with.as_ref().is_none_or(|with| entry.record.is_with(with))
             && self.occupant.as_ref().is_none_or(|occupant| entry.record.is_from_occupant(occupant))
-            && (self.ids.is_empty() || self.ids.contains(&entry.id))
     }
 }
 
@@ -268,12 +306,7 @@ impl ArchiveIdRange {
     fn of(query: &ArchiveQuery) -> Self {
         let start = query.start.and_then(|micros| ArchiveId { micros, dedup_id: 0 }.previous());
         let end = query.end.and_then(|micros| ArchiveId { micros, dedup_id: u64::MAX }.next());
-        let first = query.ids.iter().min().and_then(|first| first.previous());
-        let last = query.ids.iter().max().and_then(|last| last.next());
-        Self {
-            after: max(max(start, query.after), first),
-            before: earlier(earlier(end, query.before), last),
-        }
+        Self { after: max(start, query.after), before: earlier(end, query.before) }
     }
 
     fn contains(&self, id: ArchiveId) -> bool {
@@ -423,6 +456,9 @@ mod tests {
         check("after-id=20 after=10 max=1", "30 more 3");
         check("before-id=45", UNKNOWN);
         check("ids=40,10", "10 40 last 2");
+        check("ids=40,10,40,20 max=2 before=", "20 40 more ?");
+        check("ids=50,10,30 after=10 with=b", "30 50 last ?");
+        check("ids=50,10 max=0", "more 2");
         check("ids=40,15", UNKNOWN);
     }
 
