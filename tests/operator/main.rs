@@ -17,6 +17,7 @@ mod documentation;
 mod ejabberdctl;
 mod external_accounts;
 mod failed_logins;
+mod fuzzing;
 mod http_api;
 mod import;
 mod import_whole;

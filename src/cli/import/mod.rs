@@ -17,6 +17,7 @@ pub(super) mod entries;
 mod erlang;
 pub mod files;
 mod format;
+pub mod fuzzing;
 mod input;
 mod ledger;
 mod list_layout;

@@ -105,6 +105,7 @@ pub mod events;
 pub mod replication;
 
 mod comparison;
+pub mod fuzzing;
 
 #[cfg(test)]
 mod simulation;

@@ -1,0 +1,39 @@
+//! Entry point for the fuzz target of the log's files.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use crate::features::archive::log::journal::JournalFile;
+use crate::features::archive::log::record::{LogRecord, RecordId};
+use crate::features::archive::log::segment::{SegmentFile, SegmentName, SegmentStream};
+use crate::features::archive::store::record::LoggedMessage;
+
+/// Maximum number of owners, and of records of each, that are read.
+const READ_MAX: usize = 64;
+
+/// Reads a file as a journal and as a segment, in all ways, and drops the results. `salt` is the
+/// seed of its checksums.
+pub fn read_file(path: &Path, salt: u32) {
+    let decode = |records: std::io::Result<Vec<LogRecord>>| {
+        let values = records.into_iter().flatten().filter_map(|record| record.value);
+        values.for_each(|value| drop(LoggedMessage::decode(&value)));
+    };
+    let all = RecordId::MIN..=RecordId::MAX;
+    if let Ok(journal) = JournalFile::open(path.to_owned(), 1, salt) {
+        for (owner, first) in journal.owners_after("", READ_MAX) {
+            decode(journal.records_from(&owner, first, READ_MAX));
+            decode(journal.records_back_from(&owner, RecordId::MAX, READ_MAX));
+            drop((journal.digests(&owner, &all), journal.bytes_from(&owner, first)));
+        }
+    }
+    let name = SegmentName { partition: (0, 1), numbers: (1, 1), salt };
+    let Ok(segment) = SegmentFile::open(path, name) else { return };
+    for (owner, first) in segment.owners_after("", READ_MAX).unwrap_or_default() {
+        decode(segment.records_from(&owner, first));
+        decode(segment.records_back_from(&owner, RecordId::MAX));
+        drop((segment.digests(&owner, &all), segment.bytes_from(&owner, first)));
+    }
+    drop(segment.garbage_share(&|_| RecordId::MAX));
+    let mut parts = SegmentStream::new(Arc::new(segment));
+    while let Ok(Some(_)) = parts.next_part() {}
+}
