@@ -17,7 +17,9 @@ use crate::cluster::hash::stable_hash;
 use crate::features::archive::store::ArchiveStore;
 use crate::features::archive::store::paging::{ArchiveEntries, find_entry};
 use crate::features::archive::store::reader::ArchiveReader;
-use crate::features::archive::store::record::{ArchiveEntry, ArchiveRecord};
+use crate::features::archive::store::record::{
+    ArchiveEntry, ArchiveRecord, INDEX_PREFIX, is_index_key,
+};
 use crate::router::archive::id::ArchiveId;
 use crate::store::change::{ChangeError, DurableChange};
 use crate::store::engine::StoreError;
@@ -26,11 +28,6 @@ use crate::xmpp::jid::BareJid;
 
 /// Maximum length of an imported id in bytes. Those of known servers have at most 36.
 pub(super) const IMPORTED_ID_BYTES_MAX: usize = 1_023;
-
-/// The key of an index row consists of the owner, this prefix, and the positions of the row's last
-/// and first message. No message has the position 0, so the index precedes the owner's messages,
-/// and the rows that expire first come first.
-const INDEX_PREFIX: [u8; 8] = [0; 8];
 
 /// Maximum number of messages in one index row, which then has about 2 kB.
 const ROW_MESSAGES_MAX: usize = 256;
@@ -61,11 +58,6 @@ pub struct MessageFinder<'a> {
 fn hash_of(id: &str) -> IdHash {
     let [first, second, third, fourth, ..] = stable_hash(id.as_bytes()).to_be_bytes();
     [first, second, third, fourth]
-}
-
-/// Whether a row of the table `Archive` belongs to the index. `key` is the part after the owner.
-pub(super) fn is_index_key(key: &[u8]) -> bool {
-    key.starts_with(&INDEX_PREFIX)
 }
 
 /// Returns the index rows for `messages`, which are about to be imported into the archive of

@@ -16,12 +16,11 @@ use tracing::warn;
 
 use crate::features::archive::log::record::{LogRecord, RecordId};
 use crate::features::archive::log::store::ArchiveLog;
-use crate::features::archive::store::imported_ids::is_index_key;
 use crate::features::archive::store::paging::{
     ArchiveEntries, ArchivePage, ArchivePageError, ArchiveQuery, select_page,
 };
 use crate::features::archive::store::record::{
-    ArchiveEntry, ArchiveRecord, LoggedMessage, archive_id, record_id,
+    ArchiveEntry, ArchiveRecord, LoggedMessage, archive_id, is_index_key, record_id,
 };
 use crate::features::archive::store::{ArchiveStore, OWN_IDS_MAX, RECENT_MICROS, TableStart, Tail};
 use crate::router::archive::id::ArchiveId;

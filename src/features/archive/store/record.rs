@@ -67,6 +67,16 @@ const IMPORTED: u32 = 1 << 31;
 /// counted separately.
 const ENCODING_BYTES: usize = 4 + 10 + 10 + 5 + 5;
 
+/// The key of a row in the index of imported ids (`imported_ids`) consists of the owner, this
+/// prefix, and the positions of the row's last and first message. No message has the position 0, so
+/// the index precedes the owner's messages, and the rows that expire first come first.
+pub(super) const INDEX_PREFIX: [u8; 8] = [0; 8];
+
+/// Whether a row of the table `Archive` belongs to that index. `key` is the part after the owner.
+pub(super) fn is_index_key(key: &[u8]) -> bool {
+    key.starts_with(&INDEX_PREFIX)
+}
+
 /// Converts the id of an archived message to the id of its record in the log.
 pub fn record_id(id: ArchiveId) -> RecordId {
     RecordId::new(id.micros, id.dedup_id)
