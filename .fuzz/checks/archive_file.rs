@@ -1,6 +1,7 @@
 //! Any bytes as a journal and as a segment of the archive log, also with right checksums.
 
 use jabiru::features::archive::log::fuzzing::read_file;
+use jabiru::features::archive::store::record::LoggedMessage;
 
 /// The seed of the checksums in the files of `tests/wire`.
 const SALT: u32 = 0x2a;
@@ -28,6 +29,8 @@ pub fn check(data: &[u8]) {
     let mut corrected = data.to_vec();
     correct_checksums(&mut corrected);
     for content in [data, &corrected] {
-        read_file(&super::write_file("archive", content), SALT);
+        read_file(&super::write_file("archive", content), SALT, |value| {
+            drop(LoggedMessage::decode(value))
+        });
     }
 }

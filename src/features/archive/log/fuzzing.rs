@@ -6,17 +6,16 @@ use std::sync::Arc;
 use crate::features::archive::log::journal::JournalFile;
 use crate::features::archive::log::record::{LogRecord, RecordId};
 use crate::features::archive::log::segment::{SegmentFile, SegmentName, SegmentStream};
-use crate::features::archive::store::record::LoggedMessage;
 
 /// Maximum number of owners, and of records of each, that are read.
 const READ_MAX: usize = 64;
 
-/// Reads a file as a journal and as a segment, in all ways, and drops the results. `salt` is the
-/// seed of its checksums.
-pub fn read_file(path: &Path, salt: u32) {
+/// Reads a file as a journal and as a segment, in all ways, and passes the value of each
+/// record to `on_value`. `salt` is the seed of the file's checksums.
+pub fn read_file(path: &Path, salt: u32, on_value: fn(&[u8])) {
     let decode = |records: std::io::Result<Vec<LogRecord>>| {
         let values = records.into_iter().flatten().filter_map(|record| record.value);
-        values.for_each(|value| drop(LoggedMessage::decode(&value)));
+        values.for_each(|value| on_value(&value));
     };
     let all = RecordId::MIN..=RecordId::MAX;
     if let Ok(journal) = JournalFile::open(path.to_owned(), 1, salt) {
