@@ -413,7 +413,7 @@ impl<'a> ImportConverter<'a> {
 
     fn convert_archived_message(&mut self, result: &Element) -> ConversionResult {
         let archive = self.admin.router.archive();
-        self.remarks.add_unread(result, &["id", "queryid"], &["forwarded"]);
+        self.remarks.add_unread(result, &["id", "queryid", "seed"], &["forwarded"]);
         // An archive may be read in blocks that are not in order, and a clock may have been wrong
         // for a while. So only messages of about the same time are moved behind the last one.
         let time = archived_time(result).unwrap_or(u64::MAX);

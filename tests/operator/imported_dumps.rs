@@ -1,6 +1,6 @@
 //! Dumps as the versions of ejabberd and MongooseIM and the tools of their databases write them.
 
-use crate::import::import;
+use crate::import::{ARCHIVE, import};
 use crate::support::raw::Raw;
 use crate::support::{DOMAIN, Nodes};
 
@@ -65,4 +65,31 @@ fn published_items_of_mongooseim_6_8_are_imported() {
     let request = "<pubsub xmlns='http://jabber.org/protocol/pubsub'><items node='keys'/></pubsub>";
     let items = query(&nodes, ("ann", "x"), request);
     assert!(items.contains(">k1</key>"), "{items}");
+}
+
+/// The export has the id that version 0.1.0 gives to the dump's message.
+#[test]
+fn archived_message_of_mongooseim_keeps_the_position_of_earlier_imports() {
+    let message = "<message xmlns='jabber:client' from='bob@x/pc' to='ann@DOMAIN' type='chat'>\
+                   <body>hi</body></message>";
+    let export = format!(
+        "<server-data xmlns='urn:xmpp:pie:0'><host jid='DOMAIN'><user name='ann' password='x'>\
+         <archive xmlns='urn:xmpp:pie:0#mam'><result xmlns='urn:xmpp:mam:2' id='1797617580706270'>\
+         <forwarded xmlns='urn:xmpp:forward:0'>\
+         <delay xmlns='urn:xmpp:delay' stamp='2026-12-18T18:13:00.706Z'/>{message}</forwarded>\
+         </result></archive></user></host></server-data>"
+    );
+    let dump = format!(
+        "COPY users (username, server, password) FROM stdin;\nann\tDOMAIN\tx\n\\.\n\
+         COPY mam_server_user (id, server, user_name) FROM stdin;\n1\tDOMAIN\tann\n\\.\n\
+         COPY mam_message (id, user_id, remote_bare_jid, remote_resource, direction, message) \
+         FROM stdin;\n460190100660805121\t1\tbob@x\tpc\tI\t{message}\n\\.\n"
+    );
+    let nodes = Nodes::start_with(1, ARCHIVE);
+    for input in [export, dump] {
+        let (exit, text) = import_dump(&nodes, &input, &[]);
+        assert!(exit == 0 && text.contains("archived messages        1     1"), "{text}");
+    }
+    let all = nodes.list[0].jabiru(&["export"], "");
+    assert_eq!(all.matches("<body>hi</body>").count(), 1, "{all}");
 }

@@ -48,7 +48,9 @@ pub(super) fn to_row(
     let delay = forwarded.find("delay", DELAY).cloned();
     let forwarded = delay.into_iter().fold(Element::new("forwarded", FORWARD), Element::child);
     let id = result.attribute("id").unwrap_or_default();
-    let result = Element::new("result", MAM).attr("id", id).child(forwarded.child(stored));
+    let seed = result.attribute("seed").unwrap_or(id);
+    let result = Element::new("result", MAM).attr("id", id).attr("seed", seed);
+    let result = result.child(forwarded.child(stored));
     // the last one is from the server; the sender may have put others into the message
     let room_elements = message.elements().filter(|element| element.is("x", MUC_USER));
     let item = room_elements.filter_map(|x| x.find("item", MUC_USER)).last();

@@ -11,10 +11,14 @@ use crate::xmpp::stanza::Stanza;
 /// server's archive. `stamp` is the time at which the message was archived, in the format of
 /// XEP-0082.
 pub(super) fn archive_element(id: &str, stamp: String, message: Element) -> Element {
+    Element::new("archive", PIE_MAM).child(archive_result(id, stamp, message))
+}
+
+/// The `<result/>` inside of [`archive_element`].
+pub(super) fn archive_result(id: &str, stamp: String, message: Element) -> Element {
     let delay = Element::new("delay", DELAY).attr("stamp", stamp);
     let forwarded = Element::new("forwarded", FORWARD).child(delay).child(message);
-    let result = Element::new("result", MAM).attr("id", id).child(forwarded);
-    Element::new("archive", PIE_MAM).child(result)
+    Element::new("result", MAM).attr("id", id).child(forwarded)
 }
 
 /// Converts a message that was sent to a chat room into the form that the room's archive returns

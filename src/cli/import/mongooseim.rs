@@ -5,9 +5,9 @@ use std::collections::HashMap;
 
 use serde_json::Value;
 
-use crate::admin::import::preferences_element;
+use crate::admin::import::{PIE_MAM, preferences_element};
 use crate::admin::import_elements::push_registration;
-use crate::cli::import::archived_message::{archive_element, room_message};
+use crate::cli::import::archived_message::{archive_result, room_message};
 use crate::cli::import::erlang::{self, ErlangTerm};
 use crate::cli::import::options::{form_field, submitted_form};
 use crate::cli::import::source::scram_credentials;
@@ -86,8 +86,11 @@ pub(super) fn archived_message(
     };
     let id: u64 = id.parse().map_err(|_| "its id is not valid")?;
     // the last byte of an id is the number of the node that has archived the message
-    let stamp = stamp_of_micros(id >> 8)?;
-    Ok(archive_element(&external_id(id), stamp, message.ok_or("it is not a valid stanza")?))
+    let micros = id >> 8;
+    let (stamp, message) = (stamp_of_micros(micros)?, message.ok_or("it is not a valid stanza")?);
+    // version 0.1.0 derives the message's position here from its time
+    let result = archive_result(&external_id(id), stamp, message).attr("seed", micros.to_string());
+    Ok(Element::new("archive", PIE_MAM).child(result))
 }
 
 /// The id of an archived message as clients know it: in base 32, with capital letters.

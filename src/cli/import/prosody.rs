@@ -8,6 +8,8 @@ pub(super) mod stanza;
 mod stores;
 mod vcard;
 
+use std::time::{Duration, UNIX_EPOCH};
+
 use serde::{Deserialize, Serialize};
 
 use crate::cli::import::archived_message::{archive_element, without_sender_address};
@@ -18,10 +20,11 @@ use crate::cli::import::prosody::stores::{NotImported, PEP_PREFIX, Store};
 use crate::cli::import::source::{ImportFileError, ImportOrigin, ImportRecord, ImportSink};
 use crate::cli::import::spool::SortKey;
 use crate::cli::import::stored_xml::{
-    XmlResult, data_record, offline_message, published_item, skipped, stamp_of_micros,
+    XmlResult, data_record, offline_message, published_item, skipped,
 };
 use crate::cli::import::tally::Tally;
 use crate::xml::element::Element;
+use crate::xmpp::date::utc;
 use crate::xmpp::namespaces::{VCARD4, VCARD4_NODE};
 
 /// The data of one owner in one store.
@@ -199,7 +202,10 @@ impl ProsodyConverter {
             return Ok(());
         }
         let owner = &mut self.owner;
-        let stamp = entry.when.and_then(|when| stamp_of_micros((when * 1e6).round() as u64).ok());
+        // A message is recognised by its stamp when an import is repeated, also by a later version.
+        // So the stamp must stay in whole seconds.
+        let since_1970 = entry.when.map(|when| Duration::from_secs(when as u64));
+        let stamp = since_1970.and_then(|time| UNIX_EPOCH.checked_add(time)).map(utc);
         let element = entry.stanza.and_then(|stanza| match key.store.strip_prefix(PEP_PREFIX) {
             Some(node) => {
                 if node == VCARD4_NODE && stanza.is("vcard", VCARD4) {

@@ -232,7 +232,7 @@ COMMIT;
             "line 10: a value of the store private: it cannot be read",
             "<enable xmlns='urn:xmpp:push:0' jid='push.example'",
             "from='nurse@old.example/pc' to='romeo@old.example'><body>hi</body>\
-             <delay xmlns='urn:xmpp:delay' from='old.example' stamp='2026-12-18T18:13:22.000Z'/>",
+             <delay xmlns='urn:xmpp:delay' from='old.example' stamp='2026-12-18T18:13:22Z'/>",
             "<items node='urn:x:1'><item id='k'><a xmlns='urn:x:1'/></item></items>",
             "hall@rooms.old.example",
             "<item jid='romeo@old.example' affiliation='owner'/>",

@@ -220,6 +220,7 @@ fn archives_of_mongooseim_are_read() {
     assert_eq!((found.len(), found[0].as_str()), (2, "archive of hall@r.im"), "{found:?}");
     for part in [
         "id='CONCEKS8ANG1'",
+        "seed='1797617578706270'",
         "stamp='2026-12-18T18:12:58.706Z'",
         "<message xmlns='jabber:client' from='hall@r.im/Romeo' id='a' type='groupchat'>",
         "<body>first &lt;words&gt; &amp; more words",

@@ -62,7 +62,7 @@ fn an_account_is_gathered_from_all_folders() {
              <value>open</value></field></x></configure></pubsub>",
             "<offline-messages xmlns='urn:xmpp:pie:0'><message xmlns='jabber:client' \
              from='nurse@old.example/pc' to='romeo@old.example'><body>hi</body>\
-             <delay xmlns='urn:xmpp:delay' from='old.example' stamp='2026-12-18T18:13:22.000Z'/>\
+             <delay xmlns='urn:xmpp:delay' from='old.example' stamp='2026-12-18T18:13:22Z'/>\
              </message></offline-messages>",
             "line 4: an entry of the store offline: expected a value",
             "<pubsub xmlns='http://jabber.org/protocol/pubsub'><items node='urn:x:1'>\
@@ -179,7 +179,7 @@ fn archive_of_a_room_has_its_messages() {
         "archive of hall@old.example",
         "<archive xmlns='urn:xmpp:pie:0#mam'><result xmlns='urn:xmpp:mam:2' id='k'>\
          <forwarded xmlns='urn:xmpp:forward:0'>\
-         <delay xmlns='urn:xmpp:delay' stamp='2026-12-18T18:13:22.000Z'/>\
+         <delay xmlns='urn:xmpp:delay' stamp='2026-12-18T18:13:22Z'/>\
          <message xmlns='jabber:client' from='hall@old.example/R'/></forwarded></result>\
          </archive>",
     ];

@@ -122,7 +122,8 @@ impl ArchiveStore {
     /// `last` is the position of the previously converted message, and is updated. A message's
     /// position is normally its time. If that time is not later than `last`, the message is placed
     /// one microsecond after `last`, so that messages keep their order. Clients go on knowing the
-    /// message by the `id` of `result`, if it has one.
+    /// message by the `id` of `result`, if it has one. The attribute `seed` takes the place of that
+    /// id in the hash by which a repeated import recognises the message.
     ///
     /// # Errors
     /// The reason why the message cannot be imported.
@@ -162,9 +163,10 @@ impl ArchiveStore {
         let own_id = old_id.parse::<ArchiveId>().ok();
         let own_id = own_id.filter(|id| (earliest..=latest).contains(&id.micros));
         // a repeated import puts each message at the same place, so that none is stored twice
+        let seed = result.attribute("seed").unwrap_or(old_id);
         let id = own_id.unwrap_or_else(|| ArchiveId {
             micros: earliest,
-            dedup_id: stable_hash(&[old_id.as_bytes(), &message].concat()),
+            dedup_id: stable_hash(&[seed.as_bytes(), &message].concat()),
         });
         *last = ArchivePosition { micros: id.micros, number: last.number + 1 };
         let record = ArchiveRecord {
