@@ -93,3 +93,24 @@ fn archived_message_of_mongooseim_keeps_the_position_of_earlier_imports() {
     let all = nodes.list[0].jabiru(&["export"], "");
     assert_eq!(all.matches("<body>hi</body>").count(), 1, "{all}");
 }
+
+#[test]
+fn input_is_read_once_and_not_overwritten() {
+    let dump = format!(
+        "COPY prosody (host, \"user\", store, key, type, value) FROM stdin;\n\
+         {DOMAIN}\tann\taccounts\tpassword\tstring\tx\n\\.\n\
+         COPY prosodyarchive (host, \"user\", store, key, \"when\", type, value) FROM stdin;\n\
+         {DOMAIN}\tann\toffline\tk\t1797617602\txml\t<message><body>hi</body></message>\n\\.\n"
+    );
+    let (nodes, folder) = (Nodes::start(1), tempfile::tempdir().expect("a folder"));
+    // the content of a file decides how it is read, so a dump can stand for the database
+    let database = folder.path().join("prosody.sqlite");
+    std::fs::write(&database, &dump).expect("writable");
+    let [database, folder] = [&*database, folder.path()].map(|path| path.to_str().expect("text"));
+    let (exit, text) = import(&nodes, &[folder, "--dry-run", "--report", database]);
+    assert!(exit != 0 && text.contains("would overwrite"), "{text}");
+    let (exit, text) = import(&nodes, &[database, folder, database]);
+    assert!(exit == 0 && !text.contains("already") && !text.contains("no accounts"), "{text}");
+    let all = nodes.list[0].jabiru(&["export"], "");
+    assert_eq!(all.matches("<body>hi</body>").count(), 1, "{all}");
+}

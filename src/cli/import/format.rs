@@ -3,8 +3,10 @@
 #[cfg(test)]
 mod ejabberd_tests;
 
+use std::collections::HashSet;
 use std::io::{self, BufRead};
-use std::path::Path;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 
 use crate::cli::import::ejabberd::{self, EjabberdRows};
 use crate::cli::import::prosody_sql::{self, ProsodyRows};
@@ -12,22 +14,36 @@ use crate::cli::import::source::{self, ImportFileError, ImportSink, ReadOptions}
 use crate::cli::import::sql::SqlDump;
 use crate::cli::import::{pie, prosody_files, prosody_groups};
 
-/// Detects the format of a file or folder, and reads it.
+/// What is read for the paths of the command line: each of them, and after a folder of Prosody its
+/// database. A file is read only once, because its messages would otherwise be stored twice.
+pub(super) fn distinct_inputs(paths: &[PathBuf]) -> Vec<PathBuf> {
+    let all = paths.iter().flat_map(|path| std::iter::once(path.clone()).chain(database_in(path)));
+    let mut seen = HashSet::new();
+    all.filter(|path| seen.insert(file_identity(path))).collect()
+}
+
+/// The device and inode of a file; `None` for standard input.
+pub(super) fn file_identity(path: &Path) -> Option<(u64, u64)> {
+    path.metadata().ok().map(|metadata| (metadata.dev(), metadata.ino()))
+}
+
+/// The SQLite database in a folder of Prosody. Some stores may be in files, and others in it.
+pub(super) fn database_in(folder: &Path) -> Option<PathBuf> {
+    Some(folder.join(prosody_sql::DATABASE_FILE)).filter(|database| database.is_file())
+}
+
+/// Detects the format of one of the [`distinct_inputs`], and reads it.
 pub(super) fn read_source(
     path: &Path,
     options: ReadOptions<'_>,
     sink: &mut ImportSink<'_>,
 ) -> Result<(), ImportFileError> {
     if path.is_dir() {
-        // some stores may be in files, and others in the database
-        let (has_files, database) =
-            (prosody_files::is_data_folder(path), path.join(prosody_sql::DATABASE_FILE));
-        if !has_files && !database.is_file() {
+        if !prosody_files::is_data_folder(path) && database_in(path).is_none() {
             let why = io::Error::other("this folder has no data of Prosody");
             return Err(ImportFileError::file(path)(why));
         }
-        prosody_files::read(path, sink)?;
-        return if database.is_file() { read_dump(&database, options, sink) } else { Ok(()) };
+        return prosody_files::read(path, sink);
     }
     match first_character(path).map_err(ImportFileError::file(path))? {
         Some(b'<') => pie::read(path, sink),

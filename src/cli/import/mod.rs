@@ -132,6 +132,14 @@ fn run_import(
             return Exit::Failed;
         }
     }
+    let inputs = format::distinct_inputs(&args.files);
+    if let Some(report) = args.report.as_deref().filter(|report| report.is_file()) {
+        let identity = format::file_identity(report);
+        if inputs.iter().any(|input| format::file_identity(input) == identity) {
+            eprintln!("jabiru: --report would overwrite {}: name another file", report.display());
+            return Exit::Usage;
+        }
+    }
     let file = args.report.as_ref().map(File::create).transpose();
     let file = match file {
         Ok(file) => file.map(BufWriter::new),
@@ -151,7 +159,7 @@ fn run_import(
         let (senders, workers): (Vec<_>, Vec<_>) = (0..WORKERS).map(start_worker).unzip();
         let mut dispatcher = ImportDispatcher::new(senders, report);
         let options = ReadOptions { domain: args.domain.as_deref(), dialect: args.dialect };
-        let read = args.files.iter().try_for_each(|file| {
+        let read = inputs.iter().try_for_each(|file| {
             let mut has_records = false;
             let read = read(file, options, &mut |origin, record| {
                 has_records |= matches!(
@@ -168,7 +176,7 @@ fn run_import(
                 }
                 dispatcher.handle_record(origin, record)
             });
-            if read.is_ok() && !has_records {
+            if read.is_ok() && !has_records && format::database_in(file).is_none() {
                 lock_report(report).note_empty_file(file);
             }
             // do not import half an account: the rest of the file cannot be read
