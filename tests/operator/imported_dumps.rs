@@ -114,3 +114,20 @@ fn input_is_read_once_and_not_overwritten() {
     let all = nodes.list[0].jabiru(&["export"], "");
     assert_eq!(all.matches("<body>hi</body>").count(), 1, "{all}");
 }
+
+#[test]
+fn dump_that_ends_between_two_statements_changes_nothing() {
+    let nodes = Nodes::start(1);
+    for (name, start, end) in [
+        ("ann", "-- MariaDB dump 10.19", "-- Dump completed on 2026-12-23"),
+        ("bob", "-- PostgreSQL database dump", "-- PostgreSQL database dump complete"),
+        ("eve", "BEGIN TRANSACTION;", "COMMIT;"),
+    ] {
+        let cut =
+            format!("{start}\nINSERT INTO users (username, password) VALUES ('{name}', 'x');\n");
+        let (exit, text) = import_dump(&nodes, &cut, &[]);
+        assert!(exit == 1 && text.contains("cut off"), "{text}");
+        let (exit, text) = import_dump(&nodes, &format!("{cut}{end}\n"), &[]);
+        assert!(exit == 0 && text.contains("1 account taken over"), "{text}");
+    }
+}

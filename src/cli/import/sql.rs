@@ -250,7 +250,8 @@ mod tests {
     fn dumps_of_all_kinds_are_read() {
         let mysql = "-- MySQL dump 10.13\n\nCREATE TABLE `users` (\n  `username` varchar(191) NOT NULL,\n\
             \x20 `password` text DEFAULT 'a,)',\n  `key` decimal(10,2),\n  PRIMARY KEY (`username`)\n) ENGINE=InnoDB;\n\
-            INSERT INTO `users` VALUES ('a','it\\'s; \\\\ \\n',1),\n('b',NULL,-2.5);\nINSERT INTO other VALUES (1);\n";
+            INSERT INTO `users` VALUES ('a','it\\'s; \\\\ \\n',1),\n('b',NULL,-2.5);\nINSERT INTO other VALUES (1);\n\
+            -- Dump completed\n";
         assert_eq!(
             describe_rows(mysql),
             [
@@ -284,7 +285,7 @@ mod tests {
         assert_eq!(describe_rows(&postgresql), ["3 a b=Some(\"it's\")"]);
         let mariadb = format!(
             "/*M!999999\\- enable the sandbox mode */ \n-- MariaDB dump 10.19\n\n\
-             /* it's a\ncomment; */ insert into a(b) values (0);\n{row}"
+             /* it's a\ncomment; */ insert into a(b) values (0);\n{row}-- Dump completed\n"
         );
         assert_eq!(describe_rows(&mariadb), ["5 a b=Some(\"0\")", "6 a b=Some(\"it's\")"]);
     }

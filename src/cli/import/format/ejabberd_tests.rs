@@ -232,7 +232,8 @@ fn archives_of_mongooseim_are_read() {
         "-- MySQL dump 10.13\n\
          INSERT INTO `mam_message` (`id`, `user_id`, `remote_bare_jid`, `remote_resource`, \
          `direction`, `message`) VALUES (460190100148805121,1,'nurse','','O',0x{TO_NURSE});\n\
-         INSERT INTO `mam_server_user` (`id`, `server`, `user_name`) VALUES (1,'im','romeo');\n"
+         INSERT INTO `mam_server_user` (`id`, `server`, `user_name`) VALUES (1,'im','romeo');\n\
+         -- Dump completed\n"
     );
     let found = read_dump(&mysql, None);
     assert_eq!((found.len(), found[0].as_str()), (2, "data of romeo@im"), "{found:?}");

@@ -27,16 +27,14 @@ const CALL_DEPTH_MAX: usize = 4;
 
 /// The first words of statements that bring no data. `ejabberdctl export2sql` writes a `DELETE`
 /// before each row, for the case that the database has the row already.
-const WITHOUT_DATA: [&str; 18] = [
+const WITHOUT_DATA: [&str; 16] = [
     "alter",
     "analyze",
     "begin",
     "comment",
-    "commit",
     "delete",
     "delimiter",
     "drop",
-    "end",
     "grant",
     "lock",
     "pragma",
@@ -89,6 +87,10 @@ pub(in crate::cli::import) struct SqlParser<R> {
     /// Each combination of a table and columns that has occurred.
     tables: HashMap<(String, Vec<String>), Arc<SqlTable>>,
     name_count: usize,
+    /// Whether the last comment of `mysqldump` or `pg_dump` is still to come.
+    awaits_last_comment: bool,
+    /// Whether the transaction that holds a dump of `sqlite3` is open.
+    is_in_transaction: bool,
 }
 
 /// The values of a row while it is read.
@@ -126,6 +128,8 @@ impl<R: BufRead> SqlParser<R> {
             created: HashMap::new(),
             tables: HashMap::new(),
             name_count: 0,
+            awaits_last_comment: false,
+            is_in_transaction: false,
         }
     }
 
@@ -135,12 +139,32 @@ impl<R: BufRead> SqlParser<R> {
             let item = match self.open.take() {
                 Some(OpenStatement::Insert(table)) => self.inserted_row(table)?,
                 Some(OpenStatement::Copy(table)) => self.copied_row(table)?,
-                None if *self.peek()? == SqlToken::End => return Ok(None),
+                None if *self.peek()? == SqlToken::End => return self.check_end().map(|()| None),
                 None => self.begin_statement()?,
             };
             if item.is_some() {
                 return Ok(item);
             }
+        }
+    }
+
+    /// A program that loses its database or its pipe may stop between two statements.
+    fn check_end(&self) -> Result<(), SqlError> {
+        if self.awaits_last_comment || self.is_in_transaction {
+            let why = "the dump is cut off, because the line that marks its end is missing: \
+                       write it again";
+            return Err(SqlError::Content { line: self.lexer.line, why });
+        }
+        Ok(())
+    }
+
+    /// Notes the first and the last comment of `mysqldump` and `pg_dump`.
+    fn note_comment(&mut self, text: &[u8]) {
+        let has = |start: &str| text.trim_ascii_start().starts_with(start.as_bytes());
+        if has("Dump completed") || has("PostgreSQL database dump complete") {
+            self.awaits_last_comment = false;
+        } else if has("MySQL dump") || has("MariaDB dump") || has("PostgreSQL database dump") {
+            self.awaits_last_comment = true;
         }
     }
 
@@ -150,7 +174,11 @@ impl<R: BufRead> SqlParser<R> {
 
     fn peek(&mut self) -> Result<&SqlToken, SqlError> {
         while matches!(self.peeked, None | Some(SqlToken::Comment(_))) {
-            self.peeked = Some(self.lexer.next_token()?);
+            let token = self.lexer.next_token()?;
+            if let SqlToken::Comment(text) = &token {
+                self.note_comment(text);
+            }
+            self.peeked = Some(token);
         }
         Ok(self.peeked.as_ref().unwrap_or(&SqlToken::End))
     }
@@ -234,6 +262,12 @@ impl<R: BufRead> SqlParser<R> {
             unknown
         } else if first.is_word("create") {
             self.create_table()?;
+            None
+        } else if first.is_word("begin") && self.peek()?.is_word("transaction") {
+            self.is_in_transaction = true;
+            None
+        } else if first.is_word("commit") || first.is_word("end") {
+            self.is_in_transaction = false;
             None
         } else if first.is_word("rollback") {
             return Err(self.error("the dump is incomplete, because the database is damaged"));
