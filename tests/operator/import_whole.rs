@@ -86,11 +86,12 @@ fn bans_of_other_servers_hold() {
          <user name='tigase' password='x' xmlns:t='tigase:xep-0227:user:0' t:status='banned'/>\
          <user name='unknown' password='x' xmlns:t='tigase:xep-0227:user:0' t:status='frozen'/>\
          <user name='prosody' password='x' xmlns:p='http://prosody.im/protocol/extended-xep0227' p:disabled='true'/>\
-         <user name='free' password='x' xmlns:t='tigase:xep-0227:user:0' t:status='active'/>"
+         <user name='locked' password='x' locked='true'/>\
+         <user name='free' password='x' locked='false' xmlns:t='tigase:xep-0227:user:0' t:status='active'/>"
     ));
-    check_row(&import_document(&nodes, &text), "bans", "6 6 0");
+    check_row(&import_document(&nodes, &text), "bans", "7 7 0");
     let can_log_in = |user| Raw::direct(node).can_log_in(user, "x");
-    let users = ["early", "late", "keyless", "tigase", "unknown", "prosody", "free"];
+    let users = ["early", "late", "keyless", "tigase", "unknown", "prosody", "locked", "free"];
     assert_eq!(users.into_iter().filter(|user| can_log_in(user)).collect::<Vec<_>>(), ["free"]);
     let bans = node.jabiru(&["ban"], "");
     assert!(bans.contains("from here") && bans.contains("2025-08-22"), "{bans}");

@@ -19,6 +19,7 @@ use crate::admin::import::{PIE, PIE_JABIRU, PIE_MAM};
 use crate::cli::import::elements;
 use crate::cli::import::entries;
 use crate::cli::import::ledger::{Fields, left_out};
+use crate::cli::import::options::may_be_ban;
 use crate::cli::import::source::{
     ImportFileError, ImportOrigin, ImportRecord, ImportSink, decode_percent, open_text,
     scram_credentials,
@@ -520,7 +521,11 @@ fn account_records(user: &Element, domain: &str) -> Option<Vec<ImportRecord>> {
     // Tigase's, and Prosody's
     let status = attributes.get("status").filter(|status| !ACTIVE_STATES.contains(status));
     let disabled = attributes.get("disabled").filter(|flag| !["false", "0"].contains(flag));
+    let unknown = attributes
+        .unread()
+        .find(|(name, value)| may_be_ban(name) && !["", "false", "0"].contains(*value));
     let reason = status.copied().or(disabled.map(|_| "disabled"));
+    let reason = reason.or(unknown.map(|(name, _)| name));
     let ban = reason.map(|reason| elements::ban(&format!("{reason} on the old server"), 0));
     records.extend(ban.map(ImportRecord::Data));
     records.extend(attributes.left_out("<user/> attribute", &IGNORED_ATTRIBUTES, |_, _| false));
