@@ -24,6 +24,7 @@ mod import_whole;
 mod imported_dumps;
 mod imported_files;
 mod imported_ids;
+mod imported_rooms;
 mod large_imports;
 mod old_servers;
 mod packaging;

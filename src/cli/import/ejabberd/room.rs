@@ -39,6 +39,12 @@ const KNOWN_OPTIONS: [(&str, &[&str]); 23] = [
 /// The options whose values are lists or tuples. They are read from their terms.
 const STRUCTURED_OPTIONS: [&str; 4] = ["affiliations", "roles", "subject", "subject_author"];
 
+/// ejabberd's defaults, where they differ from what [`convert_options`] makes of a missing option.
+/// A room that `ejabberdctl create_room` has made stores only the options that were named, until it
+/// is changed. MongooseIM stores all options, and has no `mam`.
+const EJABBERD_DEFAULTS: [(&str, &str); 3] =
+    [("allow_change_subj", "true"), ("mam", "false"), ("public", "true")];
+
 /// Converts a row of `muc_room`, or one of `muc_rooms` with the rows of `muc_room_aff`. The first
 /// record begins the room, or says why there is none.
 pub(super) fn room_records(jid: &str, rows: &[SqlRow]) -> Vec<ImportRecord> {
@@ -60,8 +66,12 @@ pub(super) fn room_records(jid: &str, rows: &[SqlRow]) -> Vec<ImportRecord> {
         return vec![left_out("destroyed rooms", 1, &format!("{jid} was being destroyed"))];
     }
     let plain = options.iter().filter(|(name, _)| !STRUCTURED_OPTIONS.contains(name));
-    let mut room =
-        RoomBuilder::new(plain.map(|(it, is)| (*it, OptionValue::of_erlang(is))).collect());
+    let plain = plain.map(|(it, is)| (*it, OptionValue::of_erlang(is)));
+    let is_ejabberd = rows.iter().any(|row| row.table.name == "muc_room");
+    let defaults = EJABBERD_DEFAULTS.into_iter().filter(|_| is_ejabberd);
+    let defaults = defaults.map(|(it, is)| (it, OptionValue::of_text(is)));
+    // of two values with one name, the later one counts
+    let mut room = RoomBuilder::new(defaults.chain(plain).collect());
     convert_options(&mut room);
     for entry in term("affiliations").map(ErlangTerm::parts).unwrap_or_default() {
         if add_affiliation(&mut room, entry).is_none() {
