@@ -6,7 +6,7 @@ use std::collections::HashSet;
 use bytes::Bytes;
 
 use crate::features::pep::item_index::{ItemIndex, NodeWrite};
-use crate::features::pep::options::PepNodeOptions;
+use crate::features::pep::options::{InvalidPepOptions, PepNodeOptions};
 use crate::features::pep::pubsub_xml::{self, PepEvent};
 use crate::features::pep::request::PubsubRequest;
 use crate::features::pep::store::{PepItem, PepStore};
@@ -79,14 +79,12 @@ impl Pep {
         store: PepStore<'_>,
         request: PubsubRequest,
     ) -> IqResult {
-        let opens = |form: Option<&Element>| {
-            let options = bookmarks::default_options(OLD_BOOKMARKS).unwrap_or_default();
-            form.is_some_and(|form| {
-                !options.apply(form).is_ok_and(|wanted| wanted.access == options.access)
-            })
+        let usual = bookmarks::default_options(OLD_BOOKMARKS).unwrap_or_default();
+        let opens = |wanted: Result<PepNodeOptions, InvalidPepOptions>| {
+            !wanted.is_ok_and(|wanted| wanted.access == usual.access)
         };
         match request {
-            PubsubRequest::Publish { options, .. } if opens(options.as_ref()) => {
+            PubsubRequest::Publish { options: Some(form), .. } if opens(usual.apply(&form)) => {
                 Err(precondition_error())
             }
             PubsubRequest::Publish { id, payload, .. } => {
@@ -97,7 +95,7 @@ impl Pep {
                 Ok(IqReply { payload, effects_after, ..IqReply::default() })
             }
             PubsubRequest::Create { options, .. } | PubsubRequest::Configure { options, .. }
-                if opens(options.as_ref()) =>
+                if options.as_ref().is_some_and(|form| opens(usual.configure(form))) =>
             {
                 Err(StanzaCondition::NotAcceptable.into())
             }
@@ -352,7 +350,7 @@ fn apply_form(
     options: &PepNodeOptions,
     form: Option<&Element>,
 ) -> Result<PepNodeOptions, StanzaError> {
-    let filled = form.map_or_else(|| Ok(options.clone()), |form| options.apply(form));
+    let filled = form.map_or_else(|| Ok(options.clone()), |form| options.configure(form));
     filled.map_err(|_| invalid_form(UNSUPPORTED))
 }
 

@@ -146,6 +146,25 @@ impl PepNodeOptions {
     ///
     /// [`InvalidPepOptions`].
     pub fn apply(&self, form: &Element) -> Result<Self, InvalidPepOptions> {
+        self.apply_fields(form, Err(InvalidPepOptions))
+    }
+
+    /// As [`Self::apply`] for a configuration form, whose unknown fields are ignored (XEP-0004
+    /// §3.1).
+    ///
+    /// # Errors
+    ///
+    /// [`InvalidPepOptions`].
+    pub fn configure(&self, form: &Element) -> Result<Self, InvalidPepOptions> {
+        self.apply_fields(form, Ok(()))
+    }
+
+    /// `unknown` is the result of a field that names no option.
+    fn apply_fields(
+        &self,
+        form: &Element,
+        unknown: Result<(), InvalidPepOptions>,
+    ) -> Result<Self, InvalidPepOptions> {
         if !form.is("x", DATA) || form.attribute("type").is_some_and(|kind| kind != "submit") {
             return Err(InvalidPepOptions);
         }
@@ -156,7 +175,9 @@ impl PepNodeOptions {
                 one_of(&[NODE_CONFIG, PUBLISH_OPTIONS], field)?;
                 continue;
             }
-            match var.strip_prefix("pubsub#").ok_or(InvalidPepOptions)? {
+            match var.strip_prefix("pubsub#").unwrap_or_default() {
+                // Converse.js sends back without a value each list that it does not mean to change
+                "send_last_published_item" | "itemreply" if field.values().next().is_none() => {}
                 "access_model" => access = one_of(&ACCESS_MODELS, field)?,
                 "roster_groups_allowed" => groups = parse_groups(field)?,
                 "max_items" => options.items_max = parse_limit(&field.text()?)?,
@@ -181,7 +202,7 @@ impl PepNodeOptions {
                 "title" => options.title = parse_text(field, TEXT_BYTES_MAX)?,
                 "description" => options.description = parse_text(field, DESCRIPTION_BYTES_MAX)?,
                 "type" => options.payload_type = parse_text(field, TEXT_BYTES_MAX)?,
-                name => check_fixed_option(name, field)?,
+                name => check_fixed_option(name, field).unwrap_or(unknown)?,
             }
         }
         options.access = match access {
@@ -319,15 +340,16 @@ fn parse_groups(field: FormField<'_>) -> Result<BTreeSet<String>, InvalidPepOpti
 }
 
 /// Accepts an option that cannot be changed, if the field has the value that always applies.
-fn check_fixed_option(name: &str, field: FormField<'_>) -> Result<(), InvalidPepOptions> {
+/// `None` if there is no such option.
+fn check_fixed_option(name: &str, field: FormField<'_>) -> Option<Result<(), InvalidPepOptions>> {
     let is_fixed_value = match FIXED_FLAGS.iter().find(|(known, _)| *known == name) {
-        Some((_, fixed)) => field.boolean()? == *fixed,
+        Some((_, fixed)) => field.boolean().is_ok_and(|value| value == *fixed),
         None => {
-            let value = field.text()?;
-            FIXED_TEXTS.iter().any(|(known, fixed)| *known == name && *fixed == value)
+            let (_, fixed) = FIXED_TEXTS.iter().find(|(known, _)| *known == name)?;
+            field.text().is_ok_and(|value| value == *fixed)
         }
     };
-    if is_fixed_value { Ok(()) } else { Err(InvalidPepOptions) }
+    Some(if is_fixed_value { Ok(()) } else { Err(InvalidPepOptions) })
 }
 
 /// Names of access models in forms.

@@ -5,6 +5,7 @@ use std::collections::HashSet;
 
 use bytes::Bytes;
 
+use crate::features::submitted_form::SubmittedForm;
 use crate::xml::element::Element;
 use crate::xml::head::{Ns, Raw};
 use crate::xml::pieces::children;
@@ -167,12 +168,8 @@ impl PubsubRequest {
             }
             (PUBSUB, false, "items") => items(first, node()?, &parts),
             (PUBSUB, true, "subscribe") => {
-                let options = child_form(&parts, "options")?;
-                let mut fields = options.iter().flat_map(Element::elements);
-                if fields.any(|field| field.attribute("var").is_some_and(|var| var != "FORM_TYPE"))
-                {
-                    return Err(StanzaError::from(StanzaCondition::FeatureNotImplemented)
-                        .with_text("subscriptions have no options"));
+                if let Some(options) = child_form(&parts, "options")? {
+                    check_subscription_options(&options)?;
                 }
                 Ok(Self::Subscribe { node: node()?, jid: subscriber(first)? })
             }
@@ -283,6 +280,23 @@ fn checked_id(id: impl Into<String>) -> Result<String, StanzaError> {
         true => Ok(id),
         false => Err(StanzaError::from(StanzaCondition::NotAcceptable)
             .with_text("the id of the item is too long")),
+    }
+}
+
+/// Accepts the options of a subscription (XEP-0060 §6.3.7) if they ask for what the server does
+/// anyway.
+fn check_subscription_options(form: &Element) -> Result<(), StanzaError> {
+    let is_usual = SubmittedForm::read(form)?.fields().all(|(var, field)| match var {
+        "FORM_TYPE" => true,
+        "pubsub#deliver" => field.boolean().is_ok_and(|is_on| is_on),
+        "pubsub#digest" | "pubsub#include_body" => field.boolean().is_ok_and(|is_on| !is_on),
+        "pubsub#subscription_type" => field.text().is_ok_and(|kind| kind == "items"),
+        _ => false,
+    });
+    match is_usual {
+        true => Ok(()),
+        false => Err(StanzaError::from(StanzaCondition::FeatureNotImplemented)
+            .with_text("subscriptions have no options")),
     }
 }
 
