@@ -26,8 +26,11 @@ pub struct RowFormats {
     pub room_without: fn(&[u8], AccountTest<'_>) -> Option<Vec<u8>>,
     /// Returns the current room, which is the first argument, with the affiliations that the
     /// accounts have in the room of the backup. `None` if it lacks none.
-    pub room_with: fn(&[u8], &[u8], AccountTest<'_>) -> Option<Vec<u8>>,
+    pub room_with: RoomMerge,
 }
+
+/// The type of the function that gives accounts their affiliations in a room back.
+type RoomMerge = fn(&[u8], &[u8], AccountTest<'_>) -> Option<Vec<u8>>;
 
 /// How the current row of an account compares with that in a backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -20,11 +20,14 @@ const FILE_BYTES_MAX: u64 = 4 << 20;
 /// this group itself.
 const EVERYONE: &str = "everyone";
 
+/// The members of a group, each with the name that the file gives it.
+type Members<'a> = Vec<(BareJid, &'a str)>;
+
 pub(super) fn read(path: &Path, sink: &mut ImportSink<'_>) -> Result<(), ImportFileError> {
     let text = read_text(path, FILE_BYTES_MAX)?;
     let text = String::from_utf8_lossy(&text);
     let origin = |line| ImportOrigin { file: path.into(), line };
-    let mut groups: BTreeMap<&str, (u64, Vec<(BareJid, &str)>)> = BTreeMap::new();
+    let mut groups: BTreeMap<&str, (u64, Members<'_>)> = BTreeMap::new();
     let (mut current, mut public) = ("default", BTreeSet::new());
     for (number, line) in (1..).zip(text.lines().map(str::trim)) {
         if let Some(name) = line.strip_prefix('[').and_then(|line| line.strip_suffix(']')) {

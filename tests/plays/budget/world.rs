@@ -165,9 +165,9 @@ impl World {
             }
             _ if request.sets("storage") => self.intact.retain(|part| *part != BOOKMARKS),
             Some(node @ (LARGE_NODE | BOOKMARKS)) => {
-                if ["delete", "purge", "configure"].iter().any(|action| request.sets(action)) {
-                    self.intact.retain(|part| *part != node);
-                }
+                let actions = ["delete", "purge", "configure"];
+                let is_damaged = actions.iter().any(|action| request.sets(action));
+                self.intact.retain(|part| !is_damaged || *part != node);
             }
             Some(node) if request.sets("pubsub") => undo.push(delete(node)),
             _ if request.sets("urn:xmpp:blocking") => {
