@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, LazyLock};
+use std::time::SystemTime;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -361,10 +362,15 @@ fn new_rows(admin: &Admin, changes: Vec<DurableChange>) -> Result<Vec<DurableCha
     Ok(new)
 }
 
+/// The key of the row that marks a ban as imported: see [`IMPORTED_BAN`].
+fn imported_ban_key(account: &str, since: SystemTime, reason: &str) -> Vec<u8> {
+    let hash = stable_hash(format!("{} {reason}", micros(since)).as_bytes());
+    key_of(account, format!("{IMPORTED_BAN}{hash:x}").as_bytes())
+}
+
 /// Bans an account that is not banned yet, unless an earlier import has brought this ban.
 async fn import_ban(admin: &Admin, jid: &BareJid, ban: AccountBan) -> Result<(), String> {
-    let hash = stable_hash(format!("{} {}", micros(ban.since()), ban.reason).as_bytes());
-    let key = key_of(jid.as_str(), format!("{IMPORTED_BAN}{hash:x}").as_bytes());
+    let key = imported_ban_key(jid.as_str(), ban.since(), &ban.reason);
     let mark = new_rows(admin, vec![DurableChange::put(Table::Last, key, "")])?;
     let is_banned = admin.modules.accounts.ban(jid).map_err(|error| error.to_string())?.is_some();
     if !mark.is_empty() && !is_banned {
@@ -652,4 +658,24 @@ async fn write_changes(admin: &Admin, changes: Vec<DurableChange>) -> Result<(),
         admin.durable.change(batch).await.map_err(|error| error.to_string())?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, UNIX_EPOCH};
+
+    use super::imported_ban_key;
+    use crate::util::wire_format::WireFormatTest;
+
+    /// With another key, a repeated import would renew the bans that were lifted here.
+    #[test]
+    fn marks_of_imported_bans_keep_their_wire_format() {
+        let key = |seconds, reason| {
+            imported_ban_key("romeo@example.org", UNIX_EPOCH + Duration::from_secs(seconds), reason)
+        };
+        let mut wire_format = WireFormatTest::load("admin", "imported bans");
+        wire_format.check_encoding("a key", &key(300, "spam"));
+        wire_format.check_encoding("a key without time and reason", &key(0, ""));
+        wire_format.finish();
+    }
 }
