@@ -351,6 +351,22 @@ mod tests {
     }
 
     #[test]
+    fn account_list_whose_header_has_no_password_creates_no_account() {
+        for (text, domain) in [
+            ("account,name\na@im,Anna\nb@im,Bert", None),
+            ("Name,E-Mail\nAnna,a@im", None),
+            ("Staff\nMitarbeiter;Nachname\na@im;Meier", None),
+            ("jid\tpassword_hash\na@im\t5f4dcc3b", None),
+            ("user group\na@im sales", None),
+            ("login,Full name\na,Anna\nb,Bert", Some("im")),
+        ] {
+            let found = records(text.as_bytes(), domain);
+            let is_refused = matches!(&found[..], [it] if it.contains("no column with passwords"));
+            assert!(is_refused, "{text}: {found:?}");
+        }
+    }
+
+    #[test]
     fn account_list_with_unclear_columns_creates_no_account() {
         for (text, cause) in [
             ("a@im,Anna,1\nb@im,Bert,2\nc@im,Carl", "more than two columns"),

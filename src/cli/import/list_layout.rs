@@ -23,6 +23,10 @@ const SHORT_PASSWORD_NAMES: &str = "passwd pass pwd pw secret";
 
 const DOMAIN_NAMES: &str = "domain host vhost server";
 
+/// Further names of columns that have no passwords.
+const OTHER_NAMES: &str = "nick nom prénom nombre apellido group groups gruppe department \
+    abteilung team role title status phone mobile telefon note notes comment id created";
+
 /// The domains that the accounts of a list may have.
 pub(super) struct ListDomains<'a> {
     /// The domains of the server.
@@ -74,6 +78,13 @@ pub(super) fn column_names(row: &[ListCell]) -> Vec<String> {
 
 fn is_among(names: &str, name: &str) -> bool {
     names.split(' ').any(|one| one == name)
+}
+
+/// Whether a column of this name is known to have something else than passwords.
+fn is_other_column(name: &str) -> bool {
+    [ACCOUNT_NAMES, DOMAIN_NAMES, OTHER_NAMES].iter().any(|names| is_among(names, name))
+        || name.ends_with("name")
+        || ["hash", "crypt"].iter().any(|word| name.contains(word))
 }
 
 /// Whether a row has a cell that is more likely the name of a column than a value.
@@ -175,6 +186,21 @@ impl ListLayout {
             |column| pairs().filter(|(_, row)| domains.is_account(text_at(row, column))).count();
         let is_swapped = accounts_in(first + 1) > accounts_in(first);
         let (account, password) = if is_swapped { (first + 1, first) } else { (first, first + 1) };
+        let is_header_without_password = |(at, row): (usize, &Vec<ListCell>)| {
+            let names_account = is_among(ACCOUNT_NAMES, &column_name(text_at(row, account)));
+            // with spaces, each word of a title is a cell; the row at `lead` may be an account
+            let is_header = match delimiter {
+                ' ' => names_account && filled(row) == 2,
+                _ => names_account || at < lead,
+            };
+            is_header && is_other_column(&column_name(text_at(row, password)))
+        };
+        if let Some(at) =
+            rows.iter().enumerate().take(lead + 1).position(is_header_without_password)
+        {
+            let why = "the header has no column with passwords: add one, and name it \"password\"";
+            return Err((at, why.into()));
+        }
         let has_wide_lines = !wide.is_empty();
         Ok(Self { delimiter, account, password, domain: None, header: None, lead, has_wide_lines })
     }
