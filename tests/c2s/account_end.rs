@@ -129,6 +129,39 @@ fn removal_is_continued_when_the_node_that_began_it_is_killed() {
 }
 
 #[test]
+fn node_that_was_frozen_gives_a_newcomer_no_room() {
+    let nodes = with_accounts(2, "", &["romeo", "juliet"]);
+    let [n0, n1] = [&nodes.list[0], &nodes.list[1]];
+    let mut romeo = log_in(n0, "romeo", "secret", "a");
+    let mut juliet = log_in(n0, "juliet", "secret", "a");
+    // several of each kind, so that the frozen node has some
+    let rooms = |kind: &'static str| (0..6).map(move |number| format!("{kind}{number}"));
+    rooms("owned").for_each(|room| create_room(&mut romeo, &room, true, ""));
+    rooms("temporary").for_each(|room| create_room(&mut juliet, &room, false, ROMEO_IS_MEMBER));
+    n1.signal("-STOP");
+    wait_for("n0 considers n1 failed", || n0.verdict().as_deref() == Some("1 node, alone"));
+    remove(n0, "romeo");
+    let add = ["user", "--socket", &n0.socket(), "add", "romeo@localhost"];
+    wait_for("the name is free", || run(&add, "newcomer").status.success());
+    n1.signal("-CONT");
+    nodes.wait_until_all_agree();
+    let mut newcomer = log_in(n0, "romeo", "newcomer", "b");
+    let members = format!("<query xmlns='{MUC}#admin'><item affiliation='member'/></query>");
+    let list = |client: &mut Raw, room: &str| {
+        send_iq(client, &format!("type='get' to='{room}@conference.localhost'"), &members)
+    };
+    // the copies of a room are merged a moment after the nodes agree
+    for room in rooms("owned") {
+        wait_for("Romeo is not the owner", || list(&mut newcomer, &room).contains("<forbidden"));
+        check_kept_out(&mut newcomer, &room);
+    }
+    for room in rooms("temporary") {
+        wait_for("Romeo is not a member", || !list(&mut juliet, &room).contains("'member'"));
+        check_kept_out(&mut newcomer, &room);
+    }
+}
+
+#[test]
 fn many_removals_are_completed_together() {
     let users: Vec<String> = (0..36).map(|number| format!("user{number}")).collect();
     let nodes = with_accounts(1, "", &["juliet"]);

@@ -50,7 +50,8 @@ pub(super) fn merge_changes(
             entries.push((account, theirs));
         }
     }
-    // a room must keep an owner
+    // A room keeps an owner if each side has removed some. One side alone takes the last owner's
+    // affiliation only when that account has ended, and a later one must not inherit the room.
     let is_owner = |entry: &AffiliationEntry| entry.affiliation == Affiliation::Owner;
     let stays = |(account, entry): (&BareJid, &AffiliationEntry)| {
         is_owner(entry) && entries.iter().all(|(changed, _)| *changed != account)
@@ -58,7 +59,11 @@ pub(super) fn merge_changes(
     let has_owner = ours.affiliations.iter().any(stays)
         || entries.iter().any(|(_, entry)| entry.as_ref().is_some_and(is_owner));
     if !has_owner {
-        entries.retain(|(account, _)| !ours.affiliations.get(*account).is_some_and(is_owner));
+        let is_our_owner = |account: &BareJid| ours.affiliations.get(account).is_some_and(is_owner);
+        let has_kept_owners = base.owners().all(is_our_owner);
+        entries.retain(|(account, entry)| {
+            !is_our_owner(account) || has_kept_owners && entry.is_none()
+        });
     }
     let entries =
         entries.into_iter().map(|(account, entry)| RoomChange::Affiliation(account.clone(), entry));

@@ -23,11 +23,15 @@ use crate::session_manager::dedup::DedupId;
 pub fn merge_replicas(state: &mut RoomState, other: RoomState, dedup_id: DedupId) -> RoomStep {
     let was_persistent = state.stored.settings.is_persistent;
     let mut step = RoomStep { dedup_id, ..RoomStep::default() };
-    // a side that has changed thousands of affiliations no longer knows the common state
-    if state.fork.is_some()
-        && other.fork.is_some()
-        && let Some(base) = state.merge_base().or_else(|| other.merge_base())
-    {
+    let base = match (&state.fork, &other.fork) {
+        // a side that has changed thousands of affiliations no longer knows the common state
+        (Some(_), Some(_)) => state.merge_base().or_else(|| other.merge_base()),
+        // A node that was only stalled has not lost the others, so it has no fork. Neither has a
+        // room that was created independently, which the owners tell apart.
+        (None, Some(_)) => other.merge_base().filter(|base| base.has_common_owner(&state.stored)),
+        (_, None) => None,
+    };
+    if let Some(base) = base {
         let ours = state.stored.clone();
         let changes = merge::merge_changes(&base, &ours, &other.stored);
         merge::apply_merged_changes(state, changes, &mut step);

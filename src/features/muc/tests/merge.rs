@@ -314,6 +314,30 @@ fn unrelated_room_is_not_merged() {
 }
 
 #[test]
+fn stalled_node_takes_changes_only_from_the_same_room() {
+    let (local, mut remote) = split("", &["ann", "bob"]);
+    remote.administer("ann", "jid='bob@im' affiliation='outcast'");
+    let mut stalled = local.state;
+    stalled.end_fork();
+    let unrelated = RoomScenario::with_occupants("", &["eve"]).state;
+    for (mut state, expected) in [(stalled, Affiliation::Outcast), (unrelated, Affiliation::None)] {
+        merge_replicas(&mut state, remote.state.clone(), 5_000);
+        assert_eq!(state.affiliation(&jid("bob").bare()), expected);
+    }
+}
+
+#[test]
+fn merge_keeps_an_owner_unless_the_last_one_has_ended() {
+    assert_eq!(merged(&owned(), &owned(), &StoredRoom::default()).owners().count(), 0);
+    // each side removes one of two owners
+    let (mut base, mut theirs) = (owned(), StoredRoom::default());
+    write(&mut base, 4, 4);
+    write(&mut theirs, 4, 4);
+    assert_eq!(merged(&base, &owned(), &theirs), owned());
+    assert_eq!(merged(&base, &owned(), &StoredRoom::default()), owned());
+}
+
+#[test]
 fn merged_row_applies_to_occupants() {
     let mut scenario = RoomScenario::with_occupants("persistentroom=1", &["ann", "bob"]);
     let known = scenario.state.stored.clone();
