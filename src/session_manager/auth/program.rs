@@ -131,6 +131,13 @@ impl ProgramProcess {
     }
 
     async fn ask(&mut self, question: &[u8]) -> io::Result<bool> {
+        // a second answer to the last question could accept the password in this one
+        let mut surplus = [0];
+        if !self.is_new
+            && matches!(timeout(Duration::ZERO, self.output.read(&mut surplus)).await, Ok(Ok(1)))
+        {
+            return Err(io::Error::other("it has written more than one answer to a question"));
+        }
         let length = u16::try_from(question.len()).map_err(io::Error::other)?;
         let frame = Zeroizing::new([&length.to_be_bytes(), question].concat());
         self.input.write_all(&frame).await?;

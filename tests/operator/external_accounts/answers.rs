@@ -210,6 +210,15 @@ fn program_whose_database_is_away_ends_nothing_before_outage_time() {
 }
 
 #[test]
+fn second_answer_of_a_program_accepts_no_password() {
+    let script = r"printf '\0\2\0\1\0\2\0\1'; cat > /dev/null";
+    let program = format!("{ALWAYS_ASKED}program.command = ['/bin/sh', '-c', {script:?}]");
+    let nodes = Nodes::start_with(1, &program);
+    check(&nodes.list[0], "romeo", "r0m30", SUCCESS);
+    check(&nodes.list[0], "romeo", "wrong", TEMPORARY_FAILURE);
+}
+
+#[test]
 fn program_gets_no_secret_of_the_node() {
     let file = tempfile::NamedTempFile::new().expect("a file");
     let script = format!(r"env > {}; printf '\0\2\0\1'; cat > /dev/null", file.path().display());
