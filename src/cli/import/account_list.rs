@@ -3,6 +3,7 @@
 //! A line that is not understood may have its password anywhere. So a message repeats nothing of a
 //! line but an address that cannot be the password.
 
+use std::collections::HashMap;
 use std::io::{self, BufRead};
 use std::path::Path;
 
@@ -16,6 +17,7 @@ use crate::cli::import::list_lines::{ListCell, ListLines, Quoting, split};
 use crate::cli::import::source::{
     ImportFileError, ImportOrigin, ImportRecord, ImportSink, open_text,
 };
+use crate::cluster::hash::stable_hash;
 use crate::xmpp::jid::{BareJid, Domain};
 
 /// Number of lines from which the layout of a list is detected. This is an unmeasured default.
@@ -75,6 +77,8 @@ pub(super) fn read(
     })?;
     let lead = std::mem::take(&mut layout.lead);
     let list = AccountList { layout, domains };
+    // for each account: its first line, and a hash of the password there
+    let mut first_lines: HashMap<String, (u64, u64)> = HashMap::new();
     let mut index = 0;
     while let Some(line) = lines.next_line().map_err(unreadable)? {
         let record = match line.text {
@@ -86,7 +90,16 @@ pub(super) fn read(
             }
         };
         index += 1;
-        let Some(record) = record else { continue };
+        let Some(mut record) = record else { continue };
+        if let ImportRecord::Account { jid, password: Some(password) } = &record {
+            let hash = stable_hash(password.as_bytes());
+            let (first, first_hash) =
+                *first_lines.entry(jid.clone()).or_insert((line.number, hash));
+            if hash != first_hash {
+                let why = format!("line {first} has the same account with another password");
+                record = refused(None, &why);
+            }
+        }
         sink(origin(line.number), record)?;
         sink(origin(line.number), ImportRecord::AccountEnd)?;
     }
@@ -339,6 +352,7 @@ mod tests {
             (b"hunter2,b", "--domain"),
             (b"b im,hunter2", "not a valid address"),
             (b",hunter2", "no account"),
+            (b"A@im,hunter2", "line 1 has the same account"),
             (b"#b@im,hunter2", "begins with #"),
             (b"b@im,hunter2\xe4", "UTF-8"),
         ] {
