@@ -23,6 +23,7 @@ pub(super) fn limit_warnings(config: &Config) -> Vec<String> {
         ("upload.keep", Some(config.upload.keep)),
         ("upload.profile_keep", config.upload.profile_keep),
         ("invitations.keep", Some(config.invitations.keep)),
+        ("register.removed_names_kept", Some(config.register.removed_names_kept)),
         ("cluster.tombstones_kept", Some(config.cluster.tombstones_kept)),
     ] {
         if let Some((time, number)) = time.zip(time.and_then(Span::minutes_meant_as_months)) {

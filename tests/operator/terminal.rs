@@ -129,8 +129,10 @@ fn commands_that_delete_many_things_ask_at_a_terminal() {
 fn check_warns_of_minutes_that_may_be_meant_as_months() {
     let nodes = Nodes::prepare(1, "");
     let config = format!("--config={}", nodes.list[0].folder.join("jabiru.toml").display());
-    let warning = "archive.keep: \"6m\" is 6 minutes; if you mean months, write \"6mo\"";
-    crate::check(&["check", &config, "--set=archive.keep=6m"], 0, warning);
+    for key in ["archive.keep", "register.removed_names_kept"] {
+        let warning = format!("{key}: \"6m\" is 6 minutes; if you mean months, write \"6mo\"");
+        crate::check(&["check", &config, &format!("--set={key}=6m")], 0, &warning);
+    }
     let (exit, text) = crate::run_command(&["check", &config, "--set=archive.keep=6mo"], "");
     assert!(exit == 0 && !text.contains("archive.keep"), "{text}");
 }
