@@ -313,7 +313,7 @@ impl MucService {
 
     /// Collects the replicas of a room from all other nodes. The result also includes `own`, this
     /// node's replica. A backup copy is left out if the node that it was copied from has answered,
-    /// because that node knows the latest state.
+    /// or is this node and has no replica, because that node knows the latest state.
     ///
     /// The result is sorted: first the room itself, then the backup copies, newest first. After a
     /// network split, several replicas can be the room itself. These are also sorted newest first.
@@ -337,14 +337,19 @@ impl MucService {
             }))
         });
         let requests: Vec<_> = requests.collect();
+        let (me, has_own) = (self.router.me(), own.is_some());
         let (mut replicas, mut answered, mut senders) =
             (Vec::from_iter(own), Vec::new(), Vec::new());
         let mut may_exist_elsewhere = false;
         for answer in requests {
             let Ok((node, replica, is_silent)) = answer.await else { continue };
             may_exist_elsewhere |= is_silent;
-            if let Some(replica) = replica {
+            if let Some(mut replica) = replica {
                 answered.push(node);
+                // this node has unloaded the room while the node with the copy was away
+                if replica.take_if(|replica| !has_own && replica.copy_of == Some(me)).is_some() {
+                    self.send_replica_message(node, name, &ReplicaMessage::DeleteCopy);
+                }
                 senders.extend(replica.is_some().then_some(node));
                 replicas.extend(replica);
             }
