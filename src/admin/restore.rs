@@ -79,11 +79,11 @@ fn restored_text(summary: &RestoreSummary) -> String {
             0 => String::new(),
             count => format!(" and {count} more, which the log names"),
         };
+        let command = format!("jabiru restore --account {} FILE", shell_word(first));
         text.push_str(&format!(
             "\nleft out, because the name belongs to another account than in the backup: {}{more}\n\
-             if it is the same person, `jabiru restore --account {} FILE` brings the data back",
+             if it is the same person, `{command}` brings the data back",
             named.join(", "),
-            shell_word(first)
         ));
     }
     text

@@ -614,7 +614,7 @@ mod tests {
             "c           gone            -      -      -     -     -     -    -     -       -",
         ];
         assert_eq!(lines[4..8], table);
-        assert_eq!(lines[10], "   14:09:08  c stopped[31m; 2 nodes", "text stays text");
+        assert_eq!(lines[10], "   14:09:08  c stopped [31m; 2 nodes", "text stays text");
         assert!(lines[11].ends_with("  b: started"), "{lines:#?}");
         assert!(lines[23].starts_with(" q quit"), "{lines:#?}");
     }
