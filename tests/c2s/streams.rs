@@ -61,10 +61,10 @@ fn invalid_stream_headers_are_refused() {
     assert_refused(&nodes.list[0], &format!("{HEADER}<a><b></a>"), "not-well-formed");
 }
 
-/// The stanza contains character references, which take six times as much space when it is written
-/// again.
+/// The stanza consists of quotation marks. As character references they would take six times as
+/// much space, and fit into no frame between nodes.
 #[test]
-fn stanza_too_large_for_another_node_is_returned() {
+fn largest_stanza_reaches_another_node() {
     let mut nodes = Nodes::prepare(2, "");
     for node in &mut nodes.list {
         node.configure("[c2s]\n", "[c2s]\nstanza_bytes_max = \"512KiB\"\n");
@@ -91,15 +91,11 @@ fn stanza_too_large_for_another_node_is_returned() {
         romeo.send(message.as_bytes());
     }
     let received = juliet.read_until("id='after'");
-    assert!(received.contains("id='before'") && !received.contains("id='large'"));
-    let error = romeo.read_until("</message>");
-    assert!(
-        error.contains("id='large' type='error'") && error.contains("<policy-violation"),
-        "{error}"
-    );
+    let places = ["id='before'", "id='large'", &lang].map(|part| received.find(part));
+    assert!(places[0].is_some() && places.is_sorted(), "{places:?}");
     // the connection between the nodes is not affected
     nodes.wait_until_all_agree();
-    assert!(nodes.list[0].http("/metrics").contains("jabiru_cluster_too_large_total 1"));
+    assert!(!nodes.list[0].http("/metrics").contains("jabiru_cluster_too_large_total 1"));
 }
 
 #[test]

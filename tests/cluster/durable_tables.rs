@@ -52,8 +52,9 @@ fn concurrent_changes_of_one_row_converge() {
         let nodes = status["nodes"].as_array().expect("a list").clone();
         nodes.iter().map(|node| node["durable_rows"].as_u64()).collect::<Vec<_>>()
     };
-    // tombstones are rows, each node has one, and the cluster has a secret
-    let all = [Some(4 + 3 + 1); 3];
+    // tombstones are rows, so are the names of removed accounts, each node has one, and the cluster
+    // has a secret
+    let all = [Some(4 + 4 + 3 + 1); 3];
     wait_for("no row is missing", || rows(&nodes.list[0]) == all);
 }
 
@@ -261,8 +262,8 @@ fn node_away_for_too_long_drops_deleted_rows() {
         node.status().map(|status| status["nodes"][0]["durable_rows"].as_u64())
     };
     for node in &nodes.list[..2] {
-        // the rows of an account and of three nodes, and the cluster secret
-        wait_for("the tombstone is gone", || rows(node) == Some(Some(1 + 3 + 1)));
+        // the rows of an account, of the removed name and of three nodes, and the cluster secret
+        wait_for("the tombstone is gone", || rows(node) == Some(Some(1 + 1 + 3 + 1)));
     }
     // first with its own files, then with an old copy of them
     for round in 1..=2 {
