@@ -20,6 +20,7 @@ const QUERY_ID: &str = "page";
 
 /// Options of the measurement.
 #[derive(Args, Clone, Debug)]
+#[group(skip)]
 pub struct Page {
     /// Number of messages that the first account gets from the second one before the measurement.
     /// With 0, its archive must have messages already.

@@ -32,6 +32,7 @@ const IDLE_RESOURCES: usize = 20;
 
 /// Options of the measurement.
 #[derive(Args, Clone, Debug)]
+#[group(skip)]
 pub struct Chat {
     /// Duration of the measurement, in seconds.
     #[arg(long, default_value_t = 10)]
