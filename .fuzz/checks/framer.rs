@@ -15,7 +15,11 @@ use jabiru::xmpp::stanza::Stanza;
 pub fn check(data: &[u8]) {
     let cuts: Vec<usize> = (0..data.len()).step_by(data.len() % 16 + 1).collect();
     let stream = [compare::HEADER.as_bytes(), data].concat();
-    compare::compare(&stream, &cuts);
+    // XML 1.0 allows these characters in names (production 4), but rxml 0.14 does not
+    let is_disputed = |character: char| ('\u{FDF0}'..='\u{FFFD}').contains(&character);
+    if !data.utf8_chunks().any(|chunk| chunk.valid().contains(is_disputed)) {
+        compare::compare(&stream, &cuts);
+    }
     compare::parse_with_framer(data, &cuts);
 
     let (mut framer, mut input) = (Framer::new(Limits::client()), BytesMut::from(&stream[..]));
