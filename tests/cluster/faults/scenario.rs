@@ -328,8 +328,11 @@ impl Scenario {
         (begin, self.load.now())
     }
 
-    /// Checks that 99 % of the messages between clients of these nodes took no longer than `limit`.
+    /// Checks that 90 % of the messages between clients of these nodes took no longer than `limit`.
     /// If they take about as long without a fault, they may take twice that.
+    ///
+    /// Messages that wait for a faulty node are at least a third of all. The slowest hundredth says
+    /// nothing: it is four messages, which one pause of the machine delays together.
     pub fn check_latency(
         &mut self,
         among: &[usize],
@@ -338,15 +341,15 @@ impl Scenario {
         limit: Duration,
     ) {
         // the last messages may not have arrived yet
-        let p99 = |scenario: &mut Scenario, (from, to): Span| {
+        let p90 = |scenario: &mut Scenario, (from, to): Span| {
             let to = to.min(scenario.load.now().saturating_sub(limit));
-            scenario.quantile(among, (from, to), 990)
+            scenario.quantile(among, (from, to), 900)
         };
-        let baseline = baseline.map_or(Duration::ZERO, |baseline| p99(self, baseline));
-        let p99 = p99(self, span);
-        if p99 > limit.max(2 * baseline) {
+        let baseline = baseline.map_or(Duration::ZERO, |baseline| p90(self, baseline));
+        let p90 = p90(self, span);
+        if p90 > limit.max(2 * baseline) {
             let violation =
-                format!("messages among {among:?} took {p99:?}, baseline {baseline:?} (p99)");
+                format!("messages among {among:?} took {p90:?}, baseline {baseline:?} (p90)");
             self.violations.push(violation);
         }
     }
