@@ -1,37 +1,24 @@
 //! Jabiru: a masterless XMPP cluster server. `docs/architecture.md` shows how it is built.
 //!
-//! The modules are listed from the lowest layer to the highest. `tests/layers` checks that each
-//! module imports only from the modules that it is allowed to use. Only `xml`, `xmpp` and `units`
-//! are meant for use by other programs.
+//! Each layer up to `admin` is a crate in a folder of `src`, and a module of this one. Only `xml`,
+//! `xmpp` and `units` are meant for use by other programs.
 
-pub mod units;
-pub mod util;
-
-pub mod xml;
-
-pub mod xmpp;
-
-pub mod net;
-pub mod sasl;
-
-pub mod cluster;
-
-pub mod store;
-
-pub mod session_manager;
-
-pub mod router;
-
-pub mod features;
-
-pub mod c2s;
-pub mod component;
-pub mod s2s;
-
-pub mod admin;
-
-pub mod config;
-
-pub mod server;
+pub use jabiru_admin as admin;
+pub use jabiru_c2s as c2s;
+pub use jabiru_cluster as cluster;
+pub use jabiru_component as component;
+pub use jabiru_features as features;
+pub use jabiru_net as net;
+pub use jabiru_router as router;
+pub use jabiru_s2s as s2s;
+pub use jabiru_sasl as sasl;
+pub use jabiru_session_manager as session_manager;
+pub use jabiru_store as store;
+pub use jabiru_util as util;
+pub use jabiru_util::units;
+pub use jabiru_xml as xml;
+pub use jabiru_xmpp as xmpp;
 
 pub mod cli;
+pub mod config;
+pub mod server;

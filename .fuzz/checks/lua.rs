@@ -1,7 +1,8 @@
 //! Any bytes as a file in Prosody's data folder. The first line says which file it is.
 
-use super::write_file;
 use jabiru::cli::import::fuzzing::read_input;
+
+use super::write_file;
 
 /// The stores that are tried, each with the ending of its files.
 const STORES: [(&str, &str); 10] = [

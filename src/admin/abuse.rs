@@ -3,20 +3,21 @@
 
 use std::collections::BTreeSet;
 
-use crate::admin::Admin;
-use crate::admin::actions::blocks;
-use crate::admin::actions::{ActionError, blocks::parse_target};
-use crate::admin::api_tokens::format_timestamp;
-use crate::admin::control_protocol::{
+use jabiru_features::abuse::AbuseFilter;
+use jabiru_features::abuse::block_table::BlockRow;
+use jabiru_features::abuse::blocks::BlockTarget;
+use jabiru_features::abuse::reports::StoredAbuseReport;
+use jabiru_store::engine::StoreError;
+use jabiru_util::units::Span;
+
+use crate::Admin;
+use crate::actions::blocks;
+use crate::actions::{ActionError, blocks::parse_target};
+use crate::api_tokens::format_timestamp;
+use crate::control_protocol::{
     AbuseReportInfo, AbuseRequest, BlockInfo, ControlResponse, ReportedMessage,
 };
-use crate::admin::responses::{done, failed, name_older_nodes};
-use crate::features::abuse::AbuseFilter;
-use crate::features::abuse::block_table::BlockRow;
-use crate::features::abuse::blocks::BlockTarget;
-use crate::features::abuse::reports::StoredAbuseReport;
-use crate::store::engine::StoreError;
-use crate::units::Span;
+use crate::responses::{done, failed, name_older_nodes};
 
 /// Maximum number of reports in one answer. A report is smaller than 14 KiB, so an answer is
 /// smaller than 14 MiB.

@@ -5,26 +5,26 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use jabiru_router::im::config::Config;
+use jabiru_router::im::roster_admin::mirrored;
+use jabiru_session_manager::account_commands::{AccountCommand, AccountCommandError};
+use jabiru_session_manager::contact::{Contact, RosterItem};
+use jabiru_session_manager::subscription::SubscriptionState;
+use jabiru_store::Table;
+use jabiru_util::unix_time::system_time;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::date::utc;
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::namespaces::VCARD;
+use jabiru_xmpp::stanza::Stanza;
 
-use crate::admin::Admin;
-use crate::admin::accounts::send_command;
-use crate::admin::actions::messages::check_text;
-use crate::admin::control_protocol::{
+use crate::Admin;
+use crate::accounts::send_command;
+use crate::actions::messages::check_text;
+use crate::control_protocol::{
     ContactSettings, ControlResponse, OfflineMessageInfo, RosterContact,
 };
-use crate::admin::responses::{command_response, done, failed, parse_bare_jid, stored_on};
-use crate::router::im::config::Config;
-use crate::router::im::roster_admin::mirrored;
-use crate::session_manager::account_commands::{AccountCommand, AccountCommandError};
-use crate::session_manager::contact::{Contact, RosterItem};
-use crate::session_manager::subscription::SubscriptionState;
-use crate::store::Table;
-use crate::util::unix_time::system_time;
-use crate::xml::element::Element;
-use crate::xmpp::date::utc;
-use crate::xmpp::jid::BareJid;
-use crate::xmpp::namespaces::VCARD;
-use crate::xmpp::stanza::Stanza;
+use crate::responses::{command_response, done, failed, parse_bare_jid, stored_on};
 
 /// Maximum size of a vCard in bytes, including its photo. The limit ensures that the vCard fits
 /// into one request between nodes.

@@ -1,16 +1,17 @@
 //! Commands for accounts.
 
-use crate::admin::Admin;
-use crate::admin::actions::accounts::{AccountDetails, AccountFilter};
-use crate::admin::actions::{ActionError, accounts};
-use crate::admin::control_protocol::{BannedAccount, ControlResponse, UserInfo};
-use crate::admin::responses::{done, failed, stored_on};
-use crate::session_manager::account_commands::{
+use jabiru_session_manager::account_commands::{
     self, AccountCommand, AccountCommandDone, AccountCommandResult,
 };
-use crate::units::Span;
-use crate::xmpp::date::utc;
-use crate::xmpp::jid::BareJid;
+use jabiru_util::units::Span;
+use jabiru_xmpp::date::utc;
+use jabiru_xmpp::jid::BareJid;
+
+use crate::Admin;
+use crate::actions::accounts::{AccountDetails, AccountFilter};
+use crate::actions::{ActionError, accounts};
+use crate::control_protocol::{BannedAccount, ControlResponse, UserInfo};
+use crate::responses::{done, failed, stored_on};
 
 /// Maximum number of accounts in one response. If there are more, the response says where the next
 /// page begins.
@@ -152,7 +153,7 @@ pub async fn check_password(admin: &Admin, account: &str, password: &str) -> Con
 /// Lists a page of banned accounts. The page starts at the address `from`, which is empty for the
 /// first page.
 pub fn list_banned(admin: &Admin, from: &str) -> ControlResponse {
-    let info = |(account, ban): (String, crate::session_manager::accounts::AccountBan)| {
+    let info = |(account, ban): (String, jabiru_session_manager::accounts::AccountBan)| {
         BannedAccount { account, since: utc(ban.since()), reason: ban.reason }
     };
     match admin.modules.accounts.banned(from) {

@@ -2,11 +2,11 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use jabiru_xmpp::date::utc;
 use serde::{Deserialize, Serialize};
 
-use crate::admin::Admin;
-use crate::admin::acme::CertificateStatus;
-use crate::xmpp::date::utc;
+use crate::Admin;
+use crate::acme::CertificateStatus;
 
 /// A certificate that the cluster orders by ACME.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]

@@ -2,20 +2,20 @@
 //! machine. Also records the number of sessions on each node of the cluster.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use jabiru_router::UnfinishedWork;
+use jabiru_util::metrics;
+use jabiru_util::unix_time::now_millis;
 use metrics_exporter_prometheus::PrometheusHandle;
+use parking_lot::Mutex;
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::admin::Admin;
-use crate::admin::alarms::MachineAlarmLog;
-use crate::admin::node_report::{Activity, WITH_HISTORY, request_reports};
-use crate::admin::session_history::SessionHistory;
-use crate::router::UnfinishedWork;
-use crate::util::metrics;
-use crate::util::supervision::lock;
-use crate::util::unix_time::now_millis;
+use crate::Admin;
+use crate::alarms::MachineAlarmLog;
+use crate::node_report::{Activity, WITH_HISTORY, request_reports};
+use crate::session_history::SessionHistory;
 
 /// Interval between two samples of this node's counters of stanzas and logins.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -68,11 +68,11 @@ impl Sample {
 impl ActivityHistory {
     /// The number of sessions on each node over the last day.
     pub(super) fn session_history(&self) -> SessionHistory {
-        lock(&self.session_history).clone()
+        self.session_history.lock().clone()
     }
 
     fn add_sample(&self, sample: Sample) {
-        let mut samples = lock(&self.samples);
+        let mut samples = self.samples.lock();
         samples.truncate(SAMPLES_MAX - 1);
         samples.push_front(sample);
     }
@@ -80,7 +80,7 @@ impl ActivityHistory {
     /// Calculates the stanzas per second between the last two samples, and the logins of the last
     /// minute. The caller sets the other fields of the result.
     fn rates(&self) -> Activity {
-        let samples = lock(&self.samples);
+        let samples = self.samples.lock();
         let (Some(last), Some(before), Some(first)) =
             (samples.front(), samples.get(1), samples.back())
         else {
@@ -156,7 +156,7 @@ pub async fn take_samples(admin: Arc<Admin>, metrics: PrometheusHandle) {
             let count = counts.get(&member.node.id).copied().unwrap_or(0);
             (member.node.name.to_string(), count)
         });
-        lock(&admin.activity.session_history).add_sample(now_millis(), counts);
+        admin.activity.session_history.lock().add_sample(now_millis(), counts);
         if !has_adopted_history && members.count() > 1 {
             has_adopted_history = adopt_longest_history(&admin).await;
         }
@@ -173,7 +173,7 @@ async fn adopt_longest_history(admin: &Admin) -> bool {
     let reports = reports.into_iter();
     let histories = reports.filter_map(|report| Some((report.report.history?, report.clock_off)));
     if let Some((longest, clock_off)) = histories.min_by_key(|(history, _)| first(history)) {
-        lock(&admin.activity.session_history).prepend_older(&longest, clock_off);
+        admin.activity.session_history.lock().prepend_older(&longest, clock_off);
     }
     has_answer
 }

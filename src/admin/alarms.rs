@@ -3,15 +3,15 @@
 
 use std::collections::BTreeSet;
 
+use jabiru_util::shell::shell_operand;
+use jabiru_util::warn;
 use serde::{Deserialize, Serialize};
-use tracing::warn;
 
-use crate::admin::acme_certificates::AcmeCertificateInfo;
-use crate::admin::certificates::ClusterCertificateFault;
-use crate::admin::gone_nodes::GoneNode;
-use crate::admin::machine::MachineResources;
-use crate::admin::node_report::NodeReport;
-use crate::util::shell::shell_operand;
+use crate::acme_certificates::AcmeCertificateInfo;
+use crate::certificates::ClusterCertificateFault;
+use crate::gone_nodes::GoneNode;
+use crate::machine::MachineResources;
+use crate::node_report::NodeReport;
 
 /// An alarm is raised if less than this percentage of a disk is free. `config/alerts.yml` uses the
 /// same value.
@@ -212,7 +212,7 @@ fn percent(part: u64, whole: u64) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::certificates::CertificateFault;
+    use crate::certificates::CertificateFault;
 
     #[test]
     fn machine_that_runs_out_of_something_is_an_alarm() {

@@ -12,17 +12,17 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use data_encoding::HEXLOWER;
+use jabiru_sasl::hash::HashFunction;
+use jabiru_store::change::{ChangeError, DurableChange, Precondition};
+use jabiru_store::engine::StoreError;
+use jabiru_store::{Table, key_of};
+use jabiru_util::unix_time::{now_seconds, system_time};
+use jabiru_xmpp::date::utc;
 use rand::TryRngCore;
 use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq;
 
-use crate::admin::Admin;
-use crate::sasl::hash::HashFunction;
-use crate::store::change::{ChangeError, DurableChange, Precondition};
-use crate::store::engine::StoreError;
-use crate::store::{Table, key_of};
-use crate::util::unix_time::{now_seconds, system_time};
-use crate::xmpp::date::utc;
+use crate::Admin;
 
 /// First part of the key of a token's row; the id of the token follows.
 const SETTING_NAME: &str = "API tokens";
@@ -330,8 +330,9 @@ pub(super) fn format_timestamp(seconds: u64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
     use super::*;
-    use crate::util::wire_format::WireFormatTest;
 
     fn row() -> StoredApiToken {
         StoredApiToken {

@@ -3,23 +3,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use jabiru_net::peer_certificate::{Roots, S2sCertificateError, names_domain};
+use jabiru_net::tls::Certificates;
+use jabiru_util::metrics;
+use jabiru_util::unix_time::since_1970;
+use jabiru_util::warn;
+use jabiru_xmpp::date::utc;
+use jabiru_xmpp::jid::Domain;
+use parking_lot::Mutex;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, MissedTickBehavior, interval};
-use tracing::warn;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::ParsedExtension;
 use x509_parser::parse_x509_certificate;
-
-use crate::net::peer_certificate::{Roots, S2sCertificateError, names_domain};
-use crate::net::tls::Certificates;
-use crate::util::metrics;
-use crate::util::unix_time::since_1970;
-use crate::xmpp::date::utc;
-use crate::xmpp::jid::Domain;
 
 /// Remaining validity below which a certificate is reported as a fault. For an ACME certificate, a
 /// quarter of its lifetime is used if that is shorter.
@@ -219,7 +219,7 @@ impl CertificateWatch {
             );
             measured.insert(file);
         }
-        let mut before = self.files_in_metric.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut before = self.files_in_metric.lock();
         // NaN for files no longer in use, so that they raise no alarm
         for file in before.difference(&measured) {
             metrics::set_labelled(metrics::CERTIFICATE_SECONDS_LEFT, "file", file, f64::NAN);
@@ -303,13 +303,13 @@ pub struct ClusterCertificateFault {
 mod tests {
     use std::fs;
 
+    use jabiru_net::pem::CertificateConfig;
     use rcgen::{
         BasicConstraints, CertificateParams, CustomExtension, DnType, IsCa, Issuer, KeyPair,
     };
     use tempfile::TempDir;
 
     use super::*;
-    use crate::net::pem::CertificateConfig;
 
     /// Watches a certificate for `names` that expires in `days`. The certificate is signed by an
     /// authority whose own certificate is in no file. `names_issuer`: whether the certificate names

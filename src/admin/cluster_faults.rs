@@ -3,12 +3,13 @@
 
 use std::time::Duration;
 
-use crate::admin::alarms::{self, Alarm};
-use crate::admin::node_report::{NodeReport, ReceivedReport};
-use crate::cluster::members::ClusterMembers;
-use crate::cluster::node::NodeId;
-use crate::units::Span;
-use crate::util::unix_time::now_millis;
+use jabiru_cluster::members::ClusterMembers;
+use jabiru_cluster::node::NodeId;
+use jabiru_util::units::Span;
+use jabiru_util::unix_time::now_millis;
+
+use crate::alarms::{self, Alarm};
+use crate::node_report::{NodeReport, ReceivedReport};
 
 /// Maximum difference between the clocks of two nodes; a larger one is reported as a fault. This is
 /// an unmeasured default, chosen because users hardly notice a smaller error in the timestamps of

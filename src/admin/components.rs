@@ -6,20 +6,18 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use jabiru_cluster::ephemeral_rows::ComponentRow;
+use jabiru_cluster::ephemeral_table::TableEntry;
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::node_request::NodeRequest;
+use jabiru_component::instance::InstanceNumber;
+use jabiru_session_manager::session::SessionRef;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
-use crate::admin::control_protocol::{
-    ComponentInstanceDetails, ComponentInstanceInfo, ControlResponse,
-};
-use crate::admin::responses::{done, failed};
-use crate::admin::{ANSWER_TIME_MAX, Admin, topic};
-use crate::cluster::ephemeral_rows::ComponentRow;
-use crate::cluster::ephemeral_table::TableEntry;
-use crate::cluster::node::NodeId;
-use crate::cluster::node_request::NodeRequest;
-use crate::component::instance::InstanceNumber;
-use crate::session_manager::session::SessionRef;
+use crate::control_protocol::{ComponentInstanceDetails, ComponentInstanceInfo, ControlResponse};
+use crate::responses::{done, failed};
+use crate::{ANSWER_TIME_MAX, Admin, topic};
 
 /// Request to another node about the component instances that are connected there. Encoded as JSON,
 /// so that later versions can add variants.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use crate::admin::page_access::PageAccess;
+use crate::page_access::PageAccess;
 
 /// The section `[admin]`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,7 +17,7 @@ pub struct Config {
     /// Addresses of the HTTP server for health checks, readiness, metrics and the status page.
     /// Everything except the status page is served without authentication. These addresses should
     /// therefore be reachable only by monitoring systems and operators.
-    #[serde(deserialize_with = "crate::net::listen_address::all")]
+    #[serde(deserialize_with = "jabiru_net::listen_address::all")]
     pub http_listen: Vec<SocketAddr>,
     /// Who may use the status page.
     pub page: PageAccess,

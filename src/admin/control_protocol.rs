@@ -4,19 +4,19 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use jabiru_cluster::history::ClusterHistoryEvent;
+use jabiru_component::instance::InstanceNumber;
+use jabiru_features::upload::imported_files::{FileImportOutcome, ImportedFile};
+use jabiru_store::node_registry::Removal;
+use jabiru_util::units::Span;
 use serde::{Deserialize, Serialize};
 
-use crate::admin::actions::groups::{GroupInfo, GroupMembers, GroupSettings};
-use crate::admin::actions::purge::{PurgeResult, StoredMessageKind};
-use crate::admin::api_tokens::{ApiTokenInfo, Scope};
-use crate::admin::import::{ImportPart, ImportResult};
-use crate::admin::logins::LoginReport;
-use crate::admin::report::ClusterStatus;
-use crate::cluster::history::ClusterHistoryEvent;
-use crate::component::instance::InstanceNumber;
-use crate::features::upload::imported_files::{FileImportOutcome, ImportedFile};
-use crate::store::node_registry::Removal;
-use crate::units::Span;
+use crate::actions::groups::{GroupInfo, GroupMembers, GroupSettings};
+use crate::actions::purge::{PurgeResult, StoredMessageKind};
+use crate::api_tokens::{ApiTokenInfo, Scope};
+use crate::import::{ImportPart, ImportResult};
+use crate::logins::LoginReport;
+use crate::report::ClusterStatus;
 
 /// Maximum length of a request in bytes: enough for a vCard with a photo. A longer one is refused.
 /// Responses may be longer.
@@ -229,7 +229,7 @@ pub enum ControlRequest {
         everything: bool,
         /// If not empty: restore only these accounts. Serialised only then, like `everything`.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        accounts: Vec<crate::xmpp::jid::BareJid>,
+        accounts: Vec<jabiru_xmpp::jid::BareJid>,
     },
     /// Join the cluster of another node.
     Join {

@@ -5,32 +5,33 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::admin::account_data::{self, check_roster_item};
-use crate::admin::actions::account_lookup::look_up;
-use crate::admin::actions::accounts::{self, AccountFilter};
-use crate::admin::actions::groups::{self, GroupSettings};
-use crate::admin::actions::invitations::{self, OperatorInvitation};
-use crate::admin::actions::messages::check_text;
-use crate::admin::actions::purge::{self, PurgeOptions, StoredMessageKind};
-use crate::admin::actions::{ActionError, sessions};
-use crate::admin::control_protocol::{
+use jabiru_features::muc::actions::{self as rooms, RoomAffiliation, RoomError};
+use jabiru_features::muc::service::admin::PAGE_MAX;
+use jabiru_session_manager::account_commands::{self, AccountCommand, AccountCommandError};
+use jabiru_session_manager::contact::RosterItem;
+use jabiru_session_manager::subscription::SubscriptionState;
+use jabiru_store::Table;
+use jabiru_store::change::ChangeError;
+use jabiru_util::terminal::single_line;
+use jabiru_util::units::Span;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::date::{utc, utc_millis};
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::namespaces::VCARD;
+
+use crate::account_data::{self, check_roster_item};
+use crate::actions::account_lookup::look_up;
+use crate::actions::accounts::{self, AccountFilter};
+use crate::actions::groups::{self, GroupSettings};
+use crate::actions::invitations::{self, OperatorInvitation};
+use crate::actions::messages::check_text;
+use crate::actions::purge::{self, PurgeOptions, StoredMessageKind};
+use crate::actions::{ActionError, sessions};
+use crate::control_protocol::{
     ControlResponse, NEEDS_RESTART, PurgeRequest, SessionInfo, TextMessageType,
 };
-use crate::admin::sessions::SessionListFilter;
-use crate::admin::{Admin, messages, sessions as listed};
-use crate::features::muc::actions::{self as rooms, RoomAffiliation, RoomError};
-use crate::features::muc::service::admin::PAGE_MAX;
-use crate::session_manager::account_commands::{self, AccountCommand, AccountCommandError};
-use crate::session_manager::contact::RosterItem;
-use crate::session_manager::subscription::SubscriptionState;
-use crate::store::Table;
-use crate::store::change::ChangeError;
-use crate::units::Span;
-use crate::util::terminal::single_line;
-use crate::xml::element::Element;
-use crate::xmpp::date::{utc, utc_millis};
-use crate::xmpp::jid::BareJid;
-use crate::xmpp::namespaces::VCARD;
+use crate::sessions::SessionListFilter;
+use crate::{Admin, messages, sessions as listed};
 
 /// Page size for reading the list of accounts. Also the maximum number of sessions that are listed
 /// for one account.

@@ -3,27 +3,27 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-
-use crate::admin::Admin;
-use crate::admin::control_protocol::{ControlResponse, ExportCursor};
-use crate::admin::import::{PIE, PIE_MAM, PIE_SCRAM};
-use crate::admin::import_converter::{archive_preferences, push_registrations};
-use crate::admin::import_elements;
-use crate::admin::responses::{failed, parse_bare_jid};
-use crate::features::muc::closed_room;
-use crate::features::pep::bookmarks;
-use crate::features::pep::store::PepStore;
-use crate::sasl::hash::HashFunction;
-use crate::session_manager::contact::Contact;
-use crate::store::Table;
-use crate::store::engine::StoreError;
-use crate::store::fields::without_field_times;
-use crate::util::unix_time::since_1970;
-use crate::xml::element::Element;
-use crate::xmpp::jid::BareJid;
-use crate::xmpp::namespaces::{
+use jabiru_features::muc::closed_room;
+use jabiru_features::pep::bookmarks;
+use jabiru_features::pep::store::PepStore;
+use jabiru_sasl::hash::HashFunction;
+use jabiru_session_manager::contact::Contact;
+use jabiru_store::Table;
+use jabiru_store::engine::StoreError;
+use jabiru_store::fields::without_field_times;
+use jabiru_util::unix_time::since_1970;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::namespaces::{
     BLOCKING, CLIENT, OLD_BOOKMARKS, PRIVACY, PRIVATE, PUBSUB, PUBSUB_OWNER, ROSTER,
 };
+
+use crate::Admin;
+use crate::control_protocol::{ControlResponse, ExportCursor};
+use crate::import::{PIE, PIE_MAM, PIE_SCRAM};
+use crate::import_converter::{archive_preferences, push_registrations};
+use crate::import_elements;
+use crate::responses::{failed, parse_bare_jid};
 
 /// Maximum number of offline messages on one page of an export. Also the page size of the list of
 /// chat rooms.
@@ -126,7 +126,7 @@ async fn export_page(
 fn published_items(pep_store: &PepStore<'_>, node: &str) -> Result<Vec<Element>, StoreError> {
     // oldest first, in the order of publication
     let items = pep_store.items(node)?.into_iter().rev();
-    let element = |(id, item): (String, crate::features::pep::store::PepItem)| {
+    let element = |(id, item): (String, jabiru_features::pep::store::PepItem)| {
         let published = Element::new("item", PUBSUB).attr("id", id);
         let payload = Element::parse(&item.payload, PUBSUB).ok();
         payload.into_iter().fold(published, Element::child)

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_util::aligned_sleep::aligned_sleep;
+use jabiru_util::metrics;
+use jabiru_util::shell::shell_operand;
+use jabiru_util::warn;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
-use tracing::warn;
 
-use crate::admin::Admin;
-use crate::util::aligned_sleep::aligned_sleep;
-use crate::util::metrics;
-use crate::util::shell::shell_operand;
+use crate::Admin;
 
 /// Interval at which a node checks which nodes are missing.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

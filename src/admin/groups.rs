@@ -1,11 +1,12 @@
 //! Commands for shared groups.
 
-use crate::admin::Admin;
-use crate::admin::actions::ActionError;
-use crate::admin::actions::groups::{self};
-use crate::admin::control_protocol::{ControlResponse, GroupRequest};
-use crate::admin::responses::{done, failed, name_older_nodes, stored_on};
-use crate::store::change::ChangeConfirmation;
+use jabiru_store::change::ChangeConfirmation;
+
+use crate::Admin;
+use crate::actions::ActionError;
+use crate::actions::groups::{self};
+use crate::control_protocol::{ControlResponse, GroupRequest};
+use crate::responses::{done, failed, name_older_nodes, stored_on};
 
 /// Runs a command for shared groups, and returns the response for the operator.
 pub async fn run(admin: &Admin, request: GroupRequest) -> ControlResponse {

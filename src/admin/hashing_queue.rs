@@ -4,12 +4,12 @@
 
 use std::collections::VecDeque;
 use std::num::NonZero;
-use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::LazyLock;
 use std::thread::available_parallelism;
 
+use jabiru_util::supervision::catch_panic;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
-
-use crate::util::supervision::catch_panic;
 
 /// The passwords that are waiting to be hashed. The queue needs no size limit, because only a
 /// limited number of import commands run at once, each with a limited number of accounts.
@@ -28,7 +28,7 @@ struct HashingQueue {
 }
 
 fn lock() -> MutexGuard<'static, HashingQueue> {
-    QUEUE.lock().unwrap_or_else(PoisonError::into_inner)
+    QUEUE.lock()
 }
 
 /// Runs `hash` on one of the hashing threads, and returns its result. Returns `None` if `hash`

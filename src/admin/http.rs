@@ -18,6 +18,10 @@ use axum::{Extension, Router};
 use hyper::server::conn::http1::Builder;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use jabiru_cluster::node::NodeState;
+use jabiru_util::metrics;
+use jabiru_util::supervision::spawn;
+use jabiru_util::{debug, warn};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use rustls::ServerConfig;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -25,17 +29,13 @@ use tokio::net::TcpListener;
 use tokio::task::AbortHandle;
 use tokio::time::{Sleep, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
-use tracing::{debug, warn};
 
-use crate::admin::Admin;
-use crate::admin::activity::queue_lengths;
-use crate::admin::machine::MachineMonitor;
-use crate::admin::page::StatusPage;
-use crate::admin::page_access::PageAccess;
-use crate::admin::request_origin::{ClientIp, IsLocalClient};
-use crate::cluster::node::NodeState;
-use crate::util::metrics;
-use crate::util::supervision::spawn;
+use crate::Admin;
+use crate::activity::queue_lengths;
+use crate::machine::MachineMonitor;
+use crate::page::StatusPage;
+use crate::page_access::PageAccess;
+use crate::request_origin::{ClientIp, IsLocalClient};
 
 /// Maximum number of open connections per listener. This is an unmeasured default, chosen to allow
 /// several monitoring systems a few connections each.

@@ -14,38 +14,38 @@ use std::time::SystemTime;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use jabiru_cluster::hash::stable_hash;
+use jabiru_cluster::node::ClusterNode;
+use jabiru_features::muc::closed_room;
+use jabiru_features::muc::room_parts::StoredRoom;
+use jabiru_sasl::credentials::{Credentials, Iterations, ScramKeys, check_password};
+use jabiru_sasl::hash::HashFunction;
+use jabiru_session_manager::account_commands::{self, AccountCommand};
+use jabiru_session_manager::accounts::AccountBan;
+use jabiru_session_manager::accounts::sha512_keys::sha512_keys_change;
+use jabiru_session_manager::sha1_accounts::Sha1Accounts;
+use jabiru_store::change::{CHANGE_BYTES_MAX, DurableChange};
+use jabiru_store::engine::StoreError;
+use jabiru_store::fields::without_field_times;
+use jabiru_store::{Table, key_of};
+use jabiru_util::unix_time::micros;
+use jabiru_xml::element::Element;
+use jabiru_xml::framer::{Frame, Framer};
+use jabiru_xml::limits::Limits;
+use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use zeroize::Zeroizing;
 
-use crate::admin::import_converter::ImportConverter;
-pub use crate::admin::import_converter::LastTimes;
-pub use crate::admin::import_converter::archive_preferences::preferences_element;
-pub use crate::admin::import_converter::remarks::ImportRemark;
-use crate::admin::import_converter::remarks::Remarks;
-use crate::admin::import_domain::DomainConverter;
-pub use crate::admin::import_elements::PIE_JABIRU;
-use crate::admin::{Admin, hashing_queue};
-use crate::cluster::hash::stable_hash;
-use crate::cluster::node::ClusterNode;
-use crate::features::muc::closed_room;
-use crate::features::muc::room_parts::StoredRoom;
-use crate::sasl::credentials::{Credentials, Iterations, ScramKeys, check_password};
-use crate::sasl::hash::HashFunction;
-use crate::session_manager::account_commands::{self, AccountCommand};
-use crate::session_manager::accounts::AccountBan;
-use crate::session_manager::accounts::sha512_keys::sha512_keys_change;
-use crate::session_manager::sha1_accounts::Sha1Accounts;
-use crate::store::change::{CHANGE_BYTES_MAX, DurableChange};
-use crate::store::engine::StoreError;
-use crate::store::fields::without_field_times;
-use crate::store::{Table, key_of};
-use crate::util::unix_time::micros;
-use crate::xml::element::Element;
-use crate::xml::framer::{Frame, Framer};
-use crate::xml::limits::Limits;
-use crate::xmpp::jid::BareJid;
+use crate::import_converter::ImportConverter;
+pub use crate::import_converter::LastTimes;
+pub use crate::import_converter::archive_preferences::preferences_element;
+pub use crate::import_converter::remarks::ImportRemark;
+use crate::import_converter::remarks::Remarks;
+use crate::import_domain::DomainConverter;
+pub use crate::import_elements::PIE_JABIRU;
+use crate::{Admin, hashing_queue};
 
 /// Namespace of XEP-0227.
 pub const PIE: &str = "urn:xmpp:pie:0";
@@ -664,8 +664,9 @@ async fn write_changes(admin: &Admin, changes: Vec<DurableChange>) -> Result<(),
 mod tests {
     use std::time::{Duration, UNIX_EPOCH};
 
+    use jabiru_util::wire_format::WireFormatTest;
+
     use super::imported_ban_key;
-    use crate::util::wire_format::WireFormatTest;
 
     /// With another key, a repeated import would renew the bans that were lifted here.
     #[test]

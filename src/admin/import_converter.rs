@@ -13,33 +13,33 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-
-use crate::admin::Admin;
-use crate::admin::import_converter::remarks::Remarks;
-use crate::admin::import_elements::PIE_JABIRU;
-use crate::features::muc::room_parts::StoredRoom;
-use crate::features::pep::options::PepNodeOptions;
-use crate::features::private;
-use crate::router::archive::ArchivePosition;
-use crate::session_manager::accounts::AccountBan;
-use crate::session_manager::contact::{Contact, RosterItem};
-use crate::session_manager::contacts::ContactStore;
-use crate::session_manager::last_activity::LastActivity;
-use crate::session_manager::offline::OfflineStore;
-use crate::session_manager::subscription::{SubscriptionStanza, SubscriptionState};
-use crate::store::change::{CHANGE_BYTES_MAX, DurableChange};
-use crate::store::engine::KEY_BYTES_MAX;
-use crate::store::{Table, key_of};
-use crate::util::unix_time::{micros, now_seconds};
-use crate::xml::element::Element;
-use crate::xmpp::date;
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::namespaces::{
+use jabiru_features::muc::room_parts::StoredRoom;
+use jabiru_features::pep::options::PepNodeOptions;
+use jabiru_features::private;
+use jabiru_router::archive::ArchivePosition;
+use jabiru_session_manager::accounts::AccountBan;
+use jabiru_session_manager::contact::{Contact, RosterItem};
+use jabiru_session_manager::contacts::ContactStore;
+use jabiru_session_manager::last_activity::LastActivity;
+use jabiru_session_manager::offline::OfflineStore;
+use jabiru_session_manager::subscription::{SubscriptionStanza, SubscriptionState};
+use jabiru_store::change::{CHANGE_BYTES_MAX, DurableChange};
+use jabiru_store::engine::KEY_BYTES_MAX;
+use jabiru_store::{Table, key_of};
+use jabiru_util::unix_time::{micros, now_seconds};
+use jabiru_xml::element::Element;
+use jabiru_xmpp::date;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::namespaces::{
     BLOCKING, CLIENT, DELAY, FORWARD, MAM, OLD_BOOKMARKS, PRIVACY, PRIVATE, PUBSUB, PUBSUB_OWNER,
     ROSTER, VCARD,
 };
-use crate::xmpp::stanza::Stanza;
+use jabiru_xmpp::stanza::Stanza;
+use serde::{Deserialize, Serialize};
+
+use crate::Admin;
+use crate::import_converter::remarks::Remarks;
+use crate::import_elements::PIE_JABIRU;
 
 /// Maximum size in bytes of the reason for a ban, as for `jabiru ban`. A longer one is cut.
 const BAN_REASON_BYTES_MAX: usize = 1_023;

@@ -3,25 +3,26 @@
 
 use std::collections::BTreeSet;
 
-use crate::admin::Admin;
-use crate::admin::import_converter::remarks::Remarks;
-use crate::admin::import_converter::seconds;
-use crate::admin::import_elements::PIE_JABIRU;
-use crate::features::invitations::Invites;
-use crate::features::muc::closed_room::{self, ClosedRoom};
-use crate::session_manager::accounts::AccountStore;
-use crate::session_manager::accounts::removed_names::RemovedName;
-use crate::session_manager::groups::definition::{
+use jabiru_features::invitations::Invites;
+use jabiru_features::muc::closed_room::{self, ClosedRoom};
+use jabiru_session_manager::accounts::AccountStore;
+use jabiru_session_manager::accounts::removed_names::RemovedName;
+use jabiru_session_manager::groups::definition::{
     GROUPS_MAX, GroupDefinition, GroupDefinitions, GroupMember, MEMBERS_MAX, check_name,
 };
-use crate::session_manager::groups::import_changes;
-use crate::store::Table;
-use crate::store::change::DurableChange;
-use crate::store::engine::StoreError;
-use crate::store::fields::without_field_times;
-use crate::util::unix_time::now_seconds;
-use crate::xml::element::Element;
-use crate::xmpp::jid::{BareJid, Domain, Jid};
+use jabiru_session_manager::groups::import_changes;
+use jabiru_store::Table;
+use jabiru_store::change::DurableChange;
+use jabiru_store::engine::StoreError;
+use jabiru_store::fields::without_field_times;
+use jabiru_util::unix_time::now_seconds;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::jid::{BareJid, Domain, Jid};
+
+use crate::Admin;
+use crate::import_converter::remarks::Remarks;
+use crate::import_converter::seconds;
+use crate::import_elements::PIE_JABIRU;
 
 /// Maximum size in bytes of the reason in a tombstone, as for a room that is destroyed here.
 const REASON_BYTES_MAX: usize = 1_023;

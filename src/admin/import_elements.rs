@@ -1,8 +1,8 @@
 //! Builds the elements for data that XEP-0227 has no element for. `jabiru export` writes the same
 //! elements. Times are in seconds since 1970, and 0 if they are unknown.
 
-use crate::xml::element::Element;
-use crate::xmpp::namespaces::{PUBSUB_OWNER, PUSH};
+use jabiru_xml::element::Element;
+use jabiru_xmpp::namespaces::{PUBSUB_OWNER, PUSH};
 
 /// Namespace of the data that XEP-0227 has no element for, such as bans and shared groups.
 pub const PIE_JABIRU: &str = "urn:jabiru:pie:0";

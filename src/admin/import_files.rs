@@ -2,14 +2,15 @@
 
 use std::fs::File;
 
-use crate::admin::Admin;
-use crate::admin::control_protocol::ControlResponse;
-use crate::admin::responses::failed;
-use crate::features::upload::imported_files::ImportedFile;
-use crate::util::error_chain::error_chain;
+use jabiru_features::upload::imported_files::ImportedFile;
+use jabiru_util::error_chain::error_chain;
+
+use crate::Admin;
+use crate::control_protocol::ControlResponse;
+use crate::responses::failed;
 
 /// Imports one file. `content` is the open file that came with the command. `dry_run` is passed to
-/// [`Uploads::import_file`](crate::features::upload::Uploads::import_file).
+/// [`Uploads::import_file`](jabiru_features::upload::Uploads::import_file).
 pub(super) async fn import_file(
     admin: &Admin,
     file: &ImportedFile,

@@ -2,18 +2,19 @@
 
 use std::time::SystemTime;
 
-use crate::admin::Admin;
-use crate::admin::actions::ActionError;
-use crate::admin::actions::invitations::{self, OperatorInvitation};
-use crate::admin::control_protocol::{
+use jabiru_features::invitations::Invites;
+use jabiru_features::invitations::{CreatedInvitation, ListedInvitation};
+use jabiru_store::engine::StoreError;
+use jabiru_util::units::Span;
+use jabiru_xmpp::date::utc;
+
+use crate::Admin;
+use crate::actions::ActionError;
+use crate::actions::invitations::{self, OperatorInvitation};
+use crate::control_protocol::{
     ControlResponse, InvitationInfo, InvitationsRequest, NewInvitation, PendingRegistration,
 };
-use crate::admin::responses::{done, failed};
-use crate::features::invitations::Invites;
-use crate::features::invitations::{CreatedInvitation, ListedInvitation};
-use crate::store::engine::StoreError;
-use crate::units::Span;
-use crate::xmpp::date::utc;
+use crate::responses::{done, failed};
 
 impl From<CreatedInvitation> for NewInvitation {
     fn from(created: CreatedInvitation) -> Self {
@@ -101,7 +102,7 @@ pub fn list(admin: &Admin) -> Result<Vec<InvitationInfo>, StoreError> {
 /// [`StoreError`].
 pub fn registrations(admin: &Admin) -> Result<Vec<PendingRegistration>, StoreError> {
     let waiting = Invites::of(&admin.modules).pending_registrations()?.into_iter();
-    let info = |registration: crate::features::invitations::approval::UnapprovedRegistration| {
+    let info = |registration: jabiru_features::invitations::approval::UnapprovedRegistration| {
         PendingRegistration {
             account: registration.account,
             address: registration.address,

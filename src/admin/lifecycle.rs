@@ -7,19 +7,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_cluster::node::{NodeName, NodeState};
+use jabiru_cluster::node_request::NodeRequest;
+use jabiru_session_manager::node_drain::DrainOutcome;
+use jabiru_util::info;
+use jabiru_util::supervision::spawn;
+use jabiru_util::units::Span;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::timeout;
-use tracing::info;
 
-use crate::admin::control_protocol::ControlResponse;
-use crate::admin::responses::{done, failed};
-use crate::admin::{Admin, topic};
-use crate::cluster::node::{NodeName, NodeState};
-use crate::cluster::node_request::NodeRequest;
-use crate::session_manager::node_drain::DrainOutcome;
-use crate::units::Span;
-use crate::util::supervision::spawn;
+use crate::control_protocol::ControlResponse;
+use crate::responses::{done, failed};
+use crate::{Admin, topic};
 
 /// Maximum number of commands on the control socket that are handled at the same time; further ones
 /// wait.
@@ -114,7 +114,10 @@ impl ProcessStop {
 /// only then returns.
 pub(super) async fn drain(admin: &Admin, deadline: Option<Span>) -> ControlResponse {
     let name = &admin.cluster.me().name;
-    info!(deadline = deadline.map(tracing::field::display), "the operator drains this node");
+    info!(
+        deadline = deadline.map(jabiru_util::log::field::display),
+        "the operator drains this node"
+    );
     match admin.draining.drain(deadline.map(Span::get)).await {
         Ok(DrainOutcome::Begun { stay }) => done(format!(
             "{name} drains: new clients go to other nodes, {} here until they go or `jabiru stop`",

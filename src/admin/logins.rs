@@ -1,19 +1,19 @@
 //! Diagnoses why a user cannot log in. The report combines what the server knows about the account
 //! with its recent failed logins on all nodes.
 
+use jabiru_cluster::node::NodeState;
+use jabiru_features::invitations::Invites;
+use jabiru_session_manager::failed_logins::{self, FailedLogins};
+use jabiru_util::shell::shell_operand;
+use jabiru_util::unix_time::since_1970;
+use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 
-use crate::admin::Admin;
-use crate::admin::actions::ActionError;
-use crate::admin::actions::accounts::parse_account;
-use crate::admin::alarms::{self, Alarm};
-use crate::admin::report::ClusterStatus;
-use crate::cluster::node::NodeState;
-use crate::features::invitations::Invites;
-use crate::session_manager::failed_logins::{self, FailedLogins};
-use crate::util::shell::shell_operand;
-use crate::util::unix_time::since_1970;
-use crate::xmpp::jid::BareJid;
+use crate::Admin;
+use crate::actions::ActionError;
+use crate::actions::accounts::parse_account;
+use crate::alarms::{self, Alarm};
+use crate::report::ClusterStatus;
 
 /// Whether an account can log in, and which logins have failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]

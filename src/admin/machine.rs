@@ -3,16 +3,16 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use jabiru_util::metrics;
+use parking_lot::Mutex;
 use rustix::fs::statvfs;
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
-
-use crate::util::metrics;
 
 /// How long a caller waits for a measurement, so that an unresponsive disk does not delay the
 /// metrics. The measurement itself continues. This is an unmeasured default.
@@ -68,7 +68,7 @@ impl MachineMonitor {
 
     /// The last measurement.
     pub(super) fn last(&self) -> MachineResources {
-        *self.last.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.last.lock()
     }
 
     /// Measures the machine and updates the metrics, unless another measurement is still running.
@@ -111,7 +111,7 @@ impl MachineMonitor {
             metrics::set_bytes(metrics::DISK_FREE, now.disk_free_bytes);
             metrics::set_bytes(metrics::DISK_SIZE, now.disk_bytes);
         }
-        *self.last.lock().unwrap_or_else(PoisonError::into_inner) = now;
+        *self.last.lock() = now;
     }
 
     /// Counts the open file descriptors. Returns `None` if they cannot be counted.
@@ -126,8 +126,7 @@ impl MachineMonitor {
         if count > 0 {
             return Some(count);
         }
-        let mut listed_at =
-            self.descriptors_listed_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut listed_at = self.descriptors_listed_at.lock();
         if listed_at.is_some_and(|at| at.elapsed() < DESCRIPTOR_LIST_INTERVAL) {
             return None;
         }

@@ -10,23 +10,23 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use jabiru_cluster::admission::{self, Admission};
+use jabiru_cluster::history::{ClusterHistoryEntry, ClusterHistoryEvent};
+use jabiru_cluster::node::{NodeId, NodeName, NodeState};
+use jabiru_cluster::node_request::NodeRequest;
+use jabiru_cluster::peer::DepartureCause;
+use jabiru_cluster::seeds;
+use jabiru_util::supervision::spawn;
+use jabiru_util::{info, warn};
 use serde::Serialize;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
-use tracing::{info, warn};
 
-use crate::admin::control_protocol::{ControlResponse, NodeEvent, NodeInfo};
-use crate::admin::report::ClusterStatus;
-use crate::admin::responses::{done, failed};
-use crate::admin::{ANSWER_TIME_MAX, Admin, lifecycle, topic};
-use crate::cluster::admission::{self, Admission};
-use crate::cluster::history::{ClusterHistoryEntry, ClusterHistoryEvent};
-use crate::cluster::node::{NodeId, NodeName, NodeState};
-use crate::cluster::node_request::NodeRequest;
-use crate::cluster::peer::DepartureCause;
-use crate::cluster::seeds;
-use crate::util::supervision::spawn;
+use crate::control_protocol::{ControlResponse, NodeEvent, NodeInfo};
+use crate::report::ClusterStatus;
+use crate::responses::{done, failed};
+use crate::{ANSWER_TIME_MAX, Admin, lifecycle, topic};
 
 /// Time limit for replicating all durable rows when a node joins or leaves the cluster. This is an
 /// unmeasured default, chosen because a million rows take only seconds.
@@ -428,7 +428,7 @@ fn is_loss(what: &ClusterHistoryEvent) -> bool {
 }
 
 impl Admin {
-    fn has_rows_of(&self, peer: &crate::cluster::peer_view::PeerView) -> bool {
+    fn has_rows_of(&self, peer: &jabiru_cluster::peer_view::PeerView) -> bool {
         let has_ephemeral_rows =
             peer.announced_version.is_some_and(|announced| peer.version >= announced);
         has_ephemeral_rows && self.durable.has_caught_up_with(peer.node.id)
@@ -486,7 +486,7 @@ impl Admin {
         entries.drain(..entries.len().saturating_sub(newest.unwrap_or(usize::MAX)));
         loop {
             let text = serde_json::to_vec(&entries).unwrap_or_default();
-            if text.len() <= crate::cluster::node_request::NODE_REQUEST_BYTES_MAX
+            if text.len() <= jabiru_cluster::node_request::NODE_REQUEST_BYTES_MAX
                 || entries.is_empty()
             {
                 return request.answer(text.into());

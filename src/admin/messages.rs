@@ -1,20 +1,20 @@
 //! Commands that send messages: in the name of an account, or to all online users.
 
 use bytes::Bytes;
+use jabiru_features::muc::actions::RoomError;
+use jabiru_features::muc::operator_message;
+use jabiru_session_manager::all_nodes::AllNodesResult;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::jid::{Domain, Jid};
+use jabiru_xmpp::kind::{Kind, MessageType};
+use jabiru_xmpp::namespaces::CLIENT;
+use jabiru_xmpp::stanza::Stanza;
 
-use crate::admin::Admin;
-use crate::admin::actions::account_lookup::look_up;
-use crate::admin::actions::messages;
-use crate::admin::control_protocol::{ControlResponse, TextMessageType};
-use crate::admin::responses::{done, failed, parse_jid};
-use crate::features::muc::actions::RoomError;
-use crate::features::muc::operator_message;
-use crate::session_manager::all_nodes::AllNodesResult;
-use crate::xml::element::Element;
-use crate::xmpp::jid::{Domain, Jid};
-use crate::xmpp::kind::{Kind, MessageType};
-use crate::xmpp::namespaces::CLIENT;
-use crate::xmpp::stanza::Stanza;
+use crate::Admin;
+use crate::actions::account_lookup::look_up;
+use crate::actions::messages;
+use crate::control_protocol::{ControlResponse, TextMessageType};
+use crate::responses::{done, failed, parse_jid};
 
 /// Sends a message as if the client `from` had sent it. If `to` is a chat room of this server, the
 /// room says it. If `subject` is empty, the message has no subject.

@@ -5,22 +5,22 @@
 //! stored on the disks of all nodes.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
+use jabiru_cluster::node::{NodeId, NodeState};
+use jabiru_cluster::peer_view::{PeerPath, PeerView};
+use jabiru_session_manager::auth::ServiceFault;
+use jabiru_session_manager::groups::directory::DirectoryFault;
+use jabiru_util::unix_time::{now_millis, since_1970};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
-use crate::admin::certificates::CertificateFault;
-use crate::admin::machine::MachineResources;
-use crate::admin::session_history::SessionHistory;
-use crate::admin::{ANSWER_TIME_MAX, Admin, topic};
-use crate::cluster::node::{NodeId, NodeState};
-use crate::cluster::peer_view::{PeerPath, PeerView};
-use crate::session_manager::auth::ServiceFault;
-use crate::session_manager::groups::directory::DirectoryFault;
-use crate::util::unix_time::{now_millis, since_1970};
+use crate::certificates::CertificateFault;
+use crate::machine::MachineResources;
+use crate::session_history::SessionHistory;
+use crate::{ANSWER_TIME_MAX, Admin, topic};
 
 /// Request body that asks a node to include the history of session counts in its report. Nodes that
 /// run older versions ignore the body.
@@ -156,7 +156,7 @@ impl NodeReport {
             durable_late: admin.durable.late_acks_by_node().into_iter().collect(),
             durable_failing: admin.store_error().map(|failing| failing.to_string()),
             clock: now_millis(),
-            settings: admin.settings_hashes.read().unwrap_or_else(PoisonError::into_inner).clone(),
+            settings: admin.settings_hashes.read().clone(),
             cookies: admin.keyring.fingerprints(),
             detours: detours(&cluster.peers()),
             draining_for: admin

@@ -8,7 +8,7 @@ use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderName};
 use serde::{Deserialize, Serialize};
 
-use crate::admin::request_origin::IsLocalClient;
+use crate::request_origin::IsLocalClient;
 
 /// Header that marks a request as coming from the status page. An API request that has no token
 /// must have this header, as a protection against forged requests. Browsers do not let other web

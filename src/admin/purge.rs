@@ -2,10 +2,10 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use crate::admin::Admin;
-use crate::admin::actions::purge::{self, PurgeOptions};
-use crate::admin::control_protocol::{ControlResponse, PurgeRequest};
-use crate::admin::responses::failed;
+use crate::Admin;
+use crate::actions::purge::{self, PurgeOptions};
+use crate::control_protocol::{ControlResponse, PurgeRequest};
+use crate::responses::failed;
 
 /// Deletes the messages or accounts that `request` selects, or only counts them in a dry run.
 pub async fn run(admin: &Admin, request: PurgeRequest) -> ControlResponse {

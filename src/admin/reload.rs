@@ -4,8 +4,8 @@
 
 use tokio::sync::{Mutex, mpsc, oneshot};
 
-use crate::admin::control_protocol::ControlResponse;
-use crate::admin::responses::failed;
+use crate::control_protocol::ControlResponse;
+use crate::responses::failed;
 
 /// Maximum number of queued requests; further commands wait.
 const RELOADS_MAX: usize = 8;

@@ -7,21 +7,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::protocol::Protocol;
+use jabiru_util::metrics;
+use jabiru_util::unix_time::now_millis;
+use jabiru_util::warn;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
-use tracing::warn;
 
-use crate::admin::Admin;
-use crate::admin::acme_certificates::{self, AcmeCertificateInfo};
-use crate::admin::alarms::{self, Alarm};
-use crate::admin::certificates::{ClusterCertificateFault, merge_faults};
-use crate::admin::cluster_faults::{CLOCK_OFF_MAX, faults, notes, stuck_delivery_alarms};
-use crate::admin::gone_nodes::{GoneNode, gone_nodes};
-use crate::admin::node_report::{Activity, NodeReport, ReceivedReport, request_reports};
-use crate::cluster::node::NodeId;
-use crate::cluster::protocol::Protocol;
-use crate::util::metrics;
-use crate::util::unix_time::now_millis;
+use crate::Admin;
+use crate::acme_certificates::{self, AcmeCertificateInfo};
+use crate::alarms::{self, Alarm};
+use crate::certificates::{ClusterCertificateFault, merge_faults};
+use crate::cluster_faults::{CLOCK_OFF_MAX, faults, notes, stuck_delivery_alarms};
+use crate::gone_nodes::{GoneNode, gone_nodes};
+use crate::node_report::{Activity, NodeReport, ReceivedReport, request_reports};
 
 /// How long a node must be unreachable before the status lists it as `silent`. The delay applies
 /// only to nodes that have lost their connections, but are still alive according to gossip.

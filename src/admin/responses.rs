@@ -1,12 +1,13 @@
 //! Builds the responses to operators' commands, so that all commands use the same wording for the
 //! same outcome.
 
-use crate::admin::actions::accounts;
-use crate::admin::control_protocol::ControlResponse;
-use crate::cluster::handle::Cluster;
-use crate::session_manager::account_commands::AccountCommandResult;
-use crate::store::change::ChangeConfirmation;
-use crate::xmpp::jid::{BareJid, Jid};
+use jabiru_cluster::handle::Cluster;
+use jabiru_session_manager::account_commands::AccountCommandResult;
+use jabiru_store::change::ChangeConfirmation;
+use jabiru_xmpp::jid::{BareJid, Jid};
+
+use crate::actions::accounts;
+use crate::control_protocol::ControlResponse;
 
 /// Parses the bare JID of an account.
 ///

@@ -4,14 +4,15 @@
 use std::fs::File;
 use std::path::PathBuf;
 
-use crate::admin::Admin;
-use crate::features::invitations::Invites;
-use crate::features::muc::affiliation::Affiliation;
-use crate::features::muc::closed_room::persistent_room;
-use crate::session_manager::accounts;
-use crate::store::backup::BackupError;
-use crate::store::restore::{RestoreOptions, RestoreSummary, RowFormats};
-use crate::util::shell::shell_word;
+use jabiru_features::invitations::Invites;
+use jabiru_features::muc::affiliation::Affiliation;
+use jabiru_features::muc::closed_room::persistent_room;
+use jabiru_session_manager::accounts;
+use jabiru_store::backup::BackupError;
+use jabiru_store::restore::{RestoreOptions, RestoreSummary, RowFormats};
+use jabiru_util::shell::shell_word;
+
+use crate::Admin;
 
 /// Maximum number of accounts that the result names. Further ones are counted, and named in the
 /// log.

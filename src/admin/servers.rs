@@ -6,29 +6,27 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use jabiru_cluster::node_request::NodeRequest;
+use jabiru_features::abuse::block_table::BlockRow;
+use jabiru_features::abuse::blocks::BlockTarget;
+use jabiru_s2s::manager::incoming_streams::IncomingStreamEntry;
+use jabiru_s2s::manager::link::{S2sLink, StreamInitiator};
+use jabiru_s2s::manager::links::FailedS2sLink;
+use jabiru_store::change::ChangeError;
+use jabiru_util::aligned_sleep::aligned_sleep;
+use jabiru_util::error_chain::error_chain;
+use jabiru_util::units::Span;
+use jabiru_util::unix_time::now_seconds;
+use jabiru_xmpp::domain_pair::DomainPair;
+use jabiru_xmpp::jid::Domain;
 use tokio::task::JoinSet;
 
-use crate::admin::abuse::duration_text;
-use crate::admin::actions::{ActionError, blocks};
-use crate::admin::api_tokens::format_timestamp;
-use crate::admin::control_protocol::{
-    ControlResponse, S2sStreamInfo, ServerBlockInfo, ServersRequest,
-};
-use crate::admin::responses::{done, failed, name_older_nodes};
-use crate::admin::{ANSWER_TIME_MAX, Admin, topic};
-use crate::cluster::node_request::NodeRequest;
-use crate::features::abuse::block_table::BlockRow;
-use crate::features::abuse::blocks::BlockTarget;
-use crate::s2s::manager::incoming_streams::IncomingStreamEntry;
-use crate::s2s::manager::link::{S2sLink, StreamInitiator};
-use crate::s2s::manager::links::FailedS2sLink;
-use crate::store::change::ChangeError;
-use crate::units::Span;
-use crate::util::aligned_sleep::aligned_sleep;
-use crate::util::error_chain::error_chain;
-use crate::util::unix_time::now_seconds;
-use crate::xmpp::domain_pair::DomainPair;
-use crate::xmpp::jid::Domain;
+use crate::abuse::duration_text;
+use crate::actions::{ActionError, blocks};
+use crate::api_tokens::format_timestamp;
+use crate::control_protocol::{ControlResponse, S2sStreamInfo, ServerBlockInfo, ServersRequest};
+use crate::responses::{done, failed, name_older_nodes};
+use crate::{ANSWER_TIME_MAX, Admin, topic};
 
 /// Maximum number of streams that a node reports, because answers between nodes have a size limit.
 /// Further streams are left out.

@@ -2,17 +2,18 @@
 
 use std::collections::BTreeMap;
 
-use crate::admin::Admin;
-use crate::admin::actions::ActionError;
-use crate::admin::actions::accounts::parse_account;
-use crate::admin::actions::sessions::{bare_jid, is_in_domain};
-use crate::admin::control_protocol::SessionInfo;
-use crate::cluster::ephemeral_rows::SessionRow;
-use crate::cluster::ephemeral_table::TableEntry;
-use crate::cluster::node::NodeId;
-use crate::session_manager::all_nodes;
-use crate::session_manager::session::{DISCONNECTED, SessionNumber, SessionRef};
-use crate::session_manager::sessions::bound_at;
+use jabiru_cluster::ephemeral_rows::SessionRow;
+use jabiru_cluster::ephemeral_table::TableEntry;
+use jabiru_cluster::node::NodeId;
+use jabiru_session_manager::all_nodes;
+use jabiru_session_manager::session::{DISCONNECTED, SessionNumber, SessionRef};
+use jabiru_session_manager::sessions::bound_at;
+
+use crate::Admin;
+use crate::actions::ActionError;
+use crate::actions::accounts::parse_account;
+use crate::actions::sessions::{bare_jid, is_in_domain};
+use crate::control_protocol::SessionInfo;
 
 /// Sort key of a listed session: its full JID, its node, and its session number on that node. The
 /// full JID alone is not unique, because two nodes may briefly have sessions with the same JID.

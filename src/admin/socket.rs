@@ -9,6 +9,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_session_manager::all_nodes::AllNodesResult;
+use jabiru_store::backup::BackupSummary;
+use jabiru_store::restore::RestoreOptions;
+use jabiru_util::supervision::spawn;
+use jabiru_util::units::Span;
+use jabiru_util::{debug, warn};
 use rustix::cmsg_space;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
 use socket2::{Domain, SockAddr, Socket, Type};
@@ -16,28 +22,22 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, Interes
 use tokio::net::unix::OwnedWriteHalf;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::timeout;
-use tracing::{debug, warn};
 
-use crate::admin::actions::account_lookup::look_up;
-use crate::admin::actions::{self, ActionError};
-use crate::admin::api_tokens::Scope;
-use crate::admin::control_protocol::{
+use crate::actions::account_lookup::look_up;
+use crate::actions::{self, ActionError};
+use crate::api_tokens::Scope;
+use crate::control_protocol::{
     ControlRequest, ControlResponse, LINE_BYTES_MAX, LINE_TOO_LONG, NO_SUCH_COMMAND,
 };
-use crate::admin::http::check_ready;
-use crate::admin::report::ClusterStatus;
-use crate::admin::responses::{done, failed};
-use crate::admin::restore::{restore, row_count_text};
-use crate::admin::sessions::SessionListFilter;
-use crate::admin::{
+use crate::http::check_ready;
+use crate::report::ClusterStatus;
+use crate::responses::{done, failed};
+use crate::restore::{restore, row_count_text};
+use crate::sessions::SessionListFilter;
+use crate::{
     Admin, abuse, account_data, accounts, api_tokens, components, ctl, export, groups, import,
     import_files, invitations, lifecycle, logins, membership, messages, purge, servers, sessions,
 };
-use crate::session_manager::all_nodes::AllNodesResult;
-use crate::store::backup::BackupSummary;
-use crate::store::restore::RestoreOptions;
-use crate::units::Span;
-use crate::util::supervision::spawn;
 
 /// Time limit for receiving a command, and for writing its response.
 const COMMAND_TIME_MAX: Duration = Duration::from_secs(10);

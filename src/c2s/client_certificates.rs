@@ -6,13 +6,12 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use jabiru_net::peer_certificate::{permits_domain, verify_path, xmpp_addresses};
+use jabiru_util::debug;
+use jabiru_xmpp::jid::{BareJid, Domain};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
-use tracing::debug;
 use webpki::{EndEntityCert, KeyUsage, VerifiedPath, anchor_from_trusted_cert};
-
-use crate::net::peer_certificate::{permits_domain, verify_path, xmpp_addresses};
-use crate::xmpp::jid::{BareJid, Domain};
 
 /// The authorities that sign certificates of clients.
 #[derive(Debug)]
@@ -103,11 +102,12 @@ impl ClientAuthorities {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use rcgen::{
         BasicConstraints, CertificateParams, GeneralSubtree, IsCa, Issuer, KeyPair,
         NameConstraints, OtherNameValue, SanType,
     };
+
+    use super::*;
 
     /// The object identifier `id-on-xmppAddr` (RFC 6120 §13.7.1.4).
     const XMPP_ADDR: [u64; 9] = [1, 3, 6, 1, 5, 5, 7, 8, 5];

@@ -7,22 +7,21 @@ use std::collections::BTreeSet;
 use std::net::{Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 
+use jabiru_net::connections::config::{PerAddressLimits, ProxyProtocol};
+use jabiru_net::rate_limit::TrafficRateLimit;
+use jabiru_util::units::{Size, Span};
+use jabiru_xmpp::jid::{BareJid, Domain};
 use serde::{Deserialize, Serialize};
-
-use crate::net::connections::config::{PerAddressLimits, ProxyProtocol};
-use crate::net::rate_limit::TrafficRateLimit;
-use crate::units::{Size, Span};
-use crate::xmpp::jid::{BareJid, Domain};
 
 /// The section `[c2s]`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
     /// Addresses for streams that start without TLS and change to it (STARTTLS).
-    #[serde(deserialize_with = "crate::net::listen_address::all")]
+    #[serde(deserialize_with = "jabiru_net::listen_address::all")]
     pub listen: Vec<SocketAddr>,
     /// Addresses for streams with TLS from the first byte (XEP-0368).
-    #[serde(deserialize_with = "crate::net::listen_address::all")]
+    #[serde(deserialize_with = "jabiru_net::listen_address::all")]
     pub direct_tls_listen: Vec<SocketAddr>,
     /// Whether clients must use TLS. Turn this off only in closed networks. Even then, plain-text
     /// passwords are refused without TLS.

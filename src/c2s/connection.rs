@@ -5,19 +5,20 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
+use jabiru_net::connections::ListenerTlsMode;
+use jabiru_net::connections::address_limiter::AddressRefusal;
+use jabiru_net::connections::client_address::ClientAddressSource;
+use jabiru_net::connections::handler::ConnectionHandler;
+use jabiru_net::socket::Socket;
+use jabiru_util::drain::ShutdownWatch;
+use jabiru_util::log::Instrument;
+use jabiru_util::{debug, debug_span};
+use jabiru_xmpp::error::{StreamCondition, StreamError};
 use tokio::net::TcpStream;
-use tracing::{Instrument, debug, debug_span};
 
-use crate::c2s::listener::C2sListener;
-use crate::c2s::pending_client::{C2sTransport, PendingClient};
-use crate::c2s::stream::C2sStream;
-use crate::net::connections::ListenerTlsMode;
-use crate::net::connections::address_limiter::AddressRefusal;
-use crate::net::connections::client_address::ClientAddressSource;
-use crate::net::connections::handler::ConnectionHandler;
-use crate::net::socket::Socket;
-use crate::util::drain::ShutdownWatch;
-use crate::xmpp::error::{StreamCondition, StreamError};
+use crate::listener::C2sListener;
+use crate::pending_client::{C2sTransport, PendingClient};
+use crate::stream::C2sStream;
 
 impl ConnectionHandler<C2sTransport> for C2sListener {
     async fn serve(

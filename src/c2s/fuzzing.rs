@@ -1,9 +1,9 @@
 //! Entry point for the fuzz target of BOSH requests.
 
 use bytes::Bytes;
+use jabiru_xml::limits::Limits;
 
-use crate::c2s::bosh::body::BoshBody;
-use crate::xml::limits::Limits;
+use crate::bosh::body::BoshBody;
 
 /// Parses the body of a request as a session does, and returns its elements; none if the request is
 /// refused.

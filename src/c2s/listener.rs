@@ -3,38 +3,39 @@
 //! Negotiation is in `pending_client`, established sessions are in `stream`.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use jabiru_cluster::handle::Cluster;
+use jabiru_cluster::node_request::NodeRequest;
+use jabiru_features::invitations::Invites;
+use jabiru_features::upload::Uploads;
+use jabiru_net::connections::address_limiter::AddressLimiter;
+use jabiru_net::connections::refused_connections::RefusedConnections;
+use jabiru_net::connections::resumption_table::ResumptionTable;
+use jabiru_net::peer_tls::AnyCertificateVerifier;
+use jabiru_net::tls::Certificates;
+use jabiru_net::traffic_meters::TrafficMeters;
+use jabiru_router::Router;
+use jabiru_session_manager::accounts::AccountStore;
+use jabiru_session_manager::cluster_secret::ClusterSecret;
+use jabiru_session_manager::node_drain::NodeDrain;
+use jabiru_session_manager::sessions::SessionRegistry;
+use jabiru_session_manager::sha1_accounts::Sha1Accounts;
+use jabiru_util::metrics;
+use jabiru_xml::limits::Limits;
+use jabiru_xmpp::jid::BareJid;
+use parking_lot::Mutex;
 use rustls::ServerConfig;
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
 use tokio::sync::Semaphore;
 
-use crate::c2s::bosh::BoshSessions;
-use crate::c2s::client_certificates::ClientAuthorities;
-use crate::c2s::config::Config;
-use crate::c2s::logins::Logins;
-use crate::c2s::negotiation::ClientStreamSettings;
-use crate::c2s::suspended_stream::{MovedStreams, SuspendedC2sStream};
-use crate::cluster::handle::Cluster;
-use crate::cluster::node_request::NodeRequest;
-use crate::features::invitations::Invites;
-use crate::features::upload::Uploads;
-use crate::net::connections::address_limiter::AddressLimiter;
-use crate::net::connections::refused_connections::RefusedConnections;
-use crate::net::connections::resumption_table::ResumptionTable;
-use crate::net::peer_tls::AnyCertificateVerifier;
-use crate::net::tls::Certificates;
-use crate::net::traffic_meters::TrafficMeters;
-use crate::router::Router;
-use crate::session_manager::accounts::AccountStore;
-use crate::session_manager::cluster_secret::ClusterSecret;
-use crate::session_manager::node_drain::NodeDrain;
-use crate::session_manager::sessions::SessionRegistry;
-use crate::session_manager::sha1_accounts::Sha1Accounts;
-use crate::util::metrics;
-use crate::xml::limits::Limits;
-use crate::xmpp::jid::BareJid;
+use crate::bosh::BoshSessions;
+use crate::client_certificates::ClientAuthorities;
+use crate::config::Config;
+use crate::logins::Logins;
+use crate::negotiation::ClientStreamSettings;
+use crate::suspended_stream::{MovedStreams, SuspendedC2sStream};
 
 /// The ALPN protocol id of client streams (XEP-0368 §3).
 const ALPN: &[u8] = b"xmpp-client";
@@ -201,7 +202,7 @@ impl C2sListener {
         let secret = *self.cluster_secret.secret();
         let sha1_only_domains = self.sha1_accounts.domains();
         let invitations = self.invites.registration_mode();
-        let mut settings = self.negotiation_settings.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut settings = self.negotiation_settings.lock();
         if settings.decoy_secret != secret || settings.sha1_only_domains != sha1_only_domains {
             *settings = Arc::new(ClientStreamSettings {
                 decoy_secret: secret,

@@ -1,10 +1,10 @@
 //! What a client has authenticated against. A login takes several steps, between which the account
 //! may be removed and created again, or get another password.
 
-use crate::session_manager::accounts::AccountStore;
-use crate::store::engine::StoreError;
-use crate::store::row_owners::AccountIncarnation;
-use crate::xmpp::jid::BareJid;
+use jabiru_session_manager::accounts::AccountStore;
+use jabiru_store::engine::StoreError;
+use jabiru_store::row_owners::AccountIncarnation;
+use jabiru_xmpp::jid::BareJid;
 
 /// The state of an account that a proof of identity is valid for.
 #[derive(Debug, Clone, PartialEq, Eq)]

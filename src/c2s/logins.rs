@@ -3,16 +3,16 @@
 
 use std::fmt::{self, Display};
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use tracing::{info, warn};
+use jabiru_cluster::node_request::NodeRequest;
+use jabiru_sasl::failure::SaslFailure;
+use jabiru_session_manager::failed_logins::FailedByAccount;
+use jabiru_util::metrics;
+use jabiru_util::{info, warn};
+use parking_lot::Mutex;
 
-use crate::c2s::negotiation::FailedLogin;
-use crate::cluster::node_request::NodeRequest;
-use crate::sasl::failure::SaslFailure;
-use crate::session_manager::failed_logins::FailedByAccount;
-use crate::util::metrics;
+use crate::negotiation::FailedLogin;
 
 /// The log target of failed logins, for filters and for `[log] level`.
 const TARGET: &str = "jabiru::login";
@@ -112,7 +112,7 @@ impl Logins {
             SaslFailure::NotAuthorized => &self.guesses,
             _ => &self.others,
         };
-        let mut limiter = limiter.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut limiter = limiter.lock();
         let (is_allowed, left_out) = limiter.allow_line(Instant::now());
         drop(limiter);
         if left_out > 0 {
@@ -121,7 +121,7 @@ impl Logins {
         if is_allowed {
             // without the span of the connection, which exists at some log levels only
             let line = FailedLoginLogLine { address, failed };
-            info!(target: TARGET, parent: None::<tracing::Id>, "{line}");
+            info!(target: TARGET, parent: None::<jabiru_util::log::Id>, "{line}");
         }
     }
 }

@@ -4,25 +4,25 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tracing::info;
+use jabiru_sasl::failure::{SaslFailure, SaslRefusal};
+use jabiru_sasl::plain::PlainPasswordCheck;
+use jabiru_sasl::token::{FastTokenLogin, TokenMechanism};
+use jabiru_session_manager::accounts::login_tokens::IssuedLoginToken;
+use jabiru_session_manager::csi::CsiState;
+use jabiru_session_manager::session;
+use jabiru_util::info;
+use jabiru_xmpp::date::utc;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::{BareJid, FullJid};
+use jabiru_xmpp::namespaces::FAST;
 
-use crate::c2s::login_state::LoginState;
-use crate::c2s::negotiation::{
+use crate::login_state::LoginState;
+use crate::negotiation::{
     ClientResumeRequest, InlineFeatures, LOGIN_OUTDATED, ResumedClientStream, SaslAccountLookup,
     VerifiedFastToken,
 };
-use crate::c2s::pending_client::PendingClient;
-use crate::c2s::resumption::ResumedSession;
-use crate::sasl::failure::{SaslFailure, SaslRefusal};
-use crate::sasl::plain::PlainPasswordCheck;
-use crate::sasl::token::{FastTokenLogin, TokenMechanism};
-use crate::session_manager::accounts::login_tokens::IssuedLoginToken;
-use crate::session_manager::csi::CsiState;
-use crate::session_manager::session;
-use crate::xmpp::date::utc;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::jid::{BareJid, FullJid};
-use crate::xmpp::namespaces::FAST;
+use crate::pending_client::PendingClient;
+use crate::resumption::ResumedSession;
 
 impl PendingClient<'_> {
     pub(super) fn look_up_account(&mut self, account: &BareJid) -> SaslAccountLookup {

@@ -7,42 +7,43 @@ use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use jabiru_net::client_hello::offers_extended_secret;
+use jabiru_net::connection::{ConnectionEvent, StreamConnection};
+use jabiru_net::connections::address_limiter::AddressPermit;
+use jabiru_net::connections::{
+    ListenerTlsMode, STREAM_CLOSE_TIME_MAX, websocket_stream_error, xml_stream_error,
+};
+use jabiru_net::outbox::{Outbox, OutboxItem};
+use jabiru_net::socket::Socket;
+use jabiru_sasl::plain::PasswordLogin;
+use jabiru_sasl::scram::ChannelBindings;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::session::BoundSession;
+use jabiru_util::debug;
+use jabiru_util::drain::ShutdownWatch;
+use jabiru_util::metrics;
+use jabiru_xml::framer::{Frame, Framer};
+use jabiru_xmpp::error::{StreamCondition, StreamError};
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{SeedableRng, TryRngCore};
 use rustls::ServerConfig;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
-use tracing::debug;
 
-use crate::c2s::listener::C2sListener;
-use crate::c2s::login_state::LoginState;
-use crate::c2s::negotiation::{
+use crate::listener::C2sListener;
+use crate::login_state::LoginState;
+use crate::negotiation::{
     ClientChannel, ClientStreamAction, ClientStreamEvent, ClientStreamMachine,
     EstablishedClientStream,
 };
-use crate::c2s::stream::stream_management::{BOSH_ACK_TIME_MAX, StreamManagementState};
-use crate::c2s::stream::{BoundClient, C2sStream};
-use crate::net::client_hello::offers_extended_secret;
-use crate::net::connection::{ConnectionEvent, StreamConnection};
-use crate::net::connections::address_limiter::AddressPermit;
-use crate::net::connections::{
-    ListenerTlsMode, STREAM_CLOSE_TIME_MAX, websocket_stream_error, xml_stream_error,
-};
-use crate::net::outbox::{Outbox, OutboxItem};
-use crate::net::socket::Socket;
-use crate::sasl::plain::PasswordLogin;
-use crate::sasl::scram::ChannelBindings;
-use crate::session_manager::delivery_token::DeliveryToken;
-use crate::session_manager::session::BoundSession;
-use crate::util::drain::ShutdownWatch;
-use crate::util::metrics;
-use crate::xml::framer::{Frame, Framer};
-use crate::xmpp::error::{StreamCondition, StreamError};
+use crate::stream::stream_management::{BOSH_ACK_TIME_MAX, StreamManagementState};
+use crate::stream::{BoundClient, C2sStream};
 
 /// Additional time for the negotiation when the user has to fill in a registration form. This is an
 /// unmeasured default.
@@ -531,7 +532,7 @@ impl PendingClient<'_> {
         failure: ClientNegotiationFailure,
     ) {
         if let Some(transfer) = self.transfer.take() {
-            return transfer.into_inner().unwrap_or_else(PoisonError::into_inner).await;
+            return transfer.into_inner().await;
         }
         if let Some(session) = self.session.take() {
             self.listener.sessions.release(&session);

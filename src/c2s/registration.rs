@@ -4,21 +4,21 @@
 use std::net::IpAddr;
 use std::time::Instant;
 
-use tracing::info;
-
-use crate::c2s::listener::C2sListener;
-use crate::c2s::pending_client::PendingClient;
-use crate::features::invitations::registration::{
+use jabiru_features::invitations::registration::{
     Applicant, RegisterError, RegistrationOutcome, needs_approval,
 };
-use crate::features::register::request::NewAccountRequest;
-use crate::util::shell::shell_operand;
-use crate::xml::element::Element;
-use crate::xmpp::error::StanzaError;
-use crate::xmpp::jid::{BareJid, Domain, Jid};
-use crate::xmpp::kind::{Kind, MessageType};
-use crate::xmpp::namespaces::CLIENT;
-use crate::xmpp::stanza::Stanza;
+use jabiru_features::register::request::NewAccountRequest;
+use jabiru_util::info;
+use jabiru_util::shell::shell_operand;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::StanzaError;
+use jabiru_xmpp::jid::{BareJid, Domain, Jid};
+use jabiru_xmpp::kind::{Kind, MessageType};
+use jabiru_xmpp::namespaces::CLIENT;
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::listener::C2sListener;
+use crate::pending_client::PendingClient;
 
 impl PendingClient<'_> {
     /// Checks an invitation that the client presents, and fails if it is not valid. Returns the

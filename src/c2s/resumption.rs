@@ -10,27 +10,27 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::node_request::NodeRequest;
+use jabiru_net::ack;
+use jabiru_net::connection::StreamConnection;
+use jabiru_net::outbox::Outbox;
+use jabiru_router::resumption::DISCONNECTED_AFTER;
+use jabiru_session_manager::client_tokens::ClientTokens;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::session::{BoundSession, SessionRef};
+use jabiru_util::drain::ShutdownWatch;
+use jabiru_util::supervision::{catch_panic, spawn};
+use jabiru_util::{debug, info};
+use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
-use tracing::{debug, info};
 
-use crate::c2s::listener::C2sListener;
-use crate::c2s::negotiation::ClientResumeRequest;
-use crate::c2s::stream::C2sStream;
-use crate::c2s::stream::stream_management::StreamManagementState;
-use crate::c2s::suspended_stream::{StreamDescription, SuspendedC2sStream};
-use crate::cluster::node::NodeId;
-use crate::cluster::node_request::NodeRequest;
-use crate::net::ack;
-use crate::net::connection::StreamConnection;
-use crate::net::outbox::Outbox;
-use crate::router::resumption::DISCONNECTED_AFTER;
-use crate::session_manager::client_tokens::ClientTokens;
-use crate::session_manager::delivery_token::DeliveryToken;
-use crate::session_manager::session::{BoundSession, SessionRef};
-use crate::util::drain::ShutdownWatch;
-use crate::util::supervision::{catch_panic, spawn};
-use crate::xmpp::jid::BareJid;
+use crate::listener::C2sListener;
+use crate::negotiation::ClientResumeRequest;
+use crate::stream::C2sStream;
+use crate::stream::stream_management::StreamManagementState;
+use crate::suspended_stream::{StreamDescription, SuspendedC2sStream};
 
 /// Numbers that identify the types of requests to other nodes.
 mod topic {
@@ -274,10 +274,11 @@ fn encode(answer: &impl Serialize) -> Bytes {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_session_manager::session_handover::SessionHandover;
+    use jabiru_util::wire_format::WireFormatTest;
+    use jabiru_xmpp::jid::{FullJid, Jid};
+
     use super::*;
-    use crate::session_manager::session_handover::SessionHandover;
-    use crate::util::wire_format::WireFormatTest;
-    use crate::xmpp::jid::{FullJid, Jid};
 
     #[test]
     fn resumption_requests_keep_their_wire_format() {

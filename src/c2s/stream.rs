@@ -10,32 +10,32 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::thread;
 
+use jabiru_net::ack;
+use jabiru_net::connection::{ConnectionEvent, StreamConnection};
+use jabiru_net::connections::STREAM_CLOSE_TIME_MAX;
+use jabiru_net::connections::{websocket_stream_error, xml_stream_error};
+use jabiru_net::outbox::Outbox;
+use jabiru_session_manager::csi::CsiState;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::session::{BoundSession, SessionWriteError};
+use jabiru_util::drain::ShutdownWatch;
+use jabiru_util::supervision::fault;
+use jabiru_util::{debug, error, warn};
+use jabiru_xml::framer::{Frame, Framer};
+use jabiru_xml::head::Raw;
+use jabiru_xmpp::error::{StanzaCondition, StreamCondition, StreamError};
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::kind::Kind;
+use jabiru_xmpp::namespaces::{BIND, CLIENT, CLIENT_STATE, SESSION, STREAM_MANAGEMENT};
+use jabiru_xmpp::stanza::{ReadError, Stanza, is_stanza};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::timeout;
-use tracing::{debug, error, warn};
 
-use crate::c2s::listener::C2sListener;
-use crate::c2s::negotiation::states::not_a_stanza;
-use crate::c2s::stream::client_flow_control::ClientFlowControl;
-use crate::c2s::stream::stream_management::{StreamManagementState, wait_for_overdue_ack};
-use crate::net::ack;
-use crate::net::connection::{ConnectionEvent, StreamConnection};
-use crate::net::connections::STREAM_CLOSE_TIME_MAX;
-use crate::net::connections::{websocket_stream_error, xml_stream_error};
-use crate::net::outbox::Outbox;
-use crate::session_manager::csi::CsiState;
-use crate::session_manager::delivery_token::DeliveryToken;
-use crate::session_manager::session::{BoundSession, SessionWriteError};
-use crate::util::drain::ShutdownWatch;
-use crate::util::supervision::fault;
-use crate::xml::framer::{Frame, Framer};
-use crate::xml::head::Raw;
-use crate::xmpp::error::{StanzaCondition, StreamCondition, StreamError};
-use crate::xmpp::jid::Jid;
-use crate::xmpp::kind::Kind;
-use crate::xmpp::namespaces::{BIND, CLIENT, CLIENT_STATE, SESSION, STREAM_MANAGEMENT};
-use crate::xmpp::stanza::{ReadError, Stanza, is_stanza};
+use crate::listener::C2sListener;
+use crate::negotiation::states::not_a_stanza;
+use crate::stream::client_flow_control::ClientFlowControl;
+use crate::stream::stream_management::{StreamManagementState, wait_for_overdue_ack};
 
 /// An established session of a client, with the state of its stream.
 pub struct C2sStream<'a> {

@@ -2,21 +2,21 @@
 //! its connection and can still be resumed. A moved stream has been resumed at another node.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use jabiru_cluster::node::NodeId;
+use jabiru_net::ack_window::AckWindow;
+use jabiru_net::outbox::OutboxItem;
+use jabiru_router::Router;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::session::BoundSession;
+use jabiru_session_manager::session_handover::SessionHandover;
+use jabiru_session_manager::sessions::SessionRegistry;
+use jabiru_xmpp::kind::{Kind, MessageType};
+use jabiru_xmpp::stanza::Stanza;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
-
-use crate::cluster::node::NodeId;
-use crate::net::ack_window::AckWindow;
-use crate::net::outbox::OutboxItem;
-use crate::router::Router;
-use crate::session_manager::delivery_token::DeliveryToken;
-use crate::session_manager::session::BoundSession;
-use crate::session_manager::session_handover::SessionHandover;
-use crate::session_manager::sessions::SessionRegistry;
-use crate::xmpp::kind::{Kind, MessageType};
-use crate::xmpp::stanza::Stanza;
 
 /// How long a node remembers where a stream has moved. Until other nodes learn of the move, they
 /// may still ask this node for the stream. This is an unmeasured default, chosen to be far longer
@@ -45,7 +45,7 @@ struct MovedStreamTable {
 
 impl MovedStreams {
     fn lock(&self) -> MutexGuard<'_, MovedStreamTable> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(super) fn insert(&self, id: &str, to: NodeId, now: Instant) {
@@ -128,10 +128,11 @@ fn is_from_room(item: &OutboxItem<DeliveryToken>) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::ops::Range;
 
     use bytes::Bytes;
+
+    use super::*;
 
     #[test]
     fn only_messages_to_all_occupants_are_from_a_room() {

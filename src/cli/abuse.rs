@@ -1,17 +1,17 @@
 //! Commands against spam and abuse: `block`, `unblock`, `reports`.
 
 use clap::{Args, Subcommand};
-
-use crate::admin::control_protocol::{
+use jabiru_admin::control_protocol::{
     AbuseReportInfo, AbuseRequest, BlockInfo, ControlRequest, ControlResponse,
 };
+use jabiru_util::units::Span;
+
 use crate::cli::Exit;
 use crate::cli::control_socket::{
     LoadConfig, SocketArgs, fetch_all_pages, print_json, print_response, send_request,
 };
 use crate::cli::table::format_columns;
 use crate::config::Config;
-use crate::units::Span;
 
 /// Arguments of `jabiru block`.
 #[derive(Debug, Args)]

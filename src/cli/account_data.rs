@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use jabiru_admin::control_protocol::{ContactSettings, ControlRequest, ControlResponse};
 
-use crate::admin::control_protocol::{ContactSettings, ControlRequest, ControlResponse};
 use crate::cli::confirmation::{ConfirmationArgs, confirm_deletion, counted};
 use crate::cli::control_socket::{
     LoadConfig, SocketArgs, fetch_all_pages, print_json, print_response, send_request,

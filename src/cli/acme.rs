@@ -1,8 +1,8 @@
 //! `jabiru acme`: manages the TLS certificates that the cluster obtains by ACME.
 
 use clap::{Args, Subcommand};
+use jabiru_admin::control_protocol::ControlRequest;
 
-use crate::admin::control_protocol::ControlRequest;
 use crate::cli::Exit;
 use crate::cli::control_socket::{SocketArgs, print_response, send_request};
 use crate::config::Config;

@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 
 use clap::{Args, Subcommand};
+use jabiru_admin::api_tokens::{ApiTokenInfo, Scope};
+use jabiru_admin::control_protocol::{ControlRequest, ControlResponse};
+use jabiru_util::units::Span;
 
-use crate::admin::api_tokens::{ApiTokenInfo, Scope};
-use crate::admin::control_protocol::{ControlRequest, ControlResponse};
 use crate::cli::Exit;
 use crate::cli::control_socket::{SocketArgs, print_json, print_response, send_request};
 use crate::cli::table::format_columns;
 use crate::config::Config;
-use crate::units::Span;
 
 /// Arguments of `jabiru api`.
 #[derive(Debug, Args)]

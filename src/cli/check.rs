@@ -6,38 +6,38 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
+use jabiru_admin::acme;
+use jabiru_net::ack::AckSupport;
+use jabiru_net::outbox::Outbox;
+use jabiru_net::peer_certificate::Roots;
+use jabiru_net::peer_tls::PeerTlsInfo;
+use jabiru_net::tls::Certificates;
+use jabiru_s2s::manager::connector::{
+    NegotiatedS2sStream, NegotiationOutcome, S2sConnectStep, S2sConnector,
+};
+use jabiru_s2s::manager::dane::{DaneResult, Tlsa};
+use jabiru_s2s::manager::endpoint::S2sEndpoint;
+use jabiru_s2s::manager::link_error::S2sLinkError;
+use jabiru_s2s::manager::resolver::S2sResolver;
+use jabiru_s2s::manager::trust::Trust;
+use jabiru_s2s::negotiation::S2sProof;
+use jabiru_s2s::negotiation::outgoing::{S2sPurpose, S2sStreamError};
+use jabiru_session_manager::auth::{AuthAnswer, AuthOperation, AuthServices};
+use jabiru_session_manager::groups::definition::MEMBERS_MAX;
+use jabiru_session_manager::groups::directory_reader::read_groups;
+use jabiru_util::error_chain::error_chain;
+use jabiru_util::supervision::spawn;
+use jabiru_util::terminal::single_line;
+use jabiru_xmpp::domain_pair::DomainPair;
+use jabiru_xmpp::jid::{BareJid, Domain};
 use rustls::pki_types::CertificateDer;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::admin::acme;
 use crate::cli::Exit;
 use crate::cli::node::PasswordArgs;
 use crate::config::Config;
-use crate::net::ack::AckSupport;
-use crate::net::outbox::Outbox;
-use crate::net::peer_certificate::Roots;
-use crate::net::peer_tls::PeerTlsInfo;
-use crate::net::tls::Certificates;
-use crate::s2s::manager::connector::{
-    NegotiatedS2sStream, NegotiationOutcome, S2sConnectStep, S2sConnector,
-};
-use crate::s2s::manager::dane::{DaneResult, Tlsa};
-use crate::s2s::manager::endpoint::S2sEndpoint;
-use crate::s2s::manager::link_error::S2sLinkError;
-use crate::s2s::manager::resolver::S2sResolver;
-use crate::s2s::manager::trust::Trust;
-use crate::s2s::negotiation::S2sProof;
-use crate::s2s::negotiation::outgoing::{S2sPurpose, S2sStreamError};
 use crate::server::startup_checks;
-use crate::session_manager::auth::{AuthAnswer, AuthOperation, AuthServices};
-use crate::session_manager::groups::definition::MEMBERS_MAX;
-use crate::session_manager::groups::directory_reader::read_groups;
-use crate::util::error_chain::error_chain;
-use crate::util::supervision::spawn;
-use crate::util::terminal::single_line;
-use crate::xmpp::domain_pair::DomainPair;
-use crate::xmpp::jid::{BareJid, Domain};
 
 /// Time limit for ending the stream and closing the connection. This is an unmeasured default.
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(2);
@@ -403,7 +403,7 @@ fn describe_addresses(endpoint: &S2sEndpoint, addresses: &[std::net::SocketAddr]
     format!("{endpoint}: {}", addresses.join(", "))
 }
 
-fn s2s_config(config: &Config) -> anyhow::Result<crate::s2s::manager::config::Config> {
+fn s2s_config(config: &Config) -> anyhow::Result<jabiru_s2s::manager::config::Config> {
     let settings = config.s2s_manager.clone().normalised();
     settings.map_err(|(key, text)| anyhow::anyhow!("{key}: {text:?} is not a domain"))
 }

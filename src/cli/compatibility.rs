@@ -5,12 +5,12 @@
 use std::collections::BTreeSet;
 
 use clap::{Command, CommandFactory};
+use jabiru_cluster::cookie::COOKIE_VARIABLE;
+use jabiru_features as features;
+use jabiru_util::metrics;
 
 use super::Cli;
-use crate::cluster::cookie::COOKIE_VARIABLE;
 use crate::config::Config;
-use crate::features;
-use crate::util::metrics;
 
 const INTERFACE: &str = include_str!("../../tests/released/interface.txt");
 const REFERENCE: &str = include_str!("../../tests/released/reference.toml");

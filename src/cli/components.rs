@@ -2,8 +2,8 @@
 //! run as several instances. A drained instance stays connected but gets no new traffic.
 
 use clap::{Args, Subcommand};
+use jabiru_admin::control_protocol::{ControlRequest, ControlResponse};
 
-use crate::admin::control_protocol::{ControlRequest, ControlResponse};
 use crate::cli::control_socket::{SocketArgs, print_json, print_response, send_request};
 use crate::cli::{Exit, table};
 use crate::config::Config;

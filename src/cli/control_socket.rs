@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use jabiru_admin::control_protocol::{
+    ControlRequest, ControlResponse, LINE_BYTES_MAX, LINE_TOO_LONG,
+};
+use jabiru_admin::responses::failed;
 use rustix::cmsg_space;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 
-use crate::admin::control_protocol::{
-    ControlRequest, ControlResponse, LINE_BYTES_MAX, LINE_TOO_LONG,
-};
-use crate::admin::responses::failed;
 use crate::cli::Exit;
 use crate::cli::output::escape_json;
 use crate::config::Config;

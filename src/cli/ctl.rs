@@ -2,9 +2,9 @@
 //! ejabberd.
 
 use clap::Args;
+use jabiru_admin::control_protocol::{ControlRequest, ControlResponse};
+use jabiru_admin::ctl::{has_password, purge_request};
 
-use crate::admin::control_protocol::{ControlRequest, ControlResponse};
-use crate::admin::ctl::{has_password, purge_request};
 use crate::cli::Exit;
 use crate::cli::confirmation::ConfirmationArgs;
 use crate::cli::control_socket::{

@@ -9,17 +9,17 @@ use std::path::{Path, PathBuf};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
+use jabiru_admin::control_protocol::{ControlRequest, ControlResponse, GroupRequest};
+use jabiru_admin::import::{PIE, PIE_JABIRU, PIE_MAM, PIE_SCRAM};
+use jabiru_admin::import_elements::shared_group;
+use jabiru_xml::element::Element;
+use jabiru_xml::escape::escape_attribute;
+use jabiru_xmpp::namespaces::PUBSUB;
 
-use crate::admin::control_protocol::{ControlRequest, ControlResponse, GroupRequest};
-use crate::admin::import::{PIE, PIE_JABIRU, PIE_MAM, PIE_SCRAM};
-use crate::admin::import_elements::shared_group;
 use crate::cli::Exit;
 use crate::cli::control_socket::{SocketArgs, print_response, send_request};
 use crate::cli::import::entries::with_xml_characters;
 use crate::config::Config;
-use crate::xml::element::Element;
-use crate::xml::escape::escape_attribute;
-use crate::xmpp::namespaces::PUBSUB;
 
 /// The local parts of accounts or chat rooms, by domain.
 type Hosts = BTreeMap<String, BTreeSet<String>>;

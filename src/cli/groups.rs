@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 
 use clap::{Args, Subcommand};
+use jabiru_admin::actions::groups::{GroupInfo, GroupMembers, GroupSettings};
+use jabiru_admin::control_protocol::{ControlRequest, ControlResponse, GroupRequest};
+use jabiru_util::terminal::single_line;
 
-use crate::admin::actions::groups::{GroupInfo, GroupMembers, GroupSettings};
-use crate::admin::control_protocol::{ControlRequest, ControlResponse, GroupRequest};
 use crate::cli::Exit;
 use crate::cli::control_socket::{SocketArgs, print_json, print_response, send_request};
 use crate::cli::table::format_columns;
 use crate::config::Config;
-use crate::util::terminal::single_line;
 
 /// Arguments of `jabiru group`.
 #[derive(Debug, Args)]
@@ -153,7 +153,7 @@ fn groups_table(groups: &[GroupInfo]) -> String {
 
 fn members_table(group: &GroupMembers) -> String {
     let mut rows = vec![["MEMBER", "NAME", "BY"].map(str::to_owned).to_vec()];
-    let row = |member: &crate::admin::actions::groups::GroupMemberInfo| {
+    let row = |member: &jabiru_admin::actions::groups::GroupMemberInfo| {
         vec![member.member.clone(), member.name.clone(), member.by.clone()]
     };
     rows.extend(group.members.iter().map(row));

@@ -8,13 +8,13 @@ use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use jabiru_cluster::node::NodeName;
+use jabiru_cluster::seeds;
+use jabiru_util::shell::shell_word;
+use jabiru_xmpp::jid::Domain;
 use toml::Value;
 
 use crate::cli::{Exit, keys};
-use crate::cluster::node::NodeName;
-use crate::cluster::seeds;
-use crate::util::shell::shell_word;
-use crate::xmpp::jid::Domain;
 
 /// The configuration folder of the service that the packages install.
 const SYSTEM_FOLDER: &str = "/etc/jabiru";

@@ -1,15 +1,15 @@
 //! `jabiru invite`, and the commands of `jabiru user` for registrations that wait for approval.
 
 use clap::{Args, Subcommand};
-
-use crate::admin::control_protocol::{
+use jabiru_admin::control_protocol::{
     ControlRequest, ControlResponse, InvitationInfo, InvitationsRequest, PendingRegistration,
 };
+use jabiru_util::units::Span;
+
 use crate::cli::Exit;
 use crate::cli::control_socket::{SocketArgs, print_json, print_response, send_request};
 use crate::cli::table::format_columns;
 use crate::config::Config;
-use crate::units::Span;
 
 /// Arguments of `jabiru invite`.
 #[derive(Debug, Args)]

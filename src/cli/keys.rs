@@ -6,13 +6,13 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use jabiru_cluster::cookie::Cookie;
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa,
     KeyPair, KeyUsagePurpose,
 };
 
 use crate::cli::Exit;
-use crate::cluster::cookie::Cookie;
 
 /// How many days a test certificate is valid. The value must not exceed 825: some clients refuse a
 /// certificate from a private authority if it is valid for longer.

@@ -5,15 +5,15 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use jabiru_admin::control_protocol::{ControlRequest, ControlResponse, NO_SUCH_COMMAND};
+use jabiru_util::units::Span;
 
-use crate::admin::control_protocol::{ControlRequest, ControlResponse, NO_SUCH_COMMAND};
 use crate::cli::Exit;
 use crate::cli::control_socket::{
     LONG_REQUEST_TIME_MAX, LoadConfig, SocketArgs, print_response, send_request,
     send_request_within,
 };
 use crate::config::Config;
-use crate::units::Span;
 
 /// How long `jabiru stop` and `jabiru leave` wait for the process of the stopped node to end.
 /// Longer than `THREADS_TIME_MAX`, which that process may spend waiting for its own threads.

@@ -136,8 +136,13 @@ mod tests {
             let path = sources.join(module.replace("::", "/"));
             let text = fs::read_to_string(path.with_extension("rs"))
                 .or_else(|_| fs::read_to_string(path.join("mod.rs")))
+                .or_else(|_| fs::read_to_string(path.join("lib.rs")))
                 .unwrap_or_default();
-            assert!(text.contains("tracing::"), "{former}: no log lines in {present}");
+            let macros = ["trace!(", "debug!(", "info!(", "warn!(", "error!(", "debug_span!("];
+            assert!(
+                macros.iter().any(|name| text.contains(name)),
+                "{former}: no log lines in {present}"
+            );
         }
         for &(former, present) in MOVED_FOLDERS {
             let folder = sources.join(present.trim_start_matches("jabiru::").replace("::", "/"));

@@ -4,9 +4,10 @@
 
 use std::collections::HashMap;
 use std::fmt::Debug;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::interval;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber, warn};
@@ -58,7 +59,7 @@ impl LogLimitLayer {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<SourceLine, RepeatedLine>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -106,7 +107,7 @@ mod tests {
 
     impl Write for Output {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            self.0.lock().expect("no panic").write(bytes)
+            self.0.lock().write(bytes)
         }
 
         fn flush(&mut self) -> io::Result<()> {
@@ -128,7 +129,7 @@ mod tests {
             limiter.begin_period();
             limiter.begin_period();
         });
-        let log = String::from_utf8(output.0.lock().expect("no panic").clone()).expect("text");
+        let log = String::from_utf8(output.0.lock().clone()).expect("text");
         let count = |words: &str| log.matches(words).count() as u64;
         let summary = "7 more lines like this one were left out: the disk fails";
         assert_eq!(count("the disk fails"), LINES_MAX + 1, "{log}");

@@ -5,13 +5,12 @@ use std::io::{self, Write};
 use std::os::fd::AsFd;
 use std::sync::LazyLock;
 
+use jabiru_util::terminal::single_line;
 use rustix::fs::fstat;
 use tracing::{Level, Metadata};
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 use tracing_subscriber::fmt::{FormatFields, MakeWriter};
-
-use crate::util::terminal::single_line;
 
 /// Environment variable that systemd sets if the output of a service goes to the journal. It
 /// contains the device and inode numbers of that output stream.

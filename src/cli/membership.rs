@@ -4,8 +4,8 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use jabiru_admin::control_protocol::{ControlRequest, ControlResponse};
 
-use crate::admin::control_protocol::{ControlRequest, ControlResponse};
 use crate::cli::control_socket::{
     SocketArgs, print_json, print_response, send_request, send_request_within,
 };

@@ -44,21 +44,21 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{CommandFactory, Parser, Subcommand};
+use jabiru_admin::http;
+use jabiru_util::error_chain::error_chain;
+use jabiru_util::supervision::spawn_critical;
 use tracing::Level;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::reload::Handle;
 use tracing_subscriber::util::SubscriberInitExt;
 
-use crate::admin::http;
 use crate::cli::log_filter::log_filter;
 use crate::cli::log_limiter::LogLimitLayer;
 use crate::cli::log_output::{LogOutput, SingleLineFields, level_prefix};
 use crate::config::{Config, ConfigOrigin, LogFormat};
 use crate::server;
 use crate::server::reload::SetLogLevel;
-use crate::util::error_chain::error_chain;
-use crate::util::supervision::spawn_critical;
 
 /// If `--config` names no configuration file, the first of these that exists is used.
 const CONFIG_FILES: [&str; 2] = ["jabiru.toml", "/etc/jabiru/jabiru.toml"];
@@ -394,7 +394,7 @@ fn serve(config: Config, origin: ConfigOrigin) -> Exit {
     for note in config.warnings() {
         tracing::warn!("{note}");
     }
-    crate::util::supervision::log_panics();
+    jabiru_util::supervision::log_panics();
     // each session is an open file; raise the soft limit to the hard one
     match rlimit::increase_nofile_limit(rlimit::INFINITY) {
         Ok(files) => tracing::info!(files, "open files allowed"),

@@ -8,8 +8,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use jabiru_admin::control_protocol::{ControlRequest, ControlResponse, InvitationsRequest};
+use jabiru_store::backup;
+use jabiru_util::units::Span;
+use jabiru_xmpp::jid::Domain;
 
-use crate::admin::control_protocol::{ControlRequest, ControlResponse, InvitationsRequest};
 use crate::cli::control_socket::{
     LONG_REQUEST_TIME_MAX, LoadConfig, SocketArgs, fetch_all_pages, print_json, print_response,
     send_request, send_request_with_file,
@@ -19,9 +22,6 @@ use crate::cli::reset_identity::{ResetIdentityArgs, reset_identity};
 use crate::cli::user_status::UserStatusArgs;
 use crate::cli::{Exit, import, invitations, table, user_status};
 use crate::config::Config;
-use crate::store::backup;
-use crate::units::Span;
-use crate::xmpp::jid::Domain;
 
 /// The path that `jabiru backup` sends to the node when the backup goes to standard output. The
 /// path is deliberately invalid.
@@ -115,8 +115,8 @@ pub struct RestoreArgs {
     all: bool,
     /// Restore only this account, with all its data, even if it was removed. If another account has
     /// the name by now, that account gets the data. May be repeated.
-    #[arg(long = "account", value_name = "NAME", value_parser = crate::xmpp::jid::BareJid::parse)]
-    accounts: Vec<crate::xmpp::jid::BareJid>,
+    #[arg(long = "account", value_name = "NAME", value_parser = jabiru_xmpp::jid::BareJid::parse)]
+    accounts: Vec<jabiru_xmpp::jid::BareJid>,
 }
 
 /// Arguments of `jabiru user`.

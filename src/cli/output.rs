@@ -1,6 +1,6 @@
 //! All output of commands for terminals. The macros replace those of the standard library:
 //!
-//! - They replace control characters ([`crate::util::terminal`]). `eprintln!` prints exactly one
+//! - They replace control characters ([`jabiru_util::terminal`]). `eprintln!` prints exactly one
 //!   line. The others keep line feeds and tabs, so a caller that puts text of users into a line or
 //!   a column passes it through [`single_line`].
 //! - They do not panic if the reader closes the pipe early, as in `jabiru user list | head`.
@@ -11,7 +11,7 @@
 use std::fmt;
 use std::io::{self, ErrorKind, Write};
 
-use crate::util::terminal::{is_terminal_control, multi_line, single_line};
+use jabiru_util::terminal::{is_terminal_control, multi_line, single_line};
 
 /// Writes to standard output, or ends the process if that is not possible.
 pub(super) fn write_stdout(text: fmt::Arguments<'_>) {

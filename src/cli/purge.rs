@@ -3,16 +3,16 @@
 use std::time::Instant;
 
 use clap::Args;
+use jabiru_admin::actions::purge::{PurgeResult, StoredMessageKind};
+use jabiru_admin::control_protocol::{ControlRequest, ControlResponse, PurgeRequest};
+use jabiru_util::units::Span;
 
-use crate::admin::actions::purge::{PurgeResult, StoredMessageKind};
-use crate::admin::control_protocol::{ControlRequest, ControlResponse, PurgeRequest};
 use crate::cli::Exit;
 use crate::cli::confirmation::{ConfirmationArgs, confirm_deletion, counted};
 use crate::cli::control_socket::{
     LoadConfig, SocketArgs, print_json, print_response, send_request,
 };
 use crate::config::Config;
-use crate::units::Span;
 
 /// Arguments of `jabiru purge`.
 #[derive(Debug, Args)]

@@ -1,8 +1,8 @@
 //! The command `jabiru user reset-identity`.
 
 use clap::Args;
+use jabiru_admin::control_protocol::{ControlRequest, ControlResponse};
 
-use crate::admin::control_protocol::{ControlRequest, ControlResponse};
 use crate::cli::Exit;
 use crate::cli::control_socket::{
     LoadConfig, SocketArgs, fetch_all_pages, print_response, send_request,

@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-
-use crate::admin::control_protocol::{
+use jabiru_admin::control_protocol::{
     ControlRequest, ControlResponse, S2sStreamInfo, ServersRequest,
 };
+use jabiru_util::terminal::single_line;
+use jabiru_util::units::Span;
+
 use crate::cli::Exit;
 use crate::cli::control_socket::{SocketArgs, print_json, print_response, send_request};
 use crate::cli::table::{format_columns, format_duration};
 use crate::config::Config;
-use crate::units::Span;
-use crate::util::terminal::single_line;
 
 /// Arguments of `jabiru s2s`.
 #[derive(Debug, Args)]

@@ -4,8 +4,8 @@ use std::io::{self, Read};
 use std::path::PathBuf;
 
 use clap::Args;
+use jabiru_admin::control_protocol::{ControlRequest, LINE_BYTES_MAX, TextMessageType};
 
-use crate::admin::control_protocol::{ControlRequest, LINE_BYTES_MAX, TextMessageType};
 use crate::cli::Exit;
 use crate::cli::control_socket::{SocketArgs, print_response, send_request};
 use crate::config::Config;

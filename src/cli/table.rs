@@ -3,18 +3,18 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
-use crate::admin::acme_certificates::AcmeCertificateInfo;
-use crate::admin::certificates::ClusterCertificateFault;
-use crate::admin::control_protocol::{
+use jabiru_admin::acme_certificates::AcmeCertificateInfo;
+use jabiru_admin::certificates::ClusterCertificateFault;
+use jabiru_admin::control_protocol::{
     BannedAccount, ComponentInstanceInfo, NodeEvent, NodeInfo, OfflineMessageInfo, RosterContact,
     SessionInfo, UserInfo,
 };
-use crate::admin::gone_nodes::GoneNode;
-use crate::admin::report::{ClusterStatus, NodeStatus};
-use crate::util::shell::shell_operand;
-use crate::util::terminal::single_line;
-use crate::util::unix_time::{since_1970, system_time};
-use crate::xmpp::date::utc;
+use jabiru_admin::gone_nodes::GoneNode;
+use jabiru_admin::report::{ClusterStatus, NodeStatus};
+use jabiru_util::shell::shell_operand;
+use jabiru_util::terminal::single_line;
+use jabiru_util::unix_time::{since_1970, system_time};
+use jabiru_xmpp::date::utc;
 
 /// Maximum width of a column, in characters. A longer cell is printed in full, but does not widen
 /// the other rows.

@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use clap::Args;
+use jabiru_admin::control_protocol::{ControlRequest, ControlResponse};
+use jabiru_admin::logins::LoginReport;
+use jabiru_util::unix_time::system_time;
+use jabiru_xmpp::date::utc;
 
-use crate::admin::control_protocol::{ControlRequest, ControlResponse};
-use crate::admin::logins::LoginReport;
 use crate::cli::Exit;
 use crate::cli::control_socket::{
     LoadConfig, SocketArgs, print_json, print_response, send_request,
 };
 use crate::cli::table::join_lines;
-use crate::util::unix_time::system_time;
-use crate::xmpp::date::utc;
 
 /// Arguments of `jabiru user status`.
 #[derive(Debug, Args)]

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use tracing::error;
+use jabiru_util::error;
+use jabiru_util::metrics;
 
-use crate::cluster::events::ClusterEvent;
+use crate::events::ClusterEvent;
 #[cfg(doc)]
-use crate::cluster::events::ClusterEvents;
-use crate::cluster::handle::{Cluster, ProcessedDelivery};
-use crate::cluster::node::NodeId;
-use crate::util::metrics;
+use crate::events::ClusterEvents;
+use crate::handle::{Cluster, ProcessedDelivery};
+use crate::node::NodeId;
 
 /// Maximum number of times that a delivery is passed to upper modules. If processing fails each
 /// time, the delivery is dropped. Normally the upper modules give up earlier, and return an error

@@ -3,15 +3,15 @@
 
 use std::sync::Arc;
 
-use tracing::{debug, info, warn};
+use jabiru_util::{debug, info, warn};
 
-use crate::cluster::ack_duty::AckDuty;
-use crate::cluster::core_events::{CoreAction, CoreEvent, ReturnReason};
-use crate::cluster::events::ClusterEvent;
-use crate::cluster::handle::{Cluster, LinkHandle, State};
-use crate::cluster::moment::Moment;
-use crate::cluster::node::LinkId;
-use crate::cluster::node_request;
+use crate::ack_duty::AckDuty;
+use crate::core_events::{CoreAction, CoreEvent, ReturnReason};
+use crate::events::ClusterEvent;
+use crate::handle::{Cluster, LinkHandle, State};
+use crate::moment::Moment;
+use crate::node::LinkId;
+use crate::node_request;
 
 impl Cluster {
     pub(super) fn process_event(
@@ -68,7 +68,7 @@ impl Cluster {
             CoreAction::Returned { to, body, token, reason } => {
                 debug!(%to, ?reason, "a delivery was returned");
                 if reason == ReturnReason::TooLarge {
-                    crate::util::metrics::add(crate::util::metrics::ENVELOPES_TOO_LARGE, 1);
+                    jabiru_util::metrics::add(jabiru_util::metrics::ENVELOPES_TOO_LARGE, 1);
                     if let Some(count) = state.too_large_warning.record_event() {
                         let bytes = body.len();
                         warn!(%to, bytes, count, "returned a delivery to its sender: it is too large to be sent to another node");
@@ -86,7 +86,7 @@ impl Cluster {
             CoreAction::PathChanged { to } => self.requests.path_changed(to),
             CoreAction::Members(members) => {
                 self.requests.retain_members(&members);
-                crate::util::metrics::set(crate::util::metrics::NODES, members.count());
+                jabiru_util::metrics::set(jabiru_util::metrics::NODES, members.count());
                 self.members.send_replace(Arc::clone(&members));
                 self.events.send(ClusterEvent::Members(members));
             }
@@ -97,7 +97,7 @@ impl Cluster {
                 self.history.record_loss(&node, cause, nodes)
             }
             CoreAction::QueueBlocked { node, waiting, blocked } => {
-                crate::util::metrics::set(crate::util::metrics::QUEUES_BLOCKED, blocked);
+                jabiru_util::metrics::set(jabiru_util::metrics::QUEUES_BLOCKED, blocked);
                 warn!(
                     node = %node.name,
                     waiting,
@@ -106,7 +106,7 @@ impl Cluster {
                 );
             }
             CoreAction::QueueUnblocked { node, blocked } => {
-                crate::util::metrics::set(crate::util::metrics::QUEUES_BLOCKED, blocked);
+                jabiru_util::metrics::set(jabiru_util::metrics::QUEUES_BLOCKED, blocked);
                 info!(node = %node.name, "deliveries to a node have resumed");
             }
             CoreAction::Rows(rows) => self.events.send(ClusterEvent::Rows(rows)),

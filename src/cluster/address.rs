@@ -10,14 +10,14 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_util::info;
 use tokio::time::{sleep, timeout};
-use tracing::info;
 
-use crate::cluster::config::Config;
-use crate::cluster::gossip::Gossip;
-use crate::cluster::handle::Cluster;
-use crate::cluster::history::ClusterHistoryEvent;
-use crate::cluster::seeds;
+use crate::config::Config;
+use crate::gossip::Gossip;
+use crate::handle::Cluster;
+use crate::history::ClusterHistoryEvent;
+use crate::seeds;
 
 /// Shortest interval between two checks that this host still has the announced address. As long as
 /// all other nodes respond, this node waits longer between checks: see `REST_INTERVAL`.

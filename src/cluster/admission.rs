@@ -10,17 +10,17 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_util::debug;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tracing::debug;
 
-use crate::cluster::handshake::Handshaker;
-use crate::cluster::keyring::Keyring;
-use crate::cluster::node::{ClusterNode, NodeName};
-use crate::cluster::proof::{AdmissionVerdict, HandshakeError, HandshakeRequest};
-use crate::cluster::protocol::Protocol;
-use crate::cluster::seeds::resolve_seeds;
+use crate::handshake::Handshaker;
+use crate::keyring::Keyring;
+use crate::node::{ClusterNode, NodeName};
+use crate::proof::{AdmissionVerdict, HandshakeError, HandshakeRequest};
+use crate::protocol::Protocol;
+use crate::seeds::resolve_seeds;
 
 /// Time limit for the answer of a seed. A running node answers in milliseconds.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(2);

@@ -4,11 +4,11 @@
 
 use std::sync::{Arc, Weak};
 
-use tracing::{info, warn};
+use jabiru_util::{info, warn};
 
-use crate::cluster::handle::Cluster;
-use crate::cluster::node::ClusterNode;
-use crate::cluster::proof::{AdmissionVerdict, HandshakeRequest};
+use crate::handle::Cluster;
+use crate::node::ClusterNode;
+use crate::proof::{AdmissionVerdict, HandshakeRequest};
 
 /// Decides whether to admit `node`, which has already proved that it knows the cookie.
 ///

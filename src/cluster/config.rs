@@ -7,13 +7,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use jabiru_net::listen_address;
+use jabiru_util::units::Span;
 use serde::{Deserialize, Deserializer, Serialize, de};
 
-use crate::cluster::core_settings::CoreSettings;
-use crate::cluster::node::NodeName;
-use crate::cluster::protocol::Protocol;
-use crate::net::listen_address;
-use crate::units::Span;
+use crate::core_settings::CoreSettings;
+use crate::node::NodeName;
+use crate::protocol::Protocol;
 
 /// Settings of the configuration section `[cluster]`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,7 +1,6 @@
 //! The cookie: the secret that all nodes of a cluster share. A node that knows it is trusted
 //! completely, as with Erlang's cookie.
 
-use crate::util::shell::{shell_operand, shell_word};
 use std::fmt;
 use std::fs;
 use std::io;
@@ -10,6 +9,7 @@ use std::path::{Path, PathBuf};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hkdf::Hkdf;
+use jabiru_util::shell::{shell_operand, shell_word};
 use rand::TryRngCore;
 use sha2::Sha256;
 use zeroize::Zeroizing;
@@ -148,8 +148,9 @@ impl fmt::Debug for Cookie {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
 
     #[test]
     fn cookie_file_that_others_can_read_is_refused() {

@@ -7,26 +7,26 @@ use std::net::{SocketAddr, TcpListener as StdListener, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_util::error;
+use jabiru_util::supervision::{critical, spawn_critical_thread};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use tracing::error;
 
-use crate::cluster::address;
-use crate::cluster::config::Config;
-use crate::cluster::driver_state::Driver;
-use crate::cluster::driver_tasks;
-use crate::cluster::events::ClusterEvents;
-use crate::cluster::gossip::Gossip;
-use crate::cluster::handle::Cluster;
-use crate::cluster::handshake::Handshaker;
-use crate::cluster::keyring::Keyring;
-use crate::cluster::node::{ClusterNode, NodeId};
-use crate::cluster::protocol::Protocol;
-use crate::cluster::seed_list::Seeds;
-use crate::util::supervision::{critical, spawn_critical_thread};
+use crate::address;
+use crate::config::Config;
+use crate::driver_state::Driver;
+use crate::driver_tasks;
+use crate::events::ClusterEvents;
+use crate::gossip::Gossip;
+use crate::handle::Cluster;
+use crate::handshake::Handshaker;
+use crate::keyring::Keyring;
+use crate::node::{ClusterNode, NodeId};
+use crate::protocol::Protocol;
+use crate::seed_list::Seeds;
 
 /// Time limit for sending the goodbye frames when this node leaves the cluster.
 const GOODBYE_TIME_MAX: Duration = Duration::from_secs(2);
@@ -95,7 +95,7 @@ pub fn start(
     let newest = Protocol::new(config.protocol_max).unwrap_or(Protocol::NEWEST);
     let handshaker = Handshaker::new(me.clone(), Arc::clone(ring), newest)?;
     let (writer_guard, writers_done) = mpsc::channel(1);
-    let refusals = std::sync::Mutex::default();
+    let refusals = parking_lot::Mutex::default();
     let driver =
         Arc::new(Driver { cluster: Arc::clone(&cluster), handshaker, writer_guard, refusals });
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -203,7 +203,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::cluster::events::ClusterEvent;
+    use crate::events::ClusterEvent;
 
     /// Time limit for each wait in the tests of this file.
     const TIME_MAX: Duration = Duration::from_secs(20);

@@ -4,21 +4,21 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_util::log_rate_limiter::LogRateLimiter;
+use jabiru_util::metrics;
+use jabiru_util::{debug, warn};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-use tracing::{debug, warn};
 
-use crate::cluster::core_events::{CoreEvent, DialFailure, LinkOrigin};
-use crate::cluster::events::ClusterEvent;
-use crate::cluster::handle::Cluster;
-use crate::cluster::handshake::{AuthenticatedPeer, Handshaker};
-use crate::cluster::mesh;
-use crate::cluster::node::{NodeId, NodeState};
-use crate::cluster::peer_view::PeerView;
-use crate::cluster::proof::{AdmissionVerdict, HandshakeError, HandshakeRequest};
-use crate::util::log_rate_limiter::LogRateLimiter;
-use crate::util::metrics;
+use crate::core_events::{CoreEvent, DialFailure, LinkOrigin};
+use crate::events::ClusterEvent;
+use crate::handle::Cluster;
+use crate::handshake::{AuthenticatedPeer, Handshaker};
+use crate::mesh;
+use crate::node::{NodeId, NodeState};
+use crate::peer_view::PeerView;
+use crate::proof::{AdmissionVerdict, HandshakeError, HandshakeRequest};
 
 /// Time limit for connecting to a host. A host that takes longer counts as unreachable. The limit
 /// is far longer than a round trip within a data centre (not measured).
@@ -41,7 +41,7 @@ pub(super) struct Driver {
     /// when all these tasks have ended. The cluster thread waits for that, for a limited time,
     /// before it ends.
     pub(super) writer_guard: mpsc::Sender<()>,
-    pub(super) refusals: std::sync::Mutex<LogRateLimiter>,
+    pub(super) refusals: parking_lot::Mutex<LogRateLimiter>,
 }
 
 /// Why a connection attempt failed.
@@ -147,7 +147,7 @@ impl Driver {
             HandshakeError::WrongCookie => "cookie",
         };
         metrics::count(metrics::MESH_REFUSED, reason);
-        let mut refusals = self.refusals.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut refusals = self.refusals.lock();
         if let Some(count) = refusals.record_event() {
             warn!(%address, stranger = %error, count, "refused a connection on the cluster port");
         }

@@ -10,25 +10,25 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use jabiru_util::supervision::spawn;
+use jabiru_util::warn;
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::yield_now;
 use tokio::time::{MissedTickBehavior, sleep, timeout_at};
-use tracing::warn;
 
-use crate::cluster::address;
-use crate::cluster::admission_check;
-use crate::cluster::config::Config;
-use crate::cluster::core_events::{CoreEvent, LinkOrigin};
-use crate::cluster::driver_state::Driver;
-use crate::cluster::events::ClusterEvent;
-use crate::cluster::gossip::{Gossip, REST_INTERVAL};
-use crate::cluster::handle::Cluster;
-use crate::cluster::history::ClusterHistoryEvent;
-use crate::cluster::node::{ClusterNode, NodeId};
-use crate::cluster::proof::HandshakeError;
-use crate::cluster::seeds;
-use crate::util::supervision::spawn;
+use crate::address;
+use crate::admission_check;
+use crate::config::Config;
+use crate::core_events::{CoreEvent, LinkOrigin};
+use crate::driver_state::Driver;
+use crate::events::ClusterEvent;
+use crate::gossip::{Gossip, REST_INTERVAL};
+use crate::handle::Cluster;
+use crate::history::ClusterHistoryEvent;
+use crate::node::{ClusterNode, NodeId};
+use crate::proof::HandshakeError;
+use crate::seeds;
 
 /// Maximum number of accepted connections that are in the handshake at a time. Further ones wait in
 /// the kernel.

@@ -12,9 +12,10 @@
 use std::collections::HashMap;
 use std::marker::PhantomData;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use smallvec::SmallVec;
 
 use super::ephemeral_rows::{PackableRow, PackedRow, SessionRow};
@@ -98,7 +99,7 @@ impl<R: PackableRow> EphemeralTable<R> {
     pub fn for_each_of(&self, owner: NodeId, mut f: impl FnMut(TableEntry<R>)) {
         let mut batch = Vec::new();
         for shard in &self.shards {
-            let shard = shard.read().unwrap_or_else(PoisonError::into_inner);
+            let shard = shard.read();
             let own = shard.iter().filter(|row| self.owners.id(row.slot) == owner);
             batch.extend(own.map(|row| self.unpack_entry(row, owner)));
             drop(shard);
@@ -111,7 +112,7 @@ impl<R: PackableRow> EphemeralTable<R> {
     pub fn for_each(&self, mut f: impl FnMut(TableEntry<R>)) {
         let mut batch = Vec::new();
         for shard in &self.shards {
-            let shard = shard.read().unwrap_or_else(PoisonError::into_inner);
+            let shard = shard.read();
             batch.extend(shard.iter().filter_map(|row| self.entry(row)));
             drop(shard);
             batch.drain(..).for_each(&mut f);
@@ -122,7 +123,7 @@ impl<R: PackableRow> EphemeralTable<R> {
     pub fn counts_by_owner(&self) -> HashMap<NodeId, usize> {
         let mut counts = HashMap::new();
         for shard in &self.shards {
-            let shard = shard.read().unwrap_or_else(PoisonError::into_inner);
+            let shard = shard.read();
             for owner in shard.iter().filter_map(|row| self.owners.visible(row.slot)) {
                 *counts.entry(owner).or_default() += 1;
             }
@@ -140,8 +141,7 @@ impl<R: PackableRow> EphemeralTable<R> {
 
     /// Number of rows, including those of nodes that are no longer members of the cluster.
     pub fn len(&self) -> usize {
-        let count =
-            |shard: &RwLock<Shard>| shard.read().unwrap_or_else(PoisonError::into_inner).len();
+        let count = |shard: &RwLock<Shard>| shard.read().len();
         self.shards.iter().map(count).sum()
     }
 
@@ -196,7 +196,7 @@ impl<R: PackableRow> EphemeralTable<R> {
         mut out: impl FnMut(RemovedTableRow),
     ) {
         for shard in self.shards.iter().take(shards.end).skip(shards.start) {
-            let mut shard = shard.write().unwrap_or_else(PoisonError::into_inner);
+            let mut shard = shard.write();
             let rehash = |row: ShardRowRef<'_>| shard_hash(self.row_position(row));
             shard.sweep(slot, &is_obsolete, rehash, |row| out(removed_row::<R>(row)));
         }
@@ -219,7 +219,7 @@ impl<R: PackableRow> EphemeralTable<R> {
     ) -> Option<RowPosition> {
         let mut last = None;
         for shard in self.shards.iter().skip(shard_of(from)) {
-            let shard = shard.read().unwrap_or_else(PoisonError::into_inner);
+            let shard = shard.read();
             let own = shard.iter().filter(|row| row.slot == slot);
             let own = own
                 .map(|row| (self.row_position(row), row))
@@ -267,11 +267,11 @@ impl<R: PackableRow> EphemeralTable<R> {
     }
 
     fn read(&self, position: RowPosition) -> RwLockReadGuard<'_, Shard> {
-        self.shards[shard_of(position)].read().unwrap_or_else(PoisonError::into_inner)
+        self.shards[shard_of(position)].read()
     }
 
     fn write(&self, position: RowPosition) -> RwLockWriteGuard<'_, Shard> {
-        self.shards[shard_of(position)].write().unwrap_or_else(PoisonError::into_inner)
+        self.shards[shard_of(position)].write()
     }
 }
 

@@ -201,7 +201,7 @@ impl fmt::Debug for EphemeralTables {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::ephemeral_rows::SessionRow;
+    use crate::ephemeral_rows::SessionRow;
 
     #[test]
     fn row_numbers_of_an_owner_match_the_visible_rows() {

@@ -9,13 +9,13 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use bytes::Bytes;
 use tokio::sync::{Notify, mpsc};
 
-use crate::cluster::ack_duty::AckDuty;
-use crate::cluster::core_events::ReturnReason;
-use crate::cluster::envelope_token::EnvelopeToken;
-use crate::cluster::ephemeral_rows::RowChange;
-use crate::cluster::members::ClusterMembers;
-use crate::cluster::node::NodeId;
-use crate::cluster::node_request::NodeRequest;
+use crate::ack_duty::AckDuty;
+use crate::core_events::ReturnReason;
+use crate::envelope_token::EnvelopeToken;
+use crate::ephemeral_rows::RowChange;
+use crate::members::ClusterMembers;
+use crate::node::NodeId;
+use crate::node_request::NodeRequest;
 
 /// Length of the event queue at which this node stops reading from its connections to other nodes.
 /// This is an unmeasured default.
@@ -78,7 +78,7 @@ pub enum ClusterEvent {
 }
 
 /// Sending half of the event queue.
-pub(crate) struct ClusterEventSender {
+pub struct ClusterEventSender {
     sender: mpsc::UnboundedSender<ClusterEvent>,
     backlog: Arc<EventBacklog>,
 }
@@ -107,7 +107,8 @@ impl ClusterEventSender {
         (Self { sender, backlog: Arc::clone(&backlog) }, ClusterEvents { receiver, backlog })
     }
 
-    pub(crate) fn send(&self, event: ClusterEvent) {
+    /// Queues an event for the layers above.
+    pub fn send(&self, event: ClusterEvent) {
         self.backlog.count.fetch_add(1, Ordering::Relaxed);
         if let Err(mpsc::error::SendError(ClusterEvent::Delivery { ack_duty, .. })) =
             self.sender.send(event)

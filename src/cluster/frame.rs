@@ -8,12 +8,11 @@
 //! node, its owner, and the other nodes keep copies. A snapshot is a copy of all rows of one owner,
 //! and is sent in parts.
 
-use crate::net::connections::config::STANZA_BYTES_MAX;
-
 use std::sync::Arc;
 
 use bytes::Bytes;
 use crdts::VClock;
+use jabiru_net::connections::config::STANZA_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 
 use super::ephemeral_rows::{EphemeralRow, EphemeralTableKind};

@@ -7,21 +7,22 @@
 
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, UdpSocket};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use chitchat::{
     ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, NodeState as ChitchatState,
     ProtocolVersion, spawn_chitchat,
 };
+use jabiru_xmpp::jid::NORMALISER;
+use parking_lot::{Mutex, MutexGuard};
 use rand::seq::{IndexedRandom, SliceRandom};
 
-use crate::cluster::config::Config;
-use crate::cluster::gossip_liveness::GossipLiveness;
-use crate::cluster::gossip_transport::{GossipAddresses, SealedTransport};
-use crate::cluster::keyring::Keyring;
-use crate::cluster::node::{ClusterNode, GossipPeer, NodeId, NodeState};
-use crate::xmpp::jid::NORMALISER;
+use crate::config::Config;
+use crate::gossip_liveness::GossipLiveness;
+use crate::gossip_transport::{GossipAddresses, SealedTransport};
+use crate::keyring::Keyring;
+use crate::node::{ClusterNode, GossipPeer, NodeId, NodeState};
 
 /// Cluster id that chitchat requires, the same in every cluster. Clusters are kept apart by their
 /// cookies.
@@ -184,7 +185,7 @@ impl Gossip {
     }
 
     fn liveness(&self) -> MutexGuard<'_, GossipLiveness> {
-        self.liveness.lock().unwrap_or_else(PoisonError::into_inner)
+        self.liveness.lock()
     }
 
     /// Sends a gossip message to `address`, where another node may run.

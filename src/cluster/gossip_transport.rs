@@ -11,23 +11,24 @@
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use chitchat::transport::{RecvOutcome, SendOutcome, Socket, Transport, UdpSocket as Codec};
 use chitchat::{ChitchatEnvelope, ChitchatMessage, ProtocolVersion};
+use jabiru_util::log_rate_limiter::LogRateLimiter;
+use jabiru_util::metrics;
+use jabiru_util::warn;
+use parking_lot::Mutex;
 use tokio::net::UdpSocket;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
-use tracing::warn;
 
-use crate::cluster::keyring::Keyring;
-use crate::cluster::node::NodeId;
-use crate::cluster::seal::{DatagramError, DatagramOpener, DatagramSealer};
-use crate::util::log_rate_limiter::LogRateLimiter;
-use crate::util::metrics;
+use crate::keyring::Keyring;
+use crate::node::NodeId;
+use crate::seal::{DatagramError, DatagramOpener, DatagramSealer};
 
 /// Maximum size of a UDP datagram over IPv4.
 const DATAGRAM_BYTES_MAX: usize = 65_507;
@@ -81,9 +82,9 @@ impl GossipAddresses {
         nodes: impl Iterator<Item = (SocketAddr, SocketAddr)> + Clone,
         ids: impl Iterator<Item = NodeId>,
     ) {
-        *self.alive.lock().unwrap_or_else(PoisonError::into_inner) = ids.collect();
+        *self.alive.lock() = ids.collect();
         self.count.store(nodes.clone().count(), Ordering::Relaxed);
-        let mut moved = self.moved.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut moved = self.moved.lock();
         moved.clear();
         moved.extend(nodes.clone().filter(|(first, now)| first != now));
         // another node may be at a former address now
@@ -98,14 +99,14 @@ impl GossipAddresses {
     }
 
     fn note_sender(&self, sender: NodeId) {
-        let alive = self.alive.lock().unwrap_or_else(PoisonError::into_inner);
+        let alive = self.alive.lock();
         if !alive.contains(&sender) {
             self.contacted.notify_one();
         }
     }
 
     fn current_address(&self, address: SocketAddr) -> SocketAddr {
-        let moved = self.moved.lock().unwrap_or_else(PoisonError::into_inner);
+        let moved = self.moved.lock();
         moved.get(&address).copied().unwrap_or(address)
     }
 
@@ -163,7 +164,7 @@ impl SealedTransport {
 #[async_trait]
 impl Transport for SealedTransport {
     async fn open(&self, _: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
-        let parts = self.parts.lock().map(|mut parts| parts.take()).unwrap_or_default();
+        let parts = self.parts.lock().take();
         let (socket, sealer, opener) = parts.ok_or_else(|| anyhow::anyhow!("opened twice"))?;
         let any_port = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         let codec = Codec::open(any_port).await?;

@@ -19,37 +19,37 @@
 use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use jabiru_util::log_rate_limiter::LogRateLimiter;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::AbortHandle;
 
-use crate::cluster::core::ClusterCore;
-use crate::cluster::core_events::{CoreAction, CoreEvent, LinkOrigin};
-use crate::cluster::core_settings::{CoreCounts, CoreSettings};
-use crate::cluster::envelope_token::EnvelopeToken;
-use crate::cluster::ephemeral_rows::EphemeralRow;
-use crate::cluster::ephemeral_tables::EphemeralTables;
+use crate::core::ClusterCore;
+use crate::core_events::{CoreAction, CoreEvent, LinkOrigin};
+use crate::core_settings::{CoreCounts, CoreSettings};
+use crate::envelope_token::EnvelopeToken;
+use crate::ephemeral_rows::EphemeralRow;
+use crate::ephemeral_tables::EphemeralTables;
 #[cfg(doc)]
-use crate::cluster::events::ClusterEvent;
-use crate::cluster::events::{ClusterEventSender, ClusterEvents};
+use crate::events::ClusterEvent;
+use crate::events::{ClusterEventSender, ClusterEvents};
 #[cfg(doc)]
-use crate::cluster::frame::ENVELOPE_BYTES_MAX;
-use crate::cluster::frame::MeshFrame;
-use crate::cluster::history::{ClusterHistory, ClusterHistoryEvent};
-use crate::cluster::known_nodes::KnownNodes;
-use crate::cluster::members::ClusterMembers;
-use crate::cluster::moment::Moment;
-use crate::cluster::node::{ClusterNode, GossipPeer, LinkId, NodeId, NodeName, NodeState};
-use crate::cluster::node_request::{self, NodeRequests, RequestKind};
-use crate::cluster::peer_view::PeerView;
-use crate::cluster::protocol::Protocol;
-use crate::cluster::readiness_state::Readiness;
-use crate::cluster::seed_list::Seeds;
-use crate::util::log_rate_limiter::LogRateLimiter;
-use crate::util::supervision::lock;
+use crate::frame::ENVELOPE_BYTES_MAX;
+use crate::frame::MeshFrame;
+use crate::history::{ClusterHistory, ClusterHistoryEvent};
+use crate::known_nodes::KnownNodes;
+use crate::members::ClusterMembers;
+use crate::moment::Moment;
+use crate::node::{ClusterNode, GossipPeer, LinkId, NodeId, NodeName, NodeState};
+use crate::node_request::{self, NodeRequests, RequestKind};
+use crate::peer_view::PeerView;
+use crate::protocol::Protocol;
+use crate::readiness_state::Readiness;
+use crate::seed_list::Seeds;
 
 /// Capacity of a connection's send queue, in frames. If the queue is full, the connection is
 /// closed, and lost envelopes are sent again on the next connection.
@@ -67,7 +67,8 @@ pub struct Cluster {
     started: Instant,
     state: Mutex<State>,
     pub(super) members: watch::Sender<Arc<ClusterMembers>>,
-    pub(crate) events: ClusterEventSender,
+    /// Where events for the layers above are queued.
+    pub events: ClusterEventSender,
     processed: Mutex<ProcessedDeliveries>,
     /// Notified when [`Self::flush_now`] must be called.
     pub(super) flush_due: Notify,
@@ -95,7 +96,7 @@ pub struct Cluster {
     failing_stores: Mutex<BTreeSet<&'static str>>,
     /// Table of all nodes of the cluster, including removed ones. It is set once the tables on disk
     /// have been opened.
-    pub(crate) registry: OnceLock<Weak<dyn KnownNodes>>,
+    pub registry: OnceLock<Weak<dyn KnownNodes>>,
 }
 
 /// Received deliveries that upper modules have processed since the last flush.
@@ -217,12 +218,12 @@ impl Cluster {
 
     /// Address at which other nodes reach this one.
     pub fn address(&self) -> SocketAddr {
-        *lock(&self.address)
+        *self.address.lock()
     }
 
     /// Sets the address at which other nodes reach this one.
     pub(super) fn set_address(&self, address: SocketAddr) {
-        *lock(&self.address) = address;
+        *self.address.lock() = address;
     }
 
     /// The ephemeral tables, replicated on all nodes.
@@ -243,7 +244,7 @@ impl Cluster {
     /// Returns what this node knows of the other nodes: members, lost nodes, and nodes known only
     /// from gossip. Nodes that have stopped, or were replaced or removed, are omitted.
     pub fn peers(&self) -> Vec<PeerView> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let address = |id: NodeId| state.addresses.get(&id).copied();
         let protocol = |link: LinkId| state.links.get(&link).map(|handle| handle.protocol);
         PeerView::all(&state.core, self.now(), address, protocol)
@@ -263,7 +264,7 @@ impl Cluster {
 
     /// Counters of the cluster core since the start.
     pub fn counts(&self) -> CoreCounts {
-        *lock(&self.state).core.counts()
+        *self.state.lock().core.counts()
     }
 
     /// Number of other nodes' deliveries that this node has not acknowledged yet.
@@ -274,12 +275,12 @@ impl Cluster {
     /// Number of deliveries that this node has sent or queued, and that are not yet known to have
     /// reached their destination nodes.
     pub fn undelivered(&self) -> usize {
-        lock(&self.state).core.undelivered()
+        self.state.lock().core.undelivered()
     }
 
     /// Version of this node's own ephemeral rows: the number of changes to them since it started.
     pub fn own_rows_version(&self) -> u64 {
-        lock(&self.state).core.own_rows_version()
+        self.state.lock().core.own_rows_version()
     }
 
     /// Inserts an ephemeral row that this node owns. `number` identifies the row among this node's
@@ -350,7 +351,7 @@ impl Cluster {
     pub fn set_store_writable(self: &Arc<Self>, store: &'static str, is_writable: bool) {
         {
             // locked until the core knows the state, so that an older one cannot come later
-            let mut failing_stores = lock(&self.failing_stores);
+            let mut failing_stores = self.failing_stores.lock();
             match is_writable {
                 true => failing_stores.remove(store),
                 false => failing_stores.insert(store),
@@ -364,7 +365,7 @@ impl Cluster {
     /// Returns the state that this node announces, and the time at which it began to announce that
     /// state, in milliseconds on this node's monotonic clock.
     pub(super) fn announced_state(&self) -> (NodeState, u64) {
-        lock(&self.state).core.announced_state()
+        self.state.lock().core.announced_state()
     }
 
     /// Tells the other nodes that this node is leaving. Each connection is closed once its send
@@ -376,7 +377,7 @@ impl Cluster {
         // first acknowledge what upper modules have just processed
         self.flush_now();
         self.handle_events([CoreEvent::Leave]);
-        let links = std::mem::take(&mut lock(&self.state).links);
+        let links = std::mem::take(&mut self.state.lock().links);
         // this drops the sending halves of the queues, and so closes the queues
         let writers: Vec<FrameWriter> = links.into_values().map(|link| link.write).collect();
         writers.iter().for_each(|write| write(self));
@@ -384,7 +385,7 @@ impl Cluster {
 
     /// Passes events to the core, and carries out the resulting actions. Frames are written at the
     /// next flush, together with those of other tasks.
-    pub(crate) fn handle_events(self: &Arc<Self>, events: impl IntoIterator<Item = CoreEvent>) {
+    pub fn handle_events(self: &Arc<Self>, events: impl IntoIterator<Item = CoreEvent>) {
         let state = self.process_events(events);
         self.check_plan(&state);
         let must_write = !state.unwritten.is_empty();
@@ -405,7 +406,7 @@ impl Cluster {
         self: &Arc<Self>,
         events: impl IntoIterator<Item = CoreEvent>,
     ) -> MutexGuard<'_, State> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let now = self.now();
         for event in events {
             self.process_event(&mut state, now, event);
@@ -433,7 +434,7 @@ impl Cluster {
 
     /// Queues the acknowledgement of a delivery.
     pub(super) fn acknowledge(&self, delivery: ProcessedDelivery) {
-        let mut processed = lock(&self.processed);
+        let mut processed = self.processed.lock();
         let must_flush = delivery.is_awaited || !processed.is_ack_planned;
         processed.list.push(delivery);
         drop(processed);
@@ -454,7 +455,7 @@ impl Cluster {
     pub(super) fn flush_now(self: &Arc<Self>) {
         // before the state is locked: a later request may be for something that comes after it
         self.is_flush_requested.store(false, Ordering::Relaxed);
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         self.flush_core(&mut state, self.now(), CoreEvent::Flush);
         self.write_frames(state);
     }
@@ -462,7 +463,7 @@ impl Cluster {
     /// Does the periodic work that is due, and sends what [`Self::flush_now`] would send. Returns
     /// the deadline for the cluster thread's next call of this function.
     pub(super) fn run_due_work(self: &Arc<Self>) -> Instant {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let now = self.now();
         let is_tick = now >= state.core.next_tick();
         let event = if is_tick { CoreEvent::Tick } else { CoreEvent::Flush };
@@ -479,7 +480,7 @@ impl Cluster {
             self.gossip_due.notify_one();
             self.address_check_due.notify_one();
         }
-        let mut processed = lock(&self.processed);
+        let mut processed = self.processed.lock();
         processed.is_ack_planned = is_ack_planned;
         if !is_ack_planned && !processed.list.is_empty() {
             // these were queued while a flush was still planned
@@ -492,7 +493,7 @@ impl Cluster {
     /// flush. Then passes `event` to the core.
     fn flush_core(self: &Arc<Self>, state: &mut State, now: Moment, event: CoreEvent) {
         let processed = {
-            let mut processed = lock(&self.processed);
+            let mut processed = self.processed.lock();
             // the next list will be about as long
             let next = Vec::with_capacity(processed.list.len());
             std::mem::replace(&mut processed.list, next)
@@ -513,7 +514,7 @@ impl Cluster {
     ///   their destination changed.
     pub(super) fn send_late_messages(self: &Arc<Self>) {
         let messages = {
-            let state = lock(&self.state);
+            let state = self.state.lock();
             let has_path = |node| state.core.has_path_to(node);
             let mut messages = self.requests.take_sendable_answers(has_path);
             messages.extend(self.requests.take_repeated(has_path));
@@ -531,26 +532,26 @@ impl Cluster {
     /// - An empty set: this node hears from all members, but some link in the cluster is reported
     ///   missing. Gossip must contact a few random nodes, which may have news of a failure.
     pub(super) fn needs_gossip(&self) -> Option<BTreeSet<NodeId>> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         state.core.needs_gossip(self.now())
     }
 
     /// Whether a running node other than `except` has this name. A node counts as running if this
     /// node has a working link with it, or another node reports such a link.
     pub(super) fn is_name_in_use(&self, name: &NodeName, except: NodeId) -> bool {
-        lock(&self.state).core.is_name_in_use(self.now(), name, except)
+        self.state.lock().core.is_name_in_use(self.now(), name, except)
     }
 
     /// Whether the node `id` is about to become a member. That is the case if another node reports
     /// a link with `id`, but this node has not accepted `id` yet. Callers must not treat a pending
     /// member as lost.
     pub fn is_pending_member(&self, id: NodeId) -> bool {
-        lock(&self.state).core.is_pending_member(id)
+        self.state.lock().core.is_pending_member(id)
     }
 
     /// Whether any node is about to become a member (see `is_pending_member`).
     pub fn has_pending_members(&self) -> bool {
-        lock(&self.state).core.has_pending_members()
+        self.state.lock().core.has_pending_members()
     }
 
     /// Whether the node of this name was removed from the cluster.
@@ -568,7 +569,7 @@ impl Cluster {
 
     pub(super) fn update_from_gossip(self: &Arc<Self>, mut peers: Vec<GossipPeer>) {
         peers.retain(|peer| !self.is_removed(&peer.node.name));
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         for peer in &peers {
             state.addresses.insert(peer.node.id, peer.address);
         }
@@ -580,7 +581,7 @@ impl Cluster {
 
     /// Id for a new connection.
     pub(super) fn next_link_id(&self) -> LinkId {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.next_link += 1;
         LinkId(state.next_link)
     }
@@ -597,7 +598,7 @@ impl Cluster {
         dialed: LinkOrigin,
         address: Option<SocketAddr>,
     ) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.links.insert(link, handle);
         if let Some(address) = address {
             state.addresses.entry(node.id).or_insert(address);
@@ -674,7 +675,7 @@ impl Cluster {
     /// Whether a frame is in the middle of arriving on the connection that leads to the node `id`.
     /// If so, `id` may be sending a large answer.
     pub(super) fn is_receiving_from(&self, id: NodeId) -> bool {
-        lock(&self.state).core.is_receiving_from(id)
+        self.state.lock().core.is_receiving_from(id)
     }
 }
 
@@ -705,9 +706,9 @@ mod tests {
         };
         let link = cluster.next_link_id();
         cluster.link_up((link, node(2, "b")), handle, LinkOrigin::Theirs, None);
-        assert!(lock(&cluster.state).links.contains_key(&link));
+        assert!(cluster.state.lock().links.contains_key(&link));
         cluster.handle_events([CoreEvent::LinkLost { link }]);
-        assert!(lock(&cluster.state).links.is_empty());
+        assert!(cluster.state.lock().links.is_empty());
         assert!(reader.await.is_err_and(|error| error.is_cancelled()));
         assert!(writer.await.is_err_and(|error| error.is_cancelled()));
     }

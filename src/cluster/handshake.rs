@@ -8,19 +8,19 @@
 
 use std::time::Duration;
 
+use jabiru_xmpp::jid::NORMALISER;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsStream;
 
-use crate::cluster::keyring::Keyring;
-use crate::cluster::mesh_tls::{MeshTls, UnauthenticatedLink};
-use crate::cluster::node::ClusterNode;
-use crate::cluster::proof::{
+use crate::keyring::Keyring;
+use crate::mesh_tls::{MeshTls, UnauthenticatedLink};
+use crate::node::ClusterNode;
+use crate::proof::{
     AdmissionVerdict, HandshakeError, HandshakeProof, HandshakeRequest, HandshakeRole,
 };
-use crate::cluster::protocol::Protocol;
-use crate::xmpp::jid::NORMALISER;
+use crate::protocol::Protocol;
 
 /// Time limit of the handshake. This is an unmeasured default; a handshake usually takes 2 ms.
 const TIME_MAX: Duration = Duration::from_secs(5);
@@ -148,9 +148,10 @@ impl Handshaker {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::cluster::node::NodeId;
     use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::node::NodeId;
 
     const COOKIE: &str = "0123456789abcdef";
 

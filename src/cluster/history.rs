@@ -3,16 +3,16 @@
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use jabiru_util::info;
+use jabiru_util::unix_time::now_millis;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
-use tracing::info;
 
-use crate::cluster::node::{ClusterNode, NodeState};
-use crate::cluster::peer::DepartureCause;
-use crate::util::unix_time::now_millis;
+use crate::node::{ClusterNode, NodeState};
+use crate::peer::DepartureCause;
 
 /// Maximum number of entries in the history. A further one replaces the oldest.
 pub const ENTRIES_MAX: usize = 1_000;
@@ -104,7 +104,7 @@ impl ClusterHistory {
     /// Inserts `entries` before all existing entries. This restores the history that was stored
     /// before this node restarted.
     pub fn prepend(&self, entries: Vec<ClusterHistoryEntry>) {
-        let mut all = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.entries.lock();
         let newest = std::mem::take(&mut *all);
         all.extend(entries.into_iter().chain(newest));
         let surplus = all.len().saturating_sub(ENTRIES_MAX);
@@ -117,7 +117,7 @@ impl ClusterHistory {
     }
 
     fn note_at(&self, at: u64, event: ClusterHistoryEvent) {
-        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.entries.lock();
         let event =
             entries.back_mut().and_then(|last| merge_split(last, at, &event)).unwrap_or(event);
         if let ClusterHistoryEvent::Split { .. } = event {
@@ -152,7 +152,7 @@ impl ClusterHistory {
     /// Returns the time at which the named node was last lost, in milliseconds since 1970, and a
     /// description of the cause. Returns `None` if the history records no loss of that node.
     pub fn last_loss(&self, name: &str) -> Option<(u64, String)> {
-        let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let entries = self.entries.lock();
         entries.iter().rev().find_map(|entry| match &entry.event {
             ClusterHistoryEvent::Gone { node, cause, .. } if node == name => {
                 Some((entry.at, cause.to_string()))
@@ -166,7 +166,7 @@ impl ClusterHistory {
 
     /// All entries, the oldest first.
     pub fn entries(&self) -> Vec<ClusterHistoryEntry> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
+        self.entries.lock().iter().cloned().collect()
     }
 
     /// Waits until an entry is added. Returns at once if an entry has been added since the last

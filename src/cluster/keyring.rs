@@ -5,15 +5,16 @@
 
 use std::fmt;
 use std::path::Path;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use chacha20poly1305::aead::{Aead, KeyInit, Payload};
 use chacha20poly1305::{XChaCha20Poly1305, XNonce};
 use data_encoding::HEXLOWER;
+use parking_lot::RwLock;
 use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
-use crate::cluster::cookie::{Cookie, CookieError, CookieKeyPurpose};
+use crate::cookie::{Cookie, CookieError, CookieKeyPurpose};
 
 /// Maximum number of valid cookies: two, so that a running cluster can change from one to the
 /// other.
@@ -105,7 +106,7 @@ impl Keyring {
     /// [`CookieError`]; then nothing changes.
     pub fn reload(&self, path: &Path) -> Result<bool, CookieError> {
         let keys = CookieKeys::of(&parse_cookies(&Cookie::read_file(path)?)?);
-        let mut current = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.0.write();
         let has_changed = current.fingerprints != keys.fingerprints;
         if has_changed {
             *current = Arc::new(keys);
@@ -115,7 +116,7 @@ impl Keyring {
 
     /// The keys of the cookies that are valid now.
     pub fn keys(&self) -> Arc<CookieKeys> {
-        Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.0.read())
     }
 
     /// Returns the key for generating fake login parameters for accounts that do not exist, so that
@@ -185,9 +186,10 @@ impl fmt::Debug for Keyring {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::fs;
     use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
 
     const OLD: &str = "0123456789abcdef";
     const NEW: &str = "fedcba9876543210";

@@ -5,7 +5,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::pin::Pin;
 
-use crate::cluster::node::NodeName;
+use crate::node::NodeName;
 
 /// A future that writes a change to the stored list of nodes. Its error is a message for the log.
 pub type NodeChange<'a> = Pin<Box<dyn Future<Output = Result<(), String>> + Send + 'a>>;

@@ -75,7 +75,7 @@ impl ClusterMembers {
     }
 
     /// State that this node announces.
-    pub(crate) fn announced_state(&self) -> NodeState {
+    pub fn announced_state(&self) -> NodeState {
         let state = self.get(self.me).map(|me| me.state).unwrap_or_default();
         announced_state(state, self.is_store_writable)
     }

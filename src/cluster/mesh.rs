@@ -5,25 +5,26 @@ use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 
 use bytes::{Buf, BytesMut};
+use jabiru_util::metrics;
+use jabiru_util::supervision::spawn_critical;
+use jabiru_util::{debug, error, warn};
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWrite, ReadHalf, WriteHalf, split};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TryRecvError;
 use tokio_rustls::TlsStream;
-use tracing::{debug, error, warn};
 
-use crate::cluster::core_events::{CoreEvent, LinkOrigin};
-use crate::cluster::frame::{FRAME_BYTES_MAX, FrameError, MeshFrame};
-use crate::cluster::handle::{Cluster, FRAMES_MAX, LinkHandle};
-use crate::cluster::handshake::AuthenticatedPeer;
-use crate::cluster::node::LinkId;
-use crate::cluster::protocol::Protocol;
-use crate::util::metrics;
-use crate::util::supervision::{lock, spawn_critical};
+use crate::core_events::{CoreEvent, LinkOrigin};
+use crate::frame::{FRAME_BYTES_MAX, FrameError, MeshFrame};
+use crate::handle::{Cluster, FRAMES_MAX, LinkHandle};
+use crate::handshake::AuthenticatedPeer;
+use crate::node::LinkId;
+use crate::protocol::Protocol;
 
 /// Size of a frame's length prefix, in bytes.
 const LENGTH_BYTES: usize = 4;
@@ -102,7 +103,7 @@ pub(super) async fn start_link(
         let (cluster, output) = (Arc::clone(cluster), Arc::clone(&output));
         async move {
             let written = poll_fn(|context| {
-                let mut output = lock(&output);
+                let mut output = output.lock();
                 output.waker.clone_from(context.waker());
                 output.poll_write(&cluster)
             });
@@ -189,7 +190,7 @@ pub(super) fn next_frame(
 /// Writes the queued frames of a connection in the calling thread, until the queue is empty or the
 /// socket is full.
 fn write(cluster: &Arc<Cluster>, output: &Mutex<LinkOutput>) {
-    let mut output = lock(output);
+    let mut output = output.lock();
     if output.poll_write(cluster).is_ready() {
         // the writing task gets the same result, and ends the connection
         output.waker.wake_by_ref();

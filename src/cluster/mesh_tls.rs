@@ -4,14 +4,14 @@
 use std::io;
 use std::sync::Arc;
 
+use jabiru_net::peer_tls::AnyCertificateVerifier;
 use rustls::crypto::ring;
 use rustls::pki_types::{PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ConnectionCommon, ServerConfig};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
-use crate::cluster::protocol::Protocol;
-use crate::net::peer_tls::AnyCertificateVerifier;
+use crate::protocol::Protocol;
 
 /// Label for exported keying material (RFC 5705 §4). A label that begins with `EXPERIMENTAL` needs
 /// no registration.

@@ -3,20 +3,21 @@
 //! lost, so callers must cope without an answer.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use jabiru_util::warn;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
-use tracing::warn;
 
-use crate::cluster::core_events::CoreEvent;
-use crate::cluster::events::ClusterEvent;
-use crate::cluster::handle::Cluster;
-use crate::cluster::members::ClusterMembers;
-use crate::cluster::node::NodeId;
+use crate::core_events::CoreEvent;
+use crate::events::ClusterEvent;
+use crate::handle::Cluster;
+use crate::members::ClusterMembers;
+use crate::node::NodeId;
 
 /// Message type of a request. The type is sent in the `channel` field of
 /// [`CoreEvent::SendUnacked`].
@@ -167,7 +168,7 @@ impl NodeRequests {
     }
 
     fn lock_waiting(&self) -> MutexGuard<'_, PendingRequests> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiting.lock()
     }
 
     /// Ends requests to nodes that are no longer members; they fail with
@@ -222,8 +223,7 @@ impl NodeRequests {
     /// - Any other request fails.
     pub(super) fn handle_unsent(&self, to: NodeId, channel: u8, body: Bytes) {
         if channel != REQUEST_CHANNEL {
-            let mut unsent_answers =
-                self.unsent_answers.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut unsent_answers = self.unsent_answers.lock();
             if unsent_answers.len() < ANSWERS_MAX {
                 unsent_answers.push(UnsentAnswer { to, channel, body, since: Instant::now() });
             }
@@ -242,7 +242,7 @@ impl NodeRequests {
         &self,
         has_path: impl Fn(NodeId) -> bool,
     ) -> Vec<CoreEvent> {
-        let mut unsent_answers = self.unsent_answers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut unsent_answers = self.unsent_answers.lock();
         unsent_answers.retain(|answer| answer.since.elapsed() < ANSWER_TIME_MAX);
         let to_event =
             |UnsentAnswer { to, channel, body, .. }| CoreEvent::SendUnacked { to, channel, body };
@@ -373,7 +373,7 @@ mod tests {
     use tokio::sync::oneshot::error::TryRecvError;
 
     use super::*;
-    use crate::cluster::node::NodeId;
+    use crate::node::NodeId;
 
     #[test]
     fn request_ends_with_its_caller() {

@@ -5,11 +5,11 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::cluster::core::ClusterCore;
-use crate::cluster::moment::Moment;
-use crate::cluster::node::{ClusterNode, LinkId, NodeId, NodeState};
-use crate::cluster::peer::{LinkPath, PeerVisibility};
-use crate::cluster::protocol::Protocol;
+use crate::core::ClusterCore;
+use crate::moment::Moment;
+use crate::node::{ClusterNode, LinkId, NodeId, NodeState};
+use crate::peer::{LinkPath, PeerVisibility};
+use crate::protocol::Protocol;
 
 /// Path by which another node is reached.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -74,7 +74,7 @@ impl PeerView {
         let known = peers.filter(|(_, peer)| {
             peer.gossip_heartbeat.is_some() || peer.visibility != PeerVisibility::New
         });
-        let view = |(id, peer): (&NodeId, &crate::cluster::peer::PeerNode)| {
+        let view = |(id, peer): (&NodeId, &crate::peer::PeerNode)| {
             let link = peer.link.and_then(|link| core.membership.links.get(link));
             PeerView {
                 node: peer.node.clone(),

@@ -14,9 +14,9 @@ use hmac::{Hmac, Mac};
 use sha2::Sha256;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-use crate::cluster::keyring::CookieKeys;
-use crate::cluster::node::{ClusterNode, NAME_BYTES_MAX, NodeId, NodeName};
-use crate::cluster::protocol::Protocol;
+use crate::keyring::CookieKeys;
+use crate::node::{ClusterNode, NAME_BYTES_MAX, NodeId, NodeName};
+use crate::protocol::Protocol;
 
 /// Start of every proof, followed by the protocol version.
 const MAGIC: [u8; 3] = *b"Jbm";
@@ -217,9 +217,10 @@ fn mac(key: &[u8; 32], role: HandshakeRole, exporter: &[u8; 32], message: &[u8])
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::cluster::keyring::Keyring;
     use proptest::prelude::{any, prop, proptest};
+
+    use super::*;
+    use crate::keyring::Keyring;
 
     const EXPORTER: [u8; 32] = [7; 32];
 

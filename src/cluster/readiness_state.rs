@@ -3,15 +3,16 @@
 
 use std::sync::Arc;
 
+use jabiru_util::warn;
 use tokio::sync::watch;
-use tracing::warn;
 
 /// Record of the problem, if any, that keeps this node from serving clients. It also says whether
 /// an operator has declared this node the first node of a new cluster.
 #[derive(Debug)]
 pub struct Readiness {
     obstacle: watch::Sender<Option<Arc<str>>>,
-    pub(crate) is_first: watch::Sender<bool>,
+    /// Whether an operator has declared this node the first of a new cluster.
+    pub is_first: watch::Sender<bool>,
 }
 
 impl Default for Readiness {
@@ -38,11 +39,13 @@ impl Readiness {
         self.is_first.send_replace(true);
     }
 
-    pub(crate) fn is_declared_first(&self) -> bool {
+    /// Whether [`Readiness::set_first`] was called.
+    pub fn is_declared_first(&self) -> bool {
         *self.is_first.borrow()
     }
 
-    pub(crate) fn set_obstacle(&self, obstacle: Option<String>) {
+    /// Records what keeps this node from serving clients, or that nothing does.
+    pub fn set_obstacle(&self, obstacle: Option<String>) {
         let obstacle: Option<Arc<str>> = obstacle.map(Into::into);
         let is_new = self.obstacle.send_if_modified(|before| {
             let is_new = *before != obstacle;

@@ -4,7 +4,8 @@
 //! each.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::node::NodeId;
 
@@ -57,7 +58,7 @@ impl RowOwners {
     /// Assigns a slot to the owner `id`, whose rows are hidden at first. Returns `None` if all
     /// slots are in use.
     pub(super) fn claim(&self, id: NodeId) -> Option<OwnerSlot> {
-        let slot = OwnerSlot(self.free.lock().unwrap_or_else(PoisonError::into_inner).pop()?);
+        let slot = OwnerSlot(self.free.lock().pop()?);
         let owner = self.owner(slot);
         owner.generation.store(id.generation, Ordering::Relaxed);
         owner.random.store(id.random, Ordering::Relaxed);
@@ -68,7 +69,7 @@ impl RowOwners {
     /// Frees the slot. The caller must have removed all rows that refer to it.
     pub(super) fn release(&self, slot: OwnerSlot) {
         self.set_visible(slot, false);
-        self.free.lock().unwrap_or_else(PoisonError::into_inner).push(slot.0);
+        self.free.lock().push(slot.0);
     }
 
     /// Shows or hides all rows of this owner at once.

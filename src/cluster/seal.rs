@@ -12,8 +12,8 @@ use std::sync::Arc;
 use chacha20poly1305::XNonce;
 use chacha20poly1305::aead::{Aead, Payload};
 
-use crate::cluster::keyring::Keyring;
-use crate::cluster::node::NodeId;
+use crate::keyring::Keyring;
+use crate::node::NodeId;
 
 /// Start of every datagram: the name and the version of the format.
 const MAGIC: [u8; 3] = [b'J', b'b', 1];
@@ -192,8 +192,9 @@ fn nonce(sender: NodeId, counter: u64) -> XNonce {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::{any, prop, proptest};
+
+    use super::*;
 
     fn pair() -> (DatagramSealer, DatagramOpener) {
         let ring = Keyring::new("0123456789abcdef").expect("long enough");

@@ -3,14 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::Mutex;
 
+use jabiru_util::metrics;
+use jabiru_util::warn;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tracing::warn;
 
-use crate::cluster::node::NodeName;
-use crate::util::metrics;
-use crate::util::supervision::lock;
+use crate::node::NodeName;
 
 /// Addresses where other nodes may run. The list contains addresses from the configuration,
 /// addresses that operators have added, and addresses of previously known nodes.
@@ -49,7 +48,7 @@ impl Seeds {
 
     /// Adds an address where another node may run, and has it contacted at once.
     pub(super) fn add(&self, seed: &str) {
-        let mut list = lock(&self.list);
+        let mut list = self.list.lock();
         if !list.iter().any(|known| known == seed) {
             list.push(seed.to_owned());
         }
@@ -58,7 +57,7 @@ impl Seeds {
 
     /// Sets the seeds of the configuration.
     pub(super) fn set_configured(&self, seeds: Vec<String>) {
-        *lock(&self.configured) = seeds;
+        *self.configured.lock() = seeds;
     }
 
     /// Returns the seeds that did not answer in the last check, each with the reason.
@@ -66,7 +65,7 @@ impl Seeds {
     /// Omits the seeds at the addresses of cluster members (`known`). A member is evidently
     /// running, so its failed check is out of date.
     pub(super) fn silent(&self, known: &BTreeSet<SocketAddr>) -> Vec<(String, String)> {
-        let silent = lock(&self.silent);
+        let silent = self.silent.lock();
         let silent = silent
             .iter()
             .filter(|(_, status)| !status.addresses.iter().any(|at| known.contains(at)));
@@ -76,7 +75,7 @@ impl Seeds {
     /// Records the seeds that did not answer in the latest check. Logs a warning when a seed fails
     /// its second check in a row.
     pub(super) fn set_silent(&self, found: Vec<(String, SilentSeed)>) {
-        let mut silent = lock(&self.silent);
+        let mut silent = self.silent.lock();
         silent.retain(|seed, _| found.iter().any(|(other, _)| other == seed));
         for (seed, found) in found {
             let checks = silent.get(&seed).map_or(0, |former| former.checks).saturating_add(1);
@@ -93,6 +92,6 @@ impl Seeds {
     }
 
     pub(super) fn list(&self) -> Vec<String> {
-        lock(&self.list).clone()
+        self.list.lock().clone()
     }
 }

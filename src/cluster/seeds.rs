@@ -9,20 +9,19 @@ use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use jabiru_util::log_rate_limiter::LogRateLimiter;
+use jabiru_util::{error, warn};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use tracing::{error, warn};
 
-use crate::cluster::core_events::LinkOrigin;
-use crate::cluster::driver_state::Driver;
-use crate::cluster::gossip::Gossip;
-use crate::cluster::handle::Cluster;
-use crate::cluster::node::NodeName;
-use crate::cluster::proof::{HandshakeError, HandshakeRequest};
-use crate::cluster::seed_list::{Seeds, SilentSeed};
-use crate::util::log_rate_limiter::LogRateLimiter;
-use crate::util::supervision::lock;
+use crate::core_events::LinkOrigin;
+use crate::driver_state::Driver;
+use crate::gossip::Gossip;
+use crate::handle::Cluster;
+use crate::node::NodeName;
+use crate::proof::{HandshakeError, HandshakeRequest};
+use crate::seed_list::{Seeds, SilentSeed};
 
 /// Pause between attempts to contact the seeds and known nodes while this node is the only member
 /// of the cluster. This is an unmeasured default.
@@ -114,7 +113,7 @@ impl Seeds {
     /// come from the stored list of nodes and from what this process has seen. Nodes that were
     /// removed from the cluster are omitted.
     fn absent_addresses(&self, cluster: &Cluster) -> Vec<SocketAddr> {
-        let mut last_addresses = lock(&self.last_addresses);
+        let mut last_addresses = self.last_addresses.lock();
         for peer in cluster.peers().into_iter().filter(|peer| peer.is_visible) {
             if let Some(address) = peer.address
                 && (last_addresses.len() < REMEMBERED_MAX
@@ -200,7 +199,7 @@ async fn check_configured(
     open: &mut BTreeMap<String, Instant>,
 ) {
     open.retain(|_, checked_at| checked_at.elapsed() < OPEN_SEED_PAUSE);
-    let seeds = lock(&cluster.seeds.configured).clone();
+    let seeds = cluster.seeds.configured.lock().clone();
     let mut known = cluster.visible_addresses();
     known.extend(absent);
     known.insert(cluster.address());

@@ -16,12 +16,12 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::cluster::handshake::Handshaker;
-use crate::cluster::keyring::Keyring;
-use crate::cluster::node::ClusterNode;
-use crate::cluster::proof::{AdmissionVerdict, HandshakeError, HandshakeRequest};
-use crate::cluster::protocol::Protocol;
-use crate::cluster::seeds::resolve_seed;
+use crate::handshake::Handshaker;
+use crate::keyring::Keyring;
+use crate::node::ClusterNode;
+use crate::proof::{AdmissionVerdict, HandshakeError, HandshakeRequest};
+use crate::protocol::Protocol;
+use crate::seeds::resolve_seed;
 
 /// How long this node waits for an answer from one address of a seed. A running node answers in
 /// milliseconds.
@@ -197,9 +197,10 @@ fn is_no_such_name(error: &io::Error) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::cluster::node::NodeId;
     use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::node::NodeId;
 
     fn surveyor(name: &str, cookie: &str, seeds: &[String]) -> Surveyor {
         Surveyor {

@@ -5,24 +5,24 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use crdts::{CmRDT, VClock};
+use jabiru_util::wire_format::WireFormatTest;
 
-use crate::cluster::cookie::{Cookie, CookieKeyPurpose};
-use crate::cluster::ephemeral_rows::{
+use crate::cookie::{Cookie, CookieKeyPurpose};
+use crate::ephemeral_rows::{
     ComponentRow, EphemeralRow, EphemeralTableKind, S2sLinkRow, S2sLinkState, SessionRow,
 };
-use crate::cluster::frame::{
+use crate::frame::{
     Envelope, EnvelopeAck, EphemeralChange, EphemeralChecksum, FramePayload, Heartbeat, Hello,
     MeshFrame, Pull, PullRange, SnapshotPart,
 };
-use crate::cluster::gossip::write_id;
-use crate::cluster::keyring::Keyring;
-use crate::cluster::mesh;
-use crate::cluster::node::{ClusterNode, NodeId, NodeState};
-use crate::cluster::node_request;
-use crate::cluster::proof::{AdmissionVerdict, HandshakeProof, HandshakeRequest, HandshakeRole};
-use crate::cluster::protocol::Protocol;
-use crate::cluster::seal::{DatagramOpener, DatagramSealer};
-use crate::util::wire_format::WireFormatTest;
+use crate::gossip::write_id;
+use crate::keyring::Keyring;
+use crate::mesh;
+use crate::node::{ClusterNode, NodeId, NodeState};
+use crate::node_request;
+use crate::proof::{AdmissionVerdict, HandshakeProof, HandshakeRequest, HandshakeRole};
+use crate::protocol::Protocol;
+use crate::seal::{DatagramOpener, DatagramSealer};
 
 const FILE: &str = "cluster";
 

@@ -5,10 +5,11 @@
 //!
 //! Several processes of a component can serve the same domain: each is an instance.
 
-use crate::cluster::hash::stable_hash;
-use crate::component::balance::InstanceCandidate;
-use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::stanza::Stanza;
+use jabiru_cluster::hash::stable_hash;
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::balance::InstanceCandidate;
 
 /// Separator between the original id of a request and the hash of the instance's name.
 const DIVIDER: &str = "~i";

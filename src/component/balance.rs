@@ -18,14 +18,13 @@
 
 use std::collections::BTreeMap;
 
+use jabiru_cluster::ephemeral_rows::ComponentRow;
+use jabiru_cluster::hash::stable_hash;
+use jabiru_cluster::node::NodeId;
+use jabiru_session_manager::session::SessionRef;
+use jabiru_util::units::Span;
+use jabiru_xmpp::jid::{Domain, Jid};
 use serde::{Deserialize, Serialize};
-
-use crate::cluster::ephemeral_rows::ComponentRow;
-use crate::cluster::hash::stable_hash;
-use crate::cluster::node::NodeId;
-use crate::session_manager::session::SessionRef;
-use crate::units::Span;
-use crate::xmpp::jid::{Domain, Jid};
 
 /// The distribution policy of each domain, from the section `[domain_balancing]`.
 pub type Config = BTreeMap<Domain, BalancePolicy>;
@@ -328,9 +327,11 @@ fn mix(number: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use proptest::prelude::*;
     use std::collections::BTreeSet;
+
+    use proptest::prelude::*;
+
+    use super::*;
 
     const ME: NodeId = NodeId { generation: 1, random: 0 };
 

@@ -5,23 +5,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use jabiru_net::connections::config::{self, ProxyProtocol};
+use jabiru_net::network::Network;
+use jabiru_util::units::{SecretText, Size, Span};
+use jabiru_xmpp::jid::Domain;
 use serde::{Deserialize, Serialize};
 
-use crate::component::privilege::Privileges;
-use crate::net::connections::config::{self, ProxyProtocol};
-use crate::net::network::Network;
-use crate::units::{SecretText, Size, Span};
-use crate::xmpp::jid::Domain;
+use crate::privilege::Privileges;
 
 /// The section `[component]`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
     /// Addresses for streams without TLS. If no component is configured, the node does not listen.
-    #[serde(deserialize_with = "crate::net::listen_address::all")]
+    #[serde(deserialize_with = "jabiru_net::listen_address::all")]
     pub listen: Vec<SocketAddr>,
     /// Addresses for streams with TLS from the first byte.
-    #[serde(deserialize_with = "crate::net::listen_address::all")]
+    #[serde(deserialize_with = "jabiru_net::listen_address::all")]
     pub direct_tls_listen: Vec<SocketAddr>,
     /// Time limit for a component to complete its handshake, counted from when the connection is
     /// accepted.

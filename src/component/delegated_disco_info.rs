@@ -2,13 +2,14 @@
 //! it provides for the server and for accounts. When a client asks the server or an account for
 //! features, the answer includes them.
 
-use crate::component::config::Component;
-use crate::component::instance::ComponentInstance;
-use crate::xml::element::Element;
-use crate::xmpp::jid::{Domain, Jid};
-use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::namespaces::{CLIENT, DISCO_INFO};
-use crate::xmpp::stanza::Stanza;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::jid::{Domain, Jid};
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::{CLIENT, DISCO_INFO};
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::config::Component;
+use crate::instance::ComponentInstance;
 
 /// Prefixes for the names of the service discovery nodes at which a component lists its features.
 /// The full name is a prefix followed by a delegated namespace.

@@ -9,18 +9,18 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
+use jabiru_router::dispatch::RouteContext;
+use jabiru_sasl::hash::HashFunction;
+use jabiru_util::debug;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::forwarded::{forwarded, inside};
+use jabiru_xmpp::jid::{Domain, Jid};
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::DELEGATION;
+use jabiru_xmpp::stanza::Stanza;
 use subtle::ConstantTimeEq;
-use tracing::debug;
 
-use crate::component::delivery::ComponentService;
-use crate::router::dispatch::RouteContext;
-use crate::sasl::hash::HashFunction;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::forwarded::{forwarded, inside};
-use crate::xmpp::jid::{Domain, Jid};
-use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::namespaces::DELEGATION;
-use crate::xmpp::stanza::Stanza;
+use crate::delivery::ComponentService;
 
 /// Prefix of the ids of wrapped requests.
 const ID_PREFIX: &str = "jd.";

@@ -5,13 +5,14 @@
 
 use std::time::Duration;
 
-use crate::component::config::Component;
-use crate::component::instance::ComponentInstance;
-use crate::xml::element::Element;
-use crate::xmpp::jid::{Domain, Jid};
-use crate::xmpp::kind::{IqType, Kind, MessageType};
-use crate::xmpp::namespaces::{CLIENT, DELEGATION, DISCO_INFO};
-use crate::xmpp::stanza::Stanza;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::jid::{Domain, Jid};
+use jabiru_xmpp::kind::{IqType, Kind, MessageType};
+use jabiru_xmpp::namespaces::{CLIENT, DELEGATION, DISCO_INFO};
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::config::Component;
+use crate::instance::ComponentInstance;
 
 /// How often a component is asked for its name and features. This is an unmeasured default. It can
 /// be long, because a component's features change only when its software does.

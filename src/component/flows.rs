@@ -10,12 +10,13 @@
 use std::hash::Hasher;
 use std::time::Duration;
 
-use crate::cluster::hash::SipHasher;
-use crate::component::balance::{Balance, BalanceKey, BalancePolicy};
-use crate::session_manager::session::SessionRef;
-use crate::util::flow_order::{FlowOrder, FlowWaiter};
-use crate::xmpp::jid::Jid;
-use crate::xmpp::stanza::Stanza;
+use jabiru_cluster::hash::SipHasher;
+use jabiru_session_manager::session::SessionRef;
+use jabiru_util::flow_order::{FlowOrder, FlowWaiter};
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::balance::{Balance, BalanceKey, BalancePolicy};
 
 /// Maximum time that a stanza waits for the earlier stanzas of its flow. After that, it is sent to
 /// the new instance anyway. The limit is needed because an earlier request counts as unhandled

@@ -4,21 +4,21 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-use crate::cluster::ephemeral_rows::RowChange;
-use crate::cluster::members::ClusterMembers;
-use crate::cluster::node::NodeId;
-use crate::cluster::node_request::NodeRequest;
-use crate::component::delivery::ComponentService;
-use crate::component::privileged_iq;
-use crate::router::dispatch::RouteContext;
-use crate::router::domain_service::{
+use jabiru_cluster::ephemeral_rows::RowChange;
+use jabiru_cluster::members::ClusterMembers;
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::node_request::NodeRequest;
+use jabiru_router::dispatch::RouteContext;
+use jabiru_router::domain_service::{
     DomainService, PrivilegedHooks, ReturnedEnvelope, retry_context,
 };
-use crate::router::envelope::EnvelopeCommand;
-use crate::session_manager::session::SessionRef;
-use crate::xmpp::jid::{FullJid, Jid};
-use crate::xmpp::stanza::Stanza;
+use jabiru_router::envelope::EnvelopeCommand;
+use jabiru_session_manager::session::SessionRef;
+use jabiru_xmpp::jid::{FullJid, Jid};
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::delivery::ComponentService;
+use crate::privileged_iq;
 
 impl DomainService for ComponentService {
     fn route(&self, stanza: Stanza, context: RouteContext) -> Option<(Stanza, RouteContext)> {

@@ -12,29 +12,27 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use bytes::Bytes;
 use dashmap::DashMap;
+use jabiru_cluster::ephemeral_rows::ComponentRow;
+use jabiru_net::ack_tracker::OutboxToken;
+use jabiru_net::outbox::{Outbox, OutboxError, OutboxItem};
+use jabiru_session_manager::dedup::{DedupId, DedupWindow};
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_xmpp::content::{Depth, translated};
+use jabiru_xmpp::error::{StreamCondition, StreamError};
+use jabiru_xmpp::jid::{Domain, FullJid, Jid};
+use jabiru_xmpp::namespaces::{CLIENT, COMPONENT};
+use jabiru_xmpp::stanza::Stanza;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::cluster::ephemeral_rows::ComponentRow;
-use crate::component::instance_presence::InstancePresence;
-use crate::component::instance_requests::{
-    self, AnswerContext, ComponentRequests, UnhandledStanza,
-};
-use crate::net::ack_tracker::OutboxToken;
-use crate::net::outbox::{Outbox, OutboxError, OutboxItem};
-use crate::session_manager::dedup::{DedupId, DedupWindow};
-use crate::session_manager::delivery_token::DeliveryToken;
-use crate::util::supervision::lock;
-use crate::xmpp::content::{Depth, translated};
-use crate::xmpp::error::{StreamCondition, StreamError};
-use crate::xmpp::jid::{Domain, FullJid, Jid};
-use crate::xmpp::namespaces::{CLIENT, COMPONENT};
-use crate::xmpp::stanza::Stanza;
+use crate::instance_presence::InstancePresence;
+use crate::instance_requests::{self, AnswerContext, ComponentRequests, UnhandledStanza};
 
 /// Number that identifies an instance on this node. An instance that serves several domains has one
 /// number for each. Numbers are not reused until the node restarts, and never collide with the
@@ -250,12 +248,12 @@ impl ComponentInstance {
 
     /// The current properties of the instance.
     pub fn properties(&self) -> InstanceProperties {
-        lock(&self.properties).clone()
+        self.properties.lock().clone()
     }
 
     /// Changes the instance's properties. Returns whether any property has a new value.
     pub fn update_properties(&self, change: impl FnOnce(&mut InstanceProperties)) -> bool {
-        let mut properties = lock(&self.properties);
+        let mut properties = self.properties.lock();
         let before = properties.clone();
         change(&mut properties);
         *properties != before
@@ -277,18 +275,18 @@ impl ComponentInstance {
         token: DeliveryToken,
         dedup_id: DedupId,
     ) -> Result<(), InstanceWriteError> {
-        if !lock(&self.dedup_window).insert(dedup_id) {
+        if !self.dedup_window.lock().insert(dedup_id) {
             token.delivered();
             return Ok(());
         }
-        lock(&self.presence_senders).note(&original);
+        self.presence_senders.lock().note(&original);
         let request_key = instance_requests::request_key(&original);
         let token = match request_key {
             Some(key) => {
                 // room for a full outbox of requests, and for as many again that are written but
                 // unanswered
                 let bytes_max = self.outbox.bytes_max().saturating_mul(2);
-                lock(&self.requests).insert(
+                self.requests.lock().insert(
                     key,
                     &original,
                     AnswerContext { token, dedup_id },
@@ -332,7 +330,7 @@ impl ComponentInstance {
     /// Forgets a client session that was lost. Returns the component's addresses to which the
     /// session had sent presence through this instance.
     pub fn forget_presence_sender(&self, session: &FullJid) -> BTreeSet<Jid> {
-        lock(&self.presence_senders).take(session)
+        self.presence_senders.lock().take(session)
     }
 
     /// Removes the pending request that `answer` responds to, and returns what the answer inherits
@@ -345,7 +343,7 @@ impl ComponentInstance {
         let (Some(to), Some(id)) = (&answer.to, &answer.id) else {
             return AnswerContext::default();
         };
-        let request = lock(&self.requests).remove(instance_requests::key(to, id));
+        let request = self.requests.lock().remove(instance_requests::key(to, id));
         let mut answer_context = request.unwrap_or_default();
         if answer_context.token.dedup_id() == 0 {
             // later stanzas need not wait until the client has acknowledged the answer
@@ -361,7 +359,8 @@ impl ComponentInstance {
     /// `LONG_HELD_TOKENS_MAX / instances` long-unanswered requests from other nodes. The tokens of
     /// further such requests are completed.
     pub fn expire_requests(&self, now: Instant, instances: usize) {
-        lock(&self.requests)
+        self.requests
+            .lock()
             .expire(now, instance_requests::LONG_HELD_TOKENS_MAX / instances.max(1));
     }
 
@@ -370,7 +369,7 @@ impl ComponentInstance {
     pub fn take_unhandled(&self, items: Vec<OutboxItem<InstanceToken>>) -> Vec<UnhandledStanza> {
         let unwritten: Vec<UnhandledStanza> =
             items.into_iter().map(|item| self.unhandled(item.token)).collect();
-        let mut unhandled = lock(&self.requests).take_all();
+        let mut unhandled = self.requests.lock().take_all();
         unhandled.extend(unwritten);
         let is_own = |unhandled: &mut UnhandledStanza| unhandled.bytes.is_empty();
         unhandled.extract_if(.., is_own).for_each(|unhandled| unhandled.token.delivered());
@@ -404,7 +403,7 @@ impl ComponentInstance {
 
     fn unhandled(&self, instance_token: InstanceToken) -> UnhandledStanza {
         let InstanceToken { original, token, dedup_id, request_key } = instance_token;
-        match request_key.map(|key| lock(&self.requests).remove(key)) {
+        match request_key.map(|key| self.requests.lock().remove(key)) {
             None => UnhandledStanza { bytes: original, token, dedup_id },
             Some(Some(AnswerContext { token, dedup_id })) => {
                 UnhandledStanza { bytes: original, token, dedup_id }
@@ -417,8 +416,9 @@ impl ComponentInstance {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_session_manager::delivery_token::Duty;
+
     use super::*;
-    use crate::session_manager::delivery_token::Duty;
 
     fn instance(bytes_max: usize) -> ComponentInstance {
         let domain = Domain::parse("gw").expect("a domain");

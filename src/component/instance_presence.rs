@@ -6,10 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-
-use crate::xmpp::jid::{FullJid, Jid};
-use crate::xmpp::kind::{Kind, PresenceType};
-use crate::xmpp::stanza::Stanza;
+use jabiru_xmpp::jid::{FullJid, Jid};
+use jabiru_xmpp::kind::{Kind, PresenceType};
+use jabiru_xmpp::stanza::Stanza;
 
 /// Maximum number of (session, recipient address) pairs that are recorded for one instance.
 ///

@@ -12,12 +12,11 @@ use std::hash::Hasher;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-
-use crate::cluster::hash::SipHasher;
-use crate::session_manager::dedup::DedupId;
-use crate::session_manager::delivery_token::DeliveryToken;
-use crate::xmpp::jid::Jid;
-use crate::xmpp::stanza::Stanza;
+use jabiru_cluster::hash::SipHasher;
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::stanza::Stanza;
 
 /// Maximum number of unanswered requests that are tracked for one instance. Beyond that, the oldest
 /// requests are forgotten, so they are not resent if the instance disconnects. This is an
@@ -222,8 +221,9 @@ pub(super) fn key(requester: &Jid, id: &str) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_session_manager::delivery_token::Duty;
+
     use super::*;
-    use crate::session_manager::delivery_token::Duty;
 
     #[test]
     fn requests_expire() {

@@ -11,18 +11,17 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
+use jabiru_net::stanza_limit;
+use jabiru_util::random_id::random_id;
+use jabiru_xml::head::{Header, Raw};
+use jabiru_xml::header::write_header;
+use jabiru_xmpp::error::{StreamCondition, StreamError};
+use jabiru_xmpp::jid::Domain;
+use jabiru_xmpp::namespaces::{COMPONENT, STREAM};
 use rand::RngCore;
 use sha1::{Digest, Sha1};
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
-
-use crate::net::stanza_limit;
-use crate::util::random_id::random_id;
-use crate::xml::head::{Header, Raw};
-use crate::xml::header::write_header;
-use crate::xmpp::error::{StreamCondition, StreamError};
-use crate::xmpp::jid::Domain;
-use crate::xmpp::namespaces::{COMPONENT, STREAM};
 
 /// Maximum length of an instance's name in bytes: that of a DNS label.
 pub const INSTANCE_NAME_BYTES_MAX: usize = 63;
@@ -272,12 +271,13 @@ fn header(from: &str, id: &str, has_features: bool) -> Bytes {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::xml::framer::{Frame, Framer};
-    use crate::xml::limits::Limits;
     use bytes::BytesMut;
+    use jabiru_xml::framer::{Frame, Framer};
+    use jabiru_xml::limits::Limits;
     use rand::SeedableRng;
     use rand::rngs::StdRng;
+
+    use super::*;
 
     fn settings() -> Arc<ComponentStreamSettings> {
         let domain = |text| Domain::parse(text).expect("a domain");

@@ -6,35 +6,35 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_net::connection::{ConnectionEvent, StreamConnection};
+use jabiru_net::connections::ListenerTlsMode;
+use jabiru_net::connections::STREAM_CLOSE_TIME_MAX;
+use jabiru_net::outbox::Outbox;
+use jabiru_net::rate_limit::{TrafficMeter, TrafficRateLimit};
+use jabiru_net::socket::Socket;
+use jabiru_router::domain_flow_control::DomainFlowControl;
+use jabiru_router::recent_subscriptions::RecentSubscriptions;
+use jabiru_util::debug;
+use jabiru_util::drain::ShutdownWatch;
+use jabiru_util::units::Span;
+use jabiru_xml::framer::{Frame, Framer};
+use jabiru_xmpp::error::{StreamCondition, StreamError};
+use jabiru_xmpp::jid::Domain;
 use rand::rngs::StdRng;
 use rand::{SeedableRng, TryRngCore};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_rustls::TlsAcceptor;
-use tracing::debug;
 
-use crate::component::config::Component;
-use crate::component::instance::InstanceToken;
-use crate::component::negotiation::{
+use crate::config::Component;
+use crate::instance::InstanceToken;
+use crate::negotiation::{
     ComponentStreamAction, ComponentStreamEvent, ComponentStreamMachine,
     EstablishedComponentStream, WELCOME,
 };
-use crate::component::registry::ConnectingInstance;
-use crate::component::stream::ComponentStream;
-use crate::component::{ComponentListener, disco_info};
-use crate::net::connection::{ConnectionEvent, StreamConnection};
-use crate::net::connections::ListenerTlsMode;
-use crate::net::connections::STREAM_CLOSE_TIME_MAX;
-use crate::net::outbox::Outbox;
-use crate::net::rate_limit::{TrafficMeter, TrafficRateLimit};
-use crate::net::socket::Socket;
-use crate::router::domain_flow_control::DomainFlowControl;
-use crate::router::recent_subscriptions::RecentSubscriptions;
-use crate::units::Span;
-use crate::util::drain::ShutdownWatch;
-use crate::xml::framer::{Frame, Framer};
-use crate::xmpp::error::{StreamCondition, StreamError};
-use crate::xmpp::jid::Domain;
+use crate::registry::ConnectingInstance;
+use crate::stream::ComponentStream;
+use crate::{ComponentListener, disco_info};
 
 /// How long the server waits before it sends the error to a component with a wrong secret.
 /// Components with the right secret are not delayed. This is an unmeasured default.
@@ -274,7 +274,7 @@ impl PendingComponent {
                 Ok(Some(frame)) => return Ok(frame),
                 Ok(None) => {}
                 Err(error) => {
-                    self.refuse(&crate::net::connections::xml_stream_error(error));
+                    self.refuse(&jabiru_net::connections::xml_stream_error(error));
                     return Err(ComponentNegotiationFailure::Refused);
                 }
             }

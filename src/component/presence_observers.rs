@@ -9,17 +9,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::cluster::ephemeral_rows::{ComponentRow, EphemeralRow, RowChange};
-use crate::cluster::node::NodeId;
-use crate::component::balance::{Balance, InstanceCandidate};
-use crate::component::delivery::ComponentService;
-use crate::component::registry::PresencePermission;
-use crate::router::dispatch::RouteContext;
-use crate::session_manager::session::{BoundSession, SessionRef};
-use crate::util::supervision::spawn;
-use crate::xmpp::jid::{Domain, Jid};
-use crate::xmpp::kind::{Kind, PresenceType};
-use crate::xmpp::stanza::Stanza;
+use jabiru_cluster::ephemeral_rows::{ComponentRow, EphemeralRow, RowChange};
+use jabiru_cluster::node::NodeId;
+use jabiru_router::dispatch::RouteContext;
+use jabiru_session_manager::session::{BoundSession, SessionRef};
+use jabiru_util::supervision::spawn;
+use jabiru_xmpp::jid::{Domain, Jid};
+use jabiru_xmpp::kind::{Kind, PresenceType};
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::balance::{Balance, InstanceCandidate};
+use crate::delivery::ComponentService;
+use crate::registry::PresencePermission;
 
 /// Number of sessions whose presence is sent to a new instance in one batch. A pause follows each
 /// batch, so a node sends at most 5,000 stanzas per second. That is far too few to fill the

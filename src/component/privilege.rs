@@ -5,19 +5,19 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use jabiru_util::supervision::spawn;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::StanzaCondition;
+use jabiru_xmpp::forwarded::{forwarded, inside};
+use jabiru_xmpp::jid::{Domain, Jid};
+use jabiru_xmpp::kind::{IqType, Kind, MessageType};
+use jabiru_xmpp::namespaces::{CLIENT, PRIVILEGE, ROSTER};
+use jabiru_xmpp::stanza::Stanza;
 use serde::{Deserialize, Serialize};
 
-use crate::component::ComponentListener;
-use crate::component::instance::ComponentInstance;
-use crate::component::registry::PresencePermission;
-use crate::util::supervision::spawn;
-use crate::xml::element::Element;
-use crate::xmpp::error::StanzaCondition;
-use crate::xmpp::forwarded::{forwarded, inside};
-use crate::xmpp::jid::{Domain, Jid};
-use crate::xmpp::kind::{IqType, Kind, MessageType};
-use crate::xmpp::namespaces::{CLIENT, PRIVILEGE, ROSTER};
-use crate::xmpp::stanza::Stanza;
+use crate::ComponentListener;
+use crate::instance::ComponentInstance;
+use crate::registry::PresencePermission;
 
 /// The section `[component.domains."…".privileges]`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -247,8 +247,9 @@ fn privileged_answer(request: &Stanza, answer: Stanza, is_wrapped: bool) -> Stan
 
 #[cfg(test)]
 mod tests {
+    use jabiru_xmpp::namespaces::FORWARD;
+
     use super::*;
-    use crate::xmpp::namespaces::FORWARD;
 
     const ALL: &str = "message = true\nroster = 'get'\niq = { 'u:a' = 'both', 'u:b' = 'get' }";
 

@@ -7,16 +7,16 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use jabiru_cluster::node_request::NodeRequest;
+use jabiru_router::dispatch::RouteContext;
+use jabiru_util::supervision::spawn;
+use jabiru_util::warn;
+use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::stanza::Stanza;
 use tokio::sync::oneshot;
-use tracing::warn;
 
-use crate::cluster::node_request::NodeRequest;
-use crate::component::delivery::ComponentService;
-use crate::router::dispatch::RouteContext;
-use crate::util::supervision::spawn;
-use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
-use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::stanza::Stanza;
+use crate::delivery::ComponentService;
 
 /// Topic of the request between nodes (`NodeRequest::topic`) that forwards a component's IQ to the
 /// account's home node.

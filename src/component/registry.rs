@@ -8,31 +8,30 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
 use dashmap::DashMap;
 use dashmap::mapref::entry::Entry;
+use jabiru_cluster::ephemeral_rows::{ComponentRow, EphemeralRow, RowChange};
+use jabiru_cluster::ephemeral_table::{TableEntry, TableVersion};
+use jabiru_cluster::handle::Cluster;
+use jabiru_net::outbox::Outbox;
+use jabiru_session_manager::cluster_secret::{ClusterSecret, ClusterSecretBytes};
+use jabiru_session_manager::session::SessionRef;
+use jabiru_util::metrics;
+use jabiru_util::unix_time::micros;
+use jabiru_util::{debug, info};
+use jabiru_xmpp::error::{StreamCondition, StreamError};
+use jabiru_xmpp::jid::Domain;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tracing::{debug, info};
 
-use crate::cluster::ephemeral_rows::{ComponentRow, EphemeralRow, RowChange};
-use crate::cluster::ephemeral_table::{TableEntry, TableVersion};
-use crate::cluster::handle::Cluster;
-use crate::component::balance::{self, Balance, InstanceCandidate};
-use crate::component::flows::ComponentFlows;
-use crate::component::instance::{
-    ComponentInstance, InstanceNumber, InstanceToken, LateComponentStanzas,
-};
-use crate::component::instance_requests::UnhandledStanza;
-use crate::net::outbox::Outbox;
-use crate::session_manager::cluster_secret::{ClusterSecret, ClusterSecretBytes};
-use crate::session_manager::session::SessionRef;
-use crate::util::metrics;
-use crate::util::unix_time::micros;
-use crate::xmpp::error::{StreamCondition, StreamError};
-use crate::xmpp::jid::Domain;
+use crate::balance::{self, Balance, InstanceCandidate};
+use crate::flows::ComponentFlows;
+use crate::instance::{ComponentInstance, InstanceNumber, InstanceToken, LateComponentStanzas};
+use crate::instance_requests::UnhandledStanza;
 
 /// The lowest number that is assigned to a component instance. Client sessions are numbered from 1
 /// whenever the node starts, and never get this high. So an instance never has the same number as a
@@ -147,7 +146,7 @@ impl Components {
         &self,
         connecting: ConnectingInstance,
     ) -> (Arc<ComponentInstance>, Vec<UnhandledStanza>) {
-        let _naming = self.naming_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _naming = self.naming_lock.lock();
         let ConnectingInstance { domains, name, address, outbox } = connecting;
         let name = name.unwrap_or_else(|| self.free_name(&domains));
         let duplicates: Vec<TableEntry<ComponentRow>> = domains

@@ -7,28 +7,28 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use jabiru_net::connection::{ConnectionEvent, StreamConnection};
+use jabiru_net::connections::STREAM_CLOSE_TIME_MAX;
+use jabiru_net::outbox::Outbox;
+use jabiru_net::rate_limit::TrafficMeter;
+use jabiru_net::read_pause::ReadPause;
+use jabiru_router::domain_flow_control::DomainFlowControl;
+use jabiru_router::recent_subscriptions::RecentSubscriptions;
+use jabiru_util::drain::ShutdownWatch;
+use jabiru_util::{debug, error};
+use jabiru_xml::framer::{Frame, Framer};
+use jabiru_xml::head::Raw;
+use jabiru_xmpp::content::{Depth, taken};
+use jabiru_xmpp::error::{StreamCondition, StreamError};
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::namespaces::COMPONENT;
+use jabiru_xmpp::stanza::{ReadError, Stanza};
 use tokio::runtime::Handle;
 use tokio::time::{interval, sleep_until, timeout};
-use tracing::{debug, error};
 
-use crate::component::config::Component;
-use crate::component::instance::{ComponentInstance, InstanceToken};
-use crate::component::{ComponentListener, delegated_disco_info, disco_info, privilege};
-use crate::net::connection::{ConnectionEvent, StreamConnection};
-use crate::net::connections::STREAM_CLOSE_TIME_MAX;
-use crate::net::outbox::Outbox;
-use crate::net::rate_limit::TrafficMeter;
-use crate::net::read_pause::ReadPause;
-use crate::router::domain_flow_control::DomainFlowControl;
-use crate::router::recent_subscriptions::RecentSubscriptions;
-use crate::util::drain::ShutdownWatch;
-use crate::xml::framer::{Frame, Framer};
-use crate::xml::head::Raw;
-use crate::xmpp::content::{Depth, taken};
-use crate::xmpp::error::{StreamCondition, StreamError};
-use crate::xmpp::jid::Jid;
-use crate::xmpp::namespaces::COMPONENT;
-use crate::xmpp::stanza::{ReadError, Stanza};
+use crate::config::Component;
+use crate::instance::{ComponentInstance, InstanceToken};
+use crate::{ComponentListener, delegated_disco_info, disco_info, privilege};
 
 /// How often to check for IQ requests that the component has not answered in time.
 const TICK: Duration = Duration::from_secs(1);
@@ -256,7 +256,7 @@ impl ComponentStream {
                 }
                 Err(error) => {
                     return Err(ComponentStreamEnd::Failed(
-                        crate::net::connections::xml_stream_error(error),
+                        jabiru_net::connections::xml_stream_error(error),
                     ));
                 }
             }

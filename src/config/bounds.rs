@@ -3,10 +3,11 @@
 
 use std::ops::RangeInclusive;
 
+use jabiru_features::config::Setting as _;
+use jabiru_net::connections::config::STANZA_BYTES_MAX;
+use jabiru_util::units::Span;
+
 use crate::config::Config;
-use crate::features::config::Setting as _;
-use crate::net::connections::config::STANZA_BYTES_MAX;
-use crate::units::Span;
 
 /// Returns warnings about unsafe values, and about values that the server caps because they are too
 /// high.

@@ -3,15 +3,16 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use crate::component::config as component;
-use crate::component::config::{Component, WEIGHT_MAX};
-use crate::component::negotiation::INSTANCE_NAME_BYTES_MAX;
-use crate::component::privilege::PrivilegeAccess;
-use crate::component::registry::PresencePermission;
+use jabiru_component::config as component;
+use jabiru_component::config::{Component, WEIGHT_MAX};
+use jabiru_component::negotiation::INSTANCE_NAME_BYTES_MAX;
+use jabiru_component::privilege::PrivilegeAccess;
+use jabiru_component::registry::PresencePermission;
+use jabiru_net::connections::config::STANZA_BYTES_MAX;
+use jabiru_util::units::Span;
+use jabiru_xmpp::jid::Domain;
+
 use crate::config::Config;
-use crate::net::connections::config::STANZA_BYTES_MAX;
-use crate::units::Span;
-use crate::xmpp::jid::Domain;
 
 /// Allowed values of the setting `component_number` in `[domain_balancing]`. Despite its name, the
 /// setting counts buckets: a domain's stanzas are divided into buckets, and an instance of the

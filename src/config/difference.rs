@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use jabiru_features::config::Setting as _;
+use jabiru_util::units::SecretText;
 use toml::{Table, Value};
 
 use crate::config::Config;
-use crate::features::config::Setting as _;
-use crate::units::SecretText;
 
 /// Returns the keys whose values differ between two configurations, as `section.key` and in
 /// alphabetical order. Secrets are not listed by key: if any of them differ, the list ends with the

@@ -3,8 +3,9 @@
 
 use std::net::SocketAddr;
 
+use jabiru_net::listen_address::overlap;
+
 use crate::config::Config;
-use crate::net::listen_address::overlap;
 
 /// Returns the addresses of all TCP listeners that this configuration opens, each with the
 /// configuration key that sets it.

@@ -14,23 +14,23 @@ pub mod source;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use jabiru_cluster::hash::stable_hash;
+use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::seeds;
+use jabiru_net::pem::CertificateConfig;
+use jabiru_sasl::credentials::Iterations;
+use jabiru_sasl::hash::HashFunction;
+use jabiru_sasl::mechanism::Mechanism;
+use jabiru_session_manager::auth::config as auth;
+use jabiru_session_manager::groups;
+use jabiru_util::child_process;
+use jabiru_util::units::Span;
+use jabiru_xmpp::jid::{BareJid, Domain};
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::hash::stable_hash;
-use crate::cluster::protocol::Protocol;
-use crate::cluster::seeds;
 use crate::config::source::{
     ConfigError, ConfigSourceText, error_at_key, key_as_toml, merge, parse, read_file,
 };
-use crate::net::pem::CertificateConfig;
-use crate::sasl::credentials::Iterations;
-use crate::sasl::hash::HashFunction;
-use crate::sasl::mechanism::Mechanism;
-use crate::session_manager::auth::config as auth;
-use crate::session_manager::groups;
-use crate::units::Span;
-use crate::util::child_process;
-use crate::xmpp::jid::{BareJid, Domain};
 
 /// Prefix of environment variables that set keys: `JABIRU_C2S__REQUIRE_TLS` sets `require_tls` in
 /// the section `c2s`.
@@ -48,49 +48,49 @@ pub struct Config {
     /// Files with the certificates of this server and their keys.
     pub tls: Vec<CertificateConfig>,
     /// Certificates from an authority that speaks ACME.
-    pub acme: crate::admin::acme::config::Config,
+    pub acme: jabiru_admin::acme::config::Config,
     /// Authentication of clients.
     pub sasl: SaslSection,
     /// Services outside this server that manage the accounts of some domains.
-    pub auth: Vec<crate::session_manager::auth::config::Config>,
+    pub auth: Vec<jabiru_session_manager::auth::config::Config>,
     /// Connections of clients.
-    pub c2s: crate::c2s::config::Config,
+    pub c2s: jabiru_c2s::config::Config,
     /// Connections of components.
-    pub component: crate::component::config::Config,
+    pub component: jabiru_component::config::Config,
     /// How stanzas are shared among the instances of a component.
-    pub domain_balancing: crate::component::balance::Config,
+    pub domain_balancing: jabiru_component::balance::Config,
     /// Incoming connections of other servers.
-    pub s2s: crate::s2s::config::Config,
+    pub s2s: jabiru_s2s::config::Config,
     /// Federation: allowed servers, their authentication, and outgoing connections.
-    pub s2s_manager: crate::s2s::manager::config::Config,
+    pub s2s_manager: jabiru_s2s::manager::config::Config,
     /// Sessions and offline messages.
-    pub session_manager: crate::session_manager::config::Config,
+    pub session_manager: jabiru_session_manager::config::Config,
     /// Message archives.
-    pub archive: crate::router::archive::config::Config,
+    pub archive: jabiru_router::archive::config::Config,
     /// Rosters and subscriptions.
-    pub im: crate::router::im::config::Config,
+    pub im: jabiru_router::im::config::Config,
     /// Shared groups that the configuration defines.
-    pub group: Vec<crate::session_manager::groups::config::GroupConfig>,
+    pub group: Vec<jabiru_session_manager::groups::config::GroupConfig>,
     /// Shared groups that are read from an LDAP directory.
-    pub directory_groups: crate::session_manager::groups::config::DirectoryGroupsConfig,
+    pub directory_groups: jabiru_session_manager::groups::config::DirectoryGroupsConfig,
     /// Protection against spam: limits for senders outside the roster, and lists of spammers.
-    pub abuse: crate::features::abuse::config::Config,
+    pub abuse: jabiru_features::abuse::config::Config,
     /// Chat rooms.
-    pub muc: crate::features::muc::config::Config,
+    pub muc: jabiru_features::muc::config::Config,
     /// Protocol extensions: vCards, private XML, PEP, push and others.
-    pub xep: crate::features::Config,
+    pub xep: jabiru_features::Config,
     /// File upload.
-    pub upload: crate::features::upload::config::Config,
+    pub upload: jabiru_features::upload::config::Config,
     /// Registration, password changes and account removal by users.
-    pub register: crate::features::register::config::Config,
+    pub register: jabiru_features::register::config::Config,
     /// Who may invite people, and how long invitations are valid.
-    pub invitations: crate::features::invitations::config::Config,
+    pub invitations: jabiru_features::invitations::config::Config,
     /// How this node finds the other nodes, and the limits of the cluster.
-    pub cluster: crate::cluster::config::Config,
+    pub cluster: jabiru_cluster::config::Config,
     /// The control socket, the HTTP port for monitoring, and administrators.
-    pub admin: crate::admin::config::Config,
+    pub admin: jabiru_admin::config::Config,
     /// The HTTP API.
-    pub api: crate::admin::api::config::Config,
+    pub api: jabiru_admin::api::config::Config,
 }
 
 /// The files and flags from which a configuration was read. Environment variables override the
@@ -282,7 +282,8 @@ impl Config {
         let xep = xep.replace(",\"outage_status_urls\":[]", "");
         let register = serde_json::to_string(&self.register).unwrap_or_default();
         let register = register.replace(",\"approval\":false", "");
-        let usual = serde_json::to_string(&crate::units::Span::seconds(0)).unwrap_or_default();
+        let usual =
+            serde_json::to_string(&jabiru_util::units::Span::seconds(0)).unwrap_or_default();
         let register = register.replace(&format!(",\"removed_names_kept\":{usual}"), "");
         let hashes = [
             ("server.domains", hash(&self.server.domains)),

@@ -4,8 +4,9 @@
 
 use std::collections::BTreeSet;
 
+use jabiru_xmpp::jid::Domain;
+
 use crate::config::Config;
-use crate::xmpp::jid::Domain;
 
 /// Prefix of the domains that chat rooms have by default.
 const DEFAULT_PREFIX: &str = "conference.";

@@ -4,8 +4,9 @@
 use std::fmt;
 use std::path::Path;
 
+use jabiru_util::units::utf8;
+
 use crate::config::Config;
-use crate::units::utf8;
 
 /// An error in the configuration, with its position.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,9 +1,10 @@
 //! Extensions that other modules implement. They are listed here so that service discovery, the
 //! stream features and `docs/protocols.md` name them.
 
-use crate::features::muc;
-use crate::router::extension::{Extension, ExtensionInfo};
-use crate::xmpp::namespaces::{DELAY, FORWARD, HINTS};
+use jabiru_router::extension::{Extension, ExtensionInfo};
+use jabiru_xmpp::namespaces::{DELAY, FORWARD, HINTS};
+
+use crate::muc;
 
 /// Announces client state indication (XEP-0352): clients report whether their user is active. While
 /// the user is inactive, `session_manager/csi` holds back presence and chat states.

@@ -6,15 +6,15 @@ use std::collections::BTreeSet;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use jabiru_router::extension::{Extension, ExtensionInfo, IqAddressee, IqContext, IqResult};
+use jabiru_xml::element::Element;
+use jabiru_xmpp::namespaces::{CAPS, CLIENT, DATA, DISCO_INFO};
+use jabiru_xmpp::stanza::Stanza;
 use memchr::memmem;
 use sha1::{Digest, Sha1};
 use sha2::Sha256;
 
-use crate::features::disco;
-use crate::router::extension::{Extension, ExtensionInfo, IqAddressee, IqContext, IqResult};
-use crate::xml::element::Element;
-use crate::xmpp::namespaces::{CAPS, CLIENT, DATA, DISCO_INFO};
-use crate::xmpp::stanza::Stanza;
+use crate::disco;
 
 /// URI that identifies this software (§4).
 const NODE: &str = "urn:jabiru:server";

@@ -6,28 +6,27 @@
 use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
-use memchr::memmem::Finder;
-
-use crate::cluster::ephemeral_rows::SessionRow;
-use crate::cluster::ephemeral_table::TableEntry;
-use crate::router::archive::content::amends_earlier_message;
-use crate::router::extension::{
+use jabiru_cluster::ephemeral_rows::SessionRow;
+use jabiru_cluster::ephemeral_table::TableEntry;
+use jabiru_router::archive::content::amends_earlier_message;
+use jabiru_router::extension::{
     Answer, CopySide, Effect, Extension, ExtensionInfo, HookVerdict, IqContext, IqReply,
     MessageHooks, Modules, SessionFlagChange, StanzaHooks,
 };
-use crate::session_manager::session::{self, SessionRef};
-use crate::xml::element::Element;
-use crate::xml::escape::may_hold;
-use crate::xml::head::Raw;
-use crate::xml::pieces::pieces;
-use crate::xmpp::error::StanzaCondition;
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::kind::{IqType, Kind, MessageType};
-use crate::xmpp::namespaces::{
+use jabiru_session_manager::session::{self, SessionRef};
+use jabiru_xml::element::Element;
+use jabiru_xml::escape::may_hold;
+use jabiru_xml::head::Raw;
+use jabiru_xml::pieces::pieces;
+use jabiru_xmpp::error::StanzaCondition;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::{IqType, Kind, MessageType};
+use jabiru_xmpp::namespaces::{
     CARBONS, CARBONS_RULES, CHAT_MARKERS, CHAT_STATES, CLIENT, CONFERENCE, FORWARD, HINTS,
     MUC_USER, RECEIPTS,
 };
-use crate::xmpp::stanza::{ChildName, Stanza};
+use jabiru_xmpp::stanza::{ChildName, Stanza};
+use memchr::memmem::Finder;
 
 /// A substring finder for the carbons namespace in a message's XML. Built once, because each
 /// message is searched several times.
@@ -246,8 +245,9 @@ fn copy(message: &Stanza, account: BareJid, to: Jid, payload: Bytes) -> Stanza {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use MessageType::{Chat, Error, Groupchat, Headline, Normal};
+
+    use super::*;
 
     fn message(kind: MessageType, payload: &str) -> Stanza {
         let jid = |text| Some(Jid::parse(text).expect("an address"));

@@ -1,9 +1,9 @@
 //! Tools for the configuration section `[xep]`. Each key has a type in the feature that reads it,
-//! with its default and its limits. `features/mod.rs` lists the keys.
+//! with its default and its limits. `features/lib.rs` lists the keys.
 
 use std::ops::RangeInclusive;
 
-use crate::units::{SecretText, Size};
+use jabiru_util::units::{SecretText, Size};
 
 /// A number in the configuration: its key, its value and the permitted range. A configuration with
 /// a value outside its range is refused.
@@ -62,9 +62,9 @@ macro_rules! limit {
             }
         }
 
-        impl $crate::features::config::Setting for $name {
-            fn bounds(&self) -> Vec<$crate::features::config::Bounded> {
-                vec![($key, $crate::features::config::Amount::amount(self.0), $range)]
+        impl $crate::config::Setting for $name {
+            fn bounds(&self) -> Vec<$crate::config::Bounded> {
+                vec![($key, $crate::config::Amount::amount(self.0), $range)]
             }
         }
     };
@@ -83,12 +83,12 @@ macro_rules! section {
             )*
         }
 
-        impl $crate::features::config::Setting for Config {
-            fn bounds(&self) -> Vec<$crate::features::config::Bounded> {
+        impl $crate::config::Setting for Config {
+            fn bounds(&self) -> Vec<$crate::config::Bounded> {
                 [$(self.$key.bounds()),*].concat()
             }
 
-            fn secrets(&self) -> Vec<(&str, Option<&$crate::units::SecretText>)> {
+            fn secrets(&self) -> Vec<(&str, Option<&jabiru_util::units::SecretText>)> {
                 [$(self.$key.secrets()),*].concat()
             }
         }

@@ -1,11 +1,11 @@
 //! Contact addresses of this server (XEP-0157), in its service discovery information.
 
+use jabiru_router::extension::{Extension, ExtensionInfo};
+use jabiru_xml::element::Element;
+use jabiru_xmpp::namespaces::{DATA, SERVER_INFO};
 use serde::{Deserialize, Serialize};
 
-use crate::features::config::Setting;
-use crate::router::extension::{Extension, ExtensionInfo};
-use crate::xml::element::Element;
-use crate::xmpp::namespaces::{DATA, SERVER_INFO};
+use crate::config::Setting;
 
 /// The section `[xep.contacts]`: contact URIs by purpose (XEP-0157).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

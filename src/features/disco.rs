@@ -3,12 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
-use crate::xml::element::Element;
-use crate::xmpp::error::StanzaCondition;
-use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::namespaces::{CLIENT, DISCO_INFO, DISCO_ITEMS};
-use crate::xmpp::stanza::{ChildName, Stanza};
+use jabiru_router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::StanzaCondition;
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::{CLIENT, DISCO_INFO, DISCO_ITEMS};
+use jabiru_xmpp::stanza::{ChildName, Stanza};
 
 /// Answers service discovery queries.
 #[derive(Debug)]

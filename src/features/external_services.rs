@@ -9,20 +9,20 @@ use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use jabiru_router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
+use jabiru_sasl::hash::HashFunction;
+use jabiru_session_manager::cluster_secret::ClusterSecret;
+use jabiru_util::units::SecretText;
+use jabiru_util::unix_time::since_1970;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::date::utc;
+use jabiru_xmpp::error::StanzaCondition;
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::{CLIENT, EXTERNAL_SERVICES};
+use jabiru_xmpp::stanza::{ChildName, Stanza};
 use serde::{Deserialize, Serialize};
 
-use crate::features::config::Setting;
-use crate::router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
-use crate::sasl::hash::HashFunction;
-use crate::session_manager::cluster_secret::ClusterSecret;
-use crate::units::SecretText;
-use crate::util::unix_time::since_1970;
-use crate::xml::element::Element;
-use crate::xmpp::date::utc;
-use crate::xmpp::error::StanzaCondition;
-use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::namespaces::{CLIENT, EXTERNAL_SERVICES};
-use crate::xmpp::stanza::{ChildName, Stanza};
+use crate::config::Setting;
 
 /// An entry of `[[xep.external_services]]` (XEP-0215).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -197,8 +197,9 @@ fn service_element(service: &ExternalService, user: &str, now: SystemTime) -> El
 mod tests {
     use std::time::UNIX_EPOCH;
 
+    use jabiru_util::units::SecretText;
+
     use super::*;
-    use crate::units::SecretText;
 
     fn services() -> ExternalServices {
         let service = |kind: &str, port, secret: Option<&str>| ExternalService {

@@ -1,11 +1,11 @@
 //! Last activity (XEP-0012): uptime of this node, and the time since an account was last online.
 
-use crate::router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
-use crate::xml::element::Element;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::namespaces::{CLIENT, LAST};
-use crate::xmpp::stanza::{ChildName, Stanza};
+use jabiru_router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::{CLIENT, LAST};
+use jabiru_xmpp::stanza::{ChildName, Stanza};
 
 /// Answers queries for the last activity.
 #[derive(Debug)]

@@ -1,7 +1,7 @@
 //! Announces offline messages (XEP-0160). `session_manager/offline_rules` decides which messages
 //! are stored, `session_manager/offline` stores them.
 
-use crate::router::extension::{Extension, ExtensionInfo};
+use jabiru_router::extension::{Extension, ExtensionInfo};
 
 /// Announces that messages for offline accounts are stored.
 #[derive(Debug)]

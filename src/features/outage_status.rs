@@ -1,9 +1,9 @@
 //! Service Outage Status (XEP-0455): announces the URLs of a status file, in which the operators
 //! report outages. Clients remember the URLs, and read the file when they cannot connect.
 
-use crate::router::extension::{Extension, ExtensionInfo};
-use crate::xml::element::Element;
-use crate::xmpp::namespaces::DATA;
+use jabiru_router::extension::{Extension, ExtensionInfo};
+use jabiru_xml::element::Element;
+use jabiru_xmpp::namespaces::DATA;
 
 /// `[xep] outage_status_urls`: URLs of a file that tells clients about outages.
 pub type OutageStatusUrls = Vec<String>;

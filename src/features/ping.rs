@@ -1,11 +1,11 @@
 //! Ping (XEP-0199), with which clients and servers test a connection. The answer is an empty
 //! result.
 
-use crate::router::extension::{Answer, Extension, ExtensionInfo, IqContext, IqReply};
-use crate::xmpp::error::StanzaCondition;
-use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::namespaces::PING;
-use crate::xmpp::stanza::{ChildName, Stanza};
+use jabiru_router::extension::{Answer, Extension, ExtensionInfo, IqContext, IqReply};
+use jabiru_xmpp::error::StanzaCondition;
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::PING;
+use jabiru_xmpp::stanza::{ChildName, Stanza};
 
 /// Answers pings.
 #[derive(Debug)]

@@ -4,22 +4,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use jabiru_router::extension::{Answer, Extension, ExtensionInfo, IqContext, IqReply, IqResult};
+use jabiru_store::change::DurableChange;
+use jabiru_store::{Table, key_of};
+use jabiru_util::units::Size;
+use jabiru_xml::element::Element;
+use jabiru_xml::head::{Ns, Raw};
+use jabiru_xml::pieces::children;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::{CLIENT, OLD_BOOKMARKS, PRIVATE};
+use jabiru_xmpp::stanza::{ChildName, Stanza};
 
-use crate::features::config::limit;
-use crate::features::pep::bookmarks;
-use crate::features::pep::store::PepStore;
-use crate::router::extension::{Answer, Extension, ExtensionInfo, IqContext, IqReply, IqResult};
-use crate::store::change::DurableChange;
-use crate::store::{Table, key_of};
-use crate::units::Size;
-use crate::xml::element::Element;
-use crate::xml::head::{Ns, Raw};
-use crate::xml::pieces::children;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::jid::BareJid;
-use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::namespaces::{CLIENT, OLD_BOOKMARKS, PRIVATE};
-use crate::xmpp::stanza::{ChildName, Stanza};
+use crate::config::limit;
+use crate::pep::bookmarks;
+use crate::pep::store::PepStore;
 
 limit!(
     /// Maximum total size of an account's private XML. This is an unmeasured default, chosen to be
@@ -187,8 +187,9 @@ fn is_blank(element: &Raw) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_xml::pieces::pieces;
+
     use super::*;
-    use crate::xml::pieces::pieces;
 
     #[track_caller]
     fn check(element: &'static str, expected: Option<&str>) {

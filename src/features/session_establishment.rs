@@ -2,12 +2,12 @@
 //! resource binding and require an answer. Requests without `to` do not reach this module: the
 //! client's connection answers them.
 
-use crate::router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext, IqReply};
-use crate::xmpp::error::StanzaCondition;
-use crate::xmpp::jid::Jid;
-use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::namespaces::SESSION;
-use crate::xmpp::stanza::{ChildName, Stanza};
+use jabiru_router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext, IqReply};
+use jabiru_xmpp::error::StanzaCondition;
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::SESSION;
+use jabiru_xmpp::stanza::{ChildName, Stanza};
 
 /// Answers session requests.
 #[derive(Debug)]

@@ -1,7 +1,7 @@
 //! Announces stream management (XEP-0198). `c2s/stream/stream_management` implements
 //! acknowledgements, `c2s/resumption` implements resumption.
 
-use crate::router::extension::{Extension, ExtensionInfo};
+use jabiru_router::extension::{Extension, ExtensionInfo};
 
 /// Announces stream management in the stream features.
 #[derive(Debug)]

@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::xml::element::Element;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::namespaces::DATA;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::namespaces::DATA;
 
 /// The fields of a form, by name.
 #[derive(Debug)]

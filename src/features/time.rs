@@ -1,11 +1,11 @@
 //! Entity time (XEP-0202) of the server, in UTC.
 
-use crate::router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
-use crate::xmpp::date::utc;
-use crate::xmpp::error::StanzaCondition;
-use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::namespaces::TIME;
-use crate::xmpp::stanza::{ChildName, Stanza};
+use jabiru_router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
+use jabiru_xmpp::date::utc;
+use jabiru_xmpp::error::StanzaCondition;
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::TIME;
+use jabiru_xmpp::stanza::{ChildName, Stanza};
 
 /// Answers queries for the time.
 #[derive(Debug)]

@@ -2,19 +2,20 @@
 //! requests it. The module `avatar` keeps the picture in the vCard equal to the account's published
 //! avatar.
 
-use crate::features::config::limit;
-use crate::features::pep::avatar;
-use crate::router::extension::{
+use jabiru_router::extension::{
     Answer, Extension, ExtensionInfo, IqAddressee, IqContext, IqReply, IqResult,
 };
-use crate::store::Table;
-use crate::store::change::DurableChange;
-use crate::units::Size;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::jid::BareJid;
-use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::namespaces::VCARD;
-use crate::xmpp::stanza::{ChildName, Stanza};
+use jabiru_store::Table;
+use jabiru_store::change::DurableChange;
+use jabiru_util::units::Size;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::VCARD;
+use jabiru_xmpp::stanza::{ChildName, Stanza};
+
+use crate::config::limit;
+use crate::pep::avatar;
 
 limit!(
     /// Maximum size of a vCard, which must fit into one stanza. This is an unmeasured default,

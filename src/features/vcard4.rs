@@ -2,18 +2,18 @@
 //! PEP node.
 
 use bytes::Bytes;
-
-use crate::features::pep::request::PubsubRequest;
-use crate::features::pep::store::PepStore;
-use crate::features::pep::{Pep, may_read};
-use crate::router::extension::{
+use jabiru_router::extension::{
     Answer, Extension, ExtensionInfo, IqAddressee, IqContext, IqReply, IqResult,
 };
-use crate::xml::element::Element;
-use crate::xmpp::error::StanzaCondition;
-use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::namespaces::{DATA, VCARD4, VCARD4_NODE};
-use crate::xmpp::stanza::{ChildName, Stanza};
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::StanzaCondition;
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::{DATA, VCARD4, VCARD4_NODE};
+use jabiru_xmpp::stanza::{ChildName, Stanza};
+
+use crate::pep::request::PubsubRequest;
+use crate::pep::store::PepStore;
+use crate::pep::{Pep, may_read};
 
 /// Id of the PEP item in which a vCard is stored when it is set by IQ. XEP-0060 ("Singleton Nodes")
 /// recommends this id for nodes with a single item.

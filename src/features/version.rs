@@ -1,10 +1,10 @@
 //! Software version (XEP-0092). For privacy, the answer does not name the operating system.
 
-use crate::router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
-use crate::xmpp::error::StanzaCondition;
-use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::namespaces::VERSION;
-use crate::xmpp::stanza::{ChildName, Stanza};
+use jabiru_router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
+use jabiru_xmpp::error::StanzaCondition;
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::VERSION;
+use jabiru_xmpp::stanza::{ChildName, Stanza};
 
 /// Answers queries for the version.
 #[derive(Debug)]

@@ -2,9 +2,8 @@
 //! stanzas are kept in `net/ack_window`.
 
 use bytes::Bytes;
-
-use crate::xml::escape::write_attribute;
-use crate::xmpp::namespaces::STREAM_MANAGEMENT;
+use jabiru_xml::escape::write_attribute;
+use jabiru_xmpp::namespaces::STREAM_MANAGEMENT;
 
 /// Whether a remote server acknowledges the stanzas that we send on our stream to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,14 +70,14 @@ fn resume_element(name: &str, id: &str, h: u32) -> Bytes {
 /// `<failed/>`: stream management was not enabled, or the stream was not resumed. `condition` is
 /// the stanza error condition that gives the reason.
 pub fn failed(condition: &str) -> Bytes {
-    let errors = crate::xmpp::namespaces::STANZA_ERRORS;
+    let errors = jabiru_xmpp::namespaces::STANZA_ERRORS;
     format!("<failed xmlns='{STREAM_MANAGEMENT}'><{condition} xmlns='{errors}'/></failed>").into()
 }
 
 /// The stream error and the closing tag for a peer that acknowledges `h` stanzas although only
 /// `sent` were sent (XEP-0198 §6).
 pub fn too_high(h: u32, sent: u32) -> Bytes {
-    let errors = crate::xmpp::namespaces::STREAM_ERRORS;
+    let errors = jabiru_xmpp::namespaces::STREAM_ERRORS;
     format!(
         "<stream:error><undefined-condition xmlns='{errors}'/>\
          <text xmlns='{errors}' xml:lang='en'>you acknowledge {h} stanzas and were sent {sent}</text>\

@@ -14,9 +14,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use crate::net::ack_window::{AckTooHigh, AckWindow};
-use crate::net::answer_timer::AnswerTimer;
-use crate::net::outbox::OutboxItem;
+use crate::ack_window::{AckTooHigh, AckWindow};
+use crate::answer_timer::AnswerTimer;
+use crate::outbox::OutboxItem;
 
 /// How an item of the outbox affects the peer's count of received stanzas. The peer reports this
 /// count in its acknowledgements.
@@ -312,9 +312,11 @@ impl<T> AckTracker<T> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::task::Waker;
+
     use tokio::time::sleep;
+
+    use super::*;
 
     impl OutboxToken for u8 {}
 

@@ -4,9 +4,10 @@
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::RwLock;
 use rcgen::{CertificateParams, CustomExtension, KeyPair};
 use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::sign::CertifiedKey;
@@ -52,7 +53,7 @@ pub struct AcmeChallenges(RwLock<VecDeque<(Instant, AcmeChallenge)>>);
 impl AcmeChallenges {
     /// Adds challenges, and removes those that have expired.
     pub fn add(&self, new: Vec<AcmeChallenge>, now: Instant) {
-        let mut known = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.write();
         known.retain(|(since, _)| now.saturating_duration_since(*since) < ANSWER_LIFETIME);
         known.extend(new.into_iter().map(|challenge| (now, challenge)));
         let surplus = known.len().saturating_sub(ANSWERS_MAX);
@@ -80,7 +81,7 @@ impl AcmeChallenges {
     }
 
     fn find(&self, matches: impl Fn(&AcmeChallenge) -> bool) -> Option<AcmeChallenge> {
-        let known = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.0.read();
         known
             .iter()
             .rev()

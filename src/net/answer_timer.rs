@@ -58,9 +58,11 @@ impl AnswerTimer {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::task::Waker;
+
     use tokio::time::sleep;
+
+    use super::*;
 
     #[tokio::test(start_paused = true)]
     async fn timer_stays_set_while_answers_arrive_quickly() {

@@ -20,10 +20,10 @@ use smallvec::SmallVec;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
-use crate::net::ack_tracker::{AckSettings, AckTimeout, AckTracker, OutboxToken};
-use crate::net::ack_window::{AckTooHigh, AckWindow};
-use crate::net::outbox::{Outbox, OutboxAction, OutboxItem};
-use crate::net::socket::Socket;
+use crate::ack_tracker::{AckSettings, AckTimeout, AckTracker, OutboxToken};
+use crate::ack_window::{AckTooHigh, AckWindow};
+use crate::outbox::{Outbox, OutboxAction, OutboxItem};
+use crate::socket::Socket;
 
 /// Maximum number of bytes that are read at once. A TLS record holds up to 16 KiB of plain text,
 /// but chat stanzas are far smaller; a larger stanza takes several reads.
@@ -464,18 +464,20 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use super::*;
-    use crate::net::ack_tracker::AckRole;
-    use crate::net::peer_tls::AnyCertificateVerifier;
+    use std::sync::Arc;
+    use std::task::Waker;
+
     use rcgen::{CertificateParams, KeyPair};
     use rustls::crypto::ring::default_provider;
     use rustls::pki_types::{PrivateKeyDer, ServerName};
     use rustls::{ClientConfig, ServerConfig};
-    use std::sync::Arc;
-    use std::task::Waker;
     use tokio::io::AsyncReadExt;
     use tokio::net::{TcpListener, TcpStream};
     use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
+
+    use super::*;
+    use crate::ack_tracker::AckRole;
+    use crate::peer_tls::AnyCertificateVerifier;
 
     /// An item length so large that no kernel accepts the item in a single write.
     const LONG: usize = 64 << 20;
@@ -495,7 +497,7 @@ pub(super) mod tests {
     }
 
     /// Both ends of a TLS connection.
-    pub(in crate::net) async fn connect_by_tls() -> (TlsStream<TcpStream>, TlsStream<TcpStream>) {
+    pub(crate) async fn connect_by_tls() -> (TlsStream<TcpStream>, TlsStream<TcpStream>) {
         let key = KeyPair::generate().expect("a key");
         let params = CertificateParams::new(vec!["localhost".to_owned()]).expect("a name");
         let chain = vec![params.self_signed(&key).expect("signed").der().clone()];

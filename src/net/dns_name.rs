@@ -2,9 +2,8 @@
 
 use std::net::IpAddr;
 
+use jabiru_xmpp::jid::Domain;
 use rustls::pki_types::ServerName;
-
-use crate::xmpp::jid::Domain;
 
 /// The domain in its ASCII form, as in DNS; `None` if it is not a valid DNS name.
 pub fn to_ascii(domain: &Domain) -> Option<String> {

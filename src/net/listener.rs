@@ -12,14 +12,13 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use jabiru_util::drain::ShutdownWatch;
+use jabiru_util::{debug, warn};
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
-use tracing::{debug, warn};
-
-use crate::util::drain::ShutdownWatch;
 
 /// Maximum number of connections that wait in the kernel until they are accepted. Linux reduces it
 /// to `net.core.somaxconn`, 4096 by default.
@@ -299,14 +298,15 @@ fn canonical_address(address: SocketAddr) -> SocketAddr {
 /// Logs a connection task that panicked; other connections are not affected.
 fn log_panic(result: Result<(), tokio::task::JoinError>) {
     if let Err(error) = result {
-        tracing::error!(%error, "a connection task panicked: please report this bug");
+        jabiru_util::error!(%error, "a connection task panicked: please report this bug");
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use tokio::io::AsyncReadExt;
+
+    use super::*;
 
     fn any() -> SocketAddr {
         SocketAddr::from(([127, 0, 0, 1], 0))
@@ -329,7 +329,7 @@ mod tests {
         let listener = Listener::bind(any(), 8).expect("a free port");
         let address = listener.address().expect("it is bound");
         let mut client = TcpStream::connect(address).await.expect("the kernel answers");
-        let (trigger, drain) = crate::util::drain::shutdown_channel();
+        let (trigger, drain) = jabiru_util::drain::shutdown_channel();
         let started = tokio::spawn(trigger.drain(Duration::from_secs(60)));
         let mut begun = drain.clone();
         begun.started().await;
@@ -339,14 +339,14 @@ mod tests {
         };
         listener.serve(always_open(), drain, serve).await;
         assert_eq!(client.read_u8().await.expect("an answer"), 7);
-        assert_eq!(started.await.expect("it ends"), crate::util::drain::ShutdownResult::Finished);
+        assert_eq!(started.await.expect("it ends"), jabiru_util::drain::ShutdownResult::Finished);
     }
 
     #[tokio::test]
     async fn ended_connection_makes_room_for_the_next() {
         let listener = Listener::bind(any(), 1).expect("a free port");
         let address = listener.address().expect("it is bound");
-        let (trigger, drain) = crate::util::drain::shutdown_channel();
+        let (trigger, drain) = jabiru_util::drain::shutdown_channel();
         let serve = |mut tcp: TcpStream, _| async move {
             tokio::io::AsyncWriteExt::write_u8(&mut tcp, 7).await.expect("written");
         };
@@ -365,7 +365,7 @@ mod tests {
         let pause = || tokio::time::sleep(Duration::from_millis(5));
         let listener = Listener::bind(any(), 8).expect("a free port");
         let address = listener.address().expect("it is bound");
-        let (trigger, drain) = crate::util::drain::shutdown_channel();
+        let (trigger, drain) = jabiru_util::drain::shutdown_channel();
         let (close, closed) = watch::channel(false);
         let serve = |tcp: TcpStream, _| async move { drop(tcp) };
         let serving = tokio::spawn(listener.serve(closed, drain, serve));
@@ -380,7 +380,7 @@ mod tests {
         }
         assert_eq!(
             trigger.drain(Duration::from_secs(60)).await,
-            crate::util::drain::ShutdownResult::Finished
+            jabiru_util::drain::ShutdownResult::Finished
         );
         serving.await.expect("it ends");
     }
@@ -389,7 +389,7 @@ mod tests {
     async fn draining_waits_for_the_connections() {
         let listener = Listener::bind(any(), 8).expect("a free port");
         let address = listener.address().expect("it is bound");
-        let (trigger, drain) = crate::util::drain::shutdown_channel();
+        let (trigger, drain) = jabiru_util::drain::shutdown_channel();
         let watcher = drain.clone();
         let serving = tokio::spawn(listener.serve(always_open(), drain, move |tcp, _| {
             let mut drain = watcher.clone();
@@ -403,6 +403,6 @@ mod tests {
             tokio::join!(trigger.drain(Duration::from_secs(60)), client.read_u8());
         assert!(read.is_err(), "the server closed the connection");
         serving.await.expect("serving ends");
-        assert_eq!(drained, crate::util::drain::ShutdownResult::Finished);
+        assert_eq!(drained, jabiru_util::drain::ShutdownResult::Finished);
     }
 }

@@ -13,11 +13,12 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 /// Whether an item waits while the outbox holds items back. The number names the item's flow:
@@ -477,10 +478,8 @@ impl<T> Outbox<T> {
         Poll::Ready(OutboxAction::Write)
     }
 
-    /// Locks the queue. The lock is held only for operations that cannot panic half way, so a
-    /// poisoned queue is still consistent.
     fn lock(&self) -> MutexGuard<'_, OutboxQueue<T>> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queue.lock()
     }
 }
 

@@ -7,17 +7,17 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use jabiru_util::warn;
+use jabiru_xmpp::jid::Domain;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, TrustAnchor, UnixTime};
-use tracing::warn;
 use webpki::{
     ALL_VERIFICATION_ALGS, EndEntityCert, KeyUsage, VerifiedPath, anchor_from_trusted_cert,
 };
 use x509_parser::asn1_rs::{Any, Class, Error, FromDer, Sequence, Tag, ToDer};
 use x509_parser::extensions::{GeneralName, GeneralSubtree, NameConstraints};
 
-use crate::net::dns_name::{server_name, to_ascii};
-use crate::xmpp::jid::Domain;
+use crate::dns_name::{server_name, to_ascii};
 
 /// Maximum number of certificates that are checked besides the server's own; further ones are
 /// ignored. This is an unmeasured default; real chains have 2 to 4 certificates.
@@ -108,15 +108,16 @@ impl Roots {
         Self(Vec::new())
     }
 
-    #[cfg(test)]
-    pub(crate) fn from_certificates(certificates: &[CertificateDer<'_>]) -> Self {
+    /// Trusts these certificates and no others.
+    pub fn from_certificates(certificates: &[CertificateDer<'_>]) -> Self {
         let anchor = |certificate: &CertificateDer<'_>| {
             anchor_from_trusted_cert(certificate).expect("a root").to_owned()
         };
         Self(certificates.iter().map(anchor).collect())
     }
 
-    pub(crate) fn anchors(&self) -> &[TrustAnchor<'static>] {
+    /// The trusted authorities, as `webpki` takes them.
+    pub fn anchors(&self) -> &[TrustAnchor<'static>] {
         &self.0
     }
 
@@ -149,11 +150,12 @@ impl Roots {
 /// The names by which a server can be identified: its XMPP domain and, optionally, its host name.
 /// The server's certificate must contain one of them.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct ReferenceIdentity<'a> {
-    pub(crate) domain: &'a Domain,
+pub struct ReferenceIdentity<'a> {
+    /// The domain that the peer claims.
+    pub domain: &'a Domain,
     /// The target host of the domain's SRV record, if DNSSEC has validated that record. If this is
     /// `None`, the certificate must name the domain.
-    pub(crate) host: Option<&'a str>,
+    pub host: Option<&'a str>,
 }
 
 /// Decides whether a certificate in the chain satisfies a TLSA record.
@@ -192,7 +194,7 @@ pub fn verify_path(
 ///   every authority must permit that domain.
 ///
 /// A leaf for another domain passes too, so the caller must also call [`matches_identity`].
-pub(crate) fn verify_chain(
+pub fn verify_chain(
     anchors: &[TrustAnchor<'_>],
     chain: &[CertificateDer<'_>],
     identity: ReferenceIdentity<'_>,
@@ -235,7 +237,7 @@ pub(crate) fn verify_chain(
 
 /// Whether a certificate names the server that `identity` describes. `identity` has the server's
 /// XMPP domain, and optionally its host name. A match with either name is enough.
-pub(crate) fn matches_identity(leaf: &CertificateDer<'_>, identity: ReferenceIdentity<'_>) -> bool {
+pub fn matches_identity(leaf: &CertificateDer<'_>, identity: ReferenceIdentity<'_>) -> bool {
     let Ok(certificate) = EndEntityCert::try_from(leaf) else {
         return false;
     };
@@ -386,11 +388,12 @@ fn other_name_text(value: &[u8]) -> Option<&str> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use rcgen::{
         BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, GeneralSubtree, IsCa,
         Issuer, KeyPair, NameConstraints, OtherNameValue, SanType,
     };
+
+    use super::*;
 
     struct Authority {
         roots: Roots,

@@ -15,7 +15,7 @@ use rustls::{
     SignatureScheme,
 };
 
-use crate::net::tls::Certificates;
+use crate::tls::Certificates;
 
 /// The ALPN protocol id of server-to-server streams (XEP-0368 §3).
 pub const ALPN: &[u8] = b"xmpp-server";

@@ -6,14 +6,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use jabiru_util::shell::shell_word;
+use jabiru_util::units::utf8;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SigningKey};
 use serde::{Deserialize, Serialize};
 use x509_parser::parse_x509_certificate;
-
-use crate::units::utf8;
-use crate::util::shell::shell_word;
 
 /// Strings that identify an encrypted key. The first is the opening line of an encrypted PEM block
 /// (RFC 7468 §11). The second is a header line in the older format (RFC 1421 §4.6.1.1).

@@ -173,8 +173,9 @@ fn source_port(rest: &[u8]) -> Option<u16> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     /// Parses a header as it arrives: first without any byte, then each time with as many more as
     /// [`ProxyHeader::Incomplete`] states. Returns the result, and how many bytes it needed.

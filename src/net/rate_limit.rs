@@ -7,9 +7,8 @@
 
 use std::time::{Duration, Instant};
 
+use jabiru_util::units::{Size, Span};
 use serde::{Deserialize, Serialize};
-
-use crate::units::{Size, Span};
 
 /// Limit for the bytes and stanzas per second in one direction: either from a peer or to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,9 +8,9 @@ use std::task::Poll;
 
 use tokio::time::Sleep;
 
-use crate::net::ack_tracker::OutboxToken;
-use crate::net::connection::{ConnectionEvent, StreamConnection};
-use crate::net::outbox::Outbox;
+use crate::ack_tracker::OutboxToken;
+use crate::connection::{ConnectionEvent, StreamConnection};
+use crate::outbox::Outbox;
 
 /// Timer that ends a pause in reading from a connection, or `None` if reading is not paused. It is
 /// boxed because few connections have one.
@@ -69,13 +69,15 @@ impl<T: OutboxToken + Unpin> StreamConnection<T> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::net::socket::Socket;
-    use bytes::Bytes;
     use std::time::Duration;
+
+    use bytes::Bytes;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::{TcpListener, TcpStream};
     use tokio::time::sleep;
+
+    use super::*;
+    use crate::socket::Socket;
 
     #[tokio::test]
     async fn paused_connection_is_written_and_not_read() {

@@ -10,7 +10,7 @@ use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 
-use crate::net::socket::websocket::WebSocket;
+use crate::socket::websocket::WebSocket;
 
 /// The transport of a stream.
 #[derive(Debug)]

@@ -1,8 +1,8 @@
 //! The largest stanza that one side of a stream accepts, which it announces to the other side
 //! (XEP-0478). A larger stanza ends the stream, so a peer that knows the limit does not send one.
 
-use crate::xml::element::Element;
-use crate::xmpp::namespaces::STREAM_LIMITS;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::namespaces::STREAM_LIMITS;
 
 /// The smallest valid limit, in bytes: every server must accept stanzas of this size (RFC 6120
 /// §13.12).
@@ -27,8 +27,9 @@ pub fn read<'a>(mut elements: impl Iterator<Item = &'a Element>) -> Option<usize
 
 #[cfg(test)]
 mod tests {
+    use jabiru_xmpp::namespaces::SERVER;
+
     use super::*;
-    use crate::xmpp::namespaces::SERVER;
 
     #[test]
     fn limit_is_found_and_never_too_small() {

@@ -6,13 +6,13 @@
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use tracing::info;
+use jabiru_util::info;
+use jabiru_util::units::{Size, Span};
+use parking_lot::{Mutex, MutexGuard};
 
-use crate::net::rate_limit::{TrafficMeter, TrafficRateLimit};
-use crate::units::{Size, Span};
+use crate::rate_limit::{TrafficMeter, TrafficRateLimit};
 
 /// Interval at which the stream of a slowed domain checks whether it may read again. This is an
 /// unmeasured default. It is meant to be a fraction of the time that a recipient needs to read half
@@ -175,9 +175,8 @@ impl ThrottledDomains {
         Some(next_allowed.min(now + THROTTLE_CHECK_INTERVAL))
     }
 
-    /// Locks the map, and ignores poisoning: no code under the lock can leave the map half changed.
     fn lock(&self) -> MutexGuard<'_, HashMap<Box<str>, DomainThrottle>> {
-        self.domains.lock().unwrap_or_else(PoisonError::into_inner)
+        self.domains.lock()
     }
 }
 

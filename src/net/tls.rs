@@ -8,9 +8,12 @@ use std::error::Error as _;
 use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
+use jabiru_util::unix_time::now_seconds;
+use jabiru_util::warn;
+use parking_lot::RwLock;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{
@@ -19,13 +22,11 @@ use rustls::server::{
 use rustls::sign::CertifiedKey;
 use rustls::{ServerConfig, ServerConnection};
 use sha2::{Digest, Sha256, Sha384, Sha512};
-use tracing::warn;
 use webpki::EndEntityCert;
 
-use crate::net::acme_challenges::{self, AcmeChallenges};
-use crate::net::pem::{CertificateConfig, TlsError, parse_pair, read_pair};
-use crate::net::tls_tickets::{TICKET_LIFETIME, TicketKeys};
-use crate::util::unix_time::now_seconds;
+use crate::acme_challenges::{self, AcmeChallenges};
+use crate::pem::{CertificateConfig, TlsError, parse_pair, read_pair};
+use crate::tls_tickets::{TICKET_LIFETIME, TicketKeys};
 
 /// The label of the exporter for channel binding (RFC 9266 §2).
 const EXPORTER_LABEL: &[u8] = b"EXPORTER-Channel-Binding";
@@ -164,18 +165,18 @@ impl Certificates {
     /// # Errors
     /// [`TlsError`], with the path of the file.
     pub fn reload(&self) -> Result<(), TlsError> {
-        let removed = self.removed.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let removed = self.removed.read().clone();
         self.read_files(self.files(), removed).inspect_err(|error| {
             let cause = error.source().map(|source| format!(": {source}")).unwrap_or_default();
             let fault = (error.path().to_owned(), format!("{error}{cause}"));
-            *self.reload_fault.write().unwrap_or_else(PoisonError::into_inner) = Some(fault);
+            *self.reload_fault.write() = Some(fault);
         })
     }
 
     /// Why the last [`Self::reload`] failed: the file with the fault, and the reason. `None`: all
     /// files could be read.
     pub fn reload_fault(&self) -> Option<(PathBuf, String)> {
-        self.reload_fault.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.reload_fault.read().clone()
     }
 
     /// Uses these files from now on instead of the previous ones.
@@ -222,10 +223,10 @@ impl Certificates {
         let removed_keys: Vec<_> = removed.iter().filter_map(former_key).collect();
         let acme_files = acme_files(self.acme_folder.as_deref());
         let loaded = Arc::new(LoadedCertificates::read(&files, &acme_files, &removed_keys)?);
-        *self.files.write().unwrap_or_else(PoisonError::into_inner) = files;
-        *self.removed.write().unwrap_or_else(PoisonError::into_inner) = removed;
-        *self.loaded.write().unwrap_or_else(PoisonError::into_inner) = loaded;
-        *self.reload_fault.write().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.files.write() = files;
+        *self.removed.write() = removed;
+        *self.loaded.write() = loaded;
+        *self.reload_fault.write() = None;
         Ok(())
     }
 
@@ -358,11 +359,11 @@ impl Certificates {
     }
 
     fn files(&self) -> Vec<CertificateConfig> {
-        self.files.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.files.read().clone()
     }
 
     fn loaded(&self) -> Arc<LoadedCertificates> {
-        Arc::clone(&self.loaded.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.loaded.read())
     }
 }
 

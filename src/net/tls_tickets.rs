@@ -7,11 +7,11 @@
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::sync::{PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use chacha20poly1305::aead::{Aead, KeyInit, Payload};
 use chacha20poly1305::{XChaCha20Poly1305, XNonce};
+use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
@@ -93,7 +93,7 @@ impl TicketKeys {
     /// Replaces the encrypting key when it is due, and removes expired keys. To be called
     /// regularly.
     pub fn rotate(&self, now: Instant) {
-        let mut keys = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut keys = self.0.write();
         if now.saturating_duration_since(keys.rotated_at) >= KEY_ROTATION_INTERVAL {
             keys.own.push_front(TicketKey::random(now));
             keys.rotated_at = now;
@@ -105,7 +105,7 @@ impl TicketKeys {
 
     /// This node's keys, serialized for another node of the cluster. They are secrets.
     pub fn export_own(&self, now: Instant) -> Vec<u8> {
-        let keys = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let keys = self.0.read();
         let to_sent = |key: &TicketKey| {
             let seconds = key.until.saturating_duration_since(now).as_secs();
             SentTicketKey { name: key.name, secret: *key.secret, seconds }
@@ -121,7 +121,7 @@ impl TicketKeys {
         if sent.len() > SENT_KEYS_MAX {
             return false;
         }
-        let mut keys = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut keys = self.0.write();
         for sent_key in sent {
             let is_known =
                 keys.peer_keys.iter().chain(&keys.own).any(|key| key.name == sent_key.name);
@@ -138,7 +138,7 @@ impl TicketKeys {
     /// certificates, and [`Self::open`] needs the same value to decrypt the ticket. Returns `None`
     /// if the encryption fails.
     pub(super) fn seal(&self, state: &[u8], digest: &[u8]) -> Option<Vec<u8>> {
-        let keys = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let keys = self.0.read();
         let key = keys.own.get(1)?;
         let nonce: [u8; NONCE_BYTES] = rand::random();
         let sealed =
@@ -152,7 +152,7 @@ impl TicketKeys {
     pub(super) fn open(&self, ticket: &[u8], digest: &[u8]) -> Option<Vec<u8>> {
         let (name, rest) = ticket.split_at_checked(NAME_BYTES)?;
         let (nonce, sealed) = rest.split_at_checked(NONCE_BYTES)?;
-        let keys = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let keys = self.0.read();
         let key = keys.own.iter().chain(&keys.peer_keys).find(|key| key.name == name)?;
         let sealed = Payload { msg: sealed, aad: digest };
         key.cipher().decrypt(XNonce::from_slice(nonce), sealed).ok()
@@ -161,7 +161,7 @@ impl TicketKeys {
 
 impl fmt::Debug for TicketKeys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let keys = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let keys = self.0.read();
         write!(f, "TicketKeys({} own, {} of other nodes)", keys.own.len(), keys.peer_keys.len())
     }
 }
@@ -211,7 +211,7 @@ mod tests {
             assert!(age > TICKET_LIFETIME || opens(&other_node, &ticket), "{age:?} old");
             assert!(age < KEY_LIFETIME || !opens(&other_node, &ticket) && !opens(&issuer, &ticket));
         }
-        let keys = issuer.0.read().expect("whole");
+        let keys = issuer.0.read();
         assert!(keys.own.len() <= SENT_KEYS_MAX, "{}", keys.own.len());
     }
 
@@ -233,6 +233,6 @@ mod tests {
         for _ in 0..PEER_KEYS_MAX {
             assert!(tickets.import(&TicketKeys::new(now).export_own(now), now));
         }
-        assert_eq!(tickets.0.read().expect("whole").peer_keys.len(), PEER_KEYS_MAX);
+        assert_eq!(tickets.0.read().peer_keys.len(), PEER_KEYS_MAX);
     }
 }

@@ -3,12 +3,13 @@
 //! meters that apply to the stream.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
+use parking_lot::{Mutex, MutexGuard};
 use smallvec::SmallVec;
 
-use crate::net::rate_limit::{TrafficMeter, TrafficRateLimit};
+use crate::rate_limit::{TrafficMeter, TrafficRateLimit};
 
 /// Minimum number of meters for a sweep, which removes all unused meters (unmeasured default).
 ///
@@ -53,7 +54,7 @@ impl TrafficMeters {
         if rate.is_unlimited() {
             return None;
         }
-        let mut meters = self.meters.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut meters = self.meters.lock();
         let TrafficMeterTable { all, left_after_sweep } = &mut *meters;
         if all.len() >= SWEEP_METERS_MIN.max(left_after_sweep.saturating_mul(2))
             && !all.contains_key(domain)
@@ -78,10 +79,8 @@ impl SharedTrafficMeter {
         self.lock().next_allowed_at(Instant::now())
     }
 
-    /// Locks the meter, and ignores poisoning: no code under the lock can leave the meter half
-    /// changed.
     fn lock(&self) -> MutexGuard<'_, TrafficMeter> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -151,7 +150,7 @@ mod tests {
             StreamRateLimiter::default().count(&rates, (&number.to_string(), rate(1)), (0, 0));
         }
         StreamRateLimiter::default().count(&rates, ("busy", rate(1)), (0, 10));
-        let is_stored = |name| rates.meters.lock().expect("whole").all.contains_key(name);
+        let is_stored = |name| rates.meters.lock().all.contains_key(name);
         assert!(is_stored("busy") && !is_stored("7"));
         for number in 0..SWEEP_METERS_MIN {
             StreamRateLimiter::default().count(&rates, (&number.to_string(), rate(1)), (0, 0));
@@ -164,7 +163,7 @@ mod tests {
         let rates = TrafficMeters::default();
         let meter = |number: usize| rates.meter(&number.to_string(), rate(1)).expect("a limit");
         let mut used: Vec<_> = (0..3 * SWEEP_METERS_MIN).map(meter).collect();
-        let left_after_sweep = || rates.meters.lock().expect("whole").left_after_sweep;
+        let left_after_sweep = || rates.meters.lock().left_after_sweep;
         assert_eq!(left_after_sweep(), 2 * SWEEP_METERS_MIN, "two sweeps, not one for each meter");
         used.clear();
         used.extend((0..2 * SWEEP_METERS_MIN).map(|number| meter(3 * SWEEP_METERS_MIN + number)));

@@ -6,17 +6,16 @@
 //! elements.
 
 use bytes::{Buf, Bytes, BytesMut};
-
-use crate::xml::characters::is_space;
-use crate::xml::error::XmlError;
-use crate::xml::escape::{unescape, write_attribute};
-use crate::xml::framer::{Frame, Framer};
-use crate::xml::head::{Header, Ns, Raw};
-use crate::xml::header::{Prolog, declaration, write_header};
-use crate::xml::limits::Limits;
-use crate::xml::pieces::pieces;
-use crate::xmpp::error::{StreamCondition, StreamError};
-use crate::xmpp::namespaces::{CLIENT, FRAMING, STREAM, STREAM_ERRORS};
+use jabiru_xml::characters::is_space;
+use jabiru_xml::error::XmlError;
+use jabiru_xml::escape::{unescape, write_attribute};
+use jabiru_xml::framer::{Frame, Framer};
+use jabiru_xml::head::{Header, Ns, Raw};
+use jabiru_xml::header::{Prolog, declaration, write_header};
+use jabiru_xml::limits::Limits;
+use jabiru_xml::pieces::pieces;
+use jabiru_xmpp::error::{StreamCondition, StreamError};
+use jabiru_xmpp::namespaces::{CLIENT, FRAMING, STREAM, STREAM_ERRORS};
 
 /// Converts a received WebSocket message into bytes of a stream. The caller has checked the size of
 /// the message. The other limits for XML are checked later, when the stream is parsed.

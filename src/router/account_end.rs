@@ -3,15 +3,15 @@
 
 use std::sync::Arc;
 
+use jabiru_store::change::ChangeError;
+use jabiru_store::engine::StoreError;
+use jabiru_store::{Table, key_of};
+use jabiru_xmpp::jid::BareJid;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
-pub use crate::router::extension::{AccountEndFuture, AccountEndListener, EndedAccounts};
-use crate::router::extension::{Modules, RouterHandle};
-use crate::store::change::ChangeError;
-use crate::store::engine::StoreError;
-use crate::store::{Table, key_of};
-use crate::xmpp::jid::BareJid;
+pub use crate::extension::{AccountEndFuture, AccountEndListener, EndedAccounts};
+use crate::extension::{Modules, RouterHandle};
 
 /// Up to this many ended accounts are looked up one by one in the rows of another account. For
 /// more, all its rows are read. This is an unmeasured default.

@@ -6,20 +6,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::node_request::{NodeRequest, NodeRequestError};
+use jabiru_session_manager::all_nodes::{encode_count, topic};
+use jabiru_store::change::ChangeError;
+use jabiru_store::node_registry::NodeRegistry;
+use jabiru_util::supervision::spawn;
+use jabiru_util::warn;
+use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
-use tracing::warn;
 
-use crate::cluster::node::NodeId;
-use crate::cluster::node_request::{NodeRequest, NodeRequestError};
-use crate::router::Router;
-use crate::router::account_end::{AccountEndListener, EndedAccounts};
-use crate::router::extension::RouterHandle;
-use crate::session_manager::all_nodes::{encode_count, topic};
-use crate::store::change::ChangeError;
-use crate::store::node_registry::NodeRegistry;
-use crate::util::supervision::spawn;
-use crate::xmpp::jid::BareJid;
+use crate::Router;
+use crate::account_end::{AccountEndListener, EndedAccounts};
+use crate::extension::RouterHandle;
 
 /// The first byte of an [`AccountEndRequest`], which has the topic [`topic::KICK`]. No address
 /// begins with this byte. So a node of an older version answers at once that it has closed no
@@ -167,8 +167,9 @@ fn stopping() -> ChangeError {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
     use super::*;
-    use crate::util::wire_format::WireFormatTest;
 
     #[test]
     fn account_end_keeps_its_wire_format() {

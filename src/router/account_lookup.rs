@@ -6,14 +6,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tracing::{debug, info};
+use jabiru_util::{debug, info};
+use jabiru_xmpp::error::StanzaCondition;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::stanza::Stanza;
 
-use crate::router::Router;
-use crate::router::account_queues::AccountQueueFull;
-use crate::router::dispatch::RouteContext;
-use crate::xmpp::error::StanzaCondition;
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::stanza::Stanza;
+use crate::Router;
+use crate::account_queues::AccountQueueFull;
+use crate::dispatch::RouteContext;
 
 /// How often this node checks whether the accounts of its sessions still exist in the external
 /// service. This is an unmeasured default.

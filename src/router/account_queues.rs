@@ -5,10 +5,11 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use dashmap::DashMap;
 use dashmap::mapref::entry::Entry;
+use parking_lot::Mutex;
 
 /// Maximum number of jobs that wait for one account. Further ones are refused, and their senders
 /// are told to try again. This is an unmeasured default, chosen to be higher than the number of
@@ -113,14 +114,15 @@ impl AccountQueues {
 }
 
 fn jobs_mut(queue: &mut AccountQueue) -> &mut VecDeque<AccountJob> {
-    queue.get_mut().unwrap_or_else(PoisonError::into_inner)
+    queue.get_mut()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use std::sync::Mutex;
+    use parking_lot::Mutex;
     use tokio::sync::oneshot;
+
+    use super::*;
 
     #[tokio::test]
     async fn account_queues_run_jobs_of_one_account_in_order() {
@@ -130,7 +132,7 @@ mod tests {
         let (end, ended) = oneshot::channel::<()>();
         let job = |number| {
             let finished = Arc::clone(&finished);
-            async move { finished.lock().expect("no panic").push(number) }
+            async move { finished.lock().push(number) }
         };
         let first = job(1);
         queues
@@ -152,7 +154,7 @@ mod tests {
             })
             .expect("the queue is not full");
         ended.await.expect("all have run");
-        assert_eq!(*finished.lock().expect("no panic"), [0, 1, 2]);
+        assert_eq!(*finished.lock(), [0, 1, 2]);
         while !queues.queues.is_empty() {
             tokio::task::yield_now().await;
         }

@@ -1,39 +1,40 @@
 //! Removes accounts with all their data. An account is first marked as being removed, on all nodes.
 //! From then on, it does not exist for users. The mark is deleted last, so that an interrupted
 //! removal can be continued later. Before that, everything else that names the account is told of
-//! its end ([`AccountEndListener`](crate::router::extension::AccountEndListener)).
+//! its end ([`AccountEndListener`](crate::extension::AccountEndListener)).
 //!
 //! Each account has a home node, which makes all changes of the account, one after the other in the
 //! account queue. An incarnation of an account is its life from creation to removal.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use tokio::sync::Notify;
-use tracing::{info, warn};
-
-use crate::net::rate_limit::UseRateLimit;
-use crate::router::Router;
-use crate::router::account_end::{change_holders, search};
-use crate::router::account_end_delivery::ADDRESSES_MAX;
-use crate::router::extension::{Effect, EndedAccounts, RouterHandle};
-use crate::router::im::subscriptions;
-use crate::session_manager::account_commands::AccountCommandError;
-use crate::session_manager::accounts::removed_names::RemovedName;
-use crate::session_manager::accounts::{AccountPage, AccountStore};
-use crate::session_manager::sessions::bound_at;
-use crate::store::Table;
-use crate::store::change::{
+use jabiru_net::rate_limit::UseRateLimit;
+use jabiru_session_manager::account_commands::AccountCommandError;
+use jabiru_session_manager::accounts::removed_names::RemovedName;
+use jabiru_session_manager::accounts::{AccountPage, AccountStore};
+use jabiru_session_manager::sessions::bound_at;
+use jabiru_store::Table;
+use jabiru_store::change::{
     CHANGE_BYTES_MAX, ChangeConfirmation, ChangeError, DurableChange, Precondition,
 };
-use crate::store::engine::StoreError;
-use crate::store::node_registry::NodeRegistry;
-use crate::store::row_owners::AccountIncarnation;
-use crate::util::supervision::{for_each_caught, lock, spawn};
-use crate::xmpp::error::{StreamCondition, StreamError};
-use crate::xmpp::jid::BareJid;
+use jabiru_store::engine::StoreError;
+use jabiru_store::node_registry::NodeRegistry;
+use jabiru_store::row_owners::AccountIncarnation;
+use jabiru_util::supervision::{for_each_caught, spawn};
+use jabiru_util::{info, warn};
+use jabiru_xmpp::error::{StreamCondition, StreamError};
+use jabiru_xmpp::jid::BareJid;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::Router;
+use crate::account_end::{change_holders, search};
+use crate::account_end_delivery::ADDRESSES_MAX;
+use crate::extension::{Effect, EndedAccounts, RouterHandle};
+use crate::im::subscriptions;
 
 /// Maximum total size in bytes of the keys that are deleted in one transaction. It is half the size
 /// limit of a transaction. Large batches save time, because each transaction has to wait for the
@@ -98,7 +99,7 @@ impl Default for RemovalSchedule {
 impl RemovalSchedule {
     fn allows_single_end(&self) -> bool {
         let limit = UseRateLimit::new(SINGLE_ENDS_PER_MINUTE_MAX, Duration::from_secs(60));
-        limit.try_use(&mut lock(&self.single_ends), Instant::now())
+        limit.try_use(&mut self.single_ends.lock(), Instant::now())
     }
 }
 

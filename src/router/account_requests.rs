@@ -5,22 +5,22 @@
 //! responsibility for the stanza, until a client, another node or a store takes it over.
 
 use bytes::Bytes;
-use tracing::{debug, warn};
+use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
+use jabiru_session_manager::recovery::ReplyDuty;
+use jabiru_session_manager::session::{BoundSession, CHANGE_TIME_MAX, INTERESTED};
+use jabiru_util::{debug, warn};
+use jabiru_xmpp::error::{StanzaCondition, StanzaError, StreamCondition, StreamError};
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::{IqType, Kind, MessageType};
+use jabiru_xmpp::stanza::Stanza;
 
-use crate::router::Router;
-use crate::router::account_queues::AccountQueueFull;
-use crate::router::dispatch::{HOPS_MAX, RouteContext};
-use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
-use crate::router::extension::{Effect, IqAddressee, IqResult};
-use crate::router::im::roster_admin;
-use crate::router::im::subscriptions::{self, SubscriptionAttempt};
-use crate::session_manager::delivery_token::{DeliveryToken, Transit};
-use crate::session_manager::recovery::ReplyDuty;
-use crate::session_manager::session::{BoundSession, CHANGE_TIME_MAX, INTERESTED};
-use crate::xmpp::error::{StanzaCondition, StanzaError, StreamCondition, StreamError};
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::kind::{IqType, Kind, MessageType};
-use crate::xmpp::stanza::Stanza;
+use crate::Router;
+use crate::account_queues::AccountQueueFull;
+use crate::dispatch::{HOPS_MAX, RouteContext};
+use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
+use crate::extension::{Effect, IqAddressee, IqResult};
+use crate::im::roster_admin;
+use crate::im::subscriptions::{self, SubscriptionAttempt};
 
 impl Router {
     /// Handles a stanza that is addressed to one of this server's domains, or to the subdomain of
@@ -220,7 +220,7 @@ impl Router {
     /// If the job is aborted, for example by a panic, the delivery token in `context` is dropped,
     /// so the stanza is handled again. If `context` has no delivery token, the sender of a request
     /// gets an error instead.
-    pub(crate) fn run_in_account_queue<F>(
+    pub fn run_in_account_queue<F>(
         &self,
         account: &str,
         stanza: Stanza,
@@ -252,7 +252,7 @@ impl Router {
 
     /// Answers a request to an account that a privileged component makes in the account's name. It
     /// differs from a client's request in one point: a roster set can set the subscription.
-    pub(crate) async fn answer_privileged(&self, request: &Stanza) -> IqResult {
+    pub async fn answer_privileged(&self, request: &Stanza) -> IqResult {
         match roster_admin::set_with_subscription(&self.modules, &self.config, request).await {
             Some(answer) => answer,
             None => self.local_router.answer(request, IqAddressee::Account).await,

@@ -1,26 +1,26 @@
 //! Handles stanzas from clients of this node: sends carbon copies, archives messages, and passes on
-//! requests to the client's own account. `router/mod.rs` routes all other stanzas.
+//! requests to the client's own account. `router/lib.rs` routes all other stanzas.
 //!
 //! The holder of a stanza's delivery token is responsible for the stanza, until a client, another
 //! node or a store has taken it over.
 
 use std::sync::Arc;
 
-use tracing::warn;
-
-use crate::router::Router;
-use crate::router::dispatch::RouteContext;
-use crate::router::extension::{Effect, HookVerdict};
-use crate::session_manager::delivery_token::DeliveryToken;
-use crate::session_manager::recovery::{
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::recovery::{
     AbandonedMessage, RecoveryItem, RecoveryReceiver, TRIES_MAX,
 };
-use crate::session_manager::session::{BoundSession, SessionRef};
-use crate::util::supervision::catch_panic;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::jid::Jid;
-use crate::xmpp::kind::{Kind, PresenceType};
-use crate::xmpp::stanza::Stanza;
+use jabiru_session_manager::session::{BoundSession, SessionRef};
+use jabiru_util::supervision::catch_panic;
+use jabiru_util::warn;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::kind::{Kind, PresenceType};
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::Router;
+use crate::dispatch::RouteContext;
+use crate::extension::{Effect, HookVerdict};
 
 impl Router {
     /// Handles a stanza from a session of this node. The caller has verified the stanza's `from`.

@@ -4,9 +4,9 @@
 
 use std::sync::Arc;
 
-use crate::cluster::handle::Cluster;
-use crate::session_manager::all_nodes;
-use crate::util::supervision::spawn;
+use jabiru_cluster::handle::Cluster;
+use jabiru_session_manager::all_nodes;
+use jabiru_util::supervision::spawn;
 
 /// Number of bytes after which this node asks the other nodes to confirm that they have processed a
 /// stream's input. If as many bytes follow before the confirmation arrives, reading pauses.

@@ -8,28 +8,28 @@
 //! that no session gets the message twice.
 
 use bytes::Bytes;
-use smallvec::SmallVec;
-use tracing::{debug, trace, warn};
-
-use crate::cluster::node::NodeId;
-use crate::net::outbox::OutboxItem;
-use crate::router::Router;
-use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader, SessionRefs, StanzaEnvelopeToken};
-use crate::session_manager::congestion::is_from_own_account;
-use crate::session_manager::dedup::DedupId;
-use crate::session_manager::delivery_token::{DeliveryToken, Transit};
-use crate::session_manager::session::{
+use jabiru_cluster::node::NodeId;
+use jabiru_net::outbox::OutboxItem;
+use jabiru_session_manager::congestion::is_from_own_account;
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
+use jabiru_session_manager::session::{
     BoundSession, SessionRef, SessionWriteError, SessionWriteOutcome,
 };
-use crate::util::supervision::fault;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::jid::BareJid;
-use crate::xmpp::kind::Kind;
-use crate::xmpp::stanza::Stanza;
+use jabiru_util::supervision::fault;
+use jabiru_util::{debug, trace, warn};
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::kind::Kind;
+use jabiru_xmpp::stanza::Stanza;
+use smallvec::SmallVec;
+
+use crate::Router;
+use crate::envelope::{EnvelopeCommand, EnvelopeHeader, SessionRefs, StanzaEnvelopeToken};
 
 /// Maximum number of times that a stanza is sent from node to node. A second hop is needed if the
 /// recipient's session has ended in the meantime, or if the account's home node has changed.
-pub(crate) const HOPS_MAX: u8 = 2;
+pub const HOPS_MAX: u8 = 2;
 
 /// The recipient that has not accepted a stanza: one session, or all sessions of a node.
 #[derive(Debug, Clone, Copy)]
@@ -89,12 +89,7 @@ pub struct RouteContext {
 
 impl Router {
     /// Delivers a stanza to the sessions that were chosen for it, on this node and others.
-    pub(crate) fn deliver(
-        &self,
-        stanza: &Stanza,
-        session_refs: SessionRefs,
-        mut context: RouteContext,
-    ) {
+    pub fn deliver(&self, stanza: &Stanza, session_refs: SessionRefs, mut context: RouteContext) {
         let me = self.me();
         if context.hops >= HOPS_MAX
             && session_refs.iter().any(|session_ref| session_ref.owner != me)
@@ -245,13 +240,13 @@ impl Router {
     }
 
     /// Routes a serialised stanza again, for example after a failed delivery.
-    pub(crate) fn reroute(&self, bytes: Bytes, context: RouteContext) {
+    pub fn reroute(&self, bytes: Bytes, context: RouteContext) {
         self.parse_for_routing(bytes, context, |stanza, context| self.route_with(stanza, context));
     }
 
     /// Parses a stanza that a node of this cluster has serialised, and passes it to `then`. A
     /// stanza that cannot be parsed is dropped.
-    pub(crate) fn parse_for_routing(
+    pub fn parse_for_routing(
         &self,
         bytes: Bytes,
         context: RouteContext,
@@ -267,12 +262,7 @@ impl Router {
     }
 
     /// Returns an undeliverable stanza to its sender as an error, if the protocol allows that.
-    pub(crate) fn return_to_sender(
-        &self,
-        stanza: &Stanza,
-        context: RouteContext,
-        error: StanzaError,
-    ) {
+    pub fn return_to_sender(&self, stanza: &Stanza, context: RouteContext, error: StanzaError) {
         self.report_to_operator(stanza, error, &context.token);
         self.bounce(stanza, error);
         context.token.returned();
@@ -327,13 +317,13 @@ impl Router {
 
     /// The home node of an account, which makes the account's changes and stores its offline
     /// messages.
-    pub(crate) fn home_node_of(&self, account: &BareJid) -> NodeId {
+    pub fn home_node_of(&self, account: &BareJid) -> NodeId {
         self.modules.cluster.members().home_node(account.as_str().as_bytes())
     }
 
     /// Sends a stanza to another node in an envelope. `header` says what that node must do with the
     /// stanza.
-    pub(crate) fn send_envelope(
+    pub fn send_envelope(
         &self,
         to: NodeId,
         header: &EnvelopeHeader,

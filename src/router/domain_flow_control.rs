@@ -4,9 +4,10 @@
 
 use std::time::Instant;
 
-use crate::net::throttled_domains::THROTTLE_CHECK_INTERVAL;
-use crate::router::cluster_backpressure::ClusterBackpressure;
-use crate::session_manager::congestion::Congestion;
+use jabiru_net::throttled_domains::THROTTLE_CHECK_INTERVAL;
+use jabiru_session_manager::congestion::Congestion;
+
+use crate::cluster_backpressure::ClusterBackpressure;
 
 /// Decides when one stream may be read.
 #[derive(Debug, Default)]

@@ -10,19 +10,19 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_cluster::core_events::ReturnReason;
+use jabiru_cluster::envelope_token::EnvelopeToken;
+use jabiru_cluster::ephemeral_rows::RowChange;
+use jabiru_cluster::members::ClusterMembers;
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::node_request::NodeRequest;
+use jabiru_session_manager::session::BoundSession;
+use jabiru_xmpp::jid::{FullJid, Jid};
+use jabiru_xmpp::stanza::Stanza;
 
-use crate::cluster::core_events::ReturnReason;
-use crate::cluster::envelope_token::EnvelopeToken;
-use crate::cluster::ephemeral_rows::RowChange;
-use crate::cluster::members::ClusterMembers;
-use crate::cluster::node::NodeId;
-use crate::cluster::node_request::NodeRequest;
-use crate::router::UnfinishedWork;
-use crate::router::dispatch::RouteContext;
-use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader, StanzaEnvelopeToken};
-use crate::session_manager::session::BoundSession;
-use crate::xmpp::jid::{FullJid, Jid};
-use crate::xmpp::stanza::Stanza;
+use crate::UnfinishedWork;
+use crate::dispatch::RouteContext;
+use crate::envelope::{EnvelopeCommand, EnvelopeHeader, StanzaEnvelopeToken};
 
 /// A module that routes the stanzas for some domains. The router calls the services in the order
 /// in which they were attached. No hook may wait: slow work belongs in a task.

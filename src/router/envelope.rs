@@ -5,19 +5,19 @@
 //! holder of a stanza's delivery token is responsible for the stanza, until a client, another node
 //! or a store has taken it over.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_cluster::envelope_token::{EnvelopeObserver, EnvelopeToken};
+use jabiru_session_manager::access_model::AccessModel;
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
+use jabiru_session_manager::session::{SessionNumber, SessionRef};
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::stanza::Stanza;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
-
-use crate::cluster::envelope_token::{EnvelopeObserver, EnvelopeToken};
-use crate::session_manager::access_model::AccessModel;
-use crate::session_manager::dedup::DedupId;
-use crate::session_manager::delivery_token::{DeliveryToken, Transit};
-use crate::session_manager::session::{SessionNumber, SessionRef};
-use crate::util::supervision::lock;
-use crate::xmpp::jid::Jid;
 
 /// The sessions that get a stanza. Usually there is only one.
 pub type SessionRefs = SmallVec<[SessionRef; 1]>;
@@ -150,6 +150,18 @@ pub enum ArchiveParty {
     RoomReader,
 }
 
+impl ArchiveParty {
+    /// Returns the account that `self` selects (the sender or the recipient of `stanza`), and the
+    /// address of the other party. Returns `None` if the stanza has no sender or no recipient.
+    pub fn account_and_contact(self, stanza: &Stanza) -> Option<(BareJid, Jid)> {
+        let (from, to) = (stanza.from.as_ref()?, stanza.to.as_ref()?);
+        Some(match self {
+            Self::Sender => (from.bare(), to.clone()),
+            Self::Recipient | Self::RoomReader => (to.bare(), from.clone()),
+        })
+    }
+}
+
 /// Maximum number of addresses in one envelope. That many addresses typically take about 50 KB.
 const ADDRESSES_MAX: usize = 1_000;
 
@@ -208,7 +220,7 @@ pub(super) struct StanzaEnvelopeToken {
 impl EnvelopeObserver for StanzaEnvelopeToken {
     fn on_copied(&self) {
         self.token.note_replicated();
-        drop(std::mem::take(&mut *lock(&self.transit)));
+        drop(std::mem::take(&mut *self.transit.lock()));
     }
 
     fn on_processed(self: Arc<Self>) {
@@ -271,10 +283,11 @@ impl EnvelopeHeader {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_cluster::frame::ENVELOPE_BYTES_MAX;
+    use jabiru_cluster::node::NodeId;
+    use jabiru_util::wire_format::WireFormatTest;
+
     use super::*;
-    use crate::cluster::frame::ENVELOPE_BYTES_MAX;
-    use crate::cluster::node::NodeId;
-    use crate::util::wire_format::WireFormatTest;
 
     #[test]
     fn envelope_unpacks_to_what_was_packed() {

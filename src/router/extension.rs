@@ -16,29 +16,27 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use jabiru_cluster::ephemeral_rows::SessionRow;
+use jabiru_cluster::ephemeral_table::TableEntry;
+use jabiru_cluster::handle::Cluster;
+use jabiru_session_manager::access_model::AccessModel;
+use jabiru_session_manager::accounts::AccountStore;
+use jabiru_session_manager::contacts::ContactStore;
+use jabiru_session_manager::last_activity::LastSeen;
+use jabiru_session_manager::offline::OfflineStore;
+use jabiru_session_manager::session::{BoundSession, SessionRef};
+use jabiru_session_manager::sessions::SessionRegistry;
+use jabiru_store::DurableTables;
+use jabiru_store::change::ChangeError;
+use jabiru_util::metrics::Metric;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::stanza::{ChildName, Stanza};
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::ephemeral_rows::SessionRow;
-use crate::cluster::ephemeral_table::TableEntry;
-use crate::cluster::handle::Cluster;
-use crate::router::archive::MessageArchive;
-use crate::router::archive::routing::ArchiveRouting;
-use crate::session_manager::access_model::AccessModel;
-use crate::session_manager::accounts::AccountStore;
-use crate::session_manager::accounts::external_accounts::ForwardError;
-use crate::session_manager::contacts::ContactStore;
-use crate::session_manager::last_activity::LastSeen;
-use crate::session_manager::offline::OfflineStore;
-use crate::session_manager::session::{BoundSession, SessionRef};
-use crate::session_manager::sessions::SessionRegistry;
-use crate::store::DurableTables;
-use crate::store::change::ChangeError;
-use crate::store::engine::StoreError;
-use crate::util::metrics::Metric;
-use crate::xml::element::Element;
-use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::stanza::{ChildName, Stanza};
+use crate::archive::MessageArchive;
+use crate::archive::routing::ArchiveRouting;
 
 /// Description of an extension, for service discovery and for `docs/protocols.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -752,39 +750,6 @@ impl IqContext<'_> {
             (_, IqAddressee::Account) => Err(StanzaCondition::Forbidden.into()),
             _ => Err(StanzaCondition::ServiceUnavailable.into()),
         }
-    }
-}
-
-/// The error for a request that failed because stored data could not be read or written. The sender
-/// may try again.
-impl From<StoreError> for StanzaError {
-    fn from(_: StoreError) -> Self {
-        Self::from(StanzaCondition::InternalServerError).with_type(ErrorType::Wait)
-    }
-}
-
-/// Converts an error of an external account service (`[[auth]]`) to a stanza error. The error
-/// arises when this server asks the service to change or look up an account.
-impl From<ForwardError> for StanzaError {
-    fn from(error: ForwardError) -> Self {
-        let text = "the accounts of this domain are managed elsewhere";
-        match error {
-            ForwardError::Unsupported(_) => Self::from(StanzaCondition::NotAllowed).with_text(text),
-            ForwardError::Refused(_) => StanzaCondition::NotAcceptable.into(),
-            ForwardError::Password(reason) => {
-                Self::from(StanzaCondition::NotAcceptable).with_text(reason.text())
-            }
-            ForwardError::Service(_) | ForwardError::Command(_) => {
-                Self::from(StanzaCondition::InternalServerError).with_type(ErrorType::Wait)
-            }
-        }
-    }
-}
-
-/// The error for a request whose change of durable rows has failed. The sender may try again.
-impl From<ChangeError> for StanzaError {
-    fn from(_: ChangeError) -> Self {
-        Self::from(StanzaCondition::InternalServerError).with_type(ErrorType::Wait)
     }
 }
 

@@ -9,20 +9,20 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_session_manager::access_model::AccessModel;
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_session_manager::session::{BoundSession, SessionRef};
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::stanza::Stanza;
 
-use crate::router::dispatch::RouteContext;
-use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
-use crate::router::extension::{
+use crate::dispatch::RouteContext;
+use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
+use crate::extension::{
     AccountJob, CopySide, Effect, HookVerdict, Modules, PresenceHooks, RequestAnswer, RouterHandle,
     VisibleAccounts, WaitingPlace,
 };
-use crate::router::resumption::are_all_disconnected;
-use crate::router::{Router, session_ref};
-use crate::session_manager::access_model::AccessModel;
-use crate::session_manager::dedup::DedupId;
-use crate::session_manager::session::{BoundSession, SessionRef};
-use crate::xmpp::jid::BareJid;
-use crate::xmpp::stanza::Stanza;
+use crate::resumption::are_all_disconnected;
+use crate::{Router, session_ref};
 
 impl RouterHandle for Router {
     fn modules(&self) -> &Arc<Modules> {
@@ -201,7 +201,7 @@ impl Router {
     /// Sends carbon copies of a message to the other sessions of its sender, an account of this
     /// server. `dedup_id` is the id by which duplicates of the message are recognised, or 0 if it
     /// has none.
-    pub(crate) fn copy_to_senders_sessions(&self, message: &Stanza, dedup_id: DedupId) {
+    pub fn copy_to_senders_sessions(&self, message: &Stanza, dedup_id: DedupId) {
         let copies = self.local_router.copies_for_sessions(message, CopySide::Sent);
         self.deliver_copies(copies, dedup_id);
     }
@@ -225,7 +225,7 @@ impl Router {
 
     /// Tells the extensions that `messages` wait in the queue of `session`, whose client has lost
     /// its connection.
-    pub(crate) fn report_messages_of_session(&self, session: &BoundSession, messages: &[Bytes]) {
+    pub fn report_messages_of_session(&self, session: &BoundSession, messages: &[Bytes]) {
         if self.local_router.offline_client_hooks().next().is_none() {
             return;
         }
@@ -237,14 +237,14 @@ impl Router {
     }
 
     /// Whether an extension wants [`Self::report_archived_message`] to be called for this account.
-    pub(crate) fn wants_archived_messages(&self, account: &BareJid) -> bool {
+    pub fn wants_archived_messages(&self, account: &BareJid) -> bool {
         let mut hooks = self.local_router.offline_client_hooks();
         hooks.any(|hooks| hooks.wants_archived_messages(&self.modules, account))
     }
 
     /// Tells the extensions that a message was archived, but only if `account` has a connected
     /// client. Otherwise the extensions learn of the message when it reaches the offline store.
-    pub(crate) fn report_archived_message(&self, account: &BareJid, message: &Stanza) {
+    pub fn report_archived_message(&self, account: &BareJid, message: &Stanza) {
         if !are_all_disconnected(&self.modules.sessions.of(account.as_str())) {
             self.report_waiting_messages(account, WaitingPlace::Archive, || {
                 std::iter::once(Cow::Borrowed(message))

@@ -5,14 +5,15 @@
 //! account queue. The holder of a stanza's delivery token is responsible for the stanza, until a
 //! client, another node or a store has taken it over.
 
-use crate::router::Router;
-use crate::router::dispatch::{HOPS_MAX, RouteContext};
-use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
-use crate::router::extension::HookVerdict;
-use crate::router::pair_order::Way;
-use crate::session_manager::delivery_token::{DeliveryToken, Transit};
-use crate::xmpp::kind::Kind;
-use crate::xmpp::stanza::Stanza;
+use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
+use jabiru_xmpp::kind::Kind;
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::Router;
+use crate::dispatch::{HOPS_MAX, RouteContext};
+use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
+use crate::extension::HookVerdict;
+use crate::pair_order::Way;
 
 /// Whether a stanza must wait because an earlier stanza may still be in an account queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -6,21 +6,21 @@
 //! node or a store has taken it over.
 
 use bytes::Bytes;
-use tracing::warn;
+use jabiru_cluster::ack_duty::AckDuty;
+use jabiru_cluster::core_events::ReturnReason;
+use jabiru_cluster::envelope_token::EnvelopeToken;
+use jabiru_cluster::node::NodeId;
+use jabiru_net::outbox::OutboxItem;
+use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
+use jabiru_session_manager::recovery::TRIES_MAX;
+use jabiru_util::warn;
+use jabiru_xmpp::error::StanzaCondition;
+use jabiru_xmpp::stanza::Stanza;
 
-use crate::cluster::ack_duty::AckDuty;
-use crate::cluster::core_events::ReturnReason;
-use crate::cluster::envelope_token::EnvelopeToken;
-use crate::cluster::node::NodeId;
-use crate::net::outbox::OutboxItem;
-use crate::router::Router;
-use crate::router::dispatch::{FailedRecipient, HOPS_MAX, RouteContext};
-use crate::router::domain_service::{DomainService, ReturnedEnvelope, retry_context};
-use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
-use crate::session_manager::delivery_token::{DeliveryToken, Duty};
-use crate::session_manager::recovery::TRIES_MAX;
-use crate::xmpp::error::StanzaCondition;
-use crate::xmpp::stanza::Stanza;
+use crate::Router;
+use crate::dispatch::{FailedRecipient, HOPS_MAX, RouteContext};
+use crate::domain_service::{DomainService, ReturnedEnvelope, retry_context};
+use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
 
 impl Router {
     /// Handles an envelope from another node. `ack_duty` is this node's duty to acknowledge the
@@ -157,7 +157,7 @@ impl Router {
 
     /// Parses a stanza that another node has sent, and passes it to `then`. An invalid stanza is
     /// dropped.
-    pub(crate) fn parse_from_node(&self, stanza: Bytes, then: impl FnOnce(Stanza)) {
+    pub fn parse_from_node(&self, stanza: Bytes, then: impl FnOnce(Stanza)) {
         match Stanza::parse_bytes(stanza) {
             Ok(stanza) => then(stanza),
             Err(error) => warn!(%error, "cannot parse a stanza from another node"),

@@ -1,19 +1,19 @@
 //! Records when an account was last online (XEP-0012), and answers presence probes with that time
 //! (RFC 6121 §4.3.2).
 
-use tracing::debug;
+use jabiru_session_manager::last_activity::LastActivity;
+use jabiru_util::debug;
+use jabiru_util::supervision::spawn;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::date::utc;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::PresenceType;
+use jabiru_xmpp::namespaces::{CLIENT, DELAY};
+use jabiru_xmpp::stanza::Stanza;
 
-use crate::router::Router;
-use crate::router::dispatch::RouteContext;
-use crate::router::im::presence;
-use crate::session_manager::last_activity::LastActivity;
-use crate::util::supervision::spawn;
-use crate::xml::element::Element;
-use crate::xmpp::date::utc;
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::kind::PresenceType;
-use crate::xmpp::namespaces::{CLIENT, DELAY};
-use crate::xmpp::stanza::Stanza;
+use crate::Router;
+use crate::dispatch::RouteContext;
+use crate::im::presence;
 
 impl Router {
     /// Records the current time as the account's last activity, unless the account still has an

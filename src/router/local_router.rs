@@ -9,18 +9,19 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
-use crate::router::archive::routing::ArchiveRouting;
-use crate::router::archive::{MessageArchive, NoArchive};
-use crate::router::extension::{
+use jabiru_session_manager::session::SessionRef;
+use jabiru_xmpp::error::StanzaCondition;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::namespaces::{DISCO_INFO, DISCO_ITEMS};
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::archive::routing::ArchiveRouting;
+use crate::archive::{MessageArchive, NoArchive};
+use crate::extension::{
     AccountEndListener, CopySide, Effect, Extension, HookVerdict, IqAddressee, IqContext, IqResult,
     MessageHooks, Modules, OfflineClientHooks, PresenceHooks, RouterHandle, SessionFlagChange,
     StanzaHooks, decode_request_id,
 };
-use crate::session_manager::session::SessionRef;
-use crate::xmpp::error::StanzaCondition;
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::namespaces::{DISCO_INFO, DISCO_ITEMS};
-use crate::xmpp::stanza::Stanza;
 
 /// The extensions of this server, and indexes for finding the one that is responsible for a stanza.
 #[derive(Debug)]

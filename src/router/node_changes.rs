@@ -6,26 +6,26 @@
 //! A node is called visible while this node counts it as a member of the cluster.
 
 use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use tracing::info;
+use jabiru_cluster::ephemeral_rows::RowChange;
+use jabiru_cluster::members::ClusterMembers;
+use jabiru_cluster::node::NodeId;
+use jabiru_session_manager::session::BoundSession;
+use jabiru_util::info;
+use jabiru_util::supervision::{catch_panic, for_each_caught};
+use jabiru_xmpp::jid::{BareJid, FullJid};
+use jabiru_xmpp::kind::PresenceType;
 
-use crate::cluster::ephemeral_rows::RowChange;
-use crate::cluster::members::ClusterMembers;
-use crate::cluster::node::NodeId;
-use crate::router::Router;
-use crate::router::dispatch::RouteContext;
-use crate::router::domain_service::PrivilegedHooks;
-use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
-use crate::router::extension::PresenceHooks;
-use crate::router::im::presence;
-use crate::session_manager::session::BoundSession;
-use crate::util::supervision::{catch_panic, for_each_caught};
-use crate::xmpp::jid::{BareJid, FullJid};
-use crate::xmpp::kind::PresenceType;
+use crate::Router;
+use crate::dispatch::RouteContext;
+use crate::domain_service::PrivilegedHooks;
+use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
+use crate::extension::PresenceHooks;
+use crate::im::presence;
 
 /// Available sessions that were lost with their node, by account.
 type SessionsOfLostNode = HashMap<BareJid, Vec<FullJid>>;
@@ -58,12 +58,11 @@ impl Router {
     pub fn handle_membership_change(&self, members: &Arc<ClusterMembers>) {
         let current: BTreeSet<NodeId> = members.others().map(|member| member.node.id).collect();
         let previous = {
-            let mut known = self.known_nodes.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut known = self.known_nodes.lock();
             std::mem::replace(&mut *known, current.clone())
         };
         for node in previous.difference(&current) {
-            *self.last_node_loss.lock().unwrap_or_else(PoisonError::into_inner) =
-                Some(Instant::now());
+            *self.last_node_loss.lock() = Some(Instant::now());
             self.handle_lost_node(*node);
         }
         if !previous.is_subset(&current) {
@@ -76,8 +75,7 @@ impl Router {
             self.modules.cluster.deliver(*node, header.pack(&Bytes::new()));
             self.privileged_hooks().for_each(|hooks| hooks.node_needs_presence(*node));
             self.handle_joined_node(*node);
-            if self.nodes_to_announce_to.lock().unwrap_or_else(PoisonError::into_inner).remove(node)
-            {
+            if self.nodes_to_announce_to.lock().remove(node) {
                 self.resend_presence_to(*node);
             }
         }
@@ -100,13 +98,11 @@ impl Router {
     /// Sends the presence of this node's sessions to the node `to`, which has asked for it. If `to`
     /// does not count as a cluster member yet, the presence is sent as soon as it does.
     pub(super) fn resend_presence_when_visible(&self, to: NodeId) {
-        let is_known =
-            self.known_nodes.lock().unwrap_or_else(PoisonError::into_inner).contains(&to);
+        let is_known = self.known_nodes.lock().contains(&to);
         if is_known {
             return self.resend_presence_to(to);
         }
-        let mut unannounced =
-            self.nodes_to_announce_to.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut unannounced = self.nodes_to_announce_to.lock();
         // nodes that never become visible are forgotten when the set is full
         if unannounced.len() >= UNANNOUNCED_MAX {
             unannounced.clear();
@@ -116,8 +112,8 @@ impl Router {
 
     /// Waits until the last changes of a lost node are on this node's disk. Must be called before
     /// this node acts as home node in place of the lost node.
-    pub(crate) async fn wait_for_lost_node_changes(&self) {
-        let lost = *self.last_node_loss.lock().unwrap_or_else(PoisonError::into_inner);
+    pub async fn wait_for_lost_node_changes(&self) {
+        let lost = *self.last_node_loss.lock();
         if lost.is_some_and(|lost| lost.elapsed() < SETTLE_TIME) {
             self.modules.durable.flush().await;
         }

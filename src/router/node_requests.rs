@@ -4,33 +4,33 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tracing::{info, warn};
-
-use crate::cluster::node_request::NodeRequest;
-use crate::router::Router;
-use crate::router::account_end_delivery::is_account_end;
-use crate::router::dispatch::RouteContext;
-use crate::router::extension::Effect;
-use crate::router::im::roster_admin;
-use crate::router::operator_stanzas;
-use crate::sasl::credentials::Credentials;
-use crate::session_manager::account_commands::{
+use jabiru_cluster::node_request::NodeRequest;
+use jabiru_sasl::credentials::Credentials;
+use jabiru_session_manager::account_commands::{
     self, AccountCommand, AccountCommandDone, AccountCommandError, AccountCommandResult,
 };
-use crate::session_manager::accounts::AccountBan;
-use crate::session_manager::all_nodes::{self, Announcement};
-use crate::session_manager::congestion;
-use crate::session_manager::offline_copies;
-use crate::session_manager::session::SessionRef;
-use crate::store::Table;
-use crate::store::change::{ChangeConfirmation, ChangeError, DurableChange};
-use crate::util::supervision::for_each_caught;
-use crate::xml::element::Element;
-use crate::xmpp::error::{StreamCondition, StreamError};
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::kind::{Kind, MessageType};
-use crate::xmpp::namespaces::CLIENT;
-use crate::xmpp::stanza::Stanza;
+use jabiru_session_manager::accounts::AccountBan;
+use jabiru_session_manager::all_nodes::{self, Announcement};
+use jabiru_session_manager::congestion;
+use jabiru_session_manager::offline_copies;
+use jabiru_session_manager::session::SessionRef;
+use jabiru_store::Table;
+use jabiru_store::change::{ChangeConfirmation, ChangeError, DurableChange};
+use jabiru_util::supervision::for_each_caught;
+use jabiru_util::{info, warn};
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::{StreamCondition, StreamError};
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::{Kind, MessageType};
+use jabiru_xmpp::namespaces::CLIENT;
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::Router;
+use crate::account_end_delivery::is_account_end;
+use crate::dispatch::RouteContext;
+use crate::extension::Effect;
+use crate::im::roster_admin;
+use crate::operator_stanzas;
 
 impl Router {
     /// Answers a request from another node. Returns the request if its topic is unknown.

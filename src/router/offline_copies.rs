@@ -11,24 +11,24 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use tracing::{debug, warn};
-
-use crate::cluster::node_request::NodeRequest;
-use crate::net::outbox::OutboxItem;
-use crate::router::Router;
-use crate::router::extension::WaitingPlace;
-use crate::router::offline_storage::with_delay;
-use crate::session_manager::congestion::is_from_own_account;
-use crate::session_manager::delivery_token::{DeliveryToken, Duty};
-use crate::session_manager::offline::{OfflineMessage, SenderQuotas};
-use crate::session_manager::offline_copies::{
+use jabiru_cluster::node_request::NodeRequest;
+use jabiru_net::outbox::OutboxItem;
+use jabiru_session_manager::congestion::is_from_own_account;
+use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
+use jabiru_session_manager::offline::{OfflineMessage, SenderQuotas};
+use jabiru_session_manager::offline_copies::{
     CopyStage, MessageToCopy, OfflineCopy, OfflineCopyAnswer, OfflineCopyRequest, TOPIC,
 };
-use crate::session_manager::offline_rules::{OfflineDecision, decide_offline};
-use crate::session_manager::session::{BoundSession, SessionRef};
-use crate::util::supervision::spawn;
-use crate::xmpp::jid::BareJid;
-use crate::xmpp::stanza::Stanza;
+use jabiru_session_manager::offline_rules::{OfflineDecision, decide_offline};
+use jabiru_session_manager::session::{BoundSession, SessionRef};
+use jabiru_util::supervision::spawn;
+use jabiru_util::{debug, warn};
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::Router;
+use crate::extension::WaitingPlace;
+use crate::offline_storage::with_delay;
 
 /// Limit for the envelopes that this node has received but not yet acknowledged, from all nodes
 /// together. Normally, messages from other nodes are not copied to the offline store. Above the

@@ -7,24 +7,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::mpsc;
-use tracing::{debug, warn};
-
-use crate::cluster::ephemeral_rows::{EphemeralRow, RowChange, SessionRow};
-use crate::cluster::ephemeral_table::TableEntry;
-use crate::cluster::node::NodeId;
-use crate::cluster::node_request::NodeRequest;
-use crate::net::outbox::OutboxItem;
-use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
-use crate::router::{Router, session_ref};
-use crate::session_manager::delivery_token::{DeliveryToken, Duty};
-use crate::session_manager::offline::OfflineStore;
-use crate::session_manager::offline_delivery::OfflinePage;
-use crate::session_manager::session::{
+use jabiru_cluster::ephemeral_rows::{EphemeralRow, RowChange, SessionRow};
+use jabiru_cluster::ephemeral_table::TableEntry;
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::node_request::NodeRequest;
+use jabiru_net::outbox::OutboxItem;
+use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
+use jabiru_session_manager::offline::OfflineStore;
+use jabiru_session_manager::offline_delivery::OfflinePage;
+use jabiru_session_manager::session::{
     BoundSession, DISCONNECTED, MessageHold, SessionNumber, SessionRef, SessionWriteError,
 };
-use crate::util::supervision::fault;
-use crate::xmpp::jid::{BareJid, Jid};
+use jabiru_util::supervision::fault;
+use jabiru_util::{debug, warn};
+use jabiru_xmpp::jid::{BareJid, Jid};
+use tokio::sync::mpsc;
+
+use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
+use crate::{Router, session_ref};
 
 /// Maximum number of attempts to fetch messages from a home node that does not answer. Together
 /// with the pauses between them, the attempts take longer than the cluster needs to detect a lost

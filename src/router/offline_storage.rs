@@ -9,22 +9,22 @@ use std::borrow::Cow;
 use std::time::SystemTime;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use tracing::warn;
+use jabiru_session_manager::offline::{OfflineMessage, SenderQuotas};
+use jabiru_session_manager::offline_rules::{OfflineDecision, decide_offline};
+use jabiru_util::metrics;
+use jabiru_util::supervision::fault;
+use jabiru_util::warn;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::date::utc;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::kind::Kind;
+use jabiru_xmpp::namespaces::{CLIENT, DELAY};
+use jabiru_xmpp::stanza::Stanza;
 
-use crate::router::Router;
-use crate::router::dispatch::RouteContext;
-use crate::router::extension::WaitingPlace;
-use crate::session_manager::offline::{OfflineMessage, SenderQuotas};
-use crate::session_manager::offline_rules::{OfflineDecision, decide_offline};
-use crate::util::metrics;
-use crate::util::supervision::fault;
-use crate::xml::element::Element;
-use crate::xmpp::date::utc;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::jid::BareJid;
-use crate::xmpp::kind::Kind;
-use crate::xmpp::namespaces::{CLIENT, DELAY};
-use crate::xmpp::stanza::Stanza;
+use crate::Router;
+use crate::dispatch::RouteContext;
+use crate::extension::WaitingPlace;
 
 /// Maximum number of messages for one account that may be waiting to be stored. Further messages
 /// are returned to their senders, who may try again. This is an unmeasured default, equal to the

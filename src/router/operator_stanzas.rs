@@ -5,18 +5,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dashmap::DashMap;
+use jabiru_cluster::node_request::NodeRequest;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_util::supervision::spawn;
+use jabiru_xmpp::error::StanzaError;
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::kind::Kind;
+use jabiru_xmpp::stanza::Stanza;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::node_request::NodeRequest;
-use crate::router::Router;
-use crate::router::dispatch::RouteContext;
-use crate::router::extension::{decode_request_id, encode_request_id};
-use crate::session_manager::delivery_token::DeliveryToken;
-use crate::util::supervision::spawn;
-use crate::xmpp::error::StanzaError;
-use crate::xmpp::jid::Jid;
-use crate::xmpp::kind::Kind;
-use crate::xmpp::stanza::Stanza;
+use crate::Router;
+use crate::dispatch::RouteContext;
+use crate::extension::{decode_request_id, encode_request_id};
 
 /// Topic of the request that reports a refusal to the node of the command. Its body is the stanza's
 /// id, a space and the reason.

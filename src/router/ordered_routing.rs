@@ -3,19 +3,19 @@
 
 use std::sync::Arc;
 
-use tracing::debug;
+use jabiru_session_manager::all_nodes;
+use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
+use jabiru_util::debug;
+use jabiru_util::supervision::{catch_panic, spawn};
+use jabiru_xmpp::error::StanzaCondition;
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::kind::{Kind, PresenceType};
+use jabiru_xmpp::stanza::Stanza;
 
-use crate::router::Router;
-use crate::router::archive::content::is_conversation;
-use crate::router::dispatch::RouteContext;
-use crate::router::pair_order::{Enqueued, Pair, PairWaiter, WAIT_TIME_MAX, Way, WayGuard};
-use crate::session_manager::all_nodes;
-use crate::session_manager::delivery_token::{DeliveryToken, Transit};
-use crate::util::supervision::{catch_panic, spawn};
-use crate::xmpp::error::StanzaCondition;
-use crate::xmpp::jid::Jid;
-use crate::xmpp::kind::{Kind, PresenceType};
-use crate::xmpp::stanza::Stanza;
+use crate::Router;
+use crate::archive::content::is_conversation;
+use crate::dispatch::RouteContext;
+use crate::pair_order::{Enqueued, Pair, PairWaiter, WAIT_TIME_MAX, Way, WayGuard};
 
 /// Routes a stanza further when it is its turn.
 pub(super) type NextStep = fn(&Router, Stanza, RouteContext);
@@ -120,13 +120,13 @@ impl Router {
 
     /// Whether an earlier stanza between the same addresses may still be on its way by the
     /// recipient's home node, so that `stanza` must take that way too.
-    pub(crate) fn must_follow_detour(&self, stanza: &Stanza) -> bool {
+    pub fn must_follow_detour(&self, stanza: &Stanza) -> bool {
         self.pair_order.has_detour(self.pair_of(stanza))
     }
 
     /// Makes later stanzas between the same addresses follow `stanza` by the recipient's home node,
     /// until the returned token ends. That token takes the place of `token`.
-    pub(crate) fn begin_detour(&self, stanza: &Stanza, token: DeliveryToken) -> DeliveryToken {
+    pub fn begin_detour(&self, stanza: &Stanza, token: DeliveryToken) -> DeliveryToken {
         token.with_transit(Transit::of(self.pair_order.begin_detour(self.pair_of(stanza))))
     }
 

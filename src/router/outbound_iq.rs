@@ -6,15 +6,15 @@
 use std::time::Duration;
 
 use dashmap::DashMap;
+use jabiru_xmpp::error::StanzaCondition;
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::stanza::Stanza;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use crate::router::Router;
-use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
-use crate::router::extension::{decode_request_id, encode_request_id};
-use crate::xmpp::error::StanzaCondition;
-use crate::xmpp::jid::Jid;
-use crate::xmpp::stanza::Stanza;
+use crate::Router;
+use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
+use crate::extension::{decode_request_id, encode_request_id};
 
 /// Maximum number of unanswered requests. Further requests are refused with `resource-constraint`.
 const REQUESTS_MAX: usize = 10_000;
@@ -34,7 +34,7 @@ impl Router {
     /// Sends an IQ request in the name of an account or domain of this server, and returns the
     /// answer. `request` must be of type `get` or `set`. If no answer arrives within
     /// [`ANSWER_TIME_MAX`], returns an error stanza. Returns `None` if `request` has no `to`.
-    pub(crate) async fn send_iq_request(&self, request: Stanza) -> Option<Stanza> {
+    pub async fn send_iq_request(&self, request: Stanza) -> Option<Stanza> {
         if self.outbound_iqs.len() >= REQUESTS_MAX {
             return request.error(StanzaCondition::ResourceConstraint.into());
         }

@@ -20,8 +20,7 @@ use std::time::Duration;
 
 use dashmap::DashMap;
 use hashbrown::DefaultHashBuilder;
-
-use crate::util::flow_order::{FlowGuard, FlowOrder, FlowWaiter};
+use jabiru_util::flow_order::{FlowGuard, FlowOrder, FlowWaiter};
 
 /// Maximum time that a stanza waits for the earlier stanzas of its pair. It is then sent anyway.
 /// This is an unmeasured default, far longer than it takes to detect a lost node.

@@ -5,29 +5,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use smallvec::SmallVec;
-
-use crate::cluster::node::NodeId;
-use crate::net::outbox::OutboxItem;
-use crate::router::Router;
-use crate::router::dispatch::RouteContext;
-use crate::router::envelope::{
-    EnvelopeCommand, EnvelopeHeader, StanzaEnvelopeToken, address_batches,
-};
-use crate::router::extension::{HookVerdict, VisibleAccounts};
-use crate::router::im::presence;
-use crate::router::pair_order::{Way, WayGuard};
-use crate::session_manager::contacts::PresenceContacts;
-use crate::session_manager::delivery_token::{DeliveryToken, Transit};
-use crate::session_manager::session::{
+use jabiru_cluster::node::NodeId;
+use jabiru_net::outbox::OutboxItem;
+use jabiru_session_manager::contacts::PresenceContacts;
+use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
+use jabiru_session_manager::session::{
     BoundSession, DIRECTED_MAX, SessionWriteError, SessionWriteOutcome,
 };
-use crate::util::supervision::spawn;
-use crate::xmpp::circular::Circular;
-use crate::xmpp::error::StanzaCondition;
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::kind::{Kind, PresenceType};
-use crate::xmpp::stanza::Stanza;
+use jabiru_util::supervision::spawn;
+use jabiru_xmpp::circular::Circular;
+use jabiru_xmpp::error::StanzaCondition;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::{Kind, PresenceType};
+use jabiru_xmpp::stanza::Stanza;
+use smallvec::SmallVec;
+
+use crate::Router;
+use crate::dispatch::RouteContext;
+use crate::envelope::{EnvelopeCommand, EnvelopeHeader, StanzaEnvelopeToken, address_batches};
+use crate::extension::{HookVerdict, VisibleAccounts};
+use crate::im::presence;
+use crate::pair_order::{Way, WayGuard};
 
 impl Router {
     /// Handles broadcast presence from a session (RFC 6121 §4.2, §4.4, §4.5).
@@ -327,7 +325,7 @@ impl Router {
 
     /// Reroutes stanzas that a session did not receive. This is done in a new task, because the
     /// caller may hold locks.
-    pub(crate) fn reroute_in_task(&self, items: Vec<OutboxItem<DeliveryToken>>) {
+    pub fn reroute_in_task(&self, items: Vec<OutboxItem<DeliveryToken>>) {
         let Some(router) = self.this.upgrade() else { return };
         spawn(async move { router.reroute_unwritten(items) });
     }

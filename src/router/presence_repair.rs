@@ -17,14 +17,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::cluster::node::NodeId;
-use crate::router::Router;
-use crate::router::extension::HookVerdict;
-use crate::session_manager::contacts::PresenceContacts;
-use crate::session_manager::session::{BoundSession, SessionNumber};
-use crate::util::supervision::spawn;
-use crate::xmpp::jid::{BareJid, FullJid, Jid};
-use crate::xmpp::stanza::Stanza;
+use jabiru_cluster::node::NodeId;
+use jabiru_session_manager::contacts::PresenceContacts;
+use jabiru_session_manager::session::{BoundSession, SessionNumber};
+use jabiru_util::supervision::spawn;
+use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::Router;
+use crate::extension::HookVerdict;
 
 /// The times at which a new session is checked for missing presence, measured from when it became
 /// available. These are unmeasured defaults. All nodes normally learn of a new session within

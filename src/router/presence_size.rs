@@ -4,12 +4,12 @@
 //! another server, whose connection would end for all users.
 
 use bytes::Bytes;
+use jabiru_session_manager::session::BoundSession;
+use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
+use jabiru_xmpp::kind::{Kind, PresenceType};
+use jabiru_xmpp::stanza::Stanza;
 
-use crate::router::Router;
-use crate::session_manager::session::BoundSession;
-use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
-use crate::xmpp::kind::{Kind, PresenceType};
-use crate::xmpp::stanza::Stanza;
+use crate::Router;
 
 /// Maximum total size of the copies: half of the default queue of a component.
 const COPIES_BYTES_MAX: usize = 8 << 20;

@@ -9,23 +9,23 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use jabiru_cluster::node::NodeId;
+use jabiru_session_manager::contacts::PresenceContacts;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::session::{BoundSession, DIRECTED_MAX, SessionRef};
+use jabiru_session_manager::sessions::bound_at;
+use jabiru_util::supervision::{for_each_caught, spawn};
+use jabiru_util::unix_time::now_millis;
+use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
+use jabiru_xmpp::kind::{Kind, PresenceType};
+use jabiru_xmpp::stanza::Stanza;
 use smallvec::SmallVec;
 
-use crate::cluster::node::NodeId;
-use crate::router::Router;
-use crate::router::dispatch::RouteContext;
-use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader, address_batches};
-use crate::router::extension::{HookVerdict, VisibleAccounts};
-use crate::router::im::presence;
-use crate::session_manager::contacts::PresenceContacts;
-use crate::session_manager::delivery_token::DeliveryToken;
-use crate::session_manager::session::{BoundSession, DIRECTED_MAX, SessionRef};
-use crate::session_manager::sessions::bound_at;
-use crate::util::supervision::{for_each_caught, spawn};
-use crate::util::unix_time::now_millis;
-use crate::xmpp::jid::{BareJid, FullJid, Jid};
-use crate::xmpp::kind::{Kind, PresenceType};
-use crate::xmpp::stanza::Stanza;
+use crate::Router;
+use crate::dispatch::RouteContext;
+use crate::envelope::{EnvelopeCommand, EnvelopeHeader, address_batches};
+use crate::extension::{HookVerdict, VisibleAccounts};
+use crate::im::presence;
 
 /// How long this node waits after another node has reconnected, before it resends presence to
 /// members of shared groups.
@@ -276,7 +276,7 @@ impl Router {
 
     /// Whether an available session on any node has this full JID. `except` is the number of a
     /// session of this node that is not to be counted, or 0 to count all sessions.
-    pub(crate) fn has_other_session(&self, jid: &FullJid, except: u64) -> bool {
+    pub fn has_other_session(&self, jid: &FullJid, except: u64) -> bool {
         let entries = self.modules.sessions.of(jid.as_jid().bare_str());
         entries.iter().any(|entry| {
             *entry.row.jid == *jid.as_str()

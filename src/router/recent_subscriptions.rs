@@ -4,10 +4,11 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use crate::router::external_stanzas::InboundOrder;
-use crate::xmpp::jid::BareJid;
-use crate::xmpp::kind::Kind;
-use crate::xmpp::stanza::Stanza;
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::kind::Kind;
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::external_stanzas::InboundOrder;
 
 /// How long a subscription stanza is remembered. After this time, all nodes know the new state of
 /// the subscription. The value matches `CHANGE_TIME_MAX` in `session_manager::session`, the time
@@ -61,8 +62,9 @@ impl RecentSubscriptions {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use bytes::Bytes;
+
+    use super::*;
 
     #[test]
     fn presence_waits_for_a_subscription_between_the_same_addresses() {

@@ -12,30 +12,30 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use jabiru_cluster::ephemeral_rows::SessionRow;
+use jabiru_cluster::ephemeral_table::TableEntry;
+use jabiru_net::ack_window::AckWindow;
+use jabiru_net::outbox::OutboxItem;
+use jabiru_session_manager::csi::CsiState;
+use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
+use jabiru_session_manager::offline_copies::{CopyStage, MessageToCopy, OfflineCopy};
+use jabiru_session_manager::offline_rules::{OfflineDecision, decide_offline};
+use jabiru_session_manager::session::{
+    BoundSession, CARBONS, DISCONNECTED, SessionNumber, SessionRef,
+};
+use jabiru_session_manager::sessions::{SessionEntries, bound_at};
+use jabiru_util::supervision::spawn;
+use jabiru_util::unix_time::since_1970;
+use jabiru_xmpp::kind::Kind;
+use jabiru_xmpp::stanza::Stanza;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::ephemeral_rows::SessionRow;
-use crate::cluster::ephemeral_table::TableEntry;
-use crate::net::ack_window::AckWindow;
-use crate::net::outbox::OutboxItem;
-use crate::router::Router;
-use crate::router::dispatch::HOPS_MAX;
-use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
-use crate::router::offline_copies::{PendingOfflineCopies, is_worth_storing};
-use crate::router::offline_storage::with_delay;
-use crate::session_manager::csi::CsiState;
-use crate::session_manager::delivery_token::{DeliveryToken, Duty};
-use crate::session_manager::offline_copies::{CopyStage, MessageToCopy, OfflineCopy};
-use crate::session_manager::offline_rules::{OfflineDecision, decide_offline};
-use crate::session_manager::session::{
-    BoundSession, CARBONS, DISCONNECTED, SessionNumber, SessionRef,
-};
-use crate::session_manager::sessions::{SessionEntries, bound_at};
-use crate::util::supervision::spawn;
-use crate::util::unix_time::since_1970;
-use crate::xmpp::kind::Kind;
-use crate::xmpp::stanza::Stanza;
+use crate::Router;
+use crate::dispatch::HOPS_MAX;
+use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
+use crate::offline_copies::{PendingOfflineCopies, is_worth_storing};
+use crate::offline_storage::with_delay;
 
 /// Time from the loss of a connection until the session is marked as disconnected. During this
 /// time, the client's messages wait in memory and are not stored. So a client that merely switches
@@ -204,7 +204,7 @@ impl Router {
     }
 
     /// Returns the former session `number`, if a successor has recently replaced it.
-    pub(crate) fn former_session(&self, number: SessionNumber) -> Option<Arc<BoundSession>> {
+    pub fn former_session(&self, number: SessionNumber) -> Option<Arc<BoundSession>> {
         self.former_sessions.get(&number).map(|former| Arc::clone(&former.session))
     }
 
@@ -213,7 +213,7 @@ impl Router {
     ///
     /// # Errors
     /// Returns the stanza if `number` is not a former session, or if the queue is full.
-    pub(crate) fn forward_to_successor(
+    pub fn forward_to_successor(
         &self,
         number: SessionNumber,
         item: OutboxItem<DeliveryToken>,

@@ -4,21 +4,20 @@
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 
+use jabiru_net::connections::config::{PerAddressLimits, ProxyProtocol, STANZA_BYTES_MAX};
+use jabiru_util::units::{Size, Span};
+use jabiru_xml::limits::Limits;
 use serde::{Deserialize, Serialize};
-
-use crate::net::connections::config::{PerAddressLimits, ProxyProtocol, STANZA_BYTES_MAX};
-use crate::units::{Size, Span};
-use crate::xml::limits::Limits;
 
 /// The section `[s2s]`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
     /// Addresses for streams that start unencrypted and are upgraded to TLS (STARTTLS).
-    #[serde(deserialize_with = "crate::net::listen_address::all")]
+    #[serde(deserialize_with = "jabiru_net::listen_address::all")]
     pub listen: Vec<SocketAddr>,
     /// Addresses for streams with TLS from the first byte (XEP-0368).
-    #[serde(deserialize_with = "crate::net::listen_address::all")]
+    #[serde(deserialize_with = "jabiru_net::listen_address::all")]
     pub direct_tls_listen: Vec<SocketAddr>,
     /// How long another server has to authenticate after its connection is accepted.
     pub negotiation_timeout: Span,

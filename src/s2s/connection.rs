@@ -6,39 +6,39 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use jabiru_net::ack_window::AckTooHigh;
+use jabiru_net::connection::{ConnectionEvent, StreamConnection};
+use jabiru_net::connections::ListenerTlsMode;
+use jabiru_net::connections::resumption_table::ResumptionEntry;
+use jabiru_net::peer_tls::PeerTlsInfo;
+use jabiru_net::socket::Socket;
+use jabiru_net::traffic_meters::StreamRateLimiter;
+use jabiru_router::domain_flow_control::DomainFlowControl;
+use jabiru_router::recent_subscriptions::RecentSubscriptions;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_util::drain::ShutdownWatch;
+use jabiru_util::metrics;
+use jabiru_util::{debug, info};
+use jabiru_xml::framer::{Frame, Framer};
+use jabiru_xmpp::domain_pair::DomainPair;
+use jabiru_xmpp::error::{StreamCondition, StreamError};
+use jabiru_xmpp::stanza::Stanza;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use tokio_rustls::TlsAcceptor;
-use tracing::{debug, info};
 
-use crate::net::ack_window::AckTooHigh;
-use crate::net::connection::{ConnectionEvent, StreamConnection};
-use crate::net::connections::ListenerTlsMode;
-use crate::net::connections::resumption_table::ResumptionEntry;
-use crate::net::peer_tls::PeerTlsInfo;
-use crate::net::socket::Socket;
-use crate::net::traffic_meters::StreamRateLimiter;
-use crate::router::domain_flow_control::DomainFlowControl;
-use crate::router::recent_subscriptions::RecentSubscriptions;
-use crate::s2s::S2sListener;
-use crate::s2s::manager::incoming_streams::IncomingStreamGuard;
-use crate::s2s::manager::stream_sender::PeerNotReading;
-use crate::s2s::manager::stream_sender::event_or_capacity;
-use crate::s2s::manager::transit::TransitToken;
-use crate::s2s::manager::trust::S2sPeerTrust;
-use crate::s2s::negotiation::incoming::{
+use crate::S2sListener;
+use crate::manager::incoming_streams::IncomingStreamGuard;
+use crate::manager::stream_sender::PeerNotReading;
+use crate::manager::stream_sender::event_or_capacity;
+use crate::manager::transit::TransitToken;
+use crate::manager::trust::S2sPeerTrust;
+use crate::negotiation::incoming::{
     DialbackRequest, IncomingS2sAction, IncomingS2sEvent, IncomingS2sMachine,
 };
-use crate::s2s::negotiation::{DialbackResult, S2sChannel, S2sProof};
-use crate::s2s::reverse_direction::{ReverseDirection, ReverseEvent, SuspendedS2sStream};
-use crate::session_manager::delivery_token::DeliveryToken;
-use crate::util::drain::ShutdownWatch;
-use crate::util::metrics;
-use crate::xml::framer::{Frame, Framer};
-use crate::xmpp::domain_pair::DomainPair;
-use crate::xmpp::error::{StreamCondition, StreamError};
-use crate::xmpp::stanza::Stanza;
+use crate::negotiation::{DialbackResult, S2sChannel, S2sProof};
+use crate::reverse_direction::{ReverseDirection, ReverseEvent, SuspendedS2sStream};
 
 /// A connection that another server has opened, with the state of its stream.
 pub struct S2sConnection<'a> {
@@ -297,7 +297,7 @@ impl<'a> S2sConnection<'a> {
                     );
                 }
                 Err(error) => {
-                    self.refuse(&crate::net::connections::xml_stream_error(error));
+                    self.refuse(&jabiru_net::connections::xml_stream_error(error));
                     return Err(S2sConnectionEnd::Refused);
                 }
             }

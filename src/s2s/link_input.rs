@@ -5,17 +5,18 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use jabiru_net::throttled_domains::THROTTLE_CHECK_INTERVAL;
+use jabiru_router::Router;
+use jabiru_router::cluster_backpressure::ClusterBackpressure;
+use jabiru_router::recent_subscriptions::RecentSubscriptions;
+use jabiru_util::log::Instrument;
+use jabiru_util::metrics;
+use jabiru_util::supervision::{catch_panic, spawn};
+use jabiru_util::{debug, debug_span};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
-use tracing::{Instrument, debug, debug_span};
 
-use crate::net::throttled_domains::THROTTLE_CHECK_INTERVAL;
-use crate::router::Router;
-use crate::router::cluster_backpressure::ClusterBackpressure;
-use crate::router::recent_subscriptions::RecentSubscriptions;
-use crate::s2s::manager::received_stanza::{ReceivedS2sStanza, ReceivedS2sStanzas};
-use crate::util::metrics;
-use crate::util::supervision::{catch_panic, spawn};
+use crate::manager::received_stanza::{ReceivedS2sStanza, ReceivedS2sStanzas};
 
 /// Longest pause that the routing task of a link makes after a stanza, to let other nodes catch up.
 /// This is an unmeasured default, far longer than a healthy node needs.

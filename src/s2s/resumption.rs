@@ -2,14 +2,14 @@
 //! stream carry this server's stanzas to the peer (XEP-0288). A stream that carries this server's
 //! stanzas for a pair of domains is called a link.
 
+use jabiru_xmpp::domain_pair::DomainPair;
 use tokio::time::{sleep, timeout};
 
-use crate::s2s::connection::{S2sConnection, S2sConnectionEnd};
-use crate::s2s::manager::link::S2sLinkProperties;
-use crate::s2s::negotiation::incoming::{IncomingS2sAction, IncomingS2sEvent};
-use crate::s2s::negotiation::{S2sEnvironment, S2sProof};
-use crate::s2s::reverse_direction::{ReverseDirection, SuspendedS2sStream};
-use crate::xmpp::domain_pair::DomainPair;
+use crate::connection::{S2sConnection, S2sConnectionEnd};
+use crate::manager::link::S2sLinkProperties;
+use crate::negotiation::incoming::{IncomingS2sAction, IncomingS2sEvent};
+use crate::negotiation::{S2sEnvironment, S2sProof};
+use crate::reverse_direction::{ReverseDirection, SuspendedS2sStream};
 
 impl S2sConnection<'_> {
     /// Makes this stream resumable under the resumption id `id`. Called when the peer enables

@@ -12,19 +12,19 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_net::ack_window::AckTooHigh;
+use jabiru_net::connection::StreamConnection;
+use jabiru_net::outbox::{Outbox, OutboxAction, OutboxItem};
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_util::debug;
+use jabiru_xmpp::domain_pair::DomainPair;
 use tokio::time::{sleep, sleep_until};
-use tracing::debug;
 
-use crate::net::ack_window::AckTooHigh;
-use crate::net::connection::StreamConnection;
-use crate::net::outbox::{Outbox, OutboxAction, OutboxItem};
-use crate::s2s::manager::link::{S2sLink, S2sLinkProperties};
-use crate::s2s::manager::link_rate_limiter::S2sLinkRateLimiter;
-use crate::s2s::manager::links::S2sLinks;
-use crate::s2s::manager::stream_sender::{PeerNotReading, S2sStreamSender};
-use crate::s2s::manager::transit::TransitToken;
-use crate::session_manager::delivery_token::DeliveryToken;
-use crate::xmpp::domain_pair::DomainPair;
+use crate::manager::link::{S2sLink, S2sLinkProperties};
+use crate::manager::link_rate_limiter::S2sLinkRateLimiter;
+use crate::manager::links::S2sLinks;
+use crate::manager::stream_sender::{PeerNotReading, S2sStreamSender};
+use crate::manager::transit::TransitToken;
 
 /// Maximum total size in bytes of the non-stanza elements, such as acknowledgements, that are
 /// queued for the peer. If this size is exceeded, the stream is closed. This is an unmeasured

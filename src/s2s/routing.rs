@@ -6,32 +6,30 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tracing::{trace, warn};
+use jabiru_cluster::envelope_token::EnvelopeToken;
+use jabiru_cluster::ephemeral_rows::RowChange;
+use jabiru_cluster::node::NodeId;
+use jabiru_features::abuse::{AbuseFilter, AbuseRefusal};
+use jabiru_net::outbox::{OutboxError, OutboxItem, OutboxLevel};
+use jabiru_router::dispatch::RouteContext;
+use jabiru_router::domain_service::{DomainService, ReturnedEnvelope};
+use jabiru_router::envelope::{EnvelopeCommand, EnvelopeHeader};
+use jabiru_router::{Router, UnfinishedWork};
+use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
+use jabiru_util::metrics;
+use jabiru_util::{trace, warn};
+use jabiru_xmpp::content::{Depth, translated};
+use jabiru_xmpp::domain_pair::DomainPair;
+use jabiru_xmpp::error::StanzaCondition;
+use jabiru_xmpp::jid::{Domain, Jid};
+use jabiru_xmpp::namespaces::{CLIENT, SERVER};
+use jabiru_xmpp::stanza::Stanza;
 
-use crate::cluster::envelope_token::EnvelopeToken;
-use crate::cluster::ephemeral_rows::RowChange;
-use crate::cluster::node::NodeId;
-use crate::features::abuse::{AbuseFilter, AbuseRefusal};
-use crate::net::outbox::{OutboxError, OutboxItem, OutboxLevel};
-use crate::router::dispatch::RouteContext;
-use crate::router::domain_service::{DomainService, ReturnedEnvelope};
-use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
-use crate::router::{Router, UnfinishedWork};
-use crate::s2s::manager::flow_queues::{
-    self, OutboundS2sStanza, S2sRouteProvider, UnsentS2sStanza,
-};
-use crate::s2s::manager::link_error::S2sLinkErrorKind;
-use crate::s2s::manager::link_selection::FlowId;
-use crate::s2s::manager::links::S2sLinks;
-use crate::s2s::manager::transit::{SourceFlow, TransitToken};
-use crate::session_manager::delivery_token::{DeliveryToken, Duty};
-use crate::util::metrics;
-use crate::xmpp::content::{Depth, translated};
-use crate::xmpp::domain_pair::DomainPair;
-use crate::xmpp::error::StanzaCondition;
-use crate::xmpp::jid::{Domain, Jid};
-use crate::xmpp::namespaces::{CLIENT, SERVER};
-use crate::xmpp::stanza::Stanza;
+use crate::manager::flow_queues::{self, OutboundS2sStanza, S2sRouteProvider, UnsentS2sStanza};
+use crate::manager::link_error::S2sLinkErrorKind;
+use crate::manager::link_selection::FlowId;
+use crate::manager::links::S2sLinks;
+use crate::manager::transit::{SourceFlow, TransitToken};
 
 /// Handles the stanzas for all domains that this cluster does not serve. The router tries it last,
 /// after the services for chat rooms and components.

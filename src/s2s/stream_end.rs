@@ -2,19 +2,19 @@
 //! stanzas that are still arriving, and reroutes the stanzas that the peer has not received.
 
 use bytes::Bytes;
+use jabiru_net::ack;
+use jabiru_net::connection::{ConnectionEvent, StreamConnection};
+use jabiru_net::connections::STREAM_CLOSE_TIME_MAX;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_util::debug;
+use jabiru_util::metrics;
+use jabiru_xml::framer::Frame;
+use jabiru_xmpp::error::{StreamCondition, StreamError};
 use tokio::time::timeout;
-use tracing::debug;
 
-use crate::net::ack;
-use crate::net::connection::{ConnectionEvent, StreamConnection};
-use crate::net::connections::STREAM_CLOSE_TIME_MAX;
-use crate::s2s::connection::{S2sConnection, S2sConnectionEnd};
-use crate::s2s::manager::transit::TransitToken;
-use crate::s2s::negotiation::incoming::{IncomingS2sAction, IncomingS2sEvent};
-use crate::session_manager::delivery_token::DeliveryToken;
-use crate::util::metrics;
-use crate::xml::framer::Frame;
-use crate::xmpp::error::{StreamCondition, StreamError};
+use crate::connection::{S2sConnection, S2sConnectionEnd};
+use crate::manager::transit::TransitToken;
+use crate::negotiation::incoming::{IncomingS2sAction, IncomingS2sEvent};
 
 impl S2sConnection<'_> {
     pub(super) async fn end_stream(

@@ -13,8 +13,8 @@ use subtle::ConstantTimeEq;
 use unicode_normalization::UnicodeNormalization as _;
 use zeroize::{Zeroize, Zeroizing};
 
-use crate::sasl::hash::HashFunction;
-use crate::sasl::salted_password;
+use crate::hash::HashFunction;
+use crate::salted_password;
 
 /// Length of a salt in bytes. RFC 5802 specifies no length. With 16 random bytes, salts do not
 /// repeat in practice.

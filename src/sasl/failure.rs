@@ -1,6 +1,6 @@
 //! Why an attempt to authenticate failed (RFC 6120 §6.5).
 
-use crate::xmpp::namespaces::{SASL, SASL2};
+use jabiru_xmpp::namespaces::{SASL, SASL2};
 
 /// Why an attempt to authenticate failed. The reason is sent to the client or server that has made
 /// the attempt.

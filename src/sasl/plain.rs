@@ -3,13 +3,13 @@
 
 use std::fmt;
 
+use jabiru_xmpp::jid::BareJid;
 use zeroize::Zeroizing;
 
-use crate::sasl::credentials::Credentials;
-use crate::sasl::failure::SaslFailure;
-use crate::sasl::hash::HashFunction;
-use crate::sasl::scram::decode_name;
-use crate::xmpp::jid::BareJid;
+use crate::credentials::Credentials;
+use crate::failure::SaslFailure;
+use crate::hash::HashFunction;
+use crate::scram::decode_name;
 
 /// The client's message in PLAIN or OAUTHBEARER.
 pub struct PlainMessage {

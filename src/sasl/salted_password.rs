@@ -11,7 +11,7 @@ use sha2::digest::consts::U64;
 use sha2::digest::generic_array::GenericArray;
 use zeroize::{Zeroize, Zeroizing};
 
-use crate::sasl::hash::HashFunction;
+use crate::hash::HashFunction;
 
 /// The length in bytes of the blocks that SHA-1 and SHA-256 process.
 const BLOCK_BYTES: usize = 64;
@@ -179,8 +179,9 @@ impl<const WORDS: usize> Drop for SaltedPassword<WORDS> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use data_encoding::HEXLOWER;
+
+    use super::*;
 
     #[test]
     fn salted_password_matches_published_values() {

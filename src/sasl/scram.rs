@@ -5,12 +5,12 @@ use std::fmt;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use jabiru_xmpp::jid::BareJid;
 use subtle::ConstantTimeEq;
 
-use crate::sasl::credentials::{Credentials, ScramKeys};
-use crate::sasl::failure::SaslFailure;
-use crate::sasl::hash::HashFunction;
-use crate::xmpp::jid::BareJid;
+use crate::credentials::{Credentials, ScramKeys};
+use crate::failure::SaslFailure;
+use crate::hash::HashFunction;
 
 /// Properties of a TLS connection that SASL uses: channel binding data, and the accounts that the
 /// client's certificate names.
@@ -272,7 +272,7 @@ impl fmt::Debug for ExpectClientFinal {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sasl::credentials::Iterations;
+    use crate::credentials::Iterations;
 
     /// Checks an example exchange of RFC 5802 §5 or RFC 7677 §3.
     #[track_caller]

@@ -4,13 +4,13 @@
 
 use std::fmt;
 
+use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq;
 
-use crate::sasl::failure::SaslFailure;
-use crate::sasl::hash::HashFunction;
-use crate::sasl::scram::ChannelBindings;
-use crate::xmpp::jid::BareJid;
+use crate::failure::SaslFailure;
+use crate::hash::HashFunction;
+use crate::scram::ChannelBindings;
 
 /// A hashed token (`HT`) mechanism with SHA-256. Values of this type are stored on disk, so new
 /// variants may only be added at the end.

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use jabiru_features::abuse::{AbuseFilter, AbuseTables, LocalEntities};
+use jabiru_session_manager::contacts::ContactStore;
+use jabiru_session_manager::sessions::SessionRegistry;
+use jabiru_store::DurableTables;
+
 use crate::config::Config;
-use crate::features::abuse::{AbuseFilter, AbuseTables, LocalEntities};
 use crate::server::domain_names;
 use crate::server::operator_settings::admins;
-use crate::session_manager::contacts::ContactStore;
-use crate::session_manager::sessions::SessionRegistry;
-use crate::store::DurableTables;
 
 /// Creates the filter that applies the rules in `[abuse]`.
 pub(super) fn new_abuse(

@@ -6,17 +6,17 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::http::{StatusCode, Uri};
+use jabiru_admin::acme::{self, Acme};
+use jabiru_admin::http;
+use jabiru_net::pem::TlsError;
+use jabiru_net::tls::Certificates;
+use jabiru_util::supervision::spawn_critical;
+use jabiru_xmpp::jid::Domain;
 use tokio::net::TcpListener;
 
-use crate::admin::acme::{self, Acme};
-use crate::admin::http;
 use crate::config::Config;
-use crate::net::pem::TlsError;
-use crate::net::tls::Certificates;
 use crate::server::errors::ServerStartError;
 use crate::server::operator_settings::bind_http;
-use crate::util::supervision::spawn_critical;
-use crate::xmpp::jid::Domain;
 
 /// Reads the certificates of this node: those in `[[tls]]`, and those that the cluster has obtained
 /// by ACME.

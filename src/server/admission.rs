@@ -7,25 +7,25 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_admin::control_protocol::{ControlRequest, ControlResponse};
+use jabiru_admin::http::ProcessHealth;
+use jabiru_admin::socket;
+use jabiru_cluster::admission::{Admission, request_admission};
+use jabiru_cluster::keyring::Keyring;
+use jabiru_cluster::node::ClusterNode;
+use jabiru_cluster::proof::AdmissionVerdict;
+use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::survey::Surveyor;
+use jabiru_store::engine::embedded::EmbeddedStore;
+use jabiru_store::node_registry::{NodeRegistry, Removal};
 use tokio::net::UnixListener;
 use tokio::time::{Instant, timeout_at};
 use tracing::{error, info};
 
-use crate::admin::control_protocol::{ControlRequest, ControlResponse};
-use crate::admin::http::ProcessHealth;
-use crate::admin::socket;
-use crate::cluster::admission::{Admission, request_admission};
-use crate::cluster::keyring::Keyring;
-use crate::cluster::node::ClusterNode;
-use crate::cluster::proof::AdmissionVerdict;
-use crate::cluster::protocol::Protocol;
-use crate::cluster::survey::Surveyor;
 use crate::config::Config;
 use crate::server::errors::ServerStartError;
 use crate::server::listeners::{self, BoundListeners};
 use crate::server::service_manager;
-use crate::store::engine::embedded::EmbeddedStore;
-use crate::store::node_registry::{NodeRegistry, Removal};
 
 /// Interval at which a removed node asks again whether it may start. It must ask repeatedly,
 /// because the command that readmits it may be run on another node.
@@ -126,7 +126,7 @@ impl SeedAdmission<'_> {
         let mut has_logged = false;
         loop {
             let admission = self.request_admission_from(self.seeds, false).await;
-            match admission.map_err(crate::cluster::driver::ClusterStartError::Other)? {
+            match admission.map_err(jabiru_cluster::driver::ClusterStartError::Other)? {
                 Admission::Admitted { by, .. } => return Ok(StartupDecision::Start(Some(by))),
                 Admission::Alone if self.removal.is_none() => {
                     return Ok(StartupDecision::Start(None));

@@ -4,14 +4,14 @@
 
 use std::sync::Arc;
 
-use crate::cluster::ephemeral_rows::{EphemeralRow, RowChange};
-use crate::cluster::events::{ClusterEvent, ClusterEvents};
-use crate::cluster::node::NodeId;
-use crate::cluster::node_request::NodeRequest;
-use crate::router::Router;
-use crate::session_manager::sessions::SessionRegistry;
-use crate::store::DurableTables;
-use crate::util::supervision::{catch_panic, fault};
+use jabiru_cluster::ephemeral_rows::{EphemeralRow, RowChange};
+use jabiru_cluster::events::{ClusterEvent, ClusterEvents};
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::node_request::NodeRequest;
+use jabiru_router::Router;
+use jabiru_session_manager::sessions::SessionRegistry;
+use jabiru_store::DurableTables;
+use jabiru_util::supervision::{catch_panic, fault};
 
 /// Why this process has to exit.
 #[derive(Debug, thiserror::Error)]

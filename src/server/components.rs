@@ -3,15 +3,16 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::cluster::handle::Cluster;
-use crate::component::ComponentListener;
-use crate::component::delivery::ComponentService;
-use crate::component::negotiation::ComponentSecret;
-use crate::component::registry::{ComponentRules, Components, PresencePermission};
+use jabiru_cluster::handle::Cluster;
+use jabiru_component::ComponentListener;
+use jabiru_component::delivery::ComponentService;
+use jabiru_component::negotiation::ComponentSecret;
+use jabiru_component::registry::{ComponentRules, Components, PresencePermission};
+use jabiru_net::tls::Certificates;
+use jabiru_session_manager::cluster_secret::ClusterSecret;
+use jabiru_xmpp::jid::Domain;
+
 use crate::config::Config;
-use crate::net::tls::Certificates;
-use crate::session_manager::cluster_secret::ClusterSecret;
-use crate::xmpp::jid::Domain;
 
 /// Creates the registry of components, with the configured rules for each of their domains.
 pub(super) fn new_registry(

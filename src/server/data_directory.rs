@@ -5,17 +5,17 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::sync::Arc;
 
+use jabiru_cluster::handle::Cluster;
+use jabiru_cluster::node::NodeId;
+use jabiru_features::upload::Uploads;
+use jabiru_session_manager::cluster_secret::ClusterSecret;
+use jabiru_store::DurableTables;
+use jabiru_store::backup::replace_file;
+use jabiru_util::unix_time::now_millis;
 use tracing::warn;
 
-use crate::cluster::handle::Cluster;
-use crate::cluster::node::NodeId;
 use crate::config::Config;
-use crate::features::upload::Uploads;
 use crate::server::errors::ServerStartError;
-use crate::session_manager::cluster_secret::ClusterSecret;
-use crate::store::DurableTables;
-use crate::store::backup::replace_file;
-use crate::util::unix_time::now_millis;
 
 /// Name of the file in the data directory that stores the generation from the node's most recent
 /// start.

@@ -1,11 +1,12 @@
 //! Settings for the durable tables, which are replicated to the disk of every node. The settings
 //! also say which tables have their rows merged field by field after a network split.
 
+use jabiru_features::muc;
+use jabiru_session_manager::accounts;
+use jabiru_store::events::DurableSettings;
+use jabiru_store::fields::FieldCodec;
+
 use crate::config::Config;
-use crate::features::muc;
-use crate::session_manager::accounts;
-use crate::store::events::DurableSettings;
-use crate::store::fields::FieldCodec;
 
 /// One codec for each table that is merged field by field after a network split. A codec splits a
 /// row into its fields and joins them again.

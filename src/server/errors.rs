@@ -3,10 +3,11 @@
 
 use std::path::PathBuf;
 
-use crate::cluster::cookie::CookieError;
-use crate::cluster::driver;
-use crate::cluster::node::NodeNameError;
-use crate::cluster::proof::AdmissionVerdict;
+use jabiru_cluster::cookie::CookieError;
+use jabiru_cluster::driver;
+use jabiru_cluster::node::NodeNameError;
+use jabiru_cluster::proof::AdmissionVerdict;
+
 use crate::server::cluster_events;
 
 /// An error that prevents the server from starting or forces it to stop.
@@ -17,7 +18,7 @@ pub enum ServerStartError {
     Cookie(#[from] CookieError),
     /// A certificate cannot be used.
     #[error(transparent)]
-    Tls(#[from] crate::net::pem::TlsError),
+    Tls(#[from] jabiru_net::pem::TlsError),
     /// A file named in the `[acme]` section cannot be used.
     #[error("{0}")]
     Acme(String),
@@ -26,13 +27,13 @@ pub enum ServerStartError {
     Rustls(#[from] rustls::Error),
     /// A port for clients, other servers or components cannot be bound.
     #[error(transparent)]
-    Listen(#[from] crate::net::listener::ListenError),
+    Listen(#[from] jabiru_net::listener::ListenError),
     /// The trusted certificate authorities cannot be read.
     #[error(transparent)]
-    Roots(#[from] crate::net::peer_certificate::RootsError),
+    Roots(#[from] jabiru_net::peer_certificate::RootsError),
     /// The certificate authorities for client certificates cannot be read.
     #[error(transparent)]
-    ClientAuthorities(#[from] crate::c2s::client_certificates::ClientAuthoritiesError),
+    ClientAuthorities(#[from] jabiru_c2s::client_certificates::ClientAuthoritiesError),
     /// The DNS resolver for finding other servers cannot be set up: the system has no DNS servers
     /// configured, or the file in `[s2s_manager] dane_anchors` cannot be read.
     #[error("cannot set up the DNS resolver for other servers")]
@@ -50,10 +51,10 @@ pub enum ServerStartError {
     Cluster(#[from] driver::ClusterStartError),
     /// The database cannot be opened.
     #[error(transparent)]
-    Store(#[from] crate::store::engine::embedded::StoreOpenError),
+    Store(#[from] jabiru_store::engine::embedded::StoreOpenError),
     /// The durable tables, the replicated data on this node's disk, cannot be read.
     #[error(transparent)]
-    Durable(#[from] crate::store::DurableError),
+    Durable(#[from] jabiru_store::DurableError),
     /// The data directory cannot be used.
     #[error("cannot use the data directory {path}")]
     DataDirectory {
@@ -75,7 +76,7 @@ pub enum ServerStartError {
     },
     /// The database cannot be read.
     #[error(transparent)]
-    StoreRead(#[from] crate::store::engine::StoreError),
+    StoreRead(#[from] jabiru_store::engine::StoreError),
     /// The secret of a component cannot be read.
     #[error("component.domains: the secret of {domain} {what}")]
     Secret {
@@ -87,7 +88,7 @@ pub enum ServerStartError {
     },
     /// An external authentication service cannot be used.
     #[error("[[auth]]: {0}")]
-    AuthService(#[from] crate::session_manager::auth::ServiceError),
+    AuthService(#[from] jabiru_session_manager::auth::ServiceError),
     /// A running node must stop, for this reason.
     #[error(transparent)]
     End(#[from] cluster_events::ProcessExitReason),

@@ -4,26 +4,26 @@
 
 use std::sync::Arc;
 
+use jabiru_cluster::keyring::Keyring;
+use jabiru_component::registry::Components;
+use jabiru_features::abuse::AbuseFilter;
+use jabiru_net::peer_certificate::Roots;
+use jabiru_net::tls::Certificates;
+use jabiru_router::Router;
+use jabiru_router::extension::Modules;
+use jabiru_s2s::manager::incoming_streams::IncomingStreamTable;
+use jabiru_s2s::manager::links::S2sLinks;
+use jabiru_s2s::manager::received_stanza::{self, CHANNELS_MAX, S2sStanzaSink};
+use jabiru_s2s::manager::resolver::S2sResolver;
+use jabiru_s2s::manager::trust::Trust;
+use jabiru_s2s::routing::RemoteServers;
+use jabiru_s2s::{self as s2s, S2sListener};
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_util::supervision::spawn_critical;
 use tokio::sync::mpsc;
 
-use crate::cluster::keyring::Keyring;
-use crate::component::registry::Components;
 use crate::config::Config;
-use crate::features::abuse::AbuseFilter;
-use crate::net::peer_certificate::Roots;
-use crate::net::tls::Certificates;
-use crate::router::Router;
-use crate::router::extension::Modules;
-use crate::s2s::manager::incoming_streams::IncomingStreamTable;
-use crate::s2s::manager::links::S2sLinks;
-use crate::s2s::manager::received_stanza::{self, CHANNELS_MAX, S2sStanzaSink};
-use crate::s2s::manager::resolver::S2sResolver;
-use crate::s2s::manager::trust::Trust;
-use crate::s2s::routing::RemoteServers;
-use crate::s2s::{self, S2sListener};
 use crate::server::errors::ServerStartError;
-use crate::session_manager::delivery_token::DeliveryToken;
-use crate::util::supervision::spawn_critical;
 
 /// The federation modules after they are created, but before their tasks are started.
 pub(super) struct Federation {

@@ -7,22 +7,22 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 
+use jabiru_c2s::listener::C2sListener;
+use jabiru_c2s::pending_client::C2sTransport;
+use jabiru_cluster::handle::Cluster;
+use jabiru_net::connections::ListenerTlsMode;
+use jabiru_net::connections::client_address::ClientAddressSource;
+use jabiru_net::connections::config::ProxyProtocol;
+use jabiru_net::connections::handler::ConnectionHandler;
+use jabiru_net::listener::{ListenError, Listener};
+use jabiru_session_manager::node_drain::NodeDrain;
+use jabiru_store::readiness::wait_until_joined;
+use jabiru_util::drain::ShutdownWatch;
+use jabiru_util::supervision::spawn_critical;
 use tokio::sync::watch;
 use tracing::info;
 
-use crate::c2s::listener::C2sListener;
-use crate::c2s::pending_client::C2sTransport;
-use crate::cluster::handle::Cluster;
 use crate::config::Config;
-use crate::net::connections::ListenerTlsMode;
-use crate::net::connections::client_address::ClientAddressSource;
-use crate::net::connections::config::ProxyProtocol;
-use crate::net::connections::handler::ConnectionHandler;
-use crate::net::listener::{ListenError, Listener};
-use crate::session_manager::node_drain::NodeDrain;
-use crate::store::readiness::wait_until_joined;
-use crate::util::drain::ShutdownWatch;
-use crate::util::supervision::spawn_critical;
 
 /// A listener whose port is bound, with two settings for its connections:
 /// - `P`: the transport that they use.

@@ -5,24 +5,24 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use jabiru_admin::ad_hoc_commands::Commands;
+use jabiru_admin::{Admin, api, http};
+use jabiru_features::invitations::RegistrationPolicy;
+use jabiru_features::register::Register;
+use jabiru_features::register::request::RegistrationRules;
+use jabiru_features::server_info::ServerInfo;
+use jabiru_features::upload::config::{DomainBaseUrl, HttpsBaseUrl};
+use jabiru_features::upload::disk_space::DiskSpace;
+use jabiru_features::upload::slot_requests::Upload;
+use jabiru_net::tls::Certificates;
+use jabiru_router::extension::Extension;
+use jabiru_util::supervision::spawn_critical;
+use jabiru_xmpp::jid::{BareJid, Domain};
 use tokio::net::TcpListener;
 
-use crate::admin::ad_hoc_commands::Commands;
-use crate::admin::{Admin, api, http};
 use crate::config::Config;
-use crate::features::invitations::RegistrationPolicy;
-use crate::features::register::Register;
-use crate::features::register::request::RegistrationRules;
-use crate::features::server_info::ServerInfo;
-use crate::features::upload::config::{DomainBaseUrl, HttpsBaseUrl};
-use crate::features::upload::disk_space::DiskSpace;
-use crate::features::upload::slot_requests::Upload;
-use crate::net::tls::Certificates;
-use crate::router::extension::Extension;
 use crate::server::domain_names;
 use crate::server::errors::ServerStartError;
-use crate::util::supervision::spawn_critical;
-use crate::xmpp::jid::{BareJid, Domain};
 
 /// Creates the extensions for registration, ad-hoc commands, file upload and server information
 /// from the configuration. `disk_space` checks whether the disk has space for an uploaded file.

@@ -1,20 +1,20 @@
 //! Reloads the configuration, certificates and the cluster's cookies (the secrets that all nodes
 //! share) while the server runs.
 
+use jabiru_admin::control_protocol::{ControlResponse, NEEDS_RESTART};
+use jabiru_admin::responses::{done, failed};
+use jabiru_admin::servers::close_refused;
+use jabiru_cluster::cookie::COOKIE_VARIABLE;
+use jabiru_cluster::history::ClusterHistoryEvent;
+use jabiru_features::abuse::AbuseFilter;
+use jabiru_session_manager::groups;
+use jabiru_util::error_chain::error_chain;
 use tracing::{debug, error, info, warn};
 
-use crate::admin::control_protocol::{ControlResponse, NEEDS_RESTART};
-use crate::admin::responses::{done, failed};
-use crate::admin::servers::close_refused;
-use crate::cluster::cookie::COOKIE_VARIABLE;
-use crate::cluster::history::ClusterHistoryEvent;
 use crate::config::Config;
 use crate::config::difference::differing_keys;
-use crate::features::abuse::AbuseFilter;
 use crate::server::RunningServer;
 use crate::server::startup_checks::check;
-use crate::session_manager::groups;
-use crate::util::error_chain::error_chain;
 
 /// The configuration keys that a reload applies without a restart. A reload also applies the whole
 /// `[abuse]` section. All other keys need a restart.

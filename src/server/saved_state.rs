@@ -8,13 +8,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_cluster::handle::Cluster;
+use jabiru_cluster::history::{ClusterHistory, ClusterHistoryEntry, ENTRIES_MAX};
+use jabiru_util::aligned_sleep::aligned_sleep;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::warn;
-
-use crate::cluster::handle::Cluster;
-use crate::cluster::history::{ClusterHistory, ClusterHistoryEntry, ENTRIES_MAX};
-use crate::util::aligned_sleep::aligned_sleep;
 
 /// The file with the addresses of the other nodes, one per line.
 const NODES_FILE: &str = "nodes";
@@ -107,8 +106,9 @@ fn replace_file(path: &Path, text: &str) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_cluster::history::ClusterHistoryEvent;
+
     use super::*;
-    use crate::cluster::history::ClusterHistoryEvent;
 
     #[test]
     fn invalid_lines_are_skipped() {

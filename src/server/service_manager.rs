@@ -9,10 +9,9 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_cluster::handle::Cluster;
+use jabiru_store::readiness::wait_until_joined;
 use tracing::debug;
-
-use crate::cluster::handle::Cluster;
-use crate::store::readiness::wait_until_joined;
 
 /// The environment variable with the address of the service manager's socket.
 const SOCKET: &str = "NOTIFY_SOCKET";

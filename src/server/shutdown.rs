@@ -5,14 +5,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_admin::{Admin, lifecycle};
+use jabiru_router::UnfinishedWork;
+use jabiru_util::drain::ShutdownResult;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{info, warn};
 
-use crate::admin::{Admin, lifecycle};
-use crate::router::UnfinishedWork;
 use crate::server::{RunningServer, saved_state, service_manager};
-use crate::util::drain::ShutdownResult;
 
 /// Time limit for the part of the shutdown that follows the disconnection of clients. In this time,
 /// the remaining stanzas are stored or handed to another node or server. Stanzas that are left

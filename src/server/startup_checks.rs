@@ -4,24 +4,25 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use crate::admin::acme;
-use crate::admin::acme_certificates::AcmeCertificateInfo;
-use crate::admin::certificates::CertificateWatch;
-use crate::c2s::client_certificates::ClientAuthorities;
-use crate::cluster::cookie::{COOKIE_VARIABLE, CookieError};
-use crate::cluster::keyring::Keyring;
-use crate::cluster::node::NodeName;
-use crate::component::negotiation::ComponentSecret;
+use jabiru_admin::acme;
+use jabiru_admin::acme_certificates::AcmeCertificateInfo;
+use jabiru_admin::certificates::CertificateWatch;
+use jabiru_c2s::client_certificates::ClientAuthorities;
+use jabiru_cluster::cookie::{COOKIE_VARIABLE, CookieError};
+use jabiru_cluster::keyring::Keyring;
+use jabiru_cluster::node::NodeName;
+use jabiru_component::negotiation::ComponentSecret;
+use jabiru_net::peer_certificate::Roots;
+use jabiru_s2s::manager::resolver::S2sResolver;
+use jabiru_session_manager::auth::AuthServices;
+use jabiru_session_manager::node_drain::ClientEndpoint;
+use jabiru_util::units::read_text;
+use jabiru_xmpp::jid::Domain;
+
 use crate::config::Config;
-use crate::net::peer_certificate::Roots;
-use crate::s2s::manager::resolver::S2sResolver;
 use crate::server::acme_certificates::{self, certificate_domains};
 use crate::server::data_directory::check_data_directory;
 use crate::server::errors::ServerStartError;
-use crate::session_manager::auth::AuthServices;
-use crate::session_manager::node_drain::ClientEndpoint;
-use crate::units::read_text;
-use crate::xmpp::jid::Domain;
 
 /// Checks the files, secrets and services that the configuration names, without starting anything.
 ///
@@ -127,9 +128,10 @@ pub(super) fn node_name(config: &Config) -> Result<NodeName, ServerStartError> {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_s2s::manager;
+    use jabiru_util::error_chain::error_chain;
+
     use super::*;
-    use crate::s2s::manager;
-    use crate::util::error_chain::error_chain;
 
     #[test]
     fn missing_trust_anchors_are_reported_if_they_are_used() {

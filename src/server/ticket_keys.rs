@@ -7,14 +7,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use jabiru_cluster::handle::Cluster;
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::node_request::NodeRequest;
+use jabiru_net::tls::Certificates;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::{debug, warn};
-
-use crate::cluster::handle::Cluster;
-use crate::cluster::node::NodeId;
-use crate::cluster::node_request::NodeRequest;
-use crate::net::tls::Certificates;
 
 /// The topic of the requests between nodes for ticket keys.
 const TOPIC: u8 = 30;

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::session_manager::contact::Contact;
+use crate::contact::Contact;
 
 /// The access model of a PEP node, which decides who may read the PEP node. Values of this type are
 /// stored on disk and sent within the cluster.
@@ -22,6 +22,26 @@ pub enum AccessModel {
     /// Only the owner may read the PEP node. XEP-0060 lets the owner list other accounts that may
     /// read it, but this server has no such lists.
     Whitelist,
+}
+
+impl AccessModel {
+    /// The name of the model in forms.
+    pub fn word(&self) -> &'static str {
+        match self {
+            Self::Open => "open",
+            Self::Presence => "presence",
+            Self::Roster(_) => "roster",
+            Self::Whitelist => "whitelist",
+        }
+    }
+
+    /// The roster groups that have access.
+    pub fn groups(&self) -> BTreeSet<String> {
+        match self {
+            Self::Roster(groups) => groups.clone(),
+            _ => BTreeSet::new(),
+        }
+    }
 }
 
 impl AccessModel {
@@ -47,10 +67,11 @@ impl AccessModel {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_xmpp::jid::BareJid;
+
     use super::*;
-    use crate::session_manager::contact::{ContactSubscription, RosterItem};
-    use crate::session_manager::subscription::SubscriptionState;
-    use crate::xmpp::jid::BareJid;
+    use crate::contact::{ContactSubscription, RosterItem};
+    use crate::subscription::SubscriptionState;
 
     /// Checks that a contact in the roster group `Friends`, with this subscription state, may read
     /// the PEP node (`admits`) and is notified (`notifies`), or not.

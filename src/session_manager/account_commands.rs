@@ -7,15 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use jabiru_cluster::handle::Cluster;
+use jabiru_cluster::node_request::NodeRequestError;
+use jabiru_sasl::credentials::Credentials;
+use jabiru_store::change::{ChangeConfirmation, ChangeError};
+use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::handle::Cluster;
-use crate::cluster::node_request::NodeRequestError;
-use crate::sasl::credentials::Credentials;
-use crate::session_manager::contact::RosterItem;
-use crate::session_manager::subscription::SubscriptionState;
-use crate::store::change::{ChangeConfirmation, ChangeError};
-use crate::xmpp::jid::BareJid;
+use crate::contact::RosterItem;
+use crate::subscription::SubscriptionState;
 
 /// The request type that identifies account commands among the requests between nodes.
 pub const TOPIC: u8 = 12;
@@ -112,8 +112,8 @@ pub enum AccountCommandError {
     NoAnswer,
 }
 
-impl From<crate::store::engine::StoreError> for AccountCommandError {
-    fn from(error: crate::store::engine::StoreError) -> Self {
+impl From<jabiru_store::engine::StoreError> for AccountCommandError {
+    fn from(error: jabiru_store::engine::StoreError) -> Self {
         Self::Change(error.into())
     }
 }

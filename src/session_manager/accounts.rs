@@ -19,20 +19,20 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use jabiru_sasl::credentials::{Credentials, InvalidPassword, Iterations, SALT_BYTES};
+use jabiru_store::change::{ChangeConfirmation, ChangeError, DurableChange, Precondition};
+use jabiru_store::engine::StoreError;
+use jabiru_store::fields::{FieldCodec, FieldValues, without_field_times};
+use jabiru_store::restore::AccountLikeness;
+use jabiru_store::row_owners::AccountIncarnation;
+use jabiru_store::{DurableTables, Table};
+use jabiru_util::unix_time::{now_seconds, system_time};
+use jabiru_xmpp::jid::BareJid;
 use rand::TryRngCore;
 use serde::{Deserialize, Serialize};
 
-use crate::sasl::credentials::{Credentials, InvalidPassword, Iterations, SALT_BYTES};
-use crate::session_manager::accounts::external_accounts::ExternalAccounts;
-use crate::session_manager::accounts::sha512_keys::sha512_keys_change;
-use crate::store::change::{ChangeConfirmation, ChangeError, DurableChange, Precondition};
-use crate::store::engine::StoreError;
-use crate::store::fields::{FieldCodec, FieldValues, without_field_times};
-use crate::store::restore::AccountLikeness;
-use crate::store::row_owners::AccountIncarnation;
-use crate::store::{DurableTables, Table};
-use crate::util::unix_time::{now_seconds, system_time};
-use crate::xmpp::jid::BareJid;
+use crate::accounts::external_accounts::ExternalAccounts;
+use crate::accounts::sha512_keys::sha512_keys_change;
 
 /// How a row of the table `accounts` is split into the fields that are merged independently.
 pub const FIELDS: FieldCodec = FieldCodec { table: Table::Accounts, split, join };

@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use jabiru_cluster::handle::Cluster;
+use jabiru_cluster::node::NodeId;
+use jabiru_util::warn;
+use jabiru_xmpp::jid::Jid;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
-use tracing::warn;
 
-use crate::cluster::handle::Cluster;
-use crate::cluster::node::NodeId;
-use crate::session_manager::session::{SessionNumber, SessionRef};
-use crate::xmpp::jid::Jid;
+use crate::session::{SessionNumber, SessionRef};
 
 /// Numbers that identify the requests of this module among all requests between nodes.
 pub mod topic {

@@ -19,18 +19,19 @@
 //! routed again if the task that handles it panics. These tokens acknowledge nothing.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use bytes::Bytes;
+use jabiru_net::ack;
+use jabiru_net::outbox::Outbox;
+use jabiru_util::metrics;
+use jabiru_xmpp::jid::FullJid;
+use parking_lot::{Mutex, MutexGuard};
 
-use crate::net::ack;
-use crate::net::outbox::Outbox;
-use crate::session_manager::dedup::DedupId;
-use crate::session_manager::delivery_token::{DeliveryToken, Duty};
-use crate::session_manager::recovery::{AbandonedMessage, RecoveryItem, RecoverySender};
-use crate::util::metrics;
-use crate::xmpp::jid::FullJid;
+use crate::dedup::DedupId;
+use crate::delivery_token::{DeliveryToken, Duty};
+use crate::recovery::{AbandonedMessage, RecoveryItem, RecoverySender};
 
 /// Counts the stanzas that one client sends, and creates a delivery token for each of its messages.
 #[derive(Debug)]
@@ -214,7 +215,7 @@ impl ClientTokens {
     }
 
     fn lock(&self) -> MutexGuard<'_, StanzaCounts> {
-        self.count.lock().unwrap_or_else(PoisonError::into_inner)
+        self.count.lock()
     }
 }
 
@@ -299,10 +300,11 @@ fn to_wire_count(number: u64) -> u32 {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::session_manager::recovery::recovery_channel;
     use std::collections::VecDeque;
     use std::task::{Context, Waker};
+
+    use super::*;
+    use crate::recovery::recovery_channel;
 
     fn new_tokens(received: u32, outbox: &Arc<Outbox<DeliveryToken>>) -> Arc<ClientTokens> {
         let jid = FullJid::parse("romeo@localhost/garden").expect("an address");

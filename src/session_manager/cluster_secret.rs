@@ -14,16 +14,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tracing::{debug, warn};
+use jabiru_cluster::keyring::Keyring;
+use jabiru_cluster::members::ClusterMember;
+use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::readiness::wait_until_joined;
+use jabiru_store::value_cache::ValueCache;
+use jabiru_store::{DurableTables, Table, key_of};
+use jabiru_util::unix_time::now_millis;
+use jabiru_util::{debug, warn};
 use zeroize::Zeroizing;
-
-use crate::cluster::keyring::Keyring;
-use crate::cluster::members::ClusterMember;
-use crate::store::change::{ChangeError, DurableChange};
-use crate::store::readiness::wait_until_joined;
-use crate::store::value_cache::ValueCache;
-use crate::store::{DurableTables, Table, key_of};
-use crate::util::unix_time::now_millis;
 
 /// Prefix of the secret's row key in the table `settings`. The rest of the row key is the time of
 /// writing and a random number. The prefix is named after decoy ("made-up") accounts, one use of

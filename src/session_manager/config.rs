@@ -1,8 +1,7 @@
 //! The configuration section `[session_manager]`: limits for sessions and stored messages.
 
+use jabiru_util::units::Size;
 use serde::{Deserialize, Serialize};
-
-use crate::units::Size;
 
 /// Limits for sessions and stored messages, from the section `[session_manager]`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

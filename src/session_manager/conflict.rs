@@ -6,9 +6,9 @@
 
 use std::cmp::Reverse;
 
-use crate::cluster::ephemeral_rows::SessionRow;
-use crate::cluster::ephemeral_table::TableEntry;
-use crate::xmpp::error::{StreamCondition, StreamError};
+use jabiru_cluster::ephemeral_rows::SessionRow;
+use jabiru_cluster::ephemeral_table::TableEntry;
+use jabiru_xmpp::error::{StreamCondition, StreamError};
 
 /// A session that must be closed, and why.
 #[derive(Debug)]
@@ -73,8 +73,9 @@ pub fn sessions_to_close(
 
 #[cfg(test)]
 mod tests {
+    use jabiru_cluster::node::NodeId;
+
     use super::*;
-    use crate::cluster::node::NodeId;
 
     /// Checks which sessions are closed. Each of `sessions` is written as `resource@node:stamp`,
     /// where `stamp` is the time when it was bound, and each of `expected`, the closed ones, as

@@ -12,28 +12,29 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use dashmap::DashMap;
 use dashmap::mapref::entry::Entry;
 use hashbrown::DefaultHashBuilder;
+use jabiru_cluster::handle::Cluster;
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::node_request::NodeRequest;
+use jabiru_net::outbox::OutboxLevel;
+use jabiru_net::throttled_domains::ThrottledDomains;
+use jabiru_util::debug;
+use jabiru_util::supervision::{spawn, spawn_critical};
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::kind::{IqType, Kind, MessageType};
+use jabiru_xmpp::stanza::Stanza;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
-use tracing::debug;
 
-use crate::cluster::handle::Cluster;
-use crate::cluster::node::NodeId;
-use crate::cluster::node_request::NodeRequest;
-use crate::net::outbox::OutboxLevel;
-use crate::net::throttled_domains::ThrottledDomains;
-use crate::session_manager::csi::carbon_original;
-use crate::session_manager::session::{SessionNumber, SessionRef};
-use crate::util::supervision::{spawn, spawn_critical};
-use crate::xmpp::jid::Jid;
-use crate::xmpp::kind::{IqType, Kind, MessageType};
-use crate::xmpp::stanza::Stanza;
+use crate::csi::carbon_original;
+use crate::session::{SessionNumber, SessionRef};
 
 /// Type codes of the requests that tell another node to read slowly from a sender, or to return to
 /// full speed.
@@ -181,7 +182,7 @@ struct DomainThrottleNotice {
 
 impl OutboxSenders {
     fn lock(&self) -> MutexGuard<'_, HashMap<StanzaSource, SenderUsage>> {
-        self.senders.lock().unwrap_or_else(PoisonError::into_inner)
+        self.senders.lock()
     }
 
     /// Records that `sender` has added `bytes` to the outbox, in which `free_bytes` are still free.
@@ -378,7 +379,7 @@ impl Congestion {
     }
 
     fn lock_notices(&self) -> MutexGuard<'_, ()> {
-        self.notice_order.lock().unwrap_or_else(PoisonError::into_inner)
+        self.notice_order.lock()
     }
 
     fn notify_sender(&self, sender: StanzaSource, waits: bool) {
@@ -525,9 +526,11 @@ fn original_sender(copy: &Stanza) -> Option<Jid> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::util::wire_format::WireFormatTest;
     use std::collections::HashSet;
+
+    use jabiru_util::wire_format::WireFormatTest;
+
+    use super::*;
 
     #[test]
     fn throttle_notices_keep_their_wire_format() {

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 
-use crate::session_manager::subscription::SubscriptionState;
-use crate::xmpp::jid::BareJid;
+use crate::subscription::SubscriptionState;
 
 /// Name and groups of a contact in the roster (RFC 6121 §2.1.2). New fields may only be appended.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

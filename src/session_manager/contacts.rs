@@ -13,19 +13,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_store::change::{ChangeConfirmation, ChangeError, DurableChange};
+use jabiru_store::engine::StoreError;
+use jabiru_store::{DurableTables, Table, key_of};
+use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 
-use crate::session_manager::contact::{Contact, ContactSubscription};
-use crate::session_manager::groups::SharedGroups;
-use crate::session_manager::groups::snapshot::{GroupView, WriteRosterItem};
-use crate::session_manager::roster_summary::{
-    RosterChangeCounters, RosterSummaries, RosterSummary,
-};
-use crate::session_manager::row_cache::AccountRowCache;
-use crate::store::change::{ChangeConfirmation, ChangeError, DurableChange};
-use crate::store::engine::StoreError;
-use crate::store::{DurableTables, Table, key_of};
-use crate::xmpp::jid::BareJid;
+use crate::contact::{Contact, ContactSubscription};
+use crate::groups::SharedGroups;
+use crate::groups::snapshot::{GroupView, WriteRosterItem};
+use crate::roster_summary::{RosterChangeCounters, RosterSummaries, RosterSummary};
+use crate::row_cache::AccountRowCache;
 
 /// The rosters and subscriptions of all accounts.
 #[derive(Debug)]

@@ -6,12 +6,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::kind::{Kind, PresenceType};
+use jabiru_xmpp::namespaces::{CARBONS, CHAT_STATES, CLIENT, FORWARD, HINTS};
+use jabiru_xmpp::stanza::Stanza;
 use memchr::memmem;
-
-use crate::xml::element::Element;
-use crate::xmpp::kind::{Kind, PresenceType};
-use crate::xmpp::namespaces::{CARBONS, CHAT_STATES, CLIENT, FORWARD, HINTS};
-use crate::xmpp::stanza::Stanza;
 
 /// Maximum number of stanzas that are held back for a client. If another one arrives, all of them
 /// are sent. This is an unmeasured default, chosen to allow one presence stanza from each contact

@@ -3,10 +3,9 @@
 //!
 //! This module knows nothing of nodes, sockets and the offline store.
 
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::kind::{IqType, Kind, MessageType, PresenceType};
 use smallvec::{SmallVec, smallvec};
-
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::kind::{IqType, Kind, MessageType, PresenceType};
 
 /// The properties of a session that decide whether it gets a stanza.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -145,8 +144,9 @@ fn select(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use MessageType::{Chat, Groupchat, Headline, Normal};
+
+    use super::*;
 
     /// Checks who gets a stanza. `sessions` are written as `name:priority`, the latest first. A
     /// priority of `?` means that the session is not available yet, and `~` after it that the

@@ -19,18 +19,19 @@ use std::any::Any;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, Weak};
 
-use crate::cluster::ack_duty::AckDuty;
-use crate::cluster::node::NodeId;
-use crate::net::ack_tracker::OutboxToken;
-use crate::session_manager::client_tokens::ClientToken;
-use crate::session_manager::dedup::DedupId;
-use crate::session_manager::offline_copies::OfflineCopy;
-use crate::session_manager::offline_delivery::OfflineDelivery;
-use crate::session_manager::recovery::{QueueDuty, RecoverySender};
-use crate::session_manager::session_ref::SessionRef;
-use crate::util::flow_order::FlowGuard;
-use crate::xmpp::jid::BareJid;
-use crate::xmpp::stanza::Stanza;
+use jabiru_cluster::ack_duty::AckDuty;
+use jabiru_cluster::node::NodeId;
+use jabiru_net::ack_tracker::OutboxToken;
+use jabiru_util::flow_order::FlowGuard;
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::client_tokens::ClientToken;
+use crate::dedup::DedupId;
+use crate::offline_copies::OfflineCopy;
+use crate::offline_delivery::OfflineDelivery;
+use crate::recovery::{QueueDuty, RecoverySender};
+use crate::session_ref::SessionRef;
 
 /// The delivery token of one message. It is empty if nothing depends on whether the message is
 /// delivered.
@@ -506,14 +507,16 @@ impl OutboxToken for DeliveryToken {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::net::outbox::Outbox;
-    use crate::session_manager::client_tokens::{ClientTokens, CountedClient};
-    use crate::session_manager::recovery::{RecoveryItem, RecoveryReceiver, recovery_channel};
-    use crate::util::flow_order::FlowOrder;
-    use crate::xmpp::jid::FullJid;
-    use bytes::Bytes;
     use std::panic::{AssertUnwindSafe, catch_unwind};
+
+    use bytes::Bytes;
+    use jabiru_net::outbox::Outbox;
+    use jabiru_util::flow_order::FlowOrder;
+    use jabiru_xmpp::jid::FullJid;
+
+    use super::*;
+    use crate::client_tokens::{ClientTokens, CountedClient};
+    use crate::recovery::{RecoveryItem, RecoveryReceiver, recovery_channel};
 
     /// A client that has sent messages, and the receiving end of its recovery channel.
     struct Client {

@@ -3,17 +3,17 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use jabiru_cluster::handle::Cluster;
+use jabiru_cluster::node_request::NodeRequest;
+use jabiru_util::unix_time::now_millis;
+use jabiru_xmpp::jid::BareJid;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
-
-use crate::cluster::handle::Cluster;
-use crate::cluster::node_request::NodeRequest;
-use crate::util::unix_time::now_millis;
-use crate::xmpp::jid::BareJid;
 
 /// Type code of the request that asks another node for the failed logins of an account.
 pub const TOPIC: u8 = 51;
@@ -61,7 +61,7 @@ impl FailedByAccount {
     }
 
     fn note_at(&self, account: &str, address: IpAddr, reason: &str, now: u64) {
-        let mut accounts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut accounts = self.0.lock();
         if accounts.len() >= ACCOUNTS_MAX && !accounts.contains_key(account) {
             let latest = |causes: &Vec<FailedLogins>| causes.iter().map(|cause| cause.last).max();
             let mut times: Vec<_> = accounts.values().map(latest).collect();
@@ -88,7 +88,7 @@ impl FailedByAccount {
 
     /// The failed logins of an account on this node.
     pub fn of(&self, account: &str) -> Vec<FailedLogins> {
-        let accounts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let accounts = self.0.lock();
         accounts.get(account).cloned().unwrap_or_default()
     }
 
@@ -153,7 +153,7 @@ mod tests {
         for number in 0..3 * ACCOUNTS_MAX as u64 {
             failed.note_at(&format!("u{number}@im"), address(1), "not-authorized", 200 + number);
         }
-        assert!(failed.0.lock().expect("unused").len() <= ACCOUNTS_MAX);
+        assert!(failed.0.lock().len() <= ACCOUNTS_MAX);
         assert_eq!(failed.of(&format!("u{}@im", 3 * ACCOUNTS_MAX - 1)).len(), 1, "the last stays");
         assert_eq!(failed.of("romeo@im"), [], "the oldest goes");
     }

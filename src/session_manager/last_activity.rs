@@ -4,13 +4,12 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use jabiru_store::change::{ChangeConfirmation, ChangeError, DurableChange};
+use jabiru_store::engine::StoreError;
+use jabiru_store::{DurableTables, Table};
+use jabiru_util::unix_time::{now_seconds, system_time};
+use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
-
-use crate::store::change::{ChangeConfirmation, ChangeError, DurableChange};
-use crate::store::engine::StoreError;
-use crate::store::{DurableTables, Table};
-use crate::util::unix_time::{now_seconds, system_time};
-use crate::xmpp::jid::BareJid;
 
 /// Maximum size of a status text, in bytes. A longer one is not stored. This is an unmeasured
 /// default, chosen to be longer than typical status texts.

@@ -7,21 +7,22 @@
 //! continues even if all nodes are drained. The drain state is not saved: a node that is restarted
 //! accepts clients again.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use jabiru_cluster::handle::Cluster;
+use jabiru_cluster::members::ClusterMembers;
+use jabiru_cluster::node::{NodeId, NodeState};
+use jabiru_cluster::node_request::NodeRequest;
+use jabiru_util::info;
+use jabiru_util::supervision::spawn;
+use jabiru_xmpp::error::{StreamCondition, StreamError};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OnceCell, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, interval, sleep, sleep_until, timeout};
-use tracing::info;
 
-use crate::cluster::handle::Cluster;
-use crate::cluster::members::ClusterMembers;
-use crate::cluster::node::{NodeId, NodeState};
-use crate::cluster::node_request::NodeRequest;
-use crate::session_manager::sessions::SessionRegistry;
-use crate::util::supervision::spawn;
-use crate::xmpp::error::{StreamCondition, StreamError};
+use crate::sessions::SessionRegistry;
 
 /// Type code of the request that asks another node for the address at which clients can reach it.
 pub const TOPIC: u8 = 15;
@@ -427,7 +428,7 @@ impl NodeDrain {
     /// Locks the state. Ignores poisoning of the lock, because no code can panic half-way through a
     /// change of the state.
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -12,34 +12,35 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::SystemTime;
 
 use bytes::Bytes;
 use dashmap::{DashMap, DashSet};
+use jabiru_cluster::handle::Cluster;
+use jabiru_cluster::hash::stable_hash;
+use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::engine::StoreError;
+use jabiru_store::{DurableTables, Table, key_of, owner_of};
+use jabiru_util::debug;
+use jabiru_util::supervision::spawn_critical;
+use jabiru_util::unix_time::micros;
+use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
+use jabiru_xmpp::stanza::Stanza;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc;
-use tracing::debug;
 
-use crate::cluster::handle::Cluster;
-use crate::cluster::hash::stable_hash;
-use crate::session_manager::config::Config;
-use crate::session_manager::contacts::ContactStore;
-use crate::session_manager::dedup::DedupId;
-use crate::session_manager::delivery_token::DeliveryToken;
-use crate::session_manager::handed_out::HandedOutMessages;
-use crate::session_manager::offline_copies::{OfflineCopies, OfflineCopy};
-use crate::session_manager::offline_delivery::{OfflineDelivery, READ_ROWS, remove_delivered};
-use crate::session_manager::offline_quota::{OfflineQuotas, OfflineUsage, QuotaOwner};
-use crate::session_manager::recovery::RecoverySender;
-use crate::session_manager::session_ref::SessionRef;
-use crate::session_manager::sync_wait::SyncWait;
-use crate::store::change::{ChangeError, DurableChange};
-use crate::store::engine::StoreError;
-use crate::store::{DurableTables, Table, key_of, owner_of};
-use crate::util::supervision::spawn_critical;
-use crate::util::unix_time::micros;
-use crate::xmpp::jid::{BareJid, FullJid, Jid};
-use crate::xmpp::stanza::Stanza;
+use crate::config::Config;
+use crate::contacts::ContactStore;
+use crate::dedup::DedupId;
+use crate::delivery_token::DeliveryToken;
+use crate::handed_out::HandedOutMessages;
+use crate::offline_copies::{OfflineCopies, OfflineCopy};
+use crate::offline_delivery::{OfflineDelivery, READ_ROWS, remove_delivered};
+use crate::offline_quota::{OfflineQuotas, OfflineUsage, QuotaOwner};
+use crate::recovery::RecoverySender;
+use crate::session_ref::SessionRef;
+use crate::sync_wait::SyncWait;
 
 /// Maximum number of messages that are stored or removed in one transaction.
 pub(super) const BATCH_MESSAGES_MAX: usize = 256;
@@ -381,7 +382,7 @@ impl OfflineStore {
     }
 
     fn lock_reassigned_times(&self) -> MutexGuard<'_, ReassignedTimes> {
-        self.reassigned_times.lock().unwrap_or_else(PoisonError::into_inner)
+        self.reassigned_times.lock()
     }
 
     /// Returns the sending time for the next message to a home node, in microseconds since 1970.

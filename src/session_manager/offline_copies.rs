@@ -7,19 +7,20 @@
 //! An account's home node is the only node that stores messages for the account. It also "hands
 //! out" stored messages (rows) to the nodes of the account's sessions for delivery.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use dashmap::DashMap;
+use jabiru_xmpp::jid::{BareJid, FullJid};
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
-use crate::session_manager::dedup::DedupId;
-use crate::session_manager::delivery_token::DeliveryToken;
-use crate::session_manager::offline::{OfflineStore, message_key};
-use crate::session_manager::offline_delivery::OfflineDelivery;
-use crate::session_manager::recovery::RecoveryItem;
-use crate::session_manager::session_ref::SessionRef;
-use crate::xmpp::jid::{BareJid, FullJid};
+use crate::dedup::DedupId;
+use crate::delivery_token::DeliveryToken;
+use crate::offline::{OfflineStore, message_key};
+use crate::offline_delivery::OfflineDelivery;
+use crate::recovery::RecoveryItem;
+use crate::session_ref::SessionRef;
 
 /// Topic (type code) of the request that asks an account's home node to store copies of
 /// unacknowledged messages.
@@ -185,7 +186,7 @@ impl OfflineCopy {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Whether the copy is on disk, so that the message outlives its session and this node.
@@ -326,7 +327,7 @@ impl Drop for OfflineCopy {
         let are_dropped =
             |copies: &Vec<Weak<Self>>| copies.iter().all(|copy| copy.strong_count() == 0);
         offline.copies.0.remove_if(&self.dedup_id, |_, copies| are_dropped(copies));
-        let state = self.state.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.get_mut();
         if !state.is_over && state.stage == CopyStage::Stored {
             let account = self.account.clone();
             offline.recovery.send("stored", || RecoveryItem::StoredMessages(account));
@@ -336,9 +337,10 @@ impl Drop for OfflineCopy {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_cluster::node::NodeId;
+    use jabiru_util::wire_format::WireFormatTest;
+
     use super::*;
-    use crate::cluster::node::NodeId;
-    use crate::util::wire_format::WireFormatTest;
 
     #[test]
     fn offline_copy_requests_keep_their_wire_format() {

@@ -6,26 +6,27 @@
 //! fails before that, the message is still stored, and is handed out again.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use jabiru_cluster::members::ClusterMembers;
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::node_request::NodeRequest;
+use jabiru_store::engine::StoreError;
+use jabiru_store::{Table, key_of, owner_of};
+use jabiru_util::supervision::spawn;
+use jabiru_util::{debug, error, warn};
+use jabiru_xmpp::jid::BareJid;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
-use tracing::{debug, error, warn};
 
-use crate::cluster::members::ClusterMembers;
-use crate::cluster::node::NodeId;
-use crate::cluster::node_request::NodeRequest;
-use crate::session_manager::dedup::DedupId;
-use crate::session_manager::offline::{BATCH_MESSAGES_MAX, OfflineStore, dedup_id_of, time_in};
-use crate::session_manager::recovery::{RecoveryItem, TRIES_MAX};
-use crate::session_manager::session_ref::SessionRef;
-use crate::session_manager::sync_wait::UnsyncedNodes;
-use crate::store::engine::StoreError;
-use crate::store::{Table, key_of, owner_of};
-use crate::util::supervision::spawn;
-use crate::xmpp::jid::BareJid;
+use crate::dedup::DedupId;
+use crate::offline::{BATCH_MESSAGES_MAX, OfflineStore, dedup_id_of, time_in};
+use crate::recovery::{RecoveryItem, TRIES_MAX};
+use crate::session_ref::SessionRef;
+use crate::sync_wait::UnsyncedNodes;
 
 /// Type codes of the requests about stored messages that other nodes send to an account's home
 /// node.
@@ -132,7 +133,7 @@ impl OfflineDelivery {
     /// Notes that the message was written to the client. Its row stays until the client
     /// acknowledges the message.
     pub fn note_written(&self) {
-        drop(self.page.lock().unwrap_or_else(PoisonError::into_inner).take());
+        drop(self.page.lock().take());
     }
 
     /// The message's deduplication id.

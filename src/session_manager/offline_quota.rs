@@ -12,10 +12,10 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use dashmap::DashMap;
+use jabiru_store::engine::StoreError;
+use jabiru_xmpp::jid::{BareJid, Jid};
 
-use crate::session_manager::config::Config;
-use crate::store::engine::StoreError;
-use crate::xmpp::jid::{BareJid, Jid};
+use crate::config::Config;
 
 /// How long the count of an account's stored messages is cached. This is an unmeasured default,
 /// chosen to be longer than most bursts of messages.
@@ -206,8 +206,9 @@ impl OfflineQuotas {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_util::units::Size;
+
     use super::*;
-    use crate::units::Size;
 
     fn quotas(offline_messages_max: usize) -> OfflineQuotas {
         let offline_bytes_max = Size::kibibytes(1);

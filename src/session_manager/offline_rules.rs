@@ -1,9 +1,9 @@
 //! Decides whether a message for an offline account is stored (XEP-0160 §3, XEP-0334 §4).
 
-use crate::xml::element::Element;
-use crate::xmpp::kind::{Kind, MessageType};
-use crate::xmpp::namespaces::{CHAT_STATES, CLIENT, HINTS};
-use crate::xmpp::stanza::Stanza;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::kind::{Kind, MessageType};
+use jabiru_xmpp::namespaces::{CHAT_STATES, CLIENT, HINTS};
+use jabiru_xmpp::stanza::Stanza;
 
 /// What happens to a message for an offline account.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,8 +42,9 @@ pub fn decide_offline(stanza: &Stanza) -> OfflineDecision {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use bytes::Bytes;
+
+    use super::*;
 
     #[track_caller]
     fn check(kind: MessageType, payload: &'static str, expected: OfflineDecision) {

@@ -7,13 +7,13 @@
 //! `cluster::ack_duty` passes it to this node's router again.
 
 use bytes::Bytes;
+use jabiru_util::metrics;
+use jabiru_xmpp::jid::{BareJid, FullJid};
+use jabiru_xmpp::stanza::Stanza;
 use tokio::sync::mpsc;
 
-use crate::session_manager::dedup::DedupId;
-use crate::session_manager::delivery_token::{DeliveryToken, Duty};
-use crate::util::metrics;
-use crate::xmpp::jid::{BareJid, FullJid};
-use crate::xmpp::stanza::Stanza;
+use crate::dedup::DedupId;
+use crate::delivery_token::{DeliveryToken, Duty};
 
 /// Maximum number of attempts to handle a message. If the message is abandoned in the last attempt
 /// too, its sender gets an error. This is an unmeasured default, chosen on the assumption that a

@@ -6,9 +6,9 @@ use std::hash::Hasher;
 
 use dashmap::DashMap;
 use hashbrown::DefaultHashBuilder;
+use jabiru_cluster::hash::SipHasher;
 
-use crate::cluster::hash::SipHasher;
-use crate::session_manager::contact::Contact;
+use crate::contact::Contact;
 
 /// Maximum number of rosters in the cache. At this limit, the cache is cleared. A full cache takes
 /// about 10 MB (not measured).
@@ -146,10 +146,11 @@ impl RosterSummaries {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_xmpp::jid::BareJid;
+
     use super::*;
-    use crate::session_manager::contact::{ContactSubscription, RosterItem};
-    use crate::session_manager::subscription::SubscriptionState;
-    use crate::xmpp::jid::BareJid;
+    use crate::contact::{ContactSubscription, RosterItem};
+    use crate::subscription::SubscriptionState;
 
     fn contact(jid: &str, name: &str, groups: &[&str], state: SubscriptionState) -> Contact {
         let groups = groups.iter().map(|group| (*group).to_owned()).collect();

@@ -2,14 +2,14 @@
 //! a change counter, which increases whenever its rows change. Cached rows are valid only as long
 //! as the counter stays the same.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use dashmap::DashMap;
 use hashbrown::DefaultHashBuilder;
-use tracing::warn;
-
-use crate::store::engine::StoreError;
+use jabiru_store::engine::StoreError;
+use jabiru_util::warn;
+use parking_lot::Mutex;
 
 /// Cached rows of one table, by account. For each account, the caller supplies a change counter,
 /// which increases with each change of the account's rows.
@@ -116,7 +116,7 @@ impl<T> AccountRowCache<T> {
     /// eviction. If the cache is then still more than half full, removes half of the remaining
     /// accounts, so that it does not fill up again soon.
     fn evict(&self) {
-        let _eviction = self.eviction.lock().unwrap_or_else(PoisonError::into_inner);
+        let _eviction = self.eviction.lock();
         // if another thread has just made room, no account was used since, and all would be removed
         if self.rows_count.load(Ordering::Relaxed) <= self.rows_max {
             return;

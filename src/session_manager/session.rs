@@ -10,25 +10,25 @@ use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use jabiru_cluster::ephemeral_rows::SessionRow;
+use jabiru_net::outbox::{HoldRule, Outbox, OutboxError, OutboxItem};
+use jabiru_store::row_owners::AccountIncarnation;
+use jabiru_xmpp::error::{StreamCondition, StreamError};
+use jabiru_xmpp::jid::{FullJid, Jid};
+use jabiru_xmpp::stanza::{Stanza, is_stanza};
+use parking_lot::{Mutex, MutexGuard};
 
-use crate::cluster::ephemeral_rows::SessionRow;
-use crate::net::outbox::{HoldRule, Outbox, OutboxError, OutboxItem};
-use crate::session_manager::client_tokens::ClientTokens;
-use crate::session_manager::csi::{CsiBuffer, CsiState};
-use crate::session_manager::dedup::{DedupId, DedupWindow};
-use crate::session_manager::delivery_token::{DeliveryToken, Duty};
-use crate::session_manager::pep_interests::PepInterests;
-pub use crate::session_manager::session_ref::{SessionNumber, SessionRef};
-pub use crate::session_manager::write_outcome::{SessionWriteError, SessionWriteOutcome};
-use crate::store::row_owners::AccountIncarnation;
-use crate::util::supervision::lock;
-use crate::xmpp::error::{StreamCondition, StreamError};
-use crate::xmpp::jid::{FullJid, Jid};
-use crate::xmpp::stanza::{Stanza, is_stanza};
+use crate::client_tokens::ClientTokens;
+use crate::csi::{CsiBuffer, CsiState};
+use crate::dedup::{DedupId, DedupWindow};
+use crate::delivery_token::{DeliveryToken, Duty};
+use crate::pep_interests::PepInterests;
+pub use crate::session_ref::{SessionNumber, SessionRef};
+pub use crate::write_outcome::{SessionWriteError, SessionWriteOutcome};
 
 /// Flag of a session row: the client has requested the roster and gets roster pushes (RFC 6121
 /// §2.2).
@@ -159,18 +159,18 @@ impl BoundSession {
     /// The session's current row in the session table. Other nodes may not have received its last
     /// change yet.
     pub fn row(&self) -> SessionRow {
-        lock(&self.row).clone()
+        self.row.lock().clone()
     }
 
     /// Whether the client has sent available presence.
     pub fn is_available(&self) -> bool {
-        lock(&self.row).priority.is_some()
+        self.row.lock().priority.is_some()
     }
 
     /// Changes the session's row and returns the new one, which the caller must send to the other
     /// nodes.
     pub fn change(&self, change: impl FnOnce(&mut SessionRow)) -> SessionRow {
-        let mut row = lock(&self.row);
+        let mut row = self.row.lock();
         change(&mut row);
         row.clone()
     }
@@ -178,31 +178,31 @@ impl BoundSession {
     /// The presence that the session has sent. The caller must hold the lock while it sends
     /// presence to the recipients, so that they receive the changes in order.
     pub fn sent_presence(&self) -> MutexGuard<'_, SentPresence> {
-        lock(&self.sent_presence)
+        self.sent_presence.lock()
     }
 
     /// Sessions that have sent directed presence to this session. The caller must hold the lock
     /// while it writes presence to this session, so that the set agrees with what the client has
     /// received.
     pub fn directed_from(&self) -> MutexGuard<'_, BTreeSet<FullJid>> {
-        lock(&self.directed_from)
+        self.directed_from.lock()
     }
 
     /// Other sessions that were reported to this client as unavailable because their node was lost.
     /// The set prevents a second report. A session is removed from the set when it comes back.
     pub fn lost_sessions(&self) -> MutexGuard<'_, BTreeSet<FullJid>> {
-        lock(&self.lost_sessions)
+        self.lost_sessions.lock()
     }
 
     /// Deduplication ids of the messages that this session has received.
     pub fn dedup_window(&self) -> MutexGuard<'_, DedupWindow> {
-        lock(&self.dedup_window)
+        self.dedup_window.lock()
     }
 
     /// The PEP nodes whose events the client wants. The caller must hold the lock while it writes
     /// an event to this session, so that an old event does not follow a new one.
     pub fn pep_interests(&self) -> MutexGuard<'_, PepInterests> {
-        lock(&self.pep_interests)
+        self.pep_interests.lock()
     }
 
     /// Returns the issuer of delivery tokens for this client's messages. Only clients without
@@ -244,7 +244,7 @@ impl BoundSession {
         token: DeliveryToken,
         dedup_id: DedupId,
     ) -> Result<SessionWriteOutcome, SessionWriteError> {
-        let mut csi_buffer = lock(&self.csi_buffer);
+        let mut csi_buffer = self.csi_buffer.lock();
         if dedup_id != 0 && self.dedup_window().contains(dedup_id) {
             token.delivered();
             return Ok(SessionWriteOutcome::Duplicate);
@@ -275,7 +275,7 @@ impl BoundSession {
     /// [`SessionWriteError`] if stanzas that were held back for the inactive client cannot be
     /// written.
     pub fn set_csi_state(&self, state: CsiState) -> Result<(), SessionWriteError> {
-        let mut csi_buffer = lock(&self.csi_buffer);
+        let mut csi_buffer = self.csi_buffer.lock();
         csi_buffer.state = state;
         match state {
             CsiState::Active => self.push_all(csi_buffer.release()),
@@ -354,7 +354,7 @@ impl BoundSession {
     /// Removes and returns all stanzas that are queued for the client. Queued elements that are not
     /// stanzas are dropped, because they would be meaningless on another stream.
     pub fn take_waiting(&self) -> Vec<OutboxItem<DeliveryToken>> {
-        let held_back = lock(&self.csi_buffer).release();
+        let held_back = self.csi_buffer.lock().release();
         let mut waiting = self.outbox.take_all();
         waiting.retain(|item| is_stanza(&item.bytes));
         waiting.extend(
@@ -383,7 +383,7 @@ impl BoundSession {
     /// that [`Self::hold_messages`] is holding back. Used when the client resumes the session over
     /// another connection.
     pub fn take_split(&self) -> [Vec<OutboxItem<DeliveryToken>>; 2] {
-        let inactive = lock(&self.csi_buffer).release();
+        let inactive = self.csi_buffer.lock().release();
         let [mut waiting, held_back] = self.outbox.take_separately();
         waiting.retain(|item| is_stanza(&item.bytes));
         waiting.extend(

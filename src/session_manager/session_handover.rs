@@ -5,12 +5,12 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use jabiru_xmpp::jid::{FullJid, Jid};
+use jabiru_xmpp::stanza::Stanza;
 use serde::{Deserialize, Serialize};
 
-use crate::session_manager::dedup::DedupId;
-use crate::session_manager::session::{BoundSession, DISCONNECTED};
-use crate::xmpp::jid::{FullJid, Jid};
-use crate::xmpp::stanza::Stanza;
+use crate::dedup::DedupId;
+use crate::session::{BoundSession, DISCONNECTED};
 
 /// The state of a session, apart from its connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,8 +1,7 @@
 //! References by which modules and nodes identify a session.
 
+use jabiru_cluster::node::NodeId;
 use serde::{Deserialize, Serialize};
-
-use crate::cluster::node::NodeId;
 
 /// Identifies a session among those of one node. A running node never reuses a number. A restarted
 /// node may reuse numbers, but it has a new `NodeId`.

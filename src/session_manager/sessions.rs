@@ -11,29 +11,27 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use dashmap::DashMap;
 use hashbrown::DefaultHashBuilder;
+use jabiru_cluster::ephemeral_rows::{EphemeralRow, RowChange, SessionRow};
+use jabiru_cluster::ephemeral_table::TableEntry;
+use jabiru_cluster::handle::Cluster;
+use jabiru_cluster::node::NodeId;
+use jabiru_net::outbox::{Outbox, OutboxItem, OutboxLevel};
+use jabiru_util::metrics;
+use jabiru_util::unix_time::now_millis;
+use jabiru_util::{debug, info};
+use jabiru_xmpp::error::{StanzaCondition, StanzaError, StreamError};
+use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
 use rand::Rng;
 use smallvec::SmallVec;
-use tracing::{debug, info};
 
-use crate::cluster::ephemeral_rows::{EphemeralRow, RowChange, SessionRow};
-use crate::cluster::ephemeral_table::TableEntry;
-use crate::cluster::handle::Cluster;
-use crate::cluster::node::NodeId;
-use crate::net::outbox::{Outbox, OutboxItem, OutboxLevel};
-use crate::session_manager::accounts::AccountStore;
-use crate::session_manager::config::{Config, ConflictPolicy};
-use crate::session_manager::conflict;
-use crate::session_manager::congestion::Congestion;
-use crate::session_manager::dedup::DedupId;
-use crate::session_manager::delivery_token::DeliveryToken;
-use crate::session_manager::session::{
-    BoundSession, SessionNumber, SessionWriteError, SessionWriteOutcome,
-};
-use crate::session_manager::session_handover::SessionHandover;
-use crate::util::metrics;
-use crate::util::unix_time::now_millis;
-use crate::xmpp::error::{StanzaCondition, StanzaError, StreamError};
-use crate::xmpp::jid::{BareJid, FullJid, Jid};
+use crate::accounts::AccountStore;
+use crate::config::{Config, ConflictPolicy};
+use crate::conflict;
+use crate::congestion::Congestion;
+use crate::dedup::DedupId;
+use crate::delivery_token::DeliveryToken;
+use crate::session::{BoundSession, SessionNumber, SessionWriteError, SessionWriteOutcome};
+use crate::session_handover::SessionHandover;
 
 /// Number of random bits in a resource that the server generates. This is enough to make collisions
 /// practically impossible.

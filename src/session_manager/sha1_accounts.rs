@@ -9,15 +9,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tracing::{debug, info};
+use jabiru_sasl::hash::HashFunction;
+use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::engine::StoreError;
+use jabiru_store::value_cache::ValueCache;
+use jabiru_store::{DurableTables, Table, key_of};
+use jabiru_util::{debug, info};
+use jabiru_xmpp::jid::{BareJid, Domain};
 
-use crate::sasl::hash::HashFunction;
-use crate::session_manager::accounts::AccountStore;
-use crate::store::change::{ChangeError, DurableChange};
-use crate::store::engine::StoreError;
-use crate::store::value_cache::ValueCache;
-use crate::store::{DurableTables, Table, key_of};
-use crate::xmpp::jid::{BareJid, Domain};
+use crate::accounts::AccountStore;
 
 /// Key prefix of the marks. A mark is a row which says that an account has only SCRAM-SHA-1 keys.
 /// Its key consists of this prefix, the domain and the account.

@@ -12,12 +12,11 @@
 //! node again only if it rejoins the cluster.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use jabiru_cluster::node::NodeId;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
-
-use crate::cluster::node::NodeId;
 
 /// Maximum time that one request for offline messages waits for the rows of other nodes. It is
 /// shorter than the requesting node's timeout, and longer than the rows normally need to arrive.
@@ -68,7 +67,7 @@ impl SyncWait {
     /// [`NODE_TIME_MAX`].
     fn must_wait(&self, unsynced: &UnsyncedNodes) -> bool {
         let now = Instant::now();
-        let mut since = self.since.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut since = self.since.lock();
         since.retain(|node, (arrival, _)| unsynced.get(node) == Some(arrival));
         for (node, arrival) in unsynced {
             since.entry(*node).or_insert((*arrival, now));
@@ -118,6 +117,6 @@ mod tests {
         let unsynced = || if is_synced() { UnsyncedNodes::new() } else { [(A, 1)].into() };
         assert!(sync_wait.wait(unsynced).await);
         assert!(begin.elapsed() <= 6 * PAUSE);
-        assert!(sync_wait.since.lock().expect("no panic").is_empty());
+        assert!(sync_wait.since.lock().is_empty());
     }
 }

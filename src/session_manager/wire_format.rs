@@ -5,26 +5,24 @@
 use std::fmt::Debug;
 
 use bytes::Bytes;
+use jabiru_cluster::node::NodeId;
+use jabiru_sasl::credentials::{Credentials, Iterations};
+use jabiru_store::change::ChangeConfirmation;
+use jabiru_util::wire_format::WireFormatTest;
+use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::node::NodeId;
-use crate::sasl::credentials::{Credentials, Iterations};
-use crate::session_manager::account_commands::{
-    self, AccountCommand, AccountCommandDone, AccountCommandError,
-};
-use crate::session_manager::accounts;
-use crate::session_manager::all_nodes::{self, Announcement};
-use crate::session_manager::cluster_secret;
-use crate::session_manager::contact::{ContactSubscription, RosterItem};
-use crate::session_manager::last_activity::LastActivity;
-use crate::session_manager::node_drain;
-use crate::session_manager::offline;
-use crate::session_manager::offline_delivery::{self, OfflinePage};
-use crate::session_manager::session::SessionRef;
-use crate::session_manager::subscription::SubscriptionState;
-use crate::store::change::ChangeConfirmation;
-use crate::util::wire_format::WireFormatTest;
-use crate::xmpp::jid::BareJid;
+use crate::account_commands::{self, AccountCommand, AccountCommandDone, AccountCommandError};
+use crate::accounts;
+use crate::all_nodes::{self, Announcement};
+use crate::cluster_secret;
+use crate::contact::{ContactSubscription, RosterItem};
+use crate::last_activity::LastActivity;
+use crate::node_drain;
+use crate::offline;
+use crate::offline_delivery::{self, OfflinePage};
+use crate::session::SessionRef;
+use crate::subscription::SubscriptionState;
 
 const FILE: &str = "session_manager";
 

@@ -1,9 +1,9 @@
 //! Results of writing a stanza to a session.
 
 use bytes::Bytes;
+use jabiru_net::outbox::OutboxItem;
 
-use crate::net::outbox::OutboxItem;
-use crate::session_manager::delivery_token::DeliveryToken;
+use crate::delivery_token::DeliveryToken;
 
 /// What happened to a stanza that a session has accepted.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -13,28 +13,28 @@
 //! rows may wait at a time.
 
 use bytes::Bytes;
+use jabiru_cluster::node::{NodeId, NodeState};
 
-use crate::cluster::node::{NodeId, NodeState};
-use crate::store::checksums::BucketChecksums;
-use crate::store::clock::ClockReading;
-use crate::store::comparison::{
+use crate::checksums::BucketChecksums;
+use crate::clock::ClockReading;
+use crate::comparison::{
     Comparison, ComparisonStep, PagePosition, announce_keys, announce_new_rows,
 };
-use crate::store::comparison_schedule::{REFUSED_PAUSE_MILLIS, RETRY_PAUSE_MILLIS};
-use crate::store::core::{DurableCore, PAGE_TIME_MAX, QUICK_ANSWER_TIME_MAX};
-use crate::store::engine::{StoreError, StoredRows};
-use crate::store::events::{DurableAction, DurableLogMessage};
-use crate::store::intent::{BucketCursor, DiscardRange, IncomingRows, Intent, IntentOutcome};
-use crate::store::layout::GROUP_BUCKETS;
-use crate::store::page_size::PageSize;
-use crate::store::pending::{FetchedPage, PendingIntent, PendingRowRequest};
-use crate::store::requests::{
+use crate::comparison_schedule::{REFUSED_PAUSE_MILLIS, RETRY_PAUSE_MILLIS};
+use crate::core::{DurableCore, PAGE_TIME_MAX, QUICK_ANSWER_TIME_MAX};
+use crate::engine::{StoreError, StoredRows};
+use crate::events::{DurableAction, DurableLogMessage};
+use crate::intent::{BucketCursor, DiscardRange, IncomingRows, Intent, IntentOutcome};
+use crate::layout::GROUP_BUCKETS;
+use crate::page_size::PageSize;
+use crate::pending::{FetchedPage, PendingIntent, PendingRowRequest};
+use crate::requests::{
     BucketChecksumsAnswer, BucketChecksumsRequest, BucketRowsAnswer, BucketRowsRequest,
     GroupChecksumsAnswer, GroupChecksumsRequest, KeyRangesAnswer, KeyRangesRequest, StoreSummary,
     decode, decode_with_addition, encode, topic,
 };
-use crate::store::row_announcement::RowAnnouncement;
-use crate::store::sync_history::{FreshnessRank, NodeFreshness, StaleNode};
+use crate::row_announcement::RowAnnouncement;
+use crate::sync_history::{FreshnessRank, NodeFreshness, StaleNode};
 
 /// Limit on the size of the rows that have been fetched but not yet written to the disk, in bytes.
 /// At this limit, no further page is requested.

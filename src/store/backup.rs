@@ -20,16 +20,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_util::info;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tokio::sync::mpsc;
-use tracing::info;
 
-use crate::store::change::ChangeError;
-use crate::store::engine::{StoreError, StoreReader};
-use crate::store::row::{DurableRow, millis_from_hlc};
-use crate::store::row_owners::RowOwnerCache;
-use crate::store::{DurableTables, Table, owner_of};
+use crate::change::ChangeError;
+use crate::engine::{StoreError, StoreReader};
+use crate::row::{DurableRow, millis_from_hlc};
+use crate::row_owners::RowOwnerCache;
+use crate::{DurableTables, Table, owner_of};
 
 /// The first line of a backup.
 const HEADER: &[u8] = b"jabiru backup 1\n";
@@ -432,14 +432,15 @@ fn read_backup(
 
 #[cfg(test)]
 mod tests {
+    use jabiru_cluster::node::NodeId;
+
     use super::*;
-    use crate::cluster::node::NodeId;
-    use crate::store::engine::memory::MemoryStore;
-    use crate::store::engine::{Store, StoreWrite};
-    use crate::store::fields::FieldTimes;
-    use crate::store::incarnation::change_id;
-    use crate::store::layout::row_key;
-    use crate::store::row::{RowTimestamp, hlc_from_millis};
+    use crate::engine::memory::MemoryStore;
+    use crate::engine::{Store, StoreWrite};
+    use crate::fields::FieldTimes;
+    use crate::incarnation::change_id;
+    use crate::layout::row_key;
+    use crate::row::{RowTimestamp, hlc_from_millis};
 
     fn backup(rows: u32) -> (Vec<u8>, BackupSummary) {
         let store = MemoryStore::default();
@@ -530,7 +531,7 @@ mod tests {
 
     #[test]
     fn backup_wire_format() {
-        let mut wire_format = crate::util::wire_format::WireFormatTest::load("durable", "backup");
+        let mut wire_format = jabiru_util::wire_format::WireFormatTest::load("durable", "backup");
         let value = Bytes::from_static(b"value");
         let row_of = |table: &Table| {
             vec![BackupRow {

@@ -6,12 +6,11 @@
 //! Nodes whose clocks are too far from cluster time (the time of day that the nodes agree on)
 //! exchange no rows with the others.
 
-use std::sync::PoisonError;
+use jabiru_cluster::node::NodeId;
 
-use crate::cluster::node::NodeId;
-use crate::store::DurableTables;
-use crate::store::core::DurableCore;
-use crate::store::events::DurableEvent;
+use crate::DurableTables;
+use crate::core::DurableCore;
+use crate::events::DurableEvent;
 
 impl DurableCore {
     /// Whether this node has finished fetching all rows of `node`. A fetch counts only if it took
@@ -36,21 +35,21 @@ impl DurableTables {
     pub fn has_caught_up_with(&self, node: NodeId) -> bool {
         // the core may not know yet that the node was lost and has come back
         let members = self.cluster.members();
-        let core = self.core.lock().unwrap_or_else(PoisonError::into_inner);
+        let core = self.core.lock();
         members.get(node).is_some_and(|member| core.comparisons.has_caught_up_with_member(member))
     }
 
     /// Whether this node has fetched all rows of all other members of the cluster. Members whose
     /// clocks are too far from cluster time do not count.
     pub fn has_caught_up(&self) -> bool {
-        self.core.lock().unwrap_or_else(PoisonError::into_inner).has_caught_up()
+        self.core.lock().has_caught_up()
     }
 
     /// Returns the other nodes whose clocks are too far from cluster time. They exchange no rows
     /// with this node. Each comes with the milliseconds by which it is ahead of this node's clock
     /// (not of cluster time).
     pub fn clock_deviations(&self) -> Vec<(NodeId, i64)> {
-        self.core.lock().unwrap_or_else(PoisonError::into_inner).clock.deviations()
+        self.core.lock().clock.deviations()
     }
 
     /// Starts fetching all rows that another node has at this moment; [`Self::has_caught_up_with`]

@@ -7,10 +7,10 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::store::Table;
-use crate::store::engine::StoreError;
-use crate::store::fields::{FieldCodec, without_field_times};
-use crate::store::merge::encode_edit;
+use crate::Table;
+use crate::engine::StoreError;
+use crate::fields::{FieldCodec, without_field_times};
+use crate::merge::encode_edit;
 
 /// Maximum total size of the rows in one change, in bytes, not counting their field times. A larger
 /// change is refused, because its rows might not fit into one request to another node.

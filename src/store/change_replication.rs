@@ -7,12 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::cluster::members::{ClusterMember, ClusterMembers};
-use crate::cluster::node::{NodeId, NodeState};
-use crate::store::change::ChangeConfirmation;
-use crate::store::clock::ClockReading;
-use crate::store::engine::{StoreError, StoredRows};
-use crate::store::pending::ChangeOrigin;
+use jabiru_cluster::members::{ClusterMember, ClusterMembers};
+use jabiru_cluster::node::{NodeId, NodeState};
+
+use crate::change::ChangeConfirmation;
+use crate::clock::ClockReading;
+use crate::engine::{StoreError, StoredRows};
+use crate::pending::ChangeOrigin;
 
 /// How long to wait for all other nodes to acknowledge a change, counted from when its rows were
 /// sent. After this time, the change is confirmed as soon as enough disks have it. A node that has

@@ -11,11 +11,11 @@ use std::collections::BTreeMap;
 use std::hash::Hasher;
 use std::ops::Range;
 
+use jabiru_cluster::hash::SipHasher;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::hash::SipHasher;
-use crate::store::engine::{StoreError, StoreReader, StoreWrite};
-use crate::store::layout::{
+use crate::engine::{StoreError, StoreReader, StoreWrite};
+use crate::layout::{
     BUCKETS, COUNT_KEY, GROUP_BUCKETS, GROUPS, JOURNAL_PREFIX, checksums_key, group_of,
     parse_journal_key,
 };
@@ -254,8 +254,8 @@ const _: () = assert!(GROUPS == 1 + u8::MAX as usize);
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::engine::Store;
-    use crate::store::engine::memory::MemoryStore;
+    use crate::engine::Store;
+    use crate::engine::memory::MemoryStore;
 
     #[test]
     fn differing_groups_and_buckets_are_found() {

@@ -9,8 +9,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::cluster::node::NodeId;
-use crate::store::row::hlc_from_millis;
+use jabiru_cluster::node::NodeId;
+
+use crate::row::hlc_from_millis;
 
 /// How far a row's timestamp may be ahead of cluster time. Rows that are further ahead are refused.
 /// In a conflict the later timestamp wins, so such a row would override newer changes.

@@ -7,10 +7,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::store::checksums::{BucketChecksums, ChecksumDelta, row_hash};
-use crate::store::engine::{StoreError, StoreReader, StoreWrite};
-use crate::store::layout::{bucket_of, bucket_prefix, index_key, parse_index_key, tombstone_key};
-use crate::store::row::DurableRow;
+use crate::checksums::{BucketChecksums, ChecksumDelta, row_hash};
+use crate::engine::{StoreError, StoreReader, StoreWrite};
+use crate::layout::{bucket_of, bucket_prefix, index_key, parse_index_key, tombstone_key};
+use crate::row::DurableRow;
 
 /// A store overlaid with the changes that are planned for the next commit.
 pub struct CommitOverlay<'a> {

@@ -9,22 +9,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::cluster::node::NodeId;
-use crate::store::change::{ChangeError, DurableChange, Precondition};
-use crate::store::checksums::{BucketChecksums, ChecksumDelta, JournalExtent};
-use crate::store::commit_overlay::CommitOverlay;
-use crate::store::engine::{StoreError, StoreReader, StoreWrite, StoredRows};
-use crate::store::expiry::{discard_stale_rows, expire_tombstones};
-use crate::store::fields::{FIELD_TIMES_KEPT_MIN, FieldCodec};
-use crate::store::incarnation::change_id_tag;
-use crate::store::intent::{IncomingRows, Intent, IntentOutcome, MergeOutcome};
-use crate::store::layout::{
+use jabiru_cluster::node::NodeId;
+
+use crate::change::{ChangeError, DurableChange, Precondition};
+use crate::checksums::{BucketChecksums, ChecksumDelta, JournalExtent};
+use crate::commit_overlay::CommitOverlay;
+use crate::engine::{StoreError, StoreReader, StoreWrite, StoredRows};
+use crate::expiry::{discard_stale_rows, expire_tombstones};
+use crate::fields::{FIELD_TIMES_KEPT_MIN, FieldCodec};
+use crate::incarnation::change_id_tag;
+use crate::intent::{IncomingRows, Intent, IntentOutcome, MergeOutcome};
+use crate::layout::{
     FORMAT, FORMAT_KEY, HISTORY_KEY, READABLE_FORMATS, bucket_of, is_row, journal_key, row_key,
 };
-use crate::store::merge::{merge, merge_owned, updated_value};
-use crate::store::row::{DurableRow, RowTimestamp};
-use crate::store::row_owners::account_times;
-use crate::store::{Table, owner_of};
+use crate::merge::{merge, merge_owned, updated_value};
+use crate::row::{DurableRow, RowTimestamp};
+use crate::row_owners::account_times;
+use crate::{Table, owner_of};
 
 /// Number of commits between two saves of checksums. This is an unmeasured default.
 ///
@@ -462,13 +463,13 @@ fn belongs_to_current_account(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::engine::Store;
-    use crate::store::engine::memory::MemoryStore;
-    use crate::store::fields::{FieldTimes, without_field_times};
-    use crate::store::incarnation::change_id;
-    use crate::store::layout::JOURNAL_PREFIX;
-    use crate::store::requests;
-    use crate::store::row::hlc_from_millis;
+    use crate::engine::Store;
+    use crate::engine::memory::MemoryStore;
+    use crate::fields::{FieldTimes, without_field_times};
+    use crate::incarnation::change_id;
+    use crate::layout::JOURNAL_PREFIX;
+    use crate::requests;
+    use crate::row::hlc_from_millis;
 
     struct TestWriter {
         store: MemoryStore,
@@ -619,8 +620,7 @@ mod tests {
         let refused = local.change(2, put("u", "x").with_precondition(Precondition::Present));
         assert!(matches!(refused, IntentOutcome::Refused(ChangeError::Store(_))), "{refused:?}");
         // a damaged row is not given to other nodes
-        let answer =
-            crate::store::read_requests::answer(&local.store, requests::topic::DAMAGED_ROW, &key);
+        let answer = crate::read_requests::answer(&local.store, requests::topic::DAMAGED_ROW, &key);
         let sent: StoredRows =
             requests::decode(&answer.expect("readable").expect("an answer")).expect("rows");
         assert_eq!(sent, []);

@@ -9,23 +9,24 @@
 //! only on the other nodes.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
+use jabiru_util::supervision;
+use jabiru_util::{debug, error, info};
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
-use tracing::{debug, error, info};
 
-use crate::store::checksums::BucketChecksums;
-use crate::store::commit_planner::{CommitPlan, CommitPlanner};
-use crate::store::engine::{Store, StoreError, StoreWrite};
-use crate::store::events::DurableEvent;
-use crate::store::intent::{Intent, IntentOutcome};
-use crate::store::layout::PROBE_KEY;
-use crate::store::store_health::StoreHealth;
-use crate::store::write_counters::WriteCounters;
-use crate::util::supervision;
+use crate::checksums::BucketChecksums;
+use crate::commit_planner::{CommitPlan, CommitPlanner};
+use crate::engine::{Store, StoreError, StoreWrite};
+use crate::events::DurableEvent;
+use crate::intent::{Intent, IntentOutcome};
+use crate::layout::PROBE_KEY;
+use crate::store_health::StoreHealth;
+use crate::write_counters::WriteCounters;
 
 /// Maximum number of intents that wait for the disk. When the queue is full, a further intent fails
 /// as if the disk had failed.
@@ -135,7 +136,7 @@ impl CommitHandle {
             || StoreError { place: "queue".into(), reason: "the write queue is full".into() };
         // hold the lock while queueing, so that intents are counted in queue order, as `flush`
         // assumes
-        let mut submitted = self.submitted.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut submitted = self.submitted.lock();
         let bytes = intent_bytes(&intent);
         let queued_bytes = self.queued_bytes.load(Ordering::Relaxed);
         if queued_bytes > 0 && queued_bytes + bytes > QUEUED_BYTES_MAX {
@@ -153,7 +154,7 @@ impl CommitHandle {
 
     /// Waits until all intents that were submitted before this call have been written or refused.
     pub(super) async fn flush(&self) {
-        let submitted = *self.submitted.lock().unwrap_or_else(PoisonError::into_inner);
+        let submitted = *self.submitted.lock();
         // an error means that the thread has ended: there is nothing to wait for
         let _ = self.finished.clone().wait_for(|finished| *finished >= submitted).await;
     }
@@ -281,7 +282,7 @@ impl CommitThread {
         if intents.is_empty() {
             return Ok(());
         }
-        let checksums = self.checksums.read().unwrap_or_else(PoisonError::into_inner);
+        let checksums = self.checksums.read();
         let mut plan = self.planner.plan(&*self.store.snapshot()?, &checksums, intents)?;
         drop(checksums);
         self.planner.record_sent(&plan);
@@ -297,7 +298,7 @@ impl CommitThread {
         send_event: &dyn Fn(DurableEvent) -> bool,
     ) -> Result<Vec<IntentOutcome>, StoreError> {
         let mut plan: CommitPlan = {
-            let checksums = self.checksums.read().unwrap_or_else(PoisonError::into_inner);
+            let checksums = self.checksums.read();
             let snapshot = self.store.snapshot()?;
             self.planner.plan(&*snapshot, &checksums, intents)?
         };
@@ -311,7 +312,7 @@ impl CommitThread {
             self.store.write(&plan.writes)?;
             self.write_counters.count_writes(&plan.writes);
         }
-        let mut checksums = self.checksums.write().unwrap_or_else(PoisonError::into_inner);
+        let mut checksums = self.checksums.write();
         self.planner.record_committed(&plan, &mut checksums);
         Ok(plan.outcomes)
     }
@@ -374,7 +375,7 @@ impl CommitThread {
         self.store.reopen()?;
         self.write_counters.count_all();
         let checksums = self.planner.reload(&*self.store.snapshot()?)?;
-        *self.checksums.write().unwrap_or_else(PoisonError::into_inner) = checksums;
+        *self.checksums.write() = checksums;
         self.is_readable = true;
         Ok(())
     }
@@ -400,13 +401,14 @@ mod tests {
     use std::sync::atomic::AtomicBool;
     use std::sync::mpsc::{Receiver, Sender, channel};
 
+    use jabiru_cluster::node::NodeId;
+
     use super::*;
-    use crate::cluster::node::NodeId;
-    use crate::store::Table;
-    use crate::store::change::DurableChange;
-    use crate::store::engine::memory::MemoryStore;
-    use crate::store::engine::{StoreReader, StoredRows};
-    use crate::store::intent::IncomingRows;
+    use crate::Table;
+    use crate::change::DurableChange;
+    use crate::engine::memory::MemoryStore;
+    use crate::engine::{StoreReader, StoredRows};
+    use crate::intent::IncomingRows;
 
     /// A store whose disk refuses writes for a while.
     struct FaultyStore {

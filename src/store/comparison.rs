@@ -5,13 +5,14 @@
 //! Rows are divided into **buckets** by a hash of their keys. The nodes compare the checksums of
 //! their buckets, and this node fetches the rows of the differing buckets in pages.
 
-use crate::cluster::node::NodeId;
-use crate::store::events::DurableAction;
-use crate::store::intent::BucketCursor;
-use crate::store::page_size::PageSize;
-use crate::store::requests::{KeyRange, StoreSummary};
-use crate::store::row_announcement::RowAnnouncement;
-use crate::store::sync_history::{NodeFreshness, StaleNode};
+use jabiru_cluster::node::NodeId;
+
+use crate::events::DurableAction;
+use crate::intent::BucketCursor;
+use crate::page_size::PageSize;
+use crate::requests::{KeyRange, StoreSummary};
+use crate::row_announcement::RowAnnouncement;
+use crate::sync_history::{NodeFreshness, StaleNode};
 
 /// Maximum number of buckets in one request for rows. It limits the request to a few kilobytes.
 const REQUESTED_BUCKETS_MAX: usize = 1_024;

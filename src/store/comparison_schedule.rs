@@ -5,12 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::cluster::members::{ClusterMember, ClusterMembers};
-use crate::cluster::node::NodeId;
-use crate::store::clock::ClockReading;
-use crate::store::comparison::{Comparison, announce_new_rows};
-use crate::store::events::DurableAction;
-use crate::store::table_copy::TableCopy;
+use jabiru_cluster::members::{ClusterMember, ClusterMembers};
+use jabiru_cluster::node::NodeId;
+
+use crate::clock::ClockReading;
+use crate::comparison::{Comparison, announce_new_rows};
+use crate::events::DurableAction;
+use crate::table_copy::TableCopy;
 
 /// The pause before a failed comparison is retried, in milliseconds. This is an unmeasured default.
 pub(super) const RETRY_PAUSE_MILLIS: u64 = 1_000;

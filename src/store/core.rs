@@ -15,24 +15,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use jabiru_cluster::members::ClusterMembers;
+use jabiru_cluster::node::{NodeId, NodeName};
 
-use crate::cluster::members::ClusterMembers;
-use crate::cluster::node::{NodeId, NodeName};
-use crate::store::change::{ChangeConfirmation, ChangeError};
-use crate::store::change_replication::{ChangeReplication, has_waited};
-use crate::store::checksums::BucketChecksums;
-use crate::store::clock::{AHEAD_MAX, ClockReading, ClusterClock};
-use crate::store::comparison_schedule::ComparisonSchedule;
-use crate::store::engine::StoreError;
-use crate::store::events::{DurableAction, DurableEvent, DurableLogMessage, DurableSettings};
-use crate::store::intent::{Intent, IntentOutcome};
-use crate::store::owner_of;
-use crate::store::pending::{CallerChange, ChangeOrigin, PendingIntent, PendingRowRequest};
-use crate::store::requests::{
+use crate::change::{ChangeConfirmation, ChangeError};
+use crate::change_replication::{ChangeReplication, has_waited};
+use crate::checksums::BucketChecksums;
+use crate::clock::{AHEAD_MAX, ClockReading, ClusterClock};
+use crate::comparison_schedule::ComparisonSchedule;
+use crate::engine::StoreError;
+use crate::events::{DurableAction, DurableEvent, DurableLogMessage, DurableSettings};
+use crate::intent::{Intent, IntentOutcome};
+use crate::owner_of;
+use crate::pending::{CallerChange, ChangeOrigin, PendingIntent, PendingRowRequest};
+use crate::requests::{
     ChangeAnswer, ChangeRequest, FutureRowsReport, MergeRequest, decode, encode, topic,
 };
-use crate::store::row::hlc_from_millis;
-use crate::store::sync_history::SyncHistory;
+use crate::row::hlc_from_millis;
+use crate::sync_history::SyncHistory;
 
 /// How long this node waits for the home node to answer a forwarded change. After that, this node
 /// makes the change itself. Must be longer than the time that the home node waits for a second node

@@ -3,29 +3,28 @@
 //! executes the actions that it returns.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use jabiru_cluster::events::ClusterEvent;
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::node_request::NodeRequest;
+use jabiru_util::aligned_sleep::aligned_sleep;
+use jabiru_util::unix_time::now_millis;
+use jabiru_util::{info, warn};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
-use tracing::{info, warn};
 
-use crate::cluster::events::ClusterEvent;
-use crate::cluster::node::NodeId;
-use crate::cluster::node_request::NodeRequest;
-use crate::store::change::{ChangeConfirmation, ChangeError};
-use crate::store::clock::ClockReading;
-use crate::store::core::PAGE_TIME_MAX;
-use crate::store::events::{DurableAction, DurableEvent, DurableLogMessage};
-use crate::store::maintenance::TICK_INTERVAL_MAX;
-use crate::store::read_requests;
-use crate::store::requests::topic;
-use crate::store::{DurableTables, Table, owner_of};
-use crate::util::aligned_sleep::aligned_sleep;
-use crate::util::supervision::lock;
-use crate::util::unix_time::now_millis;
+use crate::change::{ChangeConfirmation, ChangeError};
+use crate::clock::ClockReading;
+use crate::core::PAGE_TIME_MAX;
+use crate::events::{DurableAction, DurableEvent, DurableLogMessage};
+use crate::maintenance::TICK_INTERVAL_MAX;
+use crate::read_requests;
+use crate::requests::topic;
+use crate::{DurableTables, Table, owner_of};
 
 /// Shortest pause before a regular [`DurableEvent::Tick`].
 const TICK_INTERVAL_MIN: Duration = Duration::from_millis(10);
@@ -45,7 +44,7 @@ impl DurableTables {
             let current = Arc::clone(&members.borrow_and_update());
             self.handle_event(DurableEvent::Members(current));
             loop {
-                let pause = lock(&self.core).next_tick(self.read_clocks()).max(TICK_INTERVAL_MIN);
+                let pause = self.core.lock().next_tick(self.read_clocks()).max(TICK_INTERVAL_MIN);
                 let wait = async {
                     match pause >= TICK_INTERVAL_MAX {
                         true => aligned_sleep(pause).await,
@@ -62,7 +61,7 @@ impl DurableTables {
                 }
                 self.handle_event(DurableEvent::Tick);
                 let (has_caught_up, is_clock_in_sync) = {
-                    let core = lock(&self.core);
+                    let core = self.core.lock();
                     (core.has_caught_up(), core.clock.is_local_in_sync(self.read_clocks()))
                 };
                 self.commit_handle.update_health(has_caught_up, is_clock_in_sync);
@@ -84,7 +83,7 @@ impl DurableTables {
         // the request waits for its answer without its body, which may be long
         let body = std::mem::take(&mut request.body);
         let number = self.next_number();
-        lock(&self.node_requests).insert(number, request);
+        self.node_requests.lock().insert(number, request);
         self.handle_event(DurableEvent::Request { number, from, topic, body });
         None
     }
@@ -131,7 +130,7 @@ impl DurableTables {
     /// Cluster time in milliseconds since 1970: the time of day on which the nodes agree, even if
     /// the clock of this node is wrong.
     pub fn cluster_time_millis(&self) -> u64 {
-        lock(&self.core).clock.now(self.read_clocks())
+        self.core.lock().clock.now(self.read_clocks())
     }
 
     /// Registers the channel on which a caller gets the result of its change. Returns the number
@@ -141,7 +140,7 @@ impl DurableTables {
         sender: oneshot::Sender<Result<ChangeConfirmation, ChangeError>>,
     ) -> u64 {
         let number = self.next_number();
-        lock(&self.change_waiters).insert(number, sender);
+        self.change_waiters.lock().insert(number, sender);
         number
     }
 
@@ -149,8 +148,8 @@ impl DurableTables {
     pub(super) fn handle_event(&self, event: DurableEvent) {
         let mut out = Vec::new();
         {
-            let mut core = lock(&self.core);
-            let checksums = self.checksums.read().unwrap_or_else(PoisonError::into_inner);
+            let mut core = self.core.lock();
+            let checksums = self.checksums.read();
             core.handle(self.read_clocks(), &checksums, event, &mut out);
             if core.has_due_notices(self.read_clocks()) {
                 self.tick_due.notify_one();
@@ -169,12 +168,12 @@ impl DurableTables {
                 }
             }
             DurableAction::Reply { number, body } => {
-                if let Some(request) = lock(&self.node_requests).remove(&number) {
+                if let Some(request) = self.node_requests.lock().remove(&number) {
                     request.answer(body);
                 }
             }
             DurableAction::DropRequest { number } => {
-                drop(lock(&self.node_requests).remove(&number))
+                drop(self.node_requests.lock().remove(&number))
             }
             DurableAction::Write { intent_number, intent } => {
                 if let Err(error) = self.commit_handle.submit(intent_number, intent) {
@@ -182,7 +181,7 @@ impl DurableTables {
                 }
             }
             DurableAction::FinishChange { number, answer } => {
-                if let Some(caller) = lock(&self.change_waiters).remove(&number) {
+                if let Some(caller) = self.change_waiters.lock().remove(&number) {
                     // the caller may be gone; the change is made nevertheless
                     let _ = caller.send(answer);
                 }
@@ -249,7 +248,7 @@ impl DurableTables {
                  copy, and discarded rows of its own that were removed meanwhile"
             ),
             DurableLogMessage::FutureRowsRefused { from, rows } => {
-                if let Some(times) = lock(&self.future_rows_warning).record_event() {
+                if let Some(times) = self.future_rows_warning.lock().record_event() {
                     let node = node_name(from);
                     warn!(
                         node,

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::store::engine::StoredRows;
+use crate::engine::StoredRows;
 
 struct ByteString<'a>(&'a [u8]);
 

@@ -9,15 +9,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use jabiru_cluster::members::ClusterMembers;
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::node_request::NodeRequestError;
 
-use crate::cluster::members::ClusterMembers;
-use crate::cluster::node::NodeId;
-use crate::cluster::node_request::NodeRequestError;
-use crate::store::Table;
-use crate::store::change::{ChangeConfirmation, ChangeError, DurableChange};
-use crate::store::engine::{StoreError, StoredRows};
-use crate::store::fields::FieldCodec;
-use crate::store::intent::{Intent, IntentOutcome};
+use crate::Table;
+use crate::change::{ChangeConfirmation, ChangeError, DurableChange};
+use crate::engine::{StoreError, StoredRows};
+use crate::fields::FieldCodec;
+use crate::intent::{Intent, IntentOutcome};
 
 /// Configuration of the durable tables.
 #[derive(Debug, Clone)]

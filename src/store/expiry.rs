@@ -5,12 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::store::commit_overlay::CommitOverlay;
-use crate::store::engine::StoreError;
-use crate::store::intent::{DiscardRange, IntentOutcome};
-use crate::store::layout::{
-    TOMBSTONES_PREFIX, bucket_prefix, parse_index_key, parse_tombstone_key,
-};
+use crate::commit_overlay::CommitOverlay;
+use crate::engine::StoreError;
+use crate::intent::{DiscardRange, IntentOutcome};
+use crate::layout::{TOMBSTONES_PREFIX, bucket_prefix, parse_index_key, parse_tombstone_key};
 
 /// Maximum number of tombstones that are removed at once. The rest are removed in later commits.
 /// This is an unmeasured default, chosen so that a commit takes a few milliseconds.

@@ -31,13 +31,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use jabiru_cluster::hash::stable_hash;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::hash::stable_hash;
-use crate::store::Table;
-use crate::store::clock::hlc_after;
-use crate::store::incarnation::{change_id_tag, incarnation_tag};
-use crate::store::row::DurableRow;
+use crate::Table;
+use crate::clock::hlc_after;
+use crate::incarnation::{change_id_tag, incarnation_tag};
+use crate::row::DurableRow;
 
 /// Minimum period for which a row remembers exactly when a field was written. The actual period is
 /// the setting `tombstones_kept`, if that is longer.

@@ -5,15 +5,16 @@
 //! Refused rows are offered again in the next **comparison**, in which a node compares its rows
 //! with another node's and fetches those that it lacks (`anti_entropy`).
 
-use crate::cluster::node::NodeId;
-use crate::store::clock::{AHEAD_MAX, ClockReading, RESTAMP_AHEAD_MIN, hlc_after};
-use crate::store::core::{ANSWER_TIME_MAX, DurableCore};
-use crate::store::engine::StoredRows;
-use crate::store::events::{DurableAction, DurableLogMessage};
-use crate::store::intent::Intent;
-use crate::store::pending::{PendingIntent, PendingRowRequest};
-use crate::store::requests::{FutureRowsReport, MergeAnswer, encode, topic};
-use crate::store::row::{DurableRow, RowTimestamp, hlc_from_millis};
+use jabiru_cluster::node::NodeId;
+
+use crate::clock::{AHEAD_MAX, ClockReading, RESTAMP_AHEAD_MIN, hlc_after};
+use crate::core::{ANSWER_TIME_MAX, DurableCore};
+use crate::engine::StoredRows;
+use crate::events::{DurableAction, DurableLogMessage};
+use crate::intent::Intent;
+use crate::pending::{PendingIntent, PendingRowRequest};
+use crate::requests::{FutureRowsReport, MergeAnswer, encode, topic};
+use crate::row::{DurableRow, RowTimestamp, hlc_from_millis};
 
 /// Maximum size of the list of refused rows in one report, in bytes. Rows that do not fit are
 /// reported after the next comparison.

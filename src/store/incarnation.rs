@@ -13,8 +13,9 @@
 //! incarnation 0. These versions preserve the change ids of existing rows, but choose the ids of
 //! their own changes at random.
 
-use crate::cluster::hash::stable_hash;
-use crate::store::row::{hlc_from_millis, millis_from_hlc};
+use jabiru_cluster::hash::stable_hash;
+
+use crate::row::{hlc_from_millis, millis_from_hlc};
 
 /// Number of bits below the tag in a change id. They distinguish two changes to the same row.
 ///

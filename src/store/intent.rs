@@ -5,10 +5,10 @@
 //! **tombstone**, which expires after some days. A node that was away for longer than that may
 //! still have rows that the other nodes have removed.
 
-use crate::store::change::{ChangeError, DurableChange};
-use crate::store::engine::StoredRows;
-use crate::store::row::RowTimestamp;
-use crate::store::sync_history::SyncHistory;
+use crate::change::{ChangeError, DurableChange};
+use crate::engine::StoredRows;
+use crate::row::RowTimestamp;
+use crate::sync_history::SyncHistory;
 
 /// One operation on this node's rows, done completely or not at all.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -8,8 +8,9 @@
 //!   (`checksums`),
 //! - the persistent state of this node ([`SyncHistory`](super::sync_history::SyncHistory)).
 
-use crate::cluster::hash::stable_hash;
-use crate::store::Table;
+use jabiru_cluster::hash::stable_hash;
+
+use crate::Table;
 
 /// Number of buckets into which the rows of all tables are divided by a hash of their keys. With a
 /// million rows, each bucket has about 15.

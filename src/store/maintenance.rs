@@ -5,15 +5,15 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use jabiru_cluster::node::NodeId;
 
-use crate::cluster::node::NodeId;
-use crate::store::clock::ClockReading;
-use crate::store::core::{ANSWER_TIME_MAX, DurableCore};
-use crate::store::engine::StoredRows;
-use crate::store::events::{DurableAction, DurableLogMessage};
-use crate::store::intent::{IncomingRows, Intent};
-use crate::store::pending::{PendingIntent, PendingRowRequest};
-use crate::store::requests::topic;
+use crate::clock::ClockReading;
+use crate::core::{ANSWER_TIME_MAX, DurableCore};
+use crate::engine::StoredRows;
+use crate::events::{DurableAction, DurableLogMessage};
+use crate::intent::{IncomingRows, Intent};
+use crate::pending::{PendingIntent, PendingRowRequest};
+use crate::requests::topic;
 
 /// Maximum number of damaged rows for which intact copies are requested at the same time. At the
 /// limit, a further damaged row is not repaired until a later read finds it again.

@@ -10,15 +10,15 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use jabiru_cluster::hash::stable_hash;
+use jabiru_cluster::node::NodeId;
 
-use crate::cluster::hash::stable_hash;
-use crate::cluster::node::NodeId;
-use crate::store::fields::{
+use crate::fields::{
     CHECKSUM_SALT, FieldCodec, FieldTimes, FieldValues, LiveRow, split_field_times,
     without_field_times,
 };
-use crate::store::incarnation::removed_incarnation;
-use crate::store::row::{DurableRow, RowTimestamp, hlc_from_millis, millis_from_hlc};
+use crate::incarnation::removed_incarnation;
+use crate::row::{DurableRow, RowTimestamp, hlc_from_millis, millis_from_hlc};
 
 /// Merges two versions of a row. Without a codec, the later version wins.
 ///
@@ -281,9 +281,9 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::store::Table;
-    use crate::store::fields::{FIELD_TIMES_KEPT_MIN, TIMES_MAX};
-    use crate::store::incarnation::{change_id, removal_change_id};
+    use crate::Table;
+    use crate::fields::{FIELD_TIMES_KEPT_MIN, TIMES_MAX};
+    use crate::incarnation::{change_id, removal_change_id};
 
     /// Codec for the values in the tests of this file, which are maps from a name to a text. Each
     /// name, mostly a letter, is a field.
@@ -634,7 +634,7 @@ mod tests {
 
     #[test]
     fn field_times_and_merged_rows_wire_format() {
-        let mut wire_format = crate::util::wire_format::WireFormatTest::load("durable", "fields");
+        let mut wire_format = jabiru_util::wire_format::WireFormatTest::load("durable", "fields");
         let [first, second] = [1_700_000_000_000, 1_790_000_000_000].map(hlc_from_millis);
         let mut times = FieldTimes {
             incarnation: second,

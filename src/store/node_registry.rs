@@ -7,23 +7,23 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_cluster::core_events::CoreEvent;
+use jabiru_cluster::events::ClusterEvent;
+use jabiru_cluster::handle::Cluster;
+use jabiru_cluster::known_nodes::{KnownNodes, NodeChange};
+use jabiru_cluster::node::{NodeName, NodeState};
+use jabiru_util::aligned_sleep::aligned_sleep;
+use jabiru_util::unix_time::now_millis;
+use jabiru_util::{info, warn};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
-use tracing::{info, warn};
 
-use crate::cluster::core_events::CoreEvent;
-use crate::cluster::events::ClusterEvent;
-use crate::cluster::handle::Cluster;
-use crate::cluster::known_nodes::{KnownNodes, NodeChange};
-use crate::cluster::node::{NodeName, NodeState};
-use crate::store::change::{ChangeConfirmation, ChangeError, DurableChange};
-use crate::store::engine::{Store, StoreError};
-use crate::store::layout::HISTORY_KEY;
-use crate::store::sync_history::SyncHistory;
-use crate::store::value_cache::ValueCache;
-use crate::store::{DurableTables, Table};
-use crate::util::aligned_sleep::aligned_sleep;
-use crate::util::unix_time::now_millis;
+use crate::change::{ChangeConfirmation, ChangeError, DurableChange};
+use crate::engine::{Store, StoreError};
+use crate::layout::HISTORY_KEY;
+use crate::sync_history::SyncHistory;
+use crate::value_cache::ValueCache;
+use crate::{DurableTables, Table};
 
 /// Pause between a commit to the durable tables and the check whether nodes were removed. It lets
 /// several commits in a row share one check.

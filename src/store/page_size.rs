@@ -3,8 +3,8 @@
 //! connection, a page therefore arrives before its timeout, and does not hold up heartbeats and
 //! messages for long.
 
-use crate::store::clock::ClockReading;
-use crate::store::requests::PageLimit;
+use crate::clock::ClockReading;
+use crate::requests::PageLimit;
 
 /// The size of the first page, in bytes. This is an unmeasured default: a connection of 250 kbit/s
 /// transfers such a page in two seconds.

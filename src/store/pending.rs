@@ -6,9 +6,10 @@
 //! particular node, the owner's home node. In a comparison, this node finds the rows that differ on
 //! another node, and fetches them in pages.
 
-use crate::cluster::node::NodeId;
-use crate::store::change::DurableChange;
-use crate::store::requests::KeyRange;
+use jabiru_cluster::node::NodeId;
+
+use crate::change::DurableChange;
+use crate::requests::KeyRange;
 
 /// Who requested a change and gets its result: a local caller, or another node. `NodeRequest`
 /// contains the number of the other node's request.

@@ -5,16 +5,16 @@
 //! in a table, a suffix follows the name. A removed row leaves a marker, called a tombstone.
 
 use bytes::Bytes;
+use jabiru_cluster::node::NodeId;
 
-use crate::cluster::node::NodeId;
-use crate::store::commit_overlay::damaged_row_error;
-use crate::store::engine::{StoreError, StoredRows};
-use crate::store::events::DurableEvent;
-use crate::store::fields::split_field_times;
-use crate::store::layout::row_key;
-use crate::store::row::{DurableRow, millis_from_hlc};
-use crate::store::row_owners::RowOwnerCache;
-use crate::store::{DurableTables, KeyPage, KeyValuePage, Table, key_of};
+use crate::commit_overlay::damaged_row_error;
+use crate::engine::{StoreError, StoredRows};
+use crate::events::DurableEvent;
+use crate::fields::split_field_times;
+use crate::layout::row_key;
+use crate::row::{DurableRow, millis_from_hlc};
+use crate::row_owners::RowOwnerCache;
+use crate::{DurableTables, KeyPage, KeyValuePage, Table, key_of};
 
 /// Number of rows that are read from the store at a time.
 const PAGE_ROWS: usize = 256;

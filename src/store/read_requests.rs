@@ -3,14 +3,14 @@
 
 use bytes::Bytes;
 
-use crate::store::engine::{StoreError, StoreReader, StoredRows};
-use crate::store::intent::BucketCursor;
-use crate::store::layout::{bucket_prefix, is_row, parse_index_key};
-use crate::store::requests::{
+use crate::engine::{StoreError, StoreReader, StoredRows};
+use crate::intent::BucketCursor;
+use crate::layout::{bucket_prefix, is_row, parse_index_key};
+use crate::requests::{
     BucketRowsAnswer, BucketRowsRequest, KeyRange, KeyRangesAnswer, KeyRangesRequest, PageLimit,
     decode_with_addition, encode, topic,
 };
-use crate::store::row::DurableRow;
+use crate::row::DurableRow;
 
 /// Target size in bytes of an answer that returns the rows of buckets. Rows are added until the
 /// target is reached, so the answer may exceed it by one row. The request can set a lower target
@@ -23,7 +23,7 @@ const RANGES_PART_BYTES: usize = 512 << 10;
 
 /// Size limit in bytes for the rows of an answer that has more than one row. A row that does not
 /// fit is left for the next answer. An answer at this limit fits into
-/// [`NODE_REQUEST_BYTES_MAX`](crate::cluster::node_request::NODE_REQUEST_BYTES_MAX).
+/// [`NODE_REQUEST_BYTES_MAX`](jabiru_cluster::node_request::NODE_REQUEST_BYTES_MAX).
 const ANSWER_BYTES_MAX: usize = 896 << 10;
 
 /// Number of rows that are read from the store at a time.
@@ -161,15 +161,16 @@ fn rows_in_ranges(
 
 #[cfg(test)]
 mod tests {
+    use jabiru_cluster::node::NodeId;
+    use jabiru_cluster::node_request::NODE_REQUEST_BYTES_MAX;
+
     use super::*;
-    use crate::cluster::node::NodeId;
-    use crate::cluster::node_request::NODE_REQUEST_BYTES_MAX;
-    use crate::store::Table;
-    use crate::store::engine::memory::MemoryStore;
-    use crate::store::engine::{Store, StoreWrite};
-    use crate::store::layout::{bucket_of, index_key, row_key};
-    use crate::store::requests::decode;
-    use crate::store::row::{RowTimestamp, hlc_from_millis};
+    use crate::Table;
+    use crate::engine::memory::MemoryStore;
+    use crate::engine::{Store, StoreWrite};
+    use crate::layout::{bucket_of, index_key, row_key};
+    use crate::requests::decode;
+    use crate::row::{RowTimestamp, hlc_from_millis};
 
     #[test]
     fn bucket_rows_are_sent_in_parts() {

@@ -13,16 +13,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use jabiru_cluster::handle::Cluster;
+use jabiru_cluster::members::ClusterMembers;
+use jabiru_cluster::node::{NodeId, NodeState};
+use jabiru_cluster::peer_view::PeerView;
+use jabiru_cluster::survey::{Survey, Surveyor};
+use jabiru_util::supervision::spawn;
+use jabiru_util::{info, warn};
 use tokio::time::{Instant, sleep, timeout};
-use tracing::{info, warn};
 
-use crate::cluster::handle::Cluster;
-use crate::cluster::members::ClusterMembers;
-use crate::cluster::node::{NodeId, NodeState};
-use crate::cluster::peer_view::PeerView;
-use crate::cluster::survey::{Survey, Surveyor};
-use crate::store::DurableTables;
-use crate::util::supervision::spawn;
+use crate::DurableTables;
 
 /// How long a node with seeds (addresses where other nodes may run) looks for other nodes before it
 /// assumes that there are none. Measured: gossip finds other nodes in 0.3 to 0.5 s.

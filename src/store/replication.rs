@@ -19,18 +19,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use jabiru_cluster::node::NodeId;
 
-use crate::cluster::node::NodeId;
-use crate::store::change::{ChangeConfirmation, ChangeError};
-use crate::store::change_replication::{ACKNOWLEDGE_TIME_MAX, ChangeReplication, has_waited};
-use crate::store::clock::ClockReading;
-use crate::store::core::DurableCore;
-use crate::store::engine::{StoreError, StoredRows};
-use crate::store::events::{DurableAction, DurableLogMessage};
-use crate::store::intent::{Intent, MergeOutcome};
-use crate::store::pending::{ChangeOrigin, PendingIntent, PendingRowRequest};
-use crate::store::requests::{ChangeAnswer, MergeAnswer, MergeRequest, encode, topic};
-use crate::store::row::DurableRow;
+use crate::change::{ChangeConfirmation, ChangeError};
+use crate::change_replication::{ACKNOWLEDGE_TIME_MAX, ChangeReplication, has_waited};
+use crate::clock::ClockReading;
+use crate::core::DurableCore;
+use crate::engine::{StoreError, StoredRows};
+use crate::events::{DurableAction, DurableLogMessage};
+use crate::intent::{Intent, MergeOutcome};
+use crate::pending::{ChangeOrigin, PendingIntent, PendingRowRequest};
+use crate::requests::{ChangeAnswer, MergeAnswer, MergeRequest, encode, topic};
+use crate::row::DurableRow;
 
 /// When a batch of changed rows reaches this size in bytes, it is sent to the other nodes. The last
 /// batch of a commit may be smaller.
@@ -38,7 +38,7 @@ const REQUEST_ROWS_BYTES: usize = 256 << 10;
 
 /// Maximum size in bytes of the changed rows in one request to another node. A change that would
 /// exceed this size is sent in the next request. The size is below
-/// [`NODE_REQUEST_BYTES_MAX`](crate::cluster::node_request::NODE_REQUEST_BYTES_MAX), to leave room
+/// [`NODE_REQUEST_BYTES_MAX`](jabiru_cluster::node_request::NODE_REQUEST_BYTES_MAX), to leave room
 /// for the length prefixes of keys and rows.
 const REQUEST_ROWS_BYTES_MAX: usize = 896 << 10;
 
@@ -398,17 +398,18 @@ impl DurableCore {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_cluster::members::{ClusterMember, ClusterMembers};
+    use jabiru_cluster::node::{ClusterNode, NodeState};
+    use jabiru_cluster::node_request::NodeRequestError;
+
     use super::*;
-    use crate::cluster::members::{ClusterMember, ClusterMembers};
-    use crate::cluster::node::{ClusterNode, NodeState};
-    use crate::cluster::node_request::NodeRequestError;
-    use crate::store::Table;
-    use crate::store::change::DurableChange;
-    use crate::store::checksums::BucketChecksums;
-    use crate::store::events::{DurableEvent, DurableSettings};
-    use crate::store::intent::IntentOutcome;
-    use crate::store::pending::CallerChange;
-    use crate::store::row::{RowTimestamp, hlc_from_millis};
+    use crate::Table;
+    use crate::change::DurableChange;
+    use crate::checksums::BucketChecksums;
+    use crate::events::{DurableEvent, DurableSettings};
+    use crate::intent::IntentOutcome;
+    use crate::pending::CallerChange;
+    use crate::row::{RowTimestamp, hlc_from_millis};
 
     const AT: ClockReading = ClockReading { steady: 1_000, wall: 1_700_000_000_000 };
 

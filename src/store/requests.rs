@@ -9,14 +9,14 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::store::Table;
-use crate::store::change::{ChangeConfirmation, ChangeError, DurableChange};
-use crate::store::encoded_rows;
-use crate::store::engine::StoredRows;
-use crate::store::intent::BucketCursor;
-use crate::store::layout::row_key;
-use crate::store::row::RowTimestamp;
-use crate::store::sync_history::NodeFreshness;
+use crate::Table;
+use crate::change::{ChangeConfirmation, ChangeError, DurableChange};
+use crate::encoded_rows;
+use crate::engine::StoredRows;
+use crate::intent::BucketCursor;
+use crate::layout::row_key;
+use crate::row::RowTimestamp;
+use crate::sync_history::NodeFreshness;
 
 /// The types of requests between nodes about durable rows.
 pub mod topic {

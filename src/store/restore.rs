@@ -14,18 +14,18 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_util::info;
 use tokio::task::JoinSet;
-use tracing::info;
 
-use crate::store::backup::{BackupError, BackupRow, SHA512_KEYS, TOKEN_IDENTITY, read_backup_file};
-use crate::store::change::{ChangeConfirmation, ChangeError, DurableChange, Precondition};
-use crate::store::engine::StoreError;
-use crate::store::fields::without_field_times;
-use crate::store::merge::restored_value;
-pub use crate::store::restored_accounts::{AccountLikeness, RowFormats};
-use crate::store::restored_accounts::{RestoredAccounts, is_created_again};
-use crate::store::row::{DurableRow, hlc_from_millis, millis_from_hlc};
-use crate::store::{DurableTables, Table, owner_of};
+use crate::backup::{BackupError, BackupRow, SHA512_KEYS, TOKEN_IDENTITY, read_backup_file};
+use crate::change::{ChangeConfirmation, ChangeError, DurableChange, Precondition};
+use crate::engine::StoreError;
+use crate::fields::without_field_times;
+use crate::merge::restored_value;
+pub use crate::restored_accounts::{AccountLikeness, RowFormats};
+use crate::restored_accounts::{RestoredAccounts, is_created_again};
+use crate::row::{DurableRow, hlc_from_millis, millis_from_hlc};
+use crate::{DurableTables, Table, owner_of};
 
 /// Maximum number of rows that are restored at the same time.
 const PARALLEL_ROWS_MAX: usize = 1_024;

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use crate::store::backup::BackupRow;
-use crate::store::engine::StoreError;
-use crate::store::fields::{split_field_times, with_field_times_of, without_field_times};
-use crate::store::{DurableTables, Table, owner_of};
+use crate::backup::BackupRow;
+use crate::engine::StoreError;
+use crate::fields::{split_field_times, with_field_times_of, without_field_times};
+use crate::{DurableTables, Table, owner_of};
 
 /// A test for the name of an account.
 type AccountTest<'a> = &'a dyn Fn(&str) -> bool;

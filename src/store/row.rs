@@ -2,10 +2,9 @@
 //! row is kept as a tombstone, a row without a value.
 
 use bytes::Bytes;
+use jabiru_cluster::hash::stable_hash;
+use jabiru_cluster::node::NodeId;
 use serde::{Deserialize, Serialize};
-
-use crate::cluster::hash::stable_hash;
-use crate::cluster::node::NodeId;
 
 /// The version of the row format, which is the first byte of a stored row.
 const VERSION: u8 = 2;

@@ -5,8 +5,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::store::events::is_announced;
-use crate::store::{Table, owner_of};
+use crate::events::is_announced;
+use crate::{Table, owner_of};
 
 /// Approximate maximum memory for the collected keys, in bytes. When it is reached, the keys are
 /// reported without waiting for the end of the comparison. This is an unmeasured default, enough
@@ -56,8 +56,8 @@ impl RowAnnouncement {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::key_of;
-    use crate::store::layout::row_key;
+    use crate::key_of;
+    use crate::layout::row_key;
 
     #[test]
     fn announcement_has_one_key_for_the_offline_messages_of_an_account() {

@@ -2,15 +2,13 @@
 //! If an account is removed and created again, a node that missed the removal may still have rows
 //! of the former account. The new account must not see these rows.
 
-use crate::store::change::DurableChange;
-use crate::store::engine::{StoreError, StoreReader};
-use crate::store::fields::{FieldTimes, split_field_times};
-use crate::store::incarnation::{change_id, incarnation_tag, removal_change_id};
-use crate::store::layout::row_key;
-#[cfg(test)]
-use crate::store::row::hlc_from_millis;
-use crate::store::row::{DurableRow, millis_from_hlc};
-use crate::store::{DurableTables, Table, owner_of};
+use crate::change::DurableChange;
+use crate::engine::{StoreError, StoreReader};
+use crate::fields::{FieldTimes, split_field_times};
+use crate::incarnation::{change_id, incarnation_tag, removal_change_id};
+use crate::layout::row_key;
+use crate::row::{DurableRow, hlc_from_millis, millis_from_hlc};
+use crate::{DurableTables, Table, owner_of};
 
 /// Distinguishes an account from former and later accounts of the same name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,8 +16,7 @@ pub struct AccountIncarnation(u64);
 
 impl AccountIncarnation {
     /// Creates an incarnation from an account's creation time, in milliseconds since 1970.
-    #[cfg(test)]
-    pub(crate) fn of(millis: u64) -> Self {
+    pub fn of(millis: u64) -> Self {
         Self(hlc_from_millis(millis))
     }
 

@@ -5,11 +5,12 @@
 //! home node while its store fails, its disk does not respond, or its clock is too far from the
 //! time that the cluster agrees on (cluster time). Other nodes then make the changes instead.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::store::engine::StoreError;
-use crate::util::metrics;
+use jabiru_util::metrics;
+use parking_lot::{Mutex, MutexGuard};
+
+use crate::engine::StoreError;
 
 /// If a commit takes longer than this, the disk counts as unresponsive, and the changes that are
 /// waiting for it are made at other nodes. This is an unmeasured default, chosen to be longer than
@@ -132,7 +133,7 @@ impl StoreHealth {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 
@@ -146,8 +147,8 @@ mod tests {
     fn health() -> (StoreHealth, impl Fn() -> Vec<bool>) {
         let reports = Arc::<Mutex<Vec<bool>>>::default();
         let taken_reports = Arc::clone(&reports);
-        let health = StoreHealth::new(move |is_writable| reports.lock().unwrap().push(is_writable));
-        (health, move || std::mem::take(&mut *taken_reports.lock().unwrap()))
+        let health = StoreHealth::new(move |is_writable| reports.lock().push(is_writable));
+        (health, move || std::mem::take(&mut *taken_reports.lock()))
     }
 
     #[test]

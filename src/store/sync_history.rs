@@ -9,11 +9,11 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
+use jabiru_cluster::hash::stable_hash;
+use jabiru_cluster::node::NodeName;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::hash::stable_hash;
-use crate::cluster::node::NodeName;
-use crate::store::row::hlc_from_millis;
+use crate::row::hlc_from_millis;
 
 /// Maximum number of other nodes whose names are remembered. This is more than any cluster has at
 /// one time. When the maximum is reached, a new name replaces the oldest one.

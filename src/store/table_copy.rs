@@ -7,9 +7,9 @@
 //! changed in the meantime. That comparison finds every row that the copy has missed, so an
 //! interrupted copy can safely continue from a different node.
 
-use crate::store::Table;
-use crate::store::layout::BUCKETS;
-use crate::store::requests::{KeyRange, StoreSummary};
+use crate::Table;
+use crate::layout::BUCKETS;
+use crate::requests::{KeyRange, StoreSummary};
 
 /// Threshold for copying whole tables from another node. With the value 4, tables are copied only
 /// if at least 1/4 of the non-empty buckets differ between the two nodes.

@@ -2,12 +2,10 @@
 //! a change counter, which increases whenever those rows are written. The cached value is valid as
 //! long as the counter stays the same.
 
-use std::sync::Mutex;
+use jabiru_util::warn;
+use parking_lot::Mutex;
 
-use tracing::warn;
-
-use crate::store::engine::StoreError;
-use crate::util::supervision::lock;
+use crate::engine::StoreError;
 
 /// A cached value, together with the change counter at the time when the value was computed. Holds
 /// `None` until the first value is cached.
@@ -20,12 +18,12 @@ impl<T: Clone + Default> ValueCache<T> {
     /// fails, returns the outdated value, or `T::default()` if nothing is cached.
     pub fn get_or_read(&self, changes: u64, read: impl FnOnce() -> Result<T, StoreError>) -> T {
         // no lock is held during `read`, because it reads the disk
-        let cached = lock(&self.0).clone();
+        let cached = self.0.lock().clone();
         match cached {
             Some((old_changes, value)) if old_changes == changes => value,
             cached => match read() {
                 Ok(value) => {
-                    *lock(&self.0) = Some((changes, value.clone()));
+                    *self.0.lock() = Some((changes, value.clone()));
                     value
                 }
                 Err(error) => {

@@ -2,25 +2,26 @@
 //! encoding, so that nodes of different versions understand each other. The expected bytes are in
 //! `tests/wire/durable`.
 
-use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 use std::fmt::Debug;
 
-use crate::cluster::node::NodeId;
-use crate::store::Table;
-use crate::store::change::{ChangeConfirmation, ChangeError, DurableChange, Precondition};
-use crate::store::checksums::{ChecksumDelta, row_hash};
-use crate::store::layout;
-use crate::store::node_registry::{NodeRow, Removal};
-use crate::store::requests::{
+use bytes::Bytes;
+use jabiru_cluster::node::NodeId;
+use jabiru_util::wire_format::WireFormatTest;
+use serde::{Deserialize, Serialize};
+
+use crate::Table;
+use crate::change::{ChangeConfirmation, ChangeError, DurableChange, Precondition};
+use crate::checksums::{ChecksumDelta, row_hash};
+use crate::layout;
+use crate::node_registry::{NodeRow, Removal};
+use crate::requests::{
     BucketChecksumsAnswer, BucketChecksumsRequest, BucketRowsAnswer, BucketRowsRequest,
     ChangeAnswer, ChangeRequest, FutureRowsReport, GroupChecksumsAnswer, GroupChecksumsRequest,
     KeyRange, KeyRangesAnswer, KeyRangesRequest, MergeAnswer, MergeRequest, PageLimit,
     StoreSummary, decode, decode_with_addition, encode, topic,
 };
-use crate::store::row::{DurableRow, RowTimestamp};
-use crate::store::sync_history::{Downtime, FreshnessRank, NodeFreshness, SyncHistory};
-use crate::util::wire_format::WireFormatTest;
+use crate::row::{DurableRow, RowTimestamp};
+use crate::sync_history::{Downtime, FreshnessRank, NodeFreshness, SyncHistory};
 
 const FILE: &str = "durable";
 

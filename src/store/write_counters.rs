@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use hashbrown::DefaultHashBuilder;
 
-use crate::store::engine::StoreWrite;
-use crate::store::{Table, owner_of};
+use crate::engine::StoreWrite;
+use crate::{Table, owner_of};
 
 /// Number of per-table counters. They are indexed by the first byte of a table's keys (its prefix),
 /// so this number must be greater than every prefix.
@@ -89,7 +89,7 @@ impl WriteCounters {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::layout::row_key;
+    use crate::layout::row_key;
 
     #[test]
     fn writes_are_counted_for_each_table() {

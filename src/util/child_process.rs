@@ -2,9 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::process::Command;
-use std::sync::Mutex;
 
-use crate::util::supervision::lock;
+use parking_lot::Mutex;
 
 /// The environment variables that the configuration has named as holding a secret.
 static SECRET_VARIABLES: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
@@ -14,7 +13,7 @@ const BASIC_VARIABLES: [&str; 3] = ["PATH", "LD_LIBRARY_PATH", "TMPDIR"];
 
 /// Keeps these environment variables from all programs that are started later.
 pub fn hide_variables(names: impl IntoIterator<Item = String>) {
-    lock(&SECRET_VARIABLES).extend(names);
+    SECRET_VARIABLES.lock().extend(names);
 }
 
 /// A command for a program of the operator, which may have settings of its own in the environment.
@@ -22,7 +21,7 @@ pub fn hide_variables(names: impl IntoIterator<Item = String>) {
 /// socket by which the node reports to its service manager.
 pub fn command(program: &str) -> Command {
     let mut command = Command::new(program);
-    let hidden = lock(&SECRET_VARIABLES);
+    let hidden = SECRET_VARIABLES.lock();
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy();
         let is_key = text.starts_with("JABIRU_") && text.contains("__");

@@ -369,8 +369,9 @@ pub fn set_labelled(
     metrics::gauge!(name, label => label_value.into()).set(value);
 }
 
-#[cfg(test)]
-pub(crate) fn names() -> impl Iterator<Item = &'static str> {
+/// The names of the metrics of this file.
+#[cfg(feature = "testing")]
+pub fn names() -> impl Iterator<Item = &'static str> {
     DESCRIPTIONS.iter().map(|(name, _)| *name)
 }
 

@@ -6,14 +6,14 @@ use std::any::Any;
 use std::future::Future;
 use std::panic::{AssertUnwindSafe, PanicHookInfo, catch_unwind};
 use std::pin::Pin;
-use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::LazyLock;
 use std::thread;
 
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tracing::error;
 
-use crate::util::metrics;
+use crate::error;
+use crate::metrics;
 
 /// Name of the first critical task that has panicked.
 static FAILED_TASK: LazyLock<watch::Sender<Option<&'static str>>> =
@@ -87,11 +87,6 @@ pub fn for_each_caught<T>(items: impl IntoIterator<Item = T>, mut act: impl FnMu
     for item in items {
         catch_panic(|| act(item));
     }
-}
-
-/// Locks a mutex, even if it is poisoned because a thread panicked while holding it.
-pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Waits until a critical task has panicked, and returns its name. Cancel safe.

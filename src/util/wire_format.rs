@@ -11,7 +11,7 @@ use data_encoding::HEXLOWER;
 
 /// A test that checks encodings against one section of a file in `tests/wire`. It collects the
 /// results of its checks until `finish` reports them.
-pub(crate) struct WireFormatTest {
+pub struct WireFormatTest {
     section: String,
     /// Name and bytes of each test vector in the section.
     expected: Vec<(String, Vec<u8>)>,
@@ -22,8 +22,8 @@ pub(crate) struct WireFormatTest {
 impl WireFormatTest {
     /// Loads the test vectors of `[section]` from a file in `tests/wire`.
     #[track_caller]
-    pub(crate) fn load(file: &str, section: &str) -> Self {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/wire").join(file);
+    pub fn load(file: &str, section: &str) -> Self {
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/wire").join(file);
         let text = fs::read_to_string(&path).unwrap_or_default();
         let header = format!("[{section}]");
         let lines = text.lines().skip_while(|line| *line != header).skip(1);
@@ -42,7 +42,7 @@ impl WireFormatTest {
 
     /// Checks that `value` is encoded as the test vector `name`, and that this vector is decoded to
     /// `value`.
-    pub(crate) fn check_codec<T: Debug>(
+    pub fn check_codec<T: Debug>(
         &mut self,
         name: &str,
         value: &T,
@@ -59,7 +59,7 @@ impl WireFormatTest {
     ///
     /// The decoded value counts as equal to `value` if both have the same `Debug` output, and
     /// `encode` returns the same bytes for both.
-    pub(crate) fn check_decoding<T: Debug>(
+    pub fn check_decoding<T: Debug>(
         &mut self,
         name: &str,
         value: &T,
@@ -81,14 +81,14 @@ impl WireFormatTest {
     }
 
     /// Checks that the test vector `name` consists of `bytes`.
-    pub(crate) fn check_encoding(&mut self, name: &str, bytes: &[u8]) {
+    pub fn check_encoding(&mut self, name: &str, bytes: &[u8]) {
         self.actual.push((name.to_owned(), bytes.to_vec()));
     }
 
     /// Panics if a check has failed, or if a test vector of the section was never checked. The
     /// checks do not report failures themselves, so every test must end with this call.
     #[track_caller]
-    pub(crate) fn finish(mut self) {
+    pub fn finish(mut self) {
         for (name, bytes) in &self.actual {
             match self.expected.iter().find(|(line, _)| line == name) {
                 Some((_, expected)) if expected == bytes => {}
@@ -122,6 +122,7 @@ fn parse_line(line: &str) -> Option<(String, Vec<u8>)> {
     Some((name.to_owned(), HEXLOWER.decode(hex.as_bytes()).ok()?))
 }
 
+#[cfg(test)]
 mod tests {
     use super::WireFormatTest;
 

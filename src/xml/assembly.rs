@@ -4,13 +4,13 @@
 use bytes::BytesMut;
 use smallvec::SmallVec;
 
-use crate::xml::characters::{self, Step, is_space};
-use crate::xml::error::XmlError;
-use crate::xml::head::{Attribute, Head, Ns, Raw, Span};
-use crate::xml::header::Root;
-use crate::xml::limits::Limits;
-use crate::xml::namespaces::Scope;
-use crate::xml::tag::{self, EndOfTag, Kind, Next, QName, Reader};
+use crate::characters::{self, Step, is_space};
+use crate::error::XmlError;
+use crate::head::{Attribute, Head, Ns, Raw, Span};
+use crate::header::Root;
+use crate::limits::Limits;
+use crate::namespaces::Scope;
+use crate::tag::{self, EndOfTag, Kind, Next, QName, Reader};
 
 /// Number of attributes of a tag that are compared in pairs to find a duplicate. More of them are
 /// sorted. This is an unmeasured default: few tags have more.

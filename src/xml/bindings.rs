@@ -6,8 +6,8 @@
 
 use std::collections::HashMap;
 
-use crate::xml::escape::attribute_value;
-use crate::xml::namespaces::{XML_URI, XMLNS_URI};
+use crate::escape::attribute_value;
+use crate::namespaces::{XML_URI, XMLNS_URI};
 
 /// Maximum number of characters in a namespace. Longer namespaces are truncated. This is an
 /// unmeasured default, well above the length of any known namespace.

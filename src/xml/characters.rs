@@ -1,6 +1,6 @@
 //! Validation of characters by XML 1.0, and of UTF-8.
 
-use crate::xml::error::XmlError;
+use crate::error::XmlError;
 
 /// Number of bytes that are checked together. Measured: the compiler generates better code for 32
 /// than for 16.

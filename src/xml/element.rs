@@ -8,8 +8,8 @@
 use quick_xml::Reader;
 use quick_xml::events::{BytesStart, Event};
 
-use crate::xml::bindings::{AttributePrefix, Bindings};
-use crate::xml::escape::{attribute_value, character_of_reference, escape_text, write_attribute};
+use crate::bindings::{AttributePrefix, Bindings};
+use crate::escape::{attribute_value, character_of_reference, escape_text, write_attribute};
 
 /// An element with its content.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -269,7 +269,7 @@ fn push_text(open: &mut [Element], text: &str) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::xml::bindings::{LONG_NS_BYTES_MAX, NS_CHARS_MAX, SHORT_NS_BYTES_MAX};
+    use crate::bindings::{LONG_NS_BYTES_MAX, NS_CHARS_MAX, SHORT_NS_BYTES_MAX};
 
     #[test]
     fn element_is_parsed_and_written() {

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use memchr::memmem::Finder;
 
-use crate::xml::characters::{character_of, run_until};
+use crate::characters::{character_of, run_until};
 
 /// Size up to which an attribute value is written between single quotes, with all markup escaped.
 /// This is an unmeasured default, above the size of any address.
@@ -57,7 +57,8 @@ pub fn write_attribute<'a>(name: &str, value: impl Into<Option<&'a str>>, out: &
 ///
 /// A long value gets only the references that XML requires, between the quotes that it contains
 /// less often. So it is hardly longer than it was when it arrived, instead of up to six times.
-pub(crate) fn write_quoted(value: &str, out: &mut Vec<u8>) {
+#[doc(hidden)]
+pub fn write_quoted(value: &str, out: &mut Vec<u8>) {
     if value.len() <= FULLY_ESCAPED_BYTES_MAX {
         out.push(b'\'');
         escape_attribute(value, out);

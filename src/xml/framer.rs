@@ -8,13 +8,13 @@
 
 use bytes::{Buf, BytesMut};
 
-use crate::xml::assembly::{Assembly, ElementProgress};
-use crate::xml::characters::is_space;
-use crate::xml::error::XmlError;
-use crate::xml::head::{Header, Raw};
-use crate::xml::header;
-use crate::xml::limits::Limits;
-use crate::xml::tag::{self, EndOfTag, Kind, Reader};
+use crate::assembly::{Assembly, ElementProgress};
+use crate::characters::is_space;
+use crate::error::XmlError;
+use crate::head::{Header, Raw};
+use crate::header;
+use crate::limits::Limits;
+use crate::tag::{self, EndOfTag, Kind, Reader};
 
 /// A part of a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use std::str::FromStr;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use crate::xml::escape::attribute_value;
+use crate::escape::attribute_value;
 
 /// Start and end of a part of an element, as positions in the element's bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -7,13 +7,13 @@
 
 use bytes::Bytes;
 
-use crate::xml::characters::is_space;
-use crate::xml::error::XmlError;
-use crate::xml::escape::{attribute_value, write_attribute};
-use crate::xml::head::{Header, Ns};
-use crate::xml::limits::Limits;
-use crate::xml::namespaces::Scope;
-use crate::xml::tag::{Kind, Next, Reader};
+use crate::characters::is_space;
+use crate::error::XmlError;
+use crate::escape::{attribute_value, write_attribute};
+use crate::head::{Header, Ns};
+use crate::limits::Limits;
+use crate::namespaces::Scope;
+use crate::tag::{Kind, Next, Reader};
 
 const STREAM_URI: &str = "http://etherx.jabber.org/streams";
 const DIALBACK_URI: &str = "jabber:server:dialback";

@@ -6,10 +6,10 @@ use std::sync::LazyLock;
 
 use smallvec::SmallVec;
 
-use crate::xml::error::XmlError;
-use crate::xml::escape::attribute_value;
-use crate::xml::head::{Ns, Span};
-use crate::xml::tag::QName;
+use crate::error::XmlError;
+use crate::escape::attribute_value;
+use crate::head::{Ns, Span};
+use crate::tag::QName;
 
 pub(super) const XML_URI: &str = "http://www.w3.org/XML/1998/namespace";
 pub(super) const XMLNS_URI: &str = "http://www.w3.org/2000/xmlns/";

@@ -4,10 +4,10 @@
 
 use bytes::{Bytes, BytesMut};
 
-use crate::xml::error::XmlError;
-use crate::xml::framer::{Frame, Framer};
-use crate::xml::head::Raw;
-use crate::xml::limits::Limits;
+use crate::error::XmlError;
+use crate::framer::{Frame, Framer};
+use crate::head::Raw;
+use crate::limits::Limits;
 
 /// Maximum number of child elements that can inherit namespace declarations from their parent. If a
 /// parent has more child elements, none of them inherits a declaration.

@@ -3,9 +3,9 @@
 
 use bytes::BytesMut;
 
-use crate::xml::characters::{self, Step, is_name, is_name_start, is_space};
-use crate::xml::error::XmlError;
-use crate::xml::head::Span;
+use crate::characters::{self, Step, is_name, is_name_start, is_space};
+use crate::error::XmlError;
+use crate::head::Span;
 
 /// A name as written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,7 +51,8 @@ pub fn may_follow(byte: u8) -> bool {
 
 /// Copies the start tag at the beginning of `bytes` as an element without content, so that it can
 /// be parsed alone. Returns `None` if the tag is incomplete.
-pub(crate) fn as_empty_element(bytes: &[u8]) -> Option<BytesMut> {
+#[doc(hidden)]
+pub fn as_empty_element(bytes: &[u8]) -> Option<BytesMut> {
     let tag = bytes.get(..EndOfTag::default().find(bytes)? - 1)?;
     let mut element = BytesMut::with_capacity(tag.len() + 2);
     element.extend_from_slice(tag.strip_suffix(b"/").unwrap_or(tag));

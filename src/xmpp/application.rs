@@ -1,6 +1,6 @@
 //! Application-specific conditions of stanza errors (RFC 6120 §8.3.4).
 
-use crate::xmpp::namespaces::UPLOAD;
+use crate::namespaces::UPLOAD;
 
 /// An application-specific condition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

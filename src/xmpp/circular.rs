@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 
-use crate::xmpp::jid::Jid;
-use crate::xmpp::stanza::{Stanza, attribute};
+use crate::jid::Jid;
+use crate::stanza::{Stanza, attribute};
 
 /// Length of ` to=''` without the address.
 const TO_BYTES: usize = 6;

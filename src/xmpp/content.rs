@@ -9,12 +9,12 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use jabiru_xml::escape::attribute_value;
+use jabiru_xml::tag::{EndOfTag, Kind, Next, Reader};
 use smallvec::SmallVec;
 
-use crate::xml::escape::attribute_value;
-use crate::xml::tag::{EndOfTag, Kind, Next, Reader};
-use crate::xmpp::namespaces::CLIENT;
-use crate::xmpp::stanza::Stanza;
+use crate::namespaces::CLIENT;
+use crate::stanza::Stanza;
 
 /// Which declarations of a content namespace [`translated`] replaces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -154,7 +154,7 @@ fn rewrite(bytes: &[u8], from: &str, to: &str, depth: Depth, out: &mut Vec<u8>) 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::xmpp::namespaces::COMPONENT;
+    use crate::namespaces::COMPONENT;
 
     #[track_caller]
     fn check(depth: Depth, before: &'static str, after: &str) {

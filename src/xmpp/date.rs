@@ -2,10 +2,9 @@
 
 use std::time::SystemTime;
 
+use jabiru_util::unix_time::since_1970;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
-
-use crate::util::unix_time::since_1970;
 
 /// Parses a date with a time and a time zone. Returns microseconds since 1970, which are negative
 /// for earlier dates. Returns `None` if the text is invalid.

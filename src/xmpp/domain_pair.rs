@@ -1,6 +1,6 @@
 //! The two domains between which a stream to another server carries stanzas.
 
-use crate::xmpp::jid::Domain;
+use crate::jid::Domain;
 
 /// A domain of ours and a domain of another server.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -7,10 +7,10 @@ use std::borrow::Cow;
 use std::fmt;
 
 use bytes::Bytes;
+use jabiru_xml::escape::escape_text;
 
-use crate::xml::escape::escape_text;
-use crate::xmpp::application::Application;
-use crate::xmpp::namespaces::{FRAMING, STANZA_ERRORS, STREAM_ERRORS};
+use crate::application::Application;
+use crate::namespaces::{FRAMING, STANZA_ERRORS, STREAM_ERRORS};
 
 /// Declares an enum of conditions with their element names.
 macro_rules! conditions {

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 
-use crate::xmpp::namespaces::{CLIENT, FORWARD};
-use crate::xmpp::stanza::Stanza;
+use crate::namespaces::{CLIENT, FORWARD};
+use crate::stanza::Stanza;
 
 /// Wraps `stanza` so that it can be sent as the payload of another stanza. The result has the form
 /// `<NAME xmlns='NS'><forwarded>STANZA</forwarded></NAME>`.
@@ -34,7 +34,7 @@ pub fn inside(stanza: &Stanza, name: &str, ns: &str) -> Option<Option<Stanza>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::xmpp::kind::{Kind, MessageType};
+    use crate::kind::{Kind, MessageType};
 
     #[test]
     fn forwarded_stanza_is_read_back() {

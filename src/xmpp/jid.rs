@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-use crate::xmpp::plain::{self, PlainJidParts};
-use crate::xmpp::prep;
-pub use crate::xmpp::prep::JidError;
+use crate::plain::{self, PlainJidParts};
+use crate::prep;
+pub use crate::prep::JidError;
 
 /// Version of the rules for normalising addresses. A node refuses to connect to nodes with a
 /// different version, because the two nodes could normalise the same user's address differently.
@@ -329,8 +329,9 @@ as_text! {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::{any, proptest};
+
+    use super::*;
 
     #[track_caller]
     fn good(text: &str, normal: &str) {

@@ -2,7 +2,7 @@
 //! They are recognised in one pass, without Unicode tables. All other addresses are normalised by
 //! `prep`.
 
-use crate::xmpp::prep::{LABEL_BYTES_MAX, PART_BYTES_MAX};
+use crate::prep::{LABEL_BYTES_MAX, PART_BYTES_MAX};
 
 /// Positions of the parts of a plain address.
 #[derive(Debug, Clone, PartialEq, Eq)]

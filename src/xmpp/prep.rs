@@ -8,9 +8,8 @@
 use std::borrow::Cow;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
+use jabiru_xml::characters::is_character;
 use stringprep::{nodeprep, resourceprep, tables};
-
-use crate::xml::characters::is_character;
 
 /// Why a text is not a valid address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -6,19 +6,19 @@
 //! prefixes.
 
 use bytes::{Bytes, BytesMut};
+use jabiru_xml::element::{Element, NotAnElement};
+use jabiru_xml::error::XmlError;
+use jabiru_xml::escape::{attribute_value, write_quoted};
+use jabiru_xml::framer::{Frame, Framer};
+use jabiru_xml::head::Raw;
+use jabiru_xml::limits::Limits;
+use jabiru_xml::pieces::children;
+use jabiru_xml::tag::as_empty_element;
 
-use crate::xml::element::{Element, NotAnElement};
-use crate::xml::error::XmlError;
-use crate::xml::escape::{attribute_value, write_quoted};
-use crate::xml::framer::{Frame, Framer};
-use crate::xml::head::Raw;
-use crate::xml::limits::Limits;
-use crate::xml::pieces::children;
-use crate::xml::tag::as_empty_element;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::jid::Jid;
-use crate::xmpp::kind::{IqType, Kind, MessageType, PresenceType};
-use crate::xmpp::namespaces;
+use crate::error::{StanzaCondition, StanzaError};
+use crate::jid::Jid;
+use crate::kind::{IqType, Kind, MessageType, PresenceType};
+use crate::namespaces;
 
 /// Name and namespace of an element.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -173,7 +173,8 @@ impl Stanza {
 
     /// As [`Stanza::parse_bytes`] for a message or presence, but reads only the start tag. The
     /// payload of the result is empty.
-    pub(crate) fn parse_start_tag(bytes: &[u8]) -> Result<Self, XmlError> {
+    #[doc(hidden)]
+    pub fn parse_start_tag(bytes: &[u8]) -> Result<Self, XmlError> {
         Self::parse_bytes(as_empty_element(bytes).ok_or(XmlError::NotWellFormed)?.freeze())
     }
 
@@ -374,7 +375,7 @@ pub fn is_stanza(piece: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::xmpp::error::ErrorType;
+    use crate::error::ErrorType;
 
     fn read(text: &str) -> Result<Stanza, ReadError> {
         let mut framer = Framer::inside(Limits::client());

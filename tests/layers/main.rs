@@ -7,8 +7,7 @@ use std::path::{Path, PathBuf};
 
 /// Top-level modules, from the lowest layer to the highest. Modules of one layer do not import each
 /// other.
-const LAYERS: [&[&str]; 14] = [
-    &["units"],
+const LAYERS: [&[&str]; 13] = [
     &["util"],
     &["xml"],
     &["xmpp"],
@@ -86,6 +85,11 @@ fn module(path: &Path) -> String {
     first.to_string_lossy().trim_end_matches(".rs").to_owned()
 }
 
+/// Whether a top-level module is a crate of its own.
+fn is_crate(module: &str) -> bool {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("src").join(module).join("Cargo.toml").exists()
+}
+
 #[test]
 fn modules_import_only_lower_layers() {
     let layers: BTreeMap<&str, usize> = LAYERS
@@ -103,8 +107,9 @@ fn modules_import_only_lower_layers() {
             violations.push(format!("{} is in no layer", path.display()));
             continue;
         };
-        for (at, _) in text.match_indices("crate::") {
-            let rest = &text[at + "crate::".len()..];
+        let prefix = if is_crate(&own) { "use jabiru_" } else { "crate::" };
+        for (at, _) in text.match_indices(prefix) {
+            let rest = &text[at + prefix.len()..];
             let other: String = rest
                 .chars()
                 .take_while(|c| c.is_ascii_lowercase() || *c == '_' || c.is_ascii_digit())
@@ -123,7 +128,7 @@ fn module_parts(path: &Path) -> Vec<String> {
     let parts = path.with_extension("");
     let mut parts: Vec<String> =
         parts.components().map(|part| part.as_os_str().to_string_lossy().into_owned()).collect();
-    if parts.last().is_some_and(|last| last == "mod") {
+    if parts.last().is_some_and(|last| last == "mod" || last == "lib") {
         parts.pop();
     }
     parts
@@ -171,8 +176,9 @@ fn read_path(text: &str, prefix: &[String], paths: &mut Vec<Vec<String>>) {
 /// The paths in the code of a module, from the root of the crate.
 fn paths_in(module: &[String], code: &str) -> Vec<Vec<String>> {
     let mut paths = Vec::new();
+    let root = if module.first().is_some_and(|top| is_crate(top)) { &module[..1] } else { &[] };
     for (at, _) in code.match_indices("crate::") {
-        read_path(&code[at + "crate::".len()..], &[], &mut paths);
+        read_path(&code[at + "crate::".len()..], root, &mut paths);
     }
     for (at, _) in code.match_indices("super::") {
         if code[..at].ends_with("super::") {

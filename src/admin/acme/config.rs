@@ -6,10 +6,9 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use axum::http::Uri;
+use jabiru_util::units::Span;
+use jabiru_xmpp::jid::Domain;
 use serde::{Deserialize, Serialize};
-
-use crate::units::Span;
-use crate::xmpp::jid::Domain;
 
 /// The section `[acme]`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,7 +28,7 @@ pub struct Config {
     /// How the authority checks that a name belongs to this cluster.
     pub challenge: ChallengeKind,
     /// Addresses on which a node answers the authority's `http-01` requests.
-    #[serde(deserialize_with = "crate::net::listen_address::all")]
+    #[serde(deserialize_with = "jabiru_net::listen_address::all")]
     pub listen: Vec<SocketAddr>,
     /// PEM file with the root certificates that are trusted for connections to the authority. If
     /// the path is empty, the system's root certificates are used.

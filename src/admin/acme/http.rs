@@ -4,7 +4,7 @@
 use std::future::Future;
 use std::path::Path;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
@@ -17,13 +17,13 @@ use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient};
+use jabiru_util::error_chain::error_chain;
+use jabiru_util::unix_time::since_1970;
+use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, RootCertStore};
 use tokio::time::timeout;
-
-use crate::util::error_chain::error_chain;
-use crate::util::unix_time::since_1970;
 
 /// Time limit for sending one request and receiving its response. This is an unmeasured default.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(30);
@@ -103,7 +103,7 @@ impl HttpClient for AcmeHttpClient {
                     StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE
                 ) {
                     let until = retry_after(&parts.headers, SystemTime::now());
-                    *not_before.lock().unwrap_or_else(PoisonError::into_inner) = until;
+                    *not_before.lock() = until;
                 }
                 let body = to_bytes(Body::new(body), ANSWER_BYTES_MAX).await?;
                 Ok::<_, Box<dyn std::error::Error + Send + Sync>>((parts, body))

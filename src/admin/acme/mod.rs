@@ -25,26 +25,26 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use jabiru_cluster::keyring::Keyring;
+use jabiru_cluster::node_request::NodeRequest;
+use jabiru_net::acme_challenges::AcmeChallenge;
+use jabiru_net::tls::Certificates;
+use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::engine::StoreError;
+use jabiru_store::{DurableTables, Table};
+use jabiru_util::aligned_sleep::aligned_sleep;
+use jabiru_util::metrics;
+use jabiru_util::unix_time::now_seconds;
+use jabiru_util::{error, info, warn};
+use jabiru_xmpp::jid::Domain;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use tokio::time::sleep;
-use tracing::{error, info, warn};
 use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
 
-use crate::admin::acme::config::{Config, dns_name};
-use crate::admin::acme::rows::{AcmeRow, AcmeRows, IssuedCertificate, OrderAttempt};
-use crate::cluster::keyring::Keyring;
-use crate::cluster::node_request::NodeRequest;
-use crate::net::acme_challenges::AcmeChallenge;
-use crate::net::tls::Certificates;
-use crate::store::change::{ChangeError, DurableChange};
-use crate::store::engine::StoreError;
-use crate::store::{DurableTables, Table};
-use crate::util::aligned_sleep::aligned_sleep;
-use crate::util::metrics;
-use crate::util::unix_time::now_seconds;
-use crate::xmpp::jid::Domain;
+use crate::acme::config::{Config, dns_name};
+use crate::acme::rows::{AcmeRow, AcmeRows, IssuedCertificate, OrderAttempt};
 
 /// Name of the folder in the data directory that holds the certificates obtained by ACME.
 const FOLDER: &str = "acme";

@@ -19,22 +19,22 @@ use instant_acme::{
     ChallengeType, Error, ExternalAccountKey, Identifier, NewAccount, NewOrder, Order, OrderStatus,
     Problem, RetryPolicy,
 };
+use jabiru_net::acme_challenges::AcmeChallenge;
+use jabiru_net::tls::parse_combined;
+use jabiru_store::Table;
+use jabiru_store::change::DurableChange;
+use jabiru_util::error_chain::error_chain;
+use jabiru_util::terminal::single_line;
+use jabiru_util::units::read_text;
+use jabiru_util::{debug, warn};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
-use tracing::{debug, warn};
 use zeroize::Zeroizing;
 
-use crate::admin::acme::config::ChallengeKind;
-use crate::admin::acme::http::{AcmeHttpClient, SharedRetryAfter, load_roots};
-use crate::admin::acme::rows::{IssuedCertificate, account_key};
-use crate::admin::acme::{Acme, LeafCertificate, TOPIC};
-use crate::net::acme_challenges::AcmeChallenge;
-use crate::net::tls::parse_combined;
-use crate::store::Table;
-use crate::store::change::DurableChange;
-use crate::units::read_text;
-use crate::util::error_chain::error_chain;
-use crate::util::terminal::single_line;
+use crate::acme::config::ChallengeKind;
+use crate::acme::http::{AcmeHttpClient, SharedRetryAfter, load_roots};
+use crate::acme::rows::{IssuedCertificate, account_key};
+use crate::acme::{Acme, LeafCertificate, TOPIC};
 
 /// How long the authority may take for each of two steps: checking the names, and issuing the
 /// certificate.

@@ -12,11 +12,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
+use jabiru_cluster::node::NodeId;
+use jabiru_store::engine::StoreError;
+use jabiru_store::{DurableTables, Table, key_of};
 use serde::{Deserialize, Serialize};
-
-use crate::cluster::node::NodeId;
-use crate::store::engine::StoreError;
-use crate::store::{DurableTables, Table, key_of};
 
 /// Key prefix of all rows in this module. The prefix determines their home node, which requests the
 /// certificates from the ACME authority.
@@ -177,9 +176,10 @@ impl AcmeRows {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_net::acme_challenges::AcmeChallenge;
+    use jabiru_util::wire_format::WireFormatTest;
+
     use super::*;
-    use crate::net::acme_challenges::AcmeChallenge;
-    use crate::util::wire_format::WireFormatTest;
 
     #[test]
     fn certificate_row_format() {

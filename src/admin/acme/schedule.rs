@@ -9,25 +9,25 @@
 //! Private keys are stored encrypted with the cluster's cookie, a secret that all nodes share.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_cluster::node::NodeId;
+use jabiru_store::Table;
+use jabiru_store::change::DurableChange;
+use jabiru_store::readiness::wait_until_joined;
+use jabiru_util::aligned_sleep::aligned_sleep;
+use jabiru_util::metrics;
+use jabiru_util::unix_time::now_seconds;
+use jabiru_util::{debug, info, warn};
 use tokio::time::{Instant, sleep, timeout};
-use tracing::{debug, info, warn};
 
-use crate::admin::acme::http::SharedRetryAfter;
-use crate::admin::acme::order::{AcmeOrderError, certificate_id};
-use crate::admin::acme::rows::{
+use crate::acme::http::SharedRetryAfter;
+use crate::acme::order::{AcmeOrderError, certificate_id};
+use crate::acme::rows::{
     AcmeRow, AcmeRows, IssuedCertificate, OWNER, OrderAttempt, former_key, former_name,
 };
-use crate::admin::acme::{Acme, CHECK_INTERVAL, LeafCertificate};
-use crate::cluster::node::NodeId;
-use crate::store::Table;
-use crate::store::change::DurableChange;
-use crate::store::readiness::wait_until_joined;
-use crate::util::aligned_sleep::aligned_sleep;
-use crate::util::metrics;
-use crate::util::unix_time::now_seconds;
+use crate::acme::{Acme, CHECK_INTERVAL, LeafCertificate};
 
 /// Upper limit for the pause between failed orders. This is an unmeasured default. It leaves time
 /// for many attempts, because renewal starts when a third of the certificate's lifetime is left.
@@ -258,7 +258,7 @@ impl Acme {
         attempt.is_running = false;
         attempt.is_renewal_requested &= new.is_none();
         attempt.error = error.message(self.config.challenge);
-        let retry_after = *retry_after.lock().unwrap_or_else(PoisonError::into_inner);
+        let retry_after = *retry_after.lock();
         attempt.retry_at = now_seconds().saturating_add(pause.as_secs()).max(retry_after);
         let is_stored = self.store(domain, changes(new.as_ref()), Some(&attempt)).await;
         let retry_at = if is_stored { attempt.retry_at } else { reserved_until };

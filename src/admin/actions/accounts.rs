@@ -3,21 +3,22 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::admin::actions::ActionError;
-use crate::router::extension::Modules;
-use crate::sasl::credentials::Credentials;
-use crate::sasl::failure::{SaslFailure, SaslRefusal};
-use crate::session_manager::account_commands::{
+use jabiru_router::extension::Modules;
+use jabiru_sasl::credentials::Credentials;
+use jabiru_sasl::failure::{SaslFailure, SaslRefusal};
+use jabiru_session_manager::account_commands::{
     self, AccountCommand, AccountCommandDone, AccountCommandError,
 };
-use crate::session_manager::accounts::external_accounts::ForwardError;
-use crate::session_manager::accounts::{AccountBan, AccountPage, AccountStore};
-use crate::session_manager::auth::AuthOperation;
-use crate::session_manager::last_activity::{LastActivity, LastSeen};
-use crate::session_manager::sessions::SessionRegistry;
-use crate::store::change::{ChangeConfirmation, ChangeError};
-use crate::store::engine::StoreError;
-use crate::xmpp::jid::BareJid;
+use jabiru_session_manager::accounts::external_accounts::ForwardError;
+use jabiru_session_manager::accounts::{AccountBan, AccountPage, AccountStore};
+use jabiru_session_manager::auth::AuthOperation;
+use jabiru_session_manager::last_activity::{LastActivity, LastSeen};
+use jabiru_session_manager::sessions::SessionRegistry;
+use jabiru_store::change::{ChangeConfirmation, ChangeError};
+use jabiru_store::engine::StoreError;
+use jabiru_xmpp::jid::BareJid;
+
+use crate::actions::ActionError;
 
 /// Maximum size in bytes of the reason for a ban. A longer reason is refused. This is an unmeasured
 /// default, chosen to fit a sentence and a link.

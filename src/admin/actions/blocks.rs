@@ -3,14 +3,15 @@
 
 use std::time::Duration;
 
-use crate::admin::actions::ActionError;
-use crate::features::abuse::AbuseFilter;
-use crate::features::abuse::block_table::BlockRow;
-use crate::features::abuse::blocks::{BlockError, BlockTarget};
-use crate::router::extension::Modules;
-use crate::session_manager::all_nodes;
-use crate::session_manager::session::SessionRef;
-use crate::store::change::ChangeError;
+use jabiru_features::abuse::AbuseFilter;
+use jabiru_features::abuse::block_table::BlockRow;
+use jabiru_features::abuse::blocks::{BlockError, BlockTarget};
+use jabiru_router::extension::Modules;
+use jabiru_session_manager::all_nodes;
+use jabiru_session_manager::session::SessionRef;
+use jabiru_store::change::ChangeError;
+
+use crate::actions::ActionError;
 
 /// Maximum size in bytes of the reason for a block. A longer reason is refused. The reason for
 /// banning an account has the same limit.

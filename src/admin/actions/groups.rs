@@ -4,15 +4,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
-
-use crate::admin::actions::ActionError;
-use crate::router::extension::Modules;
-use crate::session_manager::groups::definition::{
+use jabiru_router::extension::Modules;
+use jabiru_session_manager::groups::definition::{
     GROUPS_MAX, GroupDefinition, GroupDefinitions, GroupMember, MEMBERS_MAX, check_name,
 };
-use crate::session_manager::groups::{GroupSource, SharedGroups, merge_sources};
-use crate::store::change::{ChangeConfirmation, ChangeError};
+use jabiru_session_manager::groups::{GroupSource, SharedGroups, merge_sources};
+use jabiru_store::change::{ChangeConfirmation, ChangeError};
+use serde::{Deserialize, Serialize};
+
+use crate::actions::ActionError;
 
 /// A shared group without its members.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use crate::admin::actions::{ActionError, accounts};
-use crate::features::invitations::Invites;
-use crate::features::invitations::registration::RegisterError;
-use crate::features::invitations::{CreatedInvitation, InviteError, InviteOptions};
-use crate::router::extension::Modules;
-use crate::xmpp::jid::{BareJid, Domain};
+use jabiru_features::invitations::Invites;
+use jabiru_features::invitations::registration::RegisterError;
+use jabiru_features::invitations::{CreatedInvitation, InviteError, InviteOptions};
+use jabiru_router::extension::Modules;
+use jabiru_xmpp::jid::{BareJid, Domain};
+
+use crate::actions::{ActionError, accounts};
 
 /// The options with which an operator or an application creates an invitation to register an
 /// account.

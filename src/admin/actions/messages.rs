@@ -1,9 +1,10 @@
 //! Announcements: messages from operators to all users who are online.
 
-use crate::admin::actions::ActionError;
-use crate::router::extension::Modules;
-use crate::session_manager::all_nodes::{self, AllNodesResult, Announcement};
-use crate::xmpp::jid::Domain;
+use jabiru_router::extension::Modules;
+use jabiru_session_manager::all_nodes::{self, AllNodesResult, Announcement};
+use jabiru_xmpp::jid::Domain;
+
+use crate::actions::ActionError;
 
 /// Maximum size in bytes of the text or the subject of a message. A longer one is refused. This is
 /// an unmeasured default.

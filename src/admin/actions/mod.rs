@@ -10,9 +10,9 @@ pub mod messages;
 pub mod purge;
 pub mod sessions;
 
-use crate::session_manager::account_commands::AccountCommandError;
-use crate::store::engine::StoreError;
-use crate::xmpp::jid::BareJid;
+use jabiru_session_manager::account_commands::AccountCommandError;
+use jabiru_store::engine::StoreError;
+use jabiru_xmpp::jid::BareJid;
 
 /// Why an action failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

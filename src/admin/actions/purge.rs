@@ -8,19 +8,19 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use jabiru_router::archive::MessageArchive;
+use jabiru_router::extension::Modules;
+use jabiru_session_manager::account_commands::{self, AccountCommand, AccountCommandError};
+use jabiru_session_manager::offline::time_of;
+use jabiru_store::change::ChangeError;
+use jabiru_store::engine::StoreError;
+use jabiru_store::{DurableTables, Table, owner_of};
+use jabiru_util::unix_time::micros;
+use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 
-use crate::admin::actions::ActionError;
-use crate::admin::actions::accounts::{self, AccountFilter};
-use crate::router::archive::MessageArchive;
-use crate::router::extension::Modules;
-use crate::session_manager::account_commands::{self, AccountCommand, AccountCommandError};
-use crate::session_manager::offline::time_of;
-use crate::store::change::ChangeError;
-use crate::store::engine::StoreError;
-use crate::store::{DurableTables, Table, owner_of};
-use crate::util::unix_time::micros;
-use crate::xmpp::jid::BareJid;
+use crate::actions::ActionError;
+use crate::actions::accounts::{self, AccountFilter};
 
 /// How long one call deletes data before it returns the position at which to continue. This is
 /// shorter than the timeouts of the `jabiru` command and of HTTP clients.

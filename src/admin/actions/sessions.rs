@@ -2,10 +2,11 @@
 
 use std::collections::HashSet;
 
-use crate::admin::actions::ActionError;
-use crate::router::extension::Modules;
-use crate::session_manager::all_nodes::{self, AllNodesResult};
-use crate::xmpp::jid::Jid;
+use jabiru_router::extension::Modules;
+use jabiru_session_manager::all_nodes::{self, AllNodesResult};
+use jabiru_xmpp::jid::Jid;
+
+use crate::actions::ActionError;
 
 /// Closes the sessions of a bare JID, or the session of a full JID.
 ///

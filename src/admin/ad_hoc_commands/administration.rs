@@ -2,10 +2,11 @@
 //! (XEP-0401), and further commands for administrators. `execution` runs a command, after the
 //! parent module has checked whether the user may use it.
 
-use crate::admin::ad_hoc_commands::AdHocUser;
-use crate::admin::ad_hoc_commands::form::{DataForm, FormField, FormFieldType};
-use crate::admin::ad_hoc_commands::invitations::{self, AdHocInvitation};
-use crate::router::extension::Modules;
+use jabiru_router::extension::Modules;
+
+use crate::ad_hoc_commands::AdHocUser;
+use crate::ad_hoc_commands::form::{DataForm, FormField, FormFieldType};
+use crate::ad_hoc_commands::invitations::{self, AdHocInvitation};
 
 /// The `FORM_TYPE` that XEP-0133 defines. The forms of all administrator commands use it.
 pub const ADMIN: &str = "http://jabber.org/protocol/admin";

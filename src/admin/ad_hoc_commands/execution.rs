@@ -10,27 +10,26 @@
 use std::collections::{BTreeSet, HashSet};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::admin::actions::accounts::{self, AccountFilter};
-use crate::admin::actions::groups::{self, GroupSettings};
-use crate::admin::actions::purge::{self, PurgeOptions, PurgeResult, StoredMessageKind};
-use crate::admin::actions::{
-    ActionError, blocks, invitations as registrations, messages, sessions,
-};
-use crate::admin::ad_hoc_commands::administration::{ADMIN, AccountTask, AdHocCommand, AdHocTask};
-use crate::admin::ad_hoc_commands::form::{self, FormFieldType, FormValues, value_of, values_of};
-use crate::admin::ad_hoc_commands::outcome::{AdHocOutcome, NoteType};
-use crate::admin::ad_hoc_commands::{AdHocUser, invitations};
-use crate::features::invitations::Invites;
-use crate::features::muc::actions::{self as rooms, RoomAffiliation};
-use crate::router::archive::MessageArchive;
-use crate::router::extension::Modules;
-use crate::session_manager::all_nodes::AllNodesResult;
-use crate::store::change::ChangeConfirmation;
-use crate::units::Span;
-use crate::xmpp::date::utc;
-use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
-use crate::xmpp::jid::BareJid;
-use crate::xmpp::namespaces::COMMANDS;
+use jabiru_features::invitations::Invites;
+use jabiru_features::muc::actions::{self as rooms, RoomAffiliation};
+use jabiru_router::archive::MessageArchive;
+use jabiru_router::extension::Modules;
+use jabiru_session_manager::all_nodes::AllNodesResult;
+use jabiru_store::change::ChangeConfirmation;
+use jabiru_util::units::Span;
+use jabiru_xmpp::date::utc;
+use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::namespaces::COMMANDS;
+
+use crate::actions::accounts::{self, AccountFilter};
+use crate::actions::groups::{self, GroupSettings};
+use crate::actions::purge::{self, PurgeOptions, PurgeResult, StoredMessageKind};
+use crate::actions::{ActionError, blocks, invitations as registrations, messages, sessions};
+use crate::ad_hoc_commands::administration::{ADMIN, AccountTask, AdHocCommand, AdHocTask};
+use crate::ad_hoc_commands::form::{self, FormFieldType, FormValues, value_of, values_of};
+use crate::ad_hoc_commands::outcome::{AdHocOutcome, NoteType};
+use crate::ad_hoc_commands::{AdHocUser, invitations};
 
 /// Maximum number of entries in a list that a command returns. Further entries are left out,
 /// because the size of a stanza is limited.

@@ -2,9 +2,9 @@
 
 use std::collections::HashMap;
 
-use crate::xml::element::Element;
-use crate::xmpp::jid::Jid;
-use crate::xmpp::namespaces::DATA;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::namespaces::DATA;
 
 /// Maximum number of values in a field. A form that exceeds it is invalid. This is an unmeasured
 /// default.

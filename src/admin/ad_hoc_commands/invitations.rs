@@ -1,12 +1,13 @@
 //! Ad-hoc commands that create invitations (XEP-0401).
 
-use crate::admin::ad_hoc_commands::AdHocUser;
-use crate::admin::ad_hoc_commands::form::{self, FormFieldType, FormValues, value_of, values_of};
-use crate::admin::ad_hoc_commands::outcome::AdHocOutcome;
-use crate::features::invitations::Invites;
-use crate::features::invitations::{InviteError, InviteOptions};
-use crate::router::extension::Modules;
-use crate::xmpp::date::utc;
+use jabiru_features::invitations::Invites;
+use jabiru_features::invitations::{InviteError, InviteOptions};
+use jabiru_router::extension::Modules;
+use jabiru_xmpp::date::utc;
+
+use crate::ad_hoc_commands::AdHocUser;
+use crate::ad_hoc_commands::form::{self, FormFieldType, FormValues, value_of, values_of};
+use crate::ad_hoc_commands::outcome::AdHocOutcome;
 
 /// `FORM_TYPE` of the form in which a command returns the new invitation.
 const INVITATION: &str = "urn:xmpp:invite#invitation";
@@ -69,7 +70,7 @@ pub(super) async fn invite(
             }
         }
         Err(InviteError::Unable(error)) => {
-            tracing::info!(%error, "cannot create an invitation");
+            jabiru_util::info!(%error, "cannot create an invitation");
             AdHocOutcome::failed("the invitation cannot be created now: try again")
         }
         Err(error) => AdHocOutcome::failed(error.to_string()),

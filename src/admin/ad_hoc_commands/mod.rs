@@ -10,22 +10,22 @@ pub mod sessions;
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use tracing::info;
-
-use crate::admin::ad_hoc_commands::administration::{ADMIN, ALL, AdHocCommand};
-use crate::admin::ad_hoc_commands::execution::bad_payload;
-use crate::admin::ad_hoc_commands::form::FormValues;
-use crate::admin::ad_hoc_commands::outcome::AdHocOutcome;
-use crate::admin::ad_hoc_commands::sessions::{AdHocSessionError, AdHocSessions};
-use crate::router::extension::{
+use jabiru_router::extension::{
     Answer, Extension, ExtensionInfo, IqAddressee, IqContext, IqResult,
 };
-use crate::xml::element::Element;
-use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::namespaces::{CLIENT, COMMANDS, DATA, DISCO_INFO, DISCO_ITEMS};
-use crate::xmpp::stanza::{ChildName, Stanza};
+use jabiru_util::info;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::{CLIENT, COMMANDS, DATA, DISCO_INFO, DISCO_ITEMS};
+use jabiru_xmpp::stanza::{ChildName, Stanza};
+
+use crate::ad_hoc_commands::administration::{ADMIN, ALL, AdHocCommand};
+use crate::ad_hoc_commands::execution::bad_payload;
+use crate::ad_hoc_commands::form::FormValues;
+use crate::ad_hoc_commands::outcome::AdHocOutcome;
+use crate::ad_hoc_commands::sessions::{AdHocSessionError, AdHocSessions};
 
 /// Answers ad-hoc commands.
 #[derive(Debug)]

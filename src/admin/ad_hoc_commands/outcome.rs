@@ -1,7 +1,8 @@
 //! Outcomes of ad-hoc commands, as users see them.
 
-use crate::admin::ad_hoc_commands::form::FormValues;
-use crate::xml::element::Element;
+use jabiru_xml::element::Element;
+
+use crate::ad_hoc_commands::form::FormValues;
 
 /// Result of an ad-hoc command.
 #[derive(Debug, Default)]

@@ -2,11 +2,12 @@
 //! waiting command is stored only on the node to which the user is connected.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::admin::ad_hoc_commands::form::FormValues;
-use crate::xmpp::jid::Jid;
+use jabiru_xmpp::jid::Jid;
+use parking_lot::Mutex;
+
+use crate::ad_hoc_commands::form::FormValues;
 
 /// Maximum number of waiting commands on this node. Further commands are refused. This is an
 /// unmeasured default, chosen to be far higher than the number of forms that users normally have
@@ -71,7 +72,7 @@ impl AdHocSessions {
         node: &'static str,
         now: Instant,
     ) -> Result<String, TooManyAdHocSessions> {
-        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = self.waiting.lock();
         let age = |session: &AdHocSession| now.duration_since(session.started);
         waiting.retain(|_, session| age(session) < EXPIRED_TIME_MAX);
         let waiting_max = if is_admin { WAITING_MAX } else { WAITING_MAX - ADMIN_RESERVED };
@@ -107,7 +108,7 @@ impl AdHocSessions {
         node: &str,
         now: Instant,
     ) -> Result<(), AdHocSessionError> {
-        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = self.waiting.lock();
         let session =
             waiting.get(id).filter(|session| session.user == *user && session.node == node);
         match session {
@@ -126,7 +127,7 @@ impl AdHocSessions {
     /// A long command, such as a purge, works in steps. After each step, it asks the user whether
     /// to continue.
     pub fn set_next_values(&self, id: &str, values: FormValues, now: Instant) {
-        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = self.waiting.lock();
         if let Some(session) = waiting.get_mut(id) {
             session.started = now;
             session.next_values = Some(values);
@@ -136,13 +137,13 @@ impl AdHocSessions {
     /// Returns the form values that were stored for the next run of the partly finished command
     /// `id`. Returns `None` if the command has not run yet and is still waiting for its form.
     pub fn next_values(&self, id: &str) -> Option<FormValues> {
-        let waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let waiting = self.waiting.lock();
         waiting.get(id)?.next_values.clone()
     }
 
     /// Removes a command that is completed or cancelled.
     pub fn remove(&self, id: &str) {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner).remove(id);
+        self.waiting.lock().remove(id);
     }
 }
 

@@ -4,19 +4,19 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use axum::http::StatusCode;
+use jabiru_features::abuse::AbuseFilter;
+use jabiru_util::units::Span;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::admin::actions::ActionError;
-use crate::admin::api::extractors::{JsonBody, QueryParams, Segment};
-use crate::admin::api::parse_limit;
-use crate::admin::api::problem::Problem;
-use crate::admin::control_protocol::{AbuseReportInfo, BlockInfo};
-use crate::admin::{Admin, abuse};
-use crate::features::abuse::AbuseFilter;
-use crate::units::Span;
+use crate::actions::ActionError;
+use crate::api::extractors::{JsonBody, QueryParams, Segment};
+use crate::api::parse_limit;
+use crate::api::problem::Problem;
+use crate::control_protocol::{AbuseReportInfo, BlockInfo};
+use crate::{Admin, abuse};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Admin>> {
     OpenApiRouter::new()

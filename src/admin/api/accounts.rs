@@ -4,19 +4,19 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use axum::http::StatusCode;
+use jabiru_util::units::SecretText;
+use jabiru_xmpp::date::utc;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::admin::Admin;
-use crate::admin::actions::accounts::{self, AccountDetails, AccountFilter};
-use crate::admin::api::extractors::{JsonBody, QueryParams, Segment};
-use crate::admin::api::problem::Problem;
-use crate::admin::api::{days_to_duration, parse_limit};
-use crate::admin::logins::{self, LoginReport};
-use crate::units::SecretText;
-use crate::xmpp::date::utc;
+use crate::Admin;
+use crate::actions::accounts::{self, AccountDetails, AccountFilter};
+use crate::api::extractors::{JsonBody, QueryParams, Segment};
+use crate::api::problem::Problem;
+use crate::api::{days_to_duration, parse_limit};
+use crate::logins::{self, LoginReport};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Admin>> {
     OpenApiRouter::new()

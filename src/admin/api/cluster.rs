@@ -11,16 +11,16 @@ use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::admin::Admin;
-use crate::admin::actions::accounts::{self, AccountFilter};
-use crate::admin::actions::sessions;
-use crate::admin::api::extractors::{QueryParams, Segment};
-use crate::admin::api::parse_limit;
-use crate::admin::api::problem::Problem;
-use crate::admin::lifecycle::{DEADLINE_SECONDS_MAX, DrainCommand, DrainError, drain_node};
-use crate::admin::membership::{self, MergedEvent};
-use crate::admin::report::ClusterStatus;
-use crate::admin::session_history::SessionHistory;
+use crate::Admin;
+use crate::actions::accounts::{self, AccountFilter};
+use crate::actions::sessions;
+use crate::api::extractors::{QueryParams, Segment};
+use crate::api::parse_limit;
+use crate::api::problem::Problem;
+use crate::lifecycle::{DEADLINE_SECONDS_MAX, DrainCommand, DrainError, drain_node};
+use crate::membership::{self, MergedEvent};
+use crate::report::ClusterStatus;
+use crate::session_history::SessionHistory;
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Admin>> {
     OpenApiRouter::new()

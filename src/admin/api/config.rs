@@ -11,10 +11,10 @@ pub struct Config {
     /// Whether this node offers the API.
     pub enabled: bool,
     /// Addresses that accept HTTP without TLS.
-    #[serde(deserialize_with = "crate::net::listen_address::all")]
+    #[serde(deserialize_with = "jabiru_net::listen_address::all")]
     pub listen: Vec<SocketAddr>,
     /// Addresses that accept HTTPS, with the certificates of `[[tls]]`.
-    #[serde(deserialize_with = "crate::net::listen_address::all")]
+    #[serde(deserialize_with = "jabiru_net::listen_address::all")]
     pub tls_listen: Vec<SocketAddr>,
     /// Maximum number of requests per second that each node accepts for each token. The value 0
     /// means no limit.

@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use serde_path_to_error::deserialize;
 use tokio::time::timeout;
 
-use crate::admin::api::problem::Problem;
+use crate::api::problem::Problem;
 
 /// Maximum size of a request body in bytes. No field is longer than a few thousand bytes.
 const BODY_BYTES_MAX: usize = 64 << 10;

@@ -10,11 +10,11 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::admin::Admin;
-use crate::admin::actions::ActionError;
-use crate::admin::actions::groups::{self, GroupInfo, GroupMembers, GroupSettings};
-use crate::admin::api::extractors::{JsonBody, Segment, Segments};
-use crate::admin::api::problem::Problem;
+use crate::Admin;
+use crate::actions::ActionError;
+use crate::actions::groups::{self, GroupInfo, GroupMembers, GroupSettings};
+use crate::api::extractors::{JsonBody, Segment, Segments};
+use crate::api::problem::Problem;
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Admin>> {
     OpenApiRouter::new()

@@ -5,19 +5,19 @@ use std::time::Duration;
 
 use axum::extract::State;
 use axum::http::StatusCode;
+use jabiru_features::invitations::Invites;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::admin::actions::ActionError;
-use crate::admin::actions::invitations::{self, OperatorInvitation};
-use crate::admin::api::accounts::parse_path_account;
-use crate::admin::api::extractors::{JsonBody, Segment};
-use crate::admin::api::problem::Problem;
-use crate::admin::control_protocol::{InvitationInfo, NewInvitation, PendingRegistration};
-use crate::admin::{Admin, invitations as admin_invitations};
-use crate::features::invitations::Invites;
+use crate::actions::ActionError;
+use crate::actions::invitations::{self, OperatorInvitation};
+use crate::api::accounts::parse_path_account;
+use crate::api::extractors::{JsonBody, Segment};
+use crate::api::problem::Problem;
+use crate::control_protocol::{InvitationInfo, NewInvitation, PendingRegistration};
+use crate::{Admin, invitations as admin_invitations};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Admin>> {
     OpenApiRouter::new()

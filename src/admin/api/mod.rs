@@ -29,18 +29,18 @@ use axum::http::{Method, StatusCode};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
 use axum::routing::get;
-use tracing::info;
+use jabiru_net::network;
+use jabiru_util::info;
 use utoipa_axum::router::OpenApiRouter;
 
-use crate::admin::Admin;
-use crate::admin::api::config::Config;
-use crate::admin::api::openapi::RequiredScopes;
-use crate::admin::api::problem::Problem;
-use crate::admin::api::rate_limiter::{ApiClientKey, ApiRateLimiter};
-use crate::admin::api_tokens::{self, Scope, ValidApiToken};
-use crate::admin::page_access::{self, PageAccess};
-use crate::admin::request_origin::ClientIp;
-use crate::net::network;
+use crate::Admin;
+use crate::api::config::Config;
+use crate::api::openapi::RequiredScopes;
+use crate::api::problem::Problem;
+use crate::api::rate_limiter::{ApiClientKey, ApiRateLimiter};
+use crate::api_tokens::{self, Scope, ValidApiToken};
+use crate::page_access::{self, PageAccess};
+use crate::request_origin::ClientIp;
 
 /// URL path of the API description; needs no token.
 const OPENAPI_PATH: &str = "/api/v1/openapi.json";

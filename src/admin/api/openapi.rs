@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use utoipa::OpenApi;
 use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme};
 
-use crate::admin::api::problem::Problem;
-use crate::admin::api_tokens::Scope;
+use crate::api::problem::Problem;
+use crate::api_tokens::Scope;
 
 /// Name of the security scheme that the handlers refer to.
 const SECURITY_SCHEME: &str = "token";

@@ -3,15 +3,15 @@
 use axum::http::header::{CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
+use jabiru_features::muc::actions::RoomError;
+use jabiru_session_manager::account_commands::AccountCommandError;
+use jabiru_store::change::ChangeError;
+use jabiru_store::engine::StoreError;
+use jabiru_util::warn;
 use serde::Serialize;
-use tracing::warn;
 
-use crate::admin::actions::ActionError;
-use crate::admin::servers::ServersError;
-use crate::features::muc::actions::RoomError;
-use crate::session_manager::account_commands::AccountCommandError;
-use crate::store::change::ChangeError;
-use crate::store::engine::StoreError;
+use crate::actions::ActionError;
+use crate::servers::ServersError;
 
 /// Why a request failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]

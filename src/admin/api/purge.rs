@@ -9,11 +9,11 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::admin::Admin;
-use crate::admin::actions::purge::{self, PurgeOptions, PurgeResult, StoredMessageKind};
-use crate::admin::api::days_to_duration;
-use crate::admin::api::extractors::JsonBody;
-use crate::admin::api::problem::Problem;
+use crate::Admin;
+use crate::actions::purge::{self, PurgeOptions, PurgeResult, StoredMessageKind};
+use crate::api::days_to_duration;
+use crate::api::extractors::JsonBody;
+use crate::api::problem::Problem;
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Admin>> {
     OpenApiRouter::new().routes(routes!(accounts)).routes(routes!(messages))

@@ -3,11 +3,11 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::net::rate_limit::{TrafficMeter, TrafficRateLimit};
-use crate::units::Span;
+use jabiru_net::rate_limit::{TrafficMeter, TrafficRateLimit};
+use jabiru_util::units::Span;
+use parking_lot::Mutex;
 
 /// Allowance for bursts: a client may send this many seconds' worth of requests at once.
 const BURST: Span = Span::seconds(2);
@@ -53,7 +53,7 @@ impl ApiRateLimiter {
         if self.rate.is_unlimited() {
             return Ok(());
         }
-        let mut meters = self.meters.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut meters = self.meters.lock();
         if meters.len() >= CLIENTS_MAX && !meters.contains_key(&client) {
             meters.retain(|_, meter| !meter.is_idle(now));
             if meters.len() >= CLIENTS_MAX {

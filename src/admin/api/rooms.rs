@@ -4,19 +4,19 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use axum::http::StatusCode;
+use jabiru_features::muc::actions::{self as rooms, REASON_BYTES_MAX, RoomAffiliation, RoomError};
+use jabiru_features::muc::service::admin::RoomSummary;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::admin::Admin;
-use crate::admin::actions::accounts;
-use crate::admin::actions::messages::check_text;
-use crate::admin::api::extractors::{JsonBody, QueryParams, Segment, Segments};
-use crate::admin::api::parse_limit;
-use crate::admin::api::problem::Problem;
-use crate::features::muc::actions::{self as rooms, REASON_BYTES_MAX, RoomAffiliation, RoomError};
-use crate::features::muc::service::admin::RoomSummary;
+use crate::Admin;
+use crate::actions::accounts;
+use crate::actions::messages::check_text;
+use crate::api::extractors::{JsonBody, QueryParams, Segment, Segments};
+use crate::api::parse_limit;
+use crate::api::problem::Problem;
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Admin>> {
     OpenApiRouter::new()

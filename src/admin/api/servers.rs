@@ -9,12 +9,12 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::admin::Admin;
-use crate::admin::api::abuse::BlockTerms;
-use crate::admin::api::extractors::{JsonBody, Segment};
-use crate::admin::api::problem::Problem;
-use crate::admin::control_protocol::ServerBlockInfo;
-use crate::admin::servers::{self, ServersError};
+use crate::Admin;
+use crate::api::abuse::BlockTerms;
+use crate::api::extractors::{JsonBody, Segment};
+use crate::api::problem::Problem;
+use crate::control_protocol::ServerBlockInfo;
+use crate::servers::{self, ServersError};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Admin>> {
     OpenApiRouter::new().routes(routes!(list)).routes(routes!(block, unblock))

@@ -9,14 +9,14 @@ use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::admin::Admin;
-use crate::admin::actions;
-use crate::admin::api::accounts::parse_path_account;
-use crate::admin::api::extractors::{QueryParams, Segment};
-use crate::admin::api::parse_limit;
-use crate::admin::api::problem::Problem;
-use crate::admin::control_protocol::SessionInfo;
-use crate::admin::sessions::{SessionListFilter, list as list_sessions};
+use crate::Admin;
+use crate::actions;
+use crate::api::accounts::parse_path_account;
+use crate::api::extractors::{QueryParams, Segment};
+use crate::api::parse_limit;
+use crate::api::problem::Problem;
+use crate::control_protocol::SessionInfo;
+use crate::sessions::{SessionListFilter, list as list_sessions};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Admin>> {
     OpenApiRouter::new().routes(routes!(list)).routes(routes!(end))

@@ -2,12 +2,12 @@
 //! row, and the `<prefs/>` element of imported and exported files. XEP-0227 itself has no element
 //! for these preferences.
 
-use crate::router::archive::config::ArchivePolicy;
-use crate::store::Table;
-use crate::store::change::DurableChange;
-use crate::xml::element::Element;
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::namespaces::MAM;
+use jabiru_router::archive::config::ArchivePolicy;
+use jabiru_store::Table;
+use jabiru_store::change::DurableChange;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::namespaces::MAM;
 
 /// Stored archive preferences of an account: the default policy, the addresses whose messages are
 /// always archived, and the addresses whose messages are never archived.
@@ -36,7 +36,7 @@ pub fn preferences_element(
 
 /// Converts a stored row with archive preferences to the element `<prefs/>`. Returns `None` if the
 /// row cannot be decoded.
-pub(in crate::admin) fn row_to_element(row: &[u8]) -> Option<Element> {
+pub(crate) fn row_to_element(row: &[u8]) -> Option<Element> {
     let (default, always, never): PreferencesRow = postcard::from_bytes(row).ok()?;
     let always = always.into_iter().map(|address| (String::from(address), true));
     let never = never.into_iter().map(|address| (String::from(address), false));

@@ -6,20 +6,20 @@ use std::time::SystemTime;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use data_encoding::HEXLOWER;
-
-use crate::admin::import_converter::remarks::fields;
-use crate::admin::import_converter::{ConversionResult, ImportConverter, left_out};
-use crate::features::pep::bookmarks;
-use crate::features::pep::options::PepNodeOptions;
-use crate::features::pep::store::{PepItem, PepStore};
-use crate::features::private;
-use crate::sasl::hash::HashFunction;
-use crate::session_manager::access_model::AccessModel;
-use crate::xml::element::Element;
-use crate::xmpp::jid::Jid;
-use crate::xmpp::namespaces::{
+use jabiru_features::pep::bookmarks;
+use jabiru_features::pep::options::PepNodeOptions;
+use jabiru_features::pep::store::{PepItem, PepStore};
+use jabiru_features::private;
+use jabiru_sasl::hash::HashFunction;
+use jabiru_session_manager::access_model::AccessModel;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::namespaces::{
     AVATAR_DATA, AVATAR_METADATA, DATA, OLD_BOOKMARKS, PUBSUB, VCARD, VCARD4_NODE,
 };
+
+use crate::import_converter::remarks::fields;
+use crate::import_converter::{ConversionResult, ImportConverter, left_out};
 
 const ACCESS_MODEL: &str = "pubsub#access_model";
 

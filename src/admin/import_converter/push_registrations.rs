@@ -1,15 +1,16 @@
 //! Converts push registrations (XEP-0357) between their rows and the element `<push/>` of imported
 //! and exported files.
 
-use crate::admin::import_converter::seconds;
-use crate::admin::import_elements::push_registration;
-use crate::router::extension::Modules;
-use crate::store::change::DurableChange;
-use crate::store::engine::StoreError;
-use crate::store::{Table, key_of};
-use crate::xml::element::Element;
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::namespaces::{DATA, PUSH};
+use jabiru_router::extension::Modules;
+use jabiru_store::change::DurableChange;
+use jabiru_store::engine::StoreError;
+use jabiru_store::{Table, key_of};
+use jabiru_xml::element::Element;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::namespaces::{DATA, PUSH};
+
+use crate::import_converter::seconds;
+use crate::import_elements::push_registration;
 
 /// Maximum sizes in bytes of the node and of the publish options, as for a client's registration.
 const NODE_BYTES_MAX: usize = 1_023;
@@ -51,10 +52,7 @@ pub(super) fn to_row(
 }
 
 /// Returns the registrations of an account.
-pub(in crate::admin) fn export(
-    modules: &Modules,
-    account: &BareJid,
-) -> Result<Vec<Element>, StoreError> {
+pub(crate) fn export(modules: &Modules, account: &BareJid) -> Result<Vec<Element>, StoreError> {
     let element = |key: &[u8], row: &[u8]| {
         let (service, node) = std::str::from_utf8(key).ok()?.split_once('\0')?;
         let (client, options, micros): RegistrationRow = postcard::from_bytes(row).ok()?;

@@ -1,10 +1,9 @@
 //! Collects what the import leaves out of an element that it takes over: attributes, children and
 //! options that this server has no place for.
 
+use jabiru_xml::element::Element;
+use jabiru_xmpp::namespaces::DATA;
 use serde::{Deserialize, Serialize};
-
-use crate::xml::element::Element;
-use crate::xmpp::namespaces::DATA;
 
 /// A part of an element that was not imported.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,20 +18,20 @@ pub struct ImportRemark {
 
 /// What the report says about one part of an import, besides the elements that were left out.
 #[derive(Debug, Default)]
-pub(in crate::admin) struct Remarks {
+pub(crate) struct Remarks {
     /// The index of the element that is being converted.
-    pub(in crate::admin) element: usize,
-    pub(in crate::admin) all: Vec<ImportRemark>,
+    pub(crate) element: usize,
+    pub(crate) all: Vec<ImportRemark>,
     /// Advice for the operator, which the report prints once.
-    pub(in crate::admin) warnings: Vec<String>,
+    pub(crate) warnings: Vec<String>,
 }
 
 impl Remarks {
-    pub(in crate::admin) fn add(&mut self, kind: &str, why: impl Into<String>) {
+    pub(crate) fn add(&mut self, kind: &str, why: impl Into<String>) {
         self.all.push(ImportRemark { element: self.element, kind: kind.into(), why: why.into() });
     }
 
-    pub(in crate::admin) fn warn(&mut self, warning: String) {
+    pub(crate) fn warn(&mut self, warning: String) {
         if !self.warnings.contains(&warning) {
             self.warnings.push(warning);
         }
@@ -40,12 +39,7 @@ impl Remarks {
 
     /// Names each attribute and child of `element` that is not in the lists of what the caller
     /// reads or knows not to matter.
-    pub(in crate::admin) fn add_unread(
-        &mut self,
-        element: &Element,
-        attributes: &[&str],
-        children: &[&str],
-    ) {
+    pub(crate) fn add_unread(&mut self, element: &Element, attributes: &[&str], children: &[&str]) {
         self.add_unread_attributes(element, attributes);
         for child in element.elements().filter(|child| !children.contains(&child.name.as_str())) {
             self.add_unsupported(&format!("<{}/> of <{}/>", child.name, element.name));

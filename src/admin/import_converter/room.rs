@@ -1,12 +1,13 @@
 //! Converts a persistent chat room: its options, affiliations and subject.
 
-use crate::admin::import_converter::{ConversionResult, ImportConverter, left_out};
-use crate::admin::import_elements::PIE_JABIRU;
-use crate::features::muc::affiliation::Affiliation;
-use crate::features::muc::room_parts::StoredRoom;
-use crate::xml::element::Element;
-use crate::xmpp::jid::Jid;
-use crate::xmpp::namespaces::{DATA, MUC_ADMIN};
+use jabiru_features::muc::affiliation::Affiliation;
+use jabiru_features::muc::room_parts::StoredRoom;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::namespaces::{DATA, MUC_ADMIN};
+
+use crate::import_converter::{ConversionResult, ImportConverter, left_out};
+use crate::import_elements::PIE_JABIRU;
 
 /// Options that this server lacks, each with the values that describe what all its rooms do.
 const FIXED_OPTIONS: [(&str, &[&str]); 2] =

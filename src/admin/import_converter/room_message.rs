@@ -1,12 +1,12 @@
 //! Converts archived chat room messages that are imported from another server to rows of this
 //! server's archive.
 
-use crate::router::archive::{ArchivePosition, MessageArchive};
-use crate::store::change::DurableChange;
-use crate::xml::element::Element;
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::namespaces::{CLIENT, DELAY, FORWARD, MAM, MUC_USER, STANZA_ID};
-use crate::xmpp::stanza::Stanza;
+use jabiru_router::archive::{ArchivePosition, MessageArchive};
+use jabiru_store::change::DurableChange;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::namespaces::{CLIENT, DELAY, FORWARD, MAM, MUC_USER, STANZA_ID};
+use jabiru_xmpp::stanza::Stanza;
 
 const INVALID: &str = "an archived message is not a valid stanza";
 

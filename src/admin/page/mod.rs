@@ -15,11 +15,11 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
+use jabiru_sasl::hash::HashFunction;
 
-use crate::admin::Admin;
-use crate::admin::api;
-use crate::admin::page_access::{self, PageAccess};
-use crate::sasl::hash::HashFunction;
+use crate::Admin;
+use crate::api;
+use crate::page_access::{self, PageAccess};
 
 /// Start of the URL paths at which the page requests its data. The rest of the path is as in the
 /// HTTP API.

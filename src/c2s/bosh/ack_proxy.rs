@@ -6,11 +6,10 @@
 //! module acknowledges a stanza once the client has confirmed the HTTP response that contained it.
 
 use bytes::Bytes;
+use jabiru_net::ack;
+use jabiru_xml::pieces::pieces;
+use jabiru_xmpp::namespaces::{CLIENT, STREAM_MANAGEMENT};
 use memchr::memmem::find;
-
-use crate::net::ack;
-use crate::xml::pieces::pieces;
-use crate::xmpp::namespaces::{CLIENT, STREAM_MANAGEMENT};
 
 /// State of the proxy. It determines who acknowledges the stanzas that the stream sends: the client
 /// or this module.

@@ -3,16 +3,15 @@
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-
-use crate::net::websocket_framing::{decode_element, decode_message};
-use crate::xml::error::XmlError;
-use crate::xml::escape::{attribute_value, write_attribute};
-use crate::xml::framer::{Frame, Framer};
-use crate::xml::head::Raw;
-use crate::xml::header::{Prolog, declaration};
-use crate::xml::limits::Limits;
-use crate::xml::tag::as_empty_element;
-use crate::xmpp::namespaces::{FRAMING, HTTP_BIND, STREAM, XBOSH};
+use jabiru_net::websocket_framing::{decode_element, decode_message};
+use jabiru_xml::error::XmlError;
+use jabiru_xml::escape::{attribute_value, write_attribute};
+use jabiru_xml::framer::{Frame, Framer};
+use jabiru_xml::head::Raw;
+use jabiru_xml::header::{Prolog, declaration};
+use jabiru_xml::limits::Limits;
+use jabiru_xml::tag::as_empty_element;
+use jabiru_xmpp::namespaces::{FRAMING, HTTP_BIND, STREAM, XBOSH};
 
 /// The version of BOSH that this server supports: major and minor number.
 const VERSION: (u32, u32) = (1, 6);
@@ -37,24 +36,24 @@ const FRAMED_BYTES: usize = 4 << 10;
 
 /// A BOSH request: the parsed `<body/>` element.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::c2s) struct BoshBody {
+pub(crate) struct BoshBody {
     /// Request id; increases by one with each request.
-    pub(in crate::c2s) rid: u64,
+    pub(crate) rid: u64,
     /// Session id. `None` if the request starts a new session.
-    pub(in crate::c2s) sid: Option<String>,
+    pub(crate) sid: Option<String>,
     /// The client has received the responses to all requests up to and including the one with this
     /// id (attribute `ack`, XEP-0124 §9). `None` if the attribute is missing.
-    pub(in crate::c2s) ack: Option<u64>,
+    pub(crate) ack: Option<u64>,
     /// What the client wants besides transferring `payload`.
-    pub(in crate::c2s) purpose: BoshPurpose,
+    pub(crate) purpose: BoshPurpose,
     /// The child elements of `<body/>`: what the client sends on its XMPP stream. Empty until
     /// [`BoshBody::read_payload`] has read them.
-    pub(in crate::c2s) payload: Vec<Bytes>,
+    pub(crate) payload: Vec<Bytes>,
 }
 
 /// The purpose of a request, apart from transferring elements.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::c2s) enum BoshPurpose {
+pub(crate) enum BoshPurpose {
     /// An ordinary request, which only carries elements. A request without elements waits for data
     /// from the server.
     Transfer,
@@ -70,26 +69,26 @@ pub(in crate::c2s) enum BoshPurpose {
 
 /// Parameters that the client proposes for a new BOSH session.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::c2s) struct BoshSessionParameters {
+pub(crate) struct BoshSessionParameters {
     /// Header that opens the XMPP stream, made from attributes of the request.
-    pub(in crate::c2s) header: Bytes,
+    pub(crate) header: Bytes,
     /// Maximum number of requests that may wait for an answer at the same time.
-    pub(in crate::c2s) hold: usize,
+    pub(crate) hold: usize,
     /// Maximum time for which a request waits for its answer.
-    pub(in crate::c2s) wait: Duration,
+    pub(crate) wait: Duration,
     /// Whether the client acknowledges answers (attribute `ack`, XEP-0124 §9).
-    pub(in crate::c2s) acknowledges: bool,
+    pub(crate) acknowledges: bool,
     /// The highest version of BOSH that both sides support: major and minor number.
-    pub(in crate::c2s) version: (u32, u32),
+    pub(crate) version: (u32, u32),
 }
 
 /// Error: a request is not valid. The server then ends the BOSH session (`bad-request`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::c2s) struct BadRequest;
+pub(crate) struct BadRequest;
 
 /// Error: the payload of a request is refused. The server then ends the BOSH session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::c2s) enum BoshPayloadError {
+pub(crate) enum BoshPayloadError {
     /// It is not a sequence of well-formed elements.
     Malformed,
     /// It exceeds a limit of requests.
@@ -98,7 +97,7 @@ pub(in crate::c2s) enum BoshPayloadError {
 
 impl BoshPayloadError {
     /// The terminal condition (XEP-0124 §17.2).
-    pub(in crate::c2s) fn condition(self) -> &'static str {
+    pub(crate) fn condition(self) -> &'static str {
         match self {
             Self::Malformed => "bad-request",
             Self::TooLarge => "policy-violation",
@@ -114,7 +113,7 @@ impl BoshBody {
     ///
     /// The body does not begin a `<body/>` element of BOSH, or one of its attributes is missing or
     /// invalid.
-    pub(in crate::c2s) fn read_start_tag(request: &[u8]) -> Result<Self, BadRequest> {
+    pub(crate) fn read_start_tag(request: &[u8]) -> Result<Self, BadRequest> {
         let start = request.get(..START_TAG_BYTES_MAX).unwrap_or(request);
         let Ok(Prolog::Ends(length)) = declaration(start) else { return Err(BadRequest) };
         let mut element = start.get(length..).and_then(as_empty_element).ok_or(BadRequest)?;
@@ -148,7 +147,7 @@ impl BoshBody {
     /// # Errors
     ///
     /// [`BoshPayloadError`].
-    pub(in crate::c2s) fn read_payload(
+    pub(crate) fn read_payload(
         &mut self,
         request: &[u8],
         bytes_max: usize,
@@ -288,7 +287,7 @@ pub(super) fn write_body(attributes: &[(&str, String)], payload: &[Bytes]) -> By
 
 /// Builds the response that ends a session (XEP-0124 §17.2). `condition` is the error condition, or
 /// `None` if the session ends without an error.
-pub(in crate::c2s) fn terminate_body(condition: Option<&str>) -> Bytes {
+pub(crate) fn terminate_body(condition: Option<&str>) -> Bytes {
     let mut attributes = vec![("type", "terminate".to_owned())];
     attributes.extend(condition.map(|condition| ("condition", condition.to_owned())));
     write_body(&attributes, &[])

@@ -10,13 +10,11 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use jabiru_xmpp::stanza::is_stanza;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::c2s::bosh::body::{
-    BoshBody, BoshPurpose, BoshSessionParameters, terminate_body, write_body,
-};
-use crate::xmpp::stanza::is_stanza;
+use crate::bosh::body::{BoshBody, BoshPurpose, BoshSessionParameters, terminate_body, write_body};
 
 /// Upper limit for the client's `hold` value, the number of requests that the server leaves
 /// unanswered until it has data. This is an unmeasured default. One held request is enough, because
@@ -54,11 +52,11 @@ const QUEUED_BYTES_MAX: usize = 64 << 10;
 const REPEATS_MAX: u32 = 50;
 
 /// Channel for the answer to a request.
-pub(in crate::c2s) type BoshReply = oneshot::Sender<Bytes>;
+pub(crate) type BoshReply = oneshot::Sender<Bytes>;
 
 /// Pending requests and answers of one session.
 #[derive(Debug)]
-pub(in crate::c2s) struct BoshExchange {
+pub(crate) struct BoshExchange {
     hold: usize,
     wait: Duration,
     acknowledges: bool,
@@ -139,7 +137,7 @@ impl AnswerConfirmations {
 impl BoshExchange {
     /// Creates the state of a new session. `rid` is the id of the session creation request, and
     /// `reply` is the channel for the answer to that request.
-    pub(in crate::c2s) fn new(
+    pub(crate) fn new(
         sid: &str,
         rid: u64,
         parameters: &BoshSessionParameters,
@@ -447,8 +445,9 @@ impl BoshExchange {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use tokio::sync::oneshot::error::TryRecvError;
+
+    use super::*;
 
     /// A session whose first request id is 10, with the answers to all requests.
     struct TestSession {

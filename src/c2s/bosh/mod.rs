@@ -8,16 +8,17 @@ pub(super) mod exchange;
 pub(super) mod session;
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::BytesMut;
 use dashmap::DashMap;
+use jabiru_cluster::node::NodeId;
+use jabiru_net::connections::address_limiter::AddressPermit;
+use parking_lot::Mutex;
 use tokio::io::DuplexStream;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
-use crate::c2s::bosh::session::BoshRequest;
-use crate::cluster::node::NodeId;
-use crate::net::connections::address_limiter::AddressPermit;
+use crate::bosh::session::BoshRequest;
 
 /// Maximum size of a small request, in bytes. Any request above this size counts as large. This
 /// node reads at most [`LARGE_MAX`] large requests at a time, to limit the memory that

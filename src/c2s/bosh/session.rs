@@ -6,19 +6,19 @@ use std::future::poll_fn;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use jabiru_net::websocket_framing::WebSocketEncoder;
+use jabiru_util::debug;
+use jabiru_xml::element::Element;
+use jabiru_xml::limits::Limits;
+use jabiru_xmpp::namespaces::FRAMING;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, split};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
-use tracing::debug;
 
-use crate::c2s::bosh::BoshSessionEntry;
-use crate::c2s::bosh::ack_proxy::{AckProxy, AckProxyAction};
-use crate::c2s::bosh::body::{BoshBody, BoshPurpose, START_TAG_BYTES_MAX, terminate_body};
-use crate::c2s::bosh::exchange::{BoshExchange, BoshReply};
-use crate::net::websocket_framing::WebSocketEncoder;
-use crate::xml::element::Element;
-use crate::xml::limits::Limits;
-use crate::xmpp::namespaces::FRAMING;
+use crate::bosh::BoshSessionEntry;
+use crate::bosh::ack_proxy::{AckProxy, AckProxyAction};
+use crate::bosh::body::{BoshBody, BoshPurpose, START_TAG_BYTES_MAX, terminate_body};
+use crate::bosh::exchange::{BoshExchange, BoshReply};
 
 /// How long the task waits for the XMPP stream to close after the BOSH session has ended. This is
 /// an unmeasured default.
@@ -43,33 +43,33 @@ const STREAM_CLOSE: &[u8] = b"</stream:stream>";
 
 /// A request on its way to its session.
 #[derive(Debug)]
-pub(in crate::c2s) struct BoshRequest {
+pub(crate) struct BoshRequest {
     /// What its start tag says.
-    pub(in crate::c2s) body: BoshBody,
+    pub(crate) body: BoshBody,
     /// The body of the HTTP request. The session reads the payload from it.
-    pub(in crate::c2s) bytes: Bytes,
-    pub(in crate::c2s) reply: BoshReply,
+    pub(crate) bytes: Bytes,
+    pub(crate) reply: BoshReply,
 }
 
 /// The configured limits, as they apply to requests.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::c2s) struct BoshLimits {
+pub(crate) struct BoshLimits {
     /// Maximum size of a request until the client has authenticated.
-    pub(in crate::c2s) unauthenticated_bytes_max: usize,
+    pub(crate) unauthenticated_bytes_max: usize,
     /// Limits of each element. A request may carry stanzas behind the element that authenticates
     /// the client, so the XMPP stream applies the stricter limits of the time before.
-    pub(in crate::c2s) element: Limits,
+    pub(crate) element: Limits,
 }
 
 impl BoshLimits {
     /// Derives them from the limits of a stream before and after authentication.
-    pub(in crate::c2s) fn new(unauthenticated: Limits, authenticated: Limits) -> Self {
+    pub(crate) fn new(unauthenticated: Limits, authenticated: Limits) -> Self {
         let unauthenticated_bytes_max = unauthenticated.stanza_bytes_max + START_TAG_BYTES_MAX;
         Self { unauthenticated_bytes_max, element: authenticated }
     }
 }
 
-pub(in crate::c2s) struct BoshSession {
+pub(crate) struct BoshSession {
     exchange: BoshExchange,
     ack_proxy: AckProxy,
     websocket_encoder: WebSocketEncoder,
@@ -82,7 +82,7 @@ pub(in crate::c2s) struct BoshSession {
 
 impl BoshSession {
     /// Creates a session; `header` opens its stream.
-    pub(in crate::c2s) fn new(exchange: BoshExchange, header: &Bytes, limits: BoshLimits) -> Self {
+    pub(crate) fn new(exchange: BoshExchange, header: &Bytes, limits: BoshLimits) -> Self {
         Self {
             exchange,
             ack_proxy: AckProxy::default(),
@@ -95,7 +95,7 @@ impl BoshSession {
 
     /// Transfers data between the client's requests and `stream` until the session ends. `entry` is
     /// a guard that then removes the session from this node's table of BOSH sessions.
-    pub(in crate::c2s) async fn run(
+    pub(crate) async fn run(
         mut self,
         stream: DuplexStream,
         mut requests: mpsc::Receiver<BoshRequest>,

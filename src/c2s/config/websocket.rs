@@ -3,24 +3,23 @@
 use std::net::SocketAddr;
 
 use axum::http::Uri;
+use jabiru_util::units::Span;
 use serde::{Deserialize, Serialize};
-
-use crate::units::Span;
 
 /// The section `[c2s.websocket]`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
     /// Addresses for WebSocket with TLS (`wss:`).
-    #[serde(deserialize_with = "crate::net::listen_address::all")]
+    #[serde(deserialize_with = "jabiru_net::listen_address::all")]
     pub listen: Vec<SocketAddr>,
     /// Addresses for WebSocket with TLS behind load balancers that use the PROXY protocol.
     /// `[c2s.proxy_protocol]` lists the load balancers that are trusted.
-    #[serde(deserialize_with = "crate::net::listen_address::all")]
+    #[serde(deserialize_with = "jabiru_net::listen_address::all")]
     pub proxy_protocol_listen: Vec<SocketAddr>,
     /// Addresses for WebSocket without TLS. Use them only behind a reverse proxy that terminates
     /// TLS.
-    #[serde(deserialize_with = "crate::net::listen_address::all")]
+    #[serde(deserialize_with = "jabiru_net::listen_address::all")]
     pub plain_listen: Vec<SocketAddr>,
     /// Origins of the web pages that may connect, such as `https://chat.example.org`. `*` allows
     /// all origins.

@@ -1,26 +1,27 @@
 //! TLS and SASL: from the first stream features to the authenticated account.
 
-use crate::c2s::negotiation::messages;
-use crate::c2s::negotiation::sasl_exchange::{
+use jabiru_features::register::request::PresentedInvitation;
+use jabiru_sasl as sasl;
+use jabiru_sasl::failure::{SaslFailure, SaslRefusal};
+use jabiru_sasl::mechanism::Mechanism;
+use jabiru_sasl::plain::PlainMessage;
+use jabiru_sasl::scram::{ChannelBindings, ClientFirst};
+use jabiru_sasl::token::TokenMechanism;
+use jabiru_xml::head::Raw;
+use jabiru_xmpp::error::{StreamCondition, StreamError};
+use jabiru_xmpp::jid::{BareJid, Domain};
+use jabiru_xmpp::namespaces::{CLIENT, COMPRESS, SASL, SASL2, TLS};
+
+use crate::negotiation::messages;
+use crate::negotiation::sasl_exchange::{
     Authenticating, ClaimedIdentity, SaslExchange, SaslProfile,
 };
-use crate::c2s::negotiation::sasl2::{Sasl2Completion, Sasl2Request};
-use crate::c2s::negotiation::states::{
+use crate::negotiation::sasl2::{Sasl2Completion, Sasl2Request};
+use crate::negotiation::states::{
     ClientStreamContext, ClientStreamEnd, ClientStreamStep, ExpectClientHeader, State, end_stream,
 };
-use crate::c2s::negotiation::upgrade::{self, ScramUpgrade};
-use crate::c2s::negotiation::{ClientChannel, ClientStreamAction, FailedLogin, SaslAccountLookup};
-use crate::features::register::request::PresentedInvitation;
-use crate::sasl;
-use crate::sasl::failure::{SaslFailure, SaslRefusal};
-use crate::sasl::mechanism::Mechanism;
-use crate::sasl::plain::PlainMessage;
-use crate::sasl::scram::{ChannelBindings, ClientFirst};
-use crate::sasl::token::TokenMechanism;
-use crate::xml::head::Raw;
-use crate::xmpp::error::{StreamCondition, StreamError};
-use crate::xmpp::jid::{BareJid, Domain};
-use crate::xmpp::namespaces::{CLIENT, COMPRESS, SASL, SASL2, TLS};
+use crate::negotiation::upgrade::{self, ScramUpgrade};
+use crate::negotiation::{ClientChannel, ClientStreamAction, FailedLogin, SaslAccountLookup};
 
 /// State before authentication: the server has sent its first stream features.
 #[derive(Debug)]

@@ -1,10 +1,11 @@
 //! Checks the header of a client's stream (RFC 6120 §4.7).
 
-use crate::c2s::negotiation::ClientStreamSettings;
-use crate::xml::head::Header;
-use crate::xmpp::error::{StreamCondition, StreamError};
-use crate::xmpp::jid::{BareJid, Domain};
-use crate::xmpp::namespaces;
+use jabiru_xml::head::Header;
+use jabiru_xmpp::error::{StreamCondition, StreamError};
+use jabiru_xmpp::jid::{BareJid, Domain};
+use jabiru_xmpp::namespaces;
+
+use crate::negotiation::ClientStreamSettings;
 
 /// Maximum length of a language tag in bytes; a header with a longer one is refused. Longer tags
 /// are not in use (BCP 47).

@@ -1,22 +1,22 @@
 //! The elements that the server sends while it negotiates a client's stream.
 
 use bytes::Bytes;
-use rand::RngCore;
-
-use crate::c2s::negotiation::{ClientChannel, ClientStreamSettings, sasl2, upgrade};
-use crate::features::register::request::InvitationRequirement;
-use crate::sasl;
-use crate::sasl::failure::SaslFailure;
-use crate::sasl::mechanism::Mechanism;
-use crate::sasl::scram::ChannelBindings;
-use crate::util::random_id::random_id;
-use crate::xml::escape::escape_text;
-use crate::xml::header::write_header;
-use crate::xmpp::jid::{Domain, FullJid};
-use crate::xmpp::namespaces::{
+use jabiru_features::register::request::InvitationRequirement;
+use jabiru_sasl as sasl;
+use jabiru_sasl::failure::SaslFailure;
+use jabiru_sasl::mechanism::Mechanism;
+use jabiru_sasl::scram::ChannelBindings;
+use jabiru_util::random_id::random_id;
+use jabiru_xml::escape::escape_text;
+use jabiru_xml::header::write_header;
+use jabiru_xmpp::jid::{Domain, FullJid};
+use jabiru_xmpp::namespaces::{
     BIND, CLIENT, INVITE_FEATURE, INVITE_FEATURE_OLD, REGISTER_FEATURE, SASL, SASL_CHANNEL_BINDING,
     SESSION, STREAM, STREAM_MANAGEMENT, TLS,
 };
+use rand::RngCore;
+
+use crate::negotiation::{ClientChannel, ClientStreamSettings, sasl2, upgrade};
 
 /// Builds the server's stream header. Each header gets a new stream id of 128 random bits, so ids
 /// are unique across the cluster (RFC 6120 §4.7.3).

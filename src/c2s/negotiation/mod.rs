@@ -15,22 +15,21 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use rand::RngCore;
-use zeroize::Zeroizing;
-
-use crate::features::register::request::{
+use jabiru_features::register::request::{
     InvitationRequirement, NewAccountRequest, RegistrationRules,
 };
-use crate::sasl::credentials::{Credentials, Iterations};
-use crate::sasl::failure::{SaslFailure, SaslRefusal};
-use crate::sasl::hash::HashFunction;
-use crate::sasl::mechanism::{self, Mechanism};
-use crate::sasl::plain::{PasswordLogin, PlainPasswordCheck};
-use crate::sasl::scram::ChannelBindings;
-use crate::sasl::token::{FastTokenLogin, TokenMechanism};
-use crate::xml::head::{Header, Raw};
-use crate::xmpp::error::{StanzaError, StreamError};
-use crate::xmpp::jid::{BareJid, Domain, FullJid};
+use jabiru_sasl::credentials::{Credentials, Iterations};
+use jabiru_sasl::failure::{SaslFailure, SaslRefusal};
+use jabiru_sasl::hash::HashFunction;
+use jabiru_sasl::mechanism::{self, Mechanism};
+use jabiru_sasl::plain::{PasswordLogin, PlainPasswordCheck};
+use jabiru_sasl::scram::ChannelBindings;
+use jabiru_sasl::token::{FastTokenLogin, TokenMechanism};
+use jabiru_xml::head::{Header, Raw};
+use jabiru_xmpp::error::{StanzaError, StreamError};
+use jabiru_xmpp::jid::{BareJid, Domain, FullJid};
+use rand::RngCore;
+use zeroize::Zeroizing;
 
 /// Text of the error with which binding fails if the client's authentication is not valid any more.
 pub const LOGIN_OUTDATED: &str = "the account or its password has changed: log in again";

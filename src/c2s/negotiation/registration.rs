@@ -2,22 +2,22 @@
 //! caller checks the invitation and creates the account.
 
 use bytes::Bytes;
-
-use crate::c2s::negotiation::ClientStreamAction;
-use crate::c2s::negotiation::authentication::ExpectAuth;
-use crate::c2s::negotiation::states::{
-    ClientStreamContext, ClientStreamEnd, ClientStreamStep, State, end_stream,
-};
-use crate::features::register::request::{
+use jabiru_features::register::request::{
     InvitationRequirement, NewAccountRequest, PresentedInvitation, RegisterQuery,
     RegistrationRules, USERNAME_RESERVED, invitation_needed, new_account_fields, not_acceptable,
 };
-use crate::xml::element::Element;
-use crate::xml::head::Raw;
-use crate::xmpp::error::{StanzaCondition, StanzaError, StreamCondition, StreamError};
-use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::namespaces::{CLIENT, PREAUTH, REGISTER};
-use crate::xmpp::stanza::Stanza;
+use jabiru_xml::element::Element;
+use jabiru_xml::head::Raw;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError, StreamCondition, StreamError};
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::{CLIENT, PREAUTH, REGISTER};
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::negotiation::ClientStreamAction;
+use crate::negotiation::authentication::ExpectAuth;
+use crate::negotiation::states::{
+    ClientStreamContext, ClientStreamEnd, ClientStreamStep, State, end_stream,
+};
 
 /// Maximum number of requests to create an account or to present an invitation, per stream. A
 /// further request ends the stream. This is an unmeasured default, chosen so that a user can try

@@ -6,30 +6,30 @@
 
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
+use jabiru_net::ack;
+use jabiru_sasl as sasl;
+use jabiru_sasl::failure::SaslFailure;
+use jabiru_sasl::hash::HashFunction;
+use jabiru_sasl::token::{FastTokenLogin, TokenMechanism, TokenProof};
+use jabiru_xml::element::Element;
+use jabiru_xml::escape::escape_text;
+use jabiru_xml::head::Raw;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::{BareJid, FullJid};
+use jabiru_xmpp::namespaces::{
+    BIND2, CARBONS, CLIENT, CLIENT_STATE, FAST, SASL2, STREAM_MANAGEMENT,
+};
 
-use crate::c2s::negotiation::authentication::ExpectAuth;
-use crate::c2s::negotiation::messages;
-use crate::c2s::negotiation::sasl_exchange::{
+use crate::negotiation::authentication::ExpectAuth;
+use crate::negotiation::messages;
+use crate::negotiation::sasl_exchange::{
     Authenticating, ClaimedIdentity, SaslExchange, SaslProfile,
 };
-use crate::c2s::negotiation::states::{ClientStreamContext, ClientStreamStep, ExpectBind, State};
-use crate::c2s::negotiation::upgrade;
-use crate::c2s::negotiation::{
+use crate::negotiation::states::{ClientStreamContext, ClientStreamStep, ExpectBind, State};
+use crate::negotiation::upgrade;
+use crate::negotiation::{
     ClientChannel, ClientResumeRequest, ClientStreamAction, ClientStreamSettings, InlineFeatures,
     ResumedClientStream,
-};
-use crate::net::ack;
-use crate::sasl;
-use crate::sasl::failure::SaslFailure;
-use crate::sasl::hash::HashFunction;
-use crate::sasl::token::{FastTokenLogin, TokenMechanism, TokenProof};
-use crate::xml::element::Element;
-use crate::xml::escape::escape_text;
-use crate::xml::head::Raw;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::jid::{BareJid, FullJid};
-use crate::xmpp::namespaces::{
-    BIND2, CARBONS, CLIENT, CLIENT_STATE, FAST, SASL2, STREAM_MANAGEMENT,
 };
 
 /// Length of the server-generated part of a resource (XEP-0386), in bytes before hex encoding. This

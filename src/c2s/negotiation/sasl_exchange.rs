@@ -1,21 +1,22 @@
 //! One authentication attempt, from the choice of a mechanism to its result.
 
-use crate::c2s::negotiation::authentication::{ExpectAuth, decode_message};
-use crate::c2s::negotiation::messages;
-use crate::c2s::negotiation::sasl2::Sasl2Request;
-use crate::c2s::negotiation::states::{ClientStreamContext, ClientStreamStep, State, end_stream};
-use crate::c2s::negotiation::{ClientStreamAction, SaslAccountLookup, VerifiedFastToken};
-use crate::sasl::credentials::Credentials;
-use crate::sasl::failure::{SaslFailure, SaslRefusal};
-use crate::sasl::hash::HashFunction;
-use crate::sasl::mechanism::Mechanism;
-use crate::sasl::plain::PlainMessage;
-use crate::sasl::scram::{ClientFirst, ExpectClientFinal};
-use crate::util::random_id::random_id;
-use crate::xml::head::Raw;
-use crate::xmpp::error::StreamCondition;
-use crate::xmpp::jid::BareJid;
-use crate::xmpp::namespaces::{CLIENT, SASL, SASL2};
+use jabiru_sasl::credentials::Credentials;
+use jabiru_sasl::failure::{SaslFailure, SaslRefusal};
+use jabiru_sasl::hash::HashFunction;
+use jabiru_sasl::mechanism::Mechanism;
+use jabiru_sasl::plain::PlainMessage;
+use jabiru_sasl::scram::{ClientFirst, ExpectClientFinal};
+use jabiru_util::random_id::random_id;
+use jabiru_xml::head::Raw;
+use jabiru_xmpp::error::StreamCondition;
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::namespaces::{CLIENT, SASL, SASL2};
+
+use crate::negotiation::authentication::{ExpectAuth, decode_message};
+use crate::negotiation::messages;
+use crate::negotiation::sasl2::Sasl2Request;
+use crate::negotiation::states::{ClientStreamContext, ClientStreamStep, State, end_stream};
+use crate::negotiation::{ClientStreamAction, SaslAccountLookup, VerifiedFastToken};
 
 /// State during an authentication attempt.
 #[derive(Debug)]

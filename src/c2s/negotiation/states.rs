@@ -1,27 +1,27 @@
 //! The states of a client's stream, each with only the data that is valid in it.
 
 use bytes::Bytes;
+use jabiru_features::register::request::PresentedInvitation;
+use jabiru_net::ack;
+use jabiru_xml::element::Element;
+use jabiru_xml::head::{Header, Raw};
+use jabiru_xmpp::error::{StanzaCondition, StanzaError, StreamCondition, StreamError};
+use jabiru_xmpp::jid::{BareJid, Domain, FullJid};
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::{BIND, CLIENT, COMPRESS, SASL, STREAM_MANAGEMENT, TLS};
+use jabiru_xmpp::stanza::{ReadError, Stanza};
 use rand::RngCore;
 
-use crate::c2s::negotiation::authentication::{AttemptedAccount, ExpectAuth};
-use crate::c2s::negotiation::header::{self, ClientHeader};
-use crate::c2s::negotiation::messages;
-use crate::c2s::negotiation::sasl_exchange::Authenticating;
-use crate::c2s::negotiation::sasl2::Sasl2Completion;
-use crate::c2s::negotiation::upgrade::ScramUpgrade;
-use crate::c2s::negotiation::{
+use crate::negotiation::authentication::{AttemptedAccount, ExpectAuth};
+use crate::negotiation::header::{self, ClientHeader};
+use crate::negotiation::messages;
+use crate::negotiation::sasl_exchange::Authenticating;
+use crate::negotiation::sasl2::Sasl2Completion;
+use crate::negotiation::upgrade::ScramUpgrade;
+use crate::negotiation::{
     ClientChannel, ClientResumeRequest, ClientStreamAction, ClientStreamEvent,
     ClientStreamSettings, EstablishedClientStream, ResumedClientStream,
 };
-use crate::features::register::request::PresentedInvitation;
-use crate::net::ack;
-use crate::xml::element::Element;
-use crate::xml::head::{Header, Raw};
-use crate::xmpp::error::{StanzaCondition, StanzaError, StreamCondition, StreamError};
-use crate::xmpp::jid::{BareJid, Domain, FullJid};
-use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::namespaces::{BIND, CLIENT, COMPRESS, SASL, STREAM_MANAGEMENT, TLS};
-use crate::xmpp::stanza::{ReadError, Stanza};
 
 /// Number of failed attempts to bind a resource after which the stream is closed (RFC 6120 §7.7.3
 /// recommends 5 to 10).

@@ -2,20 +2,20 @@
 //! authenticating with SASL2, the client sends its salted and hashed password, and the server
 //! derives the keys from it.
 
+use jabiru_sasl as sasl;
+use jabiru_sasl::credentials::Credentials;
+use jabiru_sasl::failure::SaslFailure;
+use jabiru_xml::element::Element;
+use jabiru_xml::head::Raw;
+use jabiru_xmpp::error::StreamCondition;
+use jabiru_xmpp::jid::{BareJid, Domain};
+use jabiru_xmpp::namespaces::{CLIENT, SASL_UPGRADE, SASL2, SCRAM_UPGRADE};
 use zeroize::Zeroizing;
 
-use crate::c2s::negotiation::authentication::ExpectAuth;
-use crate::c2s::negotiation::sasl2::{self, Sasl2Completion, Sasl2Request};
-use crate::c2s::negotiation::states::{ClientStreamContext, ClientStreamStep, State, end_stream};
-use crate::c2s::negotiation::{ClientChannel, ClientStreamAction, ClientStreamSettings};
-use crate::sasl;
-use crate::sasl::credentials::Credentials;
-use crate::sasl::failure::SaslFailure;
-use crate::xml::element::Element;
-use crate::xml::head::Raw;
-use crate::xmpp::error::StreamCondition;
-use crate::xmpp::jid::{BareJid, Domain};
-use crate::xmpp::namespaces::{CLIENT, SASL_UPGRADE, SASL2, SCRAM_UPGRADE};
+use crate::negotiation::authentication::ExpectAuth;
+use crate::negotiation::sasl2::{self, Sasl2Completion, Sasl2Request};
+use crate::negotiation::states::{ClientStreamContext, ClientStreamStep, State, end_stream};
+use crate::negotiation::{ClientChannel, ClientStreamAction, ClientStreamSettings};
 
 /// The name of the upgrade task.
 const TASK: &str = "UPGR-SCRAM-SHA-512";

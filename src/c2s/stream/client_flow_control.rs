@@ -6,15 +6,15 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use jabiru_net::read_pause::ReadPause;
+use jabiru_net::throttled_domains::THROTTLE_CHECK_INTERVAL;
+use jabiru_net::traffic_meters::SharedTrafficMeter;
+use jabiru_router::cluster_backpressure::ClusterBackpressure;
+use jabiru_xmpp::jid::BareJid;
 use tokio::time::sleep_until;
 
-use crate::c2s::listener::C2sListener;
-use crate::c2s::stream::C2sStream;
-use crate::net::read_pause::ReadPause;
-use crate::net::throttled_domains::THROTTLE_CHECK_INTERVAL;
-use crate::net::traffic_meters::SharedTrafficMeter;
-use crate::router::cluster_backpressure::ClusterBackpressure;
-use crate::xmpp::jid::BareJid;
+use crate::listener::C2sListener;
+use crate::stream::C2sStream;
 
 /// Counts what the server reads from one client, to decide when it must pause reading.
 #[derive(Debug, Default)]
@@ -27,7 +27,7 @@ pub struct ClientFlowControl {
 
 impl C2sListener {
     /// Creates the flow control for a client of this account.
-    pub(in crate::c2s) fn flow_control(&self, account: &BareJid) -> ClientFlowControl {
+    pub(crate) fn flow_control(&self, account: &BareJid) -> ClientFlowControl {
         let config = &self.config.per_account;
         let is_exempt = config.exempt.contains(account);
         let meter =
@@ -39,7 +39,7 @@ impl C2sListener {
 impl C2sStream<'_> {
     /// Records how much was read from the client. The amount counts towards two limits: the
     /// account's rate limit, and the limit on data that other nodes have not processed yet.
-    pub(in crate::c2s) fn count_read(&mut self, bytes: usize, stanzas: u32) {
+    pub(crate) fn count_read(&mut self, bytes: usize, stanzas: u32) {
         if bytes == 0 {
             return;
         }
@@ -51,7 +51,7 @@ impl C2sStream<'_> {
 
     /// Returns a timer if the server must pause reading from the client, or `None` if it may read.
     /// When the timer fires, the caller must call this function again.
-    pub(in crate::c2s) fn read_pause(&self) -> ReadPause {
+    pub(crate) fn read_pause(&self) -> ReadPause {
         let is_congested = || self.listener.sessions.congestion.must_wait(self.session.number);
         let must_pause = self.flow_control.backpressure.must_pause() || is_congested();
         let next_check = must_pause.then(|| Instant::now() + THROTTLE_CHECK_INTERVAL);

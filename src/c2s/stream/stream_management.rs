@@ -10,27 +10,27 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use jabiru_net::ack;
+use jabiru_net::ack_tracker::{AckRole, AckSettings};
+use jabiru_net::answer_timer::AnswerTimer;
+use jabiru_net::connection::StreamConnection;
+use jabiru_net::connections::resumption_table::ResumptionEntry;
+use jabiru_net::outbox::Outbox;
+use jabiru_session_manager::client_tokens::{ClientToken, ClientTokens, CountedClient};
+use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
+use jabiru_session_manager::session::BoundSession;
+use jabiru_util::random_id::random_id;
+use jabiru_xml::head::Raw;
+use jabiru_xmpp::error::{StreamCondition, StreamError};
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::kind::Kind;
+use jabiru_xmpp::stanza::is_stanza;
 use tokio::time::Instant;
 
-use crate::c2s::listener::C2sListener;
-use crate::c2s::negotiation::states::not_a_stanza;
-use crate::c2s::stream::C2sStream;
-use crate::c2s::suspended_stream::SuspendedC2sStream;
-use crate::net::ack;
-use crate::net::ack_tracker::{AckRole, AckSettings};
-use crate::net::answer_timer::AnswerTimer;
-use crate::net::connection::StreamConnection;
-use crate::net::connections::resumption_table::ResumptionEntry;
-use crate::net::outbox::Outbox;
-use crate::session_manager::client_tokens::{ClientToken, ClientTokens, CountedClient};
-use crate::session_manager::delivery_token::{DeliveryToken, Duty};
-use crate::session_manager::session::BoundSession;
-use crate::util::random_id::random_id;
-use crate::xml::head::Raw;
-use crate::xmpp::error::{StreamCondition, StreamError};
-use crate::xmpp::jid::BareJid;
-use crate::xmpp::kind::Kind;
-use crate::xmpp::stanza::is_stanza;
+use crate::listener::C2sListener;
+use crate::negotiation::states::not_a_stanza;
+use crate::stream::C2sStream;
+use crate::suspended_stream::SuspendedC2sStream;
 
 /// Maximum time for which the server delays its answer to a client's `<r/>`.
 ///
@@ -46,15 +46,15 @@ const ACK_DELAY_MAX: Duration = Duration::from_secs(1);
 ///
 /// A BOSH client may pause between two requests, so this limit exceeds the longest allowed pause
 /// (`PAUSE_MAX` in `bosh/exchange.rs`).
-pub(in crate::c2s) const BOSH_ACK_TIME_MAX: Duration = Duration::from_secs(600);
+pub(crate) const BOSH_ACK_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// State of stream management on one stream.
-pub(in crate::c2s) struct StreamManagementState {
+pub(crate) struct StreamManagementState {
     /// Tracks the stanzas from the client until they can be acknowledged.
-    pub(in crate::c2s) client_tokens: Arc<ClientTokens>,
+    pub(crate) client_tokens: Arc<ClientTokens>,
     /// The stream's entry in the table of resumable streams, if the client has requested
     /// resumption.
-    pub(in crate::c2s) resumption_entry: Option<ResumptionEntry<BareJid, SuspendedC2sStream>>,
+    pub(crate) resumption_entry: Option<ResumptionEntry<BareJid, SuspendedC2sStream>>,
     /// Deadline for a delayed answer to the client's `<r/>`. `None` if no answer is delayed. A
     /// further `<r/>` does not postpone the deadline.
     ack_due: Option<Instant>,
@@ -62,7 +62,7 @@ pub(in crate::c2s) struct StreamManagementState {
 }
 
 impl StreamManagementState {
-    pub(in crate::c2s) fn new(
+    pub(crate) fn new(
         client_tokens: Arc<ClientTokens>,
         resumption_entry: Option<ResumptionEntry<BareJid, SuspendedC2sStream>>,
     ) -> Self {
@@ -82,9 +82,7 @@ impl StreamManagementState {
 
 /// Waits until the answer to the client's `<r/>` is overdue. Waits forever if no request is
 /// pending. Safe to cancel.
-pub(in crate::c2s) async fn wait_for_overdue_ack(
-    mut state: Option<&mut Box<StreamManagementState>>,
-) {
+pub(crate) async fn wait_for_overdue_ack(mut state: Option<&mut Box<StreamManagementState>>) {
     poll_fn(|cx| state.as_mut().map_or(Poll::Pending, |state| state.poll_overdue_ack(cx))).await;
 }
 
@@ -102,7 +100,7 @@ impl C2sStream<'_> {
     /// Counts a stanza from the client for later acknowledgement. `bytes` is the stanza as it was
     /// received. If the stanza is a message, returns its delivery token. Otherwise returns an empty
     /// token.
-    pub(in crate::c2s) fn count_stanza(&self, bytes: Bytes, kind: Kind) -> DeliveryToken {
+    pub(crate) fn count_stanza(&self, bytes: Bytes, kind: Kind) -> DeliveryToken {
         let Kind::Message(_) = kind else {
             if let Some(state) = &self.stream_management {
                 state.client_tokens.count_other();
@@ -130,7 +128,7 @@ impl C2sStream<'_> {
     ///
     /// The server delays an answer while the client's messages are still being delivered. The
     /// caller invokes this function when the delay has reached `ACK_DELAY_MAX`.
-    pub(in crate::c2s) fn send_overdue_ack(&mut self) {
+    pub(crate) fn send_overdue_ack(&mut self) {
         let Some(state) = &mut self.stream_management else { return };
         state.ack_due = None;
         if let Some(h) = state.client_tokens.overdue_ack() {
@@ -140,7 +138,7 @@ impl C2sStream<'_> {
 
     /// Handles `<enable/>`, `<resume/>`, `<r/>` or `<a/>` from the client. Any other element is an
     /// error, which ends the stream.
-    pub(in crate::c2s) fn process_stream_management(
+    pub(crate) fn process_stream_management(
         &mut self,
         raw: &Raw,
         connection: &mut StreamConnection<DeliveryToken>,
@@ -193,7 +191,7 @@ impl C2sStream<'_> {
 impl C2sListener {
     /// Enables stream management for a new stream, with resumption if the client has requested it.
     /// Returns the state of stream management and the answer to the client.
-    pub(in crate::c2s) fn enable_stream_management(
+    pub(crate) fn enable_stream_management(
         &self,
         session: &BoundSession,
         outbox: &Arc<Outbox<DeliveryToken>>,
@@ -217,7 +215,7 @@ impl C2sListener {
 
     /// Collects what [`ClientTokens`] needs to count and track a client's stanzas. `lang` is the
     /// stream's `xml:lang`.
-    pub(in crate::c2s) fn counted_client(
+    pub(crate) fn counted_client(
         &self,
         session: &BoundSession,
         lang: Option<&str>,
@@ -229,7 +227,7 @@ impl C2sListener {
     /// Returns the settings for requesting acknowledgements from a client. A BOSH client gets more
     /// time to acknowledge, because it may pause between two HTTP requests. The BOSH session itself
     /// detects when the client is gone.
-    pub(in crate::c2s) fn ack_settings(&self, is_bosh: bool) -> AckSettings {
+    pub(crate) fn ack_settings(&self, is_bosh: bool) -> AckSettings {
         let timeout = self.config.acknowledgement_timeout.get();
         AckSettings {
             role: ack_role,

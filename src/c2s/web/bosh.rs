@@ -4,7 +4,7 @@
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
@@ -16,29 +16,30 @@ use axum::http::header::{
 use axum::http::{HeaderValue, Method, Request, Response, StatusCode};
 use bytes::{Bytes, BytesMut};
 use hyper::body::{Body as _, Incoming};
+use jabiru_cluster::node::{NodeId, NodeState};
+use jabiru_cluster::node_request::{NODE_REQUEST_BYTES_MAX, NodeRequest, NodeRequestError};
+use jabiru_net::connections::address_limiter::AddressRefusal;
+use jabiru_net::connections::config::STANZA_BYTES_MAX;
+use jabiru_net::socket::Socket;
+use jabiru_util::drain::ShutdownWatch;
+use jabiru_util::log::Instrument;
+use jabiru_util::supervision::spawn;
+use jabiru_util::{debug, debug_span, warn};
 use rand::seq::IteratorRandom as _;
 use serde::Serialize;
 use tokio::io::duplex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
-use tracing::{Instrument, debug, debug_span, warn};
 
-use crate::c2s::bosh::body::{BoshBody, BoshPurpose, BoshSessionParameters, terminate_body};
-use crate::c2s::bosh::exchange::{BoshExchange, BoshReply};
-use crate::c2s::bosh::session::{BoshLimits, BoshRequest, BoshSession};
-use crate::c2s::bosh::{BoshSessionEntry, NewBoshStream, SMALL_REQUEST_BYTES_MAX};
-use crate::c2s::listener::C2sListener;
-use crate::c2s::pending_client::{C2sTransport, PendingClient};
-use crate::c2s::stream::C2sStream;
-use crate::c2s::web::progress::HttpProgress;
-use crate::c2s::web::request::{is_allowed_origin, refuse};
-use crate::cluster::node::{NodeId, NodeState};
-use crate::cluster::node_request::{NODE_REQUEST_BYTES_MAX, NodeRequest, NodeRequestError};
-use crate::net::connections::address_limiter::AddressRefusal;
-use crate::net::connections::config::STANZA_BYTES_MAX;
-use crate::net::socket::Socket;
-use crate::util::drain::ShutdownWatch;
-use crate::util::supervision::spawn;
+use crate::bosh::body::{BoshBody, BoshPurpose, BoshSessionParameters, terminate_body};
+use crate::bosh::exchange::{BoshExchange, BoshReply};
+use crate::bosh::session::{BoshLimits, BoshRequest, BoshSession};
+use crate::bosh::{BoshSessionEntry, NewBoshStream, SMALL_REQUEST_BYTES_MAX};
+use crate::listener::C2sListener;
+use crate::pending_client::{C2sTransport, PendingClient};
+use crate::stream::C2sStream;
+use crate::web::progress::HttpProgress;
+use crate::web::request::{is_allowed_origin, refuse};
 
 /// URL path of BOSH requests that the server announces.
 pub(super) const PATH: &str = "/http-bind";
@@ -457,8 +458,7 @@ impl C2sListener {
 
     /// Serves the streams of BOSH sessions until this node shuts down.
     pub async fn serve_bosh(self: Arc<Self>, mut drain: ShutdownWatch) {
-        let new_streams =
-            self.bosh.new_stream_receiver.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let new_streams = self.bosh.new_stream_receiver.lock().take();
         let Some(mut new_streams) = new_streams else { return warn!("BOSH is served already") };
         loop {
             let new_stream = tokio::select! {
@@ -534,8 +534,9 @@ fn encode(value: &impl Serialize) -> Bytes {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
     use super::*;
-    use crate::util::wire_format::WireFormatTest;
 
     #[test]
     fn node_requests_keep_their_wire_format() {

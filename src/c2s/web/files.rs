@@ -18,18 +18,18 @@ use axum::http::header::{
 };
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use hyper::body::{Body as _, Bytes, Frame, Incoming, SizeHint};
+use jabiru_features::upload::disk_space::FileOrigin;
+use jabiru_features::upload::slot::{UNKNOWN_MEDIA_TYPE, URL_PATH, UploadSlot};
+use jabiru_features::upload::{PutError, Uploads};
+use jabiru_net::connections::address_limiter::AddressPermit;
+use jabiru_util::{debug, warn};
 use tokio::fs::File;
 use tokio::io::{AsyncRead, AsyncSeekExt, ReadBuf};
 use tokio::sync::OwnedSemaphorePermit;
-use tracing::{debug, warn};
 
-use crate::c2s::listener::C2sListener;
-use crate::c2s::web::progress::HttpProgress;
-use crate::c2s::web::request::refuse;
-use crate::features::upload::disk_space::FileOrigin;
-use crate::features::upload::slot::{UNKNOWN_MEDIA_TYPE, URL_PATH, UploadSlot};
-use crate::features::upload::{PutError, Uploads};
-use crate::net::connections::address_limiter::AddressPermit;
+use crate::listener::C2sListener;
+use crate::web::progress::HttpProgress;
+use crate::web::request::refuse;
 
 /// Number of bytes that are read from the disk at a time. This is an unmeasured default.
 const READ_BYTES: usize = 32 << 10;

@@ -1,6 +1,6 @@
 //! Documents that tell web clients how to connect (XEP-0156 §2). No I/O.
 
-use crate::xml::escape::escape_attribute;
+use jabiru_xml::escape::escape_attribute;
 
 /// Link relation for WebSocket.
 pub(super) const WEBSOCKET: &str = "urn:xmpp:alt-connections:websocket";

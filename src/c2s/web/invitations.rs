@@ -10,18 +10,18 @@ use axum::http::header::{
 };
 use axum::http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
-use tracing::warn;
+use jabiru_features::invitations::InvitationLookup;
+use jabiru_features::invitations::apps::System;
+use jabiru_features::invitations::invitation::{Invitation, InvitationToken};
+use jabiru_features::invitations::page::{self, Visitor};
+use jabiru_features::invitations::registration::RegisterError;
+use jabiru_features::register::request::{NewAccountRequest, PresentedInvitation};
+use jabiru_util::warn;
+use jabiru_xmpp::error::StanzaError;
+use jabiru_xmpp::jid::Domain;
 use zeroize::Zeroizing;
 
-use crate::c2s::listener::C2sListener;
-use crate::features::invitations::InvitationLookup;
-use crate::features::invitations::apps::System;
-use crate::features::invitations::invitation::{Invitation, InvitationToken};
-use crate::features::invitations::page::{self, Visitor};
-use crate::features::invitations::registration::RegisterError;
-use crate::features::register::request::{NewAccountRequest, PresentedInvitation};
-use crate::xmpp::error::StanzaError;
-use crate::xmpp::jid::Domain;
+use crate::listener::C2sListener;
 
 /// Maximum size of a submitted form. It is enough for a username and two passwords of 1 KiB each,
 /// even if every byte is percent-encoded.

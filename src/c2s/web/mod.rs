@@ -12,7 +12,7 @@ use std::future::pending;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
@@ -22,22 +22,23 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1::{Builder, Parts};
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use jabiru_net::connection::StreamConnection;
+use jabiru_net::connections::address_limiter::{AddressPermit, AddressRefusal};
+use jabiru_net::socket::Socket;
+use jabiru_net::socket::websocket::WebSocket;
+use jabiru_sasl::scram::ChannelBindings;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_util::debug;
+use parking_lot::Mutex;
 use socket2::SockRef;
 use tokio::sync::Notify;
 use tokio::time::sleep;
-use tracing::debug;
 
-use crate::c2s::bosh::BoshSessions;
-use crate::c2s::listener::C2sListener;
-use crate::c2s::negotiation::{ClientChannel, ClientStreamMachine};
-use crate::c2s::pending_client::{C2sTransport, ClientNegotiationFailure, PendingClient};
-use crate::c2s::web::progress::{HttpProgress, UNSENT_BYTES_MAX};
-use crate::net::connection::StreamConnection;
-use crate::net::connections::address_limiter::{AddressPermit, AddressRefusal};
-use crate::net::socket::Socket;
-use crate::net::socket::websocket::WebSocket;
-use crate::sasl::scram::ChannelBindings;
-use crate::session_manager::delivery_token::DeliveryToken;
+use crate::bosh::BoshSessions;
+use crate::listener::C2sListener;
+use crate::negotiation::{ClientChannel, ClientStreamMachine};
+use crate::pending_client::{C2sTransport, ClientNegotiationFailure, PendingClient};
+use crate::web::progress::{HttpProgress, UNSENT_BYTES_MAX};
 
 /// Maximum size of a request's headers. This is an unmeasured default.
 const REQUEST_HEADER_BYTES_MAX: usize = 16 * 1024;
@@ -164,9 +165,7 @@ impl PendingClient<'_> {
             close(socket, write_timeout).await;
             return Err(ClientNegotiationFailure::PeerClosed);
         };
-        if let Some(client_permit) =
-            usage.address_permit.lock().unwrap_or_else(PoisonError::into_inner).take()
-        {
+        if let Some(client_permit) = usage.address_permit.lock().take() {
             *permit = client_permit;
         }
         self.address.set_ip(client);
@@ -217,7 +216,7 @@ impl C2sListener {
             (client != peer).then(|| self.addresses.admit_connection(client, Instant::now()));
         match permit.transpose() {
             Ok(permit) => {
-                *usage.address_permit.lock().unwrap_or_else(PoisonError::into_inner) = permit;
+                *usage.address_permit.lock() = permit;
             }
             Err(refusal) => {
                 let status = match refusal {

@@ -63,8 +63,9 @@ impl HttpProgress {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use tokio::time::{Instant, timeout};
+
+    use super::*;
 
     #[tokio::test(start_paused = true)]
     async fn transfer_without_progress_stalls_after_a_minute() {

@@ -8,12 +8,12 @@ use axum::http::header::{
     SEC_WEBSOCKET_PROTOCOL,
 };
 use axum::http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
+use jabiru_net::network::Network;
 use tungstenite::handshake::server::create_response_with_body;
 
-use crate::c2s::config::websocket::Config;
-use crate::c2s::config::{PublicAddress, bosh};
-use crate::c2s::web::host_meta::{self, HostMetaLink};
-use crate::net::network::Network;
+use crate::config::websocket::Config;
+use crate::config::{PublicAddress, bosh};
+use crate::web::host_meta::{self, HostMetaLink};
 
 /// URL paths of the WebSocket. The server announces the first; some clients use the second by
 /// default.

@@ -7,7 +7,10 @@ use std::collections::HashMap;
 use std::io::{self, BufRead};
 use std::path::Path;
 
-use crate::admin::control_protocol::{ControlRequest, ControlResponse};
+use jabiru_admin::control_protocol::{ControlRequest, ControlResponse};
+use jabiru_cluster::hash::stable_hash;
+use jabiru_xmpp::jid::{BareJid, Domain};
+
 use crate::cli::Exit;
 use crate::cli::control_socket::{LoadConfig, SocketArgs, print_response, send_request};
 use crate::cli::import::list_layout::{
@@ -17,8 +20,6 @@ use crate::cli::import::list_lines::{ListCell, ListLines, Quoting, split};
 use crate::cli::import::source::{
     ImportFileError, ImportOrigin, ImportRecord, ImportSink, open_text,
 };
-use crate::cluster::hash::stable_hash;
-use crate::xmpp::jid::{BareJid, Domain};
 
 /// Number of lines from which the layout of a list is detected. This is an unmeasured default.
 const SAMPLE_LINES: usize = 200;

@@ -1,11 +1,11 @@
 //! Converts archived messages to elements of XEP-0227, the common output format of all import
 //! readers.
 
-use crate::admin::import::PIE_MAM;
-use crate::xml::element::Element;
-use crate::xmpp::jid::Jid;
-use crate::xmpp::namespaces::{CLIENT, DELAY, FORWARD, MAM, MUC_USER};
-use crate::xmpp::stanza::Stanza;
+use jabiru_admin::import::PIE_MAM;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::namespaces::{CLIENT, DELAY, FORWARD, MAM, MUC_USER};
+use jabiru_xmpp::stanza::Stanza;
 
 /// Wraps an archived message in an element of XEP-0227. `id` is the message's id in the old
 /// server's archive. `stamp` is the time at which the message was archived, in the format of

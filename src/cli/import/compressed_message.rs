@@ -4,14 +4,14 @@
 //! format, which ejabberd defines in `xml_compress.erl`. In this format, one-byte codes ("numbers")
 //! replace frequent elements and attributes, and the addresses of the two parties.
 
-use crate::cli::import::stored_xml::{NOT_WELL_FORMED, XmlResult, parse_xml};
-use crate::xml::escape::{escape_text, write_attribute};
-use crate::xmpp::namespaces::{
+use AttributeValue::{Fixed, Owner, OwnerAndText, Peer, PeerAndText, Text};
+use jabiru_xml::escape::{escape_text, write_attribute};
+use jabiru_xmpp::namespaces::{
     CHAT_MARKERS, CHAT_STATES, CLIENT, CONFERENCE, DELAY, HINTS, MUC_USER, PUBSUB_EVENT, RECEIPTS,
     STANZA_ID,
 };
 
-use AttributeValue::{Fixed, Owner, OwnerAndText, Peer, PeerAndText, Text};
+use crate::cli::import::stored_xml::{NOT_WELL_FORMED, XmlResult, parse_xml};
 
 /// First character of a compressed message.
 const COMPRESSED: char = '\u{1}';

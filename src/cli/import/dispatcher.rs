@@ -2,18 +2,19 @@
 //! to the workers. The order of an account's data in the file does not change the result.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::sync::Mutex;
 use std::sync::mpsc::SyncSender;
 
-use crate::admin::control_protocol::LINE_BYTES_MAX;
-use crate::admin::import::ImportPart;
+use jabiru_admin::control_protocol::LINE_BYTES_MAX;
+use jabiru_admin::import::ImportPart;
+use jabiru_cluster::hash::stable_hash;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::namespaces::PUBSUB_OWNER;
+use parking_lot::Mutex;
+
 use crate::cli::import::entries::{self, ARCHIVED, Entry, OTHER, PEP_ITEMS, PEP_NODES, Rank};
 use crate::cli::import::report::{ImportReport, lock_report};
 use crate::cli::import::source::{ImportFileError, ImportOrigin, ImportRecord};
 use crate::cli::import::worker::{ImportBatch, LabelledPart};
-use crate::cluster::hash::stable_hash;
-use crate::xml::element::Element;
-use crate::xmpp::namespaces::PUBSUB_OWNER;
 
 /// The size in bytes at which a request is full, and the maximum size of an entry as XML.
 ///

@@ -3,15 +3,16 @@
 
 use std::borrow::Cow;
 
-use crate::admin::import::PIE_JABIRU;
-use crate::cli::import::elements;
-use crate::cli::import::source::ImportOrigin;
-use crate::xml::element::Element;
-use crate::xmpp::date;
-use crate::xmpp::jid::Jid;
-use crate::xmpp::namespaces::{
+use jabiru_admin::import::PIE_JABIRU;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::date;
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::namespaces::{
     BLOCKING, CLIENT, MAM, OLD_BOOKMARKS, PRIVACY, PRIVATE, PUBSUB, PUBSUB_OWNER, ROSTER, VCARD,
 };
+
+use crate::cli::import::elements;
+use crate::cli::import::source::ImportOrigin;
 
 /// The namespace of the private XML with which ejabberd bans an account.
 const EJABBERD_BAN: &str = "jabber:ejabberd:banned";

@@ -17,9 +17,14 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use data_encoding::HEXLOWER;
+use jabiru_admin::control_protocol::{ControlRequest, ControlResponse};
+use jabiru_features::upload::imported_files::{
+    FileImportOutcome, ImportedFile, RANDOM_PART_BYTES_MIN,
+};
+use jabiru_features::upload::slot::UNKNOWN_MEDIA_TYPE;
+use jabiru_util::percent::decode_percent;
 use sha1::{Digest, Sha1};
 
-use crate::admin::control_protocol::{ControlRequest, ControlResponse};
 use crate::cli::Exit;
 use crate::cli::control_socket::{
     LONG_REQUEST_TIME_MAX, LoadConfig, SocketArgs, fetch_all_pages, print_response, send_request,
@@ -27,11 +32,6 @@ use crate::cli::control_socket::{
 };
 use crate::cli::import::lua::{LuaEntry, LuaList, LuaTable, LuaValue};
 use crate::config::Config;
-use crate::features::upload::imported_files::{
-    FileImportOutcome, ImportedFile, RANDOM_PART_BYTES_MIN,
-};
-use crate::features::upload::slot::UNKNOWN_MEDIA_TYPE;
-use crate::util::percent::decode_percent;
 
 /// How deep files are searched: ejabberd's layout, below a folder for each domain.
 const DEPTH_MAX: usize = 4;

@@ -2,11 +2,12 @@
 
 use std::path::Path;
 
+use jabiru_xmpp::namespaces::CLIENT;
+
 use crate::cli::import::compressed_message::parse_message;
 use crate::cli::import::erlang::ErlangTerm;
 use crate::cli::import::format::read_source;
 use crate::cli::import::source::{ImportRecord, ReadOptions};
-use crate::xmpp::namespaces::CLIENT;
 
 /// Reads a file or folder as `jabiru import` does, and drops the result.
 pub fn read_input(path: &Path) {

@@ -5,10 +5,11 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Read};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use miniz_oxide::inflate::stream::{InflateState, inflate};
 use miniz_oxide::{DataFormat, MZFlush, MZStatus};
+use parking_lot::Mutex;
 
 /// The name of standard input on the command line.
 pub(super) const STANDARD_INPUT: &str = "-";
@@ -106,7 +107,7 @@ pub(super) fn temporary_file() -> io::Result<File> {
 
 /// Copies a pipe to a temporary file.
 fn copy_of(path: &Path) -> io::Result<Arc<File>> {
-    let mut copies = COPIES.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut copies = COPIES.lock();
     if let Some(copy) = copies.get(path) {
         return Ok(Arc::clone(copy));
     }

@@ -1,9 +1,10 @@
 //! Finds out from the first lines of a list of accounts how its columns are separated, and which
 //! of them has what.
 
+use jabiru_util::text_lines::{column_name, trim};
+use jabiru_xmpp::jid::{BareJid, Domain};
+
 use crate::cli::import::list_lines::{ListCell, split};
-use crate::util::text_lines::{column_name, trim};
-use crate::xmpp::jid::{BareJid, Domain};
 
 /// Characters that may separate the columns. If several fit equally well, the first one is taken.
 const DELIMITERS: [char; 6] = ['\t', ';', ',', '|', ':', ' '];

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::io::{self, BufRead};
 
-use crate::util::text_lines::trim;
+use jabiru_util::text_lines::trim;
 
 /// Maximum length of a line in bytes. This is an unmeasured default.
 const LINE_BYTES_MAX: usize = 16 << 10;

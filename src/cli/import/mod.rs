@@ -41,13 +41,13 @@ mod worker;
 use std::fs::File;
 use std::io::BufWriter;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 use std::sync::mpsc::sync_channel;
 use std::thread;
 
 use clap::Args;
+use jabiru_admin::import_elements as elements;
+use parking_lot::Mutex;
 
-use crate::admin::import_elements as elements;
 use crate::cli::Exit;
 use crate::cli::control_socket::SocketArgs;
 use crate::cli::import::dispatcher::ImportDispatcher;
@@ -105,7 +105,7 @@ pub fn import(args: &ImportArgs, load: impl Fn() -> Result<Config, Exit>) -> Exi
 pub fn import_list(
     socket: SocketArgs,
     list: PathBuf,
-    (domain, dry_run): (Option<&crate::xmpp::jid::Domain>, bool),
+    (domain, dry_run): (Option<&jabiru_xmpp::jid::Domain>, bool),
     load: impl Fn() -> Result<Config, Exit>,
 ) -> Exit {
     let served = match account_list::served_domains(&socket, &load, domain) {
@@ -203,7 +203,7 @@ fn run_import(
             }
         }
     });
-    let mut report = report.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let mut report = report.into_inner();
     report.print_summary(args.dry_run, args.report.as_deref());
     match result {
         Ok(()) if report.is_success() => Exit::Done,

@@ -3,10 +3,17 @@
 
 use std::collections::HashMap;
 
+use jabiru_admin::import::{PIE_MAM, preferences_element};
+use jabiru_admin::import_elements::push_registration;
+use jabiru_features::pep::options::PUBLISH_OPTIONS;
+use jabiru_router::archive::config::ArchivePolicy;
+use jabiru_xml::element::Element;
+use jabiru_xml::escape::{escape_text, write_attribute};
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::namespaces::CLIENT;
+use jabiru_xmpp::stanza::Stanza;
 use serde_json::Value;
 
-use crate::admin::import::{PIE_MAM, preferences_element};
-use crate::admin::import_elements::push_registration;
 use crate::cli::import::archived_message::{archive_result, room_message};
 use crate::cli::import::erlang::{self, ErlangTerm};
 use crate::cli::import::options::{form_field, submitted_form};
@@ -15,13 +22,6 @@ use crate::cli::import::sql::row::SqlRow;
 use crate::cli::import::stored_xml::{
     NOT_WELL_FORMED, XmlResult, offline_message, parse_json, parse_xml, stamp_of_micros,
 };
-use crate::features::pep::options::PUBLISH_OPTIONS;
-use crate::router::archive::config::ArchivePolicy;
-use crate::xml::element::Element;
-use crate::xml::escape::{escape_text, write_attribute};
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::namespaces::CLIENT;
-use crate::xmpp::stanza::Stanza;
 
 /// Length of the marker that names a hash function in the column `pass_details`, such as
 /// `===SHA1===` or `==SHA256==`.
@@ -236,9 +236,9 @@ pub(super) fn push_subscription(row: &SqlRow) -> XmlResult {
 mod tests {
     use base64::Engine as _;
     use base64::engine::general_purpose::STANDARD;
+    use jabiru_sasl::hash::HashFunction;
 
     use super::*;
-    use crate::sasl::hash::HashFunction;
 
     /// The expected texts are those of Erlang's `integer_to_binary(Id, 32)`.
     #[test]

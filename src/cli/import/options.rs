@@ -1,14 +1,15 @@
 //! Converts the options of chat rooms and PEP nodes, which each server stores in its own way, to
 //! the forms of XEP-0045 and XEP-0060.
 
-use crate::admin::import::PIE;
-use crate::admin::import_elements::close_room;
+use jabiru_admin::import::PIE;
+use jabiru_admin::import_elements::close_room;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::namespaces::{CLIENT, DATA, MUC_ADMIN, PUBSUB_OWNER};
+
 use crate::cli::import::erlang::ErlangTerm;
 use crate::cli::import::ledger::{Fields, left_out};
 use crate::cli::import::lua::LuaValue;
 use crate::cli::import::source::ImportRecord;
-use crate::xml::element::Element;
-use crate::xmpp::namespaces::{CLIENT, DATA, MUC_ADMIN, PUBSUB_OWNER};
 
 /// Parts of the name of a room option that suggest a limit on who may enter or read.
 const PROTECTING_WORDS: [&str; 12] = [

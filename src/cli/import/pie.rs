@@ -11,11 +11,15 @@ use std::path::{Component, Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 
+use jabiru_admin::import::{PIE, PIE_JABIRU, PIE_MAM};
+use jabiru_cluster::hash::stable_hash;
+use jabiru_xml::element::Element;
+use jabiru_xml::escape::{attribute_value, unescape};
+use jabiru_xmpp::namespaces::{BLOCKING, CLIENT, PRIVATE, PUBSUB, PUBSUB_OWNER, ROSTER};
 use quick_xml::NsReader;
 use quick_xml::events::{BytesStart, Event};
 use quick_xml::name::{NamespaceResolver, ResolveResult};
 
-use crate::admin::import::{PIE, PIE_JABIRU, PIE_MAM};
 use crate::cli::import::elements;
 use crate::cli::import::entries;
 use crate::cli::import::ledger::{Fields, left_out};
@@ -24,10 +28,6 @@ use crate::cli::import::source::{
     ImportFileError, ImportOrigin, ImportRecord, ImportSink, decode_percent, open_text,
     scram_credentials,
 };
-use crate::cluster::hash::stable_hash;
-use crate::xml::element::Element;
-use crate::xml::escape::{attribute_value, unescape};
-use crate::xmpp::namespaces::{BLOCKING, CLIENT, PRIVATE, PUBSUB, PUBSUB_OWNER, ROSTER};
 
 const INCLUDE: &str = "http://www.w3.org/2001/XInclude";
 

@@ -10,6 +10,9 @@ mod vcard;
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use jabiru_xml::element::Element;
+use jabiru_xmpp::date::utc;
+use jabiru_xmpp::namespaces::{VCARD4, VCARD4_NODE};
 use serde::{Deserialize, Serialize};
 
 use crate::cli::import::archived_message::{archive_element, without_sender_address};
@@ -23,9 +26,6 @@ use crate::cli::import::stored_xml::{
     XmlResult, data_record, offline_message, published_item, skipped,
 };
 use crate::cli::import::tally::Tally;
-use crate::xml::element::Element;
-use crate::xmpp::date::utc;
-use crate::xmpp::namespaces::{VCARD4, VCARD4_NODE};
 
 /// The data of one owner in one store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

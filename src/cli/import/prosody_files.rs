@@ -11,6 +11,8 @@ use std::fs::File;
 use std::io::BufReader;
 use std::path::{Path, PathBuf};
 
+use jabiru_xmpp::date;
+
 use crate::cli::import::lua::{self, LuaEntry, LuaList, LuaValue};
 use crate::cli::import::pie;
 use crate::cli::import::prosody::stanza::stanza_element;
@@ -19,7 +21,6 @@ use crate::cli::import::source::{ImportFileError, ImportOrigin, ImportSink, deco
 use crate::cli::import::spool::{SortKey, Spool};
 use crate::cli::import::stored_xml::skipped;
 use crate::cli::import::tally::Tally;
-use crate::xmpp::date;
 
 /// Endings of files that do not matter: indexes of lists, and unfinished copies.
 const IGNORED_ENDINGS: [&str; 4] = ["lidx", "dat~", "list~", "lidx~"];

@@ -4,14 +4,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use crate::admin::import::PIE_JABIRU;
-use crate::admin::import_elements::shared_group;
+use jabiru_admin::import::PIE_JABIRU;
+use jabiru_admin::import_elements::shared_group;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::jid::BareJid;
+
 use crate::cli::import::source::{
     ImportFileError, ImportOrigin, ImportRecord, ImportSink, read_text,
 };
 use crate::cli::import::stored_xml::skipped;
-use crate::xml::element::Element;
-use crate::xmpp::jid::BareJid;
 
 /// Maximum size of the file in bytes. This is an unmeasured default, enough for 100,000 members.
 const FILE_BYTES_MAX: u64 = 4 << 20;

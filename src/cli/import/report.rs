@@ -5,14 +5,15 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, BufWriter, IsTerminal, Write};
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::admin::import::{ImportOutcome, ImportResult};
+use jabiru_admin::import::{ImportOutcome, ImportResult};
+use jabiru_util::terminal::single_line;
+use parking_lot::{Mutex, MutexGuard};
+
 use crate::cli::import::entries::PASSWORD_KEYS;
 use crate::cli::import::source::ImportOrigin;
 use crate::cli::table::format_columns;
-use crate::util::terminal::single_line;
 
 /// Maximum number of lines about one kind of things that are printed on the terminal. The file
 /// given with `--report` receives all of them.
@@ -77,7 +78,7 @@ pub(super) struct ImportReport {
 }
 
 pub(super) fn lock_report(report: &Mutex<ImportReport>) -> MutexGuard<'_, ImportReport> {
-    report.lock().unwrap_or_else(PoisonError::into_inner)
+    report.lock()
 }
 
 impl ImportReport {

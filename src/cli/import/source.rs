@@ -10,11 +10,11 @@ use std::sync::Arc;
 use data_encoding::HEXLOWER_PERMISSIVE;
 use encoding_rs::Encoding;
 use encoding_rs_io::DecodeReaderBytesBuilder;
+use jabiru_admin::import::PIE_SCRAM;
+pub(super) use jabiru_util::percent::decode_percent;
+use jabiru_xml::element::Element;
 
-use crate::admin::import::PIE_SCRAM;
 use crate::cli::import::input::open_bytes;
-pub(super) use crate::util::percent::decode_percent;
-use crate::xml::element::Element;
 
 /// Number of bytes at the start of a file that are searched for an XML declaration.
 const DECLARATION_BYTES_MAX: usize = 256;

@@ -13,6 +13,7 @@ use std::path::Path;
 use std::process::{Child, ChildStdout, Stdio};
 use std::sync::Arc;
 
+use jabiru_util::child_process::bare_command;
 use serde::{Deserialize, Serialize};
 
 use crate::cli::import::input::is_plain_file;
@@ -23,7 +24,6 @@ use crate::cli::import::sql::dialect::Backslashes;
 use crate::cli::import::sql::parser::{SqlError, SqlItem, SqlParser};
 use crate::cli::import::sql::row::{SqlRow, SqlTable, SqlValues};
 use crate::cli::import::tally::Tally;
-use crate::util::child_process::bare_command;
 
 /// Tables in which a database or a tool for schemas keeps its own state.
 const DATABASE_TABLES: [&str; 5] =

@@ -3,15 +3,15 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::BytesMut;
+use jabiru_admin::import::PIE;
+use jabiru_xml::element::Element;
+use jabiru_xml::framer::{Frame, Framer};
+use jabiru_xml::limits::Limits;
+use jabiru_xmpp::date::utc_millis;
+use jabiru_xmpp::namespaces::{CLIENT, DELAY, PRIVACY, PUBSUB};
 
-use crate::admin::import::PIE;
 use crate::cli::import::lua::VALUES_MAX;
 use crate::cli::import::source::ImportRecord;
-use crate::xml::element::Element;
-use crate::xml::framer::{Frame, Framer};
-use crate::xml::limits::Limits;
-use crate::xmpp::date::utc_millis;
-use crate::xmpp::namespaces::{CLIENT, DELAY, PRIVACY, PUBSUB};
 
 /// Limits for a stored element. Other servers may have accepted more than this one does by default,
 /// so they only bound the memory of the tree. The dispatcher applies the limits of the import.

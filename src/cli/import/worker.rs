@@ -1,11 +1,12 @@
 //! Sends the parts of an import to the node, and records its answers in the report.
 
 use std::collections::HashMap;
-use std::sync::Mutex;
 use std::time::Duration;
 
-use crate::admin::control_protocol::{ControlRequest, ControlResponse};
-use crate::admin::import::{ImportPart, LastTimes};
+use jabiru_admin::control_protocol::{ControlRequest, ControlResponse};
+use jabiru_admin::import::{ImportPart, LastTimes};
+use parking_lot::Mutex;
+
 use crate::cli::Exit;
 use crate::cli::control_socket::{SocketArgs, print_response, send_request_within};
 use crate::cli::import::report::{EntryLabel, ImportReport, lock_report};

@@ -7,13 +7,13 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::thread;
 use std::time::Duration;
 
+use jabiru_admin::control_protocol::{ControlRequest, ControlResponse};
+use jabiru_admin::membership::merge_events;
 use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event};
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::admin::control_protocol::{ControlRequest, ControlResponse};
-use crate::admin::membership::merge_events;
 use crate::cli::Exit;
 use crate::cli::control_socket::send_request_to_socket;
 use crate::cli::top::screen::{KeyAction, Screen, TopSnapshot};

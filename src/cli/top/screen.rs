@@ -6,19 +6,19 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use jabiru_admin::alarms::Alarm;
+use jabiru_admin::membership::MergedEvent;
+use jabiru_admin::report::{ClusterStatus, NodeStatus};
+use jabiru_util::terminal::single_line;
+use jabiru_util::unix_time::{now_millis, system_time};
+use jabiru_xmpp::date::utc;
 use ratatui::Frame;
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::Paragraph;
 
-use crate::admin::alarms::Alarm;
-use crate::admin::membership::MergedEvent;
-use crate::admin::report::{ClusterStatus, NodeStatus};
 use crate::cli::table::format_duration;
-use crate::util::terminal::single_line;
-use crate::util::unix_time::{now_millis, system_time};
-use crate::xmpp::date::utc;
 
 /// An alarm that may be transient is shown only after it has lasted for this many milliseconds.
 const TRANSIENT_ALARM_MILLIS_MIN: u64 = 5_000;

@@ -3,15 +3,16 @@
 
 use std::sync::Arc;
 
-use crate::features::abuse::{AbuseFilter, contacted};
-use crate::router::account_end::{
+use jabiru_router::account_end::{
     AccountEndFuture, AccountEndListener, EndedAccounts, change_holders, find_accounts,
 };
-use crate::router::extension::{Modules, RouterHandle};
-use crate::store::Table;
-use crate::store::change::DurableChange;
-use crate::store::engine::StoreError;
-use crate::xmpp::jid::BareJid;
+use jabiru_router::extension::{Modules, RouterHandle};
+use jabiru_store::Table;
+use jabiru_store::change::DurableChange;
+use jabiru_store::engine::StoreError;
+use jabiru_xmpp::jid::BareJid;
+
+use crate::abuse::{AbuseFilter, contacted};
 
 /// The listener for the rules for strangers.
 #[derive(Debug)]

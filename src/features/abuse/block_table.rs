@@ -12,12 +12,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_store::change::{ChangeConfirmation, ChangeError, DurableChange};
+use jabiru_store::value_cache::ValueCache;
+use jabiru_store::{DurableTables, Table, key_of};
+use jabiru_util::unix_time::now_seconds;
 use serde::{Deserialize, Serialize};
-
-use crate::store::change::{ChangeConfirmation, ChangeError, DurableChange};
-use crate::store::value_cache::ValueCache;
-use crate::store::{DurableTables, Table, key_of};
-use crate::util::unix_time::now_seconds;
 
 /// Key prefix of the rows that store blocked servers. The rest of the key is the domain.
 const SERVERS: &str = "blocked servers";
@@ -181,8 +180,9 @@ impl BlockRow {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
     use super::*;
-    use crate::util::wire_format::WireFormatTest;
 
     #[test]
     fn block_row_wire_format() {

@@ -9,16 +9,18 @@ use std::collections::HashMap;
 use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
-use crate::features::abuse::block_table::{BlockRow, BlockRows as Rows, BlockTable};
-use crate::net::network::Network;
-use crate::store::DurableTables;
-use crate::store::change::{ChangeConfirmation, ChangeError};
-use crate::util::unix_time::now_seconds;
-use crate::xmpp::jid::{BareJid, Domain, Jid};
+use jabiru_net::network::Network;
+use jabiru_store::DurableTables;
+use jabiru_store::change::{ChangeConfirmation, ChangeError};
+use jabiru_util::unix_time::now_seconds;
+use jabiru_xmpp::jid::{BareJid, Domain, Jid};
+use parking_lot::{Mutex, RwLock};
+
+use crate::abuse::block_table::{BlockRow, BlockRows as Rows, BlockTable};
 
 /// Maximum number of blocked accounts and networks. Attempts to block more are refused. Note that
 /// each new connection is checked against every blocked network. This is an unmeasured default.
@@ -149,7 +151,7 @@ impl OperatorBlocks {
     /// Whether an account on another server is blocked.
     pub fn has_account(&self, jid: &Jid) -> bool {
         self.has_any.load(Ordering::Acquire) && {
-            let index = self.index.read().unwrap_or_else(PoisonError::into_inner);
+            let index = self.index.read();
             index.accounts.get(jid.bare_str()).is_some_and(|until| is_in_force(*until))
         }
     }
@@ -157,7 +159,7 @@ impl OperatorBlocks {
     /// Whether the address of a client is blocked.
     pub fn has_address(&self, address: IpAddr) -> bool {
         self.has_any.load(Ordering::Acquire) && {
-            let index = self.index.read().unwrap_or_else(PoisonError::into_inner);
+            let index = self.index.read();
             index
                 .networks
                 .iter()
@@ -168,14 +170,14 @@ impl OperatorBlocks {
     /// Rebuilds the search index of blocked accounts and networks if this or another node has
     /// changed a block. Called every second.
     pub(super) fn refresh(&self) {
-        let mut indexed_rows = self.indexed_rows.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut indexed_rows = self.indexed_rows.lock();
         let rows = self.others.all();
         if *indexed_rows == rows {
             return;
         }
         let index = BlockIndex::from_rows(&rows);
         let has_any = !index.is_empty();
-        *self.index.write().unwrap_or_else(PoisonError::into_inner) = index;
+        *self.index.write() = index;
         self.has_any.store(has_any, Ordering::Release);
         *indexed_rows = rows;
     }
@@ -183,7 +185,7 @@ impl OperatorBlocks {
     /// Returns the blocked accounts and networks as of the last [`Self::refresh`]. The maintenance
     /// task uses the result to notice when it must close the sessions of newly blocked clients.
     pub(super) fn rows(&self) -> Arc<Rows> {
-        Arc::clone(&self.indexed_rows.lock().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.indexed_rows.lock())
     }
 
     /// All blocks that have not expired, each with its target and its stored row: servers first,

@@ -5,9 +5,8 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use jabiru_xmpp::jid::{BareJid, Jid};
 use serde::{Deserialize, Serialize};
-
-use crate::xmpp::jid::{BareJid, Jid};
 
 /// Maximum length in bytes of a PubSub node name in `spammer_lists`. The name is limited because it
 /// is part of the key under which each item of the list is stored. This is an unmeasured default.

@@ -10,15 +10,14 @@ use std::sync::Arc;
 
 use dashmap::DashSet;
 use hashbrown::DefaultHashBuilder;
+use jabiru_store::backup::CONTACTED_PREFIX;
+use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::engine::StoreError;
+use jabiru_store::{DurableTables, Table, key_of};
+use jabiru_util::unix_time::now_seconds;
+use jabiru_util::{debug, warn};
+use jabiru_xmpp::jid::{BareJid, Jid};
 use tokio::sync::mpsc;
-use tracing::{debug, warn};
-
-use crate::store::backup::CONTACTED_PREFIX;
-use crate::store::change::{ChangeError, DurableChange};
-use crate::store::engine::StoreError;
-use crate::store::{DurableTables, Table, key_of};
-use crate::util::unix_time::now_seconds;
-use crate::xmpp::jid::{BareJid, Jid};
 
 /// Maximum number of addresses that are stored for one account. At the limit, a new address
 /// replaces the oldest one. This is an unmeasured default: a person rarely writes to so many
@@ -152,8 +151,9 @@ pub(super) fn key(account: &BareJid, other: &BareJid) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
     use super::*;
-    use crate::util::wire_format::WireFormatTest;
 
     #[test]
     fn contacted_address_row_format() {

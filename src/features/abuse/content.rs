@@ -1,9 +1,10 @@
 //! Finds links and files in what a stranger sends. Pure functions.
 
-use crate::features::abuse::AbuseRefusal;
-use crate::features::abuse::config::Config;
-use crate::xml::element::Element;
-use crate::xmpp::namespaces::DATA;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::namespaces::DATA;
+
+use crate::abuse::AbuseRefusal;
+use crate::abuse::config::Config;
 
 /// Names and namespaces of elements that point to a file: XEP-0066, XEP-0385, XEP-0447.
 const FILES: [(&str, &str); 3] = [
@@ -61,8 +62,9 @@ fn is_link_in(text: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_xmpp::namespaces::CLIENT;
+
     use super::*;
-    use crate::xmpp::namespaces::CLIENT;
 
     #[test]
     fn links_are_found_wherever_clients_show_them() {

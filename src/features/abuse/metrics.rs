@@ -1,6 +1,6 @@
 //! Metrics of the rules against abuse.
 
-use crate::util::metrics::Metric;
+use jabiru_util::metrics::Metric;
 
 pub(super) const ABUSE_REFUSED: Metric = Metric {
     name: "jabiru_abuse_refused_total",

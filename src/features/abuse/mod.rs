@@ -20,36 +20,37 @@ mod strangers;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use tracing::{debug, info, warn};
+use jabiru_net::connections::address_limiter::BlockedAddresses;
+use jabiru_net::network::Network;
+use jabiru_router::extension::Modules;
+use jabiru_session_manager::contact::Contact;
+use jabiru_session_manager::contacts::ContactStore;
+use jabiru_session_manager::session::SessionNumber;
+use jabiru_session_manager::sessions::SessionRegistry;
+use jabiru_store::engine::StoreError;
+use jabiru_store::{DurableTables, Table};
+use jabiru_util::aligned_sleep::aligned_sleep;
+use jabiru_util::supervision::spawn_critical;
+use jabiru_util::{debug, info, warn};
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError, StreamCondition, StreamError};
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::{IqType, Kind, MessageType, PresenceType};
+use jabiru_xmpp::namespaces::MUC_USER;
+use jabiru_xmpp::stanza::Stanza;
+use parking_lot::RwLock;
 
-use crate::features::abuse::blocks::OperatorBlocks;
-use crate::features::abuse::config::{Config, SpammerList};
-use crate::features::abuse::contacted::ContactedAddresses;
-use crate::features::abuse::reports::AbuseReports;
-use crate::features::abuse::spammers::{ProtectedAddresses, Spammers};
-use crate::features::abuse::strangers::{CheckedStanza, StrangerLimits, is_answer};
-use crate::net::connections::address_limiter::BlockedAddresses;
-use crate::net::network::Network;
-use crate::router::extension::Modules;
-use crate::session_manager::contact::Contact;
-use crate::session_manager::contacts::ContactStore;
-use crate::session_manager::session::SessionNumber;
-use crate::session_manager::sessions::SessionRegistry;
-use crate::store::engine::StoreError;
-use crate::store::{DurableTables, Table};
-use crate::util::aligned_sleep::aligned_sleep;
-use crate::util::supervision::spawn_critical;
-use crate::xml::element::Element;
-use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError, StreamCondition, StreamError};
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::kind::{IqType, Kind, MessageType, PresenceType};
-use crate::xmpp::namespaces::MUC_USER;
-use crate::xmpp::stanza::Stanza;
+use crate::abuse::blocks::OperatorBlocks;
+use crate::abuse::config::{Config, SpammerList};
+use crate::abuse::contacted::ContactedAddresses;
+use crate::abuse::reports::AbuseReports;
+use crate::abuse::spammers::{ProtectedAddresses, Spammers};
+use crate::abuse::strangers::{CheckedStanza, StrangerLimits, is_answer};
 
 /// How often a node checks for changes to the operators' blocks and to the lists of spammers. This
 /// is an unmeasured default.
@@ -267,12 +268,12 @@ impl AbuseFilter {
         self.records_contacted.store(config.needs_contacted_addresses(), Ordering::Release);
         self.forbids_content.store(config.forbids_content(), Ordering::Release);
         let rules = AbuseRules::new(config, &self.local);
-        *self.rules.write().unwrap_or_else(PoisonError::into_inner) = rules;
+        *self.rules.write() = rules;
         self.limits_strangers.store(is_on, Ordering::Release);
     }
 
     fn rules(&self) -> Arc<AbuseRules> {
-        Arc::clone(&self.rules.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.rules.read())
     }
 
     /// The real-time lists of spammers that are configured.
@@ -603,9 +604,10 @@ fn has_contact_agreed(contact: &Contact) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_session_manager::contact::RosterItem;
+    use jabiru_session_manager::subscription::SubscriptionState;
+
     use super::*;
-    use crate::session_manager::contact::RosterItem;
-    use crate::session_manager::subscription::SubscriptionState;
 
     #[test]
     fn own_roster_item_or_request_does_not_show_that_the_contact_agrees() {

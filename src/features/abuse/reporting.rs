@@ -5,25 +5,25 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use tracing::{info, warn};
-
-use crate::features::abuse::AbuseFilter;
-use crate::features::abuse::AbuseVerdict;
-use crate::features::abuse::account_end::StrangersListener;
-use crate::features::abuse::metrics;
-use crate::features::abuse::reports::AbuseReport;
-use crate::features::abuse::spammer_lists;
-use crate::router::extension::{
+use jabiru_router::extension::{
     AccountEndListener, Effect, Extension, ExtensionInfo, HookVerdict, Modules, RouterHandle,
     StanzaHooks,
 };
-use crate::session_manager::session::SessionRef;
-use crate::util::supervision::spawn_critical;
-use crate::xml::element::Element;
-use crate::xmpp::jid::{BareJid, Domain, Jid};
-use crate::xmpp::kind::{Kind, MessageType};
-use crate::xmpp::namespaces::{BLOCKING, CLIENT, OLD_REPORTING, REPORTING, STANZA_ID};
-use crate::xmpp::stanza::Stanza;
+use jabiru_session_manager::session::SessionRef;
+use jabiru_util::supervision::spawn_critical;
+use jabiru_util::{info, warn};
+use jabiru_xml::element::Element;
+use jabiru_xmpp::jid::{BareJid, Domain, Jid};
+use jabiru_xmpp::kind::{Kind, MessageType};
+use jabiru_xmpp::namespaces::{BLOCKING, CLIENT, OLD_REPORTING, REPORTING, STANZA_ID};
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::abuse::AbuseFilter;
+use crate::abuse::AbuseVerdict;
+use crate::abuse::account_end::StrangersListener;
+use crate::abuse::metrics;
+use crate::abuse::reports::AbuseReport;
+use crate::abuse::spammer_lists;
 
 /// Maximum number of reports that are accepted in one blocking request. Further ones are ignored.
 /// This is an unmeasured default.

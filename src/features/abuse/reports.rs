@@ -9,16 +9,16 @@
 //! of the report's key that names the reporter.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::engine::StoreError;
+use jabiru_store::{DurableTables, Table, key_of, owner_of};
+use jabiru_util::unix_time::now_seconds;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-
-use crate::store::change::{ChangeError, DurableChange};
-use crate::store::engine::StoreError;
-use crate::store::{DurableTables, Table, key_of, owner_of};
-use crate::util::unix_time::now_seconds;
-use crate::xmpp::jid::{BareJid, Jid};
 
 /// Key prefix of the stored reports. The rest of the key is the reporter's address and the report's
 /// id.
@@ -262,7 +262,7 @@ impl AbuseReports {
     /// Decides whether the administrators are to be notified of this report. If so, counts the
     /// notification against the rate limits and returns `true`. The caller then sends it.
     pub fn should_notify(&self, report: &AbuseReport, now: Instant) -> bool {
-        let mut notified = self.notified.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut notified = self.notified.lock();
         notified.retain(|_, at| now.saturating_duration_since(*at) < NOTIFY_AGAIN_AFTER);
         let is_new =
             notified.len() < NOTIFIED_ADDRESSES_MAX && !notified.contains_key(&report.reported);
@@ -288,8 +288,9 @@ fn page_of(mut all: Vec<StoredAbuseReport>, from: &str, limit: usize) -> AbuseRe
 
 #[cfg(test)]
 mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
     use super::*;
-    use crate::util::wire_format::WireFormatTest;
 
     #[test]
     fn report_row_format() {

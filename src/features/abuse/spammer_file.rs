@@ -1,7 +1,7 @@
 //! Finds the entries in the operator's file of spammers: a plain list, or a table from a
 //! spreadsheet.
 
-use crate::util::text_lines::{column_name, lines, trim};
+use jabiru_util::text_lines::{column_name, lines, trim};
 
 const SEPARATORS: [char; 4] = [',', ';', '\t', '|'];
 

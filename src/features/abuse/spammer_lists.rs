@@ -8,22 +8,20 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tracing::{debug, info, warn};
+use jabiru_router::extension::{Effect, Modules, RouterHandle};
+use jabiru_store::Table;
+use jabiru_util::aligned_sleep::aligned_sleep;
+use jabiru_util::{debug, info, warn};
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::StanzaCondition;
+use jabiru_xmpp::jid::{Domain, Jid};
+use jabiru_xmpp::kind::{IqType, Kind, MessageType};
+use jabiru_xmpp::namespaces::{CLIENT, PUBSUB, PUBSUB_EVENT, RESULT_SET};
+use jabiru_xmpp::stanza::Stanza;
 
-use crate::features::abuse::AbuseFilter;
-use crate::features::abuse::config::SpammerList;
-use crate::features::abuse::spammers::{
-    change_items, clear_items, replace_items, rows_owner, stored_items,
-};
-use crate::router::extension::{Effect, Modules, RouterHandle};
-use crate::store::Table;
-use crate::util::aligned_sleep::aligned_sleep;
-use crate::xml::element::Element;
-use crate::xmpp::error::StanzaCondition;
-use crate::xmpp::jid::{Domain, Jid};
-use crate::xmpp::kind::{IqType, Kind, MessageType};
-use crate::xmpp::namespaces::{CLIENT, PUBSUB, PUBSUB_EVENT, RESULT_SET};
-use crate::xmpp::stanza::Stanza;
+use crate::abuse::AbuseFilter;
+use crate::abuse::config::SpammerList;
+use crate::abuse::spammers::{change_items, clear_items, replace_items, rows_owner, stored_items};
 
 /// Interval at which [`keep_up_to_date`] checks whether a configured list must be fetched.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -8,21 +8,22 @@
 
 use std::collections::{BTreeSet, HashSet};
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 use std::time::SystemTime;
 
 use data_encoding::HEXLOWER_PERMISSIVE;
+use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::engine::StoreError;
+use jabiru_store::{DurableTables, Table, key_of};
+use jabiru_util::units::utf8;
+use jabiru_util::{info, warn};
+use jabiru_xmpp::jid::{BareJid, Jid};
+use parking_lot::RwLock;
 use sha2::{Digest, Sha256};
-use tracing::{info, warn};
 
-use crate::features::abuse::config::SpammerList;
-use crate::features::abuse::spammer_file;
-use crate::store::change::{ChangeError, DurableChange};
-use crate::store::engine::StoreError;
-use crate::store::{DurableTables, Table, key_of};
-use crate::units::utf8;
-use crate::xmpp::jid::{BareJid, Jid};
+use crate::abuse::config::SpammerList;
+use crate::abuse::spammer_file;
 
 /// Maximum number of entries in one list. Further ones are ignored. This is an unmeasured default.
 const ENTRIES_MAX: usize = 100_000;
@@ -182,16 +183,12 @@ impl Spammers {
 
     /// Whether an address or its domain is in a list.
     pub fn has(&self, jid: &Jid) -> bool {
-        self.has_entries()
-            && [&self.file, &self.feeds]
-                .iter()
-                .any(|list| list.read().unwrap_or_else(PoisonError::into_inner).has(jid))
+        self.has_entries() && [&self.file, &self.feeds].iter().any(|list| list.read().has(jid))
     }
 
     fn replace(&self, list: &RwLock<SpammerSet>, spammers: SpammerSet) {
-        *list.write().unwrap_or_else(PoisonError::into_inner) = spammers;
-        let len =
-            |list: &RwLock<SpammerSet>| list.read().unwrap_or_else(PoisonError::into_inner).len();
+        *list.write() = spammers;
+        let len = |list: &RwLock<SpammerSet>| list.read().len();
         self.has_any.store(len(&self.file) + len(&self.feeds) > 0, Ordering::Release);
     }
 

@@ -9,16 +9,16 @@ use std::time::{Duration, Instant};
 
 use dashmap::DashMap;
 use hashbrown::DefaultHashBuilder;
+use jabiru_net::rate_limit::UseRateLimit;
+use jabiru_router::archive::content::is_user_content;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::kind::{Kind, MessageType};
+use jabiru_xmpp::namespaces::{CALLS, CLIENT};
+use jabiru_xmpp::stanza::Stanza;
 
-use crate::features::abuse::config::Config;
-use crate::features::abuse::{AbuseRefusal, content};
-use crate::net::rate_limit::UseRateLimit;
-use crate::router::archive::content::is_user_content;
-use crate::xml::element::Element;
-use crate::xmpp::jid::Jid;
-use crate::xmpp::kind::{Kind, MessageType};
-use crate::xmpp::namespaces::{CALLS, CLIENT};
-use crate::xmpp::stanza::Stanza;
+use crate::abuse::config::Config;
+use crate::abuse::{AbuseRefusal, content};
 
 /// Maximum number of entries in each table of counters. A full table takes an estimated 10 MB.
 /// While a table is full, new senders and recipients are not counted.
@@ -278,8 +278,9 @@ fn is_subject(element: &Element) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use bytes::Bytes;
+
+    use super::*;
 
     /// Test fixture: sends stanzas from strangers at a simulated time, and compares the decision of
     /// the limits with the expected one.
@@ -302,7 +303,7 @@ mod tests {
             let (from, to) = (jid(from), jid(to));
             let payload = Bytes::from(payload.to_owned());
             let kind = match payload.is_empty() {
-                true => Kind::Presence(crate::xmpp::kind::PresenceType::Subscribe),
+                true => Kind::Presence(jabiru_xmpp::kind::PresenceType::Subscribe),
                 false => Kind::Message(MessageType::Chat),
             };
             let stanza = Stanza::new(kind, None, None, payload);

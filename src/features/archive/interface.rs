@@ -1,31 +1,31 @@
-//! Implements `crate::router::archive::MessageArchive`, the interface through which the router,
+//! Implements `jabiru_router::archive::MessageArchive`, the interface through which the router,
 //! chat rooms and operators' commands use the message archives.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-use crate::cluster::node::NodeId;
-use crate::cluster::node_request::NodeRequest;
-use crate::features::archive::room_requests;
-use crate::features::archive::store::preferences::ArchivePreferences;
-use crate::features::archive::store::{ArchiveStore, ArchivedConversation, Tail};
-use crate::router::archive::config::ArchivePolicy;
-use crate::router::archive::id::ArchiveId;
-use crate::router::archive::rooms::{ArchivedRoomMessage, RoomArchiveState, SenderVisibility};
-use crate::router::archive::{
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::node_request::NodeRequest;
+use jabiru_router::archive::config::ArchivePolicy;
+use jabiru_router::archive::id::ArchiveId;
+use jabiru_router::archive::rooms::{ArchivedRoomMessage, RoomArchiveState, SenderVisibility};
+use jabiru_router::archive::{
     AccountArchive, ArchiveExport, ArchiveFuture, ArchivePosition, MessageArchive, OldMessageCounts,
 };
-use crate::session_manager::dedup::DedupId;
-use crate::session_manager::delivery_token::DeliveryToken;
-use crate::store::backup::FurtherBackupRows;
-use crate::store::change::{ChangeError, DurableChange};
-use crate::store::engine::StoreError;
-use crate::xml::element::Element;
-use crate::xmpp::error::StanzaError;
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::stanza::Stanza;
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_store::backup::FurtherBackupRows;
+use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::engine::StoreError;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::StanzaError;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::archive::room_requests;
+use crate::archive::store::preferences::ArchivePreferences;
+use crate::archive::store::{ArchiveStore, ArchivedConversation, Tail};
 
 /// An account's archive, locked for the delivery of one message. No other message can be appended
 /// in the meantime, because appending needs the archive's [`Tail`], which this struct borrows

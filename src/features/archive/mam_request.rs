@@ -1,14 +1,15 @@
 //! Parses archive queries and preferences. No I/O.
 
-use crate::features::archive::store::paging::{ArchiveQuery, RsmPosition};
-use crate::features::archive::store::preferences::ArchivePreferences;
-use crate::router::archive::config::ArchivePolicy;
-use crate::router::archive::id::ArchiveId;
-use crate::xml::element::Element;
-use crate::xmpp::date;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::jid::Jid;
-use crate::xmpp::namespaces::{DATA, MAM, RESULT_SET};
+use jabiru_router::archive::config::ArchivePolicy;
+use jabiru_router::archive::id::ArchiveId;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::date;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::namespaces::{DATA, MAM, RESULT_SET};
+
+use crate::archive::store::paging::{ArchiveQuery, RsmPosition};
+use crate::archive::store::preferences::ArchivePreferences;
 
 /// Number of messages on a page if the client gives no page size. Clients that do give one
 /// typically ask for 20 to 100.

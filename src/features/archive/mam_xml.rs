@@ -3,16 +3,16 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::date::utc_millis;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::{Kind, MessageType};
+use jabiru_xmpp::namespaces::{CLIENT, DATA, DELAY, FORWARD, MAM, RESULT_SET, VALIDATE};
+use jabiru_xmpp::stanza::Stanza;
 
-use crate::features::archive::store::paging::ArchivePage;
-use crate::features::archive::store::preferences::ArchivePreferences;
-use crate::features::archive::store::record::ArchiveEntry;
-use crate::xml::element::Element;
-use crate::xmpp::date::utc_millis;
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::kind::{Kind, MessageType};
-use crate::xmpp::namespaces::{CLIENT, DATA, DELAY, FORWARD, MAM, RESULT_SET, VALIDATE};
-use crate::xmpp::stanza::Stanza;
+use crate::archive::store::paging::ArchivePage;
+use crate::archive::store::preferences::ArchivePreferences;
+use crate::archive::store::record::ArchiveEntry;
 
 /// Fields of the query form and their types (XEP-0313 §4.1.5).
 const FIELDS: [(&str, &str); 6] = [
@@ -111,9 +111,10 @@ pub fn preferences(preferences: &ArchivePreferences) -> Element {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_router::archive::id::ArchiveId;
+
     use super::*;
-    use crate::features::archive::store::record::ArchiveRecord;
-    use crate::router::archive::id::ArchiveId;
+    use crate::archive::store::record::ArchiveRecord;
 
     fn entry(micros: u64) -> ArchiveEntry {
         let message =

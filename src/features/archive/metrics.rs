@@ -1,6 +1,6 @@
 //! Metrics of the archives.
 
-use crate::util::metrics::Metric;
+use jabiru_util::metrics::Metric;
 
 pub(super) const ARCHIVE_STORED: Metric = Metric {
     name: "jabiru_archive_stored_total",

@@ -18,25 +18,26 @@ pub mod store;
 
 use std::sync::{Arc, OnceLock};
 
-use crate::features::announcements::FeatureAnnouncement;
-use crate::features::archive::mam_request::MamQuery;
-use crate::features::archive::quota::ArchiveQuota;
-use crate::features::archive::routing::ArchiveRouter;
-use crate::features::archive::store::ArchiveStore;
-use crate::router::archive::MessageArchive;
-use crate::router::archive::config::Config;
-use crate::router::archive::routing::ArchiveRouting;
-use crate::router::extension::{
+use jabiru_router::archive::MessageArchive;
+use jabiru_router::archive::config::Config;
+use jabiru_router::archive::routing::ArchiveRouting;
+use jabiru_router::extension::{
     AccountEndListener, Answer, Effect, Extension, ExtensionInfo, IqContext, IqReply, IqResult,
     Modules, RouterHandle, StanzaHooks,
 };
-use crate::session_manager::session::SessionRef;
-use crate::xml::element::Element;
-use crate::xmpp::error::StanzaCondition;
-use crate::xmpp::jid::BareJid;
-use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::namespaces::{CLIENT, MAM, MAM_EXTENDED, RESULT_SET, STANZA_ID};
-use crate::xmpp::stanza::{ChildName, Stanza};
+use jabiru_session_manager::session::SessionRef;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::StanzaCondition;
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::{CLIENT, MAM, MAM_EXTENDED, RESULT_SET, STANZA_ID};
+use jabiru_xmpp::stanza::{ChildName, Stanza};
+
+use crate::announcements::FeatureAnnouncement;
+use crate::archive::mam_request::MamQuery;
+use crate::archive::quota::ArchiveQuota;
+use crate::archive::routing::ArchiveRouter;
+use crate::archive::store::ArchiveStore;
 
 /// The extension that owns the archives and answers clients' queries.
 #[derive(Debug)]

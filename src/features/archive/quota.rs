@@ -13,25 +13,25 @@ use std::time::Duration;
 
 use dashmap::{DashMap, DashSet};
 use hashbrown::DefaultHashBuilder;
+use jabiru_router::account_end::{AccountEndFuture, AccountEndListener, EndedAccounts, search};
+use jabiru_router::archive::config::Config;
+use jabiru_router::archive::content::{is_archivable, is_archivable_in_room, is_conversation};
+use jabiru_router::extension::{HookVerdict, Modules, RouterHandle, StanzaHooks};
+use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::{Table, key_of};
+use jabiru_util::aligned_sleep::aligned_sleep;
+use jabiru_util::supervision::spawn_critical;
+use jabiru_util::unix_time::now_seconds;
+use jabiru_util::{info, warn};
+use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::{Kind, MessageType};
+use jabiru_xmpp::stanza::Stanza;
 use serde::{Deserialize, Serialize};
-use tracing::{info, warn};
 
-use crate::features::archive::metrics;
-use crate::features::archive::store::ArchiveStore;
-use crate::features::upload::disk_space::free_bytes;
-use crate::router::account_end::{AccountEndFuture, AccountEndListener, EndedAccounts, search};
-use crate::router::archive::config::Config;
-use crate::router::archive::content::{is_archivable, is_archivable_in_room, is_conversation};
-use crate::router::extension::{HookVerdict, Modules, RouterHandle, StanzaHooks};
-use crate::store::change::{ChangeError, DurableChange};
-use crate::store::{Table, key_of};
-use crate::util::aligned_sleep::aligned_sleep;
-use crate::util::supervision::spawn_critical;
-use crate::util::unix_time::now_seconds;
-use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::kind::{Kind, MessageType};
-use crate::xmpp::stanza::Stanza;
+use crate::archive::metrics;
+use crate::archive::store::ArchiveStore;
+use crate::upload::disk_space::free_bytes;
 
 /// First part of a row's key. The sender follows, then a NUL and the name of the node that has
 /// counted. A row without a sender says that the node's disk is low.
@@ -440,9 +440,10 @@ impl SharedState {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_util::units::{Size, Span};
+    use jabiru_util::wire_format::WireFormatTest;
+
     use super::*;
-    use crate::units::{Size, Span};
-    use crate::util::wire_format::WireFormatTest;
 
     fn jid(text: &str) -> Jid {
         Jid::parse(text).expect("an address")

@@ -4,17 +4,17 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::namespaces::CLIENT;
+use jabiru_xmpp::stanza::Stanza;
 
-use crate::features::archive::mam_request::{self, MamQuery};
-use crate::features::archive::mam_xml;
-use crate::features::archive::store::ArchiveStore;
-use crate::features::archive::store::paging::{ArchivePage, ArchivePageError, ArchiveQuery};
-use crate::features::archive::store::record::ArchiveEntry;
-use crate::xml::element::Element;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::namespaces::CLIENT;
-use crate::xmpp::stanza::Stanza;
+use crate::archive::mam_request::{self, MamQuery};
+use crate::archive::mam_xml;
+use crate::archive::store::ArchiveStore;
+use crate::archive::store::paging::{ArchivePage, ArchivePageError, ArchiveQuery};
+use crate::archive::store::record::ArchiveEntry;
 
 /// Answers a request for the query form or for metadata (XEP-0313 §4.1.5, §5); `child` is the name
 /// of the requested element.

@@ -13,37 +13,38 @@ use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use jabiru_cluster::handle::Cluster;
+use jabiru_cluster::members::{ClusterMember, ClusterMembers};
+use jabiru_cluster::node::{NodeId, NodeName};
+use jabiru_cluster::node_request::NodeRequest;
+use jabiru_store::clock::AHEAD_MAX;
+use jabiru_store::engine::StoreError;
+use jabiru_store::store_health::StoreHealth;
+use jabiru_util::aligned_sleep::aligned_sleep;
+use jabiru_util::supervision::spawn_critical_thread;
+use jabiru_util::{error, info, warn};
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{sleep, timeout};
-use tracing::{error, info, warn};
 
-use crate::cluster::handle::Cluster;
-use crate::cluster::members::{ClusterMember, ClusterMembers};
-use crate::cluster::node::{NodeId, NodeName};
-use crate::cluster::node_request::NodeRequest;
-use crate::features::archive::log::events::{ReadAction, ReplicationAction, ReplicationEvent};
-use crate::features::archive::log::record::{OwnedRecord, RecordId};
-use crate::features::archive::log::record_store::RecordStore;
-use crate::features::archive::log::replication::{ReplicationCore, is_settled};
-use crate::features::archive::log::requests::{
+use crate::archive::log::events::{ReadAction, ReplicationAction, ReplicationEvent};
+use crate::archive::log::record::{OwnedRecord, RecordId};
+use crate::archive::log::record_store::RecordStore;
+use crate::archive::log::replication::{ReplicationCore, is_settled};
+use crate::archive::log::requests::{
     self, ArchiveShare, CountRequest, ExportRequest, ExportedRecords, FetchedRecords, ListedOwners,
     LogRequest, NO_ANSWER, NOT_STORED, OldRecordCounts, decode, describe_archive, encode,
     find_missing,
 };
-use crate::features::archive::log::store::{ArchiveLog, Retention};
-use crate::features::archive::metrics;
-use crate::store::clock::AHEAD_MAX;
-use crate::store::engine::StoreError;
-use crate::store::store_health::StoreHealth;
-use crate::util::aligned_sleep::aligned_sleep;
-use crate::util::supervision::{lock, spawn_critical_thread};
+use crate::archive::log::store::{ArchiveLog, Retention};
+use crate::archive::metrics;
 
 /// The topic number that marks a request between nodes as being about archives. The receiving node
 /// uses it to dispatch the request to this module.
@@ -422,7 +423,7 @@ impl ReplicatedLog {
         let (sender, finished) = oneshot::channel();
         if records.iter().all(OwnedRecord::is_valid) {
             let number = self.next_number();
-            lock(&self.appends).insert(number, sender);
+            self.appends.lock().insert(number, sender);
             self.handle_event(ReplicationEvent::Append { number, records });
         } else {
             // cannot fail: the receiver is still here
@@ -440,7 +441,7 @@ impl ReplicatedLog {
         let number = self.next_number();
         let is_complete = timeout(COMPLETION_TIME_MAX, self.fetch_missing(number, owner)).await;
         is_complete.unwrap_or_else(|_| {
-            lock(&self.completions).remove(&number);
+            self.completions.lock().remove(&number);
             warn!(
                 owner,
                 "reading an archive without its latest messages: a disk or another node did not \
@@ -453,12 +454,12 @@ impl ReplicatedLog {
     async fn fetch_missing(&self, number: u64, owner: &str) -> bool {
         // this node may have become the home node a moment ago
         self.update_members();
-        let has_new_homes = lock(&self.core).has_new_homes();
+        let has_new_homes = self.core.lock().has_new_homes();
         if has_new_homes && self.queued_bytes.load(Ordering::Relaxed) > 0 {
             self.flush().await;
         }
         let (sender, finished) = oneshot::channel();
-        lock(&self.completions).insert(number, sender);
+        self.completions.lock().insert(number, sender);
         self.handle_event(ReplicationEvent::Complete { number, owner: owner.into() });
         finished.await.unwrap_or(false)
     }
@@ -507,8 +508,8 @@ impl ReplicatedLog {
     /// called. Only the archives that this node keeps count.
     pub fn has_caught_up_with(&self, node: NodeId) -> bool {
         // a node with an older version has no records
-        let has_log = lock(&self.members).with_log.contains(node);
-        !has_log || lock(&self.core).has_caught_up_with(node)
+        let has_log = self.members.lock().with_log.contains(node);
+        !has_log || self.core.lock().has_caught_up_with(node)
     }
 
     /// Keeps this node's archives equal to those of the other nodes. Runs until this node stops.
@@ -546,7 +547,7 @@ impl ReplicatedLog {
         match decode(&node_request.body) {
             Some(LogRequest::Store(records)) => {
                 let number = self.next_number();
-                lock(&self.node_requests).insert(number, node_request);
+                self.node_requests.lock().insert(number, node_request);
                 self.handle_event(ReplicationEvent::StoreRequest { number, records });
             }
             Some(LogRequest::Compare) => {
@@ -570,7 +571,7 @@ impl ReplicatedLog {
     /// Exactly one node then answers for each archive.
     pub fn shares(&self) -> Vec<(NodeId, ArchiveShare)> {
         self.update_members();
-        let members = Arc::clone(&lock(&self.members).with_log);
+        let members = Arc::clone(&self.members.lock().with_log);
         let mut homes: Vec<&ClusterMember> =
             members.iter().filter(|member| is_settled(member)).collect();
         if homes.is_empty() {
@@ -608,7 +609,7 @@ impl ReplicatedLog {
         owner: &str,
         from: RecordId,
     ) -> Result<(Vec<OwnedRecord>, Option<RecordId>), StoreError> {
-        let home = lock(&self.members).with_log.home_node(owner.as_bytes());
+        let home = self.members.lock().with_log.home_node(owner.as_bytes());
         let request = ExportRequest { owner: owner.into(), from, share: None };
         let (records, next) = self.export(home, request).await?;
         Ok((records, next.map(|(_, next)| next)))
@@ -676,7 +677,7 @@ impl ReplicatedLog {
 
     async fn wait_until_caught_up(&self) -> bool {
         let begin = Instant::now();
-        let has_archives = || lock(&self.core).has_home_archives();
+        let has_archives = || self.core.lock().has_home_archives();
         while !has_archives() && begin.elapsed() < CATCH_UP_TIME_MAX {
             sleep(CATCH_UP_INTERVAL).await;
         }
@@ -688,7 +689,7 @@ impl ReplicatedLog {
     fn update_members(&self) {
         // locked until the state machine knows the members, so that an older list cannot replace a
         // newer one
-        let mut state = lock(&self.members);
+        let mut state = self.members.lock();
         let current = self.cluster.members();
         let is_new = state.all.as_ref().is_none_or(|all| !Arc::ptr_eq(all, &current));
         if !is_new && self.is_in_use() {
@@ -743,7 +744,7 @@ impl ReplicatedLog {
         let mut out = Vec::new();
         let now = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         let marks_number = {
-            let mut core = lock(&self.core);
+            let mut core = self.core.lock();
             core.handle(now, event, &mut out);
             self.has_caught_up.store(core.has_caught_up(), Ordering::Relaxed);
             // given out under the lock, so that a later state has a greater number
@@ -769,7 +770,7 @@ impl ReplicatedLog {
                 self.send_request(request, to, encode(&body), timeout);
             }
             ReplicationAction::Reply { number, body } => {
-                if let Some(request) = lock(&self.node_requests).remove(&number) {
+                if let Some(request) = self.node_requests.lock().remove(&number) {
                     request.answer(body);
                 }
             }
@@ -784,13 +785,13 @@ impl ReplicatedLog {
                 });
             }
             ReplicationAction::FinishAppend { number, result } => {
-                if let Some(caller) = lock(&self.appends).remove(&number) {
+                if let Some(caller) = self.appends.lock().remove(&number) {
                     // the caller may be gone; the records are stored nevertheless
                     let _ = caller.send(result);
                 }
             }
             ReplicationAction::FinishCompletion { number, is_complete } => {
-                if let Some(caller) = lock(&self.completions).remove(&number) {
+                if let Some(caller) = self.completions.lock().remove(&number) {
                     let _ = caller.send(is_complete);
                 }
             }
@@ -999,8 +1000,9 @@ fn maintain_files(replicated_log: &Weak<ReplicatedLog>) {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_cluster::node::{ClusterNode, NodeState};
+
     use super::*;
-    use crate::cluster::node::{ClusterNode, NodeState};
 
     #[test]
     fn archives_do_not_expire_by_a_clock_that_was_set() {

@@ -3,18 +3,18 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_router::archive::rooms::SenderVisibility;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::{CLIENT, MUC_USER};
+use jabiru_xmpp::stanza::Stanza;
 
-use crate::features::archive::mam_request::MamQuery;
-use crate::features::archive::store::ArchiveStore;
-use crate::features::archive::store::paging::ArchiveQuery;
-use crate::features::archive::{mam_xml, reader};
-use crate::router::archive::rooms::SenderVisibility;
-use crate::xml::element::Element;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::jid::BareJid;
-use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::namespaces::{CLIENT, MUC_USER};
-use crate::xmpp::stanza::Stanza;
+use crate::archive::mam_request::MamQuery;
+use crate::archive::store::ArchiveStore;
+use crate::archive::store::paging::ArchiveQuery;
+use crate::archive::{mam_xml, reader};
 
 /// Returns all stanzas that answer a request: the archived messages, then the IQ result.
 pub(super) async fn answer(
@@ -82,8 +82,9 @@ fn with_sender_address(message: &Bytes, sender: &str) -> Bytes {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_xmpp::jid::Jid;
+
     use super::*;
-    use crate::xmpp::jid::Jid;
 
     #[test]
     fn archive_queries_do_not_reveal_addresses_behind_nicknames() {

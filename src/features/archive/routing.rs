@@ -16,26 +16,26 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use dashmap::DashMap;
-use tracing::debug;
+use jabiru_cluster::node::NodeId;
+use jabiru_router::Router;
+use jabiru_router::account_queues::AccountQueueFull;
+use jabiru_router::archive::content::is_conversation;
+use jabiru_router::archive::id::ArchiveId;
+use jabiru_router::archive::routing::ArchiveRouting;
+use jabiru_router::archive::stanza_id::{ForgedStanzaId, with_stanza_id, without_forged_ids};
+use jabiru_router::dispatch::{HOPS_MAX, RouteContext};
+use jabiru_router::envelope::{ArchiveParty, EnvelopeCommand, EnvelopeHeader};
+use jabiru_router::extension::HookVerdict;
+use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
+use jabiru_util::debug;
+use jabiru_util::flow_order::{FlowGuard, FlowOrder, FlowWaiter};
+use jabiru_util::supervision::spawn;
+use jabiru_xmpp::error::StanzaCondition;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::Kind;
+use jabiru_xmpp::stanza::Stanza;
 
-use crate::cluster::node::NodeId;
-use crate::features::archive::metrics;
-use crate::router::Router;
-use crate::router::account_queues::AccountQueueFull;
-use crate::router::archive::content::is_conversation;
-use crate::router::archive::id::ArchiveId;
-use crate::router::archive::routing::ArchiveRouting;
-use crate::router::archive::stanza_id::{ForgedStanzaId, with_stanza_id, without_forged_ids};
-use crate::router::dispatch::{HOPS_MAX, RouteContext};
-use crate::router::envelope::{ArchiveParty, EnvelopeCommand, EnvelopeHeader};
-use crate::router::extension::HookVerdict;
-use crate::session_manager::delivery_token::{DeliveryToken, Duty, Transit};
-use crate::util::flow_order::{FlowGuard, FlowOrder, FlowWaiter};
-use crate::util::supervision::spawn;
-use crate::xmpp::error::StanzaCondition;
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::kind::Kind;
-use crate::xmpp::stanza::Stanza;
+use crate::archive::metrics;
 
 /// Limit for one account's queue of resent messages. They wait there while this node checks whether
 /// they are already archived. Further messages are refused. This is an unmeasured default, chosen
@@ -53,18 +53,6 @@ const WAIT_TIME_MAX: Duration = Duration::from_secs(5);
 /// A list of messages that were sent again to one account's archive. The archive may already
 /// contain them.
 type ArchiveRetries = Vec<(Stanza, ArchiveParty, RouteContext)>;
-
-impl ArchiveParty {
-    /// Returns the account that `self` selects (the sender or the recipient of `stanza`), and the
-    /// address of the other party. Returns `None` if the stanza has no sender or no recipient.
-    fn account_and_contact(self, stanza: &Stanza) -> Option<(BareJid, Jid)> {
-        let (from, to) = (stanza.from.as_ref()?, stanza.to.as_ref()?);
-        Some(match self {
-            Self::Sender => (from.bare(), to.clone()),
-            Self::Recipient | Self::RoomReader => (to.bare(), from.clone()),
-        })
-    }
-}
 
 /// Routes messages to the archives of accounts. It tracks the messages that are on their way to
 /// home nodes, and checks whether resent messages are already archived.

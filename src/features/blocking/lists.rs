@@ -7,11 +7,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::session_manager::row_cache::AccountRowCache;
-use crate::store::change::{ChangeError, DurableChange};
-use crate::store::engine::StoreError;
-use crate::store::{DurableTables, Table, key_of};
-use crate::xmpp::jid::{BareJid, Jid};
+use jabiru_session_manager::row_cache::AccountRowCache;
+use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::engine::StoreError;
+use jabiru_store::{DurableTables, Table, key_of};
+use jabiru_xmpp::jid::{BareJid, Jid};
 
 /// Size limit of the cache: the number of lists plus the number of addresses in them. A full cache
 /// takes about 10 MB (not measured).

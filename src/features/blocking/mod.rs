@@ -7,27 +7,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-use crate::cluster::ephemeral_rows::SessionRow;
-use crate::cluster::ephemeral_table::TableEntry;
-use crate::features::abuse::reporting;
-use crate::features::blocking::lists::{
-    AccountBlockList, AccountBlockLists, BlockListChange, is_self_or_server,
-};
-use crate::features::config::limit;
-use crate::router::extension::{
+use jabiru_cluster::ephemeral_rows::SessionRow;
+use jabiru_cluster::ephemeral_table::TableEntry;
+use jabiru_router::extension::{
     Answer, Effect, Extension, ExtensionInfo, HookVerdict, IqContext, IqReply, IqResult, Modules,
     SessionFlagChange, StanzaHooks,
 };
-use crate::session_manager::contact::Contact;
-use crate::session_manager::session;
-use crate::store::engine::StoreError;
-use crate::xml::element::Element;
-use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::kind::{IqType, Kind, MessageType, PresenceType};
-use crate::xmpp::namespaces::{BLOCKING, BLOCKING_ERRORS, CLIENT, MUC_USER};
-use crate::xmpp::stanza::{ChildName, Stanza};
+use jabiru_session_manager::contact::Contact;
+use jabiru_session_manager::session;
+use jabiru_store::engine::StoreError;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::{IqType, Kind, MessageType, PresenceType};
+use jabiru_xmpp::namespaces::{BLOCKING, BLOCKING_ERRORS, CLIENT, MUC_USER};
+use jabiru_xmpp::stanza::{ChildName, Stanza};
+
+use crate::abuse::reporting;
+use crate::blocking::lists::{
+    AccountBlockList, AccountBlockLists, BlockListChange, is_self_or_server,
+};
+use crate::config::limit;
 
 limit!(
     /// Maximum number of addresses in an account's block list. This is an unmeasured default,

@@ -3,16 +3,17 @@
 
 use std::sync::Arc;
 
-use crate::features::invitations::invitation::Invitation;
-use crate::features::invitations::uses::{self, InvitationUse, Progress};
-use crate::features::invitations::{Invites, NAME};
-use crate::router::account_end::{AccountEndFuture, AccountEndListener, EndedAccounts, search};
-use crate::router::extension::Modules;
-use crate::store::change::DurableChange;
-use crate::store::engine::StoreError;
-use crate::store::{Table, key_of};
-use crate::util::unix_time::now_seconds;
-use crate::xmpp::jid::BareJid;
+use jabiru_router::account_end::{AccountEndFuture, AccountEndListener, EndedAccounts, search};
+use jabiru_router::extension::Modules;
+use jabiru_store::change::DurableChange;
+use jabiru_store::engine::StoreError;
+use jabiru_store::{Table, key_of};
+use jabiru_util::unix_time::now_seconds;
+use jabiru_xmpp::jid::BareJid;
+
+use crate::invitations::invitation::Invitation;
+use crate::invitations::uses::{self, InvitationUse, Progress};
+use crate::invitations::{Invites, NAME};
 
 /// Maximum number of rows in one transaction. A row has at most 5 KiB, so they fit.
 const ROWS_PER_CHANGE_MAX: usize = 64;

@@ -4,17 +4,17 @@
 
 use std::time::{Duration, SystemTime};
 
+use jabiru_sasl::credentials::Credentials;
+use jabiru_store::change::{ChangeError, DurableChange, Precondition};
+use jabiru_store::engine::StoreError;
+use jabiru_store::{Table, key_of};
+use jabiru_util::info;
+use jabiru_util::unix_time::{now_seconds, system_time};
+use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
-use tracing::info;
 
-use crate::features::invitations::Invites;
-use crate::features::invitations::registration::{Applicant, RegisterError, RegistrationOutcome};
-use crate::sasl::credentials::Credentials;
-use crate::store::change::{ChangeError, DurableChange, Precondition};
-use crate::store::engine::StoreError;
-use crate::store::{Table, key_of};
-use crate::util::unix_time::{now_seconds, system_time};
-use crate::xmpp::jid::BareJid;
+use crate::invitations::Invites;
+use crate::invitations::registration::{Applicant, RegisterError, RegistrationOutcome};
 
 /// Key prefix of the rows that store registrations; the account's bare JID follows. These rows are
 /// in the durable table `Settings`, because older server versions preserve unknown rows there.
@@ -273,9 +273,10 @@ fn key(account: &BareJid) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_sasl::credentials::Iterations;
+    use jabiru_util::wire_format::WireFormatTest;
+
     use super::*;
-    use crate::sasl::credentials::Iterations;
-    use crate::util::wire_format::WireFormatTest;
 
     #[test]
     fn registration_row_format() {

@@ -3,10 +3,10 @@
 
 use std::ops::RangeInclusive;
 
+use jabiru_util::units::Span;
 use serde::{Deserialize, Serialize};
 
-use crate::features::upload::config::HttpsBaseUrl;
-use crate::units::Span;
+use crate::upload::config::HttpsBaseUrl;
 
 /// The section `[invitations]`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,13 +1,14 @@
 //! Invitations of another server, whose links stay valid after an import.
 
-use crate::features::invitations::config::Inviters;
-use crate::features::invitations::invitation::{Invitation, InvitationToken, LinkPurpose};
-use crate::features::invitations::{Invites, LIFETIME_MAX, key};
-use crate::store::Table;
-use crate::store::change::DurableChange;
-use crate::util::unix_time::now_seconds;
-use crate::xml::element::Element;
-use crate::xmpp::jid::{BareJid, Domain};
+use jabiru_store::Table;
+use jabiru_store::change::DurableChange;
+use jabiru_util::unix_time::now_seconds;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::jid::{BareJid, Domain};
+
+use crate::invitations::config::Inviters;
+use crate::invitations::invitation::{Invitation, InvitationToken, LinkPurpose};
+use crate::invitations::{Invites, LIFETIME_MAX, key};
 
 impl Invites {
     /// Returns the row for an `<invitation/>` of an import.

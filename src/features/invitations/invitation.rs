@@ -4,13 +4,12 @@ use std::fmt::{self, Write as _};
 use std::time::{Duration, SystemTime};
 
 use data_encoding::HEXLOWER;
+use jabiru_sasl::hash::HashFunction;
+use jabiru_util::unix_time::system_time;
 use rand::TryRngCore;
 use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
-
-use crate::sasl::hash::HashFunction;
-use crate::util::unix_time::system_time;
 
 /// Characters of a token: no two look the same in most fonts, and none needs an escape in a URL.
 const ALPHABET: &[u8; 32] = b"abcdefghijkmnpqrstuvwxyz23456789";
@@ -203,8 +202,9 @@ fn encode_uri(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
     use super::*;
-    use crate::util::wire_format::WireFormatTest;
 
     fn token() -> InvitationToken {
         InvitationToken::parse("abcdefghijkmnpqrstuvwxyz").expect("a token")

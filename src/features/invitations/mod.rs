@@ -30,19 +30,19 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use tracing::info;
+use jabiru_router::extension::{Modules, Preapprovals};
+use jabiru_session_manager::accounts::AccountStore;
+use jabiru_store::change::{ChangeError, DurableChange, Precondition};
+use jabiru_store::engine::StoreError;
+use jabiru_store::value_cache::ValueCache;
+use jabiru_store::{DurableTables, Table, key_of, owner_of};
+use jabiru_util::info;
+use jabiru_util::unix_time::now_seconds;
+use jabiru_xmpp::jid::{BareJid, Domain};
 
-use crate::features::invitations::config::{Config, Inviters};
-use crate::features::invitations::invitation::{Invitation, InvitationToken, LinkPurpose};
-use crate::features::register::request::{InvitationRequirement, RegistrationRules};
-use crate::router::extension::{Modules, Preapprovals};
-use crate::session_manager::accounts::AccountStore;
-use crate::store::change::{ChangeError, DurableChange, Precondition};
-use crate::store::engine::StoreError;
-use crate::store::value_cache::ValueCache;
-use crate::store::{DurableTables, Table, key_of, owner_of};
-use crate::util::unix_time::now_seconds;
-use crate::xmpp::jid::{BareJid, Domain};
+use crate::invitations::config::{Config, Inviters};
+use crate::invitations::invitation::{Invitation, InvitationToken, LinkPurpose};
+use crate::register::request::{InvitationRequirement, RegistrationRules};
 
 /// First part of an invitation's key in the settings table; the invitation's id follows.
 const NAME: &str = "invitations";

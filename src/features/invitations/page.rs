@@ -6,13 +6,13 @@ use std::fmt::Write as _;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use jabiru_sasl::hash::HashFunction;
 use qrcodegen::{QrCode, QrCodeEcc};
 use time::OffsetDateTime;
 
-use crate::features::invitations::Invites;
-use crate::features::invitations::apps::{App, System};
-use crate::features::invitations::invitation::{Invitation, InvitationToken, LinkPurpose};
-use crate::sasl::hash::HashFunction;
+use crate::invitations::Invites;
+use crate::invitations::apps::{App, System};
+use crate::invitations::invitation::{Invitation, InvitationToken, LinkPurpose};
 
 /// URL path of the invitation pages; the token follows.
 pub const PATH: &str = "/invite/";
@@ -267,7 +267,7 @@ fn html_page(title: &str, content: &str) -> String {
 /// Escapes a text for HTML content and attributes.
 fn escape_html(text: &str) -> String {
     let mut out = Vec::with_capacity(text.len());
-    crate::xml::escape::escape_attribute(text, &mut out);
+    jabiru_xml::escape::escape_attribute(text, &mut out);
     String::from_utf8_lossy(&out).into_owned()
 }
 

@@ -7,30 +7,26 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tracing::{debug, info, warn};
+use jabiru_sasl::credentials::{Credentials, InvalidPassword};
+use jabiru_session_manager::account_commands::{self, AccountCommand, AccountCommandError};
+use jabiru_session_manager::accounts::HashError;
+use jabiru_session_manager::accounts::external_accounts::ForwardError;
+use jabiru_session_manager::auth::AuthOperation;
+use jabiru_session_manager::subscription::SubscriptionState;
+use jabiru_store::Table;
+use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::engine::StoreError;
+use jabiru_util::unix_time::now_seconds;
+use jabiru_util::{debug, info, warn};
+use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::BareJid;
 
-use crate::features::invitations::invitation::{Invitation, InvitationToken, LinkPurpose};
-use crate::features::invitations::uses::{
-    self, InvitationClaim, InvitationUse, Progress, StoredUse,
-};
-use crate::features::invitations::{
-    EXPIRED_RETENTION_SECONDS, InvitationLookup, Invites, LIFETIME_MAX, key,
-};
-use crate::features::register::request::{
+use crate::invitations::invitation::{Invitation, InvitationToken, LinkPurpose};
+use crate::invitations::uses::{self, InvitationClaim, InvitationUse, Progress, StoredUse};
+use crate::invitations::{EXPIRED_RETENTION_SECONDS, InvitationLookup, Invites, LIFETIME_MAX, key};
+use crate::register::request::{
     INVITATION_NEEDED, PresentedInvitation, USERNAME_RESERVED, invitation_needed, too_many_accounts,
 };
-use crate::sasl::credentials::{Credentials, InvalidPassword};
-use crate::session_manager::account_commands::{self, AccountCommand, AccountCommandError};
-use crate::session_manager::accounts::HashError;
-use crate::session_manager::accounts::external_accounts::ForwardError;
-use crate::session_manager::auth::AuthOperation;
-use crate::session_manager::subscription::SubscriptionState;
-use crate::store::Table;
-use crate::store::change::{ChangeError, DurableChange};
-use crate::store::engine::StoreError;
-use crate::util::unix_time::now_seconds;
-use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
-use crate::xmpp::jid::BareJid;
 
 /// How often the maintenance task runs. The task finishes abandoned registrations, and removes
 /// expired invitations and registrations.
@@ -527,7 +523,7 @@ impl Invites {
         for (rest, stored) in self.durable.rows_of_owner(Table::Settings, uses::NAME)? {
             let Some(used) = InvitationUse::decode(&stored) else { continue };
             let id = String::from_utf8_lossy(uses::invitation_id(&rest)).into_owned();
-            let key = crate::store::key_of(uses::NAME, &rest);
+            let key = jabiru_store::key_of(uses::NAME, &rest);
             let is_old = used.began_at + ABANDONED_SECONDS < now;
             match (used.progress, all.get(&id)) {
                 (Progress::Begun | Progress::Created, Some(invitation)) if is_old => {

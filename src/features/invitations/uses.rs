@@ -14,16 +14,16 @@
 
 use std::collections::BTreeMap;
 
+use jabiru_sasl::credentials::Credentials;
+use jabiru_store::change::{ChangeError, DurableChange, Precondition};
+use jabiru_store::engine::StoreError;
+use jabiru_store::{Table, key_of};
+use jabiru_util::unix_time::now_seconds;
+use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 
-use crate::features::invitations::invitation::{Invitation, InvitationToken};
-use crate::features::invitations::{Invites, REPEATABLE_SECONDS};
-use crate::sasl::credentials::Credentials;
-use crate::store::change::{ChangeError, DurableChange, Precondition};
-use crate::store::engine::StoreError;
-use crate::store::{Table, key_of};
-use crate::util::unix_time::now_seconds;
-use crate::xmpp::jid::BareJid;
+use crate::invitations::invitation::{Invitation, InvitationToken};
+use crate::invitations::{Invites, REPEATABLE_SECONDS};
 
 /// First part of the key under which the use of an invitation is stored in the settings table. The
 /// function `key` adds the other parts.
@@ -276,9 +276,10 @@ pub(super) fn invitation_id(rest: &[u8]) -> &[u8] {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_sasl::credentials::Iterations;
+    use jabiru_util::wire_format::WireFormatTest;
+
     use super::*;
-    use crate::sasl::credentials::Iterations;
-    use crate::util::wire_format::WireFormatTest;
 
     #[test]
     fn invitation_use_row_format() {

@@ -5,11 +5,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use jabiru_cluster::node_request::NodeRequestError;
+use jabiru_router::extension::Modules;
+use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
-
-use crate::cluster::node_request::NodeRequestError;
-use crate::router::extension::Modules;
-use crate::xmpp::jid::BareJid;
 
 /// The request type that nodes use to send each other a [`RoomAdminCommand`].
 pub const TOPIC: u8 = 44;

@@ -3,22 +3,23 @@
 
 use std::collections::{BTreeSet, HashSet};
 
-use crate::features::muc::affiliation::{Affiliation, Role, may_affiliate, may_demote};
-use crate::features::muc::entry::SelfPresence;
-use crate::features::muc::fan_out::FanOut;
-use crate::features::muc::handler::RoomHandler;
-use crate::features::muc::limits::{REASON_LIMIT, escaped_bytes};
-use crate::features::muc::nickname::FoldedNick;
-use crate::features::muc::room_parts::{AffiliationEntry, Occupant};
-use crate::features::muc::settings::{RoomSettings, Whois};
-use crate::features::muc::stanzas::{self, PresenceDetails};
-use crate::features::muc::step::{RoomChange, RoomRecipients};
-use crate::xml::element::Element;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::jid::{BareJid, FullJid, Jid};
-use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::namespaces::MUC_ADMIN;
-use crate::xmpp::stanza::Stanza;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::MUC_ADMIN;
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::muc::affiliation::{Affiliation, Role, may_affiliate, may_demote};
+use crate::muc::entry::SelfPresence;
+use crate::muc::fan_out::FanOut;
+use crate::muc::handler::RoomHandler;
+use crate::muc::limits::{REASON_LIMIT, escaped_bytes};
+use crate::muc::nickname::FoldedNick;
+use crate::muc::room_parts::{AffiliationEntry, Occupant};
+use crate::muc::settings::{RoomSettings, Whois};
+use crate::muc::stanzas::{self, PresenceDetails};
+use crate::muc::step::{RoomChange, RoomRecipients};
 
 /// A requested change of a role or an affiliation. `parse_item` has checked that the sender may
 /// make it.

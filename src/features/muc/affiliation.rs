@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-pub use crate::features::muc::actions::RoomAffiliation as Affiliation;
+pub use crate::muc::actions::RoomAffiliation as Affiliation;
 
 /// Declares an enum in which each variant has a keyword that represents it in XML. List the
 /// variants from the fewest rights to the most, because the enum derives `Ord`.

@@ -1,11 +1,12 @@
 //! Access control for a room's archive. A user may read the archive if that user is allowed to
 //! enter the room at the time of the request (XEP-0313 §6.1.2).
 
-use crate::features::muc::affiliation::Role;
-use crate::features::muc::handler::RoomHandler;
-use crate::features::muc::settings::Whois;
-use crate::router::archive::rooms::{RoomArchiveState, SenderVisibility};
-use crate::xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_router::archive::rooms::{RoomArchiveState, SenderVisibility};
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+
+use crate::muc::affiliation::Role;
+use crate::muc::handler::RoomHandler;
+use crate::muc::settings::Whois;
 
 impl RoomHandler<'_> {
     /// Checks that the sender of a request may read the room's archive. The sender need not be an

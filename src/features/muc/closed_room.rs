@@ -5,16 +5,16 @@
 //! Only an administrator of the service can create the room again. Former owners cannot, because
 //! their clients also enter from bookmarks and would create the room by accident.
 
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::StanzaCondition;
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::kind::{Kind, PresenceType};
+use jabiru_xmpp::namespaces::{CLIENT, MUC, MUC_USER, STANZA_ERRORS};
+use jabiru_xmpp::stanza::Stanza;
 use serde::{Deserialize, Serialize};
 
-use crate::features::muc::room_parts::StoredRoom;
-use crate::features::muc::settings::RoomSettings;
-use crate::xml::element::Element;
-use crate::xmpp::error::StanzaCondition;
-use crate::xmpp::jid::Jid;
-use crate::xmpp::kind::{Kind, PresenceType};
-use crate::xmpp::namespaces::{CLIENT, MUC, MUC_USER, STANZA_ERRORS};
-use crate::xmpp::stanza::Stanza;
+use crate::muc::room_parts::StoredRoom;
+use crate::muc::settings::RoomSettings;
 
 /// How long the record is kept, in seconds: 30 days, as on other servers.
 const RETENTION_SECONDS: u64 = 30 * 24 * 3_600;

@@ -2,10 +2,9 @@
 //!
 //! Each room has a home node, which handles its stanzas.
 
+use jabiru_util::units::Size;
+use jabiru_xmpp::jid::Domain;
 use serde::{Deserialize, Serialize};
-
-use crate::units::Size;
-use crate::xmpp::jid::Domain;
 
 /// The section `[muc]`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,19 +1,19 @@
 //! Service discovery of rooms and of the domains that host them (XEP-0045 §6).
 
 use bytes::Bytes;
-
-use crate::features::muc::form;
-use crate::features::muc::settings::Whois;
-use crate::features::muc::state::RoomState;
-use crate::features::muc::vcard::avatar_hashes;
-use crate::router::archive::rooms::RoomArchiveState;
-use crate::xml::element::Element;
-use crate::xmpp::jid::BareJid;
-use crate::xmpp::namespaces::{
+use jabiru_router::archive::rooms::RoomArchiveState;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::namespaces::{
     CLIENT, DATA, DISCO_INFO, DISCO_ITEMS, MAM, MAM_EXTENDED, MODERATION, MUC, OCCUPANT_ID,
     OLD_MODERATION, PING, STANZA_ID, VCARD,
 };
-use crate::xmpp::stanza::Stanza;
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::muc::form;
+use crate::muc::settings::Whois;
+use crate::muc::state::RoomState;
+use crate::muc::vcard::avatar_hashes;
 
 /// The features that the service and each room announce.
 const FEATURES: [&str; 8] = [

@@ -2,22 +2,22 @@
 
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
+use jabiru_router::archive::rooms::RoomArchiveState;
+use jabiru_sasl::hash::HashFunction;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::date;
+use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
+use jabiru_xmpp::namespaces::MUC;
 
-use crate::features::muc::affiliation::{Affiliation, Role};
-use crate::features::muc::handler::RoomHandler;
-use crate::features::muc::nickname::FoldedNick;
-use crate::features::muc::room_parts::{AffiliationEntry, Occupant, OccupantSession};
-use crate::features::muc::settings::Whois;
-use crate::features::muc::stanzas::{self, PresenceDetails};
-use crate::features::muc::state::RoomState;
-use crate::features::muc::step::{HistoryRequest, RoomChange, RoomOutput, RoomRecipients};
-use crate::router::archive::rooms::RoomArchiveState;
-use crate::sasl::hash::HashFunction;
-use crate::xml::element::Element;
-use crate::xmpp::date;
-use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
-use crate::xmpp::jid::{BareJid, FullJid, Jid};
-use crate::xmpp::namespaces::MUC;
+use crate::muc::affiliation::{Affiliation, Role};
+use crate::muc::handler::RoomHandler;
+use crate::muc::nickname::FoldedNick;
+use crate::muc::room_parts::{AffiliationEntry, Occupant, OccupantSession};
+use crate::muc::settings::Whois;
+use crate::muc::stanzas::{self, PresenceDetails};
+use crate::muc::state::RoomState;
+use crate::muc::step::{HistoryRequest, RoomChange, RoomOutput, RoomRecipients};
 
 /// The maximum number of sessions that one account may have under one nickname. Further sessions
 /// cannot enter. The value matches the server's default limit of sessions per account.
@@ -287,7 +287,7 @@ impl RoomState {
     /// the presence of the other occupants, its own presence, the history and the subject.
     ///
     /// - `step` is the number of the room event
-    ///   ([`RoomStep`](crate::features::muc::step::RoomStep)) in which the session entered.
+    ///   ([`RoomStep`](crate::muc::step::RoomStep)) in which the session entered.
     ///   Later occupants and later messages are left out.
     /// - `codes` are additional status codes for the session's own presence.
     /// - `id` is the `id` attribute of that presence.
@@ -328,7 +328,7 @@ impl RoomState {
     }
 
     /// Returns the history messages that an entering session has requested, oldest first. `step` is
-    /// the number of the room event ([`RoomStep`](crate::features::muc::step::RoomStep)) in which
+    /// the number of the room event ([`RoomStep`](crate::muc::step::RoomStep)) in which
     /// the session entered. Only messages from earlier events are included.
     fn requested_history(&self, step: u64, request: HistoryRequest) -> Vec<Bytes> {
         let mut characters = request.characters_max.map(|max| max as usize);

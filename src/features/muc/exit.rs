@@ -1,16 +1,16 @@
 //! Leaving a room, and removing occupants that cannot be reached any more (XEP-0045 §7.14, §11).
 
 use bytes::Bytes;
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_session_manager::session::SessionRef;
+use jabiru_xmpp::namespaces::STANZA_ERRORS;
 
-use crate::features::muc::entry::SelfPresence;
-use crate::features::muc::handler::{self, RoomHandler};
-use crate::features::muc::room_parts::{Occupant, OccupantSession};
-use crate::features::muc::stanzas::{self, PresenceDetails};
-use crate::features::muc::state::RoomState;
-use crate::features::muc::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
-use crate::session_manager::dedup::DedupId;
-use crate::session_manager::session::SessionRef;
-use crate::xmpp::namespaces::STANZA_ERRORS;
+use crate::muc::entry::SelfPresence;
+use crate::muc::handler::{self, RoomHandler};
+use crate::muc::room_parts::{Occupant, OccupantSession};
+use crate::muc::stanzas::{self, PresenceDetails};
+use crate::muc::state::RoomState;
+use crate::muc::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
 
 /// The error conditions which mean that a client is reachable, but has refused one message from the
 /// room. Its session stays in the room.

@@ -1,8 +1,9 @@
 //! Limits for what one request makes a room send. They are checked before anything changes.
 
-use crate::features::muc::state::RoomState;
-use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
-use crate::xmpp::stanza::Stanza;
+use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::muc::state::RoomState;
 
 /// The maximum number of stanzas that the changes of one request may cause. Entering a room of
 /// 1,000 causes 2,000 stanzas and was measured at about 10 ms of CPU, so this is about 50 ms.

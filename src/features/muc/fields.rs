@@ -1,15 +1,15 @@
 //! Splits the rows of the table of rooms into fields: each setting, each affiliation and the
 //! subject. After a network split, each field is merged independently, and its latest value wins.
 
+use jabiru_cluster::hash::stable_hash;
+use jabiru_store::Table;
+use jabiru_store::fields::{FieldCodec, FieldValues};
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::hash::stable_hash;
-use crate::features::muc::affiliation::Affiliation;
-use crate::features::muc::limits::MERGED_ROW_BYTES_MAX;
-use crate::features::muc::room_parts::StoredRoom;
-use crate::features::muc::settings::RoomSettings;
-use crate::store::Table;
-use crate::store::fields::{FieldCodec, FieldValues};
+use crate::muc::affiliation::Affiliation;
+use crate::muc::limits::MERGED_ROW_BYTES_MAX;
+use crate::muc::room_parts::StoredRoom;
+use crate::muc::settings::RoomSettings;
 
 /// How a row of the table of rooms is split into fields, and joined again.
 pub const FIELDS: FieldCodec = FieldCodec { table: Table::Rooms, split, join };
@@ -117,11 +117,12 @@ fn join<'a>(parts: &'a FieldValues) -> Option<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_xmpp::jid::BareJid;
+
     use super::*;
-    use crate::features::muc::limits::ROW_BYTES_MAX;
-    use crate::features::muc::room_parts::AffiliationEntry;
-    use crate::features::muc::settings::Whois;
-    use crate::xmpp::jid::BareJid;
+    use crate::muc::limits::ROW_BYTES_MAX;
+    use crate::muc::room_parts::AffiliationEntry;
+    use crate::muc::settings::Whois;
 
     fn room(accounts: &[&str]) -> StoredRoom {
         let entry = |account: &&str| {

@@ -7,14 +7,14 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 
-use crate::features::muc::limits::MERGED_ROW_BYTES_MAX;
-use crate::features::muc::room_parts::{AffiliationEntry, StoredRoom};
-use crate::features::muc::settings::RoomSettings;
-use crate::features::muc::sizes::{ENTRY_BYTES, affiliation_bytes};
-use crate::features::muc::step::RoomChange;
-use crate::xmpp::jid::BareJid;
+use crate::muc::limits::MERGED_ROW_BYTES_MAX;
+use crate::muc::room_parts::{AffiliationEntry, StoredRoom};
+use crate::muc::settings::RoomSettings;
+use crate::muc::sizes::{ENTRY_BYTES, affiliation_bytes};
+use crate::muc::step::RoomChange;
 
 /// Maximum total size of the affiliations in a fork, in bytes. A fork saves the former value of
 /// each affiliation that changes. The limit is enough even if a room has as many affiliations as

@@ -1,11 +1,12 @@
 //! The data forms of a room (XEP-0004): configuration, service discovery and voice requests.
 
-use crate::features::muc::limits::SETTING_LIMIT;
-use crate::features::muc::settings::{RoomSettings, Whois};
-use crate::features::submitted_form::{SubmittedForm, invalid_form};
-use crate::xml::element::Element;
-use crate::xmpp::error::StanzaError;
-use crate::xmpp::namespaces::DATA;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::StanzaError;
+use jabiru_xmpp::namespaces::DATA;
+
+use crate::muc::limits::SETTING_LIMIT;
+use crate::muc::settings::{RoomSettings, Whois};
+use crate::submitted_form::{SubmittedForm, invalid_form};
 
 /// The `FORM_TYPE` of a voice request.
 pub(super) const VOICE_REQUEST: &str = "http://jabber.org/protocol/muc#request";

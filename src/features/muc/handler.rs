@@ -5,23 +5,23 @@
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use jabiru_router::archive::rooms::{RoomArchiveState, SenderVisibility};
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_session_manager::session::SessionRef;
+use jabiru_util::unix_time::since_1970;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::{IqType, Kind, MessageType, PresenceType};
+use jabiru_xmpp::namespaces::{CLIENT, MUC};
+use jabiru_xmpp::stanza::Stanza;
 
-use crate::features::muc::closed_room::ClosedRoom;
-use crate::features::muc::config::Config;
-use crate::features::muc::limits::LIST_BYTES_MAX;
-use crate::features::muc::stanzas;
-use crate::features::muc::state::RoomState;
-use crate::features::muc::step::{RoomChange, RoomOutput, RoomRecipients, RoomRowAction, RoomStep};
-use crate::router::archive::rooms::{RoomArchiveState, SenderVisibility};
-use crate::session_manager::dedup::DedupId;
-use crate::session_manager::session::SessionRef;
-use crate::util::unix_time::since_1970;
-use crate::xml::element::Element;
-use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::kind::{IqType, Kind, MessageType, PresenceType};
-use crate::xmpp::namespaces::{CLIENT, MUC};
-use crate::xmpp::stanza::Stanza;
+use crate::muc::closed_room::ClosedRoom;
+use crate::muc::config::Config;
+use crate::muc::limits::LIST_BYTES_MAX;
+use crate::muc::stanzas;
+use crate::muc::state::RoomState;
+use crate::muc::step::{RoomChange, RoomOutput, RoomRecipients, RoomRowAction, RoomStep};
 
 /// What a room needs to know to handle a stanza, besides the stanza and its own state. The room
 /// service provides it.
@@ -50,10 +50,10 @@ pub struct RoomContext<'a> {
     /// In all other cases, the field is `None`.
     pub stored_archive_choice: Option<bool>,
     /// If the stanza is a retraction request, the message to retract, as read from the archive.
-    /// [`requested_id`](crate::features::muc::retraction::requested_id) gives that message's id.
+    /// [`requested_id`](crate::muc::retraction::requested_id) gives that message's id.
     pub archived_message: Option<&'a Bytes>,
     /// The room's vCard, if the stanza needs it: see
-    /// [`needs_vcard`](crate::features::muc::vcard::needs_vcard).
+    /// [`needs_vcard`](crate::muc::vcard::needs_vcard).
     pub vcard: Option<&'a Bytes>,
 }
 

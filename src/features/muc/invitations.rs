@@ -3,20 +3,21 @@
 
 use std::collections::BTreeSet;
 
-use crate::features::muc::affiliation::{Affiliation, Role};
-use crate::features::muc::fan_out::FanOut;
-use crate::features::muc::form::{self, VOICE_REQUEST};
-use crate::features::muc::handler::RoomHandler;
-use crate::features::muc::limits::{ID_LIMIT, REASON_LIMIT};
-use crate::features::muc::room_parts::{AffiliationEntry, Occupant};
-use crate::features::muc::step::{RoomChange, RoomRecipients};
-use crate::features::submitted_form::{SubmittedForm, invalid_form};
-use crate::xml::element::Element;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::kind::{Kind, MessageType};
-use crate::xmpp::namespaces::{CLIENT, CONFERENCE, DATA, MUC_USER};
-use crate::xmpp::stanza::Stanza;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::{Kind, MessageType};
+use jabiru_xmpp::namespaces::{CLIENT, CONFERENCE, DATA, MUC_USER};
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::muc::affiliation::{Affiliation, Role};
+use crate::muc::fan_out::FanOut;
+use crate::muc::form::{self, VOICE_REQUEST};
+use crate::muc::handler::RoomHandler;
+use crate::muc::limits::{ID_LIMIT, REASON_LIMIT};
+use crate::muc::room_parts::{AffiliationEntry, Occupant};
+use crate::muc::step::{RoomChange, RoomRecipients};
+use crate::submitted_form::{SubmittedForm, invalid_form};
 
 /// The maximum number of invitations in one message. A message with more gets an error, and no
 /// invitation is sent. This is an unmeasured default.
@@ -181,7 +182,7 @@ impl RoomHandler<'_> {
                 self.change_role(
                     &visitor,
                     Role::Participant,
-                    &crate::features::muc::stanzas::PresenceDetails::default(),
+                    &crate::muc::stanzas::PresenceDetails::default(),
                 );
             }
             return Ok(());

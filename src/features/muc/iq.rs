@@ -2,17 +2,17 @@
 //! revealing real addresses (XEP-0045 §17.4).
 
 use bytes::Bytes;
-
-use crate::features::muc::handler::{RoomContext, RoomHandler};
-use crate::features::muc::room_parts::Occupant;
-use crate::features::muc::step::RoomRecipients;
-use crate::xml::element::Element;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::jid::Jid;
-use crate::xmpp::namespaces::{
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::namespaces::{
     CLIENT, DISCO_INFO, DISCO_ITEMS, FASTENING, MAM, MODERATION, MUC_ADMIN, MUC_OWNER, PING, VCARD,
 };
-use crate::xmpp::stanza::Stanza;
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::muc::handler::{RoomContext, RoomHandler};
+use crate::muc::room_parts::Occupant;
+use crate::muc::step::RoomRecipients;
 
 /// The disco node that users query for their reserved nickname (XEP-0045 §7.12).
 const RESERVED_NICK_NODE: &str = "x-roomuser-item";

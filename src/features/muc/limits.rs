@@ -1,8 +1,8 @@
 //! Size limits of a room: for each text that users write into it, and for the whole state.
 
-use crate::store::change::CHANGE_BYTES_MAX;
-use crate::xml::escape::escape_text;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_store::change::CHANGE_BYTES_MAX;
+use jabiru_xml::escape::escape_text;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 
 /// The maximum size of a room's state, in bytes: occupants, affiliations, settings, subject and
 /// history. Changes that would exceed it are refused. This is an unmeasured default, chosen to fit

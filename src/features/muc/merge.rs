@@ -8,19 +8,19 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use tracing::warn;
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_util::warn;
+use jabiru_xmpp::jid::{BareJid, Jid};
 
-use crate::features::muc::affiliation::{Affiliation, Role};
-use crate::features::muc::closed_room::ClosedRoom;
-use crate::features::muc::handler::finish_step;
-use crate::features::muc::room_parts::{AffiliationEntry, Occupant, StoredRoom};
-use crate::features::muc::settings::RoomSettings;
-use crate::features::muc::sizes;
-use crate::features::muc::stanzas::{self, PresenceDetails};
-use crate::features::muc::state::RoomState;
-use crate::features::muc::step::{RoomChange, RoomOutput, RoomRecipients, RoomRowAction, RoomStep};
-use crate::session_manager::dedup::DedupId;
-use crate::xmpp::jid::{BareJid, Jid};
+use crate::muc::affiliation::{Affiliation, Role};
+use crate::muc::closed_room::ClosedRoom;
+use crate::muc::handler::finish_step;
+use crate::muc::room_parts::{AffiliationEntry, Occupant, StoredRoom};
+use crate::muc::settings::RoomSettings;
+use crate::muc::sizes;
+use crate::muc::stanzas::{self, PresenceDetails};
+use crate::muc::state::RoomState;
+use crate::muc::step::{RoomChange, RoomOutput, RoomRecipients, RoomRowAction, RoomStep};
 
 /// The changes to make in `ours`, so that it also contains what has changed in `theirs` since the
 /// common state `base`.

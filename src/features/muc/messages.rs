@@ -1,25 +1,25 @@
 //! Messages to the room and to single occupants, and the subject (XEP-0045 §7.4, §7.5, §8.1).
 
 use bytes::Bytes;
+use jabiru_router::archive::content::is_archivable_in_room;
+use jabiru_router::archive::id::ArchiveId;
+use jabiru_router::archive::rooms::{ArchivedRoomMessage, RoomArchiveState};
+use jabiru_xml::element::Element;
+use jabiru_xmpp::date::utc;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::kind::{Kind, MessageType};
+use jabiru_xmpp::namespaces::{CLIENT, DELAY, MUC_USER};
+use jabiru_xmpp::stanza::Stanza;
 
-use crate::features::muc::affiliation::Role;
-use crate::features::muc::fan_out;
-use crate::features::muc::handler::RoomHandler;
-use crate::features::muc::limits::{ROOM_BYTES_MAX, SUBJECT_LIMIT};
-use crate::features::muc::room_parts::{HistoryMessage, Occupant};
-use crate::features::muc::stanzas;
-use crate::features::muc::state::RoomState;
-use crate::features::muc::step::{RoomChange, RoomOutput, RoomRecipients};
-use crate::router::archive::content::is_archivable_in_room;
-use crate::router::archive::id::ArchiveId;
-use crate::router::archive::rooms::{ArchivedRoomMessage, RoomArchiveState};
-use crate::xml::element::Element;
-use crate::xmpp::date::utc;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::jid::Jid;
-use crate::xmpp::kind::{Kind, MessageType};
-use crate::xmpp::namespaces::{CLIENT, DELAY, MUC_USER};
-use crate::xmpp::stanza::Stanza;
+use crate::muc::affiliation::Role;
+use crate::muc::fan_out;
+use crate::muc::handler::RoomHandler;
+use crate::muc::limits::{ROOM_BYTES_MAX, SUBJECT_LIMIT};
+use crate::muc::room_parts::{HistoryMessage, Occupant};
+use crate::muc::stanzas;
+use crate::muc::state::RoomState;
+use crate::muc::step::{RoomChange, RoomOutput, RoomRecipients};
 
 /// What a message changes in the room, besides being delivered.
 #[derive(Debug, PartialEq, Eq)]

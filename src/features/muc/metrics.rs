@@ -1,6 +1,6 @@
 //! Metrics of chat rooms.
 
-use crate::util::metrics::Metric;
+use jabiru_util::metrics::Metric;
 
 pub(super) const MUC_ROOMS: Metric = Metric {
     name: "jabiru_muc_rooms",
@@ -8,4 +8,4 @@ pub(super) const MUC_ROOMS: Metric = Metric {
     reasons: &[],
 };
 
-pub(in crate::features) const ALL: &[Metric] = &[MUC_ROOMS];
+pub(crate) const ALL: &[Metric] = &[MUC_ROOMS];

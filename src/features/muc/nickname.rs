@@ -2,13 +2,13 @@
 //!
 //! A nickname is stored and shown as its user has written it. Only comparisons fold it.
 
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::prep;
 use stringprep::tables::case_fold_for_nfkc;
 use unicode_normalization::UnicodeNormalization as _;
 
-use crate::features::muc::state::RoomState;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::jid::BareJid;
-use crate::xmpp::prep;
+use crate::muc::state::RoomState;
 
 /// The maximum length of a new nickname in characters. This is an unmeasured default, enough for
 /// the full names that gateways use.

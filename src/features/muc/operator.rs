@@ -2,16 +2,17 @@
 
 use std::slice;
 
-use crate::features::muc::affiliation::Affiliation;
-use crate::features::muc::handler::finish_step;
-use crate::features::muc::merge::apply_merged_changes;
-use crate::features::muc::room_parts::{AffiliationEntry, Occupant};
-use crate::features::muc::stanzas::{self, PresenceDetails};
-use crate::features::muc::state::RoomState;
-use crate::features::muc::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
-use crate::session_manager::dedup::DedupId;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::jid::BareJid;
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::BareJid;
+
+use crate::muc::affiliation::Affiliation;
+use crate::muc::handler::finish_step;
+use crate::muc::merge::apply_merged_changes;
+use crate::muc::room_parts::{AffiliationEntry, Occupant};
+use crate::muc::stanzas::{self, PresenceDetails};
+use crate::muc::state::RoomState;
+use crate::muc::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
 
 /// Changes the affiliation of an account, and informs the occupants.
 ///

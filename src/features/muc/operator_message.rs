@@ -1,17 +1,18 @@
 //! Messages of the server's operator to a room. The operator is no occupant, so the room says them
 //! under its own address. They enter its history and its archive like other messages.
 
-use crate::features::muc::actions::{self, RoomAdminAction, RoomError};
-use crate::features::muc::handler::{RoomHandler, RoomInput};
-use crate::features::muc::messages::MessageEffect;
-use crate::router::extension::Modules;
-use crate::session_manager::dedup::DedupId;
-use crate::xml::element::Element;
-use crate::xmpp::error::StanzaError;
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::kind::{Kind, MessageType};
-use crate::xmpp::namespaces::{CLIENT, STANZA_ID};
-use crate::xmpp::stanza::Stanza;
+use jabiru_router::extension::Modules;
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::StanzaError;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::{Kind, MessageType};
+use jabiru_xmpp::namespaces::{CLIENT, STANZA_ID};
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::muc::actions::{self, RoomAdminAction, RoomError};
+use crate::muc::handler::{RoomHandler, RoomInput};
+use crate::muc::messages::MessageEffect;
 
 /// Lets `room` say the content of `message`, which must have a body.
 ///

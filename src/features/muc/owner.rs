@@ -2,22 +2,22 @@
 //! §10.9).
 
 use bytes::Bytes;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::{CLIENT, DATA, MUC_OWNER, MUC_USER};
 
-use crate::features::muc::affiliation::Affiliation;
-use crate::features::muc::closed_room::ClosedRoom;
-use crate::features::muc::form;
-use crate::features::muc::handler::RoomHandler;
-use crate::features::muc::limits::{REASON_LIMIT, SETTING_LIMIT};
-use crate::features::muc::room_parts::Occupant;
-use crate::features::muc::settings::RoomSettings;
-use crate::features::muc::stanzas::{self, PresenceDetails};
-use crate::features::muc::state::RoomState;
-use crate::features::muc::step::{RemovedOccupant, RoomChange, RoomOutput, RoomRecipients};
-use crate::xml::element::Element;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::jid::Jid;
-use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::namespaces::{CLIENT, DATA, MUC_OWNER, MUC_USER};
+use crate::muc::affiliation::Affiliation;
+use crate::muc::closed_room::ClosedRoom;
+use crate::muc::form;
+use crate::muc::handler::RoomHandler;
+use crate::muc::limits::{REASON_LIMIT, SETTING_LIMIT};
+use crate::muc::room_parts::Occupant;
+use crate::muc::settings::RoomSettings;
+use crate::muc::stanzas::{self, PresenceDetails};
+use crate::muc::state::RoomState;
+use crate::muc::step::{RemovedOccupant, RoomChange, RoomOutput, RoomRecipients};
 
 impl RoomState {
     /// Closes (destroys) the room. It removes all occupants and clears `is_persistent`, so the room

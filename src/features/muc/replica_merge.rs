@@ -1,15 +1,14 @@
 //! Merges the two copies of a room that existed during a network split.
 
-use crate::features::muc::affiliation::Role;
-use crate::features::muc::handler::finish_step;
-use crate::features::muc::merge;
-use crate::features::muc::room_parts::Occupant;
-use crate::features::muc::stanzas::{self, PresenceDetails};
-use crate::features::muc::state::RoomState;
-use crate::features::muc::step::{
-    HistoryRequest, RoomChange, RoomOutput, RoomRecipients, RoomStep,
-};
-use crate::session_manager::dedup::DedupId;
+use jabiru_session_manager::dedup::DedupId;
+
+use crate::muc::affiliation::Role;
+use crate::muc::handler::finish_step;
+use crate::muc::merge;
+use crate::muc::room_parts::Occupant;
+use crate::muc::stanzas::{self, PresenceDetails};
+use crate::muc::state::RoomState;
+use crate::muc::step::{HistoryRequest, RoomChange, RoomOutput, RoomRecipients, RoomStep};
 
 /// Merges `other`, the copy of the room from the other side of a network split, into `state`.
 ///

@@ -2,24 +2,24 @@
 //! In the history and in the archive, it is replaced by a tombstone: a message without its content.
 
 use bytes::Bytes;
-
-use crate::features::muc::affiliation::Role;
-use crate::features::muc::handler::RoomHandler;
-use crate::features::muc::limits::{ID_LIMIT, REASON_LIMIT};
-use crate::features::muc::room_parts::HistoryMessage;
-use crate::features::muc::step::{RoomChange, RoomOutput, RoomRecipients};
-use crate::router::archive::id::ArchiveId;
-use crate::router::archive::rooms::{ArchivedRoomMessage, RoomArchiveState};
-use crate::xml::element::Element;
-use crate::xmpp::date::utc;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::jid::BareJid;
-use crate::xmpp::kind::{IqType, Kind, MessageType};
-use crate::xmpp::namespaces::{
+use jabiru_router::archive::id::ArchiveId;
+use jabiru_router::archive::rooms::{ArchivedRoomMessage, RoomArchiveState};
+use jabiru_xml::element::Element;
+use jabiru_xmpp::date::utc;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::kind::{IqType, Kind, MessageType};
+use jabiru_xmpp::namespaces::{
     CLIENT, DELAY, FASTENING, MODERATION, OCCUPANT_ID, OLD_MODERATION, OLD_RETRACTION, RETRACTION,
     STANZA_ID,
 };
-use crate::xmpp::stanza::Stanza;
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::muc::affiliation::Role;
+use crate::muc::handler::RoomHandler;
+use crate::muc::limits::{ID_LIMIT, REASON_LIMIT};
+use crate::muc::room_parts::HistoryMessage;
+use crate::muc::step::{RoomChange, RoomOutput, RoomRecipients};
 
 /// A moderator's request to retract a message.
 struct RetractionRequest {

@@ -7,17 +7,17 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use jabiru_session_manager::session::SessionRef;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::StanzaError;
+use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
+use jabiru_xmpp::namespaces::{CLIENT, DATA, MUC_ADMIN};
+use jabiru_xmpp::stanza::Stanza;
 use serde::{Deserialize, Serialize};
 
-use crate::features::muc::affiliation::{Affiliation, Role};
-use crate::features::muc::form::{archive_choice, configuration_form, parse_configuration};
-use crate::features::muc::settings::RoomSettings;
-use crate::session_manager::session::SessionRef;
-use crate::xml::element::Element;
-use crate::xmpp::error::StanzaError;
-use crate::xmpp::jid::{BareJid, FullJid, Jid};
-use crate::xmpp::namespaces::{CLIENT, DATA, MUC_ADMIN};
-use crate::xmpp::stanza::Stanza;
+use crate::muc::affiliation::{Affiliation, Role};
+use crate::muc::form::{archive_choice, configuration_form, parse_configuration};
+use crate::muc::settings::RoomSettings;
 
 /// The affiliation of an account or of a whole domain. It lasts even while those users are not in
 /// the room.
@@ -38,7 +38,7 @@ pub struct OccupantSession {
     pub jid: Jid,
     /// Identifies the session within this cluster. `None` if the session is on another server.
     pub session_ref: Option<SessionRef>,
-    /// The number of the [`RoomStep`](crate::features::muc::step::RoomStep) in which the session
+    /// The number of the [`RoomStep`](crate::muc::step::RoomStep) in which the session
     /// entered the room. The session receives only the broadcasts of later steps.
     pub entry_step: u64,
     /// The payload of the session's presence, without the elements that only the room may add.
@@ -64,7 +64,7 @@ pub struct Occupant {
 /// A message of the room's history.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryMessage {
-    /// The number of the [`RoomStep`](crate::features::muc::step::RoomStep) that has sent the
+    /// The number of the [`RoomStep`](crate::muc::step::RoomStep) that has sent the
     /// message.
     pub step: u64,
     /// When the message was sent, in seconds since 1970.

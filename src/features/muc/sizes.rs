@@ -1,13 +1,14 @@
 //! The approximate encoded size of a room, updated with each change, so that no stanza has to wait
 //! while the sizes of thousands of occupants are added up.
 
-use crate::features::muc::affiliation::Affiliation;
-use crate::features::muc::limits::MERGED_ROW_BYTES_MAX;
-use crate::features::muc::room_parts::{
+use jabiru_xmpp::jid::BareJid;
+
+use crate::muc::affiliation::Affiliation;
+use crate::muc::limits::MERGED_ROW_BYTES_MAX;
+use crate::muc::room_parts::{
     AffiliationEntry, HistoryMessage, Occupant, OccupantSession, StoredRoom,
 };
-use crate::features::muc::settings::RoomSettings;
-use crate::xmpp::jid::BareJid;
+use crate::muc::settings::RoomSettings;
 
 /// Estimated overhead in bytes of one encoded entry, such as an affiliation. It covers the entry's
 /// integers, length prefixes and flags.

@@ -3,22 +3,22 @@
 //! send.
 
 use bytes::Bytes;
-
-use crate::features::muc::affiliation::{Affiliation, Role};
-use crate::features::muc::limits::PRESENCE_LIMIT;
-use crate::features::muc::room_parts::Occupant;
-use crate::features::muc::state::RoomState;
-use crate::features::muc::step::RemovedOccupant;
-use crate::xml::element::Element;
-use crate::xml::head::Raw;
-use crate::xml::pieces::pieces;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::kind::{Kind, MessageType, PresenceType};
-use crate::xmpp::namespaces::{
+use jabiru_xml::element::Element;
+use jabiru_xml::head::Raw;
+use jabiru_xml::pieces::pieces;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::{Kind, MessageType, PresenceType};
+use jabiru_xmpp::namespaces::{
     CLIENT, DELAY, HATS, MUC, MUC_USER, OCCUPANT_ID, OLD_HATS, STANZA_ID,
 };
-use crate::xmpp::stanza::Stanza;
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::muc::affiliation::{Affiliation, Role};
+use crate::muc::limits::PRESENCE_LIMIT;
+use crate::muc::room_parts::Occupant;
+use crate::muc::state::RoomState;
+use crate::muc::step::RemovedOccupant;
 
 /// What the room adds to an occupant's presence.
 #[derive(Debug, Clone, Default)]

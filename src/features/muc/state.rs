@@ -7,21 +7,21 @@
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::{BareJid, Jid};
 use serde::{Deserialize, Serialize};
 
-use crate::features::muc::affiliation::{Affiliation, Role};
-use crate::features::muc::closed_room::ClosedRoom;
-use crate::features::muc::fork::{Fork, PreviousValues};
-use crate::features::muc::limits::{ROOM_BYTES_MAX, ROW_BYTES_MAX};
-use crate::features::muc::room_parts::{
+use crate::muc::affiliation::{Affiliation, Role};
+use crate::muc::closed_room::ClosedRoom;
+use crate::muc::fork::{Fork, PreviousValues};
+use crate::muc::limits::{ROOM_BYTES_MAX, ROW_BYTES_MAX};
+use crate::muc::room_parts::{
     AffiliationEntry, HistoryMessage, Occupant, OccupantSession, StoredRoom,
 };
-use crate::features::muc::settings::Whois;
-use crate::features::muc::sizes::{self, Sizes};
-use crate::features::muc::step::{RoomChange, RoomRecipients, RoomStep};
-use crate::session_manager::dedup::DedupId;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::jid::{BareJid, Jid};
+use crate::muc::settings::Whois;
+use crate::muc::sizes::{self, Sizes};
+use crate::muc::step::{RoomChange, RoomRecipients, RoomStep};
 
 /// Maximum number of deduplication ids that a room remembers. The room uses them to recognise
 /// stanzas that are resent after a node failure. Beyond this number, the oldest id is dropped. This

@@ -4,16 +4,16 @@
 //! protocol between nodes.
 
 use bytes::Bytes;
+use jabiru_router::archive::rooms::{ArchivedRoomMessage, SenderVisibility};
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
+use jabiru_xmpp::stanza::Stanza;
 use serde::{Deserialize, Serialize};
 
-use crate::features::muc::closed_room::ClosedRoom;
-use crate::features::muc::room_parts::{AffiliationEntry, HistoryMessage, Occupant, StoredRoom};
-use crate::features::muc::settings::RoomSettings;
-use crate::features::muc::sizes;
-use crate::router::archive::rooms::{ArchivedRoomMessage, SenderVisibility};
-use crate::session_manager::dedup::DedupId;
-use crate::xmpp::jid::{BareJid, FullJid, Jid};
-use crate::xmpp::stanza::Stanza;
+use crate::muc::closed_room::ClosedRoom;
+use crate::muc::room_parts::{AffiliationEntry, HistoryMessage, Occupant, StoredRoom};
+use crate::muc::settings::RoomSettings;
+use crate::muc::sizes;
 
 /// A change of a room's state. Part of the protocol between nodes: append new variants at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -176,7 +176,7 @@ pub struct RoomStep {
     pub tombstone: Option<(String, Bytes)>,
     /// The room's new vCard, if the owner asks to change it. Empty bytes remove the vCard. A step
     /// with a new vCard contains nothing else. The room service stores the vCard, and then calls
-    /// [`announce_vcard`](crate::features::muc::vcard::announce_vcard).
+    /// [`announce_vcard`](crate::muc::vcard::announce_vcard).
     #[serde(skip)]
     pub vcard_change: Option<Bytes>,
     /// The record that the room was closed (destroyed). `Some` only if this step closes a

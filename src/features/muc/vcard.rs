@@ -5,21 +5,21 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
+use jabiru_sasl::hash::HashFunction;
+use jabiru_xml::element::Element;
+use jabiru_xml::pieces::pieces;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::{IqType, Kind, PresenceType};
+use jabiru_xmpp::namespaces::{CLIENT, DISCO_INFO, MUC, VCARD, VCARD_UPDATE};
+use jabiru_xmpp::stanza::Stanza;
 
-use crate::features::muc::affiliation::Affiliation;
-use crate::features::muc::handler::{RoomHandler, RoomInput, finish_step, stanza_output};
-use crate::features::muc::limits::VCARD_LIMIT;
-use crate::features::muc::stanzas;
-use crate::features::muc::state::RoomState;
-use crate::features::muc::step::{RoomOutput, RoomRecipients, RoomStep};
-use crate::sasl::hash::HashFunction;
-use crate::xml::element::Element;
-use crate::xml::pieces::pieces;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::kind::{IqType, Kind, PresenceType};
-use crate::xmpp::namespaces::{CLIENT, DISCO_INFO, MUC, VCARD, VCARD_UPDATE};
-use crate::xmpp::stanza::Stanza;
+use crate::muc::affiliation::Affiliation;
+use crate::muc::handler::{RoomHandler, RoomInput, finish_step, stanza_output};
+use crate::muc::limits::VCARD_LIMIT;
+use crate::muc::stanzas;
+use crate::muc::state::RoomState;
+use crate::muc::step::{RoomOutput, RoomRecipients, RoomStep};
 
 /// Whether the room needs its vCard to answer `stanza`. That is the case for presence that enters
 /// the room, for vCard requests and for `disco#info` requests.

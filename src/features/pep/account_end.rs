@@ -3,18 +3,19 @@
 
 use std::sync::Arc;
 
-use crate::features::pep::store::PepStore;
-use crate::router::account_end::{
+use jabiru_router::account_end::{
     AccountEndFuture, AccountEndListener, EndedAccounts, change_holders, find_accounts,
 };
-use crate::router::extension::{Modules, RouterHandle};
-use crate::router::im::roster_admin;
-use crate::session_manager::access_model::AccessModel;
-use crate::session_manager::contact::RosterItem;
-use crate::store::Table;
-use crate::store::change::ChangeError;
-use crate::store::engine::StoreError;
-use crate::xmpp::jid::BareJid;
+use jabiru_router::extension::{Modules, RouterHandle};
+use jabiru_router::im::roster_admin;
+use jabiru_session_manager::access_model::AccessModel;
+use jabiru_session_manager::contact::RosterItem;
+use jabiru_store::Table;
+use jabiru_store::change::ChangeError;
+use jabiru_store::engine::StoreError;
+use jabiru_xmpp::jid::BareJid;
+
+use crate::pep::store::PepStore;
 
 /// The listener for PEP.
 #[derive(Debug)]

@@ -6,29 +6,29 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
-use sha1::{Digest, Sha1};
-
-use crate::features::pep::may_read;
-use crate::features::pep::options::PepNodeOptions;
-use crate::features::pep::pubsub_xml::{self, PepEvent};
-use crate::features::pep::store::{PepItem, PepStore};
-use crate::router::extension::{
+use jabiru_router::extension::{
     Effect, Extension, ExtensionInfo, IqContext, Modules, RouterHandle,
 };
-use crate::session_manager::access_model::AccessModel;
-use crate::session_manager::row_cache::AccountRowCache;
-use crate::store::Table;
-use crate::store::change::DurableChange;
-use crate::store::engine::StoreError;
-use crate::util::unix_time::micros;
-use crate::xml::element::Element;
-use crate::xml::head::Raw;
-use crate::xml::pieces::{children, pieces};
-use crate::xmpp::error::StanzaError;
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::kind::{Kind, PresenceType};
-use crate::xmpp::namespaces::{AVATAR_DATA, AVATAR_METADATA, CLIENT, VCARD, VCARD_UPDATE};
-use crate::xmpp::stanza::Stanza;
+use jabiru_session_manager::access_model::AccessModel;
+use jabiru_session_manager::row_cache::AccountRowCache;
+use jabiru_store::Table;
+use jabiru_store::change::DurableChange;
+use jabiru_store::engine::StoreError;
+use jabiru_util::unix_time::micros;
+use jabiru_xml::element::Element;
+use jabiru_xml::head::Raw;
+use jabiru_xml::pieces::{children, pieces};
+use jabiru_xmpp::error::StanzaError;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::{Kind, PresenceType};
+use jabiru_xmpp::namespaces::{AVATAR_DATA, AVATAR_METADATA, CLIENT, VCARD, VCARD_UPDATE};
+use jabiru_xmpp::stanza::Stanza;
+use sha1::{Digest, Sha1};
+
+use crate::pep::may_read;
+use crate::pep::options::PepNodeOptions;
+use crate::pep::pubsub_xml::{self, PepEvent};
+use crate::pep::store::{PepItem, PepStore};
 
 /// Limit for the size of the cache of avatar hashes. A cached account counts as two if it has an
 /// avatar hash, and as one if it has none. A full cache takes about 20 MB (not measured).

@@ -6,19 +6,20 @@
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
-use crate::features::pep::options::{PepNodeOptions, SendLastItem};
-use crate::features::pep::pubsub_xml::{self, PepEvent};
-use crate::features::pep::store::{PepItem, PepStore};
-use crate::router::extension::{Effect, Extension, ExtensionInfo};
-use crate::session_manager::access_model::AccessModel;
-use crate::store::change::DurableChange;
-use crate::store::engine::StoreError;
-use crate::store::{Table, key_of};
-use crate::util::unix_time::micros;
-use crate::xml::element::Element;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::namespaces::{BOOKMARKS, OLD_BOOKMARKS};
+use jabiru_router::extension::{Effect, Extension, ExtensionInfo};
+use jabiru_session_manager::access_model::AccessModel;
+use jabiru_store::change::DurableChange;
+use jabiru_store::engine::StoreError;
+use jabiru_store::{Table, key_of};
+use jabiru_util::unix_time::micros;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::namespaces::{BOOKMARKS, OLD_BOOKMARKS};
+
+use crate::pep::options::{PepNodeOptions, SendLastItem};
+use crate::pep::pubsub_xml::{self, PepEvent};
+use crate::pep::store::{PepItem, PepStore};
 
 /// Maximum number of rooms in the list of an older client. A longer list is refused. This is an
 /// unmeasured default, small enough that the items for all rooms can be stored in one transaction.

@@ -8,18 +8,18 @@
 
 use std::sync::Arc;
 
-use tracing::{debug, trace};
+use jabiru_router::extension::{RouterHandle, VisibleAccounts};
+use jabiru_session_manager::pep_interests::{PepInterests, PepNodeNames};
+use jabiru_session_manager::session::BoundSession;
+use jabiru_util::{debug, trace};
+use jabiru_xml::element::Element;
+use jabiru_xmpp::jid::{Domain, Jid};
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::{CLIENT, DISCO_INFO};
+use jabiru_xmpp::stanza::Stanza;
 
-use crate::features::caps::{self, ClientCaps};
-use crate::features::pep::notifier::PepNotifier;
-use crate::router::extension::{RouterHandle, VisibleAccounts};
-use crate::session_manager::pep_interests::{PepInterests, PepNodeNames};
-use crate::session_manager::session::BoundSession;
-use crate::xml::element::Element;
-use crate::xmpp::jid::{Domain, Jid};
-use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::namespaces::{CLIENT, DISCO_INFO};
-use crate::xmpp::stanza::Stanza;
+use crate::caps::{self, ClientCaps};
+use crate::pep::notifier::PepNotifier;
 
 /// Maximum number of capabilities hashes in the cache. When a hash is added to a full cache, the
 /// cache is cleared first, and clients are asked for their features again. This is an unmeasured

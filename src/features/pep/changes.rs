@@ -4,20 +4,20 @@
 use std::collections::HashSet;
 
 use bytes::Bytes;
+use jabiru_router::extension::{Effect, IqContext, IqReply, IqResult};
+use jabiru_util::unix_time::micros;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::namespaces::{AVATAR_METADATA, BOOKMARKS, OLD_BOOKMARKS, PUBSUB_ERRORS};
 
-use crate::features::pep::item_index::{ItemIndex, NodeWrite};
-use crate::features::pep::options::{InvalidPepOptions, PepNodeOptions};
-use crate::features::pep::pubsub_xml::{self, PepEvent};
-use crate::features::pep::request::PubsubRequest;
-use crate::features::pep::store::{PepItem, PepStore};
-use crate::features::pep::{Pep, avatar, bookmarks, displayed_sync, subscriptions};
-use crate::features::submitted_form::invalid_form;
-use crate::router::extension::{Effect, IqContext, IqReply, IqResult};
-use crate::util::unix_time::micros;
-use crate::xml::element::Element;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::jid::BareJid;
-use crate::xmpp::namespaces::{AVATAR_METADATA, BOOKMARKS, OLD_BOOKMARKS, PUBSUB_ERRORS};
+use crate::pep::item_index::{ItemIndex, NodeWrite};
+use crate::pep::options::{InvalidPepOptions, PepNodeOptions};
+use crate::pep::pubsub_xml::{self, PepEvent};
+use crate::pep::request::PubsubRequest;
+use crate::pep::store::{PepItem, PepStore};
+use crate::pep::{Pep, avatar, bookmarks, displayed_sync, subscriptions};
+use crate::submitted_form::invalid_form;
 
 /// The text of the error for a form that cannot be applied.
 const UNSUPPORTED: &str = "an option is unknown or repeated, or has a value that is not supported";
@@ -33,7 +33,7 @@ struct PepNodeChange<'a> {
 
 impl Pep {
     /// Answers a request by which an account changes one of its own PEP nodes.
-    pub(in crate::features) async fn change(
+    pub(crate) async fn change(
         &self,
         cx: &IqContext<'_>,
         account: &BareJid,
@@ -356,9 +356,10 @@ fn apply_form(
 
 #[cfg(test)]
 mod tests {
+    use jabiru_xmpp::application::Application;
+    use jabiru_xmpp::namespaces::DATA;
+
     use super::*;
-    use crate::xmpp::application::Application;
-    use crate::xmpp::namespaces::DATA;
 
     #[test]
     fn publish_options_must_match_an_existing_node() {

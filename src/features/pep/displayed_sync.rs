@@ -6,18 +6,18 @@
 use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
+use jabiru_router::extension::{Extension, ExtensionInfo, MessageHooks};
+use jabiru_session_manager::access_model::AccessModel;
+use jabiru_xml::element::Element;
+use jabiru_xml::escape::may_hold;
+use jabiru_xml::pieces::pieces;
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::{CLIENT, DATA, DISPLAYED, PUBSUB};
+use jabiru_xmpp::stanza::{ChildName, Stanza};
 use memchr::memmem::Finder;
 
-use crate::features::pep::options::{PUBLISH_OPTIONS, PepNodeOptions, SendLastItem};
-use crate::router::extension::{Extension, ExtensionInfo, MessageHooks};
-use crate::session_manager::access_model::AccessModel;
-use crate::xml::element::Element;
-use crate::xml::escape::may_hold;
-use crate::xml::pieces::pieces;
-use crate::xmpp::jid::Jid;
-use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::namespaces::{CLIENT, DATA, DISPLAYED, PUBSUB};
-use crate::xmpp::stanza::{ChildName, Stanza};
+use crate::pep::options::{PUBLISH_OPTIONS, PepNodeOptions, SendLastItem};
 
 /// Substring finder for the namespace of read markers. It is built only once, because it runs on
 /// every message that a client sends.
@@ -121,8 +121,9 @@ fn publish_request(message: &Stanza, marker: &Element) -> Option<Stanza> {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_xmpp::kind::MessageType;
+
     use super::*;
-    use crate::xmpp::kind::MessageType;
 
     const MARKER: &str = "<displayed xmlns='urn:xmpp:mds:displayed:0'>\
         <stanza-id xmlns='urn:xmpp:sid:0' by='a@b' id='7'/></displayed>";

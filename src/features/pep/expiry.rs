@@ -5,20 +5,20 @@
 //! accounts move, so each node also looks through the nodes of its accounts once an hour.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use jabiru_router::extension::{Modules, RouterHandle};
+use jabiru_store::engine::StoreError;
+use jabiru_util::unix_time::micros;
+use jabiru_util::warn;
+use jabiru_xmpp::error::StanzaError;
+use jabiru_xmpp::jid::BareJid;
+use parking_lot::Mutex;
 use tokio::time::{Instant, MissedTickBehavior, interval};
-use tracing::warn;
 
-use crate::features::pep::item_index::{ItemIndex, ItemIndexes};
-use crate::features::pep::store::{self, PepStore};
-use crate::router::extension::{Modules, RouterHandle};
-use crate::store::engine::StoreError;
-use crate::util::supervision::lock;
-use crate::util::unix_time::micros;
-use crate::xmpp::error::StanzaError;
-use crate::xmpp::jid::BareJid;
+use crate::pep::item_index::{ItemIndex, ItemIndexes};
+use crate::pep::store::{self, PepStore};
 
 // Unmeasured defaults.
 
@@ -54,7 +54,7 @@ impl ItemKeeper {
 
     /// Arranges for the account's expired items to be removed at `time`.
     pub(super) fn note(&self, account: &BareJid, time: u64) {
-        let mut notes = lock(&self.notes);
+        let mut notes = self.notes.lock();
         notes.insert((time, account.clone()));
         if notes.len() > NOTES_MAX {
             notes.pop_last();
@@ -88,7 +88,7 @@ impl ItemKeeper {
     }
 
     fn take_due(&self) -> BTreeSet<BareJid> {
-        let (now, mut notes) = (micros(SystemTime::now()), lock(&self.notes));
+        let (now, mut notes) = (micros(SystemTime::now()), self.notes.lock());
         let mut due = BTreeSet::new();
         while due.len() < REMOVALS_PER_TICK_MAX && notes.first().is_some_and(|(at, _)| *at <= now) {
             due.extend(notes.pop_first().map(|(_, account)| account));

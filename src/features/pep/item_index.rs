@@ -2,15 +2,15 @@
 //! between publications, so that a publication checks the quota without reading the other items.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
-use std::sync::Mutex;
 
-use crate::features::pep::options::PepNodeOptions;
-use crate::features::pep::store::{PepItem, PepStore};
-use crate::store::Table;
-use crate::store::change::ChangeError;
-use crate::store::engine::StoreError;
-use crate::util::supervision::lock;
-use crate::xmpp::jid::BareJid;
+use jabiru_store::Table;
+use jabiru_store::change::ChangeError;
+use jabiru_store::engine::StoreError;
+use jabiru_xmpp::jid::BareJid;
+use parking_lot::Mutex;
+
+use crate::pep::options::PepNodeOptions;
+use crate::pep::store::{PepItem, PepStore};
 
 /// Maximum approximate size of all indexes in memory. If one more would exceed it, the others are
 /// dropped, and read again when they are needed. This is an unmeasured default.
@@ -69,7 +69,7 @@ impl ItemIndexes {
     pub(super) fn take(&self, store: &PepStore<'_>) -> Result<ItemIndex, StoreError> {
         let write_count = store.durable.write_count_of_owner(Table::Pubsub, store.account.as_str());
         let kept = {
-            let (indexes, bytes) = &mut *lock(&self.0);
+            let (indexes, bytes) = &mut *self.0.lock();
             indexes.remove(store.account).inspect(|index| *bytes -= index.memory_bytes())
         };
         match kept.filter(|index| index.write_count == write_count) {
@@ -80,7 +80,7 @@ impl ItemIndexes {
 
     /// Puts an index back.
     pub(super) fn keep(&self, account: &BareJid, index: ItemIndex) {
-        let (indexes, bytes) = &mut *lock(&self.0);
+        let (indexes, bytes) = &mut *self.0.lock();
         let added = index.memory_bytes();
         if *bytes + added > KEPT_BYTES_MAX {
             indexes.clear();

@@ -1,9 +1,9 @@
 //! The configuration section `[xep.pep]`.
 
+use jabiru_util::units::Size;
 use serde::{Deserialize, Serialize};
 
-use crate::features::config::{Amount, Bounded, Setting};
-use crate::units::Size;
+use crate::config::{Amount, Bounded, Setting};
 
 /// The section `[xep.pep]`: limits for each account's PEP nodes (XEP-0163).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -27,26 +27,27 @@ mod visible_nodes;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::features::pep::expiry::ItemKeeper;
-use crate::features::pep::limits::PepLimits;
-use crate::features::pep::notifier::PepNotifier;
-use crate::features::pep::options::PepNodeOptions;
-use crate::features::pep::request::PubsubRequest;
-use crate::features::pep::store::{PepItem, PepStore};
-use crate::router::extension::{
+use jabiru_router::extension::{
     AccountEndListener, Answer, Extension, ExtensionInfo, IqAddressee, IqContext, IqResult,
     Modules, PresenceHooks, RouterHandle, VisibleAccounts,
 };
-use crate::session_manager::access_model::AccessModel;
-use crate::session_manager::session::BoundSession;
-use crate::util::supervision::spawn_critical;
-use crate::xml::element::Element;
-use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::namespaces::{
+use jabiru_session_manager::access_model::AccessModel;
+use jabiru_session_manager::session::BoundSession;
+use jabiru_util::supervision::spawn_critical;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::namespaces::{
     CLIENT, DISCO_INFO, DISCO_ITEMS, PUBSUB, PUBSUB_ERRORS, PUBSUB_OWNER,
 };
-use crate::xmpp::stanza::{ChildName, Stanza};
+use jabiru_xmpp::stanza::{ChildName, Stanza};
+
+use crate::pep::expiry::ItemKeeper;
+use crate::pep::limits::PepLimits;
+use crate::pep::notifier::PepNotifier;
+use crate::pep::options::PepNodeOptions;
+use crate::pep::request::PubsubRequest;
+use crate::pep::store::{PepItem, PepStore};
 
 /// Features of XEP-0060 (§10) that accounts support.
 const FEATURES: &[&str] = &[
@@ -320,7 +321,7 @@ fn answer_for_server(cx: &IqContext<'_>, request: &Stanza) -> IqResult {
     Ok(Element::new("pubsub", PUBSUB).child(items).to_bytes(CLIENT).into())
 }
 
-fn owner_reply(element: Element) -> crate::router::extension::IqReply {
+fn owner_reply(element: Element) -> jabiru_router::extension::IqReply {
     Element::new("pubsub", PUBSUB_OWNER).child(element).to_bytes(CLIENT).into()
 }
 
@@ -375,7 +376,7 @@ fn find_items(
 
 /// Checks whether `reader` may read PEP nodes of `account` that have this access model. If not,
 /// returns the error for the reader (XEP-0060 §6.5.9).
-pub(in crate::features) fn may_read(
+pub(crate) fn may_read(
     modules: &Modules,
     account: &BareJid,
     reader: &Jid,

@@ -11,25 +11,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dashmap::DashMap;
-use tracing::warn;
+use jabiru_router::extension::{Modules, RouterHandle, VisibleAccounts};
+use jabiru_session_manager::access_model::AccessModel;
+use jabiru_session_manager::pep_interests::{PepInterests, PepNodeNames};
+use jabiru_session_manager::row_cache::AccountRowCache;
+use jabiru_session_manager::session::{BoundSession, SessionNumber};
+use jabiru_store::Table;
+use jabiru_store::engine::StoreError;
+use jabiru_util::supervision::spawn;
+use jabiru_util::warn;
+use jabiru_xmpp::circular::Circular;
+use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
+use jabiru_xmpp::namespaces::{AVATAR_METADATA, OLD_BOOKMARKS};
+use jabiru_xmpp::stanza::Stanza;
 
-use crate::features::pep::avatar::AvatarHashes;
-use crate::features::pep::bookmarks;
-use crate::features::pep::options::{PepNodeOptions, SendLastItem};
-use crate::features::pep::pubsub_xml::{self, PepEvent};
-use crate::features::pep::store::PepStore;
-use crate::router::extension::{Modules, RouterHandle, VisibleAccounts};
-use crate::session_manager::access_model::AccessModel;
-use crate::session_manager::pep_interests::{PepInterests, PepNodeNames};
-use crate::session_manager::row_cache::AccountRowCache;
-use crate::session_manager::session::{BoundSession, SessionNumber};
-use crate::store::Table;
-use crate::store::engine::StoreError;
-use crate::util::supervision::spawn;
-use crate::xmpp::circular::Circular;
-use crate::xmpp::jid::{BareJid, FullJid, Jid};
-use crate::xmpp::namespaces::{AVATAR_METADATA, OLD_BOOKMARKS};
-use crate::xmpp::stanza::Stanza;
+use crate::pep::avatar::AvatarHashes;
+use crate::pep::bookmarks;
+use crate::pep::options::{PepNodeOptions, SendLastItem};
+use crate::pep::pubsub_xml::{self, PepEvent};
+use crate::pep::store::PepStore;
 
 /// Maximum number of entries in the cache of PEP nodes. Each account and each of its PEP nodes
 /// counts as one entry. A full cache takes about 30 MB (not measured).

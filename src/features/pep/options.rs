@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use jabiru_session_manager::access_model::AccessModel;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::StanzaError;
+use jabiru_xmpp::namespaces::DATA;
 use serde::{Deserialize, Serialize};
 
-use crate::features::submitted_form::{FormField, SubmittedForm};
-use crate::session_manager::access_model::AccessModel;
-use crate::xml::element::Element;
-use crate::xmpp::error::StanzaError;
-use crate::xmpp::namespaces::DATA;
+use crate::submitted_form::{FormField, SubmittedForm};
 
 /// `FORM_TYPE` of the configuration form.
 const NODE_CONFIG: &str = "http://jabber.org/protocol/pubsub#node_config";
@@ -350,25 +350,6 @@ fn check_fixed_option(name: &str, field: FormField<'_>) -> Option<Result<(), Inv
         }
     };
     Some(if is_fixed_value { Ok(()) } else { Err(InvalidPepOptions) })
-}
-
-/// Names of access models in forms.
-impl AccessModel {
-    fn word(&self) -> &'static str {
-        match self {
-            Self::Open => "open",
-            Self::Presence => "presence",
-            Self::Roster(_) => "roster",
-            Self::Whitelist => "whitelist",
-        }
-    }
-
-    fn groups(&self) -> BTreeSet<String> {
-        match self {
-            Self::Roster(groups) => groups.clone(),
-            _ => BTreeSet::new(),
-        }
-    }
 }
 
 #[cfg(test)]

@@ -2,17 +2,17 @@
 //! I/O.
 
 use bytes::Bytes;
+use jabiru_xml::element::Element;
+use jabiru_xml::escape::{escape_attribute, write_attribute};
+use jabiru_xmpp::error::StanzaCondition;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::{Kind, MessageType};
+use jabiru_xmpp::namespaces::{CLIENT, PUBSUB, PUBSUB_EVENT, RESULT_SET};
+use jabiru_xmpp::stanza::Stanza;
 
-use crate::features::pep::options::PepNodeOptions;
-use crate::features::pep::request::ItemPage;
-use crate::features::pep::store::PepItem;
-use crate::xml::element::Element;
-use crate::xml::escape::{escape_attribute, write_attribute};
-use crate::xmpp::error::StanzaCondition;
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::kind::{Kind, MessageType};
-use crate::xmpp::namespaces::{CLIENT, PUBSUB, PUBSUB_EVENT, RESULT_SET};
-use crate::xmpp::stanza::Stanza;
+use crate::pep::options::PepNodeOptions;
+use crate::pep::request::ItemPage;
+use crate::pep::store::PepItem;
 
 /// Maximum total size in bytes of the items in one answer. Clients can request the remaining items
 /// separately (XEP-0060 §6.5.4). The first item is always included, whatever its size. The value is

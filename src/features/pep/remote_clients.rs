@@ -9,23 +9,23 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use dashmap::mapref::one::RefMut;
-use tracing::warn;
+use jabiru_router::extension::{Effect, RouterHandle};
+use jabiru_session_manager::access_model::AccessModel;
+use jabiru_session_manager::pep_interests::{PepInterests, PepNodeNames};
+use jabiru_store::engine::StoreError;
+use jabiru_util::warn;
+use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
+use jabiru_xmpp::kind::{Kind, PresenceType};
+use jabiru_xmpp::stanza::Stanza;
 
-use crate::features::caps::ClientCaps;
-use crate::features::pep::capabilities::{capabilities_request, is_capabilities_answer};
-use crate::features::pep::notifier::{
+use crate::caps::ClientCaps;
+use crate::pep::capabilities::{capabilities_request, is_capabilities_answer};
+use crate::pep::notifier::{
     PepNotifier, RemotePepClients, is_event_allowed, is_subscribed, last_event, notified_accounts,
     subscribers,
 };
-use crate::features::pep::options::SendLastItem;
-use crate::features::pep::pubsub_xml;
-use crate::router::extension::{Effect, RouterHandle};
-use crate::session_manager::access_model::AccessModel;
-use crate::session_manager::pep_interests::{PepInterests, PepNodeNames};
-use crate::store::engine::StoreError;
-use crate::xmpp::jid::{BareJid, FullJid, Jid};
-use crate::xmpp::kind::{Kind, PresenceType};
-use crate::xmpp::stanza::Stanza;
+use crate::pep::options::SendLastItem;
+use crate::pep::pubsub_xml;
 
 /// Maximum number of accounts for which this cluster node records remote clients. If one more
 /// account needs a record, all records are deleted. An account's record is rebuilt by presence

@@ -4,15 +4,15 @@
 use std::collections::HashSet;
 
 use bytes::Bytes;
+use jabiru_xml::element::Element;
+use jabiru_xml::head::{Ns, Raw};
+use jabiru_xml::pieces::children;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::{DATA, PUBSUB, PUBSUB_ERRORS, PUBSUB_OWNER, RESULT_SET};
 
-use crate::features::submitted_form::SubmittedForm;
-use crate::xml::element::Element;
-use crate::xml::head::{Ns, Raw};
-use crate::xml::pieces::children;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::jid::Jid;
-use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::namespaces::{DATA, PUBSUB, PUBSUB_ERRORS, PUBSUB_OWNER, RESULT_SET};
+use crate::submitted_form::SubmittedForm;
 
 /// Maximum size of a PEP node's name in bytes. A longer name is refused. This is an unmeasured
 /// default, chosen to be above what clients use and far below the size limit for database keys.
@@ -353,9 +353,10 @@ fn parse_element(part: &Raw) -> Result<Element, StanzaError> {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_xml::pieces::pieces;
+    use jabiru_xmpp::application::Application;
+
     use super::*;
-    use crate::xml::pieces::pieces;
-    use crate::xmpp::application::Application;
 
     fn read(kind: IqType, ns: &str, inside: &str) -> Result<PubsubRequest, StanzaError> {
         let text = Bytes::from(format!("<pubsub xmlns='{ns}'>{inside}</pubsub>"));

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::engine::StoreError;
+use jabiru_store::{DurableTables, Table, key_of, owner_of};
+use jabiru_util::unix_time::micros;
+use jabiru_xmpp::jid::{BareJid, Jid};
 use serde::{Deserialize, Serialize};
 
-use crate::features::pep::options::PepNodeOptions;
-use crate::store::change::{ChangeError, DurableChange};
-use crate::store::engine::StoreError;
-use crate::store::{DurableTables, Table, key_of, owner_of};
-use crate::util::unix_time::micros;
-use crate::xmpp::jid::{BareJid, Jid};
+use crate::pep::options::PepNodeOptions;
 
 /// The part of a row's key that marks the row as the configuration of a PEP node. This part comes
 /// right after the account, so an account's configurations can be listed without reading items.
@@ -312,10 +312,11 @@ fn unreadable() -> StoreError {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_session_manager::access_model::AccessModel;
+    use jabiru_util::wire_format::WireFormatTest;
+
     use super::*;
-    use crate::features::pep::options::SendLastItem;
-    use crate::session_manager::access_model::AccessModel;
-    use crate::util::wire_format::WireFormatTest;
+    use crate::pep::options::SendLastItem;
 
     #[test]
     fn pubsub_row_format() {

@@ -3,15 +3,16 @@
 
 use std::collections::BTreeSet;
 
-use crate::features::pep::may_read;
-use crate::features::pep::options::SendLastItem;
-use crate::features::pep::pubsub_xml::{self, PepEvent};
-use crate::features::pep::store::{BATCH_MAX, PepStore};
-use crate::router::extension::{Effect, IqContext, IqReply, IqResult};
-use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
-use crate::xmpp::jid::Jid;
-use crate::xmpp::namespaces::{BOOKMARKS, OLD_BOOKMARKS, PUBSUB_ERRORS};
-use crate::xmpp::stanza::Stanza;
+use jabiru_router::extension::{Effect, IqContext, IqReply, IqResult};
+use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::namespaces::{BOOKMARKS, OLD_BOOKMARKS, PUBSUB_ERRORS};
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::pep::may_read;
+use crate::pep::options::SendLastItem;
+use crate::pep::pubsub_xml::{self, PepEvent};
+use crate::pep::store::{BATCH_MAX, PepStore};
 
 /// Maximum number of subscribers of a PEP node; further ones are refused. This is an
 /// unmeasured default.

@@ -1,11 +1,12 @@
 //! PEP nodes as clients see them. Besides the stored nodes, clients see two nodes with the
 //! account's bookmarks: one in the format of newer clients, and one in the format of older clients.
 
-use crate::features::pep::bookmarks;
-use crate::features::pep::options::PepNodeOptions;
-use crate::features::pep::store::{PepItem, PepStore};
-use crate::store::engine::StoreError;
-use crate::xmpp::namespaces::{BOOKMARKS, OLD_BOOKMARKS};
+use jabiru_store::engine::StoreError;
+use jabiru_xmpp::namespaces::{BOOKMARKS, OLD_BOOKMARKS};
+
+use crate::pep::bookmarks;
+use crate::pep::options::PepNodeOptions;
+use crate::pep::store::{PepItem, PepStore};
 
 impl PepStore<'_> {
     /// Returns the configuration of a node, or `None` if the node does not exist. The bookmark

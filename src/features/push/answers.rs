@@ -4,17 +4,17 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tracing::{info, warn};
+use jabiru_router::extension::{Modules, RouterHandle, encode_request_id};
+use jabiru_util::supervision::spawn;
+use jabiru_util::{info, warn};
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::stanza::Stanza;
 
-use crate::features::push::metrics;
-use crate::features::push::notification::{PushResponse, parse_response};
-use crate::features::push::notifier::{PushNotifier, SentPushNotification};
-use crate::features::push::rate_limiter::AfterFailure;
-use crate::features::push::registrations::{PushRegistration, read_registrations, store_changes};
-use crate::router::extension::{Modules, RouterHandle, encode_request_id};
-use crate::util::supervision::spawn;
-use crate::xmpp::jid::BareJid;
-use crate::xmpp::stanza::Stanza;
+use crate::push::metrics;
+use crate::push::notification::{PushResponse, parse_response};
+use crate::push::notifier::{PushNotifier, SentPushNotification};
+use crate::push::rate_limiter::AfterFailure;
+use crate::push::registrations::{PushRegistration, read_registrations, store_changes};
 
 /// Maximum number of notifications whose answers this node awaits at a time. Beyond this limit,
 /// notifications are still sent, but their answers are ignored. That does no harm, because the

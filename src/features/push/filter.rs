@@ -1,10 +1,10 @@
 //! Decides whether a message deserves a push notification. Texts, calls and invitations do. Typing
 //! notifications and read markers do not. No I/O.
 
-use crate::router::archive::content::is_user_content;
-use crate::xmpp::kind::{Kind, MessageType};
-use crate::xmpp::namespaces::{CARBONS, CLIENT, FORWARD};
-use crate::xmpp::stanza::Stanza;
+use jabiru_router::archive::content::is_user_content;
+use jabiru_xmpp::kind::{Kind, MessageType};
+use jabiru_xmpp::namespaces::{CARBONS, CLIENT, FORWARD};
+use jabiru_xmpp::stanza::Stanza;
 
 /// Whether the user should be notified of this message. A carbon copy (XEP-0280) is judged by the
 /// original message that it contains. Returns false for copies of messages that the account itself
@@ -29,8 +29,9 @@ pub(super) fn is_worth_push(message: &Stanza) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use MessageType::{Chat, Error, Groupchat, Headline, Normal};
+
+    use super::*;
 
     #[track_caller]
     fn check(kind: MessageType, payload: &str, expected: bool) {

@@ -1,6 +1,6 @@
 //! Metrics of push notifications.
 
-use crate::util::metrics::Metric;
+use jabiru_util::metrics::Metric;
 
 pub(super) const PUSH_NOTIFICATIONS: Metric = Metric {
     name: "jabiru_router_pushed_total",

@@ -13,23 +13,24 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::features::config::limit;
-use crate::features::push::answers::ID_PREFIX;
-use crate::features::push::notifier::PushNotifier;
-use crate::features::push::registrations::{
-    PushKey, PushRegistration, StoredPushRegistration, read_registrations, store_changes,
-};
-use crate::router::extension::{
+use jabiru_router::extension::{
     Answer, Extension, ExtensionInfo, IqContext, IqReply, IqResult, Modules, OfflineClientHooks,
     RouterHandle, WaitingPlace,
 };
-use crate::util::unix_time::micros;
-use crate::xml::element::Element;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::namespaces::{DATA, PUSH};
-use crate::xmpp::stanza::{ChildName, Stanza};
+use jabiru_util::unix_time::micros;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::{DATA, PUSH};
+use jabiru_xmpp::stanza::{ChildName, Stanza};
+
+use crate::config::limit;
+use crate::push::answers::ID_PREFIX;
+use crate::push::notifier::PushNotifier;
+use crate::push::registrations::{
+    PushKey, PushRegistration, StoredPushRegistration, read_registrations, store_changes,
+};
 
 limit!(
     /// Maximum number of push registrations per account. Each message causes one notification per

@@ -1,12 +1,12 @@
 //! Writes notifications for push services and parses their answers (XEP-0357 §7). No I/O.
 
 use bytes::Bytes;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::{CLIENT, DATA, PUBSUB, PUSH, PUSH_SUMMARY, STANZA_ERRORS};
+use jabiru_xmpp::stanza::Stanza;
 
-use crate::features::push::registrations::PushRegistration;
-use crate::xml::element::Element;
-use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::namespaces::{CLIENT, DATA, PUBSUB, PUSH, PUSH_SUMMARY, STANZA_ERRORS};
-use crate::xmpp::stanza::Stanza;
+use crate::push::registrations::PushRegistration;
 
 /// Placeholder that is sent instead of the message body, because push services must not learn the
 /// content of messages. Other servers send the same text, and some services rely on it to recognise
@@ -84,9 +84,10 @@ pub(super) fn parse_response(answer: &Stanza) -> PushResponse {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_xmpp::jid::Jid;
+
     use super::*;
-    use crate::features::push::registrations::{PushKey, StoredPushRegistration};
-    use crate::xmpp::jid::Jid;
+    use crate::push::registrations::{PushKey, StoredPushRegistration};
 
     #[track_caller]
     fn check(options: &str, expected: &str) {

@@ -8,23 +8,23 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dashmap::DashMap;
+use jabiru_cluster::ephemeral_rows::SessionRow;
+use jabiru_cluster::ephemeral_table::TableEntry;
+use jabiru_router::extension::{Effect, Modules, RouterHandle, WaitingPlace};
+use jabiru_session_manager::session::DISCONNECTED;
+use jabiru_session_manager::sessions::SessionEntries;
+use jabiru_util::debug;
+use jabiru_util::supervision::spawn;
+use jabiru_xmpp::jid::{BareJid, Domain};
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::stanza::Stanza;
 use tokio::time::sleep;
-use tracing::debug;
 
-use crate::cluster::ephemeral_rows::SessionRow;
-use crate::cluster::ephemeral_table::TableEntry;
-use crate::features::push::filter::is_worth_push;
-use crate::features::push::metrics;
-use crate::features::push::notification::notification_payload;
-use crate::features::push::rate_limiter::PushRateLimiter;
-use crate::features::push::registrations::{PushKey, PushRegistration, PushRegistrations};
-use crate::router::extension::{Effect, Modules, RouterHandle, WaitingPlace};
-use crate::session_manager::session::DISCONNECTED;
-use crate::session_manager::sessions::SessionEntries;
-use crate::util::supervision::spawn;
-use crate::xmpp::jid::{BareJid, Domain};
-use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::stanza::Stanza;
+use crate::push::filter::is_worth_push;
+use crate::push::metrics;
+use crate::push::notification::notification_payload;
+use crate::push::rate_limiter::PushRateLimiter;
+use crate::push::registrations::{PushKey, PushRegistration, PushRegistrations};
 
 /// Maximum number of accounts for which this node keeps push rate limiters. That many take about 30
 /// MB (not measured).
@@ -217,8 +217,9 @@ fn sessions_of_client<'a>(
 
 #[cfg(test)]
 mod tests {
+    use jabiru_cluster::node::NodeId;
+
     use super::*;
-    use crate::cluster::node::NodeId;
 
     /// Checks which of the clients `phone` and `desk` are notified if these sessions exist. `~`
     /// marks a session that has lost its connection.

@@ -3,13 +3,12 @@
 
 use std::sync::Arc;
 
+use jabiru_session_manager::row_cache::AccountRowCache;
+use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::engine::StoreError;
+use jabiru_store::{DurableTables, Table, key_of};
+use jabiru_xmpp::jid::{BareJid, Jid};
 use serde::{Deserialize, Serialize};
-
-use crate::session_manager::row_cache::AccountRowCache;
-use crate::store::change::{ChangeError, DurableChange};
-use crate::store::engine::StoreError;
-use crate::store::{DurableTables, Table, key_of};
-use crate::xmpp::jid::{BareJid, Jid};
 
 /// Size limit of the cache, in entries. Each account and each registration counts as one entry. A
 /// full cache takes some 10 MB (not measured).
@@ -124,8 +123,9 @@ fn unreadable() -> StoreError {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
     use super::*;
-    use crate::util::wire_format::WireFormatTest;
 
     #[test]
     fn push_registration_row_format() {

@@ -1,9 +1,9 @@
 //! Configuration section `[register]`: registration of accounts by clients.
 
+use jabiru_util::units::Span;
 use serde::{Deserialize, Serialize};
 
-use crate::features::register::request::RegistrationRules;
-use crate::units::Span;
+use crate::register::request::RegistrationRules;
 
 /// The section `[register]`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,19 +4,19 @@
 pub mod config;
 pub mod request;
 
-use tracing::info;
-
-use crate::features::register::config::Config;
-use crate::features::register::request::{RegisterQuery, RegistrationRules, registered_fields};
-use crate::router::extension::{
+use jabiru_router::extension::{
     Answer, Effect, Extension, ExtensionInfo, IqAddressee, IqContext, IqReply,
 };
-use crate::session_manager::accounts::HashError;
-use crate::session_manager::auth::AuthOperation;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::jid::{BareJid, Domain, Jid};
-use crate::xmpp::namespaces::REGISTER;
-use crate::xmpp::stanza::{ChildName, Stanza};
+use jabiru_session_manager::accounts::HashError;
+use jabiru_session_manager::auth::AuthOperation;
+use jabiru_util::info;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::{BareJid, Domain, Jid};
+use jabiru_xmpp::namespaces::REGISTER;
+use jabiru_xmpp::stanza::{ChildName, Stanza};
+
+use crate::register::config::Config;
+use crate::register::request::{RegisterQuery, RegistrationRules, registered_fields};
 
 /// Answers registration requests of logged-in users.
 #[derive(Debug)]

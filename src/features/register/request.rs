@@ -4,15 +4,14 @@
 use std::fmt;
 
 use bytes::Bytes;
+use jabiru_sasl::credentials::PASSWORD_BYTES_MAX;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::{BareJid, Domain};
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::{CLIENT, DATA, REGISTER};
+use jabiru_xmpp::stanza::Stanza;
 use zeroize::Zeroizing;
-
-use crate::sasl::credentials::PASSWORD_BYTES_MAX;
-use crate::xml::element::Element;
-use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
-use crate::xmpp::jid::{BareJid, Domain};
-use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::namespaces::{CLIENT, DATA, REGISTER};
-use crate::xmpp::stanza::Stanza;
 
 /// Text of the error for a username that only operators may assign.
 pub const USERNAME_RESERVED: &str = "this username is reserved";
@@ -250,7 +249,8 @@ pub fn invitation_needed() -> StanzaError {
     StanzaError::from(StanzaCondition::NotAllowed).with_text(INVITATION_NEEDED)
 }
 
-pub(crate) fn not_acceptable(text: &'static str) -> StanzaError {
+/// The error for a registration whose data is refused.
+pub fn not_acceptable(text: &'static str) -> StanzaError {
     StanzaError::from(StanzaCondition::NotAcceptable).with_text(text)
 }
 

@@ -3,17 +3,17 @@
 //! a server's features on demand, when it wants to publish that server's name.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use jabiru_router::extension::RouterHandle;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::domain_pair::DomainPair;
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::{CLIENT, DISCO_INFO, FEDERATION_INFO};
+use jabiru_xmpp::stanza::Stanza;
+use parking_lot::Mutex;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
-
-use crate::router::extension::RouterHandle;
-use crate::xml::element::Element;
-use crate::xmpp::domain_pair::DomainPair;
-use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::namespaces::{CLIENT, DISCO_INFO, FEDERATION_INFO};
-use crate::xmpp::stanza::Stanza;
 
 /// How long the answer of another server is valid. This is an unmeasured default.
 const KNOWN_TIME: Duration = Duration::from_secs(86_400);
@@ -84,7 +84,7 @@ impl ServerInfoConsents {
     /// stays valid until the new one arrives.
     pub(super) fn may_publish(&self, pair: &DomainPair, now: Instant) -> bool {
         let theirs = pair.theirs.as_str();
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         let previous = known.get(theirs);
         let has_consented = previous.is_some_and(|known| known.has_consented);
         let is_expired = previous.is_none_or(|known| known.next_query <= now);
@@ -111,7 +111,7 @@ impl ServerInfoConsents {
     /// Records whether the server `theirs` allows publishing its name. If `answer` is `None` (no
     /// answer, or an error), that server's previous answer remains valid.
     fn note_answer(&self, theirs: &str, answer: Option<bool>, now: Instant) {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         let last_answer = known.get(theirs).is_some_and(|known| known.has_consented);
         let next_query = now + if answer.is_some() { KNOWN_TIME } else { RETRY_TIME };
         let has_consented = answer.unwrap_or(last_answer);
@@ -121,7 +121,7 @@ impl ServerInfoConsents {
     /// Takes the receiving end of the queue of servers to query. Every call after the first returns
     /// `None`.
     fn take_queries(&self) -> Option<Receiver<DomainPair>> {
-        self.query_receiver.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.query_receiver.lock().take()
     }
 }
 
@@ -138,8 +138,9 @@ fn consent(answer: &Stanza) -> Option<bool> {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_xmpp::jid::Domain;
+
     use super::*;
-    use crate::xmpp::jid::Domain;
 
     #[test]
     fn server_name_is_published_after_consent() {

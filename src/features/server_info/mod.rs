@@ -8,19 +8,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use crate::cluster::ephemeral_rows::S2sLinkState;
-use crate::features::server_info::consents::ServerInfoConsents;
-use crate::router::extension::{
+use jabiru_cluster::ephemeral_rows::S2sLinkState;
+use jabiru_router::extension::{
     Extension, ExtensionInfo, IqAddressee, IqContext, IqResult, RouterHandle,
 };
-use crate::util::supervision::spawn_critical;
-use crate::xml::element::Element;
-use crate::xmpp::domain_pair::DomainPair;
-use crate::xmpp::jid::Domain;
-use crate::xmpp::namespaces::{
+use jabiru_util::supervision::spawn_critical;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::domain_pair::DomainPair;
+use jabiru_xmpp::jid::Domain;
+use jabiru_xmpp::namespaces::{
     CLIENT, DATA, DISCO_INFO, DISCO_ITEMS, FEDERATION_INFO, PUBSUB, SERVER_INFO,
 };
-use crate::xmpp::stanza::Stanza;
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::server_info::consents::ServerInfoConsents;
 
 /// `[xep] server_info`: whether this server publishes the domains that it serves, and the servers
 /// with which it exchanges messages.

@@ -5,17 +5,17 @@
 
 use std::sync::Arc;
 
-use tracing::warn;
+use jabiru_cluster::hash::stable_hash;
+use jabiru_router::account_end::{AccountEndFuture, AccountEndListener, EndedAccounts, search};
+use jabiru_router::extension::{Modules, RouterHandle};
+use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::{Table, key_of};
+use jabiru_util::unix_time::now_seconds;
+use jabiru_util::warn;
+use jabiru_xmpp::jid::BareJid;
 
-use crate::cluster::hash::stable_hash;
-use crate::features::upload::Uploads;
-use crate::features::upload::slot::FileId;
-use crate::router::account_end::{AccountEndFuture, AccountEndListener, EndedAccounts, search};
-use crate::router::extension::{Modules, RouterHandle};
-use crate::store::change::{ChangeError, DurableChange};
-use crate::store::{Table, key_of};
-use crate::util::unix_time::now_seconds;
-use crate::xmpp::jid::BareJid;
+use crate::upload::Uploads;
+use crate::upload::slot::FileId;
 
 /// First part of a mark's key; the name of the file follows. The value is [`account_hash`].
 const NAME: &str = "deleted uploads";
@@ -116,8 +116,9 @@ fn account_hash(account: &BareJid) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
     use super::*;
-    use crate::util::wire_format::WireFormatTest;
 
     #[test]
     fn deleted_file_row_format() {

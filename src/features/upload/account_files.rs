@@ -6,14 +6,14 @@
 
 use std::sync::Arc;
 
+use jabiru_session_manager::row_cache::AccountRowCache;
+use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::engine::StoreError;
+use jabiru_store::{DurableTables, Table, key_of, owner_of};
 use postcard::{from_bytes, to_stdvec};
 
-use crate::features::upload::retention::Retention;
-use crate::features::upload::slot::FileId;
-use crate::session_manager::row_cache::AccountRowCache;
-use crate::store::change::{ChangeError, DurableChange};
-use crate::store::engine::StoreError;
-use crate::store::{DurableTables, Table, key_of, owner_of};
+use crate::upload::retention::Retention;
+use crate::upload::slot::FileId;
 
 /// Distinguishes the rows of uploaded files from the account's other rows in the same table. The
 /// key of a file's row consists of the account, this prefix, and the file name.
@@ -152,9 +152,10 @@ pub(super) fn check_quota(
 
 #[cfg(test)]
 mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
     use super::*;
-    use crate::features::upload::slot::{self, FilePurpose};
-    use crate::util::wire_format::WireFormatTest;
+    use crate::upload::slot::{self, FilePurpose};
 
     #[test]
     fn uploaded_file_rows_keep_their_wire_format() {

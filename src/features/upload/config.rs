@@ -3,9 +3,8 @@
 use std::ops::RangeInclusive;
 
 use axum::http::Uri;
+use jabiru_util::units::{Size, Span};
 use serde::{Deserialize, Serialize};
-
-use crate::units::{Size, Span};
 
 /// The section `[upload]`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,15 +3,16 @@
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use jabiru_util::log_rate_limiter::LogRateLimiter;
+use jabiru_util::warn;
+use parking_lot::Mutex;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::io::Errno;
 use tokio::task::spawn_blocking;
-use tracing::warn;
 
-use crate::features::upload::files::PartialFile;
-use crate::util::log_rate_limiter::LogRateLimiter;
+use crate::upload::files::PartialFile;
 
 /// Checks and reserves free space on the disk of this node.
 #[derive(Debug)]
@@ -98,7 +99,7 @@ impl DiskSpace {
         if free >= free_bytes_min.saturating_add(bytes) {
             return Ok(());
         }
-        let mut notice = self.notice.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut notice = self.notice.lock();
         if let Some(refused) = notice.record_event() {
             warn!(
                 folder = %self.folder.display(),

@@ -5,16 +5,17 @@ use std::fs::{self, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use jabiru_util::unix_time::now_seconds;
+use jabiru_util::{info, warn};
+use parking_lot::Mutex;
 use tokio::fs::{File, OpenOptions};
 use tokio::io::AsyncWriteExt;
 use tokio::task::spawn_blocking;
-use tracing::{info, warn};
 
-use crate::features::upload::retention::Retention;
-use crate::features::upload::slot::{FileId, FilePurpose};
-use crate::util::unix_time::now_seconds;
+use crate::upload::retention::Retention;
+use crate::upload::slot::{FileId, FilePurpose};
 
 /// The folder of incomplete files.
 const PARTIAL_FOLDER: &str = "half";
@@ -93,7 +94,7 @@ impl UploadFiles {
 
     /// Whether a further file of this size fits into the limit without the removal of others.
     pub(super) fn has_room_for(&self, bytes: u64) -> bool {
-        let stored = *self.bytes.lock().unwrap_or_else(PoisonError::into_inner);
+        let stored = *self.bytes.lock();
         stored.saturating_add(bytes) <= self.bytes_max
     }
 
@@ -170,7 +171,7 @@ impl UploadFiles {
     /// limit. Then syncs the folder, so that the file's final name survives a crash.
     fn keep(&self, file: &PartialFile) -> io::Result<()> {
         let bytes = {
-            let mut bytes = self.bytes.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut bytes = self.bytes.lock();
             *bytes += file.bytes;
             *bytes
         };
@@ -199,7 +200,7 @@ impl UploadFiles {
     /// # Errors
     /// The folder cannot be read.
     pub(super) fn remove_expired(&self) -> io::Result<()> {
-        let mut bytes = self.bytes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut bytes = self.bytes.lock();
         let (mut message_files, mut profile_files, now) = (Vec::new(), Vec::new(), now_seconds());
         for entry in fs::read_dir(&self.folder)? {
             let entry = entry?;
@@ -264,7 +265,7 @@ fn remove(path: &Path) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::features::upload::slot;
+    use crate::upload::slot;
 
     const RETENTION: Retention = Retention { message_seconds: 1_000, profile_seconds: 9_000 };
 

@@ -4,19 +4,19 @@
 //! `Settings` leads from its old link to its slot. The link is recognised by its end, the random
 //! part and the file name, so the path before it may be whatever the other server had.
 
+use jabiru_sasl::hash::HashFunction;
+use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::engine::StoreError;
+use jabiru_store::{Table, key_of};
+use jabiru_util::percent::decode_percent;
+use jabiru_util::unix_time::now_seconds;
+use jabiru_util::warn;
 use serde::{Deserialize, Serialize};
 use tokio::fs::File;
 use tokio::io::AsyncReadExt;
-use tracing::warn;
 
-use crate::features::upload::slot::{self, FilePurpose, UploadSlot};
-use crate::features::upload::{PutError, Uploads};
-use crate::sasl::hash::HashFunction;
-use crate::store::change::{ChangeError, DurableChange};
-use crate::store::engine::StoreError;
-use crate::store::{Table, key_of};
-use crate::util::percent::decode_percent;
-use crate::util::unix_time::now_seconds;
+use crate::upload::slot::{self, FilePurpose, UploadSlot};
+use crate::upload::{PutError, Uploads};
 
 /// The first part of the key of each link's row. A hash of the link follows.
 const LINKS: &str = "imported files";
@@ -184,8 +184,9 @@ impl Uploads {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
     use super::*;
-    use crate::util::wire_format::WireFormatTest;
 
     #[test]
     fn links_of_imported_files_keep_their_wire_format() {

@@ -25,27 +25,28 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_cluster::handle::Cluster;
+use jabiru_session_manager::cluster_secret::ClusterSecret;
+use jabiru_store::{DurableTables, owner_of};
+use jabiru_util::units::Size;
+use jabiru_util::unix_time::now_seconds;
+use jabiru_util::warn;
+use parking_lot::Mutex;
 use tokio::fs::File;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::spawn_blocking;
-use tracing::warn;
 
-use crate::cluster::handle::Cluster;
-use crate::features::upload::account_files::{AccountFile, AccountFiles, check_quota};
-use crate::features::upload::config::Config;
-use crate::features::upload::daily_uploads::DailyUploads;
-use crate::features::upload::disk_space::{DiskSpace, FileOrigin};
-use crate::features::upload::files::{PartialFile, UploadFiles};
-use crate::features::upload::node_requests::{UploadSlotGrant, UploadSlotRequest};
-use crate::features::upload::retention::Retention;
-use crate::features::upload::slot::{FilePurpose, UPLOAD_START_SECONDS_MAX, UploadSlot};
-use crate::session_manager::cluster_secret::ClusterSecret;
-use crate::store::{DurableTables, owner_of};
-use crate::units::Size;
-use crate::util::unix_time::now_seconds;
+use crate::upload::account_files::{AccountFile, AccountFiles, check_quota};
+use crate::upload::config::Config;
+use crate::upload::daily_uploads::DailyUploads;
+use crate::upload::disk_space::{DiskSpace, FileOrigin};
+use crate::upload::files::{PartialFile, UploadFiles};
+use crate::upload::node_requests::{UploadSlotGrant, UploadSlotRequest};
+use crate::upload::retention::Retention;
+use crate::upload::slot::{FilePurpose, UPLOAD_START_SECONDS_MAX, UploadSlot};
 
 /// Maximum number of uploads and downloads at a time; further ones are refused. Each transfer uses
 /// a few buffers of 32 KiB.
@@ -278,8 +279,7 @@ impl Uploads {
         };
         {
             let bytes_max = self.config.account_bytes_per_day_max.bytes() as u64;
-            let mut daily_uploads =
-                self.daily_uploads.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut daily_uploads = self.daily_uploads.lock();
             daily_uploads.count_upload(account, *size, bytes_max, now)?;
         }
         let secret = *self.cluster_secret.secret();

@@ -7,19 +7,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use jabiru_cluster::handle::Cluster;
+use jabiru_cluster::home_node::rendezvous_hash;
+use jabiru_cluster::node::{NodeId, NodeState};
+use jabiru_cluster::node_request::NodeRequest;
+use jabiru_util::supervision::spawn;
+use jabiru_util::{debug, warn};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
-use tracing::{debug, warn};
 
-use crate::cluster::handle::Cluster;
-use crate::cluster::home_node::rendezvous_hash;
-use crate::cluster::node::{NodeId, NodeState};
-use crate::cluster::node_request::NodeRequest;
-use crate::features::upload::account_files::AccountFile;
-use crate::features::upload::disk_space::FileOrigin;
-use crate::features::upload::slot::{FileId, FilePurpose, UploadSlot};
-use crate::features::upload::{PutError, Uploads};
-use crate::util::supervision::spawn;
+use crate::upload::account_files::AccountFile;
+use crate::upload::disk_space::FileOrigin;
+use crate::upload::slot::{FileId, FilePurpose, UploadSlot};
+use crate::upload::{PutError, Uploads};
 
 /// The numbers that identify each kind of request between nodes about files.
 mod topic {
@@ -265,9 +265,10 @@ impl Uploads {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
     use super::*;
-    use crate::features::upload::slot;
-    use crate::util::wire_format::WireFormatTest;
+    use crate::upload::slot;
 
     #[test]
     fn upload_requests_keep_their_wire_format() {

@@ -2,8 +2,8 @@
 //! than files shared in a chat. A file in a chat is downloaded soon after it is sent, whereas an
 //! avatar is shown for as long as its owner uses it.
 
-use crate::features::upload::config::Config;
-use crate::features::upload::slot::{FileId, FilePurpose};
+use crate::upload::config::Config;
+use crate::upload::slot::{FileId, FilePurpose};
 
 /// For how many seconds files are kept.
 #[derive(Debug, Clone, Copy)]

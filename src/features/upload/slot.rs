@@ -6,10 +6,9 @@ use std::fmt::Write as _;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use jabiru_sasl::hash::HashFunction;
 use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq;
-
-use crate::sasl::hash::HashFunction;
 
 /// Domain separator for the authentication code in a token. It ensures that codes made with the
 /// cluster secret for other purposes are not valid for slots. It must be changed whenever the

@@ -3,18 +3,19 @@
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use crate::features::upload::config::DomainBaseUrl;
-use crate::features::upload::disk_space::{DiskSpace, FileOrigin};
-use crate::features::upload::node_requests::{UploadSlotRequest, request_slot};
-use crate::features::upload::slot::{self, FilePurpose, UNKNOWN_MEDIA_TYPE, URL_PATH};
-use crate::router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
-use crate::xml::element::Element;
-use crate::xmpp::application::Application;
-use crate::xmpp::date::utc;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::namespaces::{CLIENT, DATA, UPLOAD, UPLOAD_PURPOSE};
-use crate::xmpp::stanza::{ChildName, Stanza};
+use jabiru_router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
+use jabiru_xml::element::Element;
+use jabiru_xmpp::application::Application;
+use jabiru_xmpp::date::utc;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::{CLIENT, DATA, UPLOAD, UPLOAD_PURPOSE};
+use jabiru_xmpp::stanza::{ChildName, Stanza};
+
+use crate::upload::config::DomainBaseUrl;
+use crate::upload::disk_space::{DiskSpace, FileOrigin};
+use crate::upload::node_requests::{UploadSlotRequest, request_slot};
+use crate::upload::slot::{self, FilePurpose, UNKNOWN_MEDIA_TYPE, URL_PATH};
 
 /// Feature that tells clients that avatars are kept for longer than other files (§5).
 const PROFILE_FEATURE: &str = "urn:xmpp:http:upload:purpose:0#profile";

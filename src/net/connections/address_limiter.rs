@@ -3,12 +3,14 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::net::connections::address_rate_limiter::{AddressRateError, AddressRateLimiter};
-use crate::net::connections::config::PerAddressLimits;
-use crate::net::network::{self, Network};
+use parking_lot::Mutex;
+
+use crate::connections::address_rate_limiter::{AddressRateError, AddressRateLimiter};
+use crate::connections::config::PerAddressLimits;
+use crate::network::{self, Network};
 
 /// Size of the burst of connection attempts that an address may make, in seconds' worth of its rate
 /// limit. This is an unmeasured default.
@@ -83,7 +85,7 @@ impl AddressQuota {
     /// has reached its limit.
     fn acquire(self: &Arc<Self>, address: IpAddr) -> Option<AddressPermit> {
         let client = network::client_key(address);
-        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.counts.lock();
         let count = counts.get(&client).copied().unwrap_or(0);
         if count >= self.count_max {
             return None;
@@ -203,7 +205,7 @@ impl AddressLimiter {
 impl Drop for AddressPermit {
     fn drop(&mut self) {
         let Some((quota, client)) = self.0.take() else { return };
-        let mut counts = quota.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = quota.counts.lock();
         if let Some(count) = counts.get_mut(&client) {
             *count = count.saturating_sub(1);
             if *count == 0 {
@@ -237,7 +239,7 @@ mod tests {
         let _other = connect("2001:db8:0:1::1").expect("another network");
         drop(first);
         let _third = connect("2001:db8::3").expect("room again");
-        assert_eq!(limiter.connections.counts.lock().expect("no panic").len(), 2);
+        assert_eq!(limiter.connections.counts.lock().len(), 2);
     }
 
     #[test]
@@ -256,7 +258,7 @@ mod tests {
     fn address_without_connections_is_removed() {
         let limiter = limiter(2, 1_000);
         drop(limiter.admit_connection(address("192.0.2.1"), Instant::now()).expect("room"));
-        assert!(limiter.connections.counts.lock().expect("no panic").is_empty());
+        assert!(limiter.connections.counts.lock().is_empty());
     }
 
     #[test]
@@ -264,7 +266,7 @@ mod tests {
         let limiter = limiter(0, 1_000);
         let refused = limiter.admit_connection(address("192.0.2.1"), Instant::now());
         assert_eq!(refused.err(), Some(AddressRefusal::TooManyConnections));
-        assert!(limiter.connections.counts.lock().expect("no panic").is_empty());
+        assert!(limiter.connections.counts.lock().is_empty());
     }
 
     #[test]

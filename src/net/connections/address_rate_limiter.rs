@@ -6,11 +6,12 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::net::network;
-use crate::net::rate_limit::UseRateLimit;
+use parking_lot::{Mutex, MutexGuard};
+
+use crate::network;
+use crate::rate_limit::UseRateLimit;
 
 /// Maximum number of stored addresses. They take about 10 MB (not measured). For further addresses,
 /// the caller gets [`AddressRateError::TableFull`].
@@ -98,7 +99,7 @@ impl AddressRateLimiter {
     /// Locks the table, even if a thread has panicked while it held the lock: no panic can leave
     /// the table inconsistent.
     fn lock(&self) -> MutexGuard<'_, AddressUsage> {
-        self.usage.lock().unwrap_or_else(PoisonError::into_inner)
+        self.usage.lock()
     }
 }
 

@@ -9,8 +9,8 @@ use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::net::network::Network;
-use crate::net::proxy_protocol::{self, ProxyHeader, ProxyHeaderError};
+use crate::network::Network;
+use crate::proxy_protocol::{self, ProxyHeader, ProxyHeaderError};
 
 /// Time limit for the PROXY protocol header, which a load balancer sends as soon as it connects.
 /// This is an unmeasured default.
@@ -97,9 +97,10 @@ async fn read_header(tcp: &mut TcpStream) -> Result<Option<SocketAddr>, ClientAd
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use tokio::io::AsyncWriteExt;
     use tokio::net::TcpListener;
+
+    use super::*;
 
     async fn pair() -> (TcpStream, TcpStream, SocketAddr) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::net::network::Network;
+use crate::network::Network;
 
 /// Maximum size of a stanza on all listeners (clients, servers and components), whatever is
 /// configured. Larger stanzas might not fit into one message between nodes, or into one row of a
@@ -18,11 +18,11 @@ pub const STANZA_BYTES_MAX: usize = 512 << 10;
 #[serde(default, deny_unknown_fields)]
 pub struct ProxyProtocol {
     /// Like `listen` of `[c2s]`, `[s2s]` or `[component]`, but for connections from load balancers.
-    #[serde(deserialize_with = "crate::net::listen_address::all")]
+    #[serde(deserialize_with = "crate::listen_address::all")]
     pub listen: Vec<SocketAddr>,
     /// Like `direct_tls_listen` of `[c2s]`, `[s2s]` or `[component]`, but for connections from load
     /// balancers.
-    #[serde(deserialize_with = "crate::net::listen_address::all")]
+    #[serde(deserialize_with = "crate::listen_address::all")]
     pub direct_tls_listen: Vec<SocketAddr>,
     /// Networks of the load balancers. Connections from other networks are refused.
     pub trusted: Vec<Network>,

@@ -4,10 +4,10 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use jabiru_util::drain::ShutdownWatch;
 use tokio::net::TcpStream;
 
-use crate::net::connections::client_address::ClientAddressSource;
-use crate::util::drain::ShutdownWatch;
+use crate::connections::client_address::ClientAddressSource;
 
 /// Serves the connections of clients, components or other servers. `P` describes a listening port:
 /// whether streams start with TLS and, for clients, which transport they use.

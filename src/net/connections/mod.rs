@@ -12,8 +12,8 @@ pub mod resumption_table;
 use std::io;
 use std::time::Duration;
 
-use crate::xml::error::XmlError;
-use crate::xmpp::error::{StreamCondition, StreamError};
+use jabiru_xml::error::XmlError;
+use jabiru_xmpp::error::{StreamCondition, StreamError};
 
 /// Time limit for writing the last bytes of a stream. This is an unmeasured default.
 pub const STREAM_CLOSE_TIME_MAX: Duration = Duration::from_secs(5);

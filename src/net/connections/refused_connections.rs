@@ -2,12 +2,11 @@
 
 use std::fmt::Display;
 use std::net::SocketAddr;
-use std::sync::{Mutex, PoisonError};
 
-use tracing::{debug, warn};
-
-use crate::util::log_rate_limiter::LogRateLimiter;
-use crate::util::metrics;
+use jabiru_util::log_rate_limiter::LogRateLimiter;
+use jabiru_util::metrics;
+use jabiru_util::{debug, warn};
+use parking_lot::Mutex;
 
 /// Counts the refused connections of one listener in a metric, and logs them at a limited rate.
 #[derive(Debug)]
@@ -29,7 +28,7 @@ impl RefusedConnections {
     pub fn record(&self, reason: &'static str, address: SocketAddr, error: &dyn Display) {
         metrics::count(self.metric, reason);
         debug!(whose = self.peer_kind, %address, %error, "connection refused");
-        let mut log_limiter = self.log_limiter.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut log_limiter = self.log_limiter.lock();
         if let Some(count) = log_limiter.record_event() {
             warn!(
                 whose = self.peer_kind,

@@ -3,14 +3,14 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_util::debug;
+use jabiru_util::supervision::{catch_panic, spawn};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
-use tracing::debug;
-
-use crate::util::supervision::{catch_panic, spawn};
 
 /// How long a request to resume a stream waits for the stream's old connection to end. This is an
 /// unmeasured default.
@@ -183,7 +183,7 @@ impl<K: PartialEq, R> ResumptionTable<K, R> {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<String, ResumptionSlot<K, R>>> {
-        self.slots.lock().unwrap_or_else(PoisonError::into_inner)
+        self.slots.lock()
     }
 }
 
@@ -247,8 +247,9 @@ impl<K: PartialEq, R> Drop for ResumptionEntry<K, R> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::future::{pending, ready};
+
+    use super::*;
 
     #[tokio::test]
     async fn stream_is_resumed_once_and_only_by_its_owner() {

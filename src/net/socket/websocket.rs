@@ -12,6 +12,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use jabiru_xml::error::XmlError;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 use tungstenite::error::ProtocolError;
@@ -20,9 +21,8 @@ use tungstenite::protocol::frame::coding::{CloseCode, Control, Data, OpCode};
 use tungstenite::protocol::{CloseFrame, Role, WebSocketConfig, WebSocketContext};
 use tungstenite::{Error, Message};
 
-use crate::net::socket::Socket;
-use crate::net::websocket_framing::{WebSocketEncoder, decode_message};
-use crate::xml::error::XmlError;
+use crate::socket::Socket;
+use crate::websocket_framing::{WebSocketEncoder, decode_message};
 
 /// Size of tungstenite's read buffer, which an idle connection keeps: enough for one or two chat
 /// messages.
@@ -127,7 +127,7 @@ impl WebSocket {
     }
 
     /// Changes the maximum size of received messages, starting with the next message.
-    pub(in crate::net) fn set_message_bytes_max(&mut self, bytes_max: usize) {
+    pub(crate) fn set_message_bytes_max(&mut self, bytes_max: usize) {
         self.protocol.set_config(|config| {
             config.max_message_size = Some(bytes_max);
             config.max_frame_size = Some(bytes_max);
@@ -397,13 +397,15 @@ fn close_code_and_error(error: &Error) -> (CloseCode, XmlError) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::net::connection::StreamConnection;
-    use crate::net::connection::tests::connect_by_tls;
-    use crate::net::outbox::Outbox;
     use std::task::Waker;
+
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::{TcpListener, TcpStream};
+
+    use super::*;
+    use crate::connection::StreamConnection;
+    use crate::connection::tests::connect_by_tls;
+    use crate::outbox::Outbox;
 
     /// Length of a message that no kernel accepts at once.
     const LONG: usize = 16 << 20;

@@ -1,10 +1,9 @@
 //! The configuration section `[archive]`: whether messages are archived, which ones, and for how
 //! long.
 
+use jabiru_util::units::{Size, Span};
+use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
-
-use crate::units::{Size, Span};
-use crate::xmpp::jid::BareJid;
 
 /// The section `[archive]`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

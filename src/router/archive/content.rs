@@ -2,16 +2,15 @@
 
 use std::sync::LazyLock;
 
-use memchr::memmem::Finder;
-
-use crate::xml::element::Element;
-use crate::xml::escape::may_hold;
-use crate::xmpp::kind::{Kind, MessageType};
-use crate::xmpp::namespaces::{
+use jabiru_xml::element::Element;
+use jabiru_xml::escape::may_hold;
+use jabiru_xmpp::kind::{Kind, MessageType};
+use jabiru_xmpp::namespaces::{
     CALLS, CHAT_MARKERS, CLIENT, CONFERENCE, FASTENING, HINTS, MUC_USER, OLD_OPENPGP,
     OLD_RETRACTION, OPENPGP, REACTIONS, RECEIPTS, RETRACTION,
 };
-use crate::xmpp::stanza::Stanza;
+use jabiru_xmpp::stanza::Stanza;
+use memchr::memmem::Finder;
 
 /// Searches messages for the namespace of processing hints. Built once, because most messages are
 /// searched.
@@ -87,9 +86,10 @@ pub fn is_conversation(kind: Kind) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use MessageType::{Chat, Error, Groupchat, Headline, Normal};
     use bytes::Bytes;
+
+    use super::*;
 
     #[track_caller]
     fn check(kind: MessageType, payload: &'static str, expected: bool) {

@@ -5,7 +5,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::session_manager::dedup::DedupId;
+use jabiru_session_manager::dedup::DedupId;
 
 /// Number of hexadecimal digits in each half of an id's text. The first half is the time, and the
 /// second half is the random number.

@@ -25,21 +25,21 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::node_request::NodeRequest;
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_store::backup::FurtherBackupRows;
+use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::engine::StoreError;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::stanza::Stanza;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::node::NodeId;
-use crate::cluster::node_request::NodeRequest;
-use crate::router::archive::id::ArchiveId;
-use crate::router::archive::rooms::{ArchivedRoomMessage, RoomArchiveState, SenderVisibility};
-use crate::session_manager::dedup::DedupId;
-use crate::session_manager::delivery_token::DeliveryToken;
-use crate::store::backup::FurtherBackupRows;
-use crate::store::change::{ChangeError, DurableChange};
-use crate::store::engine::StoreError;
-use crate::xml::element::Element;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::stanza::Stanza;
+use crate::archive::id::ArchiveId;
+use crate::archive::rooms::{ArchivedRoomMessage, RoomArchiveState, SenderVisibility};
 
 /// Error text used when the server has no archives.
 const NO_ARCHIVES: &str = "this server has no archives";

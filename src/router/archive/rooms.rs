@@ -2,10 +2,10 @@
 //! `features::muc::archive_access`.
 
 use bytes::Bytes;
+use jabiru_xmpp::jid::Jid;
 use serde::{Deserialize, Serialize};
 
-use crate::router::archive::ArchivePosition;
-use crate::xmpp::jid::Jid;
+use crate::archive::ArchivePosition;
 
 /// Whether a room is archived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,11 +7,12 @@
 use std::fmt;
 use std::sync::Arc;
 
-use crate::router::Router;
-use crate::router::dispatch::RouteContext;
-use crate::router::envelope::ArchiveParty;
-use crate::xmpp::jid::Jid;
-use crate::xmpp::stanza::Stanza;
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::Router;
+use crate::dispatch::RouteContext;
+use crate::envelope::ArchiveParty;
 
 /// Routes messages to the home nodes of accounts, and archives them there.
 ///
@@ -70,7 +71,7 @@ impl Router {
     /// Handles a message that another node has sent to this node to be archived. If this node has
     /// no archive extension, nothing is archived, but the message or its carbon copies are still
     /// delivered.
-    pub(in crate::router) fn receive_for_archive(
+    pub(crate) fn receive_for_archive(
         &self,
         message: Stanza,
         party: ArchiveParty,

@@ -3,16 +3,16 @@
 
 use std::sync::LazyLock;
 
+use jabiru_xml::element::Element;
+use jabiru_xml::escape::{may_hold, write_attribute};
+use jabiru_xml::head::Raw;
+use jabiru_xml::pieces::pieces;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::namespaces::{CLIENT, STANZA_ID};
+use jabiru_xmpp::stanza::Stanza;
 use memchr::memmem::Finder;
 
-use crate::router::archive::id::ArchiveId;
-use crate::xml::element::Element;
-use crate::xml::escape::{may_hold, write_attribute};
-use crate::xml::head::Raw;
-use crate::xml::pieces::pieces;
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::namespaces::{CLIENT, STANZA_ID};
-use crate::xmpp::stanza::Stanza;
+use crate::archive::id::ArchiveId;
 
 /// Searches messages for the namespace of `<stanza-id/>`. Built once, because every message is
 /// searched.
@@ -74,10 +74,10 @@ pub fn with_stanza_id(message: Stanza, account: &BareJid, id: ArchiveId) -> Stan
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use bytes::Bytes;
+    use jabiru_xmpp::kind::{Kind, MessageType};
 
-    use crate::xmpp::kind::{Kind, MessageType};
+    use super::*;
 
     /// Removes forged ids from a message to the account a@b, and compares the remaining payload
     /// with `expected`.

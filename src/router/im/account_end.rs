@@ -6,18 +6,19 @@
 
 use std::sync::Arc;
 
-use crate::router::account_end::{
+use jabiru_session_manager::contact::ContactSubscription;
+use jabiru_store::Table;
+use jabiru_store::change::ChangeError;
+use jabiru_store::engine::StoreError;
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::kind::{Kind, PresenceType};
+
+use crate::account_end::{
     AccountEndFuture, AccountEndListener, EndedAccounts, change_holders, find_accounts,
 };
-use crate::router::extension::{Effect, Modules, RouterHandle};
-use crate::router::im::config::Config;
-use crate::router::im::{presence, subscriptions};
-use crate::session_manager::contact::ContactSubscription;
-use crate::store::Table;
-use crate::store::change::ChangeError;
-use crate::store::engine::StoreError;
-use crate::xmpp::jid::BareJid;
-use crate::xmpp::kind::{Kind, PresenceType};
+use crate::extension::{Effect, Modules, RouterHandle};
+use crate::im::config::Config;
+use crate::im::{presence, subscriptions};
 
 /// The listener for subscriptions and shared groups.
 #[derive(Debug)]

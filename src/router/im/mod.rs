@@ -10,7 +10,7 @@ pub mod roster_admin;
 pub mod shared_groups;
 pub mod subscriptions;
 
-use crate::router::extension::Extension;
+use crate::extension::Extension;
 
 /// The extensions of this module, in the order in which they are called.
 pub fn all(config: &config::Config) -> Vec<Box<dyn Extension>> {

@@ -2,14 +2,14 @@
 //! `session_manager/contacts` decides who receives whose presence, and the router delivers it.
 
 use bytes::Bytes;
+use jabiru_session_manager::contact::Contact;
+use jabiru_session_manager::subscription::SubscriptionStanza;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::{Kind, PresenceType};
+use jabiru_xmpp::namespaces::CLIENT;
+use jabiru_xmpp::stanza::Stanza;
 
-use crate::router::extension::{Effect, Modules};
-use crate::session_manager::contact::Contact;
-use crate::session_manager::subscription::SubscriptionStanza;
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::kind::{Kind, PresenceType};
-use crate::xmpp::namespaces::CLIENT;
-use crate::xmpp::stanza::Stanza;
+use crate::extension::{Effect, Modules};
 
 /// A presence stanza of the type `kind` without content.
 pub fn empty_presence(kind: PresenceType, from: Jid, to: Option<Jid>) -> Stanza {

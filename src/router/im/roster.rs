@@ -7,23 +7,23 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use jabiru_session_manager::contact::{Contact, ContactSubscription, RosterItem};
+use jabiru_session_manager::roster_summary::text_bytes;
+use jabiru_session_manager::session::INTERESTED;
+use jabiru_store::engine::StoreError;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::{CLIENT, ROSTER};
+use jabiru_xmpp::stanza::{ChildName, Stanza};
 
-use crate::router::extension::{
+use crate::extension::{
     Answer, Effect, Extension, ExtensionInfo, IqContext, IqReply, IqResult, Modules,
     SessionFlagChange,
 };
-use crate::router::im::config::Config;
-use crate::router::im::presence;
-use crate::session_manager::contact::{Contact, ContactSubscription, RosterItem};
-use crate::session_manager::roster_summary::text_bytes;
-use crate::session_manager::session::INTERESTED;
-use crate::store::engine::StoreError;
-use crate::xml::element::Element;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::jid::{BareJid, FullJid, Jid};
-use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::namespaces::{CLIENT, ROSTER};
-use crate::xmpp::stanza::{ChildName, Stanza};
+use crate::im::config::Config;
+use crate::im::presence;
 
 /// Maximum size of all names and groups in a roster, in bytes for each contact that it may have.
 /// Without it, one request for a full roster could take 255 MB. This is an unmeasured default.
@@ -325,8 +325,9 @@ pub fn looks_different(before: &Contact, after: &Contact) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_session_manager::subscription::SubscriptionState;
+
     use super::*;
-    use crate::session_manager::subscription::SubscriptionState;
 
     fn contact(name: &str, groups: &[&str], state: SubscriptionState) -> Contact {
         let groups = groups.iter().map(|group| (*group).to_owned()).collect();

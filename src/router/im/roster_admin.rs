@@ -5,19 +5,20 @@
 //! Each function changes the roster of one account only. If the contact is also an account of this
 //! server, the contact's roster needs a separate change (see `mirrored`).
 
-use crate::router::extension::{Effect, IqReply, IqResult, Modules};
-use crate::router::im::config::Config;
-use crate::router::im::{presence, roster};
-use crate::session_manager::account_commands::AccountCommandError;
-use crate::session_manager::contact::{Contact, ContactSubscription, RosterItem};
-use crate::session_manager::subscription::SubscriptionState;
-use crate::store::change::ChangeConfirmation;
-use crate::xml::element::Element;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::jid::BareJid;
-use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::namespaces::{CLIENT, ROSTER};
-use crate::xmpp::stanza::{ChildName, Stanza};
+use jabiru_session_manager::account_commands::AccountCommandError;
+use jabiru_session_manager::contact::{Contact, ContactSubscription, RosterItem};
+use jabiru_session_manager::subscription::SubscriptionState;
+use jabiru_store::change::ChangeConfirmation;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::{CLIENT, ROSTER};
+use jabiru_xmpp::stanza::{ChildName, Stanza};
+
+use crate::extension::{Effect, IqReply, IqResult, Modules};
+use crate::im::config::Config;
+use crate::im::{presence, roster};
 
 /// The confirmation that the change was stored, and the effects that notify clients and contacts.
 pub type RosterChangeResult = Result<(ChangeConfirmation, Vec<Effect>), AccountCommandError>;

@@ -10,21 +10,21 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_session_manager::contact::Contact;
+use jabiru_session_manager::groups::announced::GroupUpdate;
+use jabiru_session_manager::groups::snapshot::{ContactChange, GroupSnapshot};
+use jabiru_session_manager::roster_summary::RosterSummary;
+use jabiru_session_manager::session::{BoundSession, CHANGE_TIME_MAX, INTERESTED};
+use jabiru_util::aligned_sleep::aligned_sleep;
+use jabiru_util::supervision::for_each_caught;
+use jabiru_util::{debug, warn};
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::kind::PresenceType;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
-use tracing::{debug, warn};
 
-use crate::router::extension::RouterHandle;
-use crate::router::im::{presence, roster};
-use crate::session_manager::contact::Contact;
-use crate::session_manager::groups::announced::GroupUpdate;
-use crate::session_manager::groups::snapshot::{ContactChange, GroupSnapshot};
-use crate::session_manager::roster_summary::RosterSummary;
-use crate::session_manager::session::{BoundSession, CHANGE_TIME_MAX, INTERESTED};
-use crate::util::aligned_sleep::aligned_sleep;
-use crate::util::supervision::for_each_caught;
-use crate::xmpp::jid::BareJid;
-use crate::xmpp::kind::PresenceType;
+use crate::extension::RouterHandle;
+use crate::im::{presence, roster};
 
 /// After a write to the database, this node waits this long before it checks whether groups have
 /// changed. All changes made during the pause are announced together.

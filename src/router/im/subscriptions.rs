@@ -3,20 +3,20 @@
 //! called requests here, even `subscribed` and `unsubscribed`. `session_manager/subscription`
 //! defines how a request changes the state of a subscription.
 
-use tracing::{debug, trace};
+use jabiru_session_manager::contact::{Contact, ContactSubscription, RosterItem};
+use jabiru_session_manager::session::SessionRef;
+use jabiru_session_manager::subscription::{SubscriptionStanza, SubscriptionState};
+use jabiru_store::change::ChangeError;
+use jabiru_util::{debug, trace};
+use jabiru_xmpp::error::StanzaError;
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::kind::{Kind, PresenceType};
+use jabiru_xmpp::namespaces::PREAUTH;
+use jabiru_xmpp::stanza::Stanza;
 
-use crate::router::extension::{Effect, Modules};
-use crate::router::im::config::Config;
-use crate::router::im::{presence, roster};
-use crate::session_manager::contact::{Contact, ContactSubscription, RosterItem};
-use crate::session_manager::session::SessionRef;
-use crate::session_manager::subscription::{SubscriptionStanza, SubscriptionState};
-use crate::store::change::ChangeError;
-use crate::xmpp::error::StanzaError;
-use crate::xmpp::jid::BareJid;
-use crate::xmpp::kind::{Kind, PresenceType};
-use crate::xmpp::namespaces::PREAUTH;
-use crate::xmpp::stanza::Stanza;
+use crate::extension::{Effect, Modules};
+use crate::im::config::Config;
+use crate::im::{presence, roster};
 
 /// Maximum size of a subscription request that is stored until the user answers it. If a request is
 /// larger, it is stored without its content. This is an unmeasured default, chosen to be enough for
@@ -153,7 +153,7 @@ pub async fn receive_request(
             after.item.get_or_insert_with(RosterItem::default);
         }
     } else if is_new && !has_request_capacity(modules, config, &account)? {
-        metrics::counter!(crate::util::metrics::SUBSCRIPTION_REQUESTS_REFUSED).increment(1);
+        metrics::counter!(jabiru_util::metrics::SUBSCRIPTION_REQUESTS_REFUSED).increment(1);
         debug!(%account, %contact, "too many unanswered subscription requests; ignored a new one");
         return Ok(Vec::new());
     }
@@ -301,9 +301,9 @@ fn recipient_sessions(
     request: SubscriptionStanza,
 ) -> Vec<SessionRef> {
     let entries = modules.sessions.of(account.as_str());
-    let is_recipient = |row: &crate::cluster::ephemeral_rows::SessionRow| match request {
+    let is_recipient = |row: &jabiru_cluster::ephemeral_rows::SessionRow| match request {
         SubscriptionStanza::Subscribe => row.priority.is_some(),
-        _ => row.flags & crate::session_manager::session::INTERESTED != 0,
+        _ => row.flags & jabiru_session_manager::session::INTERESTED != 0,
     };
     let recipients = entries.iter().filter(|entry| is_recipient(&entry.row));
     recipients.map(|entry| SessionRef { owner: entry.owner, number: entry.number }).collect()

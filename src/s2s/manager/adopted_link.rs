@@ -5,15 +5,15 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use tracing::info;
+use jabiru_cluster::ephemeral_rows::S2sLinkState;
+use jabiru_net::ack_tracker::OutboxToken;
+use jabiru_net::outbox::OutboxItem;
+use jabiru_util::info;
+use jabiru_xmpp::domain_pair::DomainPair;
 
-use crate::cluster::ephemeral_rows::S2sLinkState;
-use crate::net::ack_tracker::OutboxToken;
-use crate::net::outbox::OutboxItem;
-use crate::s2s::manager::link::{S2sLink, S2sLinkProperties, StreamInitiator};
-use crate::s2s::manager::links::{LINK_NUMBER_BIT, S2sLinks};
-use crate::s2s::manager::transit::TransitToken;
-use crate::xmpp::domain_pair::DomainPair;
+use crate::manager::link::{S2sLink, S2sLinkProperties, StreamInitiator};
+use crate::manager::links::{LINK_NUMBER_BIT, S2sLinks};
+use crate::manager::transit::TransitToken;
 
 impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
     /// Allocates the number that identifies a new link, both on this node and in the cluster's

@@ -6,13 +6,13 @@ use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
+use jabiru_net::rate_limit::TrafficRateLimit;
+use jabiru_util::units::{Size, Span};
+use jabiru_xmpp::jid::Domain;
 use serde::{Deserialize, Serialize};
 
-use crate::net::rate_limit::TrafficRateLimit;
-use crate::s2s::manager::endpoint::S2sEndpoint;
-use crate::s2s::negotiation::S2sPolicy;
-use crate::units::{Size, Span};
-use crate::xmpp::jid::Domain;
+use crate::manager::endpoint::S2sEndpoint;
+use crate::negotiation::S2sPolicy;
 
 /// Permitted values of `burst` in a rate limit, in milliseconds. The bounds are unmeasured
 /// defaults.
@@ -302,7 +302,7 @@ mod tests {
             bounds.find(|(_, value, bounds)| !bounds.contains(value)).map(|(key, ..)| key)
         };
         assert_eq!(key_out_of_range(&config), None);
-        let burst = crate::units::Span::millis(1);
+        let burst = jabiru_util::units::Span::millis(1);
         let overrides = DomainOverrides {
             incoming_rate: Some(TrafficRateLimit { burst, ..TrafficRateLimit::default() }),
             ..DomainOverrides::default()

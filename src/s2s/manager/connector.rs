@@ -10,33 +10,33 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use jabiru_net::ack::{AckSupport, S2sResumeParams};
+use jabiru_net::ack_tracker::OutboxToken;
+use jabiru_net::connection::{ConnectionEvent, StreamConnection};
+use jabiru_net::dns_name::server_name;
+use jabiru_net::outbox::Outbox;
+use jabiru_net::peer_tls::PeerTlsInfo;
+use jabiru_net::socket::Socket;
+use jabiru_util::debug;
+use jabiru_xml::framer::{Frame, Framer};
+use jabiru_xml::limits::Limits;
+use jabiru_xmpp::domain_pair::DomainPair;
+use jabiru_xmpp::error::StreamCondition;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc::Sender;
 use tokio::time::sleep;
 use tokio_rustls::TlsConnector;
-use tracing::debug;
 
-use crate::net::ack::{AckSupport, S2sResumeParams};
-use crate::net::ack_tracker::OutboxToken;
-use crate::net::connection::{ConnectionEvent, StreamConnection};
-use crate::net::dns_name::server_name;
-use crate::net::outbox::Outbox;
-use crate::net::peer_tls::PeerTlsInfo;
-use crate::net::socket::Socket;
-use crate::s2s::manager::dane::{DaneResult, Tlsa};
-use crate::s2s::manager::endpoint::{S2sEndpoint, S2sTlsMode};
-use crate::s2s::manager::happy_eyeballs::connect;
-use crate::s2s::manager::link_error::S2sLinkError;
-use crate::s2s::manager::resolver::{ResolveError, S2sResolver};
-use crate::s2s::manager::trust::{S2sPeerTrust, Trust};
-use crate::s2s::negotiation::outgoing::{
+use crate::manager::dane::{DaneResult, Tlsa};
+use crate::manager::endpoint::{S2sEndpoint, S2sTlsMode};
+use crate::manager::happy_eyeballs::connect;
+use crate::manager::link_error::S2sLinkError;
+use crate::manager::resolver::{ResolveError, S2sResolver};
+use crate::manager::trust::{S2sPeerTrust, Trust};
+use crate::negotiation::outgoing::{
     OutgoingS2sAction, OutgoingS2sEvent, OutgoingS2sMachine, S2sPurpose, S2sStreamError,
 };
-use crate::s2s::negotiation::{DialbackResult, S2sChannel, S2sPolicy, S2sProof};
-use crate::xml::framer::{Frame, Framer};
-use crate::xml::limits::Limits;
-use crate::xmpp::domain_pair::DomainPair;
-use crate::xmpp::error::StreamCondition;
+use crate::negotiation::{DialbackResult, S2sChannel, S2sPolicy, S2sProof};
 
 /// Maximum number of bytes that may be queued for sending during stream negotiation. If the limit
 /// is exceeded, the connection is closed. This is an unmeasured default, larger than all elements
@@ -482,17 +482,17 @@ fn connection_lost(error: io::Error) -> S2sLinkError {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_cluster::keyring::Keyring;
+    use jabiru_net::peer_certificate::Roots;
+    use jabiru_net::tls::Certificates;
+    use jabiru_xmpp::jid::Domain;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
     use tokio::sync::{mpsc, oneshot};
     use tokio::time::timeout;
 
     use super::*;
-    use crate::cluster::keyring::Keyring;
-    use crate::net::peer_certificate::Roots;
-    use crate::net::tls::Certificates;
-    use crate::s2s::manager::config::Config;
-    use crate::xmpp::jid::Domain;
+    use crate::manager::config::Config;
 
     /// The answer that accepts a dialback key.
     const VALID: &[u8] = b"<db:result from='b.example' to='a.example' type='valid'/>";

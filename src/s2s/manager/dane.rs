@@ -2,12 +2,11 @@
 //! servers named by SRV records: RFC 7673). Pure functions; the caller looks up the records and
 //! passes only those that DNSSEC has proved.
 
+use jabiru_net::peer_certificate::{ReferenceIdentity, Roots, matches_identity, verify_chain};
+use jabiru_xmpp::jid::Domain;
 use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use sha2::{Digest, Sha256, Sha512};
 use webpki::anchor_from_trusted_cert;
-
-use crate::net::peer_certificate::{ReferenceIdentity, Roots, matches_identity, verify_chain};
-use crate::xmpp::jid::Domain;
 
 /// Maximum number of TLSA records of a server that are checked; further ones are ignored. This is
 /// an unmeasured default. During a key change a server has two records, or four if it publishes two
@@ -189,8 +188,9 @@ fn usable_records(records: &[Tlsa]) -> Vec<&Tlsa> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, SanType};
+
+    use super::*;
 
     /// A certificate and the authority that has signed it.
     struct Signed {

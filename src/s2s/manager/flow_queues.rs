@@ -18,12 +18,12 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use dashmap::DashMap;
+use jabiru_cluster::node::NodeId;
+use jabiru_net::outbox::{OutboxError, OutboxItem};
+use jabiru_xmpp::domain_pair::DomainPair;
 
-use crate::cluster::node::NodeId;
-use crate::net::outbox::{OutboxError, OutboxItem};
-use crate::s2s::manager::link_error::S2sLinkErrorKind;
-use crate::s2s::manager::transit::{FlowTransit, ReadyFlows, SourceFlow, TransitToken};
-use crate::xmpp::domain_pair::DomainPair;
+use crate::manager::link_error::S2sLinkErrorKind;
+use crate::manager::transit::{FlowTransit, ReadyFlows, SourceFlow, TransitToken};
 
 /// Number of new flows after which a cleanup runs. That many flows take about 5 MB (not measured).
 /// The cleanup removes the flows that have no stanzas waiting or in transit.

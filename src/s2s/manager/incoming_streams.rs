@@ -3,15 +3,16 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use jabiru_util::metrics;
+use jabiru_xmpp::jid::Domain;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use crate::s2s::negotiation::S2sProof;
-use crate::util::metrics;
-use crate::xmpp::jid::Domain;
+use crate::negotiation::S2sProof;
 
 /// All authenticated incoming streams of this node.
 #[derive(Debug, Default)]
@@ -86,14 +87,14 @@ impl IncomingStreamTable {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<IncomingStreamEntry>>> {
-        self.streams.lock().unwrap_or_else(PoisonError::into_inner)
+        self.streams.lock()
     }
 }
 
 impl IncomingStreamEntry {
     /// Records that the peer has authenticated as this domain.
     pub fn note_proof(&self, domain: Domain, proof: S2sProof) {
-        let mut domains = self.authenticated_domains.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut domains = self.authenticated_domains.lock();
         if !domains.iter().any(|(known, _)| *known == domain) {
             domains.push((domain, proof));
         }
@@ -141,7 +142,7 @@ impl IncomingStreamEntry {
 
     /// The domains as which the peer has authenticated, and the proof that it has given for each.
     pub fn authenticated_domains(&self) -> Vec<(Domain, S2sProof)> {
-        self.authenticated_domains.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.authenticated_domains.lock().clone()
     }
 }
 

@@ -4,19 +4,20 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
+use jabiru_net::ack::S2sResumeParams;
+use jabiru_net::outbox::{Outbox, OutboxAction, OutboxItem, OutboxLevel};
+use jabiru_net::stanza_limit;
+use jabiru_util::metrics;
+use jabiru_xmpp::domain_pair::DomainPair;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::net::ack::S2sResumeParams;
-use crate::net::outbox::{Outbox, OutboxAction, OutboxItem, OutboxLevel};
-use crate::net::stanza_limit;
-use crate::s2s::negotiation::S2sProof;
-use crate::util::metrics;
-use crate::xmpp::domain_pair::DomainPair;
+use crate::negotiation::S2sProof;
 
 /// A link to another server, open or being opened.
 #[derive(Debug)]
@@ -141,7 +142,7 @@ impl<T> S2sLink<T> {
     }
 
     pub(super) fn note_open(&self, properties: S2sLinkProperties) {
-        *self.properties.lock().unwrap_or_else(PoisonError::into_inner) = Some(properties);
+        *self.properties.lock() = Some(properties);
     }
 
     /// Whether the other server accepts stanzas of this size. Always returns `true` until the link
@@ -151,7 +152,7 @@ impl<T> S2sLink<T> {
         if bytes <= stanza_limit::SMALLEST {
             return true;
         }
-        let properties = self.properties.lock().unwrap_or_else(PoisonError::into_inner);
+        let properties = self.properties.lock();
         properties.as_ref().is_none_or(|properties| bytes <= properties.stanza_bytes_max)
     }
 
@@ -218,7 +219,7 @@ impl<T> S2sLink<T> {
 
     /// The properties of the link, if it is open.
     pub fn properties(&self) -> Option<S2sLinkProperties> {
-        self.properties.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.properties.lock().clone()
     }
 
     /// Whether `other` is this link, and not only a link for the same domains.

@@ -5,9 +5,10 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::s2s::manager::resolver::ResolveError;
-use crate::s2s::negotiation::outgoing::S2sStreamError;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+
+use crate::manager::resolver::ResolveError;
+use crate::negotiation::outgoing::S2sStreamError;
 
 /// Why a link to another server could not be opened, or has failed.
 #[derive(Debug, Clone, thiserror::Error)]

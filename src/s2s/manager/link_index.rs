@@ -8,8 +8,9 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use crate::s2s::manager::link::{S2sLink, StreamInitiator};
-use crate::xmpp::domain_pair::DomainPair;
+use jabiru_xmpp::domain_pair::DomainPair;
+
+use crate::manager::link::{S2sLink, StreamInitiator};
 
 /// The links, by remote domain.
 #[derive(Debug)]
@@ -83,8 +84,9 @@ fn is_opened_here<T>(link: &S2sLink<T>) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_xmpp::jid::Domain;
+
     use super::*;
-    use crate::xmpp::jid::Domain;
 
     fn link(ours: &str, theirs: &str, number: u64) -> Arc<S2sLink<()>> {
         let domain = |text| Domain::parse(text).expect("a domain");

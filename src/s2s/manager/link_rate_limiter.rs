@@ -6,10 +6,11 @@
 use std::collections::VecDeque;
 use std::time::Instant;
 
-use crate::net::outbox::OutboxItem;
-use crate::net::rate_limit::TrafficRateLimit;
-use crate::net::traffic_meters::{StreamRateLimiter, TrafficMeters};
-use crate::s2s::manager::link::S2sLink;
+use jabiru_net::outbox::OutboxItem;
+use jabiru_net::rate_limit::TrafficRateLimit;
+use jabiru_net::traffic_meters::{StreamRateLimiter, TrafficMeters};
+
+use crate::manager::link::S2sLink;
 
 /// The rate limiter for one direction of a link.
 #[derive(Debug, Default)]

@@ -8,11 +8,12 @@
 
 use std::hash::Hasher;
 
-use crate::cluster::ephemeral_rows::{S2sLinkRow, S2sLinkState};
-use crate::cluster::ephemeral_table::TableEntry;
-use crate::cluster::hash::SipHasher;
-use crate::cluster::node::NodeId;
-use crate::s2s::manager::link_error::S2sLinkErrorKind;
+use jabiru_cluster::ephemeral_rows::{S2sLinkRow, S2sLinkState};
+use jabiru_cluster::ephemeral_table::TableEntry;
+use jabiru_cluster::hash::SipHasher;
+use jabiru_cluster::node::NodeId;
+
+use crate::manager::link_error::S2sLinkErrorKind;
 
 /// Identifies a flow: the stanzas from one bare address to another, which must stay in order. The
 /// id is a hash of both addresses. If two flows have the same id by chance, they share a route.

@@ -6,27 +6,28 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use jabiru_cluster::ephemeral_rows::S2sLinkState;
+use jabiru_net::ack::AckSupport;
+use jabiru_net::ack_tracker::OutboxToken;
+use jabiru_net::outbox::{Outbox, OutboxItem};
+use jabiru_util::log::Instrument;
+use jabiru_util::metrics;
+use jabiru_util::supervision::spawn;
+use jabiru_util::{debug, debug_span, info};
+use jabiru_xmpp::domain_pair::DomainPair;
 use tokio::sync::mpsc;
 use tokio::time::{Duration, sleep, timeout};
-use tracing::{Instrument, debug, debug_span, info};
 
-use crate::cluster::ephemeral_rows::S2sLinkState;
-use crate::net::ack::AckSupport;
-use crate::net::ack_tracker::OutboxToken;
-use crate::net::outbox::{Outbox, OutboxItem};
-use crate::s2s::manager::connector::{NegotiatedS2sStream, NegotiationOutcome, S2sConnector};
-use crate::s2s::manager::link::{S2sLink, S2sLinkProperties};
-use crate::s2s::manager::link_error::S2sLinkError;
-use crate::s2s::manager::link_writer::{S2sLinkEnd, S2sLinkTimeouts, S2sLinkWriter, STREAM_END};
-use crate::s2s::manager::links::S2sLinks;
-use crate::s2s::manager::received_stanza::{ReceivedS2sStanza, STANZAS_MAX};
-use crate::s2s::manager::transit::TransitToken;
-use crate::s2s::negotiation::incoming::DialbackRequest;
-use crate::s2s::negotiation::outgoing::S2sPurpose;
-use crate::s2s::negotiation::{DialbackResult, S2sEnvironment, S2sPolicy, S2sProof};
-use crate::util::metrics;
-use crate::util::supervision::spawn;
-use crate::xmpp::domain_pair::DomainPair;
+use crate::manager::connector::{NegotiatedS2sStream, NegotiationOutcome, S2sConnector};
+use crate::manager::link::{S2sLink, S2sLinkProperties};
+use crate::manager::link_error::S2sLinkError;
+use crate::manager::link_writer::{S2sLinkEnd, S2sLinkTimeouts, S2sLinkWriter, STREAM_END};
+use crate::manager::links::S2sLinks;
+use crate::manager::received_stanza::{ReceivedS2sStanza, STANZAS_MAX};
+use crate::manager::transit::TransitToken;
+use crate::negotiation::incoming::DialbackRequest;
+use crate::negotiation::outgoing::S2sPurpose;
+use crate::negotiation::{DialbackResult, S2sEnvironment, S2sPolicy, S2sProof};
 
 /// How long a link must last to count as healthy. If a link breaks earlier and still has stanzas to
 /// send, this node pauses before reopening the link. This is an unmeasured default.
@@ -165,7 +166,7 @@ impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
                 self.fail_link(link, error, unwritten);
             }
             error => {
-                let error = error.as_ref().map(tracing::field::display);
+                let error = error.as_ref().map(jabiru_util::log::field::display);
                 debug!(error, "link to a server ended");
                 self.reopen_link(link, unwritten, None);
             }

@@ -8,29 +8,29 @@ use std::future::poll_fn;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use jabiru_net::ack::{self, AckSupport, S2sResumeParams};
+use jabiru_net::ack_tracker::OutboxToken;
+use jabiru_net::ack_window::{AckTooHigh, AckWindow};
+use jabiru_net::connection::{ConnectionEvent, StreamConnection};
+use jabiru_net::outbox::{OutboxAction, OutboxItem};
+use jabiru_net::throttled_domains::ThrottledDomains;
+use jabiru_util::debug;
+use jabiru_xml::framer::{Frame, Framer};
+use jabiru_xmpp::error::{StreamCondition, StreamError};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
-use tracing::debug;
 
-use crate::net::ack::{self, AckSupport, S2sResumeParams};
-use crate::net::ack_tracker::OutboxToken;
-use crate::net::ack_window::{AckTooHigh, AckWindow};
-use crate::net::connection::{ConnectionEvent, StreamConnection};
-use crate::net::outbox::{OutboxAction, OutboxItem};
-use crate::net::throttled_domains::ThrottledDomains;
-use crate::s2s::manager::connector::NegotiatedS2sStream;
-use crate::s2s::manager::link::{S2sLink, S2sLinkResumption};
-use crate::s2s::manager::link_rate_limiter::S2sLinkRateLimiter;
-use crate::s2s::manager::links::S2sLinks;
-use crate::s2s::manager::received_stanza::ReceivedS2sStanza;
-use crate::s2s::manager::stream_sender::{PeerNotReading, S2sStreamSender, event_or_capacity};
-use crate::s2s::manager::transit::TransitToken;
-use crate::s2s::manager::trust::S2sPeerTrust;
-use crate::s2s::negotiation::outgoing::{
+use crate::manager::connector::NegotiatedS2sStream;
+use crate::manager::link::{S2sLink, S2sLinkResumption};
+use crate::manager::link_rate_limiter::S2sLinkRateLimiter;
+use crate::manager::links::S2sLinks;
+use crate::manager::received_stanza::ReceivedS2sStanza;
+use crate::manager::stream_sender::{PeerNotReading, S2sStreamSender, event_or_capacity};
+use crate::manager::transit::TransitToken;
+use crate::manager::trust::S2sPeerTrust;
+use crate::negotiation::outgoing::{
     OutgoingS2sAction, OutgoingS2sEvent, OutgoingS2sMachine, S2sStreamError,
 };
-use crate::xml::framer::{Frame, Framer};
-use crate::xmpp::error::{StreamCondition, StreamError};
 
 /// Maximum total size of the protocol elements, such as acknowledgements, that may be queued for
 /// sending. Exceeding it means that the peer is not reading, so the connection counts as lost. This

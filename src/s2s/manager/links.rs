@@ -7,36 +7,37 @@
 //! uses these rows and the rules in `link_selection` to decide which node's link carries a stanza.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use jabiru_cluster::ephemeral_rows::{EphemeralRow, RowChange, S2sLinkRow, S2sLinkState};
+use jabiru_cluster::ephemeral_table::TableEntry;
+use jabiru_cluster::handle::Cluster;
+use jabiru_cluster::node::{NodeId, NodeState};
+use jabiru_net::ack_tracker::OutboxToken;
+use jabiru_net::outbox::{OutboxError, OutboxItem};
+use jabiru_net::stanza_limit;
+use jabiru_net::traffic_meters::TrafficMeters;
+use jabiru_util::supervision::spawn;
+use jabiru_util::{debug, error};
+use jabiru_xmpp::domain_pair::DomainPair;
+use parking_lot::{Mutex, MutexGuard};
 use rand::Rng;
 use smallvec::SmallVec;
 use tokio::sync::Semaphore;
-use tracing::{debug, error};
 
-use crate::cluster::ephemeral_rows::{EphemeralRow, RowChange, S2sLinkRow, S2sLinkState};
-use crate::cluster::ephemeral_table::TableEntry;
-use crate::cluster::handle::Cluster;
-use crate::cluster::node::{NodeId, NodeState};
-use crate::net::ack_tracker::OutboxToken;
-use crate::net::outbox::{OutboxError, OutboxItem};
-use crate::net::stanza_limit;
-use crate::net::traffic_meters::TrafficMeters;
-use crate::s2s::manager::flow_queues::{FlowQueues, S2sRoute};
-use crate::s2s::manager::link::{S2sLink, S2sLinkResumption, StreamInitiator};
-use crate::s2s::manager::link_error::{S2sLinkError, S2sLinkErrorKind, retry_pause_max};
-use crate::s2s::manager::link_index::S2sLinkIndex;
-use crate::s2s::manager::link_selection;
-use crate::s2s::manager::link_selection::LinkSelectionContext;
-use crate::s2s::manager::received_stanza;
-use crate::s2s::manager::resolver::S2sResolver;
-use crate::s2s::manager::transit::{FlowTransit, SourceFlow, TransitToken};
-use crate::s2s::manager::trust::Trust;
-use crate::s2s::negotiation::S2sPolicy;
-use crate::util::supervision::spawn;
-use crate::xmpp::domain_pair::DomainPair;
+use crate::manager::flow_queues::{FlowQueues, S2sRoute};
+use crate::manager::link::{S2sLink, S2sLinkResumption, StreamInitiator};
+use crate::manager::link_error::{S2sLinkError, S2sLinkErrorKind, retry_pause_max};
+use crate::manager::link_index::S2sLinkIndex;
+use crate::manager::link_selection;
+use crate::manager::link_selection::LinkSelectionContext;
+use crate::manager::received_stanza;
+use crate::manager::resolver::S2sResolver;
+use crate::manager::transit::{FlowTransit, SourceFlow, TransitToken};
+use crate::manager::trust::Trust;
+use crate::negotiation::S2sPolicy;
 
 /// The bit that distinguishes link numbers from session numbers: it is set only in link numbers.
 /// The cluster replicates the rows of links and of sessions together, so their numbers must differ.
@@ -427,7 +428,7 @@ impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, S2sLinkTable<T>> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock()
     }
 }
 
@@ -615,24 +616,24 @@ impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
 mod tests {
     use std::net::SocketAddr;
 
+    use jabiru_cluster::driver;
+    use jabiru_cluster::keyring::Keyring;
+    use jabiru_cluster::node::{ClusterNode, NodeId};
+    use jabiru_net::peer_certificate::Roots;
+    use jabiru_net::tls::Certificates;
+    use jabiru_xml::limits::Limits;
+    use jabiru_xmpp::jid::Domain;
     use tokio::sync::mpsc;
 
     use super::*;
-    use crate::cluster::driver;
-    use crate::cluster::keyring::Keyring;
-    use crate::cluster::node::{ClusterNode, NodeId};
-    use crate::net::peer_certificate::Roots;
-    use crate::net::tls::Certificates;
-    use crate::s2s::manager::config::Config;
-    use crate::xml::limits::Limits;
-    use crate::xmpp::jid::Domain;
+    use crate::manager::config::Config;
 
     #[tokio::test]
     async fn link_that_was_ended_while_it_was_opened_is_not_published_as_open() {
         let listen = SocketAddr::from(([127, 0, 0, 1], 0));
         let me = ClusterNode { id: NodeId::new(1, 1), name: "a".parse().expect("a name") };
         let keyring = Keyring::new("0123456789abcdef").expect("long enough");
-        let cluster_config = crate::cluster::config::Config { listen, ..Default::default() };
+        let cluster_config = jabiru_cluster::config::Config { listen, ..Default::default() };
         let (cluster, _events, _thread) =
             driver::start(cluster_config, &keyring, me).expect("a free port");
         // without DNS; every link is redundant, as if other nodes had as many as are allowed

@@ -8,23 +8,24 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
+use jabiru_cluster::envelope_token::EnvelopeObserver;
+use jabiru_cluster::node::NodeId;
+use jabiru_net::ack_tracker::OutboxToken;
+use jabiru_net::outbox::{OutboxError, OutboxItem};
+use jabiru_xmpp::domain_pair::DomainPair;
+use jabiru_xmpp::jid::Domain;
+use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use crate::cluster::envelope_token::EnvelopeObserver;
-use crate::cluster::node::NodeId;
-use crate::net::ack_tracker::OutboxToken;
-use crate::net::outbox::{OutboxError, OutboxItem};
-use crate::s2s::manager::flow_queues::{FlowQueues, OutboundS2sStanza, S2sRoute, S2sRouteProvider};
-use crate::s2s::manager::link_error::S2sLinkErrorKind;
-use crate::s2s::manager::link_selection::FlowId;
-use crate::s2s::manager::transit::{FlowTransit, SourceFlow, TransitToken};
-use crate::xmpp::domain_pair::DomainPair;
-use crate::xmpp::jid::Domain;
+use crate::manager::flow_queues::{FlowQueues, OutboundS2sStanza, S2sRoute, S2sRouteProvider};
+use crate::manager::link_error::S2sLinkErrorKind;
+use crate::manager::link_selection::FlowId;
+use crate::manager::transit::{FlowTransit, SourceFlow, TransitToken};
 
 const RUNS: u64 = 500;
 const STEPS: usize = 400;
@@ -39,11 +40,14 @@ struct FlowSimAck(u64, Arc<Mutex<Vec<u64>>>);
 
 impl Drop for FlowSimAck {
     fn drop(&mut self) {
-        self.1.lock().expect("no panic").push(self.0);
+        self.1.lock().push(self.0);
     }
 }
 
-type FlowSimToken = Option<FlowSimAck>;
+#[derive(Debug, Default)]
+struct FlowSimToken {
+    _ack: Option<FlowSimAck>,
+}
 
 impl OutboxToken for FlowSimToken {}
 
@@ -231,7 +235,7 @@ impl FlowSimulation {
     /// - If not, a random other node reads its next envelope from the node `index`.
     fn step_envelopes(&self, index: usize) {
         let mut node = self.nodes[index].borrow_mut();
-        let acknowledged = node.acknowledged.lock().expect("no panic").pop();
+        let acknowledged = node.acknowledged.lock().pop();
         acknowledged.map(|number| node.envelopes.remove(&number));
         if let Some(item) = node.returned.pop_front() {
             drop(node);
@@ -252,7 +256,7 @@ impl FlowSimulation {
         let (bytes, transit) = (envelope.item.bytes.clone(), envelope.item.token.transit.as_ref());
         let received = transit.expect("it belongs to a flow").flow;
         let flow = SourceFlow { source: id, hops: received.hops + 1, ..received };
-        let token = Some(FlowSimAck(*number, acks));
+        let token = FlowSimToken { _ack: Some(FlowSimAck(*number, acks)) };
         drop(node);
         self.send(to, flow, bytes, token);
     }
@@ -321,7 +325,12 @@ fn simulate(seed: u64) {
                 let bytes = Bytes::from(format!("{number} {}", sent_counts[number]));
                 sent_counts[number] += 1;
                 let source = simulation.nodes[0].borrow().id;
-                simulation.send(0, SourceFlow { id: flow(number), source, hops: 0 }, bytes, None);
+                simulation.send(
+                    0,
+                    SourceFlow { id: flow(number), source, hops: 0 },
+                    bytes,
+                    FlowSimToken::default(),
+                );
             }
         }
         if step >= STEPS && simulation.is_idle() {

@@ -4,11 +4,10 @@
 
 use std::sync::Arc;
 
+use jabiru_net::throttled_domains::ThrottledDomains;
+use jabiru_xml::limits::Limits;
+use jabiru_xmpp::stanza::Stanza;
 use tokio::sync::mpsc;
-
-use crate::net::throttled_domains::ThrottledDomains;
-use crate::xml::limits::Limits;
-use crate::xmpp::stanza::Stanza;
 
 /// Maximum number of new channels that wait for `s2s/link_input` to take them over. Each
 /// bidirectional link creates one channel when it opens. At the limit, a new link waits before it

@@ -12,13 +12,13 @@ use hickory_resolver::net::NetError;
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::proto::dnssec::TrustAnchors;
 use hickory_resolver::proto::rr::{RData, Record, RecordType};
+use jabiru_net::dns_name::to_ascii;
+use jabiru_xmpp::jid::Domain;
 use rand::Rng;
 
-use crate::net::dns_name::to_ascii;
-use crate::s2s::manager::config::Config;
-use crate::s2s::manager::endpoint::{S2sEndpoint, S2sTlsMode};
-use crate::s2s::manager::public_address::is_public;
-use crate::xmpp::jid::Domain;
+use crate::manager::config::Config;
+use crate::manager::endpoint::{S2sEndpoint, S2sTlsMode};
+use crate::manager::public_address::is_public;
 
 /// The port of servers that have no SRV record (RFC 6120 §14.7).
 const DEFAULT_PORT: u16 = 5269;
@@ -333,9 +333,10 @@ fn order_by_priority(mut services: Vec<SrvRecord>, random: &mut impl Rng) -> Vec
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use rand::SeedableRng;
     use rand::rngs::StdRng;
+
+    use super::*;
 
     fn service(priority: u16, weight: u16, host: &str) -> SrvRecord {
         let endpoint = S2sEndpoint {

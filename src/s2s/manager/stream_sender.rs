@@ -11,13 +11,12 @@ use std::task::Poll;
 use std::time::Instant;
 
 use bytes::Bytes;
-
-use crate::net::ack;
-use crate::net::ack_tracker::OutboxToken;
-use crate::net::ack_window::{AckTooHigh, AckWindow};
-use crate::net::connection::ConnectionEvent;
-use crate::net::outbox::{Outbox, OutboxItem};
-use crate::xmpp::stanza::is_stanza;
+use jabiru_net::ack;
+use jabiru_net::ack_tracker::OutboxToken;
+use jabiru_net::ack_window::{AckTooHigh, AckWindow};
+use jabiru_net::connection::ConnectionEvent;
+use jabiru_net::outbox::{Outbox, OutboxItem};
+use jabiru_xmpp::stanza::is_stanza;
 
 /// The outbox size at which no further stanzas are taken from the link's queue. This is an
 /// unmeasured default, enough to fill one write to the socket.

@@ -2,11 +2,11 @@
 //! (RFC 7673 §3).
 
 use hickory_resolver::proto::rr::{RData, RecordType};
+use jabiru_xmpp::jid::Domain;
 
-use crate::s2s::manager::dane::{RECORDS_MAX, Tlsa};
-use crate::s2s::manager::endpoint::S2sEndpoint;
-use crate::s2s::manager::resolver::{ResolveError, S2sResolver};
-use crate::xmpp::jid::Domain;
+use crate::manager::dane::{RECORDS_MAX, Tlsa};
+use crate::manager::endpoint::S2sEndpoint;
+use crate::manager::resolver::{ResolveError, S2sResolver};
 
 impl S2sResolver {
     /// The TLSA records of a host; empty if there are none or DNSSEC does not prove them.

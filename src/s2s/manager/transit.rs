@@ -4,15 +4,16 @@
 //! so a flow is in transit as long as one of its tokens exists.
 
 use std::mem::take;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
+use jabiru_cluster::envelope_token::EnvelopeObserver;
+use jabiru_cluster::node::NodeId;
+use jabiru_net::ack_tracker::OutboxToken;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::cluster::envelope_token::EnvelopeObserver;
-use crate::cluster::node::NodeId;
-use crate::net::ack_tracker::OutboxToken;
-use crate::s2s::manager::link_selection::FlowId;
+use crate::manager::link_selection::FlowId;
 
 /// A flow together with the source of its stanzas: this node's own clients, or one particular other
 /// node. This node keeps stanzas in order if they have the same `SourceFlow`.
@@ -95,8 +96,7 @@ impl FlowTransit {
 impl Drop for FlowTransit {
     fn drop(&mut self) {
         if *self.is_awaited.get_mut() {
-            let flows = self.ready.flows.lock();
-            flows.unwrap_or_else(PoisonError::into_inner).push(self.flow);
+            self.ready.flows.lock().push(self.flow);
             self.ready.more.notify_one();
         }
     }
@@ -107,7 +107,7 @@ impl ReadyFlows {
     /// at a time.
     pub(super) async fn next(&self) -> Vec<SourceFlow> {
         loop {
-            let flows = take(&mut *self.flows.lock().unwrap_or_else(PoisonError::into_inner));
+            let flows = take(&mut *self.flows.lock());
             if !flows.is_empty() {
                 return flows;
             }

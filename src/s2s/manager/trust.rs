@@ -3,24 +3,25 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use jabiru_cluster::keyring::Keyring;
+use jabiru_features::abuse::block_table::BlockTable;
+use jabiru_net::peer_certificate::{self, Roots, S2sCertificateError};
+use jabiru_net::peer_tls::{self, PeerTlsInfo};
+use jabiru_net::tls::Certificates;
+use jabiru_xmpp::jid::Domain;
+use parking_lot::{Mutex, RwLock};
 use rand::TryRngCore;
 use rustls::ClientConfig;
 use rustls::pki_types::UnixTime;
 
-use crate::cluster::keyring::Keyring;
-use crate::features::abuse::block_table::BlockTable;
-use crate::net::peer_certificate::{self, Roots, S2sCertificateError};
-use crate::net::peer_tls::{self, PeerTlsInfo};
-use crate::net::tls::Certificates;
-use crate::s2s::manager::config::Config;
-use crate::s2s::manager::dane::{self, DaneResult, PresentedCertificate, Tlsa};
-use crate::s2s::manager::endpoint::S2sTlsMode;
-use crate::s2s::negotiation::dialback_key::DialbackSecrets;
-use crate::s2s::negotiation::{S2sEnvironment, S2sPolicy};
-use crate::xmpp::jid::Domain;
+use crate::manager::config::Config;
+use crate::manager::dane::{self, DaneResult, PresentedCertificate, Tlsa};
+use crate::manager::endpoint::S2sTlsMode;
+use crate::negotiation::dialback_key::DialbackSecrets;
+use crate::negotiation::{S2sEnvironment, S2sPolicy};
 
 /// Limit for the remaining validity of a peer's certificate. A stream ends when the certificate
 /// expires, or after this time if that is earlier. This is an unmeasured default, longer than
@@ -95,14 +96,14 @@ impl Trust {
             .blocked_servers
             .as_ref()
             .is_some_and(|blocked| blocked.is_blocked(theirs.as_str()));
-        let config = self.current_config.read().unwrap_or_else(PoisonError::into_inner);
+        let config = self.current_config.read();
         config.policy(theirs).filter(|_| !is_blocked)
     }
 
     /// Replaces the lists of allowed and blocked domains, which must be normalised.
     pub fn set_lists(&self, allow: Vec<String>, block: Vec<String>) {
         let config = Arc::new(Config { allow, block, ..self.config.clone() });
-        *self.current_config.write().unwrap_or_else(PoisonError::into_inner) = config;
+        *self.current_config.write() = config;
     }
 
     /// Checks whether the peer's certificate is valid for a domain at the moment.
@@ -126,7 +127,7 @@ impl Trust {
         ours: &Domain,
         tls_mode: S2sTlsMode,
     ) -> Result<Arc<ClientConfig>, rustls::Error> {
-        let mut configs = self.client_configs.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut configs = self.client_configs.lock();
         let key = (ours.clone(), tls_mode);
         if let Some(config) = configs.get(&key) {
             return Ok(Arc::clone(config));

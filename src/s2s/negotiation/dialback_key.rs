@@ -5,11 +5,10 @@ use std::fmt;
 
 use data_encoding::HEXLOWER;
 use hmac::{Hmac, Mac};
+use jabiru_xmpp::jid::Domain;
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
-
-use crate::xmpp::jid::Domain;
 
 /// The secrets for dialback keys. New keys are made with the first secret. Keys made with any of
 /// the secrets are accepted.

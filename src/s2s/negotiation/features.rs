@@ -1,11 +1,10 @@
 //! The stream features that servers offer each other (RFC 6120 §4.3.2), written and parsed.
 
 use bytes::Bytes;
-
-use crate::net::stanza_limit;
-use crate::xml::element::Element;
-use crate::xml::head::Raw;
-use crate::xmpp::namespaces::{
+use jabiru_net::stanza_limit;
+use jabiru_xml::element::Element;
+use jabiru_xml::head::Raw;
+use jabiru_xmpp::namespaces::{
     BIDI_FEATURE, DIALBACK_FEATURE, SASL, SERVER, STREAM, STREAM_MANAGEMENT, TLS,
 };
 

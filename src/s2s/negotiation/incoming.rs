@@ -5,15 +5,15 @@ mod accepted_stream;
 mod authentication;
 
 use bytes::Bytes;
+use jabiru_xml::head::{Header, Raw};
+use jabiru_xmpp::domain_pair::DomainPair;
+use jabiru_xmpp::error::{StreamCondition, StreamError};
+use jabiru_xmpp::jid::Domain;
+use jabiru_xmpp::stanza::Stanza;
 
-use crate::s2s::negotiation::incoming::accepted_stream::AcceptedS2sStream;
-use crate::s2s::negotiation::messages::{self, HeaderVersion};
-use crate::s2s::negotiation::{DialbackResult, S2sChannel, S2sEnvironment, S2sProof, check_header};
-use crate::xml::head::{Header, Raw};
-use crate::xmpp::domain_pair::DomainPair;
-use crate::xmpp::error::{StreamCondition, StreamError};
-use crate::xmpp::jid::Domain;
-use crate::xmpp::stanza::Stanza;
+use crate::negotiation::incoming::accepted_stream::AcceptedS2sStream;
+use crate::negotiation::messages::{self, HeaderVersion};
+use crate::negotiation::{DialbackResult, S2sChannel, S2sEnvironment, S2sProof, check_header};
 
 /// Input of [`IncomingS2sMachine`].
 #[derive(Debug)]

@@ -1,17 +1,17 @@
 //! The elements that servers exchange during the negotiation, and the parsing of dialback answers.
 
 use bytes::Bytes;
+use jabiru_net::stanza_limit;
+use jabiru_sasl as sasl;
+use jabiru_xml::escape::{escape_text, write_attribute};
+use jabiru_xml::head::Raw;
+use jabiru_xml::header::write_header;
+use jabiru_xmpp::domain_pair::DomainPair;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::Domain;
+use jabiru_xmpp::namespaces::{BIDI, DIALBACK, SASL, SERVER, STREAM, TLS};
 
-use crate::net::stanza_limit;
-use crate::s2s::negotiation::{DialbackResult, domain_attribute};
-use crate::sasl;
-use crate::xml::escape::{escape_text, write_attribute};
-use crate::xml::head::Raw;
-use crate::xml::header::write_header;
-use crate::xmpp::domain_pair::DomainPair;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::jid::Domain;
-use crate::xmpp::namespaces::{BIDI, DIALBACK, SASL, SERVER, STREAM, TLS};
+use crate::negotiation::{DialbackResult, domain_attribute};
 
 /// Whether our header contains a version (RFC 6120 §4.7.5).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -9,12 +9,13 @@ pub mod messages;
 pub mod outgoing;
 mod stanza_check;
 
-use crate::s2s::negotiation::dialback_key::DialbackSecrets;
-use crate::xml::element::Element;
-use crate::xml::head::{Header, Raw};
-use crate::xmpp::error::{StreamCondition, StreamError};
-use crate::xmpp::jid::Domain;
-use crate::xmpp::namespaces::{SERVER, STREAM, STREAM_ERRORS};
+use jabiru_xml::element::Element;
+use jabiru_xml::head::{Header, Raw};
+use jabiru_xmpp::error::{StreamCondition, StreamError};
+use jabiru_xmpp::jid::Domain;
+use jabiru_xmpp::namespaces::{SERVER, STREAM, STREAM_ERRORS};
+
+use crate::negotiation::dialback_key::DialbackSecrets;
 
 /// What another server must do to be accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

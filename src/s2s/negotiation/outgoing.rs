@@ -3,22 +3,22 @@
 mod peer_direction;
 
 use bytes::Bytes;
+use jabiru_net::ack::{AckSupport, S2sResumeParams};
+use jabiru_net::stanza_limit;
+use jabiru_xml::head::{Header, Raw};
+use jabiru_xmpp::domain_pair::DomainPair;
+use jabiru_xmpp::error::{StreamCondition, StreamError};
+use jabiru_xmpp::namespaces::{SASL, SERVER, STREAM, TLS};
+use jabiru_xmpp::stanza::Stanza;
 
-use crate::net::ack::{AckSupport, S2sResumeParams};
-use crate::net::stanza_limit;
-use crate::s2s::negotiation::features::S2sFeatures;
-use crate::s2s::negotiation::incoming::DialbackRequest;
-use crate::s2s::negotiation::messages::{self, HeaderVersion};
-use crate::s2s::negotiation::outgoing::peer_direction::PeerDirection;
-use crate::s2s::negotiation::{
+use crate::negotiation::features::S2sFeatures;
+use crate::negotiation::incoming::DialbackRequest;
+use crate::negotiation::messages::{self, HeaderVersion};
+use crate::negotiation::outgoing::peer_direction::PeerDirection;
+use crate::negotiation::{
     DialbackResult, S2sChannel, S2sEnvironment, S2sPolicy, S2sProof, check_header,
     stream_error_text,
 };
-use crate::xml::head::{Header, Raw};
-use crate::xmpp::domain_pair::DomainPair;
-use crate::xmpp::error::{StreamCondition, StreamError};
-use crate::xmpp::namespaces::{SASL, SERVER, STREAM, TLS};
-use crate::xmpp::stanza::Stanza;
 
 /// What a stream to another server is opened for.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,12 +1,13 @@
 //! Checks the sender and the recipient of a stanza from another server.
 
-use crate::s2s::negotiation::S2sEnvironment;
-use crate::xml::head::Raw;
-use crate::xmpp::content::{Depth, taken};
-use crate::xmpp::error::{StreamCondition, StreamError};
-use crate::xmpp::jid::{Domain, Jid};
-use crate::xmpp::namespaces::SERVER;
-use crate::xmpp::stanza::{ReadError, Stanza};
+use jabiru_xml::head::Raw;
+use jabiru_xmpp::content::{Depth, taken};
+use jabiru_xmpp::error::{StreamCondition, StreamError};
+use jabiru_xmpp::jid::{Domain, Jid};
+use jabiru_xmpp::namespaces::SERVER;
+use jabiru_xmpp::stanza::{ReadError, Stanza};
+
+use crate::negotiation::S2sEnvironment;
 
 /// Result of [`check_stanza`].
 #[derive(Debug)]

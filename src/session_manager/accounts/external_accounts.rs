@@ -11,27 +11,28 @@ use std::time::{Duration, Instant};
 
 use dashmap::DashMap;
 use hashbrown::DefaultHashBuilder;
+use jabiru_sasl::credentials::{
+    Credentials, InvalidPassword, PASSWORD_BYTES_MAX, check_password_length,
+};
+use jabiru_sasl::failure::{SaslFailure, SaslRefusal};
+use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::engine::StoreError;
+use jabiru_store::{Table, key_of};
+use jabiru_util::metrics;
+use jabiru_util::unix_time::now_seconds;
+use jabiru_util::{debug, info};
+use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant as Steady, sleep_until, timeout};
-use tracing::{debug, info};
 
-use crate::sasl::credentials::{
-    Credentials, InvalidPassword, PASSWORD_BYTES_MAX, check_password_length,
-};
-use crate::sasl::failure::{SaslFailure, SaslRefusal};
-use crate::session_manager::account_commands::{self, AccountCommand, AccountCommandError};
-use crate::session_manager::accounts::AccountStore;
-use crate::session_manager::accounts::login_tokens::within_login_time;
-use crate::session_manager::auth::{
+use crate::account_commands::{self, AccountCommand, AccountCommandError};
+use crate::accounts::AccountStore;
+use crate::accounts::login_tokens::within_login_time;
+use crate::auth::{
     AuthAnswer, AuthOperation, AuthReply, AuthService, AuthServices, PasswordStamp, ServiceError,
 };
-use crate::store::change::{ChangeError, DurableChange};
-use crate::store::engine::StoreError;
-use crate::store::{Table, key_of};
-use crate::util::metrics;
-use crate::util::unix_time::now_seconds;
-use crate::xmpp::jid::BareJid;
 
 /// Key suffix of the row that caches a service's answers about an account. The full key is the
 /// account's address followed by this suffix.
@@ -115,6 +116,24 @@ pub enum ForwardError {
     /// The service has answered, but this server cannot write the account's row.
     #[error(transparent)]
     Command(#[from] AccountCommandError),
+}
+
+/// Converts an error of an external account service (`[[auth]]`) to a stanza error. The error
+/// arises when this server asks the service to change or look up an account.
+impl From<ForwardError> for StanzaError {
+    fn from(error: ForwardError) -> Self {
+        let text = "the accounts of this domain are managed elsewhere";
+        match error {
+            ForwardError::Unsupported(_) => Self::from(StanzaCondition::NotAllowed).with_text(text),
+            ForwardError::Refused(_) => StanzaCondition::NotAcceptable.into(),
+            ForwardError::Password(reason) => {
+                Self::from(StanzaCondition::NotAcceptable).with_text(reason.text())
+            }
+            ForwardError::Service(_) | ForwardError::Command(_) => {
+                Self::from(StanzaCondition::InternalServerError).with_type(ErrorType::Wait)
+            }
+        }
+    }
 }
 
 impl ExternalAccountRow {
@@ -520,9 +539,10 @@ fn is_within(time: u64, age_max: Duration) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_sasl::credentials::Iterations;
+    use jabiru_util::wire_format::WireFormatTest;
+
     use super::*;
-    use crate::sasl::credentials::Iterations;
-    use crate::util::wire_format::WireFormatTest;
 
     #[test]
     fn external_account_rows_keep_their_wire_format() {

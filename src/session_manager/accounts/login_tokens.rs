@@ -12,21 +12,21 @@ use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use jabiru_sasl::credentials::Credentials;
+use jabiru_sasl::failure::SaslFailure;
+use jabiru_sasl::hash::HashFunction;
+use jabiru_sasl::token::{FastTokenLogin, TokenMechanism, TokenProof};
+use jabiru_store::change::{ChangeConfirmation, ChangeError, DurableChange};
+use jabiru_store::engine::StoreError;
+use jabiru_store::{Table, key_of};
+use jabiru_util::unix_time::{now_seconds, system_time};
+use jabiru_util::{debug, info};
+use jabiru_xmpp::jid::BareJid;
 use rand::TryRngCore;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
-use tracing::{debug, info};
 
-use crate::sasl::credentials::Credentials;
-use crate::sasl::failure::SaslFailure;
-use crate::sasl::hash::HashFunction;
-use crate::sasl::token::{FastTokenLogin, TokenMechanism, TokenProof};
-use crate::session_manager::accounts::AccountStore;
-use crate::store::change::{ChangeConfirmation, ChangeError, DurableChange};
-use crate::store::engine::StoreError;
-use crate::store::{Table, key_of};
-use crate::util::unix_time::{now_seconds, system_time};
-use crate::xmpp::jid::BareJid;
+use crate::accounts::AccountStore;
 
 /// Label in the key of each row with a device's tokens. The key consists of the account's address,
 /// this label, and a hash of the device's name.
@@ -335,9 +335,10 @@ fn key(account: &BareJid, device: &str) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_sasl::scram::ChannelBindings;
+    use jabiru_util::wire_format::WireFormatTest;
+
     use super::*;
-    use crate::sasl::scram::ChannelBindings;
-    use crate::util::wire_format::WireFormatTest;
 
     const DAY: u64 = 86_400;
 

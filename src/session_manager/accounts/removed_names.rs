@@ -5,13 +5,13 @@
 
 use std::time::Duration;
 
+use jabiru_store::change::DurableChange;
+use jabiru_store::engine::StoreError;
+use jabiru_store::{Table, key_of};
+use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 
-use crate::session_manager::accounts::AccountStore;
-use crate::store::change::DurableChange;
-use crate::store::engine::StoreError;
-use crate::store::{Table, key_of};
-use crate::xmpp::jid::BareJid;
+use crate::accounts::AccountStore;
 
 /// First part of a row's key; the account follows.
 const NAME: &str = "removed accounts";
@@ -108,8 +108,9 @@ fn key(account: &BareJid) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
     use super::*;
-    use crate::util::wire_format::WireFormatTest;
 
     #[test]
     fn removed_name_row_format() {

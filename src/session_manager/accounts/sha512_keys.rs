@@ -10,17 +10,17 @@
 //! Keys that are obtained during a login are stored in a separate row for each password. A login
 //! that overlaps with a password change therefore cannot overwrite the new password's keys.
 
-use tracing::info;
+use jabiru_sasl::credentials::Credentials;
+use jabiru_sasl::hash::HashFunction;
+use jabiru_store::backup::SHA512_KEYS;
+use jabiru_store::change::DurableChange;
+use jabiru_store::engine::StoreError;
+use jabiru_store::{Table, key_of};
+use jabiru_util::info;
+use jabiru_xmpp::jid::BareJid;
 
-use crate::sasl::credentials::Credentials;
-use crate::sasl::hash::HashFunction;
-use crate::session_manager::accounts::AccountStore;
-use crate::session_manager::accounts::login_tokens::within_login_time;
-use crate::store::backup::SHA512_KEYS;
-use crate::store::change::DurableChange;
-use crate::store::engine::StoreError;
-use crate::store::{Table, key_of};
-use crate::xmpp::jid::BareJid;
+use crate::accounts::AccountStore;
+use crate::accounts::login_tokens::within_login_time;
 
 impl AccountStore {
     /// Returns the credentials for a login, or `None` if the account does not exist. If `[sasl]`
@@ -139,9 +139,10 @@ fn login_key(account: &BareJid, credentials: &Credentials) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_sasl::credentials::Iterations;
+    use jabiru_util::wire_format::WireFormatTest;
+
     use super::*;
-    use crate::sasl::credentials::Iterations;
-    use crate::util::wire_format::WireFormatTest;
 
     #[test]
     fn scram_sha_512_keys_of_a_late_login_do_not_replace_those_of_a_new_password() {

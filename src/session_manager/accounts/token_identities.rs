@@ -5,15 +5,15 @@
 //! The row is in the table named `last`. Versions without it ignore the row, but delete it together
 //! with the account.
 
-use tracing::{info, warn};
+use jabiru_sasl::failure::SaslFailure;
+use jabiru_store::backup::TOKEN_IDENTITY;
+use jabiru_store::change::{ChangeError, DurableChange, Precondition};
+use jabiru_store::{Table, key_of};
+use jabiru_util::{info, warn};
+use jabiru_xmpp::jid::BareJid;
 
-use crate::sasl::failure::SaslFailure;
-use crate::session_manager::accounts::AccountStore;
-use crate::session_manager::auth::TokenIdentity;
-use crate::store::backup::TOKEN_IDENTITY;
-use crate::store::change::{ChangeError, DurableChange, Precondition};
-use crate::store::{Table, key_of};
-use crate::xmpp::jid::BareJid;
+use crate::accounts::AccountStore;
+use crate::auth::TokenIdentity;
 
 impl AccountStore {
     /// Checks that `identity` is that of the account's first login. If this is the first login,
@@ -89,8 +89,9 @@ fn decode(stored: &[u8]) -> Option<TokenIdentity> {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
     use super::*;
-    use crate::util::wire_format::WireFormatTest;
 
     #[test]
     fn token_identity_rows_keep_their_wire_format() {

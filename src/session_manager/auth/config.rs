@@ -5,11 +5,10 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
+use jabiru_util::units::Span;
+use jabiru_xmpp::jid::{BareJid, Domain};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-
-use crate::units::Span;
-use crate::xmpp::jid::{BareJid, Domain};
 
 /// One section `[[auth]]`. It has exactly one of `ldap`, `http`, `jwt` and `program`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

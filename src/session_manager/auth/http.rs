@@ -8,15 +8,15 @@ use axum::body::Body;
 use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use hyper::{Method, Request, Response};
+use jabiru_util::debug;
+use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
-use tracing::debug;
 
-use crate::session_manager::auth::http_endpoint::{HttpAuthConnection, HttpEndpoint, read_body};
-use crate::session_manager::auth::pool::{IDLE_TIME_MAX, Pool, PoolSlot};
-use crate::session_manager::auth::{
+use crate::auth::http_endpoint::{HttpAuthConnection, HttpEndpoint, read_body};
+use crate::auth::pool::{IDLE_TIME_MAX, Pool, PoolSlot};
+use crate::auth::{
     Abilities, AuthAnswer, AuthBackend, AuthOperation, AuthReply, ServiceError, config, read_secret,
 };
-use crate::xmpp::jid::BareJid;
 
 /// Maximum size in bytes of the service's answer. A longer answer is an error. This is an
 /// unmeasured default, chosen to be far larger than the expected JSON object.

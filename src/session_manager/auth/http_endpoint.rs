@@ -10,15 +10,15 @@ use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper::header::{HOST, HeaderValue, USER_AGENT};
 use hyper::{Method, Request, Response, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
+use jabiru_util::debug;
+use jabiru_util::supervision::spawn;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
-use tracing::debug;
 
-use crate::session_manager::auth::{ServiceError, tls};
-use crate::util::supervision::spawn;
+use crate::auth::{ServiceError, tls};
 
 pub(super) type HttpAuthConnection = SendRequest<Body>;
 

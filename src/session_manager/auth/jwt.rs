@@ -4,6 +4,8 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
+use jabiru_util::debug;
+use jabiru_xmpp::jid::BareJid;
 use jsonwebtoken::crypto::{CryptoProvider, JwtSigner, JwtVerifier, KeyUtils};
 use jsonwebtoken::errors::{Error, ErrorKind};
 use jsonwebtoken::signature::{self, Verifier};
@@ -13,15 +15,13 @@ use jsonwebtoken::{
 use ring::signature as keys;
 use ring::{hmac, signature::UnparsedPublicKey};
 use serde_json::Value;
-use tracing::debug;
 
-use crate::session_manager::auth::jwt_key_set::JwtKeySet;
-use crate::session_manager::auth::jwt_key_source::JwtKeySource;
-use crate::session_manager::auth::{
+use crate::auth::jwt_key_set::JwtKeySet;
+use crate::auth::jwt_key_source::JwtKeySource;
+use crate::auth::{
     Abilities, AuthAnswer, AuthBackend, AuthOperation, AuthReply, ServiceError, ServiceFault,
     TokenIdentity, config, names_account,
 };
-use crate::xmpp::jid::BareJid;
 
 /// Maximum number of keys that are tried to verify one token. Normally the token's key id selects
 /// the key. If the token or the keys have no id, the keys are tried one by one, up to this limit.
@@ -316,7 +316,7 @@ mod tests {
             algorithms: vec!["EdDSA".into()],
             issuer: "https://issuer.example".into(),
             audience: "xmpp".into(),
-            leeway: crate::units::Span::seconds(0),
+            leeway: jabiru_util::units::Span::seconds(0),
             ..config::JwtConfig::default()
         };
         let jwt = JwtBackend::new(&section, Duration::from_secs(5)).expect("good keys");

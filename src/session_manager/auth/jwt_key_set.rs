@@ -11,7 +11,7 @@ use x509_parser::parse_x509_certificate;
 use x509_parser::prelude::FromDer;
 use x509_parser::x509::SubjectPublicKeyInfo;
 
-use crate::session_manager::auth::pem;
+use crate::auth::pem;
 
 /// Minimum length in bytes of a secret that is shared with the issuer (RFC 7518 §3.2).
 const SECRET_BYTES_MIN: usize = 32;

@@ -4,23 +4,21 @@
 use std::fs::{self, File};
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use axum::body::Body;
 use hyper::Method;
+use jabiru_util::units::utf8;
+use jabiru_util::unix_time::now_millis;
+use jabiru_util::{info, warn};
 use jsonwebtoken::Algorithm;
+use parking_lot::Mutex;
 use tokio::time::timeout;
-use tracing::{info, warn};
 
-use crate::session_manager::auth::http_endpoint::{HttpEndpoint, read_body};
-use crate::session_manager::auth::jwt_key_set::JwtKeySet;
-use crate::session_manager::auth::{
-    ServiceError, ServiceFault, config, no_answer_within, unreadable,
-};
-use crate::units::utf8;
-use crate::util::supervision::lock;
-use crate::util::unix_time::now_millis;
+use crate::auth::http_endpoint::{HttpEndpoint, read_body};
+use crate::auth::jwt_key_set::JwtKeySet;
+use crate::auth::{ServiceError, ServiceFault, config, no_answer_within, unreadable};
 
 /// Maximum size of the keys in bytes. This is an unmeasured default, large enough for hundreds of
 /// keys.
@@ -103,7 +101,7 @@ impl JwtKeySource {
 
     /// Why the keys in use may be outdated.
     pub(super) fn fault(&self) -> Option<ServiceFault> {
-        lock(&self.state).fault.clone()
+        self.state.lock().fault.clone()
     }
 
     /// Reads the keys again if that is due.
@@ -112,7 +110,7 @@ impl JwtKeySource {
             KeyPlace::File(path) => self.check_file(path),
             KeyPlace::Url(url) => {
                 let _fetching = url.unknown_id_at.lock().await;
-                let is_due = lock(&self.state).due_at <= Instant::now();
+                let is_due = self.state.lock().due_at <= Instant::now();
                 if is_due {
                     self.fetch(url).await;
                 }
@@ -133,11 +131,11 @@ impl JwtKeySource {
             KeyPlace::Url(url) => url,
             KeyPlace::File(path) => {
                 self.check_file(path);
-                return Ok(lock(&self.state).keys.clone());
+                return Ok(self.state.lock().keys.clone());
             }
         };
         let known = || {
-            let keys = lock(&self.state).keys.clone();
+            let keys = self.state.lock().keys.clone();
             keys.filter(|set| set.keys.iter().any(|key| key.fits(id)))
         };
         if let Some(keys) = known() {
@@ -154,7 +152,7 @@ impl JwtKeySource {
             self.fetch(url).await
         };
         let is_fresh = timeout(url.time_max * 9 / 8, fetch).await.unwrap_or(false);
-        let keys = lock(&self.state).keys.clone();
+        let keys = self.state.lock().keys.clone();
         match keys {
             Some(keys) => Ok(if is_fresh { Some(keys) } else { known() }),
             None => Err(self
@@ -165,7 +163,7 @@ impl JwtKeySource {
 
     fn check_file(&self, path: &Path) {
         let (known, has_failed) = {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             if Instant::now() < state.due_at {
                 return;
             }
@@ -177,7 +175,7 @@ impl JwtKeySource {
         if version == known && !has_failed {
             return;
         }
-        let form = lock(&self.state).keys.as_ref().map(|keys| keys.form);
+        let form = self.state.lock().keys.as_ref().map(|keys| keys.form);
         let read = read_file(path, &self.algorithms).and_then(|keys| match Some(keys.form) > form {
             true => Err(unreadable(
                 path,
@@ -185,7 +183,7 @@ impl JwtKeySource {
             )),
             false => Ok(keys),
         });
-        lock(&self.state).file_version = version;
+        self.state.lock().file_version = version;
         self.record(read);
     }
 
@@ -207,13 +205,13 @@ impl JwtKeySource {
         let keys = keys.unwrap_or_else(|_| Err(no_answer_within(url.time_max)));
         let is_good = keys.is_ok();
         let pause = if is_good { FETCH_INTERVAL } else { RETRY_INTERVAL };
-        lock(&self.state).due_at = Instant::now() + pause;
+        self.state.lock().due_at = Instant::now() + pause;
         self.record(keys.map_err(|error| ServiceError(format!("auth.jwt.key_url: {error}"))));
         is_good
     }
 
     fn record(&self, read: Result<JwtKeySet, ServiceError>) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         match read {
             Ok(set) => {
                 info!(keys = set.keys.len(), "keys for signed tokens read");
@@ -234,7 +232,7 @@ impl JwtKeySource {
     /// Makes the next check or fetch due.
     #[cfg(test)]
     pub(super) fn expire(&self) {
-        lock(&self.state).due_at = Instant::now();
+        self.state.lock().due_at = Instant::now();
     }
 }
 

@@ -7,6 +7,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
+use jabiru_util::supervision::spawn;
+use jabiru_util::{debug, warn};
+use jabiru_xmpp::jid::{BareJid, Domain};
 use ldap3::adapters::{Adapter, EntriesOnly, PagedResults};
 use ldap3::{
     LdapConnAsync, LdapConnSettings, ResultEntry, Scope, SearchEntry, SearchOptions, ldap_escape,
@@ -15,17 +18,14 @@ use ldap3::{
 use rustls::ClientConfig;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use tracing::{debug, warn};
 use zeroize::Zeroizing;
 
-use crate::session_manager::auth::pool::{IDLE_TIME_MAX, Pool};
-use crate::session_manager::auth::{
+use crate::auth::pool::{IDLE_TIME_MAX, Pool};
+use crate::auth::{
     Abilities, AuthAnswer, AuthBackend, AuthOperation, AuthReply, DirectoryEntry, DirectorySearch,
     OBJECT_SID, PRIMARY_GROUP_ATTRIBUTES, SearchScope, ServiceError, config, ldap_entry_state,
     names_account, read_secret, tls,
 };
-use crate::util::supervision::spawn;
-use crate::xmpp::jid::{BareJid, Domain};
 
 /// Number of entries on each page of a search result. Active Directory returns at most 1,000 by
 /// default.

@@ -3,11 +3,11 @@
 
 use std::time::SystemTime;
 
+use jabiru_util::unix_time::since_1970;
+use jabiru_xmpp::date::utc;
 use sha2::{Digest, Sha256};
 
-use crate::session_manager::auth::{DirectoryEntry, PasswordStamp};
-use crate::util::unix_time::since_1970;
-use crate::xmpp::date::utc;
+use crate::auth::{DirectoryEntry, PasswordStamp};
 
 /// When the password was changed: OpenLDAP with `ppolicy`, Active Directory, 389 Directory Server.
 const PASSWORD_TIMES: [&str; 3] = ["pwdchangedtime", "pwdlastset", "pwdupdatetime"];

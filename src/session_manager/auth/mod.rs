@@ -23,22 +23,23 @@ mod tls;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
+use jabiru_util::aligned_sleep::aligned_sleep;
+use jabiru_util::supervision::spawn_critical;
+use jabiru_util::units::read_text;
+use jabiru_util::unix_time::now_millis;
+use jabiru_util::{info, warn};
+use jabiru_util::{metrics, text_lines};
+use jabiru_xmpp::jid::{BareJid, Domain};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
-use tracing::{info, warn};
 use zeroize::Zeroizing;
 
-use crate::session_manager::auth::config::Config;
-use crate::units::read_text;
-use crate::util::aligned_sleep::aligned_sleep;
-use crate::util::supervision::spawn_critical;
-use crate::util::unix_time::now_millis;
-use crate::util::{metrics, text_lines};
-use crate::xmpp::jid::{BareJid, Domain};
+use crate::auth::config::Config;
 
 /// After this many consecutive failures, requests to a service are paused. The number is greater
 /// than 1, so that one slow answer does not stop all logins.
@@ -561,8 +562,8 @@ impl AuthService {
         answer
     }
 
-    fn health(&self) -> std::sync::MutexGuard<'_, ServiceHealth> {
-        self.health.lock().unwrap_or_else(PoisonError::into_inner)
+    fn health(&self) -> parking_lot::MutexGuard<'_, ServiceHealth> {
+        self.health.lock()
     }
 }
 

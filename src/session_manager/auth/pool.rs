@@ -2,9 +2,10 @@
 //! limits their number, and reuses them.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// A connection that was idle for this time is not used again: some firewalls drop idle connections
@@ -46,7 +47,7 @@ impl<T> PoolSlot<T> {
     /// Takes the most recently used idle connection or process out of the pool. Returns `None` if
     /// none is idle.
     pub(super) fn take_idle(&self) -> Option<T> {
-        let mut idle = self.pool.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.pool.idle.lock();
         idle.retain(|(used, _)| used.elapsed() < self.pool.idle_time_max);
         idle.pop().map(|(_, item)| item)
     }
@@ -54,7 +55,7 @@ impl<T> PoolSlot<T> {
     /// Returns a connection or process to the pool for reuse. If `item` cannot be used again, drop
     /// it instead of calling this function.
     pub(super) fn put_back(self, item: T) {
-        let mut idle = self.pool.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.pool.idle.lock();
         idle.push((Instant::now(), item));
     }
 }

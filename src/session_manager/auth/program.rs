@@ -8,19 +8,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use jabiru_util::child_process;
+use jabiru_util::supervision::spawn;
+use jabiru_util::{info, warn};
+use jabiru_xmpp::jid::BareJid;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::timeout;
-use tracing::{info, warn};
 use zeroize::Zeroizing;
 
-use crate::session_manager::auth::pool::Pool;
-use crate::session_manager::auth::{
+use crate::auth::pool::Pool;
+use crate::auth::{
     Abilities, AuthAnswer, AuthBackend, AuthOperation, AuthReply, ServiceError, config,
 };
-use crate::util::child_process;
-use crate::util::supervision::spawn;
-use crate::xmpp::jid::BareJid;
 
 /// How long a new process may take to start and answer its first question. This is an unmeasured
 /// default.

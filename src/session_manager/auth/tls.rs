@@ -4,6 +4,7 @@ use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
+use jabiru_util::units::utf8;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};
@@ -14,8 +15,7 @@ use rustls::{
 use x509_parser::certificate::X509Certificate;
 use x509_parser::parse_x509_certificate;
 
-use crate::session_manager::auth::{ServiceError, pem, unreadable};
-use crate::units::utf8;
+use crate::auth::{ServiceError, pem, unreadable};
 
 /// Accepts a server whose own certificate is in `ca_file`, whatever names and extensions it has.
 /// Other servers need a certificate for their name from a trusted authority.

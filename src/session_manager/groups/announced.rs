@@ -4,14 +4,15 @@
 //! client after another, so for a while clients know different states.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 
 use dashmap::DashMap;
 use hashbrown::DefaultHashBuilder;
+use jabiru_xmpp::jid::BareJid;
+use parking_lot::{Mutex, RwLock};
 
-use crate::session_manager::groups::SharedGroups;
-use crate::session_manager::groups::snapshot::{GroupSnapshot, GroupSnapshotDiff};
-use crate::xmpp::jid::BareJid;
+use crate::groups::SharedGroups;
+use crate::groups::snapshot::{GroupSnapshot, GroupSnapshotDiff};
 
 /// The state of the shared groups that each client of this node knows.
 #[derive(Debug, Default)]
@@ -58,7 +59,7 @@ impl GroupUpdate {
         let known = later.get(&session).map(|known| Arc::clone(&known));
         let known = known.unwrap_or_else(|| Arc::clone(&self.old));
         (known.number() < self.new.number()).then(|| {
-            let mut diffs = self.diffs.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut diffs = self.diffs.lock();
             let diff = diffs.entry(known.number()).or_insert_with(|| {
                 Arc::new(GroupSnapshotDiff::between(Arc::clone(&known), Arc::clone(&self.new)))
             });
@@ -70,13 +71,13 @@ impl GroupUpdate {
 impl AnnouncedGroups {
     /// The latest state that every client of this node knows.
     pub fn known_to_all(&self) -> Arc<GroupSnapshot> {
-        Arc::clone(&self.known_to_all.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.known_to_all.read())
     }
 
     /// Records that all clients know this state of the groups.
     pub fn set_known_to_all(&self, known: Arc<GroupSnapshot>) {
         let number = known.number();
-        *self.known_to_all.write().unwrap_or_else(PoisonError::into_inner) = known;
+        *self.known_to_all.write() = known;
         self.roster_snapshots.retain(|_, later| later.number() > number);
         self.presence_snapshots.retain(|_, later| later.number() > number);
     }

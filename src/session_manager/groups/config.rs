@@ -4,14 +4,14 @@
 
 use std::collections::BTreeSet;
 
+use jabiru_util::units::Span;
+use jabiru_xmpp::jid::Domain;
 use serde::{Deserialize, Serialize};
 
-use crate::session_manager::auth;
-use crate::session_manager::groups::definition::{
+use crate::auth;
+use crate::groups::definition::{
     GROUPS_MAX, GroupDefinition, GroupDefinitions, GroupMember, MEMBERS_MAX, check_name,
 };
-use crate::units::Span;
-use crate::xmpp::jid::Domain;
 
 /// A shared group, from a section `[[group]]`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

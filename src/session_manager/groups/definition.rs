@@ -4,9 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 
+use jabiru_xmpp::jid::{BareJid, Domain};
 use serde::{Deserialize, Serialize};
-
-use crate::xmpp::jid::{BareJid, Domain};
 
 /// Maximum number of groups. This is an unmeasured default, chosen to be enough for the departments
 /// and projects of a large company.

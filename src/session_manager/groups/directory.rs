@@ -4,26 +4,24 @@
 //! the directory does not answer.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use jabiru_cluster::node::NodeState;
+use jabiru_store::change::ChangeError;
+use jabiru_store::engine::StoreError;
+use jabiru_util::aligned_sleep::aligned_sleep;
+use jabiru_util::unix_time::{now_millis, now_seconds, since_1970};
+use jabiru_util::{info, warn};
+use jabiru_xmpp::jid::{BareJid, Domain};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
-use tracing::{info, warn};
 
-use crate::cluster::node::NodeState;
-use crate::session_manager::auth::ServiceError;
-use crate::session_manager::groups::SharedGroups;
-use crate::session_manager::groups::definition::{GroupDefinitions, MEMBERS_MAX};
-use crate::session_manager::groups::directory_reader::{
-    DirectoryReading, READING_TIME_MAX, read_groups,
-};
-use crate::session_manager::groups::stored::{DIRECTORY, directory_read_at, directory_read_change};
-use crate::store::change::ChangeError;
-use crate::store::engine::StoreError;
-use crate::util::aligned_sleep::aligned_sleep;
-use crate::util::unix_time::{now_millis, now_seconds, since_1970};
-use crate::xmpp::jid::{BareJid, Domain};
+use crate::auth::ServiceError;
+use crate::groups::SharedGroups;
+use crate::groups::definition::{GroupDefinitions, MEMBERS_MAX};
+use crate::groups::directory_reader::{DirectoryReading, READING_TIME_MAX, read_groups};
+use crate::groups::stored::{DIRECTORY, directory_read_at, directory_read_change};
 
 /// How often a node checks whether it must read the directory.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -122,11 +120,11 @@ impl SharedGroups {
     /// Why this node cannot read the groups of the directory. `None` if it can, or if another node
     /// reads them.
     pub fn directory_fault(&self) -> Option<DirectoryFault> {
-        self.directory_fault.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.directory_fault.lock().clone()
     }
 
     fn set_directory_fault(&self, error: Option<String>) {
-        let mut fault = self.directory_fault.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut fault = self.directory_fault.lock();
         let now = now_millis();
         let since = fault.as_ref().map_or(now, |fault| fault.since);
         *fault = error.map(|error| DirectoryFault { error, since });

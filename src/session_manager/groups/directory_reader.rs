@@ -4,18 +4,16 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
+use jabiru_xmpp::jid::{BareJid, Domain};
 use tokio::time::timeout;
 
-use crate::session_manager::auth::{
+use crate::auth::{
     AuthService, AuthServices, DirectoryEntry, DirectorySearch, OBJECT_SID,
     PRIMARY_GROUP_ATTRIBUTES, ServiceError,
 };
-use crate::session_manager::groups::config::DirectoryGroupsConfig;
-use crate::session_manager::groups::definition::{
-    GROUPS_MAX, GroupDefinitions, MEMBERS_MAX, check_name,
-};
-use crate::session_manager::groups::distinguished_name::{dn_key, without_unique_id};
-use crate::xmpp::jid::{BareJid, Domain};
+use crate::groups::config::DirectoryGroupsConfig;
+use crate::groups::definition::{GROUPS_MAX, GroupDefinitions, MEMBERS_MAX, check_name};
+use crate::groups::distinguished_name::{dn_key, without_unique_id};
 
 /// Maximum number of group memberships in all directories together. An account in three groups
 /// counts three times. Reading fails above the limit, because every node stores a row for each

@@ -21,27 +21,26 @@ pub mod snapshot;
 mod stored;
 
 use std::collections::{BTreeSet, HashSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
+use jabiru_store::change::{ChangeConfirmation, ChangeError};
+use jabiru_store::engine::StoreError;
+use jabiru_store::{DurableTables, Table};
+use jabiru_util::{error, warn};
+use jabiru_xmpp::jid::BareJid;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
-use tracing::{error, warn};
 
-use crate::session_manager::accounts::AccountStore;
-use crate::session_manager::groups::announced::AnnouncedGroups;
-use crate::session_manager::groups::config::DirectoryGroupsConfig;
-use crate::session_manager::groups::definition::{GroupDefinitions, GroupMember, MEMBERS_MAX};
-use crate::session_manager::groups::directory::DirectoryFault;
-use crate::session_manager::groups::snapshot::{DomainAccounts, GroupSnapshot, GroupView};
-pub use crate::session_manager::groups::stored::import_changes;
-use crate::session_manager::groups::stored::{
-    COMMANDS, DIRECTORY, DirectoryWriteCounts, RowsInUse, StoredGroups,
-};
-use crate::store::change::{ChangeConfirmation, ChangeError};
-use crate::store::engine::StoreError;
-use crate::store::{DurableTables, Table};
-use crate::xmpp::jid::BareJid;
+use crate::accounts::AccountStore;
+use crate::groups::announced::AnnouncedGroups;
+use crate::groups::config::DirectoryGroupsConfig;
+use crate::groups::definition::{GroupDefinitions, GroupMember, MEMBERS_MAX};
+use crate::groups::directory::DirectoryFault;
+use crate::groups::snapshot::{DomainAccounts, GroupSnapshot, GroupView};
+pub use crate::groups::stored::import_changes;
+use crate::groups::stored::{COMMANDS, DIRECTORY, DirectoryWriteCounts, RowsInUse, StoredGroups};
 
 /// The pause after an account search is this many times as long as the search itself. So searches
 /// take only 2 % of the time, even while an import keeps creating accounts.
@@ -172,13 +171,13 @@ impl SharedGroups {
     /// Uses `configured` in place of the groups that came from the configuration file. Called after
     /// a reload of the configuration.
     pub fn configure(&self, configured: GroupDefinitions) {
-        *self.configured.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(configured);
+        *self.configured.write() = Arc::new(configured);
         self.configured_changes.fetch_add(1, Ordering::AcqRel);
     }
 
     /// The groups of the configuration, which commands cannot change.
     pub fn configured(&self) -> Arc<GroupDefinitions> {
-        Arc::clone(&self.configured.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.configured.read())
     }
 
     /// The groups that operators have defined by commands.
@@ -221,7 +220,7 @@ impl SharedGroups {
             // the first snapshot reads the groups of the directory from the store
             drop(self.snapshot());
         }
-        let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
+        let current = self.current.read();
         let directory_groups = Arc::clone(&current.directory_groups);
         drop(current);
         self.with_directory_groups(&directory_groups)
@@ -250,14 +249,14 @@ impl SharedGroups {
     /// The current groups. They are computed anew if the configuration or a command has changed
     /// them.
     pub fn snapshot(&self) -> Arc<GroupSnapshot> {
-        let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
+        let current = self.current.read();
         if current.version == self.version() {
             return Arc::clone(&current.snapshot);
         }
         drop(current);
-        let mut search = self.search.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut search = self.search.lock();
         // another thread may have computed the groups by now
-        let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
+        let current = self.current.read();
         if current.version == self.version() {
             return Arc::clone(&current.snapshot);
         }
@@ -270,7 +269,7 @@ impl SharedGroups {
     /// call it on a thread that may block.
     pub fn snapshot_with_accounts(&self) -> Arc<GroupSnapshot> {
         let snapshot = self.snapshot();
-        let mut search = self.search.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut search = self.search.lock();
         let begun = Instant::now();
         let is_search_due = self.is_due(&search, begun);
         let needs_search = is_search_due && !snapshot.is_empty();
@@ -293,12 +292,12 @@ impl SharedGroups {
     /// number.
     pub fn is_outdated(&self, number: u64) -> bool {
         let is_current = {
-            let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
+            let current = self.current.read();
             current.version == self.version() && current.snapshot.number() == number
         };
         let is_empty = self.empty_at.load(Ordering::Acquire) == self.version();
         // if the lock is taken, another thread is computing the groups already
-        let search = || self.search.try_lock().ok();
+        let search = || self.search.try_lock();
         let is_due = || search().is_some_and(|search| self.is_due(&search, Instant::now()));
         !is_current || self.new_directory_rows().is_some() || (!is_empty && is_due())
     }
@@ -313,7 +312,7 @@ impl SharedGroups {
     /// Whether the groups changed less than `SETTLE_TIME` ago. Some clients may not know the change
     /// yet.
     pub fn are_changing(&self) -> bool {
-        let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
+        let current = self.current.read();
         current.changed_at.is_some_and(|changed| changed.elapsed() < SETTLE_TIME)
     }
 
@@ -356,7 +355,7 @@ impl SharedGroups {
     /// After reloading, the caller passes the result to [`RowsInUse::set_read`]. Then only later
     /// writes cause another reload.
     fn new_directory_rows(&self) -> Option<DirectoryWriteCounts> {
-        let mut rows = self.directory_rows.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rows = self.directory_rows.lock();
         let counts = DirectoryWriteCounts::of(&self.durable);
         (self.directory.is_on() && rows.are_outdated(counts, Instant::now())).then_some(counts)
     }
@@ -366,7 +365,7 @@ impl SharedGroups {
         // read the version before the groups, so that a change in the meantime causes another
         // computation
         let version = self.version();
-        let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
+        let current = self.current.read();
         let previous = Arc::clone(&current.snapshot);
         let directory_groups = Arc::clone(&current.directory_groups);
         drop(current);
@@ -395,10 +394,10 @@ impl SharedGroups {
         let snapshot = GroupSnapshot::new(&definitions, &search.domain_accounts, exists);
         let is_changed = !snapshot.is_equivalent(&previous);
         if let Some(counts) = new_rows {
-            let mut rows = self.directory_rows.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut rows = self.directory_rows.lock();
             rows.set_read(counts);
         }
-        let mut current = self.current.write().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current.write();
         if is_changed {
             current.snapshot = Arc::new(snapshot.with_number(previous.number() + 1));
             current.changed_at = Some(Instant::now());

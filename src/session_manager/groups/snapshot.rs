@@ -8,15 +8,16 @@
 //! number of pairs. The roster items that all accounts of a class have in common are computed once.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use hashbrown::{HashMap, HashSet};
+use jabiru_xmpp::jid::BareJid;
+use parking_lot::Mutex;
 
-use crate::session_manager::contact::{Contact, ContactSubscription, RosterItem};
-use crate::session_manager::groups::definition::GroupDefinitions;
-use crate::session_manager::roster_summary;
-use crate::session_manager::subscription::SubscriptionState;
-use crate::xmpp::jid::BareJid;
+use crate::contact::{Contact, ContactSubscription, RosterItem};
+use crate::groups::definition::GroupDefinitions;
+use crate::roster_summary;
+use crate::subscription::SubscriptionState;
 
 /// Maximum total size of the cached roster items, in bytes. If it is exceeded, the cache is
 /// cleared. This is an unmeasured default, chosen to be enough for fifty classes that see 10,000
@@ -417,7 +418,7 @@ impl GroupView {
     }
 
     fn class_items(&self, write: WriteRosterItem) -> Arc<ClassRosterItems> {
-        let lock_cache = || self.snapshot.item_cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock_cache = || self.snapshot.item_cache.lock();
         if let Some(items) = lock_cache().by_class.get(&self.class) {
             return Arc::clone(items);
         }
@@ -534,7 +535,7 @@ impl GroupSnapshotDiff {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::session_manager::groups::definition::GroupDefinition;
+    use crate::groups::definition::GroupDefinition;
 
     fn jid(text: &str) -> BareJid {
         BareJid::parse(text).expect("an address")

@@ -9,14 +9,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use jabiru_store::change::{ChangeConfirmation, ChangeError, DurableChange};
+use jabiru_store::engine::StoreError;
+use jabiru_store::{DurableTables, Table, key_of};
+use jabiru_util::warn;
+use jabiru_xmpp::jid::{BareJid, Domain};
 use serde::{Deserialize, Serialize};
-use tracing::warn;
 
-use crate::session_manager::groups::definition::{GroupDefinition, GroupDefinitions, GroupMember};
-use crate::store::change::{ChangeConfirmation, ChangeError, DurableChange};
-use crate::store::engine::StoreError;
-use crate::store::{DurableTables, Table, key_of};
-use crate::xmpp::jid::{BareJid, Domain};
+use crate::groups::definition::{GroupDefinition, GroupDefinitions, GroupMember};
 
 /// Maximum number of rows that are written in one transaction. The keys of this many rows take less
 /// than 300 KiB, which leaves room for the values within the size limit of a transaction
@@ -303,9 +303,10 @@ fn encode(row: &impl Serialize) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_store::owner_of;
+    use jabiru_util::wire_format::WireFormatTest;
+
     use super::*;
-    use crate::store::owner_of;
-    use crate::util::wire_format::WireFormatTest;
 
     fn definition(label: &str, sees: Option<&str>, members: &[&str]) -> GroupDefinition {
         let sees = sees.map(|name| BTreeSet::from([name.to_owned()]));

@@ -6,16 +6,17 @@ use std::fs;
 use std::ops::Bound;
 use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 
+use parking_lot::RwLock;
 use redb::{
     Database, DatabaseError, Durability, ReadOnlyTable, ReadableDatabase, Table, TableDefinition,
     TableError,
 };
 
-use crate::store::engine::medium::{FileMedium, StoreMedium, SyncTrackingBackend};
-use crate::store::engine::{Store, StoreError, StoreReader, StoreWrite, StoredRows, key_range};
+use crate::engine::medium::{FileMedium, StoreMedium, SyncTrackingBackend};
+use crate::engine::{Store, StoreError, StoreReader, StoreWrite, StoredRows, key_range};
 
 /// The only table in the file. Modules that use the store separate their rows by key prefixes.
 const ROWS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
@@ -115,7 +116,7 @@ impl EmbeddedStore {
     }
 
     fn begin_snapshot(&self) -> Result<EmbeddedSnapshot, StoreError> {
-        let database = self.database.read().unwrap_or_else(PoisonError::into_inner);
+        let database = self.database.read();
         let database = database.as_ref().ok_or_else(|| self.closed_error())?;
         let read = || database.database.begin_read();
         let rows = || -> Result<_, redb::Error> { Ok(read()?.open_table(ROWS)?) };
@@ -340,7 +341,7 @@ impl Store for EmbeddedStore {
                 "a sync failed, and the disk may lack some of the rows that can be read",
             ));
         }
-        let database = self.database.read().unwrap_or_else(PoisonError::into_inner);
+        let database = self.database.read();
         let opened = database.as_ref().ok_or_else(|| self.closed_error())?;
         if opened.is_read_only {
             return Err(failed("the disk accepted no writes when the store was opened"));
@@ -360,7 +361,7 @@ impl Store for EmbeddedStore {
     }
 
     fn reopen(&self) -> Result<(), StoreError> {
-        let lock = || self.database.write().unwrap_or_else(PoisonError::into_inner);
+        let lock = || self.database.write();
         // close the file first, because it can be opened only once. The lock is released, so that
         // readers get an error at once instead of waiting.
         let previous = lock().take();
@@ -389,7 +390,7 @@ impl Store for EmbeddedStore {
     }
 
     fn close(&self) {
-        let mut database = self.database.write().unwrap_or_else(PoisonError::into_inner);
+        let mut database = self.database.write();
         self.is_closed.store(true, Ordering::Relaxed);
         drop(database.take());
     }
@@ -404,8 +405,8 @@ impl fmt::Debug for EmbeddedStore {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::engine::medium::tests::FakeMachine;
-    use crate::store::engine::memory::MemoryStore;
+    use crate::engine::medium::tests::FakeMachine;
+    use crate::engine::memory::MemoryStore;
 
     /// Checks the behaviour that every store must have.
     fn check_store_contract(store: &dyn Store) {
@@ -506,7 +507,7 @@ mod tests {
             for key in &confirmed {
                 store.write(&[put(*key)]).expect("written");
             }
-            machine.disk.lock().unwrap().failures = failures;
+            machine.disk.lock().failures = failures;
             let mut tries = 0;
             for key in 100..150 {
                 while store.write(&[put(key)]).is_err() {
@@ -535,7 +536,7 @@ mod tests {
             let store = store.expect("a store");
             let put = |key: u16| StoreWrite::Put(key.to_be_bytes().to_vec(), vec![7; 3_000]);
             (0..40).for_each(|key| store.write(&[put(key)]).expect("written"));
-            machine.disk.lock().unwrap().bad_from = Some(bad_from);
+            machine.disk.lock().bad_from = Some(bad_from);
             let mut confirmed: Vec<u16> = (0..40).collect();
             for key in 100..120 {
                 match store.write(&[put(key)]) {

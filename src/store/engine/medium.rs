@@ -20,9 +20,10 @@ use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind, Write};
 use std::ops::{Bound, Range};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use redb::backends::FileBackend;
 use redb::{BackendError, StorageBackend};
 
@@ -122,7 +123,7 @@ impl StoreMedium for FileMedium {
             false => fs::remove_file(&self.unsynced_marker),
         };
         if let Err(error) = result {
-            tracing::warn!(note = %self.unsynced_marker.display(), %error, "cannot record whether the store is synced");
+            jabiru_util::warn!(note = %self.unsynced_marker.display(), %error, "cannot record whether the store is synced");
         }
     }
 }
@@ -245,7 +246,7 @@ impl SyncTrackingBackend {
 
     fn overlay(&self) -> Option<MutexGuard<'_, WriteOverlay>> {
         let overlay = self.overlay.as_ref()?;
-        Some(overlay.lock().unwrap_or_else(PoisonError::into_inner))
+        Some(overlay.lock())
     }
 
     /// Reads the whole file, writes it again and syncs it, so that the disk has all of it. No other
@@ -365,7 +366,8 @@ impl StorageBackend for SyncTrackingBackend {
 #[cfg(test)]
 pub(super) mod tests {
     use std::collections::BTreeSet;
-    use std::sync::Mutex;
+
+    use parking_lot::Mutex;
 
     use super::*;
 
@@ -374,30 +376,30 @@ pub(super) mod tests {
     /// Simulated disk with a page cache. As on Linux, the cache regards all pages as written after
     /// a sync, even if the sync has failed.
     #[derive(Debug, Default)]
-    pub(in crate::store::engine) struct FakeDisk {
+    pub(in crate::engine) struct FakeDisk {
         cached: Vec<u8>,
         written: Vec<u8>,
         dirty: BTreeSet<usize>,
         /// How many of the next syncs fail.
-        pub(in crate::store::engine) failures: usize,
+        pub(in crate::engine) failures: usize,
         /// Index of the page at which a simulated disk fault begins, or `None` for no fault. A sync
         /// fails if it has to write this page or a later one. The sync still writes the earlier
         /// pages.
-        pub(in crate::store::engine) bad_from: Option<usize>,
+        pub(in crate::engine) bad_from: Option<usize>,
         /// How often the file was opened.
-        pub(in crate::store::engine) opened: usize,
+        pub(in crate::engine) opened: usize,
     }
 
     #[derive(Debug, Clone, Default)]
-    pub(in crate::store::engine) struct FakeMachine {
-        pub(in crate::store::engine) disk: Arc<Mutex<FakeDisk>>,
+    pub(in crate::engine) struct FakeMachine {
+        pub(in crate::engine) disk: Arc<Mutex<FakeDisk>>,
         is_unsynced: Arc<AtomicBool>,
     }
 
     impl FakeMachine {
         /// Simulates a power failure: what was only in memory is lost.
-        pub(in crate::store::engine) fn restart(&self) -> Self {
-            let disk = self.disk.lock().unwrap();
+        pub(in crate::engine) fn restart(&self) -> Self {
+            let disk = self.disk.lock();
             let (cached, written) = (disk.written.clone(), disk.written.clone());
             let disk = FakeDisk { cached, written, ..FakeDisk::default() };
             Self { disk: Arc::new(Mutex::new(disk)), is_unsynced: Arc::default() }
@@ -406,7 +408,7 @@ pub(super) mod tests {
 
     impl StoreMedium for FakeMachine {
         fn open(&self) -> io::Result<Box<dyn StorageBackend>> {
-            self.disk.lock().unwrap().opened += 1;
+            self.disk.lock().opened += 1;
             Ok(Box::new(self.clone()))
         }
 
@@ -415,7 +417,7 @@ pub(super) mod tests {
         }
 
         fn probe_disk(&self) -> io::Result<()> {
-            match self.disk.lock().unwrap().failures {
+            match self.disk.lock().failures {
                 0 => Ok(()),
                 _ => Err(io::Error::from_raw_os_error(5)),
             }
@@ -432,24 +434,24 @@ pub(super) mod tests {
 
     impl StorageBackend for FakeMachine {
         fn len(&self) -> io::Result<u64> {
-            Ok(self.disk.lock().unwrap().cached.len() as u64)
+            Ok(self.disk.lock().cached.len() as u64)
         }
 
         fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
             let at = offset as usize;
-            out.copy_from_slice(&self.disk.lock().unwrap().cached[at..at + out.len()]);
+            out.copy_from_slice(&self.disk.lock().cached[at..at + out.len()]);
             Ok(())
         }
 
         fn set_len(&self, len: u64) -> io::Result<()> {
-            let mut disk = self.disk.lock().unwrap();
+            let mut disk = self.disk.lock();
             disk.cached.resize(len as usize, 0);
             disk.written.resize(len as usize, 0);
             Ok(())
         }
 
         fn sync_data(&self) -> io::Result<()> {
-            let mut disk = self.disk.lock().unwrap();
+            let mut disk = self.disk.lock();
             let dirty = std::mem::take(&mut disk.dirty);
             if disk.failures > 0 {
                 disk.failures -= 1;
@@ -469,7 +471,7 @@ pub(super) mod tests {
         }
 
         fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-            let (at, mut disk) = (offset as usize, self.disk.lock().unwrap());
+            let (at, mut disk) = (offset as usize, self.disk.lock());
             disk.cached[at..at + data.len()].copy_from_slice(data);
             disk.dirty.extend(at / PAGE..(at + data.len()).div_ceil(PAGE));
             Ok(())

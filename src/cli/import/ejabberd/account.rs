@@ -3,8 +3,13 @@
 
 use std::time::SystemTime;
 
-use crate::admin::import::{PIE, preferences_element};
-use crate::admin::import_elements::{ban, last_activity, push_registration};
+use jabiru_admin::import::{PIE, preferences_element};
+use jabiru_admin::import_elements::{ban, last_activity, push_registration};
+use jabiru_router::archive::config::ArchivePolicy;
+use jabiru_util::unix_time::micros;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::namespaces::{CLIENT, PRIVACY, PRIVATE, ROSTER, VCARD};
+
 use crate::cli::import::archived_message::{archive_element, room_message};
 use crate::cli::import::compressed_message::parse_message;
 use crate::cli::import::erlang::ErlangTerm;
@@ -16,10 +21,6 @@ use crate::cli::import::sql::row::SqlRow;
 use crate::cli::import::stored_xml::{
     XmlResult, data_record, default_privacy_list, parse_xml, skipped, stamp_of_micros,
 };
-use crate::router::archive::config::ArchivePolicy;
-use crate::util::unix_time::micros;
-use crate::xml::element::Element;
-use crate::xmpp::namespaces::{CLIENT, PRIVACY, PRIVATE, ROSTER, VCARD};
 
 /// The namespace of the private XML with which ejabberd bans an account.
 const BANNED: &str = "jabber:ejabberd:banned";

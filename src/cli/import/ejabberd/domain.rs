@@ -1,13 +1,14 @@
 //! Converts what belongs to a domain of ejabberd: shared groups and invitations.
 
-use crate::admin::import_elements::{Invitation, invitation, shared_group};
+use jabiru_admin::import_elements::{Invitation, invitation, shared_group};
+use jabiru_xmpp::date;
+
 use crate::cli::import::erlang::ErlangTerm;
 use crate::cli::import::ledger::{Fields, left_out};
 use crate::cli::import::options::OptionValue;
 use crate::cli::import::source::ImportRecord;
 use crate::cli::import::sql::row::SqlRow;
 use crate::cli::import::stored_xml::skipped;
-use crate::xmpp::date;
 
 /// Converts the rows of `sr_group` and `sr_user` for the group `name`.
 pub(super) fn group_records(domain: &str, name: &str, rows: &[SqlRow]) -> Vec<ImportRecord> {

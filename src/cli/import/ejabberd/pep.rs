@@ -3,7 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::admin::import_elements::{pep_affiliations, pep_subscriptions};
+use jabiru_admin::import_elements::{pep_affiliations, pep_subscriptions};
+
 use crate::cli::import::erlang::ErlangTerm;
 use crate::cli::import::ledger::left_out;
 use crate::cli::import::mongooseim::{self, address};

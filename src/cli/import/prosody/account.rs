@@ -2,20 +2,20 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-
-use crate::admin::import::preferences_element;
-use crate::admin::import_elements::{
+use jabiru_admin::import::preferences_element;
+use jabiru_admin::import_elements::{
     ban, last_activity, pep_affiliations, pep_subscriptions, push_registration,
 };
+use jabiru_router::archive::config::ArchivePolicy;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::namespaces::{BLOCKING, CLIENT, PRIVACY, PRIVATE, ROSTER};
+
 use crate::cli::import::ledger::{Fields, left_out};
 use crate::cli::import::lua::{LuaTable, LuaValue};
 use crate::cli::import::options::{OptionValue, may_be_ban, node_configuration};
 use crate::cli::import::prosody::stanza::stanza_element;
 use crate::cli::import::source::{ImportRecord, decode_hex, scram_credentials};
 use crate::cli::import::stored_xml::{XmlResult, data_record, default_privacy_list, skipped};
-use crate::router::archive::config::ArchivePolicy;
-use crate::xml::element::Element;
-use crate::xmpp::namespaces::{BLOCKING, CLIENT, PRIVACY, PRIVATE, ROSTER};
 
 const UNREADABLE: &str = "it cannot be read";
 

@@ -2,13 +2,14 @@
 
 use std::collections::HashSet;
 
-use crate::admin::import_elements::{Invitation, invitation, shared_group, tombstone};
+use jabiru_admin::import_elements::{Invitation, invitation, shared_group, tombstone};
+use jabiru_xml::element::Element;
+
 use crate::cli::import::ledger::left_out;
 use crate::cli::import::lua::{LuaTable, LuaValue};
 use crate::cli::import::prosody::account::{is_set, seconds, table, text, unread};
 use crate::cli::import::prosody::stores::Store;
 use crate::cli::import::source::ImportRecord;
-use crate::xml::element::Element;
 
 /// Converts the tables of hosts. Those of the host itself come first, and then those of each name
 /// in the order of [`Store`].

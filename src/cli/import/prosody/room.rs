@@ -2,7 +2,8 @@
 
 use std::collections::HashMap;
 
-use crate::admin::import_elements::tombstone;
+use jabiru_admin::import_elements::tombstone;
+
 use crate::cli::import::ledger::left_out;
 use crate::cli::import::lua::{LuaTable, LuaValue};
 use crate::cli::import::options::{OptionValue, RoomBuilder};

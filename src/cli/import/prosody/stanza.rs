@@ -1,9 +1,10 @@
 //! Converts XML from the Lua tables in which Prosody stores it.
 
+use jabiru_xml::characters::is_name;
+use jabiru_xml::escape::{escape_text, write_attribute};
+
 use crate::cli::import::lua::{LuaTable, LuaValue};
 use crate::cli::import::stored_xml::{XmlResult, parse_xml};
-use crate::xml::characters::is_name;
-use crate::xml::escape::{escape_text, write_attribute};
 
 const INVALID: &str = "it is not a valid stanza";
 

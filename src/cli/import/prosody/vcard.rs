@@ -1,8 +1,8 @@
 //! Converts a vCard of XEP-0292 to one of XEP-0054. With `mod_vcard_legacy`, Prosody stores only
 //! the former, and derives the latter for each request.
 
-use crate::xml::element::Element;
-use crate::xmpp::namespaces::{VCARD, VCARD4};
+use jabiru_xml::element::Element;
+use jabiru_xmpp::namespaces::{VCARD, VCARD4};
 
 /// Properties with a single value, which has the same name in capitals in XEP-0054.
 const SIMPLE: [&str; 9] =

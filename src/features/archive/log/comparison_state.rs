@@ -9,13 +9,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use jabiru_cluster::members::ClusterMembers;
+use jabiru_cluster::node::{NodeId, NodeName};
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::members::ClusterMembers;
-use crate::cluster::node::{NodeId, NodeName};
-use crate::features::archive::log::keepers::COPIES;
-use crate::features::archive::log::record_store::StorePosition;
-use crate::features::archive::log::requests::{ListedOwner, decode};
+use crate::archive::log::keepers::COPIES;
+use crate::archive::log::record_store::StorePosition;
+use crate::archive::log::requests::{ListedOwner, decode};
 
 /// The state of the comparisons. Times are readings of a monotonic clock, in milliseconds.
 #[derive(Debug, Default)]
@@ -110,9 +110,10 @@ impl ComparisonState {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
     use super::*;
-    use crate::features::archive::log::requests::encode;
-    use crate::util::wire_format::WireFormatTest;
+    use crate::archive::log::requests::encode;
 
     #[test]
     fn archive_log_marks_keep_their_format() {

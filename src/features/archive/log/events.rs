@@ -11,12 +11,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use jabiru_cluster::members::ClusterMembers;
+use jabiru_cluster::node::NodeId;
+use jabiru_store::engine::StoreError;
 
-use crate::cluster::members::ClusterMembers;
-use crate::cluster::node::NodeId;
-use crate::features::archive::log::record::OwnedRecord;
-use crate::features::archive::log::requests::{ListedOwner, LogRequest, WantedRecords};
-use crate::store::engine::StoreError;
+use crate::archive::log::record::OwnedRecord;
+use crate::archive::log::requests::{ListedOwner, LogRequest, WantedRecords};
 
 /// An event for the state machine.
 #[derive(Debug, Clone)]

@@ -254,7 +254,7 @@ fn find_header(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::features::archive::log::record::{LogRecord, RecordId, encode_group};
+    use crate::archive::log::record::{LogRecord, RecordId, encode_group};
 
     const SALT: u32 = 7;
 
@@ -296,7 +296,7 @@ mod tests {
     #[test]
     fn archive_log_files_keep_their_format() {
         let mut wire_format =
-            crate::util::wire_format::WireFormatTest::load("archive", "files of the log");
+            jabiru_util::wire_format::WireFormatTest::load("archive", "files of the log");
         let value = Some(Bytes::from_static(b"x"));
         let record = LogRecord { id: RecordId::new(1_790_000_000_000_000, 300), value };
         let mut frame = Vec::new();

@@ -15,16 +15,17 @@ use std::io;
 use std::ops::RangeInclusive;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use bytes::{Bytes, BytesMut};
 use hashbrown::HashMap;
+use parking_lot::{Mutex, RwLock};
 
-use crate::features::archive::log::frame::{
+use crate::archive::log::frame::{
     Damage, FrameKind, HEADER_BYTES, encode_frame, is_damage, scan_frames,
 };
-use crate::features::archive::log::record::{
+use crate::archive::log::record::{
     EncodedRecord, LogRecord, OwnedRecord, REMOVED, RecordId, encode_group, for_each_record,
     record_digest,
 };
@@ -196,7 +197,7 @@ impl JournalFile {
 
     /// The most serious damage that was found when the file was read.
     pub(super) fn damage(&self) -> Damage {
-        *self.damage.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.damage.lock()
     }
 
     /// Returns the lowest and the highest record id, or `None` if there are no records.
@@ -319,7 +320,7 @@ impl JournalFile {
     }
 
     fn read_index<T>(&self, read: impl FnOnce(&JournalIndex) -> T) -> T {
-        read(&self.index.read().unwrap_or_else(PoisonError::into_inner))
+        read(&self.index.read())
     }
 
     fn read_places<T: Default>(&self, owner: &str, read: impl FnOnce(&[RecordPlace]) -> T) -> T {
@@ -334,7 +335,7 @@ impl JournalFile {
             return Ok(LogRecord { id: place.id, value: None });
         }
         let value = self.read_value(place, content).inspect_err(|error| {
-            let mut damage = self.damage.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut damage = self.damage.lock();
             *damage = damage.max(Damage::of(error));
         })?;
         Ok(LogRecord { id: place.id, value: Some(value) })
@@ -399,7 +400,7 @@ impl JournalWriter {
             let _ = file.set_len(start);
             return Err(error);
         }
-        let mut index = index.write().unwrap_or_else(PoisonError::into_inner);
+        let mut index = index.write();
         for (OwnedRecord { owner, record }, end) in records.iter().zip(value_ends) {
             // the value is the last part of its group
             let value = record.value.as_deref();

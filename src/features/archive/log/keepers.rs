@@ -2,8 +2,8 @@
 //! three nodes with the highest rendezvous hashes for the owner. The highest is the owner's home
 //! node, which makes all changes to the archive. If it is lost, the second highest takes over.
 
-use crate::cluster::home_node::rendezvous_hash;
-use crate::cluster::node::NodeName;
+use jabiru_cluster::home_node::rendezvous_hash;
+use jabiru_cluster::node::NodeName;
 
 /// The number of nodes that keep an archive.
 pub const COPIES: usize = 3;
@@ -35,8 +35,9 @@ pub fn keepers<'a>(
 
 #[cfg(test)]
 mod tests {
+    use jabiru_cluster::home_node::home_node;
+
     use super::*;
-    use crate::cluster::home_node::home_node;
 
     #[test]
     fn archive_is_kept_by_its_home_node_and_the_next_two() {

@@ -11,16 +11,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::cluster::members::{ClusterMember, ClusterMembers};
-use crate::cluster::node::{NodeId, NodeName, NodeState};
-use crate::features::archive::log::comparison_state::ComparisonState;
-use crate::features::archive::log::events::{ReadAction, ReplicationAction, ReplicationEvent};
-use crate::features::archive::log::keepers::{COPIES, keepers};
-use crate::features::archive::log::record::{OwnedRecord, decode_records};
-use crate::features::archive::log::requests::{
+use jabiru_cluster::members::{ClusterMember, ClusterMembers};
+use jabiru_cluster::node::{NodeId, NodeName, NodeState};
+use jabiru_store::engine::StoreError;
+
+use crate::archive::log::comparison_state::ComparisonState;
+use crate::archive::log::events::{ReadAction, ReplicationAction, ReplicationEvent};
+use crate::archive::log::keepers::{COPIES, keepers};
+use crate::archive::log::record::{OwnedRecord, decode_records};
+use crate::archive::log::requests::{
     FetchedRecords, LogRequest, NOT_STORED, STORED, WANTED_OWNERS, WantedRecords, decode, remaining,
 };
-use crate::store::engine::StoreError;
 
 /// How many disks must have a new record before it is confirmed. If fewer nodes can store it, fewer
 /// disks are enough.
@@ -715,12 +716,11 @@ pub fn is_settled(member: &ClusterMember) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_cluster::node::ClusterNode;
+
     use super::*;
-    use crate::cluster::node::ClusterNode;
-    use crate::features::archive::log::record::{
-        LogRecord, RecordId, VALUE_BYTES_MAX, encode_records,
-    };
-    use crate::features::archive::log::requests::{ListedOwner, ListedOwners, encode};
+    use crate::archive::log::record::{LogRecord, RecordId, VALUE_BYTES_MAX, encode_records};
+    use crate::archive::log::requests::{ListedOwner, ListedOwners, encode};
 
     fn member(number: u64) -> ClusterMember {
         let name = format!("n{number}").parse().expect("a name");

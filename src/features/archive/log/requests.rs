@@ -16,18 +16,14 @@ use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use jabiru_cluster::home_node::home_node;
+use jabiru_cluster::node::NodeName;
+use jabiru_store::engine::StoreError;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::home_node::home_node;
-use crate::cluster::node::NodeName;
-use crate::features::archive::log::keepers::keepers;
-use crate::features::archive::log::record::{
-    OwnedRecord, RecordId, decode_records, encode_records,
-};
-use crate::features::archive::log::record_store::{
-    OwnerPage, RangeDigest, RecordStore, StorePosition,
-};
-use crate::store::engine::StoreError;
+use crate::archive::log::keepers::keepers;
+use crate::archive::log::record::{OwnedRecord, RecordId, decode_records, encode_records};
+use crate::archive::log::record_store::{OwnerPage, RangeDigest, RecordStore, StorePosition};
 
 /// Total size of records at which an answer is full, in bytes. The last record may exceed the
 /// limit. Even with a last record of the maximum size, the answer fits into a message between
@@ -566,10 +562,11 @@ pub(super) fn remaining(
 
 #[cfg(test)]
 mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
     use super::*;
-    use crate::features::archive::log::record::LogRecord;
-    use crate::features::archive::log::store::ArchiveLog;
-    use crate::util::wire_format::WireFormatTest;
+    use crate::archive::log::record::LogRecord;
+    use crate::archive::log::store::ArchiveLog;
 
     const OWNER: &str = "a@im";
 

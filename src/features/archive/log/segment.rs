@@ -14,15 +14,16 @@ use std::io::{self, BufWriter, Write};
 use std::ops::RangeInclusive;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::features::archive::log::frame::{
+use crate::archive::log::frame::{
     Damage, FrameKind, FramePlace, encode_frame, read_frame, scan_frames,
 };
-use crate::features::archive::log::record::{
+use crate::archive::log::record::{
     EncodedRecord, LogRecord, RecordId, encode_group, for_each_record,
 };
 
@@ -194,12 +195,12 @@ impl SegmentFile {
 
     /// The most serious damage that was found when the file was read.
     pub(super) fn damage(&self) -> Damage {
-        *self.damage.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.damage.lock()
     }
 
     /// Records that a read has found damage.
     pub(super) fn note_damage(&self, found: Damage) {
-        let mut damage = self.damage.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut damage = self.damage.lock();
         *damage = damage.max(found);
     }
 
@@ -588,8 +589,9 @@ impl Drop for SegmentWriter {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
     use super::*;
-    use crate::util::wire_format::WireFormatTest;
 
     #[test]
     fn archive_log_segments_keep_their_format() {

@@ -16,20 +16,19 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use crate::cluster::members::{ClusterMember, ClusterMembers};
-use crate::cluster::node::{ClusterNode, NodeId, NodeName, NodeState};
-use crate::features::archive::log::events::{ReadAction, ReplicationAction, ReplicationEvent};
-use crate::features::archive::log::keepers::keepers;
-use crate::features::archive::log::record::{LogRecord, OwnedRecord, RecordId};
-use crate::features::archive::log::record_store::{
-    OwnerPage, RangeDigest, RecordStore, StorePosition,
-};
-use crate::features::archive::log::replication::ReplicationCore;
-use crate::features::archive::log::requests::{self, LogRequest};
-use crate::store::engine::StoreError;
 use bytes::Bytes;
+use jabiru_cluster::members::{ClusterMember, ClusterMembers};
+use jabiru_cluster::node::{ClusterNode, NodeId, NodeName, NodeState};
+use jabiru_store::engine::StoreError;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+
+use crate::archive::log::events::{ReadAction, ReplicationAction, ReplicationEvent};
+use crate::archive::log::keepers::keepers;
+use crate::archive::log::record::{LogRecord, OwnedRecord, RecordId};
+use crate::archive::log::record_store::{OwnerPage, RangeDigest, RecordStore, StorePosition};
+use crate::archive::log::replication::ReplicationCore;
+use crate::archive::log::requests::{self, LogRequest};
 
 /// A time since the start of the simulation, or a span of time, in milliseconds.
 type Time = u64;

@@ -21,26 +21,22 @@ use std::fs::{self, File};
 use std::io;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::{Bytes, BytesMut};
-use tracing::{info, warn};
+use jabiru_store::engine::StoreError;
+use jabiru_util::{info, warn};
+use parking_lot::{Mutex, RwLock};
 
-use crate::features::archive::log::frame::{Damage, FrameKind, is_damage, scan_frames};
-use crate::features::archive::log::journal::{JournalFile, JournalWriter};
-use crate::features::archive::log::record::{LogRecord, OwnedRecord, RecordId, decode_records};
-use crate::features::archive::log::record_store::{
-    OwnerPage, RangeDigest, RecordStore, StorePosition,
-};
-use crate::features::archive::log::rewrite::{RecordStream, merge_streams};
-use crate::features::archive::log::segment::{
-    SegmentFile, SegmentName, SegmentWriter, rewrite_damaged,
-};
-use crate::features::archive::log::state_file::{read_state_file, replace_state_file};
-use crate::store::engine::StoreError;
-use crate::util::supervision::lock;
+use crate::archive::log::frame::{Damage, FrameKind, is_damage, scan_frames};
+use crate::archive::log::journal::{JournalFile, JournalWriter};
+use crate::archive::log::record::{LogRecord, OwnedRecord, RecordId, decode_records};
+use crate::archive::log::record_store::{OwnerPage, RangeDigest, RecordStore, StorePosition};
+use crate::archive::log::rewrite::{RecordStream, merge_streams};
+use crate::archive::log::segment::{SegmentFile, SegmentName, SegmentWriter, rewrite_damaged};
+use crate::archive::log::state_file::{read_state_file, replace_state_file};
 
 /// Size at which a journal is full and is rewritten as segments, in bytes. The whole journal is
 /// held in memory during the rewrite.
@@ -562,7 +558,7 @@ impl ArchiveLog {
     /// # Errors
     /// [`StoreError`].
     pub fn save_marks(&self, number: u64, marks: &[u8]) -> Result<(), StoreError> {
-        let mut state = lock(&self.marks);
+        let mut state = self.marks.lock();
         if state.loss == LossState::Unreported || number < state.first_number {
             return Ok(());
         }
@@ -582,7 +578,7 @@ impl ArchiveLog {
     /// [`Self::save_marks`] refuses earlier versions, because they wrongly claim that this node has
     /// the lost records.
     pub fn accept_marks(&self, number: u64) {
-        *lock(&self.marks) = MarksState { first_number: number, loss: LossState::Reported };
+        *self.marks.lock() = MarksState { first_number: number, loss: LossState::Reported };
     }
 
     /// Notes on the disk that records are lost (`LOSS_FILE`). Also stops the saving of marks,
@@ -591,7 +587,7 @@ impl ArchiveLog {
     /// Call this before replacing a damaged file. Otherwise the loss would be forgotten after a
     /// crash.
     fn begin_loss(&self) -> io::Result<()> {
-        lock(&self.marks).loss = LossState::Unreported;
+        self.marks.lock().loss = LossState::Unreported;
         create_loss_file(&self.folder)
     }
 
@@ -630,7 +626,7 @@ impl ArchiveLog {
     /// # Errors
     /// [`StoreError`]; the records stay as they are.
     pub fn maintain(&self, retention: &Retention<'_>) -> Result<bool, StoreError> {
-        let mut memory = lock(&self.maintenance);
+        let mut memory = self.maintenance.lock();
         let has_worked = self.do_next_work(retention, &mut memory);
         if memory.used_at.abs_diff(retention.now) > JOURNAL_MEMORY_MICROS {
             memory.buffer = BytesMut::new();
@@ -645,7 +641,7 @@ impl ArchiveLog {
     /// # Errors
     /// [`StoreError`].
     pub fn collect_garbage(&self, retention: &Retention<'_>) -> Result<(), StoreError> {
-        let _guard = lock(&self.maintenance);
+        let _guard = self.maintenance.lock();
         for segment in &self.files().segments {
             let collected = match segment.garbage_share(retention.first_kept) {
                 Ok(share) if share > GARBAGE_SHARE_MAX => {
@@ -682,7 +678,7 @@ impl ArchiveLog {
     /// now, its records are appended to the log. Each file is retried once per run. Returns `false`
     /// if no file is left to retry.
     fn read_again(&self) -> io::Result<bool> {
-        let Some(path) = lock(&self.unreadable).pop() else { return Ok(false) };
+        let Some(path) = self.unreadable.lock().pop() else { return Ok(false) };
         let name = path.file_stem().unwrap_or_default().to_string_lossy();
         let salt = SegmentName::parse(&name).map(|name| name.salt);
         let salt = salt.or_else(|| parse_journal_name(&name).map(|(_, salt)| salt));
@@ -746,7 +742,7 @@ impl ArchiveLog {
         }
         let is_old =
             |begun: u64| begun.saturating_add(partition_micros(retention.kept)) < retention.now;
-        let mut writer = lock(&self.writer);
+        let mut writer = self.writer.lock();
         // at low rates a journal would otherwise keep records that have expired, or stay damaged
         let is_due = is_old(*writer.begun.get_or_insert(retention.now))
             || writer.journal.damage() != Damage::None;
@@ -859,7 +855,7 @@ impl ArchiveLog {
         new_segments: Vec<Arc<SegmentFile>>,
     ) -> io::Result<()> {
         {
-            let mut files = self.files.write().unwrap_or_else(PoisonError::into_inner);
+            let mut files = self.files.write();
             let mut replaced = LogFiles::clone(&files);
             replaced
                 .journals
@@ -888,7 +884,7 @@ impl ArchiveLog {
         if let Ok(excess @ 1..) = u32::try_from(excess) {
             std::thread::sleep(CATCH_UP_PAUSE.saturating_mul(excess).min(CATCH_UP_PAUSE_MAX));
         }
-        let mut writer = lock(&self.writer);
+        let mut writer = self.writer.lock();
         let is_full = writer.journal.bytes() >= self.journal_bytes
             || writer.journal.count() >= JOURNAL_RECORDS_MAX;
         if is_full || writer.has_failed {
@@ -900,7 +896,7 @@ impl ArchiveLog {
     /// Creates a new journal, to which all further records are written.
     fn begin_journal(&self, writer: &mut JournalWriter) -> io::Result<()> {
         let journal = create_journal(&self.folder, writer.journal.number + 1)?;
-        let mut files = self.files.write().unwrap_or_else(PoisonError::into_inner);
+        let mut files = self.files.write();
         let mut with_journal = LogFiles::clone(&files);
         // a full disk leaves a journal without records at each attempt
         if writer.journal.count() == 0 && fs::remove_file(&writer.journal.path).is_ok() {
@@ -914,7 +910,7 @@ impl ArchiveLog {
     }
 
     fn files(&self) -> Arc<LogFiles> {
-        Arc::clone(&self.files.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.files.read())
     }
 
     fn failed(&self, error: &io::Error) -> StoreError {
@@ -1377,7 +1373,7 @@ mod tests {
             log.append(&[record("a", NOW + number, &"x".repeat(4_000))]).expect("stored");
         }
         maintain(&log, NOW);
-        let has_memory = || lock(&log.maintenance).buffer.capacity() > 0;
+        let has_memory = || log.maintenance.lock().buffer.capacity() > 0;
         assert!(has_memory(), "no record still refers to the content of the last journal");
         maintain(&log, NOW + HOUR);
         assert!(!has_memory());
@@ -1553,7 +1549,7 @@ mod tests {
     fn archive_log_starts_keep_their_format() {
         let epochs = vec![Epoch { id: 300, first_journal: 1 }, Epoch { id: 7, first_journal: 300 }];
         let mut wire_format =
-            crate::util::wire_format::WireFormatTest::load("archive", "starts of the log");
+            jabiru_util::wire_format::WireFormatTest::load("archive", "starts of the log");
         let encode = |epochs: &Vec<Epoch>| postcard::to_stdvec(epochs).expect("plain");
         wire_format
             .check_codec("epochs", &epochs, encode, |bytes| postcard::from_bytes(bytes).ok());

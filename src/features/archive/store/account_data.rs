@@ -6,23 +6,24 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use crate::cluster::hash::stable_hash;
-use crate::features::archive::log::requests::APPEND_BYTES_MAX;
-use crate::features::archive::store::ArchiveStore;
-use crate::features::archive::store::imported_ids::{IMPORTED_ID_BYTES_MAX, index_rows};
-use crate::features::archive::store::record::{ArchiveEntry, ArchiveRecord, LoggedMessage};
-use crate::router::archive::id::ArchiveId;
-use crate::router::archive::{ArchiveExport, ArchivePosition};
-use crate::store::change::{ChangeError, DurableChange};
-use crate::store::engine::StoreError;
-use crate::store::row_owners::AccountIncarnation;
-use crate::store::{Table, key_of};
-use crate::xml::element::Element;
-use crate::xmpp::date;
-use crate::xmpp::date::utc_millis;
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::namespaces::{CLIENT, DELAY, FORWARD, MAM, MUC_USER};
-use crate::xmpp::stanza::Stanza;
+use jabiru_cluster::hash::stable_hash;
+use jabiru_router::archive::id::ArchiveId;
+use jabiru_router::archive::{ArchiveExport, ArchivePosition};
+use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::engine::StoreError;
+use jabiru_store::row_owners::AccountIncarnation;
+use jabiru_store::{Table, key_of};
+use jabiru_xml::element::Element;
+use jabiru_xmpp::date;
+use jabiru_xmpp::date::utc_millis;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::namespaces::{CLIENT, DELAY, FORWARD, MAM, MUC_USER};
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::archive::log::requests::APPEND_BYTES_MAX;
+use crate::archive::store::ArchiveStore;
+use crate::archive::store::imported_ids::{IMPORTED_ID_BYTES_MAX, index_rows};
+use crate::archive::store::record::{ArchiveEntry, ArchiveRecord, LoggedMessage};
 
 /// The length of an encoded [`ArchiveId`].
 const KEY_BYTES: usize = 16;

@@ -7,18 +7,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_router::archive::OldMessageCounts;
+use jabiru_store::backup::{BackupRow, FurtherBackupRows};
+use jabiru_store::engine::StoreError;
+use jabiru_store::row_owners::AccountIncarnation;
+use jabiru_store::{Table, key_of};
+use jabiru_util::supervision::spawn;
 use tokio::sync::mpsc;
 
-use crate::features::archive::log::record::{OwnedRecord, RecordId};
-use crate::features::archive::log::requests::{CountRequest, ExportRequest};
-use crate::features::archive::store::ArchiveStore;
-use crate::features::archive::store::record::{LoggedMessage, archive_id};
-use crate::router::archive::OldMessageCounts;
-use crate::store::backup::{BackupRow, FurtherBackupRows};
-use crate::store::engine::StoreError;
-use crate::store::row_owners::AccountIncarnation;
-use crate::store::{Table, key_of};
-use crate::util::supervision::spawn;
+use crate::archive::log::record::{OwnedRecord, RecordId};
+use crate::archive::log::requests::{CountRequest, ExportRequest};
+use crate::archive::store::ArchiveStore;
+use crate::archive::store::record::{LoggedMessage, archive_id};
 
 /// Maximum number of pages of messages that wait to be written to a backup. While the queue is
 /// full, no further pages are requested.

@@ -12,17 +12,18 @@
 //! cannot overwrite each other's marks, and the mark with the greatest id applies.
 
 use std::collections::HashMap;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_router::archive::id::ArchiveId;
+use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::engine::StoreError;
+use jabiru_store::{DurableTables, Table, key_of};
+use parking_lot::RwLock;
 
-use crate::features::archive::log::record::RecordId;
-use crate::features::archive::replicated_log::RetentionPolicy;
-use crate::features::archive::store::record::{ArchiveRecord, record_id};
-use crate::router::archive::id::ArchiveId;
-use crate::store::change::{ChangeError, DurableChange};
-use crate::store::engine::StoreError;
-use crate::store::{DurableTables, Table, key_of};
+use crate::archive::log::record::RecordId;
+use crate::archive::replicated_log::RetentionPolicy;
+use crate::archive::store::record::{ArchiveRecord, record_id};
 
 /// The bytes that identify a row as a mark. A mark's key consists of the owner, this prefix and the
 /// id. A message's key consists only of the owner and the id.
@@ -162,7 +163,7 @@ impl DeletionMarks {
             changes.push(DurableChange::remove(Table::Archive, mark_key(owner, previous)));
         }
         self.durable.change(changes).await?;
-        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.write();
         known.insert(owner.into(), first_kept);
         Ok(())
     }
@@ -188,13 +189,13 @@ impl DeletionMarks {
     }
 
     fn last_known(&self, owner: &str) -> RecordId {
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.known.read();
         known.get(owner).copied().unwrap_or(RecordId::MIN)
     }
 
     /// Replaces the marks in memory by those that were found in the table.
     pub(super) fn set_known(&self, marks: HashMap<Box<str>, RecordId>) {
-        *self.known.write().unwrap_or_else(PoisonError::into_inner) = marks;
+        *self.known.write() = marks;
     }
 }
 

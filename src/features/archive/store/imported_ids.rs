@@ -11,20 +11,18 @@
 
 use std::collections::HashSet;
 
+use jabiru_cluster::hash::stable_hash;
+use jabiru_router::archive::id::ArchiveId;
+use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::engine::StoreError;
+use jabiru_store::{DurableTables, Table, key_of};
+use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::hash::stable_hash;
-use crate::features::archive::store::ArchiveStore;
-use crate::features::archive::store::paging::{ArchiveEntries, find_entry};
-use crate::features::archive::store::reader::ArchiveReader;
-use crate::features::archive::store::record::{
-    ArchiveEntry, ArchiveRecord, INDEX_PREFIX, is_index_key,
-};
-use crate::router::archive::id::ArchiveId;
-use crate::store::change::{ChangeError, DurableChange};
-use crate::store::engine::StoreError;
-use crate::store::{DurableTables, Table, key_of};
-use crate::xmpp::jid::BareJid;
+use crate::archive::store::ArchiveStore;
+use crate::archive::store::paging::{ArchiveEntries, find_entry};
+use crate::archive::store::reader::ArchiveReader;
+use crate::archive::store::record::{ArchiveEntry, ArchiveRecord, INDEX_PREFIX, is_index_key};
 
 /// Maximum length of an imported id in bytes. Those of known servers have at most 36.
 pub(super) const IMPORTED_ID_BYTES_MAX: usize = 1_023;
@@ -166,9 +164,9 @@ impl ArchiveStore {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use jabiru_util::wire_format::WireFormatTest;
 
     use super::*;
-    use crate::util::wire_format::WireFormatTest;
 
     fn entry(micros: u64, imported_id: Option<&str>) -> ArchiveEntry {
         let record = ArchiveRecord::new(1, 2, "a@b".into(), Bytes::from_static(b"<message/>"));

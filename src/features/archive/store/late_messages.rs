@@ -17,31 +17,29 @@
 //! has a full copy of.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use jabiru_cluster::home_node::home_node;
+use jabiru_router::archive::id::ArchiveId;
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::engine::StoreError;
+use jabiru_store::{Table, key_of, owner_of};
+use jabiru_util::{info, warn};
+use jabiru_xmpp::jid::BareJid;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::{JoinError, spawn_blocking};
-use tracing::{info, warn};
 
-use crate::cluster::home_node::home_node;
-use crate::features::archive::log::record::{LogRecord, OwnedRecord};
-use crate::features::archive::replicated_log::ReceivedRecords;
-use crate::features::archive::store::paging::ArchiveEntries;
-use crate::features::archive::store::record::{
+use crate::archive::log::record::{LogRecord, OwnedRecord};
+use crate::archive::replicated_log::ReceivedRecords;
+use crate::archive::store::paging::ArchiveEntries;
+use crate::archive::store::record::{
     ArchiveEntry, ArchiveRecord, LoggedMessage, archive_id, record_id,
 };
-use crate::features::archive::store::write_queue::ArchiveWrite;
-use crate::features::archive::store::{
-    ArchiveStore, OwnerSettings, RECENT_MICROS, ReplicatedPlace, Tail,
-};
-use crate::router::archive::id::ArchiveId;
-use crate::session_manager::dedup::DedupId;
-use crate::session_manager::delivery_token::DeliveryToken;
-use crate::store::change::{ChangeError, DurableChange};
-use crate::store::engine::StoreError;
-use crate::store::{Table, key_of, owner_of};
-use crate::util::supervision::lock;
-use crate::xmpp::jid::BareJid;
+use crate::archive::store::write_queue::ArchiveWrite;
+use crate::archive::store::{ArchiveStore, OwnerSettings, RECENT_MICROS, ReplicatedPlace, Tail};
 
 /// Maximum number of messages that are moved together.
 const MOVED_MAX: usize = 64;
@@ -92,7 +90,7 @@ struct OrderPlan {
 
 impl LateMessages {
     fn insert(&self, owner: &str, tail: &Tail, id: ArchiveId, place: ReplicatedPlace) {
-        let mut waiting = lock(&self.waiting);
+        let mut waiting = self.waiting.lock();
         if waiting.count >= WAITING_MAX {
             return;
         }
@@ -115,7 +113,7 @@ impl LateMessages {
     /// owner of the archive.
     async fn take(&self) -> BTreeMap<Box<str>, LateIds> {
         loop {
-            let waiting = std::mem::take(&mut *lock(&self.waiting));
+            let waiting = std::mem::take(&mut *self.waiting.lock());
             if !waiting.owners.is_empty() {
                 return waiting.owners;
             }
@@ -175,7 +173,7 @@ impl ArchiveStore {
     /// the account's current or recent home node has it.
     fn note_replicated(&self, owner: &str, id: ArchiveId) {
         let Some(tail) = self.tails.get(owner).map(|tail| Arc::clone(&tail)) else { return };
-        let mut tail = lock(&tail);
+        let mut tail = tail.lock();
         let place = tail.note_replicated(id);
         if place != ReplicatedPlace::Right {
             self.late_messages.insert(owner, &tail, id, place);

@@ -29,43 +29,44 @@ mod write_queue;
 mod writer;
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use dashmap::{DashMap, DashSet};
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::node_request::NodeRequest;
+use jabiru_router::archive::ArchivePosition;
+use jabiru_router::archive::config::{ArchivePolicy, Config};
+use jabiru_router::archive::content::is_archivable;
+use jabiru_router::archive::id::ArchiveId;
+use jabiru_router::extension::Modules;
+use jabiru_session_manager::contacts::ContactStore;
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::offline::OfflineStore;
+use jabiru_session_manager::row_cache::AccountRowCache;
+use jabiru_store::change::{CHANGE_BYTES_MAX, ChangeConfirmation, ChangeError};
+use jabiru_store::engine::StoreError;
+use jabiru_store::row_owners::AccountIncarnation;
+use jabiru_store::{DurableTables, Table};
+use jabiru_util::supervision::spawn_critical;
+use jabiru_util::{debug, error, warn};
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::stanza::Stanza;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-use tracing::{debug, error, warn};
 
-use crate::cluster::node::NodeId;
-use crate::cluster::node_request::NodeRequest;
-use crate::features::archive::metrics;
-use crate::features::archive::replicated_log::{
+use crate::archive::metrics;
+use crate::archive::replicated_log::{
     ReceivedRecords, ReplicatedLog, STORE_NAME, TOPIC, refuse_request,
 };
-use crate::features::archive::store::deletions::DeletionMarks;
-use crate::features::archive::store::late_messages::LateMessages;
-use crate::features::archive::store::preferences::ArchivePreferences;
-use crate::features::archive::store::record::ArchiveRecord;
-use crate::features::archive::store::write_queue::{ArchiveWrite, ArchiveWriteQueue};
-use crate::router::archive::ArchivePosition;
-use crate::router::archive::config::{ArchivePolicy, Config};
-use crate::router::archive::content::is_archivable;
-use crate::router::archive::id::ArchiveId;
-use crate::router::extension::Modules;
-use crate::session_manager::contacts::ContactStore;
-use crate::session_manager::dedup::DedupId;
-use crate::session_manager::delivery_token::DeliveryToken;
-use crate::session_manager::offline::OfflineStore;
-use crate::session_manager::row_cache::AccountRowCache;
-use crate::store::change::{CHANGE_BYTES_MAX, ChangeConfirmation, ChangeError};
-use crate::store::engine::StoreError;
-use crate::store::row_owners::AccountIncarnation;
-use crate::store::{DurableTables, Table};
-use crate::util::supervision::{lock, spawn_critical};
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::stanza::Stanza;
+use crate::archive::store::deletions::DeletionMarks;
+use crate::archive::store::late_messages::LateMessages;
+use crate::archive::store::preferences::ArchivePreferences;
+use crate::archive::store::record::ArchiveRecord;
+use crate::archive::store::write_queue::{ArchiveWrite, ArchiveWriteQueue};
 
 /// Number of archives whose [`Tail`] is cached in memory. When the cache reaches this size, tails
 /// that were not used recently are evicted. This many tails take about 20 MB (not measured).
@@ -288,7 +289,7 @@ impl ArchiveStore {
         if let Some(log) = &self.log {
             spawn_critical("log of archives", Arc::clone(log).keep_in_sync());
         }
-        if let Some(received) = lock(&self.received).take() {
+        if let Some(received) = self.received.lock().take() {
             spawn_critical("received messages", Arc::clone(self).watch_received(received));
         }
         spawn_critical("late messages", Arc::clone(self).order_late_messages());
@@ -337,7 +338,7 @@ impl ArchiveStore {
     /// deadlock.
     pub fn with_tail<T>(&self, account: &BareJid, act: impl FnOnce(&mut Tail) -> T) -> T {
         let tail = self.tail(account);
-        let mut tail = lock(&tail);
+        let mut tail = tail.lock();
         if tail.followed_since.is_none() && tail.is_numbered && self.has_caught_up() {
             tail.followed_since = Some(tail.last_position);
         }
@@ -442,7 +443,7 @@ impl ArchiveStore {
     async fn wait_until_stored(&self, owner: &BareJid) {
         // on a busy node, messages of other archives are always queued
         let tail = self.tails.get(owner.as_str()).map(|tail| Arc::clone(&tail));
-        let queued_count = tail.map_or(0, |tail| lock(&tail).queued_count);
+        let queued_count = tail.map_or(0, |tail| tail.lock().queued_count);
         self.write_queue.wait_until_stored(queued_count).await;
     }
 
@@ -557,7 +558,7 @@ impl ArchiveStore {
             let now = self.durable.cluster_time_millis().saturating_mul(1_000);
             self.tails.retain(|_, tail| {
                 Arc::strong_count(tail) > 1
-                    || lock(tail).last_position.saturating_add(RECENT_MICROS) > now
+                    || tail.lock().last_position.saturating_add(RECENT_MICROS) > now
             });
             // if most of them are in use, the next archive must not search all again
             let tails_max = TAILS_MAX.max(self.tails.len() + TAILS_MAX / 2);

@@ -5,10 +5,11 @@ use std::cmp::{max, min};
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
 
-use crate::features::archive::store::record::ArchiveEntry;
-use crate::router::archive::id::ArchiveId;
-use crate::store::engine::StoreError;
-use crate::xmpp::jid::Jid;
+use jabiru_router::archive::id::ArchiveId;
+use jabiru_store::engine::StoreError;
+use jabiru_xmpp::jid::Jid;
+
+use crate::archive::store::record::ArchiveEntry;
 
 /// Approximate maximum size of the messages on a page, in bytes. It is a quarter of the default
 /// limit on a client's send queue (`c2s.outbox_bytes_max`).
@@ -324,10 +325,11 @@ fn earlier(left: Option<ArchiveId>, right: Option<ArchiveId>) -> Option<ArchiveI
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::features::archive::store::record::ArchiveRecord;
     use bytes::Bytes;
     use proptest::prelude::*;
+
+    use super::*;
+    use crate::archive::store::record::ArchiveRecord;
 
     /// An archive for tests: the ids of its messages are `id(10)`, `id(20)` and so on.
     struct Archive(Vec<ArchiveEntry>);

@@ -1,11 +1,10 @@
 //! The archiving preferences of an account (XEP-0441).
 
+use jabiru_router::archive::config::ArchivePolicy;
+use jabiru_store::Table;
+use jabiru_store::change::DurableChange;
+use jabiru_xmpp::jid::{BareJid, Jid};
 use serde::{Deserialize, Serialize};
-
-use crate::router::archive::config::ArchivePolicy;
-use crate::store::Table;
-use crate::store::change::DurableChange;
-use crate::xmpp::jid::{BareJid, Jid};
 
 /// The preferences of one account. New fields are only added at the end, because the stored form
 /// has no field names.

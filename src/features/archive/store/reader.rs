@@ -12,24 +12,23 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use tracing::warn;
+use jabiru_router::archive::id::ArchiveId;
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_store::engine::StoreError;
+use jabiru_store::row_owners::AccountIncarnation;
+use jabiru_store::{DurableTables, Table};
+use jabiru_util::warn;
+use jabiru_xmpp::jid::BareJid;
 
-use crate::features::archive::log::record::{LogRecord, RecordId};
-use crate::features::archive::log::store::ArchiveLog;
-use crate::features::archive::store::paging::{
+use crate::archive::log::record::{LogRecord, RecordId};
+use crate::archive::log::store::ArchiveLog;
+use crate::archive::store::paging::{
     ArchiveEntries, ArchivePage, ArchivePageError, ArchiveQuery, select_page,
 };
-use crate::features::archive::store::record::{
+use crate::archive::store::record::{
     ArchiveEntry, ArchiveRecord, LoggedMessage, archive_id, is_index_key, record_id,
 };
-use crate::features::archive::store::{ArchiveStore, OWN_IDS_MAX, RECENT_MICROS, TableStart, Tail};
-use crate::router::archive::id::ArchiveId;
-use crate::session_manager::dedup::DedupId;
-use crate::store::engine::StoreError;
-use crate::store::row_owners::AccountIncarnation;
-use crate::store::{DurableTables, Table};
-use crate::util::supervision::lock;
-use crate::xmpp::jid::BareJid;
+use crate::archive::store::{ArchiveStore, OWN_IDS_MAX, RECENT_MICROS, TableStart, Tail};
 
 /// Minimum number of rows per read of the durable table. The tombstones of removed rows count as
 /// rows but are not returned, so a read of a single row could come back empty.
@@ -246,7 +245,7 @@ impl ArchiveStore {
         let position = reader.log.map_or(position, |log| log.first_kept.micros().max(position));
         let has_caught_up = self.has_caught_up();
         let tail = self.tail(owner);
-        let mut tail = lock(&tail);
+        let mut tail = tail.lock();
         if has_caught_up && tail.followed_since.is_none() {
             tail.followed_since = Some(position);
         }

@@ -6,15 +6,15 @@
 //! its messages apart from those of the old account.
 
 use bytes::Bytes;
+use jabiru_router::archive::id::ArchiveId;
+use jabiru_store::row_owners::AccountIncarnation;
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::kind::{Kind, MessageType};
+use jabiru_xmpp::namespaces::RETRACTION;
+use jabiru_xmpp::stanza::Stanza;
 use serde::{Deserialize, Serialize};
 
-use crate::features::archive::log::record::{LogRecord, OwnedRecord, RecordId};
-use crate::router::archive::id::ArchiveId;
-use crate::store::row_owners::AccountIncarnation;
-use crate::xmpp::jid::Jid;
-use crate::xmpp::kind::{Kind, MessageType};
-use crate::xmpp::namespaces::RETRACTION;
-use crate::xmpp::stanza::Stanza;
+use crate::archive::log::record::{LogRecord, OwnedRecord, RecordId};
 
 /// An archived message, as it is encoded in a row of the durable table or in a record of the log.
 /// New fields are only added at the end, because the encoded form has no field names.
@@ -199,12 +199,13 @@ impl ArchiveRecord {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_router::archive::config::ArchivePolicy;
+    use jabiru_store::key_of;
+    use jabiru_util::wire_format::WireFormatTest;
+
     use super::*;
-    use crate::features::archive::store::deletions::{mark_key, mark_value};
-    use crate::features::archive::store::preferences::ArchivePreferences;
-    use crate::router::archive::config::ArchivePolicy;
-    use crate::store::key_of;
-    use crate::util::wire_format::WireFormatTest;
+    use crate::archive::store::deletions::{mark_key, mark_value};
+    use crate::archive::store::preferences::ArchivePreferences;
 
     #[test]
     fn logged_message_belongs_to_one_account_of_its_name() {

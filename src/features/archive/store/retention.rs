@@ -13,23 +13,22 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_router::archive::id::ArchiveId;
+use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::engine::StoreError;
+use jabiru_store::{Table, key_of, owner_of};
+use jabiru_util::aligned_sleep::aligned_sleep;
+use jabiru_util::{debug, warn};
+use jabiru_xmpp::jid::BareJid;
 use tokio::task::{JoinError, spawn_blocking};
 use tokio::time::{Instant, sleep};
-use tracing::{debug, warn};
 
-use crate::features::archive::log::record::{LogRecord, OwnedRecord, RecordId};
-use crate::features::archive::log::record_store::{OwnerPage, RecordStore};
-use crate::features::archive::log::requests::count_before;
-use crate::features::archive::store::ArchiveStore;
-use crate::features::archive::store::paging::ArchiveEntries;
-use crate::features::archive::store::record::{ArchiveEntry, record_id};
-use crate::router::archive::id::ArchiveId;
-use crate::store::change::{ChangeError, DurableChange};
-use crate::store::engine::StoreError;
-use crate::store::{Table, key_of, owner_of};
-use crate::util::aligned_sleep::aligned_sleep;
-use crate::util::supervision::lock;
-use crate::xmpp::jid::BareJid;
+use crate::archive::log::record::{LogRecord, OwnedRecord, RecordId};
+use crate::archive::log::record_store::{OwnerPage, RecordStore};
+use crate::archive::log::requests::count_before;
+use crate::archive::store::ArchiveStore;
+use crate::archive::store::paging::ArchiveEntries;
+use crate::archive::store::record::{ArchiveEntry, record_id};
 
 /// How often all archives are checked against their limits. This is an unmeasured default. It can
 /// be long: expired messages are hidden from clients anyway, and an archive that grows far too
@@ -361,7 +360,7 @@ impl ArchiveStore {
         let first_number = if is_in_order { first.record.number } else { 1 };
         // update the in-memory state of the archive, but do not create it for an idle archive
         if let Some(tail) = self.tails.get(owner.as_str()).map(|tail| Arc::clone(&tail)) {
-            lock(&tail).first_number = number.max(first_number);
+            tail.lock().first_number = number.max(first_number);
         }
         if first_number >= number {
             return Ok(None);
@@ -447,7 +446,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::features::archive::store::record::ArchiveRecord;
+    use crate::archive::store::record::ArchiveRecord;
 
     /// Messages at the positions 1, 2 and so on.
     struct NumberedMessages(Vec<ArchiveEntry>);

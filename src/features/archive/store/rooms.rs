@@ -11,25 +11,25 @@
 //! has on disk).
 
 use bytes::Bytes;
+use jabiru_router::archive::ArchivePosition;
+use jabiru_router::archive::config::ArchivePolicy;
+use jabiru_router::archive::id::ArchiveId;
+use jabiru_router::archive::rooms::{ArchivedRoomMessage, RoomArchiveState};
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::engine::StoreError;
+use jabiru_store::{Table, key_of};
+use jabiru_util::warn;
+use jabiru_xmpp::jid::BareJid;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::block_in_place;
-use tracing::warn;
 
-use crate::features::archive::log::record::RecordId;
-use crate::features::archive::store::deletions::parse_mark;
-use crate::features::archive::store::record::{ArchiveEntry, ArchiveRecord};
-use crate::features::archive::store::write_queue::ArchiveWrite;
-use crate::features::archive::store::{ArchiveStore, OwnerSettings, Tail};
-use crate::router::archive::ArchivePosition;
-use crate::router::archive::config::ArchivePolicy;
-use crate::router::archive::id::ArchiveId;
-use crate::router::archive::rooms::{ArchivedRoomMessage, RoomArchiveState};
-use crate::session_manager::dedup::DedupId;
-use crate::session_manager::delivery_token::DeliveryToken;
-use crate::store::change::{ChangeError, DurableChange};
-use crate::store::engine::StoreError;
-use crate::store::{Table, key_of};
-use crate::xmpp::jid::BareJid;
+use crate::archive::log::record::RecordId;
+use crate::archive::store::deletions::parse_mark;
+use crate::archive::store::record::{ArchiveEntry, ArchiveRecord};
+use crate::archive::store::write_queue::ArchiveWrite;
+use crate::archive::store::{ArchiveStore, OwnerSettings, Tail};
 
 /// Maximum number of messages that are removed in one write to the durable table.
 const BATCH_MAX: usize = 1_024;

@@ -7,18 +7,19 @@
 //! the responsibility for the message. The token ends once the message is on disk.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use jabiru_router::archive::id::ArchiveId;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_store::change::DurableChange;
+use jabiru_store::{Table, key_of};
+use jabiru_xmpp::jid::BareJid;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 
-use crate::features::archive::log::record::{LogRecord, OwnedRecord};
-use crate::features::archive::store::record::{ArchiveRecord, encode_logged, record_id};
-use crate::router::archive::id::ArchiveId;
-use crate::session_manager::delivery_token::DeliveryToken;
-use crate::store::change::DurableChange;
-use crate::store::{Table, key_of};
-use crate::xmpp::jid::BareJid;
+use crate::archive::log::record::{LogRecord, OwnedRecord};
+use crate::archive::store::record::{ArchiveRecord, encode_logged, record_id};
 
 /// The maximum total size of the waiting messages, in bytes. When the queue is full, messages are
 /// delivered without being archived, so that a failing disk does not stop conversations. This is an
@@ -173,7 +174,7 @@ impl ArchiveWriteQueue {
     }
 
     fn lock(&self) -> MutexGuard<'_, WaitingWrites> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiting.lock()
     }
 }
 

@@ -9,21 +9,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hashbrown::HashMap;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_store::DurableTables;
+use jabiru_store::change::DurableChange;
+use jabiru_util::supervision::spawn;
+use jabiru_util::{debug, warn};
+use jabiru_xmpp::jid::BareJid;
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
-use tracing::{debug, warn};
 
-use crate::features::archive::log::requests::APPEND_BYTES_MAX;
-use crate::features::archive::metrics;
-use crate::features::archive::replicated_log::ReplicatedLog;
-use crate::features::archive::store::ArchiveStore;
-use crate::features::archive::store::write_queue::ArchiveWrite;
-use crate::session_manager::delivery_token::DeliveryToken;
-use crate::store::DurableTables;
-use crate::store::change::DurableChange;
-use crate::util::supervision::spawn;
-use crate::xmpp::jid::BareJid;
+use crate::archive::log::requests::APPEND_BYTES_MAX;
+use crate::archive::metrics;
+use crate::archive::replicated_log::ReplicatedLog;
+use crate::archive::store::ArchiveStore;
+use crate::archive::store::write_queue::ArchiveWrite;
 
 /// Maximum number of batches that are being written at the same time. At this limit, new messages
 /// wait and are then written together.
@@ -310,7 +310,7 @@ fn row_batches(writes: Vec<ArchiveWrite>) -> Vec<RowBatch> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::features::archive::store::write_queue::test_write;
+    use crate::archive::store::write_queue::test_write;
 
     #[test]
     fn archive_writes_are_batched_up_to_a_size() {

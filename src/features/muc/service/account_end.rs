@@ -5,32 +5,32 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use tracing::info;
-
-use crate::features::muc::actions::{self, RoomError};
-use crate::features::muc::affiliation::{Affiliation, Role};
-use crate::features::muc::closed_room::persistent_room;
-use crate::features::muc::handler::{finish_step, stanza_output};
-use crate::features::muc::merge::apply_merged_changes;
-use crate::features::muc::room_parts::StoredRoom;
-use crate::features::muc::service::MucService;
-use crate::features::muc::service::replica::RoomReplica;
-use crate::features::muc::state::RoomState;
-use crate::features::muc::step::{RoomChange, RoomRecipients, RoomRowAction, RoomStep};
-use crate::router::account_end::{
+use jabiru_router::account_end::{
     AccountEndFuture, AccountEndListener, EndedAccounts, change_holders, search,
 };
-use crate::router::extension::{Modules, RouterHandle};
-use crate::session_manager::delivery_token::DeliveryToken;
-use crate::store::Table;
-use crate::store::change::ChangeError;
-use crate::store::engine::StoreError;
-use crate::store::fields::without_field_times;
-use crate::xml::element::Element;
-use crate::xmpp::jid::BareJid;
-use crate::xmpp::kind::{Kind, MessageType};
-use crate::xmpp::namespaces::{CLIENT, MUC_USER};
-use crate::xmpp::stanza::Stanza;
+use jabiru_router::extension::{Modules, RouterHandle};
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_store::Table;
+use jabiru_store::change::ChangeError;
+use jabiru_store::engine::StoreError;
+use jabiru_store::fields::without_field_times;
+use jabiru_util::info;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::kind::{Kind, MessageType};
+use jabiru_xmpp::namespaces::{CLIENT, MUC_USER};
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::muc::actions::{self, RoomError};
+use crate::muc::affiliation::{Affiliation, Role};
+use crate::muc::closed_room::persistent_room;
+use crate::muc::handler::{finish_step, stanza_output};
+use crate::muc::merge::apply_merged_changes;
+use crate::muc::room_parts::StoredRoom;
+use crate::muc::service::MucService;
+use crate::muc::service::replica::RoomReplica;
+use crate::muc::state::RoomState;
+use crate::muc::step::{RoomChange, RoomRecipients, RoomRowAction, RoomStep};
 
 /// Number of rows that are read from the disk at a time.
 const READ_ROWS: usize = 256;

@@ -8,33 +8,31 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use jabiru_cluster::node_request::NodeRequest;
+use jabiru_router::dispatch::RouteContext;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_store::change::DurableChange;
+use jabiru_store::engine::StoreError;
+use jabiru_store::fields::without_field_times;
+use jabiru_store::{DurableTables, Table};
+use jabiru_util::info;
+use jabiru_util::unix_time::now_seconds;
+use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
-use tracing::info;
 
-use crate::cluster::node_request::NodeRequest;
-use crate::features::muc::actions::{
-    RoomAdminAction, RoomAdminCommand, RoomAdminOutcome, RoomError,
-};
-use crate::features::muc::affiliation::Affiliation;
-use crate::features::muc::closed_room::{self, ClosedRoom};
-use crate::features::muc::merge::close_room;
-use crate::features::muc::operator::set_affiliation;
-use crate::features::muc::operator_message;
-use crate::features::muc::room_parts::{AffiliationEntry, StoredRoom};
-use crate::features::muc::service::MucService;
-use crate::features::muc::service::replica::RoomReplica;
-use crate::features::muc::service::topic::LIST_ALL;
-use crate::features::muc::settings::RoomSettings;
-use crate::features::muc::state::RoomState;
-use crate::router::dispatch::RouteContext;
-use crate::session_manager::delivery_token::DeliveryToken;
-use crate::store::change::DurableChange;
-use crate::store::engine::StoreError;
-use crate::store::fields::without_field_times;
-use crate::store::{DurableTables, Table};
-use crate::util::unix_time::now_seconds;
-use crate::xmpp::jid::BareJid;
+use crate::muc::actions::{RoomAdminAction, RoomAdminCommand, RoomAdminOutcome, RoomError};
+use crate::muc::affiliation::Affiliation;
+use crate::muc::closed_room::{self, ClosedRoom};
+use crate::muc::merge::close_room;
+use crate::muc::operator::set_affiliation;
+use crate::muc::operator_message;
+use crate::muc::room_parts::{AffiliationEntry, StoredRoom};
+use crate::muc::service::MucService;
+use crate::muc::service::replica::RoomReplica;
+use crate::muc::service::topic::LIST_ALL;
+use crate::muc::settings::RoomSettings;
+use crate::muc::state::RoomState;
 
 /// Maximum number of rooms in a page.
 pub const PAGE_MAX: usize = 1_000;

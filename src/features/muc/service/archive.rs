@@ -7,22 +7,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use jabiru_router::archive::rooms::SenderVisibility;
+use jabiru_util::supervision::spawn;
+use jabiru_util::{debug, warn};
+use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::stanza::Stanza;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
-use tracing::{debug, warn};
 
-use crate::features::muc::affiliation::Role;
-use crate::features::muc::handler::{self, RoomContext, RoomInput};
-use crate::features::muc::retraction;
-use crate::features::muc::service::MucService;
-use crate::features::muc::service::replica::RoomReplica;
-use crate::features::muc::step::RoomStep;
-use crate::router::archive::rooms::SenderVisibility;
-use crate::util::supervision::spawn;
-use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
-use crate::xmpp::jid::BareJid;
-use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::stanza::Stanza;
+use crate::muc::affiliation::Role;
+use crate::muc::handler::{self, RoomContext, RoomInput};
+use crate::muc::retraction;
+use crate::muc::service::MucService;
+use crate::muc::service::replica::RoomReplica;
+use crate::muc::step::RoomStep;
 
 /// Maximum number of clients' archive queries that may be pending on this node, for all rooms
 /// together. Further queries are refused, and their clients may retry. This is an unmeasured

@@ -6,27 +6,27 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tracing::{debug, warn};
+use jabiru_cluster::node_request::NodeRequest;
+use jabiru_store::Table;
+use jabiru_store::change::DurableChange;
+use jabiru_store::fields::without_field_times;
+use jabiru_util::supervision::spawn;
+use jabiru_util::unix_time::now_seconds;
+use jabiru_util::{debug, warn};
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::StanzaCondition;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::{CLIENT, DISCO_INFO, DISCO_ITEMS, PING};
+use jabiru_xmpp::stanza::Stanza;
 
-use crate::cluster::node_request::NodeRequest;
-use crate::features::muc::closed_room::ClosedRoom;
-use crate::features::muc::disco;
-use crate::features::muc::room_parts::StoredRoom;
-use crate::features::muc::service::MucService;
-use crate::features::muc::service::replica::RoomReplica;
-use crate::features::muc::service::topic::LIST_PUBLIC;
-use crate::features::muc::state::RoomState;
-use crate::store::Table;
-use crate::store::change::DurableChange;
-use crate::store::fields::without_field_times;
-use crate::util::supervision::spawn;
-use crate::util::unix_time::now_seconds;
-use crate::xml::element::Element;
-use crate::xmpp::error::StanzaCondition;
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::kind::{IqType, Kind};
-use crate::xmpp::namespaces::{CLIENT, DISCO_INFO, DISCO_ITEMS, PING};
-use crate::xmpp::stanza::Stanza;
+use crate::muc::closed_room::ClosedRoom;
+use crate::muc::disco;
+use crate::muc::room_parts::StoredRoom;
+use crate::muc::service::MucService;
+use crate::muc::service::replica::RoomReplica;
+use crate::muc::service::topic::LIST_PUBLIC;
+use crate::muc::state::RoomState;
 
 /// Maximum number of rooms in the list that a client receives. Further rooms are left out. This is
 /// an unmeasured default, chosen to be more than a user would read.

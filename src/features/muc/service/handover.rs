@@ -9,21 +9,19 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::node_request::{NODE_REQUEST_BYTES_MAX, NodeRequest};
+use jabiru_util::supervision::spawn;
+use jabiru_util::{debug, warn};
+use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
-use tracing::{debug, warn};
 
-use crate::cluster::node::NodeId;
-use crate::cluster::node_request::{NODE_REQUEST_BYTES_MAX, NodeRequest};
-use crate::features::muc::fork::Fork;
-use crate::features::muc::service::MucService;
-use crate::features::muc::service::replica::{BackupReplica, RoomReplica, RoomSnapshot};
-use crate::features::muc::service::replica_message::{
-    MESSAGE_BYTES_MAX, ReplicaMessage, encode_with_fork,
-};
-use crate::features::muc::service::topic::{HAND_OVER, SNAPSHOT_PART};
-use crate::util::supervision::spawn;
-use crate::xmpp::jid::BareJid;
+use crate::muc::fork::Fork;
+use crate::muc::service::MucService;
+use crate::muc::service::replica::{BackupReplica, RoomReplica, RoomSnapshot};
+use crate::muc::service::replica_message::{MESSAGE_BYTES_MAX, ReplicaMessage, encode_with_fork};
+use crate::muc::service::topic::{HAND_OVER, SNAPSHOT_PART};
 
 /// How long to wait for another node to send a room, or a part of it. The limit matters only for a
 /// slow node, because a lost node is detected sooner. This is an unmeasured default.

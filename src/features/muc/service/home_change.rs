@@ -7,32 +7,32 @@
 //! merged.
 
 use std::cmp::Reverse;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
+use jabiru_cluster::members::ClusterMembers;
+use jabiru_cluster::node::{NodeId, NodeName};
+use jabiru_cluster::node_request::NodeRequest;
+use jabiru_router::im::presence;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::session::{BoundSession, SessionRef};
+use jabiru_store::Table;
+use jabiru_util::supervision::{for_each_caught, spawn};
+use jabiru_util::{debug, info, warn};
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::PresenceType;
 use tokio::time::sleep;
-use tracing::{debug, info, warn};
 
-use crate::cluster::members::ClusterMembers;
-use crate::cluster::node::{NodeId, NodeName};
-use crate::cluster::node_request::NodeRequest;
-use crate::features::muc::exit::remove_lost_sessions;
-use crate::features::muc::replica_merge::merge_replicas;
-use crate::features::muc::service::MucService;
-use crate::features::muc::service::handover::HandedOverReplica;
-use crate::features::muc::service::replica::{HomeReplica, RoomReplica, RoomSnapshot};
-use crate::features::muc::service::replica_message::ReplicaMessage;
-use crate::features::muc::service::room_rows;
-use crate::features::muc::state::RoomState;
-use crate::features::muc::step::RoomStep;
-use crate::router::im::presence;
-use crate::session_manager::delivery_token::DeliveryToken;
-use crate::session_manager::session::{BoundSession, SessionRef};
-use crate::store::Table;
-use crate::util::supervision::{for_each_caught, spawn};
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::kind::PresenceType;
+use crate::muc::exit::remove_lost_sessions;
+use crate::muc::replica_merge::merge_replicas;
+use crate::muc::service::MucService;
+use crate::muc::service::handover::HandedOverReplica;
+use crate::muc::service::replica::{HomeReplica, RoomReplica, RoomSnapshot};
+use crate::muc::service::replica_message::ReplicaMessage;
+use crate::muc::service::room_rows;
+use crate::muc::state::RoomState;
+use crate::muc::step::RoomStep;
 
 /// Pause before this node checks again whether an occupant's node is lost. Unmeasured default.
 ///
@@ -78,7 +78,7 @@ impl MucService {
     pub(super) fn check_rooms(&self, members: &Arc<ClusterMembers>) {
         self.record_forks();
         let previous = {
-            let mut known = self.members.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut known = self.members.lock();
             known.replace(Arc::clone(members))
         };
         self.partial_messages.retain_nodes(members);
@@ -117,7 +117,7 @@ impl MucService {
         if self.modules.cluster.members().contains(other) {
             return;
         }
-        let before = self.members.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let before = self.members.lock().clone();
         if let Some(lost) = before.as_ref().and_then(|before| before.get(other)) {
             state.begin_fork(lost.node.name.as_str());
         }

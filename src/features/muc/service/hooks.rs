@@ -3,17 +3,17 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_cluster::members::ClusterMembers;
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::node_request::NodeRequest;
+use jabiru_router::UnfinishedWork;
+use jabiru_router::dispatch::RouteContext;
+use jabiru_router::domain_service::{DomainService, ReturnedEnvelope};
+use jabiru_router::envelope::EnvelopeCommand;
+use jabiru_session_manager::session::BoundSession;
+use jabiru_xmpp::stanza::Stanza;
 
-use crate::cluster::members::ClusterMembers;
-use crate::cluster::node::NodeId;
-use crate::cluster::node_request::NodeRequest;
-use crate::features::muc::service::{MucService, topic};
-use crate::router::UnfinishedWork;
-use crate::router::dispatch::RouteContext;
-use crate::router::domain_service::{DomainService, ReturnedEnvelope};
-use crate::router::envelope::EnvelopeCommand;
-use crate::session_manager::session::BoundSession;
-use crate::xmpp::stanza::Stanza;
+use crate::muc::service::{MucService, topic};
 
 impl MucService {
     fn is_addressee_of(&self, stanza: &Stanza) -> bool {

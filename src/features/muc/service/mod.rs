@@ -27,44 +27,45 @@ mod vcard;
 mod wire_format;
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
 use dashmap::DashMap;
-use tracing::{debug, warn};
+use jabiru_cluster::envelope_token::{EnvelopeObserver, EnvelopeToken};
+use jabiru_cluster::members::ClusterMembers;
+use jabiru_cluster::node::NodeId;
+use jabiru_router::Router;
+use jabiru_router::account_queues::AccountQueueFull;
+use jabiru_router::archive::rooms::RoomArchiveState;
+use jabiru_router::dispatch::RouteContext;
+use jabiru_router::envelope::{EnvelopeCommand, EnvelopeHeader};
+use jabiru_router::extension::Modules;
+use jabiru_sasl::hash::HashFunction;
+use jabiru_session_manager::cluster_secret::ClusterSecret;
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::session::{BoundSession, SessionRef};
+use jabiru_util::flow_order::{FlowGuard, FlowOrder};
+use jabiru_util::log_rate_limiter::LogRateLimiter;
+use jabiru_util::supervision::spawn;
+use jabiru_util::{debug, warn};
+use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::{BareJid, Domain, Jid};
+use jabiru_xmpp::kind::{Kind, PresenceType};
+use jabiru_xmpp::stanza::Stanza;
+use parking_lot::Mutex;
 
-use crate::cluster::envelope_token::{EnvelopeObserver, EnvelopeToken};
-use crate::cluster::members::ClusterMembers;
-use crate::cluster::node::NodeId;
-use crate::features::muc::affiliation::Affiliation;
-use crate::features::muc::config::Config;
-use crate::features::muc::handler::{RoomContext, RoomInput};
-use crate::features::muc::metrics;
-use crate::features::muc::service::archive::ArchiveReadLimits;
-use crate::features::muc::service::handover::SnapshotOffer;
-use crate::features::muc::service::replica::RoomReplica;
-use crate::features::muc::service::replica_message::{PartialReplicaMessages, ReplicaMessage};
-use crate::features::muc::service::replicas::RoomReplicas;
-use crate::features::muc::service::stored_room_counts::{RoomCount, StoredRoomCounts};
-use crate::features::muc::step::RoomStep;
-use crate::router::Router;
-use crate::router::account_queues::AccountQueueFull;
-use crate::router::archive::rooms::RoomArchiveState;
-use crate::router::dispatch::RouteContext;
-use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
-use crate::router::extension::Modules;
-use crate::sasl::hash::HashFunction;
-use crate::session_manager::cluster_secret::ClusterSecret;
-use crate::session_manager::dedup::DedupId;
-use crate::session_manager::delivery_token::DeliveryToken;
-use crate::session_manager::session::{BoundSession, SessionRef};
-use crate::util::flow_order::{FlowGuard, FlowOrder};
-use crate::util::log_rate_limiter::LogRateLimiter;
-use crate::util::supervision::spawn;
-use crate::xmpp::error::{ErrorType, StanzaCondition, StanzaError};
-use crate::xmpp::jid::{BareJid, Domain, Jid};
-use crate::xmpp::kind::{Kind, PresenceType};
-use crate::xmpp::stanza::Stanza;
+use crate::muc::affiliation::Affiliation;
+use crate::muc::config::Config;
+use crate::muc::handler::{RoomContext, RoomInput};
+use crate::muc::metrics;
+use crate::muc::service::archive::ArchiveReadLimits;
+use crate::muc::service::handover::SnapshotOffer;
+use crate::muc::service::replica::RoomReplica;
+use crate::muc::service::replica_message::{PartialReplicaMessages, ReplicaMessage};
+use crate::muc::service::replicas::RoomReplicas;
+use crate::muc::service::stored_room_counts::{RoomCount, StoredRoomCounts};
+use crate::muc::step::RoomStep;
 
 /// Topic numbers that identify the kinds of node-to-node requests about chat rooms.
 mod topic {
@@ -79,7 +80,7 @@ mod topic {
     /// Request for a page of the receiving node's rooms, public or not.
     pub(super) const LIST_ALL: u8 = 43;
     /// Request to create, change or close a room whose home node is the receiving node.
-    pub(super) const ADMIN_COMMAND: u8 = crate::features::muc::actions::TOPIC;
+    pub(super) const ADMIN_COMMAND: u8 = crate::muc::actions::TOPIC;
 }
 
 /// Maximum number of times that a stanza is forwarded between nodes to reach the room's home node.
@@ -484,7 +485,7 @@ impl MucService {
         }
         let RoomCount { total, owned } = self.count_rooms(&from.bare());
         if total >= config.rooms_max {
-            let mut warning = self.rooms_max_warning.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut warning = self.rooms_max_warning.lock();
             if let Some(refused) = warning.record_event() {
                 warn!(
                     rooms = total,

@@ -10,31 +10,31 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-use tracing::{trace, warn};
-
-use crate::cluster::core_events::ReturnReason;
-use crate::cluster::envelope_token::{EnvelopeObserver, EnvelopeToken};
-use crate::cluster::node::NodeId;
-use crate::features::muc::room_parts::OccupantSession;
-use crate::features::muc::service::MucService;
-use crate::features::muc::service::replica::RoomReplica;
-use crate::features::muc::stanzas::{self, without_recipient};
-use crate::features::muc::state::RoomState;
-use crate::features::muc::step::{RoomOutput, RoomRecipients, RoomStep};
-use crate::net::outbox::OutboxItem;
-use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
-use crate::router::extension::HookVerdict;
-use crate::router::session_ref;
-use crate::session_manager::dedup::DedupId;
-use crate::session_manager::delivery_token::DeliveryToken;
-use crate::session_manager::session::{
+use jabiru_cluster::core_events::ReturnReason;
+use jabiru_cluster::envelope_token::{EnvelopeObserver, EnvelopeToken};
+use jabiru_cluster::node::NodeId;
+use jabiru_net::outbox::OutboxItem;
+use jabiru_router::envelope::{EnvelopeCommand, EnvelopeHeader};
+use jabiru_router::extension::HookVerdict;
+use jabiru_router::session_ref;
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::session::{
     BoundSession, DIRECTED_MAX, SessionNumber, SessionRef, SessionWriteError, SessionWriteOutcome,
 };
-use crate::xmpp::circular::Circular;
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::kind::{Kind, PresenceType};
-use crate::xmpp::stanza::Stanza;
+use jabiru_util::{trace, warn};
+use jabiru_xmpp::circular::Circular;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::{Kind, PresenceType};
+use jabiru_xmpp::stanza::Stanza;
+use serde::{Deserialize, Serialize};
+
+use crate::muc::room_parts::OccupantSession;
+use crate::muc::service::MucService;
+use crate::muc::service::replica::RoomReplica;
+use crate::muc::stanzas::{self, without_recipient};
+use crate::muc::state::RoomState;
+use crate::muc::step::{RoomOutput, RoomRecipients, RoomStep};
 
 /// Target size of an envelope in bytes. A stanza that does not fit starts the next envelope. An
 /// envelope is larger only if it holds a single oversized stanza, which can have up to 1 MiB. That

@@ -6,14 +6,14 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use jabiru_cluster::node::NodeId;
+use jabiru_session_manager::delivery_token::{DeliveryToken, TokenWatch};
+use jabiru_store::row::RowTimestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::node::NodeId;
-use crate::features::muc::room_parts::StoredRoom;
-use crate::features::muc::state::RoomState;
-use crate::features::muc::step::RoomStep;
-use crate::session_manager::delivery_token::{DeliveryToken, TokenWatch};
-use crate::store::row::RowTimestamp;
+use crate::muc::room_parts::StoredRoom;
+use crate::muc::state::RoomState;
+use crate::muc::step::RoomStep;
 
 /// Maximum number of recent changes ([`RoomStep`]) that a replica remembers for redelivery to the
 /// occupants. Beyond this number, the oldest are treated as delivered. This is an unmeasured

@@ -4,15 +4,15 @@
 
 use bytes::Bytes;
 use dashmap::DashMap;
+use jabiru_cluster::frame::ENVELOPE_BYTES_MAX;
+use jabiru_cluster::members::ClusterMembers;
+use jabiru_cluster::node::NodeId;
+use jabiru_util::warn;
 use serde::{Deserialize, Serialize};
-use tracing::warn;
 
-use crate::cluster::frame::ENVELOPE_BYTES_MAX;
-use crate::cluster::members::ClusterMembers;
-use crate::cluster::node::NodeId;
-use crate::features::muc::fork::Fork;
-use crate::features::muc::service::replica::RoomSnapshot;
-use crate::features::muc::step::RoomStep;
+use crate::muc::fork::Fork;
+use crate::muc::service::replica::RoomSnapshot;
+use crate::muc::step::RoomStep;
 
 /// Space in an envelope that is reserved for its header, in bytes.
 const HEADER_BYTES: usize = 64;
@@ -141,12 +141,13 @@ impl PartialReplicaMessages {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_router::envelope::{EnvelopeCommand, EnvelopeHeader};
+    use jabiru_xmpp::jid::BareJid;
+
     use super::*;
-    use crate::features::muc::room_parts::StoredRoom;
-    use crate::features::muc::state::RoomState;
-    use crate::features::muc::step::RoomChange;
-    use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
-    use crate::xmpp::jid::BareJid;
+    use crate::muc::room_parts::StoredRoom;
+    use crate::muc::state::RoomState;
+    use crate::muc::step::RoomChange;
 
     const FROM: NodeId = NodeId { generation: 1, random: 2 };
 

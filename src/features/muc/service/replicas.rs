@@ -2,14 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::ops::{Bound, ControlFlow};
-use std::sync::Mutex;
 
 use dashmap::DashMap;
 use dashmap::iter::{Iter, IterMut};
 use dashmap::mapref::multiple::RefMulti;
 use dashmap::mapref::one::{Ref, RefMut};
-
-use crate::util::supervision::lock;
+use parking_lot::Mutex;
 
 /// Number of addresses that [`RoomReplicas::visit_from`] takes from the sorted set at a time.
 const BATCH: usize = 64;
@@ -45,7 +43,7 @@ impl<T> RoomReplicas<T> {
     }
 
     pub(super) fn insert(&self, room: Box<str>, replica: T) -> Option<T> {
-        let mut sorted = lock(&self.sorted);
+        let mut sorted = self.sorted.lock();
         sorted.insert(room.clone());
         self.by_address.insert(room, replica)
     }
@@ -59,7 +57,7 @@ impl<T> RoomReplicas<T> {
         room: &str,
         is_removed: impl FnOnce(&T) -> bool,
     ) -> Option<(Box<str>, T)> {
-        let mut sorted = lock(&self.sorted);
+        let mut sorted = self.sorted.lock();
         let removed = self.by_address.remove_if(room, |_, replica| is_removed(replica))?;
         sorted.remove(room);
         Some(removed)
@@ -70,7 +68,7 @@ impl<T> RoomReplicas<T> {
     pub(super) fn visit_from(&self, from: &str, mut visit: impl FnMut(&T) -> ControlFlow<()>) {
         let mut start: Bound<Box<str>> = Bound::Included(from.into());
         loop {
-            let sorted = lock(&self.sorted);
+            let sorted = self.sorted.lock();
             let rooms = sorted.range::<Box<str>, _>((start, Bound::Unbounded));
             let mut rooms: Vec<Box<str>> = rooms.take(BATCH).cloned().collect();
             drop(sorted);
@@ -115,6 +113,6 @@ mod tests {
         };
         assert_eq!(page("5000"), [5_000].into_iter().chain(5_002..5_101).collect::<Vec<_>>());
         assert_eq!(page("9998"), [9_998, 9_999]);
-        assert_eq!(lock(&replicas.sorted).len(), 9_999);
+        assert_eq!(replicas.sorted.lock().len(), 9_999);
     }
 }

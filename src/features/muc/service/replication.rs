@@ -6,22 +6,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use jabiru_cluster::envelope_token::{EnvelopeObserver, EnvelopeToken};
+use jabiru_cluster::node::NodeId;
+use jabiru_router::envelope::{EnvelopeCommand, EnvelopeHeader};
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_util::{debug, warn};
+use jabiru_xmpp::jid::BareJid;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
-use tracing::{debug, warn};
 
-use crate::cluster::envelope_token::{EnvelopeObserver, EnvelopeToken};
-use crate::cluster::node::NodeId;
-use crate::features::muc::fork::Fork;
-use crate::features::muc::service::MucService;
-use crate::features::muc::service::replica::{BackupReplica, RoomReplica};
-use crate::features::muc::service::replica_message::{
-    ReplicaMessage, encode_message, split_into_envelopes,
-};
-use crate::features::muc::step::RoomStep;
-use crate::router::envelope::{EnvelopeCommand, EnvelopeHeader};
-use crate::session_manager::delivery_token::DeliveryToken;
-use crate::xmpp::jid::BareJid;
+use crate::muc::fork::Fork;
+use crate::muc::service::MucService;
+use crate::muc::service::replica::{BackupReplica, RoomReplica};
+use crate::muc::service::replica_message::{ReplicaMessage, encode_message, split_into_envelopes};
+use crate::muc::step::RoomStep;
 
 /// How long to wait for the backup node to accept a step. After this time, the step is delivered to
 /// the occupants without a backup copy. This is an unmeasured default, longer than the cluster

@@ -2,20 +2,20 @@
 //! change, and read again if the other side of a network split has written them too.
 
 use bytes::Bytes;
-use tracing::warn;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_store::Table;
+use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::fields::{with_field_times_of, without_field_times};
+use jabiru_util::unix_time::now_seconds;
+use jabiru_util::warn;
+use jabiru_xmpp::jid::BareJid;
 
-use crate::features::muc::closed_room::{self, ClosedRoom};
-use crate::features::muc::merge::{become_stored_room, close_room, merge_row};
-use crate::features::muc::room_parts::StoredRoom;
-use crate::features::muc::service::MucService;
-use crate::features::muc::service::replica::{KnownRoomRow, RoomReplica};
-use crate::features::muc::step::{RoomRowAction, RoomStep};
-use crate::session_manager::delivery_token::DeliveryToken;
-use crate::store::Table;
-use crate::store::change::{ChangeError, DurableChange};
-use crate::store::fields::{with_field_times_of, without_field_times};
-use crate::util::unix_time::now_seconds;
-use crate::xmpp::jid::BareJid;
+use crate::muc::closed_room::{self, ClosedRoom};
+use crate::muc::merge::{become_stored_room, close_room, merge_row};
+use crate::muc::room_parts::StoredRoom;
+use crate::muc::service::MucService;
+use crate::muc::service::replica::{KnownRoomRow, RoomReplica};
+use crate::muc::step::{RoomRowAction, RoomStep};
 
 /// Decodes a room's row. The row holds either a persistent room or a `ClosedRoom`, a temporary
 /// record that the room was closed. Returns `(None, None)` if that record has expired, or if the
@@ -150,9 +150,10 @@ impl MucService {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_cluster::node::NodeId;
+    use jabiru_store::row::RowTimestamp;
+
     use super::*;
-    use crate::cluster::node::NodeId;
-    use crate::store::row::RowTimestamp;
 
     fn stored_room(subject: &'static str) -> StoredRoom {
         StoredRoom { subject: Bytes::from_static(subject.as_bytes()), ..StoredRoom::default() }

@@ -7,19 +7,20 @@
 use std::collections::HashMap;
 use std::collections::hash_map::{Entry, RandomState};
 use std::hash::BuildHasher;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tracing::warn;
+use jabiru_cluster::members::ClusterMembers;
+use jabiru_store::Table;
+use jabiru_store::fields::without_field_times;
+use jabiru_util::supervision::spawn;
+use jabiru_util::warn;
+use jabiru_xmpp::jid::BareJid;
+use parking_lot::{Mutex, MutexGuard};
 
-use crate::cluster::members::ClusterMembers;
-use crate::features::muc::closed_room::persistent_room;
-use crate::features::muc::room_parts::StoredRoom;
-use crate::features::muc::service::MucService;
-use crate::store::Table;
-use crate::store::fields::without_field_times;
-use crate::util::supervision::spawn;
-use crate::xmpp::jid::BareJid;
+use crate::muc::closed_room::persistent_room;
+use crate::muc::room_parts::StoredRoom;
+use crate::muc::service::MucService;
 
 /// How long the result of a scan stays valid. After this time, the next room creation starts a new
 /// scan, because operators may have imported or restored rooms. This is an unmeasured default.
@@ -153,7 +154,7 @@ impl StoredRoomCounts {
     }
 
     fn lock(&self) -> MutexGuard<'_, CountState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 
@@ -205,11 +206,12 @@ impl MucService {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_cluster::members::ClusterMember;
+    use jabiru_cluster::node::{ClusterNode, NodeId, NodeState};
+
     use super::*;
-    use crate::cluster::members::ClusterMember;
-    use crate::cluster::node::{ClusterNode, NodeId, NodeState};
-    use crate::features::muc::affiliation::Affiliation;
-    use crate::features::muc::room_parts::AffiliationEntry;
+    use crate::muc::affiliation::Affiliation;
+    use crate::muc::room_parts::AffiliationEntry;
 
     fn address(text: &str) -> BareJid {
         BareJid::parse(text).expect("an address")

@@ -1,18 +1,18 @@
 //! The stored vCards of rooms. `features::muc::vcard` decides who may change them.
 
 use bytes::Bytes;
-use tracing::warn;
+use jabiru_store::Table;
+use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_util::warn;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::stanza::Stanza;
 
-use crate::features::muc::handler::RoomInput;
-use crate::features::muc::service::MucService;
-use crate::features::muc::service::replica::RoomReplica;
-use crate::features::muc::step::RoomStep;
-use crate::features::muc::vcard::{announce_vcard, needs_vcard};
-use crate::store::Table;
-use crate::store::change::{ChangeError, DurableChange};
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::jid::BareJid;
-use crate::xmpp::stanza::Stanza;
+use crate::muc::handler::RoomInput;
+use crate::muc::service::MucService;
+use crate::muc::service::replica::RoomReplica;
+use crate::muc::step::RoomStep;
+use crate::muc::vcard::{announce_vcard, needs_vcard};
 
 impl MucService {
     /// Reads the room's vCard if it is needed to handle `stanza` (see `needs_vcard`). Returns

@@ -4,31 +4,31 @@
 use std::fmt::Debug;
 
 use bytes::Bytes;
+use jabiru_cluster::node::NodeId;
+use jabiru_router::archive::ArchivePosition;
+use jabiru_router::archive::rooms::ArchivedRoomMessage;
+use jabiru_session_manager::session::SessionRef;
+use jabiru_util::wire_format::WireFormatTest;
+use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::node::NodeId;
-use crate::features::muc::affiliation::{Affiliation, Role};
-use crate::features::muc::fields::FIELDS;
-use crate::features::muc::fork::Fork;
-use crate::features::muc::room_parts::{
+use crate::muc::affiliation::{Affiliation, Role};
+use crate::muc::fields::FIELDS;
+use crate::muc::fork::Fork;
+use crate::muc::room_parts::{
     AffiliationEntry, HistoryMessage, Occupant, OccupantSession, StoredRoom,
 };
-use crate::features::muc::service::disco::RoomNames;
-use crate::features::muc::service::handover::{HandedOverReplica, SnapshotPartRequest};
-use crate::features::muc::service::occupant_delivery::OccupantStanza;
-use crate::features::muc::service::replica::RoomSnapshot;
-use crate::features::muc::service::replica_message::{ReplicaMessage, encode_message};
-use crate::features::muc::service::topic;
-use crate::features::muc::settings::{RoomSettings, Whois};
-use crate::features::muc::state::RoomState;
-use crate::features::muc::step::{
+use crate::muc::service::disco::RoomNames;
+use crate::muc::service::handover::{HandedOverReplica, SnapshotPartRequest};
+use crate::muc::service::occupant_delivery::OccupantStanza;
+use crate::muc::service::replica::RoomSnapshot;
+use crate::muc::service::replica_message::{ReplicaMessage, encode_message};
+use crate::muc::service::topic;
+use crate::muc::settings::{RoomSettings, Whois};
+use crate::muc::state::RoomState;
+use crate::muc::step::{
     HistoryRequest, RemovedOccupant, RoomChange, RoomOutput, RoomRecipients, RoomStep,
 };
-use crate::router::archive::ArchivePosition;
-use crate::router::archive::rooms::ArchivedRoomMessage;
-use crate::session_manager::session::SessionRef;
-use crate::util::wire_format::WireFormatTest;
-use crate::xmpp::jid::{BareJid, FullJid, Jid};
 
 const NODE: NodeId = NodeId { generation: 300, random: 2 };
 const MESSAGE: Bytes = Bytes::from_static(b"<message/>");

@@ -1,11 +1,12 @@
 //! What is archived of a room, and who may read it (XEP-0313 §6.1.2).
 
+use jabiru_router::archive::ArchivePosition;
+use jabiru_router::archive::id::ArchiveId;
+use jabiru_router::archive::rooms::{RoomArchiveState, SenderVisibility};
+use jabiru_xmpp::namespaces::STANZA_ID;
+use jabiru_xmpp::stanza::Stanza;
+
 use super::{RoomScenario, check, jid};
-use crate::router::archive::ArchivePosition;
-use crate::router::archive::id::ArchiveId;
-use crate::router::archive::rooms::{RoomArchiveState, SenderVisibility};
-use crate::xmpp::namespaces::STANZA_ID;
-use crate::xmpp::stanza::Stanza;
 
 const FIRST: ArchivePosition = ArchivePosition { micros: 10, number: 1 };
 

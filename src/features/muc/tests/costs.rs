@@ -1,12 +1,12 @@
 //! What one request makes a large room do is bounded, whatever the request repeats.
 
 use bytes::Bytes;
+use jabiru_xmpp::jid::BareJid;
 
 use super::{RoomScenario, check, jid};
-use crate::features::muc::affiliation::{Affiliation, Role};
-use crate::features::muc::room_parts::{AffiliationEntry, Occupant, OccupantSession};
-use crate::features::muc::step::RoomChange;
-use crate::xmpp::jid::BareJid;
+use crate::muc::affiliation::{Affiliation, Role};
+use crate::muc::room_parts::{AffiliationEntry, Occupant, OccupantSession};
+use crate::muc::step::RoomChange;
 
 /// A room with the owner `ann`, the occupants `g0`, `g1` … and the absent members `m0`, `m1` ….
 fn large_room(configuration: &str, guests: usize, members: usize) -> RoomScenario {

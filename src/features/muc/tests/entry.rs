@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use jabiru_xmpp::error::StanzaCondition;
+
 use super::{JOIN, RoomScenario, check};
-use crate::xmpp::error::StanzaCondition;
 
 #[test]
 fn first_occupant_owns_the_room_and_configures_it() {

@@ -2,18 +2,19 @@
 
 use std::time::Duration;
 
+use jabiru_util::unix_time::since_1970;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::StanzaCondition;
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::namespaces::{CLIENT, CONFERENCE, MUC_USER, STANZA_ERRORS};
+use jabiru_xmpp::stanza::Stanza;
+
 use super::{RoomScenario, check, jid};
-use crate::features::muc::closed_room::{ClosedRoom, persistent_room};
-use crate::features::muc::handler::RoomInput;
-use crate::features::muc::room_parts::StoredRoom;
-use crate::features::muc::step::{RoomOutput, RoomStep};
-use crate::features::muc::vcard::announce_vcard;
-use crate::util::unix_time::since_1970;
-use crate::xml::element::Element;
-use crate::xmpp::error::StanzaCondition;
-use crate::xmpp::jid::Jid;
-use crate::xmpp::namespaces::{CLIENT, CONFERENCE, MUC_USER, STANZA_ERRORS};
-use crate::xmpp::stanza::Stanza;
+use crate::muc::closed_room::{ClosedRoom, persistent_room};
+use crate::muc::handler::RoomInput;
+use crate::muc::room_parts::StoredRoom;
+use crate::muc::step::{RoomOutput, RoomStep};
+use crate::muc::vcard::announce_vcard;
 
 /// The stanzas that a step sends, without their recipients.
 fn sent_stanzas(step: &RoomStep) -> Vec<Stanza> {

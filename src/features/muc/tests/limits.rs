@@ -1,8 +1,8 @@
 //! Limits for the texts that users write, and for the whole state of a room.
 
 use super::{JOIN, RoomScenario, check, jid};
-use crate::features::muc::limits::{ROOM_BYTES_MAX, ROW_BYTES_MAX};
-use crate::features::muc::step::RoomOutput;
+use crate::muc::limits::{ROOM_BYTES_MAX, ROW_BYTES_MAX};
+use crate::muc::step::RoomOutput;
 
 /// Returns the error with which the room has answered the most recent stanza. The result is empty
 /// if the room has sent nothing.
@@ -119,7 +119,7 @@ fn full_room_refuses_additions_and_allows_removals() {
 fn occupants_history_and_affiliations_have_one_limit() {
     let mut scenario = RoomScenario::new();
     scenario.config.occupants_max = 5_000;
-    scenario.config.history_bytes_max = crate::units::Size::kibibytes(256);
+    scenario.config.history_bytes_max = jabiru_util::units::Size::kibibytes(256);
     scenario.enter("ann");
     scenario.configure("ann", "");
     scenario.speak("ann", &format!("<body>{}</body>", "x".repeat(200 << 10)));

@@ -1,17 +1,17 @@
 //! Merges of the changes that both sides of a network split have made.
 
+use jabiru_xmpp::jid::BareJid;
 use proptest::prelude::*;
 
 use super::{RoomScenario, check, jid};
-use crate::features::muc::affiliation::{Affiliation, Role};
-use crate::features::muc::fork::Fork;
-use crate::features::muc::limits::MERGED_ROW_BYTES_MAX;
-use crate::features::muc::merge::{become_stored_room, merge_changes, merge_row};
-use crate::features::muc::replica_merge::merge_replicas;
-use crate::features::muc::room_parts::{AffiliationEntry, StoredRoom};
-use crate::features::muc::state::RoomState;
-use crate::features::muc::step::{RoomChange, RoomRowAction};
-use crate::xmpp::jid::BareJid;
+use crate::muc::affiliation::{Affiliation, Role};
+use crate::muc::fork::Fork;
+use crate::muc::limits::MERGED_ROW_BYTES_MAX;
+use crate::muc::merge::{become_stored_room, merge_changes, merge_row};
+use crate::muc::replica_merge::merge_replicas;
+use crate::muc::room_parts::{AffiliationEntry, StoredRoom};
+use crate::muc::state::RoomState;
+use crate::muc::step::{RoomChange, RoomRowAction};
 
 const WORDS: [&str; 5] = ["outcast", "none", "member", "admin", "owner"];
 

@@ -1,7 +1,8 @@
 //! Messages, history, subject and invitations (XEP-0045 §7.2.13 to §7.8, §8.1).
 
+use jabiru_xmpp::stanza::Stanza;
+
 use super::{JOIN, RoomScenario, check};
-use crate::xmpp::stanza::Stanza;
 
 #[test]
 fn messages_reach_occupants_and_the_history() {
@@ -50,7 +51,7 @@ fn history_is_limited() {
         scenario.speak("ann", &format!("<body>{body}</body>"));
     }
     assert_eq!(scenario.state.history.len(), 2);
-    scenario.config.history_bytes_max = crate::units::Size::kibibytes(1);
+    scenario.config.history_bytes_max = jabiru_util::units::Size::kibibytes(1);
     scenario.config.history_max = 50;
     scenario.speak("ann", &format!("<body>{}</body>", "x".repeat(600)));
     assert_eq!(scenario.state.history.len(), 1);

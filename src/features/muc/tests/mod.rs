@@ -18,23 +18,23 @@ mod privacy;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
+use jabiru_cluster::node::NodeId;
+use jabiru_router::archive::ArchivePosition;
+use jabiru_router::archive::rooms::{ArchivedRoomMessage, RoomArchiveState};
+use jabiru_session_manager::session::SessionRef;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::StanzaError;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::{Kind, PresenceType};
+use jabiru_xmpp::namespaces::{CLIENT, DELAY, MUC_USER};
+use jabiru_xmpp::stanza::Stanza;
 
-use crate::cluster::node::NodeId;
-use crate::features::muc::config::Config;
-use crate::features::muc::handler::{RoomContext, RoomInput, handle_stanza};
-use crate::features::muc::room_parts::StoredRoom;
-use crate::features::muc::stanzas::closing_presence;
-use crate::features::muc::state::RoomState;
-use crate::features::muc::step::{RoomOutput, RoomRecipients, RoomStep};
-use crate::router::archive::ArchivePosition;
-use crate::router::archive::rooms::{ArchivedRoomMessage, RoomArchiveState};
-use crate::session_manager::session::SessionRef;
-use crate::xml::element::Element;
-use crate::xmpp::error::StanzaError;
-use crate::xmpp::jid::{BareJid, Jid};
-use crate::xmpp::kind::{Kind, PresenceType};
-use crate::xmpp::namespaces::{CLIENT, DELAY, MUC_USER};
-use crate::xmpp::stanza::Stanza;
+use crate::muc::config::Config;
+use crate::muc::handler::{RoomContext, RoomInput, handle_stanza};
+use crate::muc::room_parts::StoredRoom;
+use crate::muc::stanzas::closing_presence;
+use crate::muc::state::RoomState;
+use crate::muc::step::{RoomOutput, RoomRecipients, RoomStep};
 
 const JOIN: &str = "<x xmlns='http://jabber.org/protocol/muc'/>";
 

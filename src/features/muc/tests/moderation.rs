@@ -1,11 +1,12 @@
 //! Voice, kicks, bans and affiliations (XEP-0045 §8 to §10).
 
+use jabiru_xmpp::jid::{BareJid, FullJid};
+
 use super::{RoomScenario, check};
-use crate::features::muc::affiliation::Affiliation;
-use crate::features::muc::operator::set_affiliation;
-use crate::features::muc::room_parts::Occupant;
-use crate::features::muc::step::{RoomChange, RoomRowAction};
-use crate::xmpp::jid::{BareJid, FullJid};
+use crate::muc::affiliation::Affiliation;
+use crate::muc::operator::set_affiliation;
+use crate::muc::room_parts::Occupant;
+use crate::muc::step::{RoomChange, RoomRowAction};
 
 #[test]
 fn moderators_grant_voice_and_kick() {

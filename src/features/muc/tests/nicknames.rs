@@ -1,9 +1,9 @@
 //! Nicknames that look alike, blank and long ones, and reserved ones.
 
 use super::{JOIN, RoomScenario, check, jid};
-use crate::features::muc::affiliation::Affiliation;
-use crate::features::muc::room_parts::AffiliationEntry;
-use crate::features::muc::step::RoomChange;
+use crate::muc::affiliation::Affiliation;
+use crate::muc::room_parts::AffiliationEntry;
+use crate::muc::step::RoomChange;
 
 fn reserve(name: &str, nick: &str) -> String {
     format!("<item jid='{name}@im' affiliation='member' nick='{nick}'/>")

@@ -1,13 +1,13 @@
 //! Who is in a room after pings, lost nodes and splits.
 
 use bytes::Bytes;
+use jabiru_router::archive::rooms::RoomArchiveState;
+use jabiru_xmpp::stanza::Stanza;
 
 use super::{JOIN, RoomScenario, check, jid, session_ref};
-use crate::features::muc::exit::remove_lost_sessions;
-use crate::features::muc::handler::{RoomContext, RoomInput, handle_stanza};
-use crate::features::muc::replica_merge::merge_replicas;
-use crate::router::archive::rooms::RoomArchiveState;
-use crate::xmpp::stanza::Stanza;
+use crate::muc::exit::remove_lost_sessions;
+use crate::muc::handler::{RoomContext, RoomInput, handle_stanza};
+use crate::muc::replica_merge::merge_replicas;
 
 #[test]
 fn self_ping_and_probe_show_whether_it_is_in_the_room() {

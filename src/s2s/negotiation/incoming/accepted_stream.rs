@@ -1,18 +1,19 @@
 //! An incoming stream from another server after its header: authentication, stream management and
 //! stanzas.
 
-use crate::net::ack;
-use crate::net::stanza_limit;
-use crate::s2s::negotiation::features::S2sFeatures;
-use crate::s2s::negotiation::incoming::{IncomingS2sAction, IncomingS2sStep, State};
-use crate::s2s::negotiation::stanza_check::{self, CheckedS2sStanza};
-use crate::s2s::negotiation::{S2sChannel, S2sEnvironment, S2sPolicy, messages};
-use crate::xml::element::Element;
-use crate::xml::head::Raw;
-use crate::xmpp::domain_pair::DomainPair;
-use crate::xmpp::error::{StreamCondition, StreamError};
-use crate::xmpp::jid::{Domain, Jid};
-use crate::xmpp::namespaces::{BIDI, DIALBACK, SASL, SERVER, STREAM_MANAGEMENT, TLS};
+use jabiru_net::ack;
+use jabiru_net::stanza_limit;
+use jabiru_xml::element::Element;
+use jabiru_xml::head::Raw;
+use jabiru_xmpp::domain_pair::DomainPair;
+use jabiru_xmpp::error::{StreamCondition, StreamError};
+use jabiru_xmpp::jid::{Domain, Jid};
+use jabiru_xmpp::namespaces::{BIDI, DIALBACK, SASL, SERVER, STREAM_MANAGEMENT, TLS};
+
+use crate::negotiation::features::S2sFeatures;
+use crate::negotiation::incoming::{IncomingS2sAction, IncomingS2sStep, State};
+use crate::negotiation::stanza_check::{self, CheckedS2sStanza};
+use crate::negotiation::{S2sChannel, S2sEnvironment, S2sPolicy, messages};
 
 /// State after the peer's header. The peer may authenticate for several domains, at any time.
 #[derive(Debug)]

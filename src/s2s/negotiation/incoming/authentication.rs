@@ -1,19 +1,20 @@
 //! Authentication of another server on an incoming stream, by certificate or by dialback. Also
 //! answers other servers that ask about our dialback keys.
 
-use crate::s2s::negotiation::incoming::accepted_stream::{AcceptedS2sStream, DialbackState};
-use crate::s2s::negotiation::incoming::{
+use jabiru_sasl as sasl;
+use jabiru_sasl::failure::SaslFailure;
+use jabiru_xml::head::Raw;
+use jabiru_xmpp::domain_pair::DomainPair;
+use jabiru_xmpp::error::{StanzaCondition, StreamCondition, StreamError};
+use jabiru_xmpp::jid::Domain;
+
+use crate::negotiation::incoming::accepted_stream::{AcceptedS2sStream, DialbackState};
+use crate::negotiation::incoming::{
     DialbackRequest, ExpectS2sHeader, IncomingS2sAction, IncomingS2sStep, State,
 };
-use crate::s2s::negotiation::{
+use crate::negotiation::{
     DialbackResult, S2sChannel, S2sEnvironment, S2sProof, domain_attribute, messages,
 };
-use crate::sasl;
-use crate::sasl::failure::SaslFailure;
-use crate::xml::head::Raw;
-use crate::xmpp::domain_pair::DomainPair;
-use crate::xmpp::error::{StanzaCondition, StreamCondition, StreamError};
-use crate::xmpp::jid::Domain;
 
 /// Maximum number of domain pairs on a stream; further ones are refused with `resource-constraint`.
 /// This is an unmeasured default.

@@ -2,16 +2,16 @@
 //! is bidirectional (XEP-0288).
 
 use bytes::Bytes;
+use jabiru_net::ack::{self, AckSupport, S2sResumeParams};
+use jabiru_xml::head::Raw;
+use jabiru_xmpp::domain_pair::DomainPair;
+use jabiru_xmpp::error::StreamCondition;
+use jabiru_xmpp::jid::{Domain, Jid};
+use jabiru_xmpp::namespaces::{SERVER, STREAM_MANAGEMENT};
 
-use crate::net::ack::{self, AckSupport, S2sResumeParams};
-use crate::s2s::negotiation::S2sEnvironment;
-use crate::s2s::negotiation::outgoing::{OutgoingS2sAction, S2sStreamError, unexpected_element};
-use crate::s2s::negotiation::stanza_check::{self, CheckedS2sStanza};
-use crate::xml::head::Raw;
-use crate::xmpp::domain_pair::DomainPair;
-use crate::xmpp::error::StreamCondition;
-use crate::xmpp::jid::{Domain, Jid};
-use crate::xmpp::namespaces::{SERVER, STREAM_MANAGEMENT};
+use crate::negotiation::S2sEnvironment;
+use crate::negotiation::outgoing::{OutgoingS2sAction, S2sStreamError, unexpected_element};
+use crate::negotiation::stanza_check::{self, CheckedS2sStanza};
 
 /// Maximum length in bytes of a stream's resumption id (XEP-0198 §5). If the peer assigns a longer
 /// id, we do not try to resume the stream.

@@ -2,7 +2,7 @@
 
 use super::incoming::{IncomingStreamTest, KEY, MESSAGE, OPEN, auth, check_rows};
 use super::{CARELESS, LENIENT, S2sTestEnvironment, STRICT, domain, header};
-use crate::s2s::negotiation::{DialbackResult, S2sChannel, S2sEnvironment};
+use crate::negotiation::{DialbackResult, S2sChannel, S2sEnvironment};
 
 #[test]
 fn sasl_external_requires_a_valid_certificate() {

@@ -1,16 +1,17 @@
 //! Bidirectional streams (XEP-0288), opened by either side.
 
+use jabiru_net::stanza_limit;
+use jabiru_xmpp::domain_pair::DomainPair;
+
 use super::incoming::{self, IncomingStreamTest, KEY, MESSAGE, auth};
 use super::outgoing::{
     self, EXTERNAL, OutgoingStreamTest, SM, SUCCESS, VALID, dialback_key_element, features,
     sm_element,
 };
 use super::{CARELESS, LENIENT, S2sTestEnvironment, STRICT, header};
-use crate::net::stanza_limit;
-use crate::s2s::negotiation::incoming::DialbackRequest;
-use crate::s2s::negotiation::outgoing::S2sPurpose;
-use crate::s2s::negotiation::{DialbackResult, S2sChannel, S2sPolicy};
-use crate::xmpp::domain_pair::DomainPair;
+use crate::negotiation::incoming::DialbackRequest;
+use crate::negotiation::outgoing::S2sPurpose;
+use crate::negotiation::{DialbackResult, S2sChannel, S2sPolicy};
 
 const OFFER: &str = "<bidi xmlns='urn:xmpp:features:bidi'/>";
 const REQUEST: &str = "<bidi xmlns='urn:xmpp:bidi'/>";

@@ -3,14 +3,15 @@
 
 use std::collections::VecDeque;
 
+use jabiru_net::stanza_limit;
+use jabiru_xml::framer::Frame;
+use jabiru_xmpp::domain_pair::DomainPair;
+
 use super::{CARELESS, LENIENT, S2sTestEnvironment, STRICT, TestStreamReader, domain, header};
-use crate::net::stanza_limit;
-use crate::s2s::negotiation::incoming::{
+use crate::negotiation::incoming::{
     DialbackRequest, IncomingS2sAction, IncomingS2sEvent, IncomingS2sMachine,
 };
-use crate::s2s::negotiation::{DialbackResult, S2sChannel, S2sEnvironment, S2sPolicy};
-use crate::xml::framer::Frame;
-use crate::xmpp::domain_pair::DomainPair;
+use crate::negotiation::{DialbackResult, S2sChannel, S2sEnvironment, S2sPolicy};
 
 /// Attributes of the header of a stream from `b.example` to `a.example`.
 pub(super) const OPEN: &str = "from='b.example' to='a.example' version='1.0'";
@@ -321,7 +322,7 @@ fn incoming_stanzas_are_counted_after_enable() {
 #[test]
 fn external_stream_error_follows_a_header() {
     let environment = S2sTestEnvironment::new(STRICT, &[]);
-    let error = crate::xmpp::error::StreamCondition::SystemShutdown.into();
+    let error = jabiru_xmpp::error::StreamCondition::SystemShutdown.into();
     let fresh = IncomingStreamTest::new(S2sTestEnvironment::new(STRICT, &[]), S2sChannel::Plain);
     let last_bytes = fresh.machine.fail(&error, "a.example", &environment);
     assert_eq!(

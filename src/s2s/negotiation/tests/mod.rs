@@ -8,18 +8,18 @@ mod outgoing;
 mod resumption;
 
 use bytes::BytesMut;
+use jabiru_net::stanza_limit;
+use jabiru_xml::element::Element;
+use jabiru_xml::framer::{Frame, Framer};
+use jabiru_xml::head::Raw;
+use jabiru_xml::limits::Limits;
+use jabiru_xmpp::jid::Domain;
+use jabiru_xmpp::namespaces::{DIALBACK, SASL, SERVER, STREAM};
 use zeroize::Zeroizing;
 
-use crate::net::stanza_limit;
-use crate::s2s::negotiation::dialback_key::DialbackSecrets;
-use crate::s2s::negotiation::features::S2sFeatures;
-use crate::s2s::negotiation::{S2sEnvironment, S2sPolicy, stream_error_text};
-use crate::xml::element::Element;
-use crate::xml::framer::{Frame, Framer};
-use crate::xml::head::Raw;
-use crate::xml::limits::Limits;
-use crate::xmpp::jid::Domain;
-use crate::xmpp::namespaces::{DIALBACK, SASL, SERVER, STREAM};
+use crate::negotiation::dialback_key::DialbackSecrets;
+use crate::negotiation::features::S2sFeatures;
+use crate::negotiation::{S2sEnvironment, S2sPolicy, stream_error_text};
 
 /// Environment of the state machines: we serve `a.example` and `c.a.example`, `bad.example` is
 /// blocked, and the peer's certificate is valid for `certified_domains`.

@@ -2,15 +2,16 @@
 
 use std::collections::VecDeque;
 
+use jabiru_net::stanza_limit;
+use jabiru_xml::framer::Frame;
+use jabiru_xmpp::domain_pair::DomainPair;
+
 use super::{CARELESS, LENIENT, S2sTestEnvironment, STRICT, TestStreamReader, domain, header};
-use crate::net::stanza_limit;
-use crate::s2s::negotiation::incoming::DialbackRequest;
-use crate::s2s::negotiation::outgoing::{
+use crate::negotiation::incoming::DialbackRequest;
+use crate::negotiation::outgoing::{
     OutgoingS2sAction, OutgoingS2sEvent, OutgoingS2sMachine, S2sPurpose, S2sStreamError,
 };
-use crate::s2s::negotiation::{S2sChannel, S2sPolicy};
-use crate::xml::framer::Frame;
-use crate::xmpp::domain_pair::DomainPair;
+use crate::negotiation::{S2sChannel, S2sPolicy};
 
 pub(super) const OPEN: &str = "from='b.example' to='a.example' id='7' version='1.0'";
 const PROCEED: &str = "<proceed xmlns='urn:ietf:params:xml:ns:xmpp-tls'/>";
@@ -40,7 +41,7 @@ pub(super) fn pair() -> DomainPair {
 /// dialback key for `b.example` on the stream with the id `7`.
 pub(super) fn dialback_key_element() -> String {
     let environment = S2sTestEnvironment::new(STRICT, &[]);
-    let secrets = crate::s2s::negotiation::S2sEnvironment::dialback_secrets(&environment);
+    let secrets = crate::negotiation::S2sEnvironment::dialback_secrets(&environment);
     let key = secrets.key(&domain("b.example"), &domain("a.example"), "7");
     format!("result a.example b.example {key}")
 }

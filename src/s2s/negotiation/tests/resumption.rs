@@ -1,13 +1,14 @@
 //! Resuming streams on another connection (XEP-0198 §5), from either side.
 
+use jabiru_net::ack::S2sResumeParams;
+
 use super::incoming::{IncomingStreamTest, MESSAGE};
 use super::outgoing::{
     EXTERNAL, OPEN, OutgoingStreamTest, SM, SUCCESS, check_rows, features, pair, sm_element,
 };
 use super::{STRICT, header};
-use crate::net::ack::S2sResumeParams;
-use crate::s2s::negotiation::S2sChannel;
-use crate::s2s::negotiation::outgoing::{OutgoingS2sEvent, OutgoingS2sMachine, S2sPurpose};
+use crate::negotiation::S2sChannel;
+use crate::negotiation::outgoing::{OutgoingS2sEvent, OutgoingS2sMachine, S2sPurpose};
 
 #[test]
 fn incoming_stream_resumes_after_certificate_authentication() {

@@ -29,27 +29,28 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use jabiru_net::connections::ListenerTlsMode;
+use jabiru_net::connections::address_limiter::{AddressLimiter, AddressRefusal};
+use jabiru_net::connections::client_address::ClientAddressSource;
+use jabiru_net::connections::handler::ConnectionHandler;
+use jabiru_net::connections::refused_connections::RefusedConnections;
+use jabiru_net::tls::Certificates;
+use jabiru_router::Router;
+use jabiru_util::drain::ShutdownWatch;
+use jabiru_util::log::Instrument;
+use jabiru_util::metrics;
+use jabiru_util::{debug, debug_span};
+use jabiru_xml::limits::Limits;
+use jabiru_xmpp::error::{StreamCondition, StreamError};
+use jabiru_xmpp::jid::Domain;
 use rustls::ServerConfig;
 use tokio::net::TcpStream;
-use tracing::{Instrument, debug, debug_span};
 
-use crate::component::config::Config;
-use crate::component::delivery::ComponentService;
-use crate::component::negotiation::{ComponentSecret, ComponentStreamSettings};
-use crate::component::pending_component::PendingComponent;
-use crate::component::registry::Components;
-use crate::net::connections::ListenerTlsMode;
-use crate::net::connections::address_limiter::{AddressLimiter, AddressRefusal};
-use crate::net::connections::client_address::ClientAddressSource;
-use crate::net::connections::handler::ConnectionHandler;
-use crate::net::connections::refused_connections::RefusedConnections;
-use crate::net::tls::Certificates;
-use crate::router::Router;
-use crate::util::drain::ShutdownWatch;
-use crate::util::metrics;
-use crate::xml::limits::Limits;
-use crate::xmpp::error::{StreamCondition, StreamError};
-use crate::xmpp::jid::Domain;
+use crate::config::Config;
+use crate::delivery::ComponentService;
+use crate::negotiation::{ComponentSecret, ComponentStreamSettings};
+use crate::pending_component::PendingComponent;
+use crate::registry::Components;
 
 /// Handles incoming component connections, and holds the state that they all share.
 #[derive(Debug)]

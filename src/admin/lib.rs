@@ -50,36 +50,38 @@ pub mod sessions;
 pub mod socket;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::admin::acme::Acme;
-use crate::admin::activity::ActivityHistory;
-use crate::admin::certificates::CertificateWatch;
-use crate::admin::lifecycle::ProcessStop;
-use crate::admin::machine::MachineMonitor;
-use crate::admin::node_report::NodeReport;
-use crate::admin::reload::ReloadQueue;
-use crate::cluster::handle::Cluster;
-use crate::cluster::keyring::Keyring;
-use crate::cluster::node_request::NodeRequest;
-use crate::cluster::protocol::Protocol;
-use crate::component::delivery::ComponentService;
-use crate::component::registry::Components;
-use crate::features::muc::service::MucService;
-use crate::features::upload::Uploads;
-use crate::router::Router;
-use crate::router::extension::Modules;
-use crate::router::im;
-use crate::s2s::manager::incoming_streams::IncomingStreamTable;
-use crate::s2s::manager::links::S2sLinks;
-use crate::session_manager::delivery_token::DeliveryToken;
-use crate::session_manager::node_drain::NodeDrain;
-use crate::session_manager::sessions::SessionRegistry;
-use crate::store::DurableTables;
-use crate::store::engine::StoreError;
-use crate::store::node_registry::NodeRegistry;
-use crate::xmpp::jid::BareJid;
+use jabiru_cluster::handle::Cluster;
+use jabiru_cluster::keyring::Keyring;
+use jabiru_cluster::node_request::NodeRequest;
+use jabiru_cluster::protocol::Protocol;
+use jabiru_component::delivery::ComponentService;
+use jabiru_component::registry::Components;
+use jabiru_features::muc::service::MucService;
+use jabiru_features::upload::Uploads;
+use jabiru_router::Router;
+use jabiru_router::extension::Modules;
+use jabiru_router::im;
+use jabiru_s2s::manager::incoming_streams::IncomingStreamTable;
+use jabiru_s2s::manager::links::S2sLinks;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::node_drain::NodeDrain;
+use jabiru_session_manager::sessions::SessionRegistry;
+use jabiru_store::DurableTables;
+use jabiru_store::engine::StoreError;
+use jabiru_store::node_registry::NodeRegistry;
+use jabiru_xmpp::jid::BareJid;
+use parking_lot::RwLock;
+
+use crate::acme::Acme;
+use crate::activity::ActivityHistory;
+use crate::certificates::CertificateWatch;
+use crate::lifecycle::ProcessStop;
+use crate::machine::MachineMonitor;
+use crate::node_report::NodeReport;
+use crate::reload::ReloadQueue;
 
 /// Topic numbers of requests between nodes. The topic tells the receiving node what to do.
 pub mod topic {
@@ -139,7 +141,7 @@ pub struct Admin {
     /// Limits for rosters (`[im]`).
     pub roster_limits: im::config::Config,
     /// Limits for archives (`[archive]`).
-    pub archive_limits: crate::router::archive::config::Config,
+    pub archive_limits: jabiru_router::archive::config::Config,
     /// Accounts that can administer the server from their clients.
     pub administrators: BTreeSet<BareJid>,
     /// The files that people have uploaded.
@@ -176,7 +178,7 @@ impl Admin {
     /// Replaces the hashes of this node's settings after a reload of the configuration. Only
     /// settings that must be equal on all nodes have a hash.
     pub fn set_settings_hashes(&self, settings: BTreeMap<String, u64>) {
-        *self.settings_hashes.write().unwrap_or_else(PoisonError::into_inner) = settings;
+        *self.settings_hashes.write() = settings;
     }
 
     /// Why this node cannot read or write its durable tables or message archives. `None` if both

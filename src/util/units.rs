@@ -93,7 +93,8 @@ impl Span {
 
     /// If the duration is less than an hour of whole minutes, returns their number. Where long
     /// times are usual, the writer may have meant months.
-    pub(crate) fn minutes_meant_as_months(self) -> Option<u64> {
+    #[doc(hidden)]
+    pub fn minutes_meant_as_months(self) -> Option<u64> {
         let minutes = self.0.as_secs() / 60;
         ((1..60).contains(&minutes) && self == Self::seconds(minutes * 60)).then_some(minutes)
     }

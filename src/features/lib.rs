@@ -31,12 +31,12 @@ pub mod vcard;
 pub mod vcard4;
 pub mod version;
 
-use crate::router::archive::config::Config as ArchiveConfig;
-use crate::router::extension::Extension;
-use crate::xml::head::Raw;
-use crate::xml::pieces::pieces;
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::stanza::Stanza;
+use jabiru_router::archive::config::Config as ArchiveConfig;
+use jabiru_router::extension::Extension;
+use jabiru_xml::head::Raw;
+use jabiru_xml::pieces::pieces;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::stanza::Stanza;
 
 // Nodes compare a hash of this section, which depends on the order of its keys.
 config::section! {

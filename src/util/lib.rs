@@ -5,6 +5,7 @@ pub mod child_process;
 pub mod drain;
 pub mod error_chain;
 pub mod flow_order;
+pub mod log;
 pub mod log_rate_limiter;
 pub mod metrics;
 pub mod percent;
@@ -13,6 +14,7 @@ pub mod shell;
 pub mod supervision;
 pub mod terminal;
 pub mod text_lines;
+pub mod units;
 pub mod unix_time;
-#[cfg(test)]
-pub(crate) mod wire_format;
+#[cfg(any(test, feature = "testing"))]
+pub mod wire_format;

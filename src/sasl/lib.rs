@@ -12,7 +12,7 @@ pub mod token;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-use crate::sasl::failure::SaslFailure;
+use crate::failure::SaslFailure;
 
 /// Maximum length in bytes of a client's SASL message after base64 decoding. A longer message makes
 /// the login fail. This is an unmeasured default: the longest real messages are signed tokens that

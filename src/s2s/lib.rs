@@ -20,30 +20,31 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use jabiru_net::connections::ListenerTlsMode;
+use jabiru_net::connections::address_limiter::AddressLimiter;
+use jabiru_net::connections::client_address::ClientAddressSource;
+use jabiru_net::connections::handler::ConnectionHandler;
+use jabiru_net::connections::refused_connections::RefusedConnections;
+use jabiru_net::connections::resumption_table::ResumptionTable;
+use jabiru_net::peer_tls::{self, ALPN};
+use jabiru_net::tls::Certificates;
+use jabiru_router::Router;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_util::debug_span;
+use jabiru_util::drain::ShutdownWatch;
+use jabiru_util::log::Instrument;
+use jabiru_util::metrics;
+use jabiru_xml::limits::Limits;
+use jabiru_xmpp::domain_pair::DomainPair;
+use jabiru_xmpp::jid::Domain;
 use rustls::ServerConfig;
 use tokio::net::TcpStream;
-use tracing::{Instrument, debug_span};
 
-use crate::net::connections::ListenerTlsMode;
-use crate::net::connections::address_limiter::AddressLimiter;
-use crate::net::connections::client_address::ClientAddressSource;
-use crate::net::connections::handler::ConnectionHandler;
-use crate::net::connections::refused_connections::RefusedConnections;
-use crate::net::connections::resumption_table::ResumptionTable;
-use crate::net::peer_tls::{self, ALPN};
-use crate::net::tls::Certificates;
-use crate::router::Router;
-use crate::s2s::config::Config;
-use crate::s2s::connection::S2sConnection;
-use crate::s2s::manager::incoming_streams::IncomingStreamTable;
-use crate::s2s::manager::links::S2sLinks;
-use crate::s2s::reverse_direction::SuspendedS2sStream;
-use crate::session_manager::delivery_token::DeliveryToken;
-use crate::util::drain::ShutdownWatch;
-use crate::util::metrics;
-use crate::xml::limits::Limits;
-use crate::xmpp::domain_pair::DomainPair;
-use crate::xmpp::jid::Domain;
+use crate::config::Config;
+use crate::connection::S2sConnection;
+use crate::manager::incoming_streams::IncomingStreamTable;
+use crate::manager::links::S2sLinks;
+use crate::reverse_direction::SuspendedS2sStream;
 
 /// A placeholder for the limit on account registrations, which [`AddressLimiter`] requires. The
 /// values do not matter, because other servers cannot register accounts.
@@ -56,18 +57,18 @@ const RESUMABLE_STREAMS_MAX: usize = 256;
 
 /// The listener for other servers: the data that all their connections share.
 pub struct S2sListener {
-    pub(super) config: Config,
-    pub(super) modules: S2sModules,
+    pub(crate) config: Config,
+    pub(crate) modules: S2sModules,
     /// The local domain used as `from` when a stream fails before the peer has named the domain it
     /// wants to reach.
-    pub(super) default_domain: String,
+    pub(crate) default_domain: String,
     addresses: Arc<AddressLimiter>,
     /// TLS configuration for STARTTLS, for each local domain.
     starttls: HashMap<String, Arc<ServerConfig>>,
     direct_tls: Arc<ServerConfig>,
     refused_connections: RefusedConnections,
     resumption_table: Arc<ResumptionTable<DomainPair, SuspendedS2sStream>>,
-    pub(super) stanzas: ::metrics::Counter,
+    pub(crate) stanzas: ::metrics::Counter,
 }
 
 /// Modules that the listener uses.
@@ -119,7 +120,7 @@ impl S2sListener {
     }
 
     /// Counts a failed authentication towards the limit for the peer's IP address.
-    pub(super) fn count_failed_authentication(&self, address: SocketAddr) {
+    pub(crate) fn count_failed_authentication(&self, address: SocketAddr) {
         metrics::add(metrics::S2S_AUTHENTICATION_FAILED, 1);
         self.addresses.count_failed_authentication(address.ip(), Instant::now());
     }
@@ -130,12 +131,12 @@ impl S2sListener {
     /// `domain` is `None` for direct TLS, where the handshake comes before the stream header. If
     /// `domain` is `None` or unknown, the configuration for direct TLS is returned. That
     /// configuration chooses the certificate by SNI, or else uses the default certificate.
-    pub(super) fn tls_config(&self, domain: Option<&str>) -> Arc<ServerConfig> {
+    pub(crate) fn tls_config(&self, domain: Option<&str>) -> Arc<ServerConfig> {
         let starttls = domain.and_then(|domain| self.starttls.get(domain));
         Arc::clone(starttls.unwrap_or(&self.direct_tls))
     }
 
-    pub(super) fn unauthenticated_limits(&self) -> Limits {
+    pub(crate) fn unauthenticated_limits(&self) -> Limits {
         Limits {
             stanza_bytes_max: self.config.unauthenticated_bytes_max.bytes(),
             elements_max: Limits::unauthenticated().elements_max,
@@ -143,7 +144,7 @@ impl S2sListener {
         }
     }
 
-    pub(super) fn authenticated_limits(&self) -> Limits {
+    pub(crate) fn authenticated_limits(&self) -> Limits {
         self.config.limits()
     }
 }

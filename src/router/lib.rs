@@ -44,53 +44,57 @@ pub mod resumption;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Instant;
 
 use bytes::Bytes;
 use dashmap::DashMap;
 use hashbrown::DefaultHashBuilder;
+use jabiru_cluster::ephemeral_rows::SessionRow;
+use jabiru_cluster::ephemeral_table::TableEntry;
+use jabiru_cluster::node::NodeId;
+use jabiru_session_manager::congestion::Congestion;
+use jabiru_session_manager::delivery::{self, DeliveryCandidate, DeliveryPlan};
+use jabiru_session_manager::delivery_token::Transit;
+use jabiru_session_manager::recovery::RecoverySender;
+use jabiru_session_manager::session::{DISCONNECTED, SessionNumber, SessionRef};
+use jabiru_util::{trace, warn};
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::kind::{Kind, PresenceType};
+use jabiru_xmpp::stanza::Stanza;
+use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::sync::watch;
-use tracing::{trace, warn};
 
-use crate::cluster::ephemeral_rows::SessionRow;
-use crate::cluster::ephemeral_table::TableEntry;
-use crate::cluster::node::NodeId;
-use crate::router::account_queues::AccountQueues;
-use crate::router::archive::MessageArchive;
-use crate::router::dispatch::RouteContext;
-use crate::router::domain_service::{DomainService, PrivilegedHooks};
-use crate::router::envelope::SessionRefs;
-use crate::router::extension::{CopySide, HookVerdict, Modules};
-use crate::router::local_router::LocalRouter;
-use crate::router::offline_storage::UnstoredMessages;
-use crate::router::ordered_routing::WaitingStanza;
-use crate::router::outbound_iq::OutboundIqs;
-use crate::router::pair_order::PairOrder;
-use crate::router::presence_repair::PresenceExchange;
-use crate::router::resumption::{FormerSession, is_better_stored};
-use crate::session_manager::congestion::Congestion;
-use crate::session_manager::delivery::{self, DeliveryCandidate, DeliveryPlan};
-use crate::session_manager::delivery_token::Transit;
-use crate::session_manager::recovery::RecoverySender;
-use crate::session_manager::session::{DISCONNECTED, SessionNumber, SessionRef};
-use crate::xmpp::error::{StanzaCondition, StanzaError};
-use crate::xmpp::jid::Jid;
-use crate::xmpp::kind::{Kind, PresenceType};
-use crate::xmpp::stanza::Stanza;
+use crate::account_queues::AccountQueues;
+use crate::archive::MessageArchive;
+use crate::dispatch::RouteContext;
+use crate::domain_service::{DomainService, PrivilegedHooks};
+use crate::envelope::SessionRefs;
+use crate::extension::{CopySide, HookVerdict, Modules};
+use crate::local_router::LocalRouter;
+use crate::offline_storage::UnstoredMessages;
+use crate::ordered_routing::WaitingStanza;
+use crate::outbound_iq::OutboundIqs;
+use crate::pair_order::PairOrder;
+use crate::presence_repair::PresenceExchange;
+use crate::resumption::{FormerSession, is_better_stored};
 
 /// Routes stanzas to sessions, other nodes and domain services. The rules for choosing an account's
 /// sessions are in `session_manager/delivery`. The router applies these rules, and carries out what
 /// extensions ask for.
 pub struct Router {
     this: Weak<Self>,
-    pub(crate) modules: Arc<Modules>,
-    pub(crate) local_router: LocalRouter,
+    /// The parts of the node that the router uses.
+    pub modules: Arc<Modules>,
+    /// Answers requests to the server and to its accounts.
+    pub local_router: LocalRouter,
     /// Chat rooms, components and other servers: see [`Self::attach_services`].
     services: OnceLock<Vec<Arc<dyn DomainService>>>,
     config: im::config::Config,
-    pub(crate) account_queues: Arc<AccountQueues>,
+    /// Runs the jobs of each account one after the other.
+    pub account_queues: Arc<AccountQueues>,
     /// The other members of the cluster, as of the last change of membership.
     known_nodes: Mutex<BTreeSet<NodeId>>,
     /// Whether this node was eligible as a home node at the last change of membership. A node is
@@ -196,7 +200,7 @@ impl Router {
     }
 
     /// Another reference to this router, for a task. `None` while the router is being dropped.
-    pub(crate) fn shared(&self) -> Option<Arc<Self>> {
+    pub fn shared(&self) -> Option<Arc<Self>> {
         self.this.upgrade()
     }
 
@@ -242,7 +246,7 @@ impl Router {
     }
 
     /// Routes a stanza that has entered the cluster on this node, or that must be routed again.
-    pub(super) fn route_with(&self, mut stanza: Stanza, context: RouteContext) {
+    pub fn route_with(&self, mut stanza: Stanza, context: RouteContext) {
         // a stanza without `to` is for the sender's own account (RFC 6120 §10.3)
         if stanza.to.is_none() {
             stanza.to = stanza.from.as_ref().map(|from| from.bare().into());
@@ -323,7 +327,7 @@ impl Router {
     ///
     /// Before the stanza goes to sessions or to the home node, it is passed through `accept`, which
     /// may modify it, for example by adding an archive id.
-    pub(crate) fn plan_and_deliver(
+    pub fn plan_and_deliver(
         &self,
         mut stanza: Stanza,
         to: &Jid,
@@ -399,7 +403,7 @@ impl Router {
 
     /// Returns a stanza to its sender with an error, because another node is overloaded. The sender
     /// may try again.
-    pub(super) fn return_from_overloaded_node(&self, stanza: Bytes) {
+    pub(crate) fn return_from_overloaded_node(&self, stanza: Bytes) {
         match Stanza::parse_bytes(stanza) {
             Ok(stanza) => self.bounce(&stanza, StanzaCondition::ResourceConstraint.into()),
             Err(error) => warn!(%error, "cannot parse a stanza that this node has written"),
@@ -408,7 +412,7 @@ impl Router {
 
     /// Returns a stanza to its sender with an error, because it is too large to be sent from one
     /// node to another. The sender may send a smaller one.
-    pub(super) fn return_too_large(&self, stanza: Bytes) {
+    pub(crate) fn return_too_large(&self, stanza: Bytes) {
         match Stanza::parse_bytes(stanza) {
             Ok(stanza) => {
                 let error = StanzaError::from(StanzaCondition::PolicyViolation);
@@ -418,7 +422,8 @@ impl Router {
         }
     }
 
-    pub(super) fn bounce(&self, stanza: &Stanza, error: StanzaError) {
+    /// Returns a stanza to its sender with an error, if its kind is answered with errors.
+    pub fn bounce(&self, stanza: &Stanza, error: StanzaError) {
         if self.is_from_server_itself(stanza) {
             return trace!(
                 kind = stanza.kind.name(),
@@ -442,15 +447,17 @@ impl Router {
     }
 
     /// Whether an account exists; `true` if the account cannot be read.
-    pub(super) fn account_exists(&self, jid: &Jid) -> bool {
+    pub fn account_exists(&self, jid: &Jid) -> bool {
         self.modules.accounts.exists(&jid.bare()).unwrap_or(true)
     }
 
-    pub(super) fn me(&self) -> NodeId {
+    /// The id of this node.
+    pub fn me(&self) -> NodeId {
         self.modules.cluster.me().id
     }
 }
 
-pub(super) fn session_ref(entry: &TableEntry<SessionRow>) -> SessionRef {
+/// The session that a row of the session table describes.
+pub fn session_ref(entry: &TableEntry<SessionRow>) -> SessionRef {
     SessionRef { owner: entry.owner, number: entry.number }
 }

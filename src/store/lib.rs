@@ -53,6 +53,7 @@ pub mod read_requests;
 mod replication;
 mod row_announcement;
 pub mod row_owners;
+mod stanza_errors;
 pub mod store_health;
 mod table_copy;
 pub mod value_cache;
@@ -67,33 +68,34 @@ mod restored_accounts;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use bytes::Bytes;
+use jabiru_cluster::handle::Cluster;
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::node_request::NodeRequest;
+use jabiru_util::info;
+use jabiru_util::log_rate_limiter::LogRateLimiter;
+use jabiru_util::unix_time::now_millis;
+use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
-use tracing::info;
 
-use crate::cluster::handle::Cluster;
-use crate::cluster::node::NodeId;
-use crate::cluster::node_request::NodeRequest;
-use crate::store::change::{CHANGE_BYTES_MAX, ChangeConfirmation, ChangeError, DurableChange};
-use crate::store::checksums::BucketChecksums;
-use crate::store::clock::ClockReading;
-use crate::store::commit_overlay::damaged_row_error;
-use crate::store::commit_planner::CommitPlanner;
-use crate::store::commit_thread::CommitHandle;
-use crate::store::core::DurableCore;
-use crate::store::engine::{KEY_BYTES_MAX, Store, StoreError};
-use crate::store::events::{DurableEvent, DurableSettings};
-use crate::store::fields::FieldCodec;
-use crate::store::layout::{HISTORY_KEY, row_key};
-use crate::store::row::{DurableRow, RowTimestamp, hlc_from_millis};
-use crate::store::row_owners::RowOwnerCache;
-use crate::store::store_health::StoreHealth;
-use crate::util::log_rate_limiter::LogRateLimiter;
-use crate::util::unix_time::now_millis;
+use crate::change::{CHANGE_BYTES_MAX, ChangeConfirmation, ChangeError, DurableChange};
+use crate::checksums::BucketChecksums;
+use crate::clock::ClockReading;
+use crate::commit_overlay::damaged_row_error;
+use crate::commit_planner::CommitPlanner;
+use crate::commit_thread::CommitHandle;
+use crate::core::DurableCore;
+use crate::engine::{KEY_BYTES_MAX, Store, StoreError};
+use crate::events::{DurableEvent, DurableSettings};
+use crate::fields::FieldCodec;
+use crate::layout::{HISTORY_KEY, row_key};
+use crate::row::{DurableRow, RowTimestamp, hlc_from_millis};
+use crate::row_owners::RowOwnerCache;
+use crate::store_health::StoreHealth;
 
 /// Declares the enum `Table`, and gives each table a prefix: the first byte of its keys in the
 /// store. The prefixes are stored on disk and sent between nodes, so they must never change.
@@ -398,12 +400,12 @@ impl DurableTables {
 
     /// The number of rows in all tables on this node's disk, including tombstones.
     pub fn row_count(&self) -> u64 {
-        self.checksums.read().unwrap_or_else(PoisonError::into_inner).row_count()
+        self.checksums.read().row_count()
     }
 
     /// A checksum over all rows: equal on two nodes that have the same rows.
     pub fn digest(&self) -> u64 {
-        self.checksums.read().unwrap_or_else(PoisonError::into_inner).digest()
+        self.checksums.read().digest()
     }
 
     /// The number of writes to a table on the local disk since this process started. Data read from
@@ -436,7 +438,7 @@ impl DurableTables {
     /// acknowledged, or refused to store. The counts cover the changes that this node has sent
     /// since this process started.
     pub fn late_acks_by_node(&self) -> BTreeMap<NodeId, u64> {
-        self.core.lock().unwrap_or_else(PoisonError::into_inner).late_acks().clone()
+        self.core.lock().late_acks().clone()
     }
 
     /// Waits until this node has finished writing all changes that have reached it so far. A failed
