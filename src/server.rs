@@ -184,7 +184,7 @@ pub async fn serve(
     let durable = DurableTables::new(
         Arc::clone(&cluster),
         Arc::new(store),
-        durable_settings::durable_settings(&config),
+        durable_settings::durable_settings(&config).map_err(jabiru_store::DurableError::from)?,
     )?;
     let registry = NodeRegistry::new(Arc::clone(&durable));
     let accounts = AccountStore::new(Arc::clone(&durable), config.sasl.iterations)

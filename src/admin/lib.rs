@@ -207,3 +207,13 @@ impl Admin {
         None
     }
 }
+
+/// The durable tables of this layer.
+pub fn tables() -> Vec<jabiru_store::schema::TableSchema> {
+    let tables: &[&[jabiru_store::schema::TableSchema]] = &[
+        // certificates
+        // the API
+        // imports
+    ];
+    tables.concat()
+}

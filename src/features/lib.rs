@@ -90,6 +90,18 @@ pub fn all(config: &Config, archive_config: &ArchiveConfig) -> Vec<Box<dyn Exten
     extensions
 }
 
+/// The durable tables of all features, also of those that are turned off.
+pub fn tables() -> Vec<jabiru_store::schema::TableSchema> {
+    let tables: &[&[jabiru_store::schema::TableSchema]] = &[
+        // abuse and invitations
+        // archives
+        // data of accounts
+        // chat rooms
+        // uploads
+    ];
+    tables.concat()
+}
+
 /// Stream features that these extensions announce to clients, as XML.
 pub fn stream_features(extensions: &[Box<dyn Extension>]) -> String {
     let features = extensions.iter().map(|extension| extension.about().stream_feature);

@@ -45,3 +45,13 @@ mod sync_wait;
 #[cfg(test)]
 mod wire_format;
 pub mod write_outcome;
+
+/// The durable tables of this layer.
+pub fn tables() -> Vec<jabiru_store::schema::TableSchema> {
+    let tables: &[&[jabiru_store::schema::TableSchema]] = &[
+        // accounts
+        // contacts and messages
+        // shared groups
+    ];
+    tables.concat()
+}

@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tokio::sync::mpsc;
 
-use crate::change::ChangeError;
+use crate::change::{ChangeError, DurableChange};
 use crate::engine::{StoreError, StoreReader};
 use crate::row::{DurableRow, millis_from_hlc};
 use crate::row_owners::RowOwnerCache;
@@ -162,6 +162,12 @@ impl BackupRow {
     /// with the same name.
     pub fn new(table: Table, key: Vec<u8>, value: Bytes, time: u64) -> Self {
         Self { table, key, value, time }
+    }
+
+    /// Like [`Self::new`], for the row that `change` would write.
+    pub fn of(change: &DurableChange, time: u64) -> Self {
+        let (table, key, _) = change.summary();
+        Self::new(table, key.to_vec(), change.value.clone().unwrap_or_default(), time)
     }
 }
 

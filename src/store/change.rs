@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::Table;
 use crate::engine::StoreError;
 use crate::fields::{FieldCodec, without_field_times};
+use crate::layout::{KeySpace, owner_in, row_key, split_key};
 use crate::merge::encode_edit;
 
 /// Maximum total size of the rows in one change, in bytes, not counting their field times. A larger
@@ -65,8 +66,8 @@ impl From<StoreError> for ChangeError {
 /// One row to be written or removed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DurableChange {
-    pub(super) table: Table,
-    pub(super) key: Vec<u8>,
+    #[serde(with = "split_key")]
+    pub(super) stored_key: Vec<u8>,
     pub(super) value: Option<Bytes>,
     pub(super) precondition: Precondition,
     /// The row's value as the caller read it, before computing the new value. Only the fields that
@@ -82,35 +83,46 @@ pub struct DurableChange {
 }
 
 impl DurableChange {
+    /// A change that writes the row with this key in the store or, without a value, removes it.
+    pub fn of(stored_key: Vec<u8>, value: Option<Bytes>) -> Self {
+        let precondition = Precondition::Any;
+        Self { stored_key, value, precondition, base_value: None, fails_on_conflict: false }
+    }
+
     /// A change that writes a row or replaces it.
     pub fn put(table: Table, key: impl Into<Vec<u8>>, value: impl Into<Bytes>) -> Self {
-        let (key, value) = (key.into(), Some(value.into()));
-        Self {
-            table,
-            key,
-            value,
-            precondition: Precondition::Any,
-            base_value: None,
-            fails_on_conflict: false,
-        }
+        Self::of(row_key(table, &key.into()), Some(value.into()))
     }
 
     /// A change that removes a row.
     pub fn remove(table: Table, key: impl Into<Vec<u8>>) -> Self {
-        let key = key.into();
-        Self {
-            table,
-            key,
-            value: None,
-            precondition: Precondition::Any,
-            base_value: None,
-            fails_on_conflict: false,
-        }
+        Self::of(row_key(table, &key.into()), None)
     }
 
     /// Returns the table and the key of the changed row, and `true` if the change removes the row.
     pub fn summary(&self) -> (Table, &[u8], bool) {
-        (self.table, &self.key, self.value.is_none())
+        let table = Table::of_prefix(self.space().0).unwrap_or(Table::Settings);
+        (table, &self.stored_key[1..], self.value.is_none())
+    }
+
+    /// The key of the changed row in the store. It is unique among the rows of all tables.
+    pub fn stored_key(&self) -> &[u8] {
+        &self.stored_key
+    }
+
+    /// The key space of the changed row.
+    pub fn space(&self) -> KeySpace {
+        KeySpace::of(&self.stored_key)
+    }
+
+    /// The name that decides the row's home node.
+    pub(super) fn owner(&self) -> &[u8] {
+        owner_in(&self.stored_key)
+    }
+
+    /// The size of the key in bytes, without the byte of its key space.
+    pub fn key_bytes(&self) -> usize {
+        self.stored_key.len().saturating_sub(1)
     }
 
     /// The new value, or `None` if the change removes the row.
@@ -125,13 +137,13 @@ impl DurableChange {
 
     /// The size of key and value in bytes.
     pub fn size_bytes(&self) -> usize {
-        self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
+        self.key_bytes() + self.value.as_ref().map_or(0, Bytes::len)
     }
 
     /// The size of the key and the value in bytes, not counting the field times that follow the
     /// value.
     pub(super) fn content_bytes(&self) -> usize {
-        self.key.len() + self.value.as_ref().map_or(0, |value| without_field_times(value).len())
+        self.key_bytes() + self.value.as_ref().map_or(0, |value| without_field_times(value).len())
     }
 
     /// Restricts this change to the fields in which the new value differs from `base_value`, the
@@ -160,7 +172,7 @@ impl DurableChange {
     /// [`RowTimestamp::time`](super::row::RowTimestamp::time).
     /// [`DurableTables::change`](super::DurableTables::change) calls this method.
     pub fn record_changed_fields(&mut self, field_codecs: &[FieldCodec], now: u64) {
-        let codec = field_codecs.iter().find(|codec| codec.table == self.table);
+        let codec = field_codecs.iter().find(|codec| codec.table.prefix() == self.space().0);
         let (Some(base_value), Some(codec)) = (self.base_value.take(), codec) else { return };
         let edit = self.value.as_ref().and_then(|new| encode_edit(codec, &base_value, new, now));
         self.value = edit.or(self.value.take());

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use jabiru_cluster::node::NodeId;
 
+use crate::Table;
 use crate::change::{ChangeError, DurableChange, Precondition};
 use crate::checksums::{BucketChecksums, ChecksumDelta, JournalExtent};
 use crate::commit_overlay::CommitOverlay;
@@ -20,12 +21,12 @@ use crate::fields::{FIELD_TIMES_KEPT_MIN, FieldCodec};
 use crate::incarnation::change_id_tag;
 use crate::intent::{IncomingRows, Intent, IntentOutcome, MergeOutcome};
 use crate::layout::{
-    FORMAT, FORMAT_KEY, HISTORY_KEY, READABLE_FORMATS, bucket_of, is_row, journal_key, row_key,
+    FORMAT, FORMAT_KEY, HISTORY_KEY, KeySpace, READABLE_FORMATS, bucket_of, is_row, journal_key,
+    owner_in, row_key,
 };
 use crate::merge::{merge, merge_owned, updated_value};
 use crate::row::{DurableRow, RowTimestamp};
 use crate::row_owners::account_times;
-use crate::{Table, owner_of};
 
 /// Number of commits between two saves of checksums. This is an unmeasured default.
 ///
@@ -276,7 +277,7 @@ impl CommitPlanner {
         for (change, change_id) in
             changes.iter().zip((0..).map(|at: u64| change_id.wrapping_add(at)))
         {
-            let key = row_key(change.table, &change.key);
+            let key = change.stored_key.clone();
             let old = match new_rows.get(&key) {
                 Some(row) => Some(row.clone()),
                 None => match overlay.row(&key)? {
@@ -348,7 +349,7 @@ impl CommitPlanner {
             && incoming.rows.is_sorted_by(|(one, _), (next, _)| one < next);
         for (key, stored) in incoming.rows {
             let Some(mut row) = DurableRow::decode(&stored).filter(|_| is_row(&key)) else {
-                // damaged on the way, or of a table that only newer versions know
+                // damaged on the way
                 continue;
             };
             if incoming.discard.is_some() {
@@ -416,10 +417,9 @@ impl CommitPlanner {
         old: &DurableRow,
         new: &DurableRow,
     ) -> Result<DurableRow, StoreError> {
-        let (prefix, table_key) = key.split_first().unwrap_or((&0, &[]));
-        let has_account = Table::of_prefix(*prefix).is_some_and(Table::belongs_to_accounts);
+        let has_account = KeySpace::of(key).belongs_to_accounts();
         if has_account && change_id_tag(old.change_id) != change_id_tag(new.change_id) {
-            let account_key = row_key(Table::Accounts, owner_of(table_key));
+            let account_key = row_key(Table::Accounts, owner_in(key));
             if let Some(account) = account_times(overlay.stored(&account_key)?) {
                 return Ok(merge_owned(&account, old, new));
             }
@@ -452,11 +452,10 @@ fn belongs_to_current_account(
     key: &[u8],
     row: &DurableRow,
 ) -> Result<bool, StoreError> {
-    let (prefix, key) = key.split_first().unwrap_or((&0, &[]));
-    if !Table::of_prefix(*prefix).is_some_and(Table::belongs_to_accounts) {
+    if !KeySpace::of(key).belongs_to_accounts() {
         return Ok(true);
     }
-    let account = account_times(overlay.stored(&row_key(Table::Accounts, owner_of(key)))?);
+    let account = account_times(overlay.stored(&row_key(Table::Accounts, owner_in(key)))?);
     Ok(account.is_none_or(|account| account.owns(row)))
 }
 

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::{NodeId, NodeName};
 
-use crate::change::{ChangeConfirmation, ChangeError};
+use crate::change::{ChangeConfirmation, ChangeError, DurableChange};
 use crate::change_replication::{ChangeReplication, has_waited};
 use crate::checksums::BucketChecksums;
 use crate::clock::{AHEAD_MAX, ClockReading, ClusterClock};
@@ -26,7 +26,6 @@ use crate::comparison_schedule::ComparisonSchedule;
 use crate::engine::StoreError;
 use crate::events::{DurableAction, DurableEvent, DurableLogMessage, DurableSettings};
 use crate::intent::{Intent, IntentOutcome};
-use crate::owner_of;
 use crate::pending::{CallerChange, ChangeOrigin, PendingIntent, PendingRowRequest};
 use crate::requests::{
     ChangeAnswer, ChangeRequest, FutureRowsReport, MergeRequest, decode, encode, topic,
@@ -315,7 +314,7 @@ impl DurableCore {
     /// changes stayed here, they could wait a long time for that disk.
     fn reroute_waiting_changes(&mut self, at: ClockReading, out: &mut Vec<DurableAction>) {
         let is_elsewhere = |change: &CallerChange| {
-            let owner = change.changes.first().map(|first| owner_of(&first.key));
+            let owner = change.changes.first().map(DurableChange::owner);
             owner.is_some_and(|owner| self.home_node(owner) != self.me)
         };
         let rerouted_number = |(number, intent): (&u64, &PendingIntent)| match intent {
@@ -345,7 +344,7 @@ impl DurableCore {
             let answer = Ok(ChangeConfirmation { nodes: 1, late: 0 });
             return out.push(DurableAction::FinishChange { number: change.number, answer });
         };
-        let home = self.home_node(owner_of(&first.key));
+        let home = self.home_node(first.owner());
         let (change_id, time_min) = (change.change_id, change.time_min);
         if home == self.me || change.silent_home == Some(home) || change.tries >= tries_max(&change)
         {

@@ -18,6 +18,7 @@ use crate::change::{ChangeConfirmation, ChangeError, DurableChange};
 use crate::engine::{StoreError, StoredRows};
 use crate::fields::FieldCodec;
 use crate::intent::{Intent, IntentOutcome};
+use crate::schema::TableRegistry;
 
 /// Configuration of the durable tables.
 #[derive(Debug, Clone)]
@@ -30,12 +31,19 @@ pub struct DurableSettings {
     /// merged field by field. Operators cannot configure this list: it is defined in
     /// `server/durable_settings.rs`.
     pub field_codecs: &'static [FieldCodec],
+    /// The tables that this program knows.
+    pub tables: Arc<TableRegistry>,
 }
 
 impl Default for DurableSettings {
     fn default() -> Self {
         let tombstones_kept = Duration::from_secs(7 * 86_400);
-        Self { tombstones_kept, comparison_interval: Duration::from_secs(60), field_codecs: &[] }
+        Self {
+            tombstones_kept,
+            comparison_interval: Duration::from_secs(60),
+            field_codecs: &[],
+            tables: Arc::default(),
+        }
     }
 }
 

@@ -59,14 +59,81 @@ pub const FORMAT: u8 = 2;
 /// 1 saves all in one commit, and version 2 spreads them over many commits.
 pub const READABLE_FORMATS: std::ops::RangeInclusive<u8> = 1..=FORMAT;
 
+/// The first byte of a row's key in the store. Each table is in one key space (`schema::Place`).
+///
+/// | numbers | contain |
+/// |---|---|
+/// | 1 to 14 | the tables of protocol 3 |
+/// | 15 to 63 | nothing: these are the ids of tables that share one of those key spaces |
+/// | 64 to 127 | further tables of accounts |
+/// | 128 to 191 | other further tables |
+///
+/// So a node treats the rows of a table correctly without knowing the table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct KeySpace(pub u8);
+
+impl KeySpace {
+    /// The accounts themselves, whose rows decide which other rows belong to them (`row_owners`).
+    pub const ACCOUNTS: Self = Self(1);
+
+    /// Shared by tables that belong to no account.
+    pub const SETTINGS: Self = Self(10);
+
+    /// All key spaces that may have rows.
+    pub fn all() -> impl Iterator<Item = Self> {
+        (0..=u8::MAX).map(Self).filter(|space| space.has_rows())
+    }
+
+    /// The key space of a key in the store.
+    pub fn of(stored_key: &[u8]) -> Self {
+        Self(stored_key.first().copied().unwrap_or(0))
+    }
+
+    /// Whether the keys are those of rows, and not of indexes or other data of the store.
+    pub fn has_rows(self) -> bool {
+        matches!(self.0, 1..=14 | 64..=191)
+    }
+
+    /// Whether the rows are removed with the account that owns them.
+    pub fn belongs_to_accounts(self) -> bool {
+        matches!(self.0, 2..=8 | 11 | 12 | 14 | 64..=127)
+    }
+}
+
+/// The owner in a row's key in the store.
+pub(super) fn owner_in(stored_key: &[u8]) -> &[u8] {
+    crate::owner_of(stored_key.get(1..).unwrap_or_default())
+}
+
+/// Encodes a row's key in the store as changes and backups have it, for `#[serde(with)]`: the
+/// number of the key space less 1, and the rest.
+pub(super) mod split_key {
+    use serde::de::Error;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use super::KeySpace;
+
+    pub(crate) fn serialize<S: Serializer>(key: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+        let index = u32::from(KeySpace::of(key).0.saturating_sub(1));
+        (index, key.get(1..).unwrap_or_default()).serialize(serializer)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u8>, D::Error> {
+        let (index, rest) = <(u32, &[u8])>::deserialize(from)?;
+        let space = u8::try_from(index.saturating_add(1)).ok().map(KeySpace);
+        let space = space.filter(|space| space.has_rows());
+        Ok([&[space.ok_or_else(|| D::Error::custom("no key space"))?.0], rest].concat())
+    }
+}
+
 /// A row's key in the store: the table's prefix, and the row's key in the table.
 pub fn row_key(table: Table, key: &[u8]) -> Vec<u8> {
     [&[table.prefix()], key].concat()
 }
 
-/// Whether `stored_key` is the key of a row in a table that this version of the server knows.
+/// Whether `stored_key` is the key of a row. Its table may be unknown to this program.
 pub fn is_row(stored_key: &[u8]) -> bool {
-    stored_key.first().is_some_and(|prefix| Table::of_prefix(*prefix).is_some())
+    KeySpace::of(stored_key).has_rows()
 }
 
 /// The bucket of a row, by its key in the store.

@@ -18,6 +18,8 @@ pub mod engine;
 pub mod node_registry;
 pub mod readiness;
 pub mod row;
+pub mod schema;
+pub mod table;
 #[cfg(test)]
 mod wire_format;
 
@@ -62,9 +64,11 @@ mod write_counters;
 pub mod backup;
 mod commit_thread;
 mod driver;
+pub mod owner_rows;
 mod queries;
 pub mod restore;
 mod restored_accounts;
+pub mod table_scan;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::AtomicU64;
@@ -92,7 +96,7 @@ use crate::core::DurableCore;
 use crate::engine::{KEY_BYTES_MAX, Store, StoreError};
 use crate::events::{DurableEvent, DurableSettings};
 use crate::fields::FieldCodec;
-use crate::layout::{HISTORY_KEY, row_key};
+use crate::layout::{HISTORY_KEY, KeySpace, row_key};
 use crate::row::{DurableRow, RowTimestamp, hlc_from_millis};
 use crate::row_owners::RowOwnerCache;
 use crate::store_health::StoreHealth;
@@ -254,6 +258,9 @@ pub enum DurableError {
     /// The store cannot be read.
     #[error(transparent)]
     Store(#[from] StoreError),
+    /// The declarations of the tables contradict each other.
+    #[error(transparent)]
+    Schema(#[from] schema::SchemaError),
     /// The commit thread cannot be started.
     #[error("cannot start the commit thread: {0}")]
     Thread(#[from] std::io::Error),
@@ -374,7 +381,7 @@ impl DurableTables {
         let mut changes = changes.into();
         let now = hlc_from_millis(self.cluster_time_millis());
         changes.iter_mut().for_each(|change| change.record_changed_fields(self.field_codecs, now));
-        let is_key_long = changes.iter().any(|change| change.key.len() >= KEY_BYTES_MAX);
+        let is_key_long = changes.iter().any(|change| change.key_bytes() >= KEY_BYTES_MAX);
         let bytes = |size: fn(&DurableChange) -> usize| changes.iter().map(size).sum::<usize>();
         // field times do not count against the limit, but excluding them is only worth the effort
         // if the total size exceeds it
@@ -411,7 +418,7 @@ impl DurableTables {
     /// The number of writes to a table on the local disk since this process started. Data read from
     /// the table is current as long as this number stays the same.
     pub fn write_count(&self, table: Table) -> u64 {
-        self.commit_handle.write_counters().of_table(table)
+        self.commit_handle.write_counters().of_space(KeySpace(table.prefix()))
     }
 
     /// Returns a channel that is notified after each commit to the local disk. By then,
@@ -429,9 +436,13 @@ impl DurableTables {
     /// share one counter, so it may also increase when the rows of `owner` have not changed.
     pub fn write_count_of_owner(&self, table: Table, owner: &str) -> u64 {
         let counters = self.commit_handle.write_counters();
-        let count_of = |table| counters.of_owner(table, owner.as_bytes());
+        let count_of = |table: Table, has_key| {
+            counters.of_owner(KeySpace(table.prefix()), owner.as_bytes(), has_key)
+        };
         // the account's own row decides which rows belong to it
-        count_of(table) + if table.belongs_to_accounts() { count_of(Table::Accounts) } else { 0 }
+        count_of(table, false)
+            + if table == Table::Archive { 0 } else { count_of(table, true) }
+            + if table.belongs_to_accounts() { count_of(Table::Accounts, false) } else { 0 }
     }
 
     /// For each other node, returns the number of changes that it acknowledged late, never
@@ -458,13 +469,16 @@ impl DurableTables {
     }
 
     fn row(&self, table: Table, key: &[u8]) -> Result<Option<DurableRow>, StoreError> {
-        let key = row_key(table, key);
-        let Some(stored) = self.store.get(&key)? else { return Ok(None) };
+        self.row_at(&row_key(table, key))
+    }
+
+    fn row_at(&self, key: &[u8]) -> Result<Option<DurableRow>, StoreError> {
+        let Some(stored) = self.store.get(key)? else { return Ok(None) };
         let Some(row) = DurableRow::decode(&stored) else {
             // request an intact copy from the other nodes
-            self.handle_event(DurableEvent::RowDamaged { key });
+            self.handle_event(DurableEvent::RowDamaged { key: key.to_vec() });
             return Err(damaged_row_error());
         };
-        Ok(RowOwnerCache::default().is_owned(&*self.store, &key, &row)?.then_some(row))
+        Ok(RowOwnerCache::default().is_owned(&*self.store, key, &row)?.then_some(row))
     }
 }

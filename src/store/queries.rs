@@ -12,12 +12,16 @@ use crate::engine::{StoreError, StoredRows};
 use crate::events::DurableEvent;
 use crate::fields::split_field_times;
 use crate::layout::row_key;
+use crate::owner_rows::Page;
 use crate::row::{DurableRow, millis_from_hlc};
 use crate::row_owners::RowOwnerCache;
 use crate::{DurableTables, KeyPage, KeyValuePage, Table, key_of};
 
 /// Number of rows that are read from the store at a time.
-const PAGE_ROWS: usize = 256;
+pub(super) const PAGE_ROWS: usize = 256;
+
+/// Values by their keys in the store, and the key in the store at which the next page begins.
+pub(super) type LiveRows = Page<(Vec<u8>, Bytes)>;
 
 impl DurableTables {
     /// Reads a page of at most `limit` rows of a table, starting at the key `from`. Returns the
@@ -221,6 +225,31 @@ impl DurableTables {
     /// [`StoreError`].
     pub fn writer_of(&self, table: Table, key: &[u8]) -> Result<Option<NodeId>, StoreError> {
         Ok(self.row(table, key)?.map(|row| row.stamp.node))
+    }
+
+    /// Reads at most `limit` rows whose keys in the store begin with `prefix`, starting at `from`.
+    pub(super) fn live_rows(
+        &self,
+        prefix: &[u8],
+        from: &[u8],
+        limit: usize,
+    ) -> Result<LiveRows, StoreError> {
+        let rows = self.store.scan(prefix, from, limit)?;
+        let last = rows.last().filter(|_| rows.len() == limit);
+        let next = last.map(|(key, _)| [key, &[0][..]].concat());
+        Ok(Page { rows: self.live_values(rows)?, next })
+    }
+
+    /// Like [`Self::live_rows`], in descending order and starting below `before`.
+    pub(super) fn live_rows_back(
+        &self,
+        prefix: &[u8],
+        before: Option<&[u8]>,
+        limit: usize,
+    ) -> Result<LiveRows, StoreError> {
+        let rows = self.store.scan_back(prefix, before, limit)?;
+        let next = rows.last().filter(|_| rows.len() == limit).map(|(key, _)| key.clone());
+        Ok(Page { rows: self.live_values(rows)?, next })
     }
 
     fn scan_prefix(

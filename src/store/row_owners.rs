@@ -6,9 +6,9 @@ use crate::change::DurableChange;
 use crate::engine::{StoreError, StoreReader};
 use crate::fields::{FieldTimes, split_field_times};
 use crate::incarnation::{change_id, incarnation_tag, removal_change_id};
-use crate::layout::row_key;
+use crate::layout::{KeySpace, owner_in, row_key};
 use crate::row::{DurableRow, hlc_from_millis, millis_from_hlc};
-use crate::{DurableTables, Table, owner_of};
+use crate::{DurableTables, Table};
 
 /// Distinguishes an account from former and later accounts of the same name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,11 +64,12 @@ impl RowOwnerCache {
         stored_key: &[u8],
         row: &DurableRow,
     ) -> Result<bool, StoreError> {
-        let Some((prefix, key)) = stored_key.split_first() else { return Ok(true) };
-        if !Table::of_prefix(*prefix).is_some_and(Table::belongs_to_accounts) {
+        if !KeySpace::of(stored_key).belongs_to_accounts() {
             return Ok(true);
         }
-        Ok(self.account_times(reader, owner_of(key))?.is_none_or(|account| account.owns(row)))
+        Ok(self
+            .account_times(reader, owner_in(stored_key))?
+            .is_none_or(|account| account.owns(row)))
     }
 
     /// Returns the time when each field of the account `owner` was last written. Returns `None` if
@@ -119,14 +120,15 @@ impl DurableTables {
     pub(super) fn new_change_id(&self, changes: &[DurableChange]) -> u64 {
         let random = rand::random();
         let Some(first) = changes.first() else { return random };
-        let has_fields = self.field_codecs.iter().any(|codec| codec.table == first.table);
-        let table = if has_fields { first.table } else { Table::Accounts };
-        let key = if has_fields { &first.key } else { owner_of(&first.key) };
-        if !has_fields && !first.table.belongs_to_accounts() {
-            return random;
-        }
+        let space = first.space();
+        let has_fields = self.field_codecs.iter().any(|codec| codec.table.prefix() == space.0);
+        let key = match has_fields {
+            true => first.stored_key.clone(),
+            false if space.belongs_to_accounts() => row_key(Table::Accounts, first.owner()),
+            false => return random,
+        };
         // an account that cannot be read has no known incarnation
-        let Ok(Some(stored)) = self.store.get(&row_key(table, key)) else { return random };
+        let Ok(Some(stored)) = self.store.get(&key) else { return random };
         let Some(row) = DurableRow::decode(&stored).filter(|row| row.value.is_some()) else {
             return random;
         };

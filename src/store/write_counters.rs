@@ -7,23 +7,23 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use hashbrown::DefaultHashBuilder;
 
 use crate::engine::StoreWrite;
-use crate::{Table, owner_of};
+use crate::layout::{KeySpace, owner_in};
+use crate::schema::TableSchema;
 
-/// Number of per-table counters. They are indexed by the first byte of a table's keys (its prefix),
-/// so this number must be greater than every prefix.
-const PREFIXES_MAX: usize = 16;
+/// Number of blocks of per-owner counters. The key spaces of protocol 3 have one each; further ones
+/// share them.
+const BLOCKS: usize = 16;
 
-/// Number of per-owner counters for each table. They take 8 KiB per table. Owners are assigned to
-/// counters by hash, so several owners share a counter.
-const OWNER_COUNTERS: usize = 1_024;
+/// Number of per-owner counters in a block, which takes 16 KiB. Owners are assigned to counters by
+/// hash, so several owners share a counter.
+const OWNER_COUNTERS: usize = 2_048;
 
 /// Counters of writes to the local disk since this process started.
 #[derive(Debug)]
 pub(super) struct WriteCounters {
-    /// The number of writes to each table. The index is the first byte of the table's keys.
-    tables: [AtomicU64; PREFIXES_MAX],
-    /// The counters of writes per owner. Each table has a block of [`OWNER_COUNTERS`] consecutive
-    /// counters. A hash of the owner's name selects one counter in the block.
+    /// The number of writes to each key space.
+    spaces: Box<[AtomicU64]>,
+    /// The counters of writes per owner, in blocks of [`OWNER_COUNTERS`].
     owners: Box<[AtomicU64]>,
     hasher: DefaultHashBuilder,
 }
@@ -31,47 +31,60 @@ pub(super) struct WriteCounters {
 impl Default for WriteCounters {
     fn default() -> Self {
         Self {
-            tables: Default::default(),
-            owners: (0..PREFIXES_MAX * OWNER_COUNTERS).map(|_| AtomicU64::new(0)).collect(),
+            spaces: (0..=u8::MAX).map(|_| AtomicU64::new(0)).collect(),
+            owners: (0..BLOCKS * OWNER_COUNTERS).map(|_| AtomicU64::new(0)).collect(),
             hasher: DefaultHashBuilder::default(),
         }
     }
 }
 
 impl WriteCounters {
-    /// The number of writes to `table`.
-    pub(super) fn of_table(&self, table: Table) -> u64 {
-        let count = self.tables.get(usize::from(table.prefix()));
+    /// The number of writes to a key space.
+    pub(super) fn of_space(&self, space: KeySpace) -> u64 {
+        let count = self.spaces.get(usize::from(space.0));
         count.map_or(0, |count| count.load(Ordering::Acquire))
     }
 
-    /// The number of writes to the rows of `owner` in `table`. Owners share counters, so the number
-    /// may include writes to other owners' rows. In the archive table, only writes of archiving
-    /// preferences are counted; archived messages are not.
-    pub(super) fn of_owner(&self, table: Table, owner: &[u8]) -> u64 {
-        let count = self.owners.get(self.owner_index(table.prefix(), owner));
+    /// The number of writes to the rows of `owner` in `table`. Owners and tables share counters, so
+    /// the number may include other writes.
+    pub(super) fn of_rows(&self, table: &TableSchema, owner: &str) -> u64 {
+        let space = table.place.space;
+        let count_of = |name: &str| self.of_owner(space, name.as_bytes(), table.has_key);
+        let count = match (table.place.owner_prefix, owner) {
+            ("", name) | (name, "") => count_of(name),
+            (prefix, owner) => count_of(&[prefix, owner].concat()),
+        };
+        // the account's own row decides which rows belong to it
+        match space.belongs_to_accounts() {
+            true => count + self.of_owner(KeySpace::ACCOUNTS, owner.as_bytes(), false),
+            false => count,
+        }
+    }
+
+    pub(super) fn of_owner(&self, space: KeySpace, owner: &[u8], has_key: bool) -> u64 {
+        let count = self.owners.get(self.owner_index(space, owner, has_key));
         count.map_or(0, |count| count.load(Ordering::Acquire))
     }
 
-    fn owner_index(&self, prefix: u8, owner: &[u8]) -> usize {
-        let hash = self.hasher.hash_one(owner) as usize;
-        usize::from(prefix) * OWNER_COUNTERS + hash % OWNER_COUNTERS
+    /// An owner's row without a key is counted apart from its other rows in the key space, which
+    /// belong to other tables and may be written much more often.
+    fn owner_index(&self, space: KeySpace, owner: &[u8], has_key: bool) -> usize {
+        let pair = self.hasher.hash_one(owner) as usize % (OWNER_COUNTERS / 2);
+        usize::from(space.0) % BLOCKS * OWNER_COUNTERS + 2 * pair + usize::from(has_key)
     }
 
     /// Counts writes that were committed.
     pub(super) fn count_writes(&self, writes: &[StoreWrite]) {
         for write in writes {
             let (StoreWrite::Put(key, _) | StoreWrite::Delete(key)) = write;
-            let Some((prefix, key)) = key.split_first() else { continue };
-            let of_table = self.tables.get(usize::from(*prefix));
-            let owner = owner_of(key);
-            // archived messages are written all the time, and no cache holds them
-            let is_archived_message = *prefix == Table::Archive.prefix() && owner != key;
-            let of_owner = match is_archived_message {
-                true => None,
-                false => self.owners.get(self.owner_index(*prefix, owner)),
-            };
-            for count in of_table.into_iter().chain(of_owner) {
+            let space = KeySpace::of(key);
+            if !space.has_rows() {
+                continue;
+            }
+            let owner = owner_in(key);
+            let of_owner = self.owner_index(space, owner, key.len() > 1 + owner.len());
+            let of_space = self.spaces.get(usize::from(space.0));
+            for count in of_space.into_iter().chain(self.owners.get(of_owner)) {
                 count.fetch_add(1, Ordering::Release);
             }
         }
@@ -80,7 +93,7 @@ impl WriteCounters {
     /// Increments all counters, so that every cache reloads its rows. Called after a store error,
     /// because it is then unknown which rows were written.
     pub(super) fn count_all(&self) {
-        for count in self.tables.iter().chain(&self.owners) {
+        for count in self.spaces.iter().chain(&self.owners) {
             count.fetch_add(1, Ordering::Release);
         }
     }
@@ -89,35 +102,38 @@ impl WriteCounters {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::layout::row_key;
+
+    fn put(space: u8, key: &[u8]) -> [StoreWrite; 1] {
+        [StoreWrite::Put([&[space], key].concat(), Vec::new())]
+    }
 
     #[test]
-    fn writes_are_counted_for_each_table() {
+    fn writes_are_counted_for_each_key_space() {
         let counters = WriteCounters::default();
-        for table in Table::ALL {
-            let before = counters.of_table(*table);
-            counters.count_writes(&[StoreWrite::Put(row_key(*table, b"a@b"), Vec::new())]);
-            counters.count_writes(&[StoreWrite::Delete(row_key(*table, b"a@b"))]);
-            assert_eq!(counters.of_table(*table), before + 2, "{table:?}");
+        for space in KeySpace::all() {
+            counters.count_writes(&put(space.0, b"a@b"));
+            counters.count_writes(&[StoreWrite::Delete(vec![space.0])]);
+            assert_eq!(counters.of_space(space), 2, "{space:?}");
         }
-        assert_eq!(counters.of_table(Table::Accounts), 2, "the others are not counted with it");
+        assert_eq!(counters.of_space(KeySpace::ACCOUNTS), 2, "the others are not counted with it");
         counters.count_all();
-        assert_eq!(counters.of_table(Table::Accounts), 3);
+        assert_eq!(counters.of_space(KeySpace::ACCOUNTS), 3);
     }
 
     #[test]
     fn writes_are_counted_for_each_owner() {
         let counters = WriteCounters::default();
-        let count_of = |table, owner: &str| counters.of_owner(table, owner.as_bytes());
-        counters.count_writes(&[StoreWrite::Put(row_key(Table::Roster, b"a@b\0c@d"), Vec::new())]);
-        assert_eq!((count_of(Table::Roster, "a@b"), count_of(Table::Subscriptions, "a@b")), (1, 0));
-        let others = (0..100).filter(|other| count_of(Table::Roster, &format!("{other}@b")) > 0);
+        let count_of = |space, owner: &str, has_key| {
+            counters.of_owner(KeySpace(space), owner.as_bytes(), has_key)
+        };
+        counters.count_writes(&put(2, b"a@b\0c@d"));
+        assert_eq!((count_of(2, "a@b", true), count_of(3, "a@b", true)), (1, 0));
+        let others = (0..100).filter(|other| count_of(2, &format!("{other}@b"), true) > 0);
         assert!(others.count() < 5, "few share a count");
-        counters.count_writes(&[StoreWrite::Put(row_key(Table::Archive, b"a@b\0id"), Vec::new())]);
-        assert_eq!(count_of(Table::Archive, "a@b"), 0, "a message");
-        counters.count_writes(&[StoreWrite::Put(row_key(Table::Archive, b"a@b"), Vec::new())]);
-        assert_eq!(count_of(Table::Archive, "a@b"), 1, "the preferences");
+        assert_eq!(count_of(2, "a@b", false), 0, "the row without a key is counted apart");
+        counters.count_writes(&put(2, b"a@b"));
+        assert_eq!((count_of(2, "a@b", false), count_of(2, "a@b", true)), (1, 1));
         counters.count_all();
-        assert_eq!((count_of(Table::Roster, "a@b"), count_of(Table::Subscriptions, "a@b")), (2, 1));
+        assert_eq!((count_of(2, "a@b", true), count_of(3, "a@b", true)), (2, 1));
     }
 }

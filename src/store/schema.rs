@@ -1,0 +1,222 @@
+//! What the store knows about a declared table (`table`), and the registry of all of them.
+
+use crate::fields::FieldValues;
+use crate::layout::KeySpace;
+use crate::owner_of;
+
+/// Space for a key that is appended to its prefix, in bytes. It saves most reads an allocation.
+const KEY_CAPACITY: usize = 48;
+
+/// A test for the name of an account.
+pub type AccountTest<'a> = &'a dyn Fn(&str) -> bool;
+
+/// Whether the row with this key and this value grants something to one of the accounts.
+pub type GrantTest = fn(&[u8], &[u8], AccountTest<'_>) -> bool;
+
+type FieldFunctions = (fn(&[u8]) -> Option<FieldValues>, fn(&FieldValues) -> Option<Vec<u8>>);
+
+/// The declaration of a table, without the types of its keys and values.
+#[derive(Debug, Clone, Copy)]
+pub struct TableSchema {
+    /// The table's number, which is never used again.
+    pub id: u8,
+    /// The table's name in errors.
+    pub name: &'static str,
+    /// Who owns the rows.
+    pub owner: OwnerKind,
+    /// What backups and restores do with the rows.
+    pub backup: BackupPolicy,
+    /// Which accounts a row grants something to.
+    pub grants_to: Option<GrantTest>,
+    /// How a restore changes a value that has entries of several accounts.
+    pub account_entries: Option<AccountEntries>,
+    /// How a value is split into fields and joined again, if versions are merged field by field.
+    pub fields: Option<FieldFunctions>,
+    /// What is reported of the rows that arrive from other nodes.
+    pub arrivals: Option<Arrivals>,
+    pub(super) place: Place,
+    /// `false` if each owner has one row.
+    pub(super) has_key: bool,
+}
+
+/// Who owns the rows of a table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OwnerKind {
+    /// An account or a chat room. The rows of an account are removed with it.
+    Account,
+    /// Anything with a name.
+    Name,
+    /// The cluster.
+    Cluster,
+}
+
+/// What backups and restores do with the rows of a table. A text is the name under which a restore
+/// counts the rows that it leaves out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BackupPolicy {
+    /// The rows are in no backup, because old ones would do harm.
+    Excluded,
+    /// A restore brings back rows that were lost.
+    Restored,
+    /// Rows may be outdated, which is better than none only if the cluster has lost its data.
+    RestoredAfterLoss(&'static str),
+    /// Rows are restored only if the operator asks for everything.
+    RestoredOnRequest(&'static str),
+}
+
+/// Changes a value that has entries of several accounts, such as the affiliations of a chat room.
+/// The functions get and return values without field times.
+#[derive(Debug, Clone, Copy)]
+pub struct AccountEntries {
+    /// Returns the value without the entries of the accounts, or `None` if it has none of them.
+    pub without: fn(&[u8], AccountTest<'_>) -> Option<Vec<u8>>,
+    /// Returns the current value, which is the first argument, with the entries that the accounts
+    /// have in the value of the backup. `None` if it lacks none.
+    pub with: EntryMerge,
+}
+
+type EntryMerge = fn(&[u8], &[u8], AccountTest<'_>) -> Option<Vec<u8>>;
+
+/// What the store reports of the rows that arrive from other nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Arrivals {
+    /// Each owner that has new rows, once.
+    Owners,
+    /// Each new row.
+    Rows,
+}
+
+/// Where the rows of a table are in the store. A row's key there consists of the key space,
+/// `owner_prefix` and the owner and, if the table has keys, a NUL, `key_prefix` and the key.
+///
+/// A new table has a key space of its own. Released versions have 14 key spaces and drop rows of
+/// others, so their tables share these.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Place {
+    pub(super) space: KeySpace,
+    pub(super) owner_prefix: &'static str,
+    pub(super) key_prefix: &'static [u8],
+}
+
+impl Place {
+    /// In the key space of settings, behind this name.
+    pub const fn settings(name: &'static str) -> Self {
+        Self { space: KeySpace::SETTINGS, owner_prefix: name, key_prefix: b"" }
+    }
+
+    /// In the key space with the number `space`, with `key_prefix` before each key.
+    pub const fn shared(space: u8, key_prefix: &'static [u8]) -> Self {
+        Self { space: KeySpace(space), owner_prefix: "", key_prefix }
+    }
+}
+
+impl TableSchema {
+    pub(super) const fn new(id: u8, name: &'static str, owner: OwnerKind, has_key: bool) -> Self {
+        Self {
+            id,
+            name,
+            owner,
+            backup: BackupPolicy::Restored,
+            grants_to: None,
+            account_entries: None,
+            fields: None,
+            arrivals: None,
+            place: Place::shared(id, b""),
+            has_key,
+        }
+    }
+
+    /// The bytes with which the store keys of all rows of `owner` begin.
+    pub(super) fn key_prefix(&self, owner: &str) -> Vec<u8> {
+        let Place { space, owner_prefix, key_prefix } = self.place;
+        let capacity = owner_prefix.len() + owner.len() + key_prefix.len() + KEY_CAPACITY;
+        let mut prefix = Vec::with_capacity(capacity);
+        prefix.push(space.0);
+        prefix.extend_from_slice(owner_prefix.as_bytes());
+        prefix.extend_from_slice(owner.as_bytes());
+        if self.has_key {
+            prefix.push(0);
+            prefix.extend_from_slice(key_prefix);
+        }
+        prefix
+    }
+
+    /// Splits a key in the store into owner and key. Returns `None` if it is not at this table's
+    /// place.
+    pub(super) fn split<'a>(&self, stored_key: &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
+        let rest = stored_key.strip_prefix(&[self.place.space.0])?;
+        let rest = rest.strip_prefix(self.place.owner_prefix.as_bytes())?;
+        let owner = owner_of(rest);
+        let key = match rest.get(owner.len() + 1..) {
+            Some(key) if self.has_key => key.strip_prefix(self.place.key_prefix)?,
+            None if !self.has_key => &[],
+            _ => return None,
+        };
+        (self.owner != OwnerKind::Cluster || owner.is_empty()).then_some((owner, key))
+    }
+}
+
+/// A [`GrantTest`] for rows that have accounts as parts of their key, separated by NUL.
+pub fn key_names_account(key: &[u8], _value: &[u8], is_account: AccountTest<'_>) -> bool {
+    key.split(|byte| *byte == 0).any(|part| str::from_utf8(part).is_ok_and(is_account))
+}
+
+/// The declarations of all tables that this program knows.
+#[derive(Debug, Default, Clone)]
+pub struct TableRegistry {
+    tables: Vec<TableSchema>,
+}
+
+/// Why tables cannot be registered.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SchemaError {
+    /// Two tables have the same id.
+    #[error("the tables `{0}` and `{1}` have the same id")]
+    SameId(&'static str, &'static str),
+    /// Two tables would have the same keys in the store.
+    #[error("the tables `{0}` and `{1}` are stored at the same place")]
+    SamePlace(&'static str, &'static str),
+    /// The key space of a table is reserved, or is one for another kind of owner.
+    #[error("the id or the place of the table `{0}` does not suit its kind of owner")]
+    WrongSpace(&'static str),
+}
+
+impl TableRegistry {
+    /// Checks and registers `tables`.
+    ///
+    /// # Errors
+    /// [`SchemaError`].
+    pub fn new(tables: impl IntoIterator<Item = TableSchema>) -> Result<Self, SchemaError> {
+        let mut registry = Self::default();
+        for table in tables {
+            let space = table.place.space;
+            if !space.has_rows()
+                || space.belongs_to_accounts() != (table.owner == OwnerKind::Account)
+            {
+                return Err(SchemaError::WrongSpace(table.name));
+            }
+            for other in &registry.tables {
+                if other.id == table.id {
+                    return Err(SchemaError::SameId(other.name, table.name));
+                }
+                if (other.place, other.has_key) == (table.place, table.has_key) {
+                    return Err(SchemaError::SamePlace(other.name, table.name));
+                }
+            }
+            registry.tables.push(table);
+        }
+        Ok(registry)
+    }
+
+    /// All tables.
+    pub fn tables(&self) -> &[TableSchema] {
+        &self.tables
+    }
+
+    /// The table of the row with this key in the store, or `None` if this program does not know
+    /// it. If the key suits several places, the longest prefix decides.
+    pub fn table_of(&self, stored_key: &[u8]) -> Option<&TableSchema> {
+        let matching = self.tables.iter().filter(|table| table.split(stored_key).is_some());
+        matching.max_by_key(|table| (table.place.owner_prefix.len(), table.place.key_prefix.len()))
+    }
+}
