@@ -12,8 +12,8 @@ use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::Router;
-use crate::account_queues::AccountQueueFull;
 use crate::dispatch::RouteContext;
+use jabiru_util::account_queues::AccountQueueFull;
 
 /// How often this node checks whether the accounts of its sessions still exist in the external
 /// service. This is an unmeasured default.

@@ -15,12 +15,12 @@ use jabiru_xmpp::kind::{IqType, Kind, MessageType};
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::Router;
-use crate::account_queues::AccountQueueFull;
 use crate::dispatch::{HOPS_MAX, RouteContext};
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
 use crate::extension::{Effect, IqAddressee, IqResult};
 use crate::im::roster_admin;
 use crate::im::subscriptions::{self, SubscriptionAttempt};
+use jabiru_util::account_queues::AccountQueueFull;
 
 impl Router {
     /// Handles a stanza that is addressed to one of this server's domains, or to the subdomain of

@@ -8,7 +8,6 @@
 pub mod account_end;
 mod account_end_delivery;
 mod account_lookup;
-pub mod account_queues;
 pub mod account_removal;
 pub mod account_requests;
 pub mod archive;
@@ -67,7 +66,6 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::sync::watch;
 
-use crate::account_queues::AccountQueues;
 use crate::archive::MessageArchive;
 use crate::dispatch::RouteContext;
 use crate::domain_service::{DomainService, PrivilegedHooks};
@@ -80,6 +78,7 @@ use crate::outbound_iq::OutboundIqs;
 use crate::pair_order::PairOrder;
 use crate::presence_repair::PresenceExchange;
 use crate::resumption::{FormerSession, is_better_stored};
+use jabiru_util::account_queues::AccountQueues;
 
 /// Routes stanzas to sessions, other nodes and domain services. The rules for choosing an account's
 /// sessions are in `session_manager/delivery`. The router applies these rules, and carries out what

@@ -1,5 +1,6 @@
 //! Small tools that all modules use: metrics, supervision of tasks, shutdown, time.
 
+pub mod account_queues;
 pub mod aligned_sleep;
 pub mod child_process;
 pub mod drain;
