@@ -11,7 +11,7 @@ use crate::events::ClusterEvent;
 use crate::handle::{Cluster, LinkHandle, State};
 use crate::moment::Moment;
 use crate::node::LinkId;
-use crate::node_request;
+use crate::services::transport;
 
 impl Cluster {
     pub(super) fn process_event(
@@ -78,14 +78,14 @@ impl Cluster {
                 self.events.send(ClusterEvent::Returned { to, body, token, reason });
             }
             CoreAction::UnackedMessage { from, channel, body } => {
-                node_request::handle_message(self, from, channel, &body)
+                transport::handle_message(self, from, channel, &body)
             }
             CoreAction::UnackedMessageLost { to, channel, body } => {
-                self.requests.handle_unsent(to, channel, body)
+                self.services.requests.handle_unsent(to, channel, body)
             }
-            CoreAction::PathChanged { to } => self.requests.path_changed(to),
+            CoreAction::PathChanged { to } => self.services.requests.path_changed(to),
             CoreAction::Members(members) => {
-                self.requests.retain_members(&members);
+                self.services.requests.retain_members(&members);
                 jabiru_util::metrics::set(jabiru_util::metrics::NODES, members.count());
                 self.members.send_replace(Arc::clone(&members));
                 self.events.send(ClusterEvent::Members(members));

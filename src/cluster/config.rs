@@ -103,6 +103,11 @@ impl Default for Config {
 }
 
 impl Config {
+    /// The newest protocol that this node speaks.
+    pub fn protocol(&self) -> Protocol {
+        Protocol::new(self.protocol_max).unwrap_or(Protocol::NEWEST)
+    }
+
     /// How long a node may leave gossip unanswered before it counts as silent.
     pub(super) fn gossip_silence_max(&self) -> Duration {
         self.gossip_interval.get() * u32::from(self.phi) / 2
@@ -112,6 +117,7 @@ impl Config {
     /// default values.
     pub fn core_settings(&self) -> CoreSettings {
         CoreSettings {
+            protocol: self.protocol(),
             death_confirmation: self.gossip_interval.get() * 3 / 2,
             nodes_max: self.nodes_max,
             purge_after: self.purge_after.get(),

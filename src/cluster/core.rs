@@ -93,8 +93,11 @@ impl ClusterCore {
             CoreEvent::Tick => self.tick(now, out),
             CoreEvent::Flush => self.flush(now, out),
             CoreEvent::Gossip(peers) => self.handle_gossip(now, &peers, out),
-            CoreEvent::LinkUp { node, link, dialed } => {
+            CoreEvent::LinkUp { node, link, dialed, protocol } => {
                 self.membership.link_up(now, &node, link, dialed, &mut self.counts, out);
+                if let Some(peer) = self.membership.peers.get_mut(&node.id) {
+                    peer.protocol = protocol;
+                }
                 self.update_membership(now, out);
             }
             CoreEvent::LinkLost { link } => {
@@ -667,6 +670,7 @@ mod tests {
     use super::super::envelope_token::EnvelopeToken;
     use super::super::frame::{Envelope, Hello};
     use super::super::node::LinkId;
+    use super::super::protocol::Protocol;
     use super::*;
 
     fn node(generation: u64, name: &str) -> ClusterNode {
@@ -678,7 +682,12 @@ mod tests {
         let (link, node) = (LinkId(number), node.clone());
         let hello = Hello { order: number, stamp: 0, age_millis_max: 0, state: NodeState::Serving };
         for event in [
-            CoreEvent::LinkUp { node, link, dialed: LinkOrigin::Theirs },
+            CoreEvent::LinkUp {
+                node,
+                link,
+                dialed: LinkOrigin::Theirs,
+                protocol: Protocol::NEWEST,
+            },
             CoreEvent::FrameReceived { link, frame: MeshFrame::Hello(hello) },
         ] {
             core.handle(Moment::START, event, &mut Vec::new());
@@ -719,6 +728,7 @@ mod tests {
                 state_since: None,
                 heartbeat,
                 is_of_first_release: false,
+                protocol: Protocol::NEWEST,
             }])
         };
         let state = |core: &ClusterCore| core.members().get(other.id).map(|member| member.state);
@@ -825,6 +835,7 @@ mod tests {
                 state_since: Some(since),
                 heartbeat: since,
                 is_of_first_release: false,
+                protocol: Protocol::NEWEST,
             };
             core.handle(Moment::START, CoreEvent::Gossip(vec![report]), &mut Vec::new());
             core.members().get(other.id).map(|member| member.state)

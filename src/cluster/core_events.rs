@@ -17,6 +17,7 @@ use super::frame::MeshFrame;
 use super::members::ClusterMembers;
 use super::node::{ClusterNode, GossipPeer, LinkId, NodeId, NodeName, NodeState};
 use super::peer::DepartureCause;
+use super::protocol::Protocol;
 
 /// Which side opened a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,6 +64,8 @@ pub enum CoreEvent {
         link: LinkId,
         /// Which side opened the connection.
         dialed: LinkOrigin,
+        /// The protocol on which both sides have agreed.
+        protocol: Protocol,
     },
     /// A connection was closed or reset, or the peer violated the protocol.
     LinkLost {
@@ -128,7 +131,7 @@ pub enum CoreEvent {
         /// The receiving node.
         to: NodeId,
         /// Identifies the kind of payload, for example a request or an answer. The values are
-        /// defined in `node_request`.
+        /// defined in `services`.
         channel: u8,
         /// The payload.
         body: Bytes,
@@ -231,7 +234,7 @@ pub enum CoreAction {
         /// The sending node.
         from: NodeId,
         /// Identifies the kind of payload, for example a request or an answer. The values are
-        /// defined in `node_request`.
+        /// defined in `services`.
         channel: u8,
         /// The payload.
         body: Bytes,
@@ -242,7 +245,7 @@ pub enum CoreAction {
         /// The node that should have received the payload.
         to: NodeId,
         /// Identifies the kind of payload, for example a request or an answer. The values are
-        /// defined in `node_request`.
+        /// defined in `services`.
         channel: u8,
         /// The payload.
         body: Bytes,

@@ -11,10 +11,14 @@
 
 use std::time::Duration;
 
+use super::protocol::Protocol;
+
 /// Limits and timings of the cluster core. Defaults are measured or estimated for one site with
 /// round trips well under 50 ms.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CoreSettings {
+    /// The newest protocol that this node speaks.
+    pub protocol: Protocol,
     /// Shortest interval at which the core checks its timeouts. This is an unmeasured default.
     ///
     /// The core uses this interval while another node is silent or has just appeared, or while two
@@ -112,6 +116,7 @@ pub struct CoreSettings {
 impl Default for CoreSettings {
     fn default() -> CoreSettings {
         CoreSettings {
+            protocol: Protocol::NEWEST,
             tick_interval: Duration::from_millis(50),
             heartbeat_interval: Duration::from_millis(100),
             fresh_max: Duration::from_millis(300),

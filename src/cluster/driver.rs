@@ -25,7 +25,6 @@ use crate::handle::Cluster;
 use crate::handshake::Handshaker;
 use crate::keyring::Keyring;
 use crate::node::{ClusterNode, NodeId};
-use crate::protocol::Protocol;
 use crate::seed_list::Seeds;
 
 /// Time limit for sending the goodbye frames when this node leaves the cluster.
@@ -92,8 +91,7 @@ pub fn start(
         Seeds::new(config.seeds.clone()),
         dial_requests,
     );
-    let newest = Protocol::new(config.protocol_max).unwrap_or(Protocol::NEWEST);
-    let handshaker = Handshaker::new(me.clone(), Arc::clone(ring), newest)?;
+    let handshaker = Handshaker::new(me.clone(), Arc::clone(ring), config.protocol())?;
     let (writer_guard, writers_done) = mpsc::channel(1);
     let refusals = parking_lot::Mutex::default();
     let driver =

@@ -62,7 +62,9 @@ pub enum ClusterEvent {
     ArchiveRows(Vec<Vec<u8>>),
     /// The set of cluster members, or the state of a member, has changed.
     Members(Arc<ClusterMembers>),
-    /// A request from another node, to be answered.
+    /// Work that must run in order with the other events, such as the handler of a request.
+    Job(ClusterJob),
+    /// A request from another node whose topic has no registered service.
     NodeRequest(NodeRequest),
     /// Another process with this node's name was started later than this one: this process must
     /// end.
@@ -75,6 +77,26 @@ pub enum ClusterEvent {
     /// The gossip protocol has stopped, so dead nodes are no longer detected and the process must
     /// end. The string gives the reason.
     GossipEnded(String),
+}
+
+/// Work that follows the events before it: call [`Self::run`] when those have been handled.
+pub struct ClusterJob(Box<dyn FnOnce() + Send>);
+
+impl ClusterJob {
+    pub(super) fn new(work: impl FnOnce() + Send + 'static) -> Self {
+        Self(Box::new(work))
+    }
+
+    /// Does the work, which does not block.
+    pub fn run(self) {
+        (self.0)();
+    }
+}
+
+impl std::fmt::Debug for ClusterJob {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("ClusterJob")
+    }
 }
 
 /// Sending half of the event queue.
@@ -151,6 +173,28 @@ impl ClusterEvents {
         if before == WAITING_MAX {
             self.backlog.below_limit.notify_waiters();
         }
-        Some(event)
+        Some(match event {
+            ClusterEvent::NodeRequest(request) if request.caller.cluster.serves(request.topic) => {
+                let cluster = Arc::clone(&request.caller.cluster);
+                let handle = move || cluster.handle_request(request.body, request.caller);
+                ClusterEvent::Job(ClusterJob::new(handle))
+            }
+            event => event,
+        })
+    }
+
+    /// Answers requests, and acknowledges and drops all else. For programs that use the cluster
+    /// only for services, such as tests.
+    pub async fn run_jobs(mut self) {
+        while let Some(event) = self.next().await {
+            match event {
+                ClusterEvent::Job(job) => job.run(),
+                ClusterEvent::Delivery { ack_duty, .. } => ack_duty.acknowledge(),
+                ClusterEvent::NodeRequest(NodeRequest { body, caller, .. }) => {
+                    Arc::clone(&caller.cluster).handle_request(body, caller);
+                }
+                _ => {}
+            }
+        }
     }
 }

@@ -137,12 +137,12 @@ pub enum FramePayload {
     Envelope(Envelope),
     /// Acknowledgement of envelopes.
     Ack(EnvelopeAck),
-    /// A request or answer between two nodes (`node_request`), sent without acknowledgement. These
+    /// A request or answer between two nodes (`services`), sent without acknowledgement. These
     /// payloads arrive in order as long as they use the same connections. They may be lost when the
     /// nodes reconnect, or switch between a direct link and relaying by a third node.
     UnackedMessage {
         /// Identifies the kind of content, for example a request or an answer. The values are
-        /// defined in `node_request`.
+        /// defined in `services`.
         channel: u8,
         /// Content of the request or answer.
         body: Bytes,

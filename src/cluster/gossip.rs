@@ -23,6 +23,7 @@ use crate::gossip_liveness::GossipLiveness;
 use crate::gossip_transport::{GossipAddresses, SealedTransport};
 use crate::keyring::Keyring;
 use crate::node::{ClusterNode, GossipPeer, NodeId, NodeState};
+use crate::protocol::Protocol;
 
 /// Cluster id that chitchat requires, the same in every cluster. Clusters are kept apart by their
 /// cookies.
@@ -56,6 +57,8 @@ mod key {
     /// Name of the gossip entry that holds a node's release number. The first version of the server
     /// does not send the entry, and is recognised by that.
     pub(super) const RELEASE: &str = "release";
+    /// The newest protocol that the node speaks. A node of protocol 3 does not send it.
+    pub(super) const PROTOCOL: &str = "protocol";
     pub(super) const MESH: &str = "mesh";
     /// Gossip key whose value is the node's state, such as `serving`. The value of [`STATE_SINCE`]
     /// contains the state too, but older versions of the server read only `STATE`.
@@ -112,6 +115,7 @@ impl Gossip {
         let keys = [
             // the first, so that no node learns of the others without it
             (key::RELEASE, RELEASE.to_string()),
+            (key::PROTOCOL, config.protocol().to_string()),
             (key::MESH, address.to_string()),
             (key::STATE, NodeState::Joining.to_string()),
             (key::SOFTWARE, env!("CARGO_PKG_VERSION").into()),
@@ -240,6 +244,7 @@ fn read_peer(id: &ChitchatId, keys: &ChitchatState) -> Option<GossipPeer> {
     let address = keys.get(key::MESH).filter(|value| value.len() <= VALUE_BYTES_MAX)?;
     let state_since = keys.get(key::STATE_SINCE).and_then(read_state_since);
     let state = || keys.get(key::STATE).map(read_state).unwrap_or_default();
+    let protocol = keys.get(key::PROTOCOL).and_then(|number| number.parse().ok());
     Some(GossipPeer {
         node: ClusterNode { id: read_id(id)?, name: name.parse().ok()? },
         address: address.parse().ok()?,
@@ -247,6 +252,8 @@ fn read_peer(id: &ChitchatId, keys: &ChitchatState) -> Option<GossipPeer> {
         state_since: state_since.map(|(_, since)| since),
         heartbeat: u64::from(keys.heartbeat()),
         is_of_first_release: keys.get(key::RELEASE).is_none(),
+        protocol: protocol
+            .map_or(Protocol::V3, |number| Protocol::new(number).unwrap_or(Protocol::NEWEST)),
     })
 }
 

@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use jabiru_util::log_rate_limiter::LogRateLimiter;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::AbortHandle;
 
 use crate::core::ClusterCore;
@@ -34,9 +34,7 @@ use crate::core_settings::{CoreCounts, CoreSettings};
 use crate::envelope_token::EnvelopeToken;
 use crate::ephemeral_rows::EphemeralRow;
 use crate::ephemeral_tables::EphemeralTables;
-#[cfg(doc)]
-use crate::events::ClusterEvent;
-use crate::events::{ClusterEventSender, ClusterEvents};
+use crate::events::{ClusterEvent, ClusterEventSender, ClusterEvents, ClusterJob};
 #[cfg(doc)]
 use crate::frame::ENVELOPE_BYTES_MAX;
 use crate::frame::MeshFrame;
@@ -45,11 +43,13 @@ use crate::known_nodes::KnownNodes;
 use crate::members::ClusterMembers;
 use crate::moment::Moment;
 use crate::node::{ClusterNode, GossipPeer, LinkId, NodeId, NodeName, NodeState};
-use crate::node_request::{self, NodeRequests, RequestKind};
+use crate::node_request;
 use crate::peer_view::PeerView;
-use crate::protocol::Protocol;
+use crate::progress::Progress;
+use crate::protocol::{Capability, Protocol};
 use crate::readiness_state::Readiness;
 use crate::seed_list::Seeds;
+use crate::services::{RequestKind, Services, transport};
 
 /// Capacity of a connection's send queue, in frames. If the queue is full, the connection is
 /// closed, and lost envelopes are sent again on the next connection.
@@ -85,7 +85,7 @@ pub struct Cluster {
     /// Number of received deliveries that this node has not acknowledged yet.
     pub(super) unacknowledged: AtomicUsize,
     pub(super) dial_requests: mpsc::UnboundedSender<(NodeId, Option<SocketAddr>)>,
-    pub(super) requests: NodeRequests,
+    pub(super) services: Services,
     /// Log of cluster events for operators.
     pub history: ClusterHistory,
     /// Record of the problem, if any, that keeps this node from serving clients until an operator
@@ -153,6 +153,8 @@ pub(super) struct State {
     next_flush: Moment,
     /// Rate limiter of the warning about oversized envelopes.
     pub(super) too_large_warning: LogRateLimiter,
+    /// The callers of [`Cluster::catch_up_with`] for which something has yet to arrive.
+    catch_ups: Vec<(NodeId, Progress, oneshot::Sender<()>)>,
     /// Buffer for the core's actions, kept to save allocations.
     pub(super) out: Vec<CoreAction>,
 }
@@ -183,6 +185,7 @@ impl Cluster {
             next_link: 1,
             next_flush: Moment::START,
             too_large_warning: LogRateLimiter::default(),
+            catch_ups: Vec::new(),
             out: Vec::new(),
         };
         let cluster = Self {
@@ -201,14 +204,16 @@ impl Cluster {
             address_check_due: Notify::new(),
             unacknowledged: AtomicUsize::new(0),
             dial_requests,
-            requests: NodeRequests::default(),
+            services: Services::default(),
             history: ClusterHistory::default(),
             readiness: Readiness::default(),
             seeds,
             failing_stores: Mutex::default(),
             registry: OnceLock::new(),
         };
-        (Arc::new(cluster), events)
+        let cluster = Arc::new(cluster);
+        cluster.serve_own();
+        (cluster, events)
     }
 
     /// This node.
@@ -239,6 +244,12 @@ impl Cluster {
     /// The members of the cluster, as a channel that reports changes.
     pub fn watch_members(&self) -> watch::Receiver<Arc<ClusterMembers>> {
         self.members.subscribe()
+    }
+
+    /// Waits until the version of the cluster has `capability`.
+    pub async fn wait_for_upgrade(&self, capability: Capability) {
+        // the sender lives as long as `self`
+        let _ = self.watch_members().wait_for(|members| members.supports(capability)).await;
     }
 
     /// Returns what this node knows of the other nodes: members, lost nodes, and nodes known only
@@ -425,11 +436,42 @@ impl Cluster {
     /// Writes the queued frames of all connections.
     fn write_frames(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
         self.check_plan(&state);
+        self.check_catch_ups(&mut state);
         let unwritten = std::mem::take(&mut state.unwritten);
         let links = unwritten.iter().filter_map(|link| state.links.get(link));
         let writers: Vec<FrameWriter> = links.map(|link| Arc::clone(&link.write)).collect();
         drop(state);
         writers.iter().for_each(|write| write(self));
+    }
+
+    /// What the node `to` must receive to catch up with this node as it is now.
+    pub(super) fn progress_for(&self, to: NodeId) -> Progress {
+        self.state.lock().core.progress_for(to)
+    }
+
+    /// Waits until this node has received all that `progress` of the node `from` names, or has lost
+    /// that node, and until upper modules have handled all events up to then.
+    pub(super) async fn catch_up_with(&self, from: NodeId, progress: Progress) {
+        let (caught_up, wait) = oneshot::channel();
+        {
+            let mut state = self.state.lock();
+            state.catch_ups.push((from, progress, caught_up));
+            self.check_catch_ups(&mut state);
+        }
+        // this fails only while the process is ending
+        let _ = wait.await;
+    }
+
+    fn check_catch_ups(&self, state: &mut State) {
+        let State { core, catch_ups, .. } = state;
+        let ended = catch_ups.extract_if(.., |(from, progress, caught_up)| {
+            caught_up.is_closed() || core.has_caught_up_with(*from, progress)
+        });
+        for (_, _, caught_up) in ended {
+            self.events.send(ClusterEvent::Job(ClusterJob::new(move || {
+                let _ = caught_up.send(());
+            })));
+        }
     }
 
     /// Queues the acknowledgement of a delivery.
@@ -475,6 +517,7 @@ impl Cluster {
         self.write_frames(state);
         if is_tick {
             self.send_late_messages();
+            self.services.large_values.remove_idle();
         }
         if needs_gossip {
             self.gossip_due.notify_one();
@@ -516,8 +559,8 @@ impl Cluster {
         let messages = {
             let state = self.state.lock();
             let has_path = |node| state.core.has_path_to(node);
-            let mut messages = self.requests.take_sendable_answers(has_path);
-            messages.extend(self.requests.take_repeated(has_path));
+            let mut messages = self.services.requests.take_sendable_answers(has_path);
+            messages.extend(self.services.requests.take_repeated(has_path));
             messages
         };
         if !messages.is_empty() {
@@ -599,11 +642,12 @@ impl Cluster {
         address: Option<SocketAddr>,
     ) {
         let mut state = self.state.lock();
+        let protocol = handle.protocol;
         state.links.insert(link, handle);
         if let Some(address) = address {
             state.addresses.entry(node.id).or_insert(address);
         }
-        let event = CoreEvent::LinkUp { node, link, dialed };
+        let event = CoreEvent::LinkUp { node, link, dialed, protocol };
         self.process_event(&mut state, self.now(), event);
         self.write_frames(state);
     }
@@ -669,7 +713,8 @@ impl Cluster {
     /// notice is queued on the connection before this function returns. Notices therefore arrive in
     /// the order of the calls, unless the route between the nodes changes.
     pub fn notify(self: &Arc<Self>, to: NodeId, topic: u8, body: Bytes) {
-        node_request::send_notice(self, to, topic, body);
+        let terms = node_request::terms(topic, Duration::ZERO, RequestKind::Once);
+        transport::send_notice(self, to, terms, body);
     }
 
     /// Whether a frame is in the middle of arriving on the connection that leads to the node `id`.

@@ -41,6 +41,7 @@ pub mod core_events;
 mod frame_handler;
 
 pub mod core;
+pub mod progress;
 
 pub mod config;
 pub mod cookie;
@@ -65,6 +66,7 @@ pub mod history;
 pub mod known_nodes;
 pub mod node_request;
 pub mod peer_view;
+pub mod services;
 
 mod action_executor;
 mod address;

@@ -4,6 +4,7 @@
 
 use super::home_node::home_node;
 use super::node::{ClusterNode, NodeId, NodeName, NodeState};
+use super::protocol::{Capability, Protocol, UpgradePending};
 
 /// A member of the cluster and its state.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,6 +28,8 @@ pub struct ClusterMembers {
     list: Vec<ClusterMember>,
     /// False while this node cannot write to its disk.
     is_store_writable: bool,
+    /// The members that speak less than [`Protocol::NEWEST`] with this node.
+    older: Vec<(NodeId, Protocol)>,
 }
 
 /// Returns the state that a node announces to the other nodes. This is normally `state`.
@@ -57,7 +60,54 @@ impl ClusterMembers {
         let mut list: Vec<ClusterMember> = others.into_iter().chain([me]).collect();
         list.sort_by_key(|member| member.node.id);
         list.dedup_by_key(|member| member.node.id);
-        ClusterMembers { me: id, list, is_store_writable: true }
+        ClusterMembers { me: id, list, is_store_writable: true, older: Vec::new() }
+    }
+
+    /// Sets the protocols of members. The others speak [`Protocol::NEWEST`].
+    #[must_use]
+    pub fn with_protocols(self, all: impl IntoIterator<Item = (NodeId, Protocol)>) -> Self {
+        let older = all.into_iter().filter(|(_, protocol)| *protocol < Protocol::NEWEST);
+        ClusterMembers { older: older.collect(), ..self }
+    }
+
+    /// The newest protocol that this node and the member `id` both speak, or `None` for a node that
+    /// is no member.
+    pub fn protocol_of(&self, id: NodeId) -> Option<Protocol> {
+        let older = self.older.iter().find(|(older, _)| *older == id);
+        self.contains(id).then(|| older.map_or(Protocol::NEWEST, |(_, protocol)| *protocol))
+    }
+
+    /// The version of the cluster: the lowest protocol of its members. It falls when an older node
+    /// joins, and rises when the last such node is lost.
+    pub fn version(&self) -> Protocol {
+        let protocols = self.list.iter().filter_map(|member| self.protocol_of(member.node.id));
+        protocols.min().unwrap_or(Protocol::NEWEST)
+    }
+
+    /// Whether the version of the cluster has `capability`.
+    pub fn supports(&self, capability: Capability) -> bool {
+        self.version() >= capability.since()
+    }
+
+    /// Whether `id` is a member with which this node can use `capability`.
+    pub fn node_supports(&self, id: NodeId, capability: Capability) -> bool {
+        self.protocol_of(id) >= Some(capability.since())
+    }
+
+    /// Checks that the version of the cluster has `capability`.
+    ///
+    /// # Errors
+    /// [`UpgradePending`], whose text is for operators.
+    pub fn require(&self, capability: Capability) -> Result<(), UpgradePending> {
+        // a node that is limited to an older protocol does not learn what the others could speak
+        let is_me_older = !self.node_supports(self.me, capability);
+        let is_older = |node: &&ClusterNode| match is_me_older {
+            true => node.id == self.me,
+            false => !self.node_supports(node.id, capability),
+        };
+        let older = self.list.iter().map(|member| &member.node).filter(is_older);
+        let names: Vec<String> = older.map(|node| node.name.to_string()).collect();
+        if names.is_empty() { Ok(()) } else { Err(UpgradePending(names)) }
     }
 
     /// Sets whether this node's store accepts changes.
@@ -176,6 +226,23 @@ mod tests {
         assert_eq!(members.get(NodeId::new(3, 0)), Some(&member(3, "c")));
         assert_eq!(members.named(&"a".parse().unwrap()), Some(&member(1, "a")));
         assert!(!members.contains(NodeId::new(9, 0)));
+    }
+
+    #[test]
+    fn version_is_the_lowest_protocol_of_the_members() {
+        let members = ClusterMembers::new(member(2, "b"), [member(3, "c"), member(1, "a")]);
+        assert_eq!(members.require(Capability::Barrier), Ok(()));
+        let (old, new) = (NodeId::new(3, 0), NodeId::new(1, 0));
+        let mixed = members.with_protocols([(old, Protocol::V3), (new, Protocol::V4)]);
+        assert_eq!(mixed.version(), Protocol::V3);
+        assert!(!mixed.supports(Capability::Barrier));
+        assert!(mixed.node_supports(new, Capability::Barrier));
+        assert!(!mixed.node_supports(NodeId::new(9, 0), Capability::Barrier), "it is no member");
+        assert_eq!(
+            mixed.require(Capability::Barrier).map_err(|error| error.to_string()),
+            Err("this waits until all nodes are upgraded; an older version runs on: c".into())
+        );
+        assert_eq!(mixed.with_others(|member| member.node.id != old).version(), Protocol::V4);
     }
 
     #[test]

@@ -158,6 +158,7 @@ impl Membership {
                     Some(GossipHeartbeat { count: report.heartbeat, grew_at: now });
             }
             peer.is_of_first_release = report.is_of_first_release;
+            peer.protocol = report.protocol.min(self.settings.protocol);
             match report.state_since {
                 Some(since) => peer.record_state(report.state, since),
                 // An older version does not say since when it has its state. A state received on a
@@ -478,7 +479,10 @@ impl Membership {
             state: peer.state,
             arrival: peer.arrival,
         };
-        ClusterMembers::new(me, visible.map(member)).with_store_writable(self.is_store_writable)
+        let protocols = visible.clone().map(|peer| (peer.node.id, peer.protocol));
+        ClusterMembers::new(me, visible.map(member))
+            .with_store_writable(self.is_store_writable)
+            .with_protocols(protocols.chain([(self.me.id, self.settings.protocol)]))
     }
 
     pub(super) fn is_visible(&self, id: NodeId) -> bool {

@@ -8,6 +8,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::protocol::Protocol;
+
 /// Maximum length of a node name in bytes: that of a DNS label (RFC 1035 §2.3.4).
 pub const NAME_BYTES_MAX: usize = 63;
 
@@ -167,6 +169,8 @@ pub struct GossipPeer {
     pub heartbeat: u64,
     /// Whether the node runs the first release of this program.
     pub is_of_first_release: bool,
+    /// The newest protocol that the node speaks and this release knows.
+    pub protocol: Protocol,
 }
 
 /// Id of a connection between this node and another one, assigned by this process. No two

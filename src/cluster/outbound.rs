@@ -149,7 +149,12 @@ impl OutboundEnvelopes {
 
     /// Whether the peer has received all envelopes.
     fn is_all_received(&self) -> bool {
-        self.envelopes.last_key_value().is_none_or(|(last, _)| *last <= self.received)
+        self.last_unreceived().is_none()
+    }
+
+    /// Number of the last envelope, unless the peer has confirmed its receipt.
+    pub(super) fn last_unreceived(&self) -> Option<u64> {
+        self.envelopes.last_key_value().map(|(last, _)| *last).filter(|last| *last > self.received)
     }
 
     /// Number of envelopes whose receipt the peer has not confirmed.

@@ -17,6 +17,7 @@ use super::core_settings::CoreSettings;
 use super::envelope_age::PeerAgeLimit;
 use super::moment::Moment;
 use super::node::{ClusterNode, LinkId, NodeId, NodeState};
+use super::protocol::Protocol;
 
 /// What this node knows of one other node.
 #[derive(Debug)]
@@ -28,6 +29,8 @@ pub(super) struct PeerNode {
     state_stamp: u64,
     /// Whether the peer runs the first release of this program, according to gossip.
     pub(super) is_of_first_release: bool,
+    /// The newest protocol that the peer and this node both speak, according to a link or gossip.
+    pub(super) protocol: Protocol,
     /// Version of the peer's own ephemeral rows according to its latest heartbeat, or `None` if no
     /// heartbeat has arrived.
     pub(super) announced_version: Option<u64>,
@@ -177,6 +180,7 @@ impl PeerNode {
             state,
             state_stamp: 0,
             is_of_first_release: false,
+            protocol: Protocol::NEWEST,
             announced_version: None,
             age_limit: PeerAgeLimit::default(),
             visibility: PeerVisibility::New,

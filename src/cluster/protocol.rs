@@ -8,6 +8,7 @@
 //! - 2: a refused node is told why; a node asks before it joins; frames carry their protocol
 //!   version.
 //! - 3: nodes replicate a log of message archives. Frames are those of protocol 2.
+//! - 4: see [`Capability`]. Frames are those of protocol 2.
 
 use std::fmt;
 
@@ -16,10 +17,14 @@ use std::fmt;
 pub struct Protocol(u8);
 
 impl Protocol {
+    /// The protocol of version 0.1.0.
+    pub const V3: Self = Self(3);
+    /// The protocol of version 0.2.0.
+    pub const V4: Self = Self(4);
     /// Oldest supported version.
     pub const OLDEST: Self = Self(1);
     /// Newest supported version.
-    pub const NEWEST: Self = Self(3);
+    pub const NEWEST: Self = Self::V4;
 
     /// Whether nodes of this version have the replicated log of message archives.
     pub fn has_archive_log(self) -> bool {
@@ -62,13 +67,41 @@ impl fmt::Display for Protocol {
     }
 }
 
+/// Something between nodes that not all supported versions have. Ask
+/// [`ClusterMembers::supports`](crate::members::ClusterMembers::supports) before using it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Capability {
+    /// The markers of the barrier.
+    Barrier,
+    /// Requests and answers that travel in parts.
+    LargeValues,
+    /// A node says why it does not answer a request.
+    Refusals,
+}
+
+impl Capability {
+    /// The first version that has it.
+    pub const fn since(self) -> Protocol {
+        match self {
+            Self::Barrier => Protocol::V4,
+            Self::LargeValues => Protocol::V4,
+            Self::Refusals => Protocol::V4,
+        }
+    }
+}
+
+/// Error: something needs a newer version than some members have. It names those members.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("this waits until all nodes are upgraded; an older version runs on: {}", .0.join(", "))]
+pub struct UpgradePending(pub Vec<String>);
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn offered_protocols_are_negotiated() {
-        assert_eq!(Protocol::alpn_names(Protocol::NEWEST), [b"jabiru/3", b"jabiru/2"]);
+        assert_eq!(Protocol::alpn_names(Protocol::NEWEST), [b"jabiru/4", b"jabiru/3", b"jabiru/2"]);
         assert_eq!(Protocol::alpn_names(Protocol::OLDEST), Vec::<Vec<u8>>::new());
         let agreed = |alpn| Protocol::from_alpn(alpn, Protocol::NEWEST).map(Protocol::number);
         assert_eq!(agreed(Some(&b"jabiru/3"[..])), Some(3));

@@ -273,6 +273,16 @@ impl ReliableDelivery {
         Some(ack)
     }
 
+    /// Number of the last envelope for `to`, unless that node has confirmed its receipt.
+    pub(super) fn last_unreceived(&self, to: NodeId) -> Option<u64> {
+        self.outbound.get(&to)?.last_unreceived()
+    }
+
+    /// Number up to which all envelopes of the node `from` were received.
+    pub(super) fn received_from(&self, from: NodeId) -> u64 {
+        self.inbound.get(&from).map_or(0, InboundEnvelopes::received)
+    }
+
     /// Number of queued envelopes that are not yet known to have reached their destination nodes.
     pub(super) fn undelivered(&self) -> usize {
         self.outbound.values().map(OutboundEnvelopes::unreceived).sum()

@@ -74,6 +74,11 @@ impl Replicator {
         self.replicas.get(&owner).map_or(0, |replica| replica.version)
     }
 
+    /// Whether this node keeps a replica of `owner`'s rows that lacks changes up to `version`.
+    pub(super) fn is_behind(&self, owner: NodeId, version: u64) -> bool {
+        self.replicas.get(&owner).is_some_and(|replica| replica.version < version)
+    }
+
     /// Creates a replica for the rows of `owner`, which are hidden at first. Returns `false` if the
     /// tables already have rows of `OWNERS_MAX` owners.
     pub(super) fn add_replica(&mut self, owner: NodeId) -> bool {

@@ -19,10 +19,12 @@ use crate::gossip::write_id;
 use crate::keyring::Keyring;
 use crate::mesh;
 use crate::node::{ClusterNode, NodeId, NodeState};
-use crate::node_request;
+use crate::progress::Progress;
 use crate::proof::{AdmissionVerdict, HandshakeProof, HandshakeRequest, HandshakeRole};
 use crate::protocol::Protocol;
 use crate::seal::{DatagramOpener, DatagramSealer};
+use crate::services::large_values::Offer;
+use crate::services::transport::{Extras, Message, Refusal};
 
 const FILE: &str = "cluster";
 
@@ -278,7 +280,20 @@ fn gossip_keeps_its_format() {
 #[test]
 fn node_requests_keep_their_format() {
     let mut format_test = WireFormatTest::load(FILE, "questions");
-    let body = Bytes::from_static(b"what?");
-    format_test.check_encoding("a question", &node_request::encode_message(300, 9, body));
+    let message = |extras| Message { number: 300, topic: 9, body: "what?".into(), extras };
+    let offer = Some(Offer { number: 7, bytes: 2 << 20 });
+    for (name, extras) in [
+        ("a question", Extras::default()),
+        ("a question with extras", Extras { home_key: Some("a@b".into()), offer }),
+    ] {
+        let written = |message: &Message| message.encode().to_vec();
+        format_test.check_codec(name, &message(extras), written, Message::decode);
+    }
+    let refusals =
+        [Refusal::UnknownService, Refusal::Unreadable, Refusal::Dropped, Refusal::NotHome];
+    let name = "refusals: unknown, unreadable, dropped, not home";
+    format_test.check_encoding(name, &postcard::to_stdvec(&refusals).expect("plain"));
+    let marker = Progress { envelope: 300, rows: vec![(NodeId::new(1, 2), 3)] };
+    format_test.check_encoding("a marker", &postcard::to_stdvec(&marker).expect("plain"));
     format_test.finish();
 }

@@ -89,6 +89,7 @@ pub async fn dispatch_events(
                 modules.router.handle_membership_change(&members);
                 modules.sessions.close_all_conflicting();
             }
+            ClusterEvent::Job(job) => job.run(),
             ClusterEvent::NodeRequest(request) => {
                 let request = modules.durable.handle_request(request);
                 let request =

@@ -28,7 +28,7 @@ const LAYERS: [&[&str]; 13] = [
 const CYCLES: &[(&str, &[&str], &str)] = &[
     (
         "cluster",
-        &["ack_duty", "events", "handle", "node_request"],
+        &["ack_duty", "events", "handle", "node_request", "services"],
         "`Cluster` sends events and requests that are answered through it",
     ),
     (

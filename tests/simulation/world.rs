@@ -479,7 +479,11 @@ impl World {
             if let Some(connection) = self.network.connections.get_mut(&connection) {
                 connection.up[end] = later;
             }
-            let event = Event::Core(own.0, own.1, CoreEvent::LinkUp { node, link, dialed });
+            let event = Event::Core(
+                own.0,
+                own.1,
+                CoreEvent::LinkUp { node, link, dialed, protocol: Protocol::NEWEST },
+            );
             self.events.schedule(later, event);
         }
     }
@@ -530,6 +534,7 @@ impl World {
             state_since: Some(known.state.1),
             heartbeat: known.count,
             is_of_first_release: false,
+            protocol: Protocol::NEWEST,
         });
         let peers = peers.collect();
         self.core_event(id, slot, CoreEvent::Gossip(peers));

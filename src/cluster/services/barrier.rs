@@ -1,0 +1,149 @@
+//! The barrier: waits until this node and the other members have caught up with each other.
+//!
+//! This node sends each member a marker with its [`Progress`]. The member waits until it has
+//! received that much and has handled it, and answers with its own progress. This node then does
+//! the same. A marker names what it follows, so it does not matter by which path it arrives, or
+//! whether it overtakes envelopes that have to be sent again.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use jabiru_util::supervision::spawn;
+use jabiru_util::warn;
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, watch};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::{CallError, Codec, Service};
+use crate::handle::Cluster;
+use crate::node::NodeId;
+use crate::progress::Progress;
+use crate::protocol::Capability;
+
+/// The marker. The deadline is that of the first try, and doubles with each further one.
+const MARKER: Service<Progress, Progress> =
+    Service::new(100, "barrier", Codec::POSTCARD, Codec::POSTCARD)
+        .deadline(Duration::from_secs(1))
+        .repeatable()
+        .since(Capability::Barrier.since());
+
+/// The marker for a node of protocol 3: its request for the addresses of sessions, with an empty
+/// list. Such a node answers in order with envelopes and row changes.
+const ECHO: Service<Vec<u64>, ()> =
+    Service::new(16, "addresses of sessions", Codec::POSTCARD, Codec::POSTCARD).repeatable();
+
+/// Upper bound for a member that sends heartbeats, so that it is not lost, but handles no events.
+/// Unmeasured default.
+const TIME_MAX: Duration = Duration::from_secs(30);
+
+/// Pause before the next marker while there is no path to a member.
+const NO_PATH_PAUSE: Duration = Duration::from_millis(20);
+
+/// Maximum number of rounds of markers under way. At the limit, all further callers share the next
+/// round, which adds an eighth of a round trip on average.
+const ROUNDS_MAX: usize = 8;
+
+/// The rounds of markers.
+pub(super) struct Barriers {
+    /// The round that has not begun yet. Its sender is dropped when the round has ended.
+    next_round: Mutex<Option<watch::Receiver<()>>>,
+    rounds: Semaphore,
+}
+
+impl Default for Barriers {
+    fn default() -> Self {
+        Self { next_round: Mutex::default(), rounds: Semaphore::new(ROUNDS_MAX) }
+    }
+}
+
+pub(super) fn serve(cluster: &Arc<Cluster>) {
+    cluster.serve(MARKER, cluster, |cluster, progress, reply| {
+        spawn(async move {
+            if timeout(TIME_MAX, cluster.catch_up_with(reply.from(), progress)).await.is_ok() {
+                let progress = cluster.progress_for(reply.from());
+                reply.send(&progress);
+            }
+        });
+    });
+}
+
+impl Cluster {
+    /// Waits until, for each other member, the member is lost or all of this holds:
+    ///
+    /// 1. It has the ephemeral rows that this node had at the call, those of third nodes too, and
+    ///    has handled their changes and the envelopes that this node had sent to it.
+    /// 2. This node has handled the envelopes that the member had queued for it until then, and has
+    ///    the rows that the member had then.
+    ///
+    /// An event is handled when its handler has returned; work that the handler has left to a task
+    /// or a queue may be unfinished. The wait takes about one round trip, and callers share markers.
+    ///
+    /// A member of protocol 3 gives the same guarantee only for the rows of the two nodes, and only
+    /// while the path to it does not change; the wait for it ends after two seconds. The wait for
+    /// any other member that is neither lost nor answers ends after 30 seconds, with a warning.
+    pub async fn barrier(self: &Arc<Self>) {
+        if self.members().count() == 1 {
+            return;
+        }
+        let mut round = {
+            let mut next_round = self.services.barriers.next_round.lock();
+            let round = next_round.get_or_insert_with(|| {
+                let (end, round) = watch::channel(());
+                spawn(Arc::clone(self).run_round(end));
+                round
+            });
+            round.clone()
+        };
+        let _ = round.changed().await;
+    }
+
+    /// Like [`Self::barrier`], for the one member `node`.
+    pub async fn barrier_with(self: &Arc<Self>, node: NodeId) {
+        let protocol = self.members().protocol_of(node);
+        if protocol.is_some_and(|protocol| protocol < MARKER.terms.since) {
+            let _ = timeout(ECHO.terms.deadline, self.exchange_echo(node)).await;
+        } else if timeout(TIME_MAX, self.exchange_markers(node)).await.is_err() {
+            warn!(%node, "a node is alive but has not caught up with this one for 30 seconds");
+        }
+    }
+
+    async fn run_round(self: Arc<Self>, _end: watch::Sender<()>) {
+        let _turn = self.services.barriers.rounds.acquire().await;
+        // a later caller needs markers that are sent after its call
+        self.services.barriers.next_round.lock().take();
+        let mut members = JoinSet::new();
+        for member in self.members().others() {
+            let (cluster, node) = (Arc::clone(&self), member.node.id);
+            members.spawn(async move { cluster.barrier_with(node).await });
+        }
+        members.join_all().await;
+    }
+
+    async fn exchange_markers(self: &Arc<Self>, node: NodeId) {
+        let mut deadline = MARKER.terms.deadline;
+        while node != self.me().id && self.members().contains(node) {
+            // Each try has a new marker: a node that took the other for lost has withdrawn the
+            // envelopes that an earlier marker or answer names.
+            let exchange = async {
+                let marker = self.progress_for(node);
+                let theirs = self.call(MARKER.deadline(TIME_MAX), node, &marker).await?;
+                self.catch_up_with(node, theirs).await;
+                Ok::<(), CallError>(())
+            };
+            match timeout(deadline, exchange).await {
+                Ok(Ok(())) => return,
+                Ok(Err(_)) => sleep(NO_PATH_PAUSE).await,
+                Err(_) => deadline *= 2,
+            }
+        }
+        self.catch_up_with(node, Progress::default()).await;
+    }
+
+    async fn exchange_echo(self: &Arc<Self>, node: NodeId) {
+        while self.members().contains(node) && self.call(ECHO, node, &Vec::new()).await.is_err() {
+            sleep(NO_PATH_PAUSE).await;
+        }
+        self.catch_up_with(node, Progress::default()).await;
+    }
+}
