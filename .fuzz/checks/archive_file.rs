@@ -1,7 +1,7 @@
 //! Any bytes as a journal and as a segment of the archive log, also with right checksums.
 
-use jabiru::features::archive::log::fuzzing::read_file;
 use jabiru::features::archive::store::record::LoggedMessage;
+use jabiru::store::log::fuzzing::read_file;
 
 /// The seed of the checksums in the files of `tests/wire`.
 const SALT: u32 = 0x2a;

@@ -15,6 +15,7 @@
 //! disk (`engine`). The modules that use a table define the format of its values.
 
 pub mod engine;
+pub mod log;
 pub mod node_registry;
 pub mod readiness;
 pub mod row;

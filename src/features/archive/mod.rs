@@ -5,13 +5,11 @@
 //! `interface`.
 
 mod interface;
-pub mod log;
 pub mod mam_request;
 pub mod mam_xml;
 mod metrics;
 mod quota;
 pub mod reader;
-pub mod replicated_log;
 mod room_requests;
 mod routing;
 pub mod store;

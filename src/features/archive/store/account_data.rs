@@ -11,6 +11,7 @@ use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::{ArchiveExport, ArchivePosition};
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
+use jabiru_store::log::requests::APPEND_BYTES_MAX;
 use jabiru_store::row_owners::AccountIncarnation;
 use jabiru_store::{Table, key_of};
 use jabiru_xml::element::Element;
@@ -20,7 +21,6 @@ use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::namespaces::{CLIENT, DELAY, FORWARD, MAM, MUC_USER};
 use jabiru_xmpp::stanza::Stanza;
 
-use crate::archive::log::requests::APPEND_BYTES_MAX;
 use crate::archive::store::ArchiveStore;
 use crate::archive::store::imported_ids::{IMPORTED_ID_BYTES_MAX, index_rows};
 use crate::archive::store::record::{ArchiveEntry, ArchiveRecord, LoggedMessage};

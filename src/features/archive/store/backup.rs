@@ -10,13 +10,13 @@ use bytes::Bytes;
 use jabiru_router::archive::OldMessageCounts;
 use jabiru_store::backup::{BackupRow, FurtherBackupRows};
 use jabiru_store::engine::StoreError;
+use jabiru_store::log::record::{OwnedRecord, RecordId};
+use jabiru_store::log::requests::{CountRequest, ExportRequest};
 use jabiru_store::row_owners::AccountIncarnation;
 use jabiru_store::{Table, key_of};
 use jabiru_util::supervision::spawn;
 use tokio::sync::mpsc;
 
-use crate::archive::log::record::{OwnedRecord, RecordId};
-use crate::archive::log::requests::{CountRequest, ExportRequest};
 use crate::archive::store::ArchiveStore;
 use crate::archive::store::record::{LoggedMessage, archive_id};
 

@@ -18,11 +18,13 @@ use bytes::Bytes;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
+use jabiru_store::log::driver::RetentionPolicy;
+use jabiru_store::log::record::RecordId;
+use jabiru_store::log::store::LogSize;
 use jabiru_store::{DurableTables, Table, key_of};
 use parking_lot::RwLock;
 
-use crate::archive::log::record::RecordId;
-use crate::archive::replicated_log::RetentionPolicy;
+use crate::archive::metrics;
 use crate::archive::store::record::{ArchiveRecord, record_id};
 
 /// The bytes that identify a row as a mark. A mark's key consists of the owner, this prefix and the
@@ -222,5 +224,10 @@ impl RetentionPolicy for DeletionMarks {
         // imported, so the mark is read again. The time of the account's removal is ignored,
         // because the records that remove its messages must stay as long as those messages do.
         known.min(self.find(owner).unwrap_or(RecordId::MIN))
+    }
+
+    fn report_size(&self, size: LogSize) {
+        metrics::ARCHIVE_BYTES.set_bytes(size.bytes);
+        metrics::ARCHIVE_FILES.set(size.files);
     }
 }

@@ -25,6 +25,8 @@ use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
+use jabiru_store::log::driver::ReceivedRecords;
+use jabiru_store::log::record::{LogRecord, OwnedRecord};
 use jabiru_store::{Table, key_of, owner_of};
 use jabiru_util::{info, warn};
 use jabiru_xmpp::jid::BareJid;
@@ -32,8 +34,6 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::{JoinError, spawn_blocking};
 
-use crate::archive::log::record::{LogRecord, OwnedRecord};
-use crate::archive::replicated_log::ReceivedRecords;
 use crate::archive::store::paging::ArchiveEntries;
 use crate::archive::store::record::{
     ArchiveEntry, ArchiveRecord, LoggedMessage, archive_id, record_id,

@@ -48,6 +48,9 @@ use jabiru_session_manager::offline::OfflineStore;
 use jabiru_session_manager::row_cache::AccountRowCache;
 use jabiru_store::change::{CHANGE_BYTES_MAX, ChangeConfirmation, ChangeError};
 use jabiru_store::engine::StoreError;
+use jabiru_store::log::driver::{
+    ReceivedRecords, ReplicatedLog, STORE_NAME, TOPIC, refuse_request,
+};
 use jabiru_store::row_owners::AccountIncarnation;
 use jabiru_store::{DurableTables, Table};
 use jabiru_util::supervision::spawn_critical;
@@ -59,9 +62,6 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use crate::archive::metrics;
-use crate::archive::replicated_log::{
-    ReceivedRecords, ReplicatedLog, STORE_NAME, TOPIC, refuse_request,
-};
 use crate::archive::store::deletions::DeletionMarks;
 use crate::archive::store::late_messages::LateMessages;
 use crate::archive::store::preferences::ArchivePreferences;

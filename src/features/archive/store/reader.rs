@@ -15,13 +15,13 @@ use std::sync::Arc;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_store::engine::StoreError;
+use jabiru_store::log::record::{LogRecord, RecordId};
+use jabiru_store::log::store::ArchiveLog;
 use jabiru_store::row_owners::AccountIncarnation;
 use jabiru_store::{DurableTables, Table};
 use jabiru_util::warn;
 use jabiru_xmpp::jid::BareJid;
 
-use crate::archive::log::record::{LogRecord, RecordId};
-use crate::archive::log::store::ArchiveLog;
 use crate::archive::store::paging::{
     ArchiveEntries, ArchivePage, ArchivePageError, ArchiveQuery, select_page,
 };

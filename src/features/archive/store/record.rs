@@ -7,14 +7,13 @@
 
 use bytes::Bytes;
 use jabiru_router::archive::id::ArchiveId;
+use jabiru_store::log::record::{LogRecord, OwnedRecord, RecordId};
 use jabiru_store::row_owners::AccountIncarnation;
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::kind::{Kind, MessageType};
 use jabiru_xmpp::namespaces::RETRACTION;
 use jabiru_xmpp::stanza::Stanza;
 use serde::{Deserialize, Serialize};
-
-use crate::archive::log::record::{LogRecord, OwnedRecord, RecordId};
 
 /// An archived message, as it is encoded in a row of the durable table or in a record of the log.
 /// New fields are only added at the end, because the encoded form has no field names.

@@ -19,13 +19,13 @@ use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
+use jabiru_store::log::record::RecordId;
 use jabiru_store::{Table, key_of};
 use jabiru_util::warn;
 use jabiru_xmpp::jid::BareJid;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::block_in_place;
 
-use crate::archive::log::record::RecordId;
 use crate::archive::store::deletions::parse_mark;
 use crate::archive::store::record::{ArchiveEntry, ArchiveRecord};
 use crate::archive::store::write_queue::ArchiveWrite;

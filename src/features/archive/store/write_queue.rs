@@ -13,12 +13,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_store::change::DurableChange;
+use jabiru_store::log::record::{LogRecord, OwnedRecord};
 use jabiru_store::{Table, key_of};
 use jabiru_xmpp::jid::BareJid;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 
-use crate::archive::log::record::{LogRecord, OwnedRecord};
 use crate::archive::store::record::{ArchiveRecord, encode_logged, record_id};
 
 /// The maximum total size of the waiting messages, in bytes. When the queue is full, messages are

@@ -12,6 +12,8 @@ use hashbrown::HashMap;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_store::DurableTables;
 use jabiru_store::change::DurableChange;
+use jabiru_store::log::driver::ReplicatedLog;
+use jabiru_store::log::requests::APPEND_BYTES_MAX;
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, warn};
 use jabiru_xmpp::jid::BareJid;
@@ -19,9 +21,7 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
-use crate::archive::log::requests::APPEND_BYTES_MAX;
 use crate::archive::metrics;
-use crate::archive::replicated_log::ReplicatedLog;
 use crate::archive::store::ArchiveStore;
 use crate::archive::store::write_queue::ArchiveWrite;
 

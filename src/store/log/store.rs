@@ -26,17 +26,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::{Bytes, BytesMut};
-use jabiru_store::engine::StoreError;
 use jabiru_util::{info, warn};
 use parking_lot::{Mutex, RwLock};
 
-use crate::archive::log::frame::{Damage, FrameKind, is_damage, scan_frames};
-use crate::archive::log::journal::{JournalFile, JournalWriter};
-use crate::archive::log::record::{LogRecord, OwnedRecord, RecordId, decode_records};
-use crate::archive::log::record_store::{OwnerPage, RangeDigest, RecordStore, StorePosition};
-use crate::archive::log::rewrite::{RecordStream, merge_streams};
-use crate::archive::log::segment::{SegmentFile, SegmentName, SegmentWriter, rewrite_damaged};
-use crate::archive::log::state_file::{read_state_file, replace_state_file};
+use crate::engine::StoreError;
+use crate::log::frame::{Damage, FrameKind, is_damage, scan_frames};
+use crate::log::journal::{JournalFile, JournalWriter};
+use crate::log::record::{LogRecord, OwnedRecord, RecordId, decode_records};
+use crate::log::record_store::{OwnerPage, RangeDigest, RecordStore, StorePosition};
+use crate::log::rewrite::{RecordStream, merge_streams};
+use crate::log::segment::{SegmentFile, SegmentName, SegmentWriter, rewrite_damaged};
+use crate::log::state_file::{read_state_file, replace_state_file};
 
 /// Size at which a journal is full and is rewritten as segments, in bytes. The whole journal is
 /// held in memory during the rewrite.

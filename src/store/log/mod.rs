@@ -1,5 +1,5 @@
 //! The replicated log that stores message archives. Messages are appended to files on three nodes,
-//! and expire when a whole file is deleted. `replicated_log` connects the log to the cluster, and
+//! and expire when a whole file is deleted. `driver` connects the log to the cluster, and
 //! `store` decides what is written to it and read from it.
 //!
 //! # Records
@@ -29,7 +29,7 @@
 //! | power failure | a batch that was not synced is lost; it was not confirmed |
 //! | a write or a sync fails | the batch fails, and the next one goes to a new journal, because a later sync of the old one may report success although data is lost. The other nodes have the records |
 //! | the disk is full | the same as after a failed write. Files can still be read, and expired ones are deleted. Files are rewritten only if enough space stays free |
-//! | the clock is wrong for a moment | nothing expires: see `replicated_log` |
+//! | the clock is wrong for a moment | nothing expires: see `driver` |
 //! | a part of a file is damaged | all intact parts are kept and rewritten. The node compares all its records with those of the other nodes and fetches what it lacks. Until the file is rewritten, about a second, reads of the damaged part fail |
 //! | the disk cannot read a part of a file | the same, but the file is set aside and not deleted. The node reads it again after its next start, in case the disk can |
 //! | the files are replaced by an older copy | positions that other nodes remember are unknown here (`StorePosition`), so they compare everything |
@@ -57,7 +57,7 @@
 //! | a node does not come back | after 15 minutes the others divide its archives among them, and copy them at a limited rate |
 //! | a node leaves for good | the others divide its archives among them while it is still there |
 //! | a node joins while messages arrive | it gets new records at once, and the older ones in the background; archives that it needs earlier are fetched when they are needed |
-//! | a split with two home nodes | both add records. Afterwards both sides have all of them. Messages that come from the other side are late: `store::late_messages` moves them to the end, which is a removal and a new record |
+//! | a split with two home nodes | both add records. Afterwards both sides have all of them. Messages that come from the other side are late: `late_messages` moves them to the end, which is a removal and a new record |
 //! | the disk of a node fails | it is not a home node any more, and the others store its records on further nodes. If no node can store them, they go to the durable table |
 //!
 //! Copies that are not needed any more stay until their files expire.
@@ -68,14 +68,14 @@
 //! from the log, and can hold archived messages too.
 //!
 //! - **Deleted messages.** One small row of the durable table says "everything of this owner before
-//!   this id is deleted" (`store::deletions`). Earlier messages are neither shown nor compared.
+//!   this id is deleted" (`deletions`). Earlier messages are neither shown nor compared.
 //!   Their space is freed when files are merged, when more than half of a file is not needed, or at
 //!   the latest when they expire. The messages of a removed account are removed one by one, because
 //!   the row that marks the account as removed expires before they do.
 //! - **Accounts that are removed and created again.** A record's timestamp cannot tell the two
 //!   accounts apart, because during a network split the old account may get messages after the new
 //!   one was created. So each record says which of them it belongs to (the account's incarnation),
-//!   and readers leave out the records of other incarnations (`store::record`).
+//!   and readers leave out the records of other incarnations (`LoggedMessage`).
 //! - **Commands.** No node has all archives if there are more than three. Backups, exports and purges
 //!   ask each home node for its archives. A backup has them as rows of the durable table, so every
 //!   version can restore it. Restored messages stay in that table; imported ones go to the log.
@@ -105,6 +105,7 @@ pub mod events;
 pub mod replication;
 
 mod comparison;
+pub mod driver;
 pub mod fuzzing;
 
 #[cfg(test)]

@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::archive::log::journal::JournalFile;
-use crate::archive::log::record::{LogRecord, RecordId};
-use crate::archive::log::segment::{SegmentFile, SegmentName, SegmentStream};
+use crate::log::journal::JournalFile;
+use crate::log::record::{LogRecord, RecordId};
+use crate::log::segment::{SegmentFile, SegmentName, SegmentStream};
 
 /// Maximum number of owners, and of records of each, that are read.
 const READ_MAX: usize = 64;

@@ -19,16 +19,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 use jabiru_cluster::members::{ClusterMember, ClusterMembers};
 use jabiru_cluster::node::{ClusterNode, NodeId, NodeName, NodeState};
-use jabiru_store::engine::StoreError;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use crate::archive::log::events::{ReadAction, ReplicationAction, ReplicationEvent};
-use crate::archive::log::keepers::keepers;
-use crate::archive::log::record::{LogRecord, OwnedRecord, RecordId};
-use crate::archive::log::record_store::{OwnerPage, RangeDigest, RecordStore, StorePosition};
-use crate::archive::log::replication::ReplicationCore;
-use crate::archive::log::requests::{self, LogRequest};
+use crate::engine::StoreError;
+use crate::log::events::{ReadAction, ReplicationAction, ReplicationEvent};
+use crate::log::keepers::keepers;
+use crate::log::record::{LogRecord, OwnedRecord, RecordId};
+use crate::log::record_store::{OwnerPage, RangeDigest, RecordStore, StorePosition};
+use crate::log::replication::ReplicationCore;
+use crate::log::requests::{self, LogRequest};
 
 /// A time since the start of the simulation, or a span of time, in milliseconds.
 type Time = u64;

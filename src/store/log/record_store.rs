@@ -9,10 +9,10 @@
 
 use std::ops::RangeInclusive;
 
-use jabiru_store::engine::StoreError;
 use serde::{Deserialize, Serialize};
 
-use crate::archive::log::record::{LogRecord, OwnedRecord, RecordId};
+use crate::engine::StoreError;
+use crate::log::record::{LogRecord, OwnedRecord, RecordId};
 
 /// A point in the write history of a node's store. Another node remembers this position, so that it
 /// can later ask for only the archives that have changed since.

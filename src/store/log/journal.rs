@@ -22,10 +22,8 @@ use bytes::{Bytes, BytesMut};
 use hashbrown::HashMap;
 use parking_lot::{Mutex, RwLock};
 
-use crate::archive::log::frame::{
-    Damage, FrameKind, HEADER_BYTES, encode_frame, is_damage, scan_frames,
-};
-use crate::archive::log::record::{
+use crate::log::frame::{Damage, FrameKind, HEADER_BYTES, encode_frame, is_damage, scan_frames};
+use crate::log::record::{
     EncodedRecord, LogRecord, OwnedRecord, REMOVED, RecordId, encode_group, for_each_record,
     record_digest,
 };

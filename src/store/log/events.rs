@@ -13,10 +13,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
-use jabiru_store::engine::StoreError;
 
-use crate::archive::log::record::OwnedRecord;
-use crate::archive::log::requests::{ListedOwner, LogRequest, WantedRecords};
+use crate::engine::StoreError;
+use crate::log::record::OwnedRecord;
+use crate::log::requests::{ListedOwner, LogRequest, WantedRecords};
 
 /// An event for the state machine.
 #[derive(Debug, Clone)]
@@ -109,7 +109,7 @@ pub enum ReplicationAction {
         records: Vec<OwnedRecord>,
         /// Whether the records came from another node. Such records may be older than messages that
         /// clients already have. Clients ask only for newer messages and would miss them, so the
-        /// driver must report the records to `store::late_messages`.
+        /// driver must report the records to `late_messages`.
         is_foreign: bool,
     },
     /// Read the log of this node.

@@ -18,12 +18,12 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use jabiru_cluster::home_node::home_node;
 use jabiru_cluster::node::NodeName;
-use jabiru_store::engine::StoreError;
 use serde::{Deserialize, Serialize};
 
-use crate::archive::log::keepers::keepers;
-use crate::archive::log::record::{OwnedRecord, RecordId, decode_records, encode_records};
-use crate::archive::log::record_store::{OwnerPage, RangeDigest, RecordStore, StorePosition};
+use crate::engine::StoreError;
+use crate::log::keepers::keepers;
+use crate::log::record::{OwnedRecord, RecordId, decode_records, encode_records};
+use crate::log::record_store::{OwnerPage, RangeDigest, RecordStore, StorePosition};
 
 /// Total size of records at which an answer is full, in bytes. The last record may exceed the
 /// limit. Even with a last record of the maximum size, the answer fits into a message between
@@ -565,8 +565,8 @@ mod tests {
     use jabiru_util::wire_format::WireFormatTest;
 
     use super::*;
-    use crate::archive::log::record::LogRecord;
-    use crate::archive::log::store::ArchiveLog;
+    use crate::log::record::LogRecord;
+    use crate::log::store::ArchiveLog;
 
     const OWNER: &str = "a@im";
 

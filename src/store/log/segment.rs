@@ -20,12 +20,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::archive::log::frame::{
-    Damage, FrameKind, FramePlace, encode_frame, read_frame, scan_frames,
-};
-use crate::archive::log::record::{
-    EncodedRecord, LogRecord, RecordId, encode_group, for_each_record,
-};
+use crate::log::frame::{Damage, FrameKind, FramePlace, encode_frame, read_frame, scan_frames};
+use crate::log::record::{EncodedRecord, LogRecord, RecordId, encode_group, for_each_record};
 
 /// Approximate size of a part, in bytes. With this size, a page of 50 messages usually takes one
 /// read.

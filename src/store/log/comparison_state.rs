@@ -13,9 +13,9 @@ use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::{NodeId, NodeName};
 use serde::{Deserialize, Serialize};
 
-use crate::archive::log::keepers::COPIES;
-use crate::archive::log::record_store::StorePosition;
-use crate::archive::log::requests::{ListedOwner, decode};
+use crate::log::keepers::COPIES;
+use crate::log::record_store::StorePosition;
+use crate::log::requests::{ListedOwner, decode};
 
 /// The state of the comparisons. Times are readings of a monotonic clock, in milliseconds.
 #[derive(Debug, Default)]
@@ -113,7 +113,7 @@ mod tests {
     use jabiru_util::wire_format::WireFormatTest;
 
     use super::*;
-    use crate::archive::log::requests::encode;
+    use crate::log::requests::encode;
 
     #[test]
     fn archive_log_marks_keep_their_format() {

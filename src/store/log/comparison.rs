@@ -13,10 +13,10 @@ use std::collections::BTreeMap;
 use jabiru_cluster::members::ClusterMember;
 use jabiru_cluster::node::{NodeId, NodeState};
 
-use crate::archive::log::comparison_state::{ArchiveComparison, Marks};
-use crate::archive::log::events::{ReadAction, ReplicationAction};
-use crate::archive::log::replication::{ReplicationCore, is_settled};
-use crate::archive::log::requests::{ListRequest, ListedOwners, LogRequest, WantedRecords, encode};
+use crate::log::comparison_state::{ArchiveComparison, Marks};
+use crate::log::events::{ReadAction, ReplicationAction};
+use crate::log::replication::{ReplicationCore, is_settled};
+use crate::log::requests::{ListRequest, ListedOwners, LogRequest, WantedRecords, encode};
 
 /// Time between two comparisons with the same node, in milliseconds.
 const INTERVAL_MILLIS: u64 = 60_000;

@@ -13,13 +13,13 @@ use std::time::Duration;
 
 use jabiru_cluster::members::{ClusterMember, ClusterMembers};
 use jabiru_cluster::node::{NodeId, NodeName, NodeState};
-use jabiru_store::engine::StoreError;
 
-use crate::archive::log::comparison_state::ComparisonState;
-use crate::archive::log::events::{ReadAction, ReplicationAction, ReplicationEvent};
-use crate::archive::log::keepers::{COPIES, keepers};
-use crate::archive::log::record::{OwnedRecord, decode_records};
-use crate::archive::log::requests::{
+use crate::engine::StoreError;
+use crate::log::comparison_state::ComparisonState;
+use crate::log::events::{ReadAction, ReplicationAction, ReplicationEvent};
+use crate::log::keepers::{COPIES, keepers};
+use crate::log::record::{OwnedRecord, decode_records};
+use crate::log::requests::{
     FetchedRecords, LogRequest, NOT_STORED, STORED, WANTED_OWNERS, WantedRecords, decode, remaining,
 };
 
@@ -719,8 +719,8 @@ mod tests {
     use jabiru_cluster::node::ClusterNode;
 
     use super::*;
-    use crate::archive::log::record::{LogRecord, RecordId, VALUE_BYTES_MAX, encode_records};
-    use crate::archive::log::requests::{ListedOwner, ListedOwners, encode};
+    use crate::log::record::{LogRecord, RecordId, VALUE_BYTES_MAX, encode_records};
+    use crate::log::requests::{ListedOwner, ListedOwners, encode};
 
     fn member(number: u64) -> ClusterMember {
         let name = format!("n{number}").parse().expect("a name");

@@ -7,9 +7,9 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use bytes::Bytes;
-use jabiru_store::backup::replace_file;
 
-use crate::archive::log::frame::{FrameKind, FramePlace, encode_frame, is_damage, read_frame};
+use crate::backup::replace_file;
+use crate::log::frame::{FrameKind, FramePlace, encode_frame, is_damage, read_frame};
 
 /// The salt of all state files: the initial value for computing their checksums.
 ///

@@ -254,7 +254,7 @@ fn find_header(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::archive::log::record::{LogRecord, RecordId, encode_group};
+    use crate::log::record::{LogRecord, RecordId, encode_group};
 
     const SALT: u32 = 7;
 

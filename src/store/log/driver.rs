@@ -22,9 +22,6 @@ use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::members::{ClusterMember, ClusterMembers};
 use jabiru_cluster::node::{NodeId, NodeName};
 use jabiru_cluster::node_request::NodeRequest;
-use jabiru_store::clock::AHEAD_MAX;
-use jabiru_store::engine::StoreError;
-use jabiru_store::store_health::StoreHealth;
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::supervision::spawn_critical_thread;
 use jabiru_util::{error, info, warn};
@@ -34,17 +31,19 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
-use crate::archive::log::events::{ReadAction, ReplicationAction, ReplicationEvent};
-use crate::archive::log::record::{OwnedRecord, RecordId};
-use crate::archive::log::record_store::RecordStore;
-use crate::archive::log::replication::{ReplicationCore, is_settled};
-use crate::archive::log::requests::{
+use crate::clock::AHEAD_MAX;
+use crate::engine::StoreError;
+use crate::log::events::{ReadAction, ReplicationAction, ReplicationEvent};
+use crate::log::record::{OwnedRecord, RecordId};
+use crate::log::record_store::RecordStore;
+use crate::log::replication::{ReplicationCore, is_settled};
+use crate::log::requests::{
     self, ArchiveShare, CountRequest, ExportRequest, ExportedRecords, FetchedRecords, ListedOwners,
     LogRequest, NO_ANSWER, NOT_STORED, OldRecordCounts, decode, describe_archive, encode,
     find_missing,
 };
-use crate::archive::log::store::{ArchiveLog, Retention};
-use crate::archive::metrics;
+use crate::log::store::{ArchiveLog, LogSize, Retention};
+use crate::store_health::StoreHealth;
 
 /// The topic number that marks a request between nodes as being about archives. The receiving node
 /// uses it to dispatch the request to this module.
@@ -133,7 +132,7 @@ const FLUSH_RETRY_PAUSE: Duration = Duration::from_millis(10);
 /// Maximum number of received batches of records that wait to be checked for late messages.
 ///
 /// A message from another node is late if clients may already have received newer ones. It is then
-/// moved to the end of its archive (`store::late_messages`). Batches beyond this limit are not
+/// moved to the end of its archive (`late_messages`). Batches beyond this limit are not
 /// checked, so their late messages stay where they are.
 const RECEIVED_MAX: usize = 1_024;
 
@@ -161,6 +160,9 @@ pub trait RetentionPolicy: Send + Sync {
     /// method reads the disk only for those owners. If the list lacks an owner, that owner's
     /// deleted records stay on the disk for longer.
     fn first_stored(&self, owner: &str) -> RecordId;
+
+    /// Called after each step of file maintenance, with the size of the files that are left.
+    fn report_size(&self, size: LogSize);
 }
 
 /// Owners and ids of records that another node has sent and that are on this node's disk.
@@ -899,7 +901,7 @@ impl ReplicatedLog {
     /// Sends a request to another node, and passes the answer to the state machine when it arrives.
     /// The request is sent before this method returns, so that requests arrive in call order.
     /// Otherwise an archived message could arrive after a newer one and be treated as late
-    /// (`store::late_messages`).
+    /// (`late_messages`).
     fn send_request(&self, request: u64, to: NodeId, body: Bytes, timeout: Duration) {
         let Some(log) = self.weak_self.upgrade() else { return };
         let cluster = Arc::clone(&self.cluster);
@@ -979,9 +981,7 @@ fn maintain_files(replicated_log: &Weak<ReplicatedLog>) {
             result = replicated_log.log.collect_garbage(&retention).and(result);
         }
         replicated_log.report_loss();
-        let size = replicated_log.log.size();
-        metrics::ARCHIVE_BYTES.set_bytes(size.bytes);
-        metrics::ARCHIVE_FILES.set(size.files);
+        policy.report_size(replicated_log.log.size());
         // not kept during the pause, so that the log can be dropped
         drop(replicated_log);
         match result {

@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::archive::log::record::{LogRecord, OwnedRecord, RecordId};
-use crate::archive::log::record_store::RecordStore;
-use crate::archive::log::store::{ArchiveLog, Retention};
+use crate::log::record::{LogRecord, OwnedRecord, RecordId};
+use crate::log::record_store::RecordStore;
+use crate::log::store::{ArchiveLog, Retention};
 
 /// Time of the first record, in microseconds since 1970.
 const START: u64 = 1_790_000_000_000_000;

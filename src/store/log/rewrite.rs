@@ -11,9 +11,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::archive::log::journal::JournalFile;
-use crate::archive::log::record::{LogRecord, RecordId};
-use crate::archive::log::segment::{SegmentFile, SegmentStream};
+use crate::log::journal::JournalFile;
+use crate::log::record::{LogRecord, RecordId};
+use crate::log::segment::{SegmentFile, SegmentStream};
 
 /// Number of records that are read from a journal at a time.
 const JOURNAL_RECORDS: usize = 64;
