@@ -264,7 +264,7 @@ pub async fn serve(
         Arc::<ComponentService>::clone(&component_service),
         Arc::<RemoteServers>::clone(&remote_servers),
     ]);
-    router.attach_account_end_listeners(vec![
+    router.removal.attach_listeners(vec![
         Arc::new(im::account_end::ContactsListener(config.im.clone())),
         Arc::<MucService>::clone(&rooms),
         Arc::<Invites>::clone(&invites),
@@ -341,14 +341,14 @@ pub async fn serve(
         },
     )?);
 
-    router.finish_removals();
-    spawn_critical("removals of accounts", Arc::clone(&router).complete_removals());
+    router.removal.finish_removals();
+    spawn_critical("removals of accounts", Arc::clone(&router.removal).complete_removals());
     spawn_critical("recovery", Arc::clone(&router).recover_abandoned(abandoned));
     spawn_critical(
         "sessions of removed accounts",
-        Arc::clone(&router).close_sessions_of_removed_accounts(),
+        Arc::clone(&router.removal).close_sessions_of_removed_accounts(),
     );
-    router.start_extensions();
+    router.hooks.start_extensions();
     let handle: Arc<dyn RouterHandle> = Arc::<Router>::clone(&router);
     spawn_critical("shared groups", im::shared_groups::announce_changes(handle));
     spawn_critical("accounts of directories", Arc::clone(&router).watch_directories());

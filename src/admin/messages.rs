@@ -106,7 +106,7 @@ async fn route(admin: &Admin, stanza: Stanza) -> ControlResponse {
         return failed;
     }
     let what = format!("{} from {from} to {to}", stanza.kind.name());
-    match admin.router.send_for_operator(stanza).await {
+    match admin.router.operator_stanzas.send(stanza).await {
         Ok(()) => done(format!("{what} sent")),
         Err(reason) => failed(format!("{what} was refused: {reason}")),
     }

@@ -99,11 +99,13 @@ impl C2sStream<'_> {
                 return;
             }
             let only_here = resumption_table.change_state(&id, |suspended| {
-                router.handle_lost_connection(&suspended.session, &mut suspended.window)
+                router.resumption.handle_lost_connection(&suspended.session, &mut suspended.window)
             });
             if let Some(only_here) = only_here {
                 // the task that runs this must survive a panic
-                catch_panic(|| router.notify_disconnected_client(&session_end, &only_here));
+                catch_panic(|| {
+                    router.resumption.notify_disconnected_client(&session_end, &only_here)
+                });
             }
             let _ =
                 timeout(resume_time.saturating_sub(DISCONNECTED_AFTER), session_end.ended()).await;
@@ -159,7 +161,7 @@ impl C2sListener {
                 continue;
             };
             let session = self.sessions.resume(session_state, address, Arc::clone(outbox));
-            self.router.wait_for_predecessor(&session);
+            self.router.resumption.wait_for_predecessor(&session);
             let session_ref = SessionRef { owner: me, number: session.number };
             // must happen before the node that hands over the state redirects requests to this node
             self.moved_streams.remove(&claim.id);
@@ -172,7 +174,7 @@ impl C2sListener {
             }
             let answer = ack::resumed(&claim.id, handled);
             self.sessions.publish(&session);
-            self.router.report_resumed_session(&session);
+            self.router.resumption.report_resumed_session(&session);
             info!(jid = %session.jid, session = session.number, %address, "session resumed");
             let entry = self.resumption_table.insert(claim.id.into(), claim.account);
             if let Some(entry) = &entry {
@@ -243,9 +245,9 @@ impl C2sListener {
         // sent
         let acknowledged = suspended.window.acknowledge(claim.h).unwrap_or_default();
         acknowledged.into_iter().for_each(|item| item.token.delivered());
-        self.router.begin_session_handover(&suspended.session, suspended.window.take_all(), to);
+        self.router.resumption.begin_handover(&suspended.session, suspended.window.take_all(), to);
         let router = Arc::clone(&self.router);
-        spawn(async move { router.finish_former_session(&suspended.session, to).await });
+        spawn(async move { router.resumption.finish_former_session(&suspended.session, to).await });
         true
     }
 

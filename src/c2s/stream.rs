@@ -96,7 +96,7 @@ impl Drop for C2sStreamGuard<'_> {
         }
         runtime.spawn(async move {
             sessions.release(&session);
-            router.send_unavailable_presence(&session);
+            router.presence.send_unavailable(&session);
             let window = connection.take_window();
             let mut unwritten = window.map_or_else(Vec::new, |mut window| window.take_all());
             unwritten.extend(connection.take_unwritten());
@@ -170,7 +170,7 @@ impl C2sStream<'_> {
         let (mut client, mut connection) = *bound;
         // from here on, the router sends no more stanzas to this session
         client.listener.sessions.release(&client.session);
-        client.listener.router.send_unavailable_presence(&client.session);
+        client.listener.router.presence.send_unavailable(&client.session);
         let has_moved = matches!(end, C2sStreamEnd::Written | C2sStreamEnd::Redirected)
             && client.session.is_moving();
         match end {
@@ -249,7 +249,10 @@ impl C2sStream<'_> {
                         return end;
                     }
                     if let Some(unacknowledged) = connection.take_overdue() {
-                        self.listener.router.copy_unacknowledged(&self.session, unacknowledged);
+                        self.listener
+                            .router
+                            .offline
+                            .copy_unacknowledged(&self.session, unacknowledged);
                     }
                 }
                 Ok(None) => {}

@@ -109,14 +109,14 @@ impl SuspendedC2sStream {
         unwritten.extend(self.session.close());
         let (from_rooms, others): (Vec<_>, Vec<_>) = unwritten.into_iter().partition(is_from_room);
         let since = (self.lost_at, self.silence);
-        router.handle_expired_resumption(&self.session, others, since);
+        router.resumption.handle_expiry(&self.session, others, since);
         // a contact who sees that the client has left may write at once, and this message must not
         // overtake the earlier ones
-        router.send_unavailable_presence(&self.session);
+        router.presence.send_unavailable(&self.session);
         // Messages from rooms go back to their rooms as errors, so they are handled after the
         // presence. If a room got an error first, it would tell the other occupants that it has
         // removed the client because of the error.
-        router.handle_expired_resumption(&self.session, from_rooms, since);
+        router.resumption.handle_expiry(&self.session, from_rooms, since);
     }
 }
 

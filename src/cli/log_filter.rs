@@ -73,7 +73,12 @@ mod tests {
 
     #[test]
     fn former_names_apply_to_present_modules() {
-        check("jabiru::router::lost=debug", "jabiru::router::node_changes", Level::DEBUG, true);
+        check(
+            "jabiru::router::lost=debug",
+            "jabiru::router::presence::node_changes",
+            Level::DEBUG,
+            true,
+        );
         check("info,jabiru::xep=debug", "jabiru::admin::ad_hoc_commands", Level::DEBUG, true);
         check("jabiru::door", "jabiru::c2s::stream", Level::TRACE, true);
         check("info,jabiru::door=warn", "jabiru::c2s::resumption", Level::INFO, false);

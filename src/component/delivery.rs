@@ -278,7 +278,7 @@ impl ComponentService {
         for_each_caught(self.components.local_instances(), |instance| {
             for jid in lost {
                 let recipients = instance.forget_presence_sender(jid);
-                if self.router.has_other_session(jid, 0) {
+                if self.router.presence.has_other_session(jid, 0) {
                     continue;
                 }
                 for to in recipients {

@@ -38,7 +38,7 @@ impl ComponentService {
             return request.error(StanzaCondition::ServiceUnavailable.into());
         }
         if request.to.as_ref() != Some(&account.clone().into()) {
-            return self.router.send_iq_request(request).await;
+            return self.router.outbound_iqs.send(request).await;
         }
         let home = self.modules.cluster.members().home_node(account.as_str().as_bytes());
         let changes_account = request.kind == Kind::Iq(IqType::Set);

@@ -15,8 +15,8 @@ const CLIENT_STATE: ExtensionInfo = ExtensionInfo {
 };
 
 /// Announces delayed delivery (XEP-0203): a stanza that is delivered late carries the time at which
-/// it was sent. `router/offline_storage` adds this timestamp to stored messages, and
-/// `router/last_activity` adds it to the presence of offline accounts.
+/// it was sent. `router/offline/storage` adds this timestamp to stored messages, and
+/// `router/presence` adds it to the presence of offline accounts.
 const DELAYED_DELIVERY: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0203: Delayed Delivery", host_features: &[DELAY], ..EMPTY };
 

@@ -52,7 +52,7 @@ impl Router {
         to: Jid,
         context: RouteContext,
     ) {
-        let Some(router) = self.this.upgrade() else { return };
+        let router = self.shared();
         let context =
             RouteContext { token: self.recoverable_token(&stanza, context.token), ..context };
         let account = to.bare();

@@ -29,7 +29,7 @@ impl Router {
         if let Kind::Message(MessageType::Chat | MessageType::Normal | MessageType::Groupchat) =
             stanza.kind
         {
-            if self.handle_by_extension(&stanza) {
+            if self.hooks.handle_by_extension(&stanza) {
                 return;
             }
             let error = StanzaError::from(StanzaCondition::ServiceUnavailable);
@@ -39,9 +39,9 @@ impl Router {
             );
         }
         if !stanza.kind.is_request() {
-            let is_handled = self.handle_extension_answer(&stanza)
-                || self.handle_by_extension(&stanza)
-                || self.handle_outbound_iq_answer(&stanza);
+            let is_handled = self.hooks.handle_extension_answer(&stanza)
+                || self.hooks.handle_by_extension(&stanza)
+                || self.outbound_iqs.handle_answer(&stanza);
             if !is_handled {
                 self.privileged_hooks().for_each(|hooks| hooks.handle_delegated_answer(&stanza));
             }
@@ -166,7 +166,7 @@ impl Router {
                 );
             }
             _ => {
-                self.answer_probe(&stanza);
+                self.presence.answer_probe(&stanza);
                 context.token.delivered();
             }
         }
@@ -210,8 +210,8 @@ impl Router {
         } else {
             context.follows_account_change = session.account_changed_within(CHANGE_TIME_MAX);
         }
-        let pair = self.own_requests_of(&stanza);
-        self.send_after_subscriptions(pair, stanza, context, Self::route_with);
+        let pair = self.order.own_requests_of(&stanza);
+        self.order.send_after_subscriptions(pair, stanza, context, Self::route_with);
     }
 
     /// Queues `job`, which handles `stanza`, in the queue of `account`. The stanza counts as
@@ -229,7 +229,7 @@ impl Router {
     ) where
         F: Future<Output = ()> + Send + 'static,
     {
-        let Some(router) = self.this.upgrade() else { return };
+        let router = self.shared();
         let queued = self.account_queues.push_with(
             account,
             (stanza, context),
@@ -316,12 +316,12 @@ impl Router {
                         RouteContext::default(),
                     );
                 }
-                Effect::SendPresence { account, viewer } => self.show_presence(&account, &viewer),
+                Effect::SendPresence { account, viewer } => self.presence.show(&account, &viewer),
                 Effect::SendPepEvent { node, access, event } => {
-                    self.publish_pep_event(node, access, &event)
+                    self.hooks.publish_pep_event(node, access, &event)
                 }
                 Effect::CloseSessions(account) => self.end_sessions(&account),
-                Effect::RemoveAccount(account) => self.queue_account_removal(account),
+                Effect::RemoveAccount(account) => self.removal.queue_removal(account),
             }
         }
     }

@@ -45,11 +45,11 @@ impl Router {
         token.delivered();
         match stanza.kind {
             Kind::Presence(PresenceType::Available | PresenceType::Unavailable) => {
-                self.handle_directed_presence(session, stanza);
+                self.presence.handle_directed(session, stanza);
             }
             kind if kind.is_subscription() => {
                 session.note_account_change();
-                self.send_subscription_in_order(stanza);
+                self.order.send_subscription_in_order(stanza);
             }
             kind if kind.is_request() && *to == Jid::from(session.jid.bare()) => {
                 self.handle_own_account_request(session, stanza);
@@ -77,6 +77,16 @@ impl Router {
         let token = self.recoverable_token(&message, DeliveryToken::default());
         self.send_message(message, RouteContext { token, ..RouteContext::default() });
         Ok(())
+    }
+
+    /// Routes a stanza that an operator has submitted, as if the address in its `from` had sent it.
+    pub fn inject(&self, stanza: Stanza) {
+        let is_sender_local =
+            stanza.from.as_ref().is_some_and(|from| self.modules.serves(from.domain()));
+        match stanza.kind.is_subscription() && is_sender_local {
+            true => self.send_subscription_stanza(stanza, RouteContext::default()),
+            false => self.route(stanza),
+        }
     }
 
     /// Sends a message from an account of this server to its recipient. Also sends copies to the
@@ -110,7 +120,7 @@ impl Router {
 
     fn reroute_abandoned(&self, item: RecoveryItem) {
         match item {
-            RecoveryItem::StoredMessages(account) => self.request_offline_fetch(&account),
+            RecoveryItem::StoredMessages(account) => self.offline.request_fetch(&account),
             RecoveryItem::ClientMessage(message) => self.resend_client_message(message),
             RecoveryItem::QueuedMessage { stanza, tries, token } => {
                 let context = RouteContext { token, is_repeated: true, ..RouteContext::default() };
@@ -188,8 +198,7 @@ impl Router {
         token.delivered();
         match stanza.kind {
             Kind::Presence(PresenceType::Available | PresenceType::Unavailable) => {
-                let Some(stanza) = self.presence_within_limit(session, stanza) else { return };
-                self.handle_broadcast_presence(session, &stanza);
+                self.presence.handle_broadcast(session, stanza);
             }
             Kind::Presence(PresenceType::Error) => {}
             Kind::Presence(_) => self.bounce(&stanza, StanzaCondition::BadRequest.into()),

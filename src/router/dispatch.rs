@@ -16,7 +16,7 @@ use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
 use jabiru_session_manager::session::{
     BoundSession, SessionRef, SessionWriteError, SessionWriteOutcome,
 };
-use jabiru_util::supervision::fault;
+use jabiru_util::supervision::{fault, spawn};
 use jabiru_util::{debug, trace, warn};
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::BareJid;
@@ -26,6 +26,7 @@ use smallvec::SmallVec;
 
 use crate::Router;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader, SessionRefs, StanzaEnvelopeToken};
+use crate::extension::{CopySide, Effect};
 
 /// Maximum number of times that a stanza is sent from node to node. A second hop is needed if the
 /// recipient's session has ended in the meantime, or if the account's home node has changed.
@@ -94,7 +95,7 @@ impl Router {
         if context.hops >= HOPS_MAX
             && session_refs.iter().any(|session_ref| session_ref.owner != me)
         {
-            return self.store_or_return(stanza.clone(), context);
+            return self.offline.store_or_return(stanza.clone(), context);
         }
         let bytes = stanza.write();
         let owners = owner_nodes(&session_refs);
@@ -130,6 +131,31 @@ impl Router {
         } else {
             context.token.forwarded();
         }
+    }
+
+    /// Delivers carbon copies of a message (XEP-0280) to their sessions.
+    ///
+    /// `dedup_id` is the deduplication id of the original message, or 0 if it has none. The copies
+    /// get an id that is derived from it. So if the original is sent again, no session gets its
+    /// copy twice.
+    pub(super) fn deliver_copies(&self, copies: Vec<Effect>, dedup_id: DedupId) {
+        for copy in copies {
+            match copy {
+                Effect::Write(session_refs, copy) if dedup_id != 0 => {
+                    let context = RouteContext { dedup_id: !dedup_id, ..RouteContext::default() };
+                    self.deliver(&copy, session_refs.into_iter().collect(), context);
+                }
+                other => self.apply_effects(vec![other]),
+            }
+        }
+    }
+
+    /// Sends carbon copies of a message to the other sessions of its sender, an account of this
+    /// server. `dedup_id` is the id by which duplicates of the message are recognised, or 0 if it
+    /// has none.
+    pub fn copy_to_senders_sessions(&self, message: &Stanza, dedup_id: DedupId) {
+        let copies = self.local_router.copies_for_sessions(message, CopySide::Sent);
+        self.deliver_copies(copies, dedup_id);
     }
 
     /// Writes a stanza to the sessions in `session_refs` that are on this node. These sessions
@@ -171,9 +197,9 @@ impl Router {
         let OutboxItem { bytes, token } = item;
         fault("write", &bytes);
         if bytes.starts_with(b"<presence") {
-            self.note_presence_sender(session_ref, &bytes);
+            self.presence.note_sender(session_ref, &bytes);
         } else if self.refuse_unpermitted_iq(session_ref, &bytes)
-            || self.is_refused_for_session(session_ref, &bytes)
+            || self.hooks.is_refused_for_session(session_ref, &bytes)
         {
             return token.returned();
         }
@@ -181,11 +207,11 @@ impl Router {
             Ok(SessionWriteOutcome::Written | SessionWriteOutcome::Duplicate) => {}
             Ok(SessionWriteOutcome::AwaitsResumption(message)) => {
                 if let Some(session) = self.modules.sessions.local(session_ref.number) {
-                    self.report_messages_of_session(&session, &[message]);
+                    self.hooks.report_messages_of_session(&session, &[message]);
                 }
             }
             Err(SessionWriteError::SessionEnded(item)) => {
-                if let Err(item) = self.forward_to_successor(session_ref.number, item) {
+                if let Err(item) = self.resumption.forward_to_successor(session_ref.number, item) {
                     self.handle_failed_delivery(
                         FailedRecipient::Session(session_ref),
                         session_refs,
@@ -204,13 +230,33 @@ impl Router {
         }
     }
 
+    /// Writes a stanza, such as presence, an event or a request, to one session of this node. If
+    /// the session has ended, the stanza is dropped, because it is meant for no other session.
+    pub(super) fn write_to_session(&self, session: &BoundSession, bytes: Bytes) {
+        match self.modules.sessions.write_to(session, bytes, DeliveryToken::default(), 0) {
+            Ok(SessionWriteOutcome::AwaitsResumption(message)) => {
+                self.hooks.report_messages_of_session(session, &[message])
+            }
+            Err(SessionWriteError::Overflow(items)) => self.reroute_in_task(items),
+            Ok(SessionWriteOutcome::Written | SessionWriteOutcome::Duplicate)
+            | Err(SessionWriteError::SessionEnded(_)) => {}
+        }
+    }
+
+    /// Reroutes stanzas that a session did not receive. This is done in a new task, because the
+    /// caller may hold locks.
+    pub fn reroute_in_task(&self, items: Vec<OutboxItem<DeliveryToken>>) {
+        let router = self.shared();
+        spawn(async move { router.reroute_unwritten(items) });
+    }
+
     /// Reroutes the messages and IQs that had not been written to a client when its connection
     /// closed. The caller must already have removed the session from the session table.
     ///
     /// Presence is dropped, because the account's other sessions have already received it. They
     /// would otherwise get a duplicate for each session that closes.
     pub fn reroute_unwritten(&self, items: Vec<OutboxItem<DeliveryToken>>) {
-        for OutboxItem { bytes, token } in self.leave_in_offline_store(items) {
+        for OutboxItem { bytes, token } in self.offline.leave_in_store(items) {
             if bytes.starts_with(b"<presence") {
                 token.returned();
                 continue;
@@ -263,7 +309,7 @@ impl Router {
 
     /// Returns an undeliverable stanza to its sender as an error, if the protocol allows that.
     pub fn return_to_sender(&self, stanza: &Stanza, context: RouteContext, error: StanzaError) {
-        self.report_to_operator(stanza, error, &context.token);
+        self.operator_stanzas.report_refusal(stanza, error, &context.token);
         self.bounce(stanza, error);
         context.token.returned();
     }
@@ -307,7 +353,7 @@ impl Router {
         }
         context.dedup_id = dedup_id(&stanza, &context);
         if home == self.me() || context.hops >= HOPS_MAX {
-            return self.store_or_return(stanza, context);
+            return self.offline.store_or_return(stanza, context);
         }
         let command =
             EnvelopeCommand::HomeNode { time: context.time, is_repeated: context.is_repeated };

@@ -10,19 +10,17 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use jabiru_session_manager::access_model::AccessModel;
-use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::session::{BoundSession, SessionRef};
 use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::stanza::Stanza;
 
-use crate::dispatch::RouteContext;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
 use crate::extension::{
-    AccountJob, CopySide, Effect, HookVerdict, Modules, PresenceHooks, RequestAnswer, RouterHandle,
+    AccountJob, Effect, HookVerdict, Modules, PresenceHooks, RequestAnswer, RouterHandle,
     VisibleAccounts, WaitingPlace,
 };
 use crate::resumption::are_all_disconnected;
-use crate::{Router, session_ref};
+use crate::{Router, RouterRef, session_ref};
 
 impl RouterHandle for Router {
     fn modules(&self) -> &Arc<Modules> {
@@ -42,26 +40,21 @@ impl RouterHandle for Router {
     }
 
     fn broadcast_presence(&self, presence: &Stanza, accounts: Vec<BareJid>) {
-        self.broadcast_presence(presence, accounts);
+        self.presence.broadcast(presence, accounts);
     }
 
     fn send_presence_to_observers(&self, presence: &Stanza) {
-        self.send_presence_to_observers(presence);
+        self.presence.send_to_observers(presence);
     }
 
     fn add_visible_accounts(&self, session: &BoundSession, accounts: Vec<BareJid>) {
         if !accounts.is_empty() {
-            self.report_visible_accounts(session, &VisibleAccounts::New(accounts));
+            self.hooks.report_visible_accounts(session, &VisibleAccounts::New(accounts));
         }
     }
 
-    fn add_viewers(&self, session: &BoundSession, presence: &Stanza, mut viewers: Vec<BareJid>) {
-        // a session that has just come online has already sent its presence to some of them
-        viewers.retain(|account| !self.has_sent_presence_to_all(session.number, account));
-        if !viewers.is_empty() {
-            self.note_presence_sent_to_accounts(session.number, &viewers);
-            self.broadcast_presence(presence, viewers);
-        }
+    fn add_viewers(&self, session: &BoundSession, presence: &Stanza, viewers: Vec<BareJid>) {
+        self.presence.add_viewers(session, presence, viewers);
     }
 
     fn run_in_account_queue(&self, account: &str, job: AccountJob) -> bool {
@@ -69,42 +62,45 @@ impl RouterHandle for Router {
     }
 
     fn send_request(&self, request: Stanza) -> RequestAnswer<'_> {
-        Box::pin(self.send_iq_request(request))
+        Box::pin(self.outbound_iqs.send(request))
     }
 }
 
-impl Router {
+/// Reports events to the extensions.
+#[derive(Debug)]
+pub struct ExtensionHooks {
+    router: RouterRef,
+    modules: Arc<Modules>,
+}
+
+impl ExtensionHooks {
+    pub(crate) fn new(router: &RouterRef, modules: &Arc<Modules>) -> Arc<Self> {
+        Arc::new(Self { router: router.clone(), modules: Arc::clone(modules) })
+    }
+
     /// Whether an extension keeps a stanza from a session of this node. If so, its sender has been
     /// sent the extension's error.
     pub(super) fn is_refused_for_session(&self, session: SessionRef, bytes: &Bytes) -> bool {
         if !bytes.starts_with(b"<message") {
             return false;
         }
-        let verdict = self.local_router.filter_for_session(session, bytes);
+        let verdict = self.router.local_router.filter_for_session(session, bytes);
         if let HookVerdict::Reject(error) = verdict
             && let Ok(message) = Stanza::parse_bytes(bytes.clone())
         {
-            self.bounce(&message, error);
+            self.router.bounce(&message, error);
         }
         verdict != HookVerdict::Pass
     }
 
     /// Starts the tasks of the extensions. Called once, when the server starts.
     pub fn start_extensions(&self) {
-        if let Some(router) = self.extension_handle() {
-            self.local_router.start(&router);
-        }
-    }
-
-    fn extension_handle(&self) -> Option<Arc<dyn RouterHandle>> {
-        let router = self.this.upgrade()?;
-        Some(router)
+        self.router.local_router.start(&self.router.handle());
     }
 
     fn for_each_presence_hook(&self, call: impl Fn(&Arc<dyn RouterHandle>, &dyn PresenceHooks)) {
-        if let Some(router) = self.extension_handle() {
-            self.local_router.presence_hooks().for_each(|hooks| call(&router, hooks));
-        }
+        let router = self.router.handle();
+        self.router.local_router.presence_hooks().for_each(|hooks| call(&router, hooks));
     }
 
     /// Reports that a session of this node has broadcast presence. `was_available` says whether the
@@ -138,12 +134,16 @@ impl Router {
         let (Some(from), Some(to)) = (&stanza.from, &stanza.to) else { return };
         if to.resource().is_some()
             || self.modules.serves(from.domain())
-            || !self.local_router.presence_hooks().any(|hooks| hooks.needs_remote_stanza(stanza))
+            || !self
+                .router
+                .local_router
+                .presence_hooks()
+                .any(|hooks| hooks.needs_remote_stanza(stanza))
         {
             return;
         }
         let home = self.modules.cluster.members().home_node(to.as_str().as_bytes());
-        if home == self.me() {
+        if home == self.router.me() {
             return self.handle_remote_stanza(stanza);
         }
         let header = EnvelopeHeader::new(EnvelopeCommand::RemotePepClient, 1);
@@ -181,31 +181,6 @@ impl Router {
         });
     }
 
-    /// Delivers carbon copies of a message (XEP-0280) to their sessions.
-    ///
-    /// `dedup_id` is the deduplication id of the original message, or 0 if it has none. The copies
-    /// get an id that is derived from it. So if the original is sent again, no session gets its
-    /// copy twice.
-    pub(super) fn deliver_copies(&self, copies: Vec<Effect>, dedup_id: DedupId) {
-        for copy in copies {
-            match copy {
-                Effect::Write(session_refs, copy) if dedup_id != 0 => {
-                    let context = RouteContext { dedup_id: !dedup_id, ..RouteContext::default() };
-                    self.deliver(&copy, session_refs.into_iter().collect(), context);
-                }
-                other => self.apply_effects(vec![other]),
-            }
-        }
-    }
-
-    /// Sends carbon copies of a message to the other sessions of its sender, an account of this
-    /// server. `dedup_id` is the id by which duplicates of the message are recognised, or 0 if it
-    /// has none.
-    pub fn copy_to_senders_sessions(&self, message: &Stanza, dedup_id: DedupId) {
-        let copies = self.local_router.copies_for_sessions(message, CopySide::Sent);
-        self.deliver_copies(copies, dedup_id);
-    }
-
     /// Tells the extensions about messages that are waiting for disconnected clients of an account.
     /// The closure `messages` is called once for each extension, and must return all of the
     /// messages each time.
@@ -217,16 +192,15 @@ impl Router {
     ) where
         I: Iterator<Item = Cow<'a, Stanza>>,
     {
-        for hooks in self.local_router.offline_client_hooks() {
-            let Some(router) = self.extension_handle() else { return };
-            hooks.messages_waiting(&router, account, place, &mut messages());
+        for hooks in self.router.local_router.offline_client_hooks() {
+            hooks.messages_waiting(&self.router.handle(), account, place, &mut messages());
         }
     }
 
     /// Tells the extensions that `messages` wait in the queue of `session`, whose client has lost
     /// its connection.
     pub fn report_messages_of_session(&self, session: &BoundSession, messages: &[Bytes]) {
-        if self.local_router.offline_client_hooks().next().is_none() {
+        if self.router.local_router.offline_client_hooks().next().is_none() {
             return;
         }
         let place = WaitingPlace::Session(session.jid.resource());
@@ -238,7 +212,7 @@ impl Router {
 
     /// Whether an extension wants [`Self::report_archived_message`] to be called for this account.
     pub fn wants_archived_messages(&self, account: &BareJid) -> bool {
-        let mut hooks = self.local_router.offline_client_hooks();
+        let mut hooks = self.router.local_router.offline_client_hooks();
         hooks.any(|hooks| hooks.wants_archived_messages(&self.modules, account))
     }
 
@@ -259,23 +233,17 @@ impl Router {
     /// call resets the pause: when the client is absent again, the first notification is sent at
     /// once.
     pub(super) fn report_connected_client(&self, session: &BoundSession) {
-        for hooks in self.local_router.offline_client_hooks() {
+        for hooks in self.router.local_router.offline_client_hooks() {
             let (account, resource) = (session.jid.bare(), session.jid.resource());
             hooks.client_connected(&self.modules, &account, resource);
         }
-    }
-
-    /// Tells the domain services (chat rooms, components, other servers) that a client has resumed,
-    /// on this node, a session that it had on another node. `session` is the new session.
-    pub fn report_resumed_session(&self, session: &BoundSession) {
-        self.services().for_each(|service| service.session_resumed(session));
     }
 
     /// Tells this node's extensions that a client of `account` is online. Called when the client
     /// fetches its offline messages. The argument `connected` is the client's session, which may be
     /// on any node.
     pub(super) fn report_connected_session(&self, account: &BareJid, connected: SessionRef) {
-        for hooks in self.local_router.offline_client_hooks() {
+        for hooks in self.router.local_router.offline_client_hooks() {
             let entries = self.modules.sessions.of(account.as_str());
             let own = entries.iter().find(|entry| session_ref(entry) == connected);
             if let Some((_, resource)) = own.and_then(|entry| entry.row.jid.split_once('/')) {
@@ -287,20 +255,19 @@ impl Router {
     /// Lets the extensions handle a stanza that is addressed to one of this server's domains and is
     /// not a request. Returns `false` if no extension has handled it.
     pub(super) fn handle_by_extension(&self, stanza: &Stanza) -> bool {
-        self.extension_handle()
-            .is_some_and(|router| self.local_router.handle_host_stanza(&router, stanza))
+        self.router.local_router.handle_host_stanza(&self.router.handle(), stanza)
     }
 
     /// Passes an IQ response that arrived for one of this server's domains to the requesting
     /// extension. If another node sent the request, the response is forwarded there. Returns
     /// `false` if the request did not come from an extension.
     pub(super) fn handle_extension_answer(&self, answer: &Stanza) -> bool {
-        let requester = answer.id.as_deref().and_then(|id| self.local_router.requester(id));
+        let requester = answer.id.as_deref().and_then(|id| self.router.local_router.requester(id));
         let Some((extension, (node, number))) = requester else { return false };
-        if node != self.me().random {
-            self.forward_iq_answer(node, answer);
-        } else if let Some(router) = self.extension_handle() {
-            extension.handle_answer(&router, number, answer);
+        if node != self.router.me().random {
+            self.router.outbound_iqs.forward_answer(node, answer);
+        } else {
+            extension.handle_answer(&self.router.handle(), number, answer);
         }
         true
     }

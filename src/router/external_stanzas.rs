@@ -38,8 +38,8 @@ impl Router {
         let is_presence = matches!(stanza.kind, Kind::Presence(_));
         match order {
             InboundOrder::AfterSubscription if is_presence && !stanza.kind.is_subscription() => {
-                let (pair, next) = (self.pair_of(&stanza), Self::deliver_in_account_queue);
-                self.send_in_order(pair, Way::AccountQueues, stanza, context, next);
+                let (pair, next) = (self.order.pair_of(&stanza), Self::deliver_in_account_queue);
+                self.order.send_in_order(pair, Way::AccountQueues, stanza, context, next);
             }
             InboundOrder::Independent | InboundOrder::AfterSubscription => {
                 self.route_with(stanza, context)

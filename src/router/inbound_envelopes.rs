@@ -69,7 +69,7 @@ impl Router {
                 });
             }
             EnvelopeCommand::FromPredecessor(number) => {
-                self.receive_from_predecessor(number, stanza, context.token)
+                self.resumption.receive_from_predecessor(number, stanza, context.token)
             }
             EnvelopeCommand::Archive { party, time, is_repeated } => {
                 self.parse_for_routing(stanza, context, |stanza, context| {
@@ -98,31 +98,31 @@ impl Router {
         match command {
             EnvelopeCommand::Presence(accounts) => {
                 self.parse_from_node(stanza, |stanza| {
-                    self.write_presence_to_accounts(&stanza, &accounts)
+                    self.presence.write_to_accounts(&stanza, &accounts)
                 });
             }
             EnvelopeCommand::AnswerProbe(addresses) => self.parse_from_node(stanza, |probe| {
                 if let Some(viewer) = &probe.from {
-                    self.answer_probe_here(viewer, &addresses);
+                    self.presence.answer_probe_here(viewer, &addresses);
                 }
             }),
             EnvelopeCommand::SendProbes(account) => self.parse_from_node(stanza, |probe| {
                 if let Some(viewer) = &probe.from {
-                    self.show_presence_here(&account.bare(), &viewer.bare());
+                    self.presence.show_here(&account.bare(), &viewer.bare());
                 }
             }),
-            EnvelopeCommand::ResendPresence => self.resend_presence_when_visible(from),
+            EnvelopeCommand::ResendPresence => self.presence.resend_when_visible(from),
             EnvelopeCommand::FetchOffline(session_ref) => {
-                self.fetch_offline_messages_from(session_ref, from)
+                self.offline.fetch_from(session_ref, from)
             }
             EnvelopeCommand::EndSessions(account) => self.end_sessions_here(&account.bare()),
             EnvelopeCommand::PepEvent { node, access } => {
                 self.parse_from_node(stanza, |event| {
-                    self.deliver_pep_event((&node, &access), &event, false)
+                    self.hooks.deliver_pep_event((&node, &access), &event, false)
                 });
             }
             EnvelopeCommand::RemotePepClient => {
-                self.parse_from_node(stanza, |stanza| self.handle_remote_stanza(&stanza))
+                self.parse_from_node(stanza, |stanza| self.hooks.handle_remote_stanza(&stanza))
             }
             EnvelopeCommand::Sessions(_)
             | EnvelopeCommand::HomeNode { .. }

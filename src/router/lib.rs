@@ -5,8 +5,8 @@
 //! it. The home node makes all changes of an account. Stanzas for other domains go to a
 //! [`DomainService`].
 
+mod account_commands;
 pub mod account_end;
-mod account_end_delivery;
 mod account_lookup;
 pub mod account_removal;
 pub mod account_requests;
@@ -18,37 +18,27 @@ pub mod domain_flow_control;
 pub mod domain_service;
 pub mod envelope;
 pub mod extension;
-mod extension_hooks;
+pub mod extension_hooks;
 pub mod external_stanzas;
 pub mod im;
 pub mod inbound_envelopes;
-pub mod last_activity;
 pub mod local_router;
 pub mod node_changes;
 pub mod node_requests;
-mod offline_copies;
-pub mod offline_fetch;
-pub mod offline_storage;
-mod operator_stanzas;
-mod ordered_routing;
-mod outbound_iq;
+pub mod offline;
+pub mod operator_stanzas;
+pub mod ordered_routing;
+pub mod outbound_iq;
 pub mod pair_order;
 pub mod presence;
-pub mod presence_repair;
-mod presence_size;
-pub mod probes;
 pub mod recent_subscriptions;
 pub mod resumption;
 
-use std::collections::BTreeSet;
 use std::fmt;
-use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, OnceLock, Weak};
-use std::time::Instant;
+use std::ops::Deref;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use dashmap::DashMap;
-use hashbrown::DefaultHashBuilder;
 use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::node::NodeId;
@@ -56,35 +46,37 @@ use jabiru_session_manager::congestion::Congestion;
 use jabiru_session_manager::delivery::{self, DeliveryCandidate, DeliveryPlan};
 use jabiru_session_manager::delivery_token::Transit;
 use jabiru_session_manager::recovery::RecoverySender;
-use jabiru_session_manager::session::{DISCONNECTED, SessionNumber, SessionRef};
+use jabiru_session_manager::session::{DISCONNECTED, SessionRef};
+use jabiru_util::account_queues::AccountQueues;
 use jabiru_util::{trace, warn};
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::kind::{Kind, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
-use parking_lot::Mutex;
 use smallvec::SmallVec;
-use tokio::sync::watch;
 
+use crate::account_commands::AccountCommands;
+use crate::account_removal::AccountRemoval;
 use crate::archive::MessageArchive;
 use crate::dispatch::RouteContext;
 use crate::domain_service::{DomainService, PrivilegedHooks};
 use crate::envelope::SessionRefs;
-use crate::extension::{CopySide, HookVerdict, Modules};
+use crate::extension::{CopySide, HookVerdict, Modules, RouterHandle};
+use crate::extension_hooks::ExtensionHooks;
 use crate::local_router::LocalRouter;
-use crate::offline_storage::UnstoredMessages;
-use crate::ordered_routing::WaitingStanza;
+use crate::node_changes::NodeChanges;
+use crate::offline::OfflineMessages;
+use crate::operator_stanzas::OperatorStanzas;
+use crate::ordered_routing::OrderedRouting;
 use crate::outbound_iq::OutboundIqs;
-use crate::pair_order::PairOrder;
-use crate::presence_repair::PresenceExchange;
-use crate::resumption::{FormerSession, is_better_stored};
-use jabiru_util::account_queues::AccountQueues;
+use crate::presence::Presence;
+use crate::resumption::{Resumption, is_better_stored};
 
 /// Routes stanzas to sessions, other nodes and domain services. The rules for choosing an account's
 /// sessions are in `session_manager/delivery`. The router applies these rules, and carries out what
 /// extensions ask for.
 pub struct Router {
-    this: Weak<Self>,
+    this: RouterRef,
     /// The parts of the node that the router uses.
     pub modules: Arc<Modules>,
     /// Answers requests to the server and to its accounts.
@@ -94,36 +86,45 @@ pub struct Router {
     config: im::config::Config,
     /// Runs the jobs of each account one after the other.
     pub account_queues: Arc<AccountQueues>,
-    /// The other members of the cluster, as of the last change of membership.
-    known_nodes: Mutex<BTreeSet<NodeId>>,
-    /// Whether this node was eligible as a home node at the last change of membership. A node is
-    /// eligible if it has finished joining, is not leaving, and can write to its disk.
-    was_home_candidate: AtomicBool,
-    /// Nodes that wait for the presence of this node's sessions. This node sends the presence to
-    /// each of them as soon as it accepts that node as a cluster member.
-    nodes_to_announce_to: Mutex<BTreeSet<NodeId>>,
-    /// When this node last noticed the loss of another node, or `None` if it never has.
-    last_node_loss: Mutex<Option<Instant>>,
-    /// Messages that wait to be written to the offline store, by account.
-    unstored_messages: DashMap<Box<str>, UnstoredMessages>,
-    /// For each session that has just become available, the sessions with which it has exchanged
-    /// presence.
-    presence_exchanges: DashMap<SessionNumber, PresenceExchange, DefaultHashBuilder>,
-    /// Sessions of this node that have resumed an earlier session, and still wait for its stanzas.
-    awaiting_predecessor: DashMap<SessionNumber, watch::Sender<()>>,
-    /// Sessions of this node whose clients have resumed their streams in new sessions. A new
-    /// session can be on any node.
-    former_sessions: DashMap<SessionNumber, FormerSession>,
-    /// IQ requests that are waiting for an answer. They were sent by this server itself, or by a
-    /// component on behalf of an account.
-    outbound_iqs: OutboundIqs,
-    /// Stanzas of operators whose commands wait to hear of a refusal.
-    operator_stanzas: operator_stanzas::OperatorStanzas,
-    /// The order of the stanzas that enter the cluster at this node.
-    pair_order: PairOrder<WaitingStanza>,
-    /// The listeners for the end of an account. Set once, when the server starts.
-    account_end_listeners: OnceLock<Vec<Arc<dyn account_end::AccountEndListener>>>,
-    removals: account_removal::RemovalSchedule,
+    /// Delivers the presence of this node's sessions, and fetches that of their contacts.
+    pub presence: Arc<Presence>,
+    /// Brings messages into the offline store, and from there to sessions.
+    pub offline: Arc<OfflineMessages>,
+    /// Passes the stanzas of sessions on to the sessions that resume them.
+    pub resumption: Arc<Resumption>,
+    /// Removes accounts, and whatever they have left behind.
+    pub removal: Arc<AccountRemoval>,
+    commands: Arc<AccountCommands>,
+    /// Sends IQ requests of this server, and waits for their answers.
+    pub outbound_iqs: Arc<OutboundIqs>,
+    /// Sends stanzas for operators, and tells their commands of refusals.
+    pub operator_stanzas: Arc<OperatorStanzas>,
+    /// Keeps the order of the stanzas that enter the cluster at this node.
+    pub order: Arc<OrderedRouting>,
+    /// Follows the members of the cluster and their rows.
+    pub node_changes: Arc<NodeChanges>,
+    /// Reports events to the extensions.
+    pub hooks: Arc<ExtensionHooks>,
+}
+
+/// The router, as its parts refer to it. They are created before the router, and must not use this
+/// reference until [`Router::new`] has returned. The router is never dropped.
+#[derive(Debug, Clone)]
+struct RouterRef(Arc<OnceLock<Arc<Router>>>);
+
+impl RouterRef {
+    /// The router, as extensions see it.
+    fn handle(&self) -> Arc<dyn RouterHandle> {
+        Arc::<Router>::clone(self)
+    }
+}
+
+impl Deref for RouterRef {
+    type Target = Arc<Router>;
+
+    fn deref(&self) -> &Arc<Router> {
+        self.0.get().expect("`Router::new` sets it before any part runs")
+    }
 }
 
 /// Unfinished work of this node. If all fields are 0, the node may stop.
@@ -157,27 +158,26 @@ impl Router {
         local_router: LocalRouter,
         config: im::config::Config,
     ) -> Arc<Self> {
-        Arc::new_cyclic(|this| Self {
-            this: Weak::clone(this),
+        let this = RouterRef(Arc::default());
+        let router = Arc::new(Self {
+            presence: Presence::new(&this, &modules),
+            offline: OfflineMessages::new(&this, &modules),
+            resumption: Resumption::new(&this, &modules),
+            removal: AccountRemoval::new(&this, &modules),
+            commands: AccountCommands::new(&this, &modules),
+            outbound_iqs: OutboundIqs::new(&this, &modules),
+            operator_stanzas: OperatorStanzas::new(&this, &modules),
+            order: OrderedRouting::new(&this, &modules),
+            node_changes: NodeChanges::new(&this, &modules),
+            hooks: ExtensionHooks::new(&this, &modules),
+            this: this.clone(),
             modules,
             local_router,
             services: OnceLock::new(),
             config,
             account_queues: Arc::default(),
-            known_nodes: Mutex::default(),
-            was_home_candidate: AtomicBool::new(false),
-            nodes_to_announce_to: Mutex::default(),
-            last_node_loss: Mutex::default(),
-            unstored_messages: DashMap::new(),
-            presence_exchanges: DashMap::default(),
-            awaiting_predecessor: DashMap::new(),
-            former_sessions: DashMap::new(),
-            outbound_iqs: OutboundIqs::default(),
-            operator_stanzas: DashMap::new(),
-            pair_order: PairOrder::default(),
-            account_end_listeners: OnceLock::new(),
-            removals: account_removal::RemovalSchedule::default(),
-        })
+        });
+        Arc::clone(this.0.get_or_init(|| router))
     }
 
     /// Sets the services that handle stanzas for domains in which this server hosts no accounts. A
@@ -198,9 +198,15 @@ impl Router {
         self.services().filter_map(DomainService::privileged_hooks)
     }
 
-    /// Another reference to this router, for a task. `None` while the router is being dropped.
-    pub fn shared(&self) -> Option<Arc<Self>> {
-        self.this.upgrade()
+    /// Another reference to this router, for a task.
+    pub fn shared(&self) -> Arc<Self> {
+        Arc::clone(&self.this)
+    }
+
+    /// Waits until the last changes of a lost node are on this node's disk. Must be called before
+    /// this node acts as home node in place of the lost node.
+    pub async fn wait_for_lost_node_changes(&self) {
+        self.node_changes.wait_for_lost_node().await;
     }
 
     /// Routes a stanza whose `from` has been verified.
@@ -234,7 +240,7 @@ impl Router {
     pub fn unfinished_work(&self) -> UnfinishedWork {
         let mut work = UnfinishedWork {
             accounts: self.account_queues.count()
-                + self.pair_order.waiting_count()
+                + self.order.waiting_count()
                 + self.archive().waiting_count(),
             offline_deliveries: self.modules.offline.delivering_count(),
             unacknowledged_envelopes: self.modules.cluster.undelivered(),
@@ -256,8 +262,8 @@ impl Router {
             if !context.is_first {
                 return self.route_to_other_domain(stanza, context);
             }
-            let pair = self.pair_of(&stanza);
-            return self.send_after_subscriptions(
+            let pair = self.order.pair_of(&stanza);
+            return self.order.send_after_subscriptions(
                 pair,
                 stanza,
                 context,
@@ -296,7 +302,9 @@ impl Router {
     /// Routes a stanza that is addressed to an account of this server, by bare or full JID.
     fn deliver_to_account(&self, stanza: Stanza, to: &Jid, context: RouteContext) {
         match context.is_first {
-            true => self.send_to_account_in_order(stanza, to, context, Self::filter_and_deliver),
+            true => {
+                self.order.send_to_account_in_order(stanza, to, context, Self::filter_and_deliver)
+            }
             false => self.filter_and_deliver(stanza, context),
         }
     }
@@ -310,7 +318,7 @@ impl Router {
         }
         if context.tried.is_empty() && matches!(stanza.kind, Kind::Presence(_)) {
             self.privileged_hooks().for_each(|hooks| hooks.presence_received(to, &stanza));
-            self.report_remote_stanza(&stanza);
+            self.hooks.report_remote_stanza(&stanza);
         }
         if context.is_first
             && let Some(archive) = self.archive_routing()
@@ -383,8 +391,8 @@ impl Router {
             DeliveryPlan::Bounce(error) => self.return_to_sender(&stanza, context, error),
             DeliveryPlan::Ignore => {
                 trace!(%to, "stanza dropped, as RFC 6121 requires");
-                if matches!(stanza.kind, Kind::Iq(_)) && !self.handle_outbound_iq_answer(&stanza) {
-                    self.report_remote_stanza(&stanza);
+                if matches!(stanza.kind, Kind::Iq(_)) && !self.outbound_iqs.handle_answer(&stanza) {
+                    self.hooks.report_remote_stanza(&stanza);
                 }
                 context.token.returned();
             }

@@ -14,9 +14,9 @@ use jabiru_xmpp::kind::Kind;
 use jabiru_xmpp::stanza::Stanza;
 use tokio::time::{Instant, sleep};
 
-use crate::Router;
+use crate::RouterRef;
 use crate::dispatch::RouteContext;
-use crate::extension::{decode_request_id, encode_request_id};
+use crate::extension::{Modules, decode_request_id, encode_request_id};
 
 /// Topic of the request that reports a refusal to the node of the command. Its body is the stanza's
 /// id, a space and the reason.
@@ -32,33 +32,48 @@ const STORE_TIME_MAX: Duration = Duration::from_secs(5);
 /// How often the command checks whether the message's delivery token has ended.
 const CHECK_INTERVAL: Duration = Duration::from_millis(2);
 
-/// The ids of the stanzas for which commands wait, each with the reason if it was refused. The limit
-/// of concurrent commands bounds it.
-pub(super) type OperatorStanzas = DashMap<Box<str>, Option<String>>;
+/// Sends stanzas for operators, and tells their commands of refusals.
+#[derive(Debug)]
+pub struct OperatorStanzas {
+    router: RouterRef,
+    modules: Arc<Modules>,
+    /// The ids of the stanzas for which commands wait, each with the reason if it was refused. The
+    /// limit of concurrent commands bounds it.
+    waiting: DashMap<Box<str>, Option<String>>,
+}
 
-impl Router {
+impl OperatorStanzas {
+    pub(crate) fn new(router: &RouterRef, modules: &Arc<Modules>) -> Arc<Self> {
+        Arc::new(Self {
+            router: router.clone(),
+            modules: Arc::clone(modules),
+            waiting: DashMap::default(),
+        })
+    }
+
     /// Routes a stanza that an operator has submitted, as if the address in its `from` had sent it.
     ///
     /// # Errors
     /// The reason, if this node refuses the stanza, or the offline store does. Errors of clients,
     /// components and other servers come later, and go only to the sender's address.
-    pub async fn send_for_operator(&self, mut stanza: Stanza) -> Result<(), String> {
+    pub async fn send(&self, mut stanza: Stanza) -> Result<(), String> {
         let is_message = matches!(stanza.kind, Kind::Message(_));
         if is_message && stanza.id.is_none() {
-            stanza.id = Some(encode_request_id(ID_PREFIX, self.me().random, rand::random()).into());
+            stanza.id =
+                Some(encode_request_id(ID_PREFIX, self.router.me().random, rand::random()).into());
         }
         let Some(id) = stanza.id.clone() else {
-            self.inject(stanza);
+            self.router.inject(stanza);
             return Ok(());
         };
-        self.operator_stanzas.insert(id.clone(), None);
+        self.waiting.insert(id.clone(), None);
         let is_offline = |to: &Jid| {
             self.modules.serves(to.domain()) && self.modules.sessions.of(to.bare_str()).is_empty()
         };
         if is_message && stanza.to.as_ref().is_some_and(is_offline) {
-            let token = DeliveryToken::default().with_queue_duty(self.recovery(), &stanza);
+            let token = DeliveryToken::default().with_queue_duty(self.router.recovery(), &stanza);
             let (watch, deadline) = (token.watch(), Instant::now() + STORE_TIME_MAX);
-            self.route_with(
+            self.router.route_with(
                 stanza,
                 RouteContext { is_first: true, token, ..RouteContext::default() },
             );
@@ -66,14 +81,14 @@ impl Router {
                 sleep(CHECK_INTERVAL).await;
             }
         } else {
-            self.inject(stanza);
+            self.router.inject(stanza);
         }
-        self.operator_stanzas.remove(&id).and_then(|(_, refusal)| refusal).map_or(Ok(()), Err)
+        self.waiting.remove(&id).and_then(|(_, refusal)| refusal).map_or(Ok(()), Err)
     }
 
     /// If a command waits for a refused stanza, tells it the reason. The stanza's `token` does not
     /// end before the node of the command knows it.
-    pub(super) fn report_to_operator(
+    pub(super) fn report_refusal(
         &self,
         stanza: &Stanza,
         error: StanzaError,
@@ -84,7 +99,7 @@ impl Router {
             Some(text) => format!("{} ({text})", error.condition.word()),
             None => error.condition.word().to_owned(),
         };
-        if let Some(mut refusal) = self.operator_stanzas.get_mut(id) {
+        if let Some(mut refusal) = self.waiting.get_mut(id) {
             *refusal = Some(reason());
             return;
         }
@@ -106,7 +121,7 @@ impl Router {
     /// Takes another node's report that it has refused an operator's message.
     pub(super) fn answer_refusal_report(&self, request: NodeRequest) {
         if let Some((id, reason)) = String::from_utf8_lossy(&request.body).split_once(' ')
-            && let Some(mut refusal) = self.operator_stanzas.get_mut(id)
+            && let Some(mut refusal) = self.waiting.get_mut(id)
         {
             *refusal = Some(reason.to_owned());
         }

@@ -12,17 +12,18 @@ use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::kind::{Kind, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
 
-use crate::Router;
 use crate::archive::content::is_conversation;
 use crate::dispatch::RouteContext;
-use crate::pair_order::{Enqueued, Pair, PairWaiter, WAIT_TIME_MAX, Way, WayGuard};
+use crate::extension::Modules;
+use crate::pair_order::{Enqueued, Pair, PairOrder, PairWaiter, WAIT_TIME_MAX, Way, WayGuard};
+use crate::{Router, RouterRef};
 
 /// Routes a stanza further when it is its turn.
 pub(super) type NextStep = fn(&Router, Stanza, RouteContext);
 
 /// A stanza that waits for earlier ones of its pair.
 #[derive(Debug)]
-pub(super) struct WaitingStanza {
+struct WaitingStanza {
     stanza: Stanza,
     context: RouteContext,
     way: Way,
@@ -32,7 +33,23 @@ pub(super) struct WaitingStanza {
     own_requests: Option<WayGuard>,
 }
 
-impl Router {
+/// Keeps the order of the stanzas that enter the cluster at this node.
+#[derive(Debug)]
+pub struct OrderedRouting {
+    router: RouterRef,
+    modules: Arc<Modules>,
+    pairs: PairOrder<WaitingStanza>,
+}
+
+impl OrderedRouting {
+    pub(crate) fn new(router: &RouterRef, modules: &Arc<Modules>) -> Arc<Self> {
+        Arc::new(Self {
+            router: router.clone(),
+            modules: Arc::clone(modules),
+            pairs: PairOrder::default(),
+        })
+    }
+
     /// Passes a stanza for the account `to` on to `next`, in the order of its pair.
     pub(super) fn send_to_account_in_order(
         &self,
@@ -44,12 +61,12 @@ impl Router {
         let pair = self.pair_of(&stanza);
         let way = if stanza.kind.is_subscription() {
             Way::AccountQueues
-        } else if !is_conversation(stanza.kind) || self.archive_routing().is_none() {
+        } else if !is_conversation(stanza.kind) || self.router.archive_routing().is_none() {
             Way::Straight
-        } else if self.pair_order.is_free(pair) {
+        } else if self.pairs.is_free(pair) {
             // most messages
-            return next(self, stanza, context);
-        } else if self.home_node_of(&to.bare()) == self.me() {
+            return next(&self.router, stanza, context);
+        } else if self.router.home_node_of(&to.bare()) == self.router.me() {
             Way::Straight
         } else {
             Way::HomeNode
@@ -66,8 +83,8 @@ impl Router {
         context: RouteContext,
         next: NextStep,
     ) {
-        match self.pair_order.is_free(pair) {
-            true => next(self, stanza, context),
+        match self.pairs.is_free(pair) {
+            true => next(&self.router, stanza, context),
             false => self.send_in_order(pair, Way::Straight, stanza, context, next),
         }
     }
@@ -76,17 +93,17 @@ impl Router {
     /// pair.
     pub(super) fn send_subscription_in_order(&self, stanza: Stanza) {
         let (pair, way) = (self.pair_of(&stanza), Way::AccountQueues);
-        let begun = match self.pair_order.has_detour(pair) {
-            true => Err(self.pair_order.begin_waiting(pair, way)),
-            false => self.pair_order.begin(pair, way),
+        let begun = match self.pairs.has_detour(pair) {
+            true => Err(self.pairs.begin_waiting(pair, way)),
+            false => self.pairs.begin(pair, way),
         };
-        let (context, next) = (RouteContext::default(), Self::send_subscription_stanza);
+        let (context, next) = (RouteContext::default(), Router::send_subscription_stanza);
         let mut waiting = WaitingStanza { stanza, context, way, next, own_requests: None };
         match begun {
             Ok(guard) => self.send_on_way(waiting, guard),
             Err(waiter) => {
                 let own_requests = self.own_requests_of(&waiting.stanza);
-                waiting.own_requests = self.pair_order.begin(own_requests, way).ok();
+                waiting.own_requests = self.pairs.begin(own_requests, way).ok();
                 self.enqueue_in_pair(waiter, waiting);
             }
         }
@@ -102,7 +119,7 @@ impl Router {
         next: NextStep,
     ) {
         let waiting = WaitingStanza { stanza, context, way, next, own_requests: None };
-        match self.pair_order.begin(pair, way) {
+        match self.pairs.begin(pair, way) {
             Ok(guard) => self.send_on_way(waiting, guard),
             Err(waiter) => self.enqueue_in_pair(waiter, waiting),
         }
@@ -110,24 +127,36 @@ impl Router {
 
     /// The pair of a stanza's sender and recipient.
     pub(super) fn pair_of(&self, stanza: &Stanza) -> Pair {
-        self.pair_order.pair(bare_str(stanza.from.as_ref()), bare_str(stanza.to.as_ref()))
+        self.pairs.pair(bare_str(stanza.from.as_ref()), bare_str(stanza.to.as_ref()))
     }
 
     /// The pair in which the requests of a stanza's sender to its own account wait.
     pub(super) fn own_requests_of(&self, stanza: &Stanza) -> Pair {
-        self.pair_order.pair(bare_str(stanza.from.as_ref()), "")
+        self.pairs.pair(bare_str(stanza.from.as_ref()), "")
     }
 
     /// Whether an earlier stanza between the same addresses may still be on its way by the
     /// recipient's home node, so that `stanza` must take that way too.
     pub fn must_follow_detour(&self, stanza: &Stanza) -> bool {
-        self.pair_order.has_detour(self.pair_of(stanza))
+        self.pairs.has_detour(self.pair_of(stanza))
     }
 
     /// Makes later stanzas between the same addresses follow `stanza` by the recipient's home node,
     /// until the returned token ends. That token takes the place of `token`.
     pub fn begin_detour(&self, stanza: &Stanza, token: DeliveryToken) -> DeliveryToken {
-        token.with_transit(Transit::of(self.pair_order.begin_detour(self.pair_of(stanza))))
+        token.with_transit(Transit::of(self.pairs.begin_detour(self.pair_of(stanza))))
+    }
+
+    /// Marks a stanza of `pair` as on its way straight to one node. Returns `None` if it could
+    /// overtake an earlier stanza.
+    pub(super) fn begin_straight(&self, pair: Pair) -> Option<WayGuard> {
+        let guard = self.pairs.begin(pair, Way::Straight).ok();
+        guard.filter(|_| !self.pairs.has_detour(pair))
+    }
+
+    /// Number of pairs with waiting stanzas.
+    pub(super) fn waiting_count(&self) -> usize {
+        self.pairs.waiting_count()
     }
 
     fn send_on_way(&self, waiting: WaitingStanza, guard: WayGuard) {
@@ -138,7 +167,7 @@ impl Router {
             Way::HomeNode => drop(guard),
             Way::AccountQueues => context.token = context.token.with_transit(Transit::of(guard)),
         }
-        next(self, stanza, context);
+        next(&self.router, stanza, context);
         drop(own_requests);
     }
 
@@ -146,12 +175,11 @@ impl Router {
         let (pair, way) = (*waiter.key(), waiting.way);
         let Stanza { payload, extra, id, .. } = &waiting.stanza;
         let bytes = payload.len() + extra.len() + id.as_deref().map_or(0, str::len);
-        waiting.context.token = self.recoverable_token(&waiting.stanza, waiting.context.token);
-        match self.pair_order.enqueue(waiter, way, waiting, bytes) {
+        waiting.context.token =
+            self.router.recoverable_token(&waiting.stanza, waiting.context.token);
+        match self.pairs.enqueue(waiter, way, waiting, bytes) {
             Enqueued::First => {
-                if let Some(router) = self.shared() {
-                    spawn(router.drain_pair(pair));
-                }
+                spawn(Arc::clone(&self.router.order).drain_pair(pair));
             }
             Enqueued::Behind => {}
             // a sender cannot repeat the end of its session
@@ -159,18 +187,22 @@ impl Router {
                 if stanza.kind != Kind::Presence(PresenceType::Unavailable) =>
             {
                 debug!("stanza refused: too many wait between the same addresses");
-                self.return_to_sender(&stanza, context, StanzaCondition::ResourceConstraint.into());
+                self.router.return_to_sender(
+                    &stanza,
+                    context,
+                    StanzaCondition::ResourceConstraint.into(),
+                );
             }
             Enqueued::PairFull(waiting) | Enqueued::NodeFull(waiting) => {
                 debug!("stanza sent without waiting for earlier ones: too many stanzas wait");
-                (waiting.next)(self, waiting.stanza, waiting.context);
+                (waiting.next)(&self.router, waiting.stanza, waiting.context);
             }
         }
     }
 
     async fn drain_pair(self: Arc<Self>, pair: Pair) {
         let reach_home_node = |waiting: &WaitingStanza| {
-            let home = waiting.stanza.to.as_ref().map(|to| self.home_node_of(&to.bare()));
+            let home = waiting.stanza.to.as_ref().map(|to| self.router.home_node_of(&to.bare()));
             let cluster = Arc::clone(&self.modules.cluster);
             async move {
                 if let Some(home) = home {
@@ -182,7 +214,7 @@ impl Router {
         let send = |waiting, guard| {
             catch_panic(|| self.send_on_way(waiting, guard));
         };
-        self.pair_order.drain(pair, reach_home_node, send).await;
+        self.pairs.drain(pair, reach_home_node, send).await;
     }
 }
 

@@ -3,6 +3,7 @@
 //! any node. The id of each request therefore identifies the node that sent it. Extensions handle
 //! the answers to their own requests themselves.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use dashmap::DashMap;
@@ -12,9 +13,9 @@ use jabiru_xmpp::stanza::Stanza;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use crate::Router;
+use crate::RouterRef;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
-use crate::extension::{decode_request_id, encode_request_id};
+use crate::extension::{Modules, decode_request_id, encode_request_id};
 
 /// Maximum number of unanswered requests. Further requests are refused with `resource-constraint`.
 const REQUESTS_MAX: usize = 10_000;
@@ -26,24 +27,38 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(60);
 /// Prefix of the ids of requests that this module sends.
 const ID_PREFIX: &str = "asked-";
 
-/// The unanswered requests, by request number. Each entry holds the request's recipient and the
-/// channel to the task that waits for the answer.
-pub(super) type OutboundIqs = DashMap<u64, (Jid, oneshot::Sender<Stanza>)>;
+/// Sends IQ requests of this server, and waits for their answers.
+#[derive(Debug)]
+pub struct OutboundIqs {
+    router: RouterRef,
+    modules: Arc<Modules>,
+    /// The unanswered requests, by request number. Each entry holds the request's recipient and the
+    /// channel to the task that waits for the answer.
+    waiting: DashMap<u64, (Jid, oneshot::Sender<Stanza>)>,
+}
 
-impl Router {
+impl OutboundIqs {
+    pub(crate) fn new(router: &RouterRef, modules: &Arc<Modules>) -> Arc<Self> {
+        Arc::new(Self {
+            router: router.clone(),
+            modules: Arc::clone(modules),
+            waiting: DashMap::default(),
+        })
+    }
+
     /// Sends an IQ request in the name of an account or domain of this server, and returns the
     /// answer. `request` must be of type `get` or `set`. If no answer arrives within
     /// [`ANSWER_TIME_MAX`], returns an error stanza. Returns `None` if `request` has no `to`.
-    pub async fn send_iq_request(&self, request: Stanza) -> Option<Stanza> {
-        if self.outbound_iqs.len() >= REQUESTS_MAX {
+    pub async fn send(&self, request: Stanza) -> Option<Stanza> {
+        if self.waiting.len() >= REQUESTS_MAX {
             return request.error(StanzaCondition::ResourceConstraint.into());
         }
         let (number, (sender, receiver)) = (rand::random(), oneshot::channel());
-        self.outbound_iqs.insert(number, (request.to.clone()?, sender));
-        let id = Some(encode_request_id(ID_PREFIX, self.me().random, number).into());
-        self.route(Stanza { id, ..request.clone() });
+        self.waiting.insert(number, (request.to.clone()?, sender));
+        let id = Some(encode_request_id(ID_PREFIX, self.router.me().random, number).into());
+        self.router.route(Stanza { id, ..request.clone() });
         let answer = timeout(ANSWER_TIME_MAX, receiver).await;
-        self.outbound_iqs.remove(&number);
+        self.waiting.remove(&number);
         match answer {
             Ok(Ok(answer)) => Some(Stanza { id: request.id, ..answer }),
             _ => request.error(StanzaCondition::RemoteServerTimeout.into()),
@@ -53,19 +68,19 @@ impl Router {
     /// Handles an IQ answer that is addressed to an account or a domain of this server, not to a
     /// client. Returns whether the answer belongs to a request from this module. The request may
     /// have been sent by this node or by another one.
-    pub(super) fn handle_outbound_iq_answer(&self, answer: &Stanza) -> bool {
+    pub(super) fn handle_answer(&self, answer: &Stanza) -> bool {
         let Some((node, number)) =
             answer.id.as_deref().and_then(|id| decode_request_id(ID_PREFIX, id))
         else {
             return false;
         };
-        if node != self.me().random {
-            self.forward_iq_answer(node, answer);
+        if node != self.router.me().random {
+            self.forward_answer(node, answer);
             return true;
         }
         let is_from_recipient =
             |_: &u64, pending: &(Jid, _)| answer.from.as_ref() == Some(&pending.0);
-        if let Some((_, (_, sender))) = self.outbound_iqs.remove_if(&number, is_from_recipient) {
+        if let Some((_, (_, sender))) = self.waiting.remove_if(&number, is_from_recipient) {
             // the task that waits for the answer may have ended
             let _ = sender.send(answer.clone());
         }
@@ -75,7 +90,7 @@ impl Router {
     /// Forwards an IQ answer to the node that sent the request, if that node is still in the
     /// cluster. `node` identifies that node: it is the field `random` of its `NodeId`. The caller
     /// reads the value from the answer's `id` attribute.
-    pub(super) fn forward_iq_answer(&self, node: u64, answer: &Stanza) {
+    pub(super) fn forward_answer(&self, node: u64, answer: &Stanza) {
         let members = self.modules.cluster.members();
         if let Some(member) = members.others().find(|member| member.node.id.random == node) {
             // the other node handles it like any stanza for one of its accounts

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use dashmap::DashMap;
 use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_net::ack_window::AckWindow;
@@ -31,11 +32,11 @@ use jabiru_xmpp::stanza::Stanza;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::Router;
+use crate::RouterRef;
 use crate::dispatch::HOPS_MAX;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
-use crate::offline_copies::{PendingOfflineCopies, is_worth_storing};
-use crate::offline_storage::with_delay;
+use crate::extension::Modules;
+use crate::offline::{PendingOfflineCopies, is_worth_storing, with_delay};
 
 /// Time from the loss of a connection until the session is marked as disconnected. During this
 /// time, the client's messages wait in memory and are not stored. So a client that merely switches
@@ -70,7 +71,7 @@ const LATE_STANZAS_MAX: usize = 1_000;
 /// 2. the messages that this session held back to let those stanzas go first (`waiting`),
 /// 3. the other stanzas that arrived after this session had ended (`late`).
 #[derive(Debug)]
-pub(super) struct FormerSession {
+struct FormerSession {
     session: Arc<BoundSession>,
     successor: SessionRef,
     /// Messages that this session held back, so that they would not overtake the stanzas from its
@@ -95,7 +96,28 @@ type LateStanzas = Option<Vec<OutboxItem<DeliveryToken>>>;
 /// - a former session is remembered after the handover.
 const HANDOVER_TIME_MAX: Duration = Duration::from_secs(5);
 
-impl Router {
+/// Passes the stanzas of sessions on to the sessions that resume them.
+#[derive(Debug)]
+pub struct Resumption {
+    router: RouterRef,
+    modules: Arc<Modules>,
+    /// Sessions of this node that have resumed an earlier session, and still wait for its stanzas.
+    awaiting_predecessor: DashMap<SessionNumber, watch::Sender<()>>,
+    /// Sessions of this node whose clients have resumed their streams in new sessions. A new
+    /// session can be on any node.
+    former_sessions: DashMap<SessionNumber, FormerSession>,
+}
+
+impl Resumption {
+    pub(crate) fn new(router: &RouterRef, modules: &Arc<Modules>) -> Arc<Self> {
+        Arc::new(Self {
+            router: router.clone(),
+            modules: Arc::clone(modules),
+            awaiting_predecessor: DashMap::default(),
+            former_sessions: DashMap::default(),
+        })
+    }
+
     /// Marks a session as disconnected. To be called when its client has been without a connection
     /// for [`DISCONNECTED_AFTER`]. The caller waits that long because the client may resume at
     /// once.
@@ -126,15 +148,15 @@ impl Router {
             pending.extend(copy);
         }
         session.put_back(waiting);
-        self.store_offline_copies(session.jid.bare(), None, pending);
+        self.router.offline.store_copies(session.jid.bare(), None, pending);
         only_here
     }
 
     /// Reports messages that wait for a client whose connection is lost, so that an extension may
     /// send the client a push notification.
     pub fn notify_disconnected_client(&self, session: &BoundSession, messages: &[Bytes]) {
-        self.report_connected_client(session);
-        self.report_messages_of_session(session, messages);
+        self.router.hooks.report_connected_client(session);
+        self.router.hooks.report_messages_of_session(session, messages);
     }
 
     /// Prepares a copy of a message for the offline store.
@@ -164,7 +186,7 @@ impl Router {
             _ => {}
         }
         if is_alone && is_worth_storing(item) {
-            return Some(self.create_offline_copy(session, item));
+            return Some(self.router.offline.create_copy(session, item));
         }
         // Another node may still keep the message, because it is unknown whether a copy was stored.
         // It need not keep the message any longer.
@@ -176,7 +198,7 @@ impl Router {
     /// Starts handing over the stanzas of `session` to its successor `to`, which may be on any
     /// node. `items` holds the stanzas that the client has not acknowledged. The successor receives
     /// `items` first, followed by the messages that are still queued in `session`.
-    pub fn begin_session_handover(
+    pub fn begin_handover(
         &self,
         session: &Arc<BoundSession>,
         mut items: Vec<OutboxItem<DeliveryToken>>,
@@ -184,7 +206,7 @@ impl Router {
     ) {
         // This is checked before the waiting messages are taken. If all stanzas of this session's
         // own predecessor have arrived, no later stanza belongs before the waiting messages.
-        let has_all = !self.awaiting_predecessor.contains_key(&session.number);
+        let has_all = !self.awaits_predecessor(session.number);
         let [first, mut waiting] = session.take_split();
         items.extend(first);
         if has_all {
@@ -206,6 +228,11 @@ impl Router {
     /// Returns the former session `number`, if a successor has recently replaced it.
     pub fn former_session(&self, number: SessionNumber) -> Option<Arc<BoundSession>> {
         self.former_sessions.get(&number).map(|former| Arc::clone(&former.session))
+    }
+
+    /// Whether the session `number` still waits for stanzas of its predecessor.
+    pub(super) fn awaits_predecessor(&self, number: SessionNumber) -> bool {
+        self.awaiting_predecessor.contains_key(&number)
     }
 
     /// Forwards a stanza that has arrived for the former session `number` to its successor. The
@@ -271,7 +298,7 @@ impl Router {
     fn send_to_successor(&self, items: Vec<OutboxItem<DeliveryToken>>, to: SessionRef) {
         for OutboxItem { bytes, token } in items {
             let dedup_id = token.dedup_id();
-            if to.owner == self.me() {
+            if to.owner == self.router.me() {
                 self.receive_from_predecessor(to.number, bytes, token);
             } else {
                 let header = EnvelopeHeader {
@@ -279,14 +306,14 @@ impl Router {
                     hops: HOPS_MAX,
                     dedup_id,
                 };
-                self.send_envelope(to.owner, &header, &bytes, token);
+                self.router.send_envelope(to.owner, &header, &bytes, token);
             }
         }
     }
 
     /// Tells the successor `to` that all stanzas of its predecessor have been sent.
-    fn end_session_handover(&self, to: SessionRef) {
-        if to.owner == self.me() {
+    fn end_handover(&self, to: SessionRef) {
+        if to.owner == self.router.me() {
             return self.end_predecessor_wait(to.number);
         }
         let header = EnvelopeHeader::new(EnvelopeCommand::FromPredecessor(to.number), HOPS_MAX);
@@ -330,7 +357,7 @@ impl Router {
                 let forwarded =
                     self.forward_or_queue(number, item, |former| &mut former.from_predecessor);
                 if let Err(item) = forwarded {
-                    self.reroute_unwritten(vec![item]);
+                    self.router.reroute_unwritten(vec![item]);
                 }
             }
         }
@@ -339,11 +366,11 @@ impl Router {
     /// Holds back new messages for `session`, a successor on this node, until it has received its
     /// predecessor's stanzas. After that, the session fetches its offline messages.
     pub fn wait_for_predecessor(&self, session: &BoundSession) {
-        let Some(router) = self.this.upgrade() else { return };
+        let this = Arc::clone(&self.router.resumption);
         let last = session.sent_presence().last.clone();
         if let Some(last) = last {
             // `false`: the client got the last PEP items in its previous session
-            self.report_sent_presence(session, &last, false);
+            self.router.hooks.report_sent_presence(session, &last, false);
         }
         let (hold, number) = (session.hold_messages(), session.number);
         let (sender, mut receiver) = watch::channel(());
@@ -352,12 +379,18 @@ impl Router {
             // after the time limit, further stanzas of the predecessor are written after new
             // messages
             let _ = timeout(HANDOVER_TIME_MAX, receiver.changed()).await;
-            router.awaiting_predecessor.remove(&number);
-            if let Some(session) = router.modules.sessions.local(number) {
-                router.fetch_offline_messages(&session, None);
+            this.awaiting_predecessor.remove(&number);
+            if let Some(session) = this.modules.sessions.local(number) {
+                this.router.offline.fetch(&session, None);
             }
             drop(hold);
         });
+    }
+
+    /// Tells the domain services (chat rooms, components, other servers) that a client has resumed,
+    /// on this node, a session that it had on another node. `session` is the new session.
+    pub fn report_resumed_session(&self, session: &BoundSession) {
+        self.router.services().for_each(|service| service.session_resumed(session));
     }
 
     fn end_predecessor_wait(&self, number: SessionNumber) {
@@ -365,13 +398,13 @@ impl Router {
         drop(self.awaiting_predecessor.remove(&number));
     }
 
-    /// Completes the handover that `begin_session_handover` has started. Ends `session`, and
+    /// Completes the handover that `begin_handover` has started. Ends `session`, and
     /// forwards the stanzas that still arrive for it to the successor, `to`.
     ///
     /// The successor may have ended too, leaving no session with this full JID. In that case, the
     /// stanzas are routed again, and unavailable presence is sent for `session`.
     pub async fn finish_former_session(&self, session: &BoundSession, to: SessionRef) {
-        self.report_connected_client(session);
+        self.router.hooks.report_connected_client(session);
         let _ = timeout(HANDOVER_TIME_MAX, session.ended()).await;
         self.modules.sessions.release(session);
         let entries = self.modules.sessions.of(session.jid.as_jid().bare_str());
@@ -387,9 +420,9 @@ impl Router {
                 behind.extend(late.into_iter().flatten());
             }
             last.append(&mut behind);
-            self.send_unavailable_presence(session);
-            self.reroute_unwritten(last);
-            return self.end_session_handover(to);
+            self.router.presence.send_unavailable(session);
+            self.router.reroute_unwritten(last);
+            return self.end_handover(to);
         }
         self.send_to_successor(last, to);
         self.forward_late_stanzas(session.number, |former| &mut former.from_predecessor);
@@ -405,7 +438,7 @@ impl Router {
         self.send_to_successor(behind, to);
         self.forward_late_stanzas(session.number, |former| &mut former.late);
         sleep(LATE_TIME_MAX).await;
-        self.end_session_handover(to);
+        self.end_handover(to);
         sleep(HANDOVER_TIME_MAX).await;
         self.former_sessions.remove(&session.number);
     }
@@ -417,7 +450,7 @@ impl Router {
     /// `since` is the time at which this node noticed that the connection was lost. `silence` is
     /// how long the client had been silent by then, so the connection may have been lost that much
     /// earlier.
-    pub fn handle_expired_resumption(
+    pub fn handle_expiry(
         &self,
         session: &BoundSession,
         items: Vec<OutboxItem<DeliveryToken>>,
@@ -444,14 +477,14 @@ impl Router {
             let is_for_session = |stanza: &Stanza| stanza.to.as_ref() == Some(session.jid.as_jid());
             has_copies
                 && stanza.is_some_and(|stanza| {
-                    is_for_session(&stanza) && self.local_router.is_copied(&stanza)
+                    is_for_session(&stanza) && self.router.local_router.is_copied(&stanza)
                 })
         };
         // the account's other clients got a carbon copy when the message came (XEP-0280)
         let (copied, items): (Vec<_>, Vec<_>) = items.into_iter().partition(was_copied);
         copied.into_iter().for_each(|item| item.token.delivered());
         let mut others = Vec::new();
-        for mut item in self.leave_in_offline_store(items) {
+        for mut item in self.router.offline.leave_in_store(items) {
             let stanza = Stanza::parse_bytes(item.bytes.clone()).ok().filter(is_message);
             let Some(stanza) = stanza else {
                 others.push(item);
@@ -460,7 +493,7 @@ impl Router {
             item.bytes = with_delay(&stanza, session.jid.as_jid().domain(), since);
             others.push(item);
         }
-        self.reroute_unwritten(others);
+        self.router.reroute_unwritten(others);
     }
 }
 

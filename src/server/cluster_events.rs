@@ -77,16 +77,16 @@ pub async fn dispatch_events(
             ClusterEvent::Rows(changes) => {
                 changes.iter().for_each(|change| fault("rows", session_address(change)));
                 modules.sessions.check_changes(&changes);
-                modules.router.handle_row_changes(&changes);
+                modules.router.node_changes.handle_row_changes(&changes);
             }
             ClusterEvent::OfflineMessages(accounts) => {
-                modules.router.handle_stored_messages(&accounts)
+                modules.router.offline.handle_stored_messages(&accounts)
             }
             ClusterEvent::ArchiveRows(keys) => {
                 Arc::clone(modules.router.archive()).note_replicated_messages(&keys);
             }
             ClusterEvent::Members(members) => {
-                modules.router.handle_membership_change(&members);
+                modules.router.node_changes.handle_membership_change(&members);
                 modules.sessions.close_all_conflicting();
             }
             ClusterEvent::Job(job) => job.run(),

@@ -19,7 +19,7 @@ use crate::session::{SessionNumber, SessionRef};
 /// Numbers that identify the requests of this module among all requests between nodes.
 pub mod topic {
     /// Close the sessions of the JID in the request. Also carries the end of accounts
-    /// (`router/account_end_delivery`).
+    /// (`router/account_removal/announcement`).
     pub const KICK: u8 = 13;
     /// Send an announcement to sessions of the node that gets the request.
     pub const ANNOUNCE: u8 = 14;

@@ -110,7 +110,7 @@ async fn presence_reaches_a_session_whose_row_arrives_late() {
 async fn presence_is_sent_once_to_a_session_whose_probe_arrives_late() {
     let (_nodes, mut peer, _phone) = with_phone_online();
     // The node looks for missing presence 0.5 s after the phone has come online, and again 0.5 s
-    // later (`router/presence_repair.rs`). Neither can be seen from outside, so there is no state
+    // later (`router/presence/repair.rs`). Neither can be seen from outside, so there is no state
     // to wait for. The other session appears shortly before the second check, because the first may
     // be delayed. Its probe arrives 0.3 s later
     tokio::time::sleep(Duration::from_millis(900)).await;

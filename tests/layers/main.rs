@@ -258,6 +258,22 @@ fn parts_of_a_module_import_each_other_in_one_direction() {
     }
 }
 
+/// Maximum number of methods of `Router`. A job with state of its own gets a type of its own.
+const ROUTER_METHODS_MAX: usize = 100;
+
+#[test]
+fn the_router_has_few_methods() {
+    let mut count = 0;
+    for (_, text) in sources().iter().filter(|(path, _)| module(path) == "router") {
+        for block in text.split("\nimpl Router {\n").skip(1) {
+            let items = block.lines().take_while(|line| *line != "}");
+            let code = items.filter_map(|line| line.split("//").next());
+            count += code.filter(|line| line.split(' ').any(|word| word == "fn")).count();
+        }
+    }
+    assert!((1..=ROUTER_METHODS_MAX).contains(&count), "`Router` has {count} methods");
+}
+
 #[test]
 fn every_file_has_a_description() {
     for (path, text) in sources() {

@@ -98,7 +98,7 @@ impl ArchiveRouting for ArchiveRouter {
             Kind::Presence(_) | Kind::Iq(_) => Ok(stanza),
         };
         match checked {
-            Ok(stanza) if router.must_follow_detour(&stanza) => {
+            Ok(stanza) if router.order.must_follow_detour(&stanza) => {
                 self.send_to_archive_in_order(router, stanza, ArchiveParty::Recipient, context);
             }
             Ok(stanza) => router.plan_and_deliver(stanza, to, context, |stanza| stanza),
@@ -210,7 +210,7 @@ impl ArchiveRouter {
             if transfer.is_err() {
                 context.token = router.recoverable_token(&stanza, context.token);
             }
-            context.token = router.begin_detour(&stanza, context.token);
+            context.token = router.order.begin_detour(&stanza, context.token);
             context.transit = Transit::default();
         }
         context.token.expect_archive();
@@ -235,7 +235,8 @@ impl ArchiveRouter {
         context: RouteContext,
         waiter: FlowWaiter<BareJid, NodeId>,
     ) {
-        let (Some(this), Some(shared)) = (self.this.upgrade(), router.shared()) else { return };
+        let Some(this) = self.this.upgrade() else { return };
+        let shared = router.shared();
         let queue = format!("archive {account}");
         let context = RouteContext {
             token: context.token.with_queue_duty(router.recovery(), &stanza),
@@ -336,7 +337,8 @@ impl ArchiveRouter {
     /// added it without acknowledging it. So each message is first looked up by its deduplication
     /// id among the archive's recent messages, including those that are not on disk yet.
     fn process_archive_retries(&self, router: &Router, account: BareJid) {
-        let (Some(this), Some(shared)) = (self.this.upgrade(), router.shared()) else { return };
+        let Some(this) = self.this.upgrade() else { return };
+        let shared = router.shared();
         let name = account.clone();
         let take_retries = |this: &Self, account: &BareJid| {
             let retries = this.retries.remove(account.as_str());
@@ -412,7 +414,7 @@ impl ArchiveRouter {
             }
         };
         let is_reported =
-            party == ArchiveParty::Recipient && router.wants_archived_messages(&account);
+            party == ArchiveParty::Recipient && router.hooks.wants_archived_messages(&account);
         let reported = is_reported.then(|| stanza.clone());
         // sessions need not remember the id of a message that only this node has ever had, and
         // whose token has the id too
@@ -459,7 +461,7 @@ impl ArchiveRouter {
         });
         archive_token.take().returned();
         if let Some(message) = reported.filter(|_| is_archived.get()) {
-            router.report_archived_message(&account, &message);
+            router.hooks.report_archived_message(&account, &message);
         }
     }
 }

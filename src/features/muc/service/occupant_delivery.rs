@@ -395,7 +395,8 @@ impl MucService {
             for number in recipients {
                 let session = sessions.entry(*number).or_insert_with(|| {
                     let session = self.modules.sessions.local(*number);
-                    let session = session.or_else(|| self.router.former_session(*number));
+                    let session =
+                        session.or_else(|| self.router.resumption.former_session(*number));
                     session.filter(|session| !session.dedup_window().contains(dedup_id))
                 });
                 // a session that has ended and was not resumed leaves the room separately
@@ -424,16 +425,16 @@ impl MucService {
         match self.modules.sessions.write(number, bytes, DeliveryToken::default(), 0) {
             Ok(SessionWriteOutcome::Written | SessionWriteOutcome::Duplicate) => {}
             Ok(SessionWriteOutcome::AwaitsResumption(message)) => {
-                self.router.report_messages_of_session(session, &[message]);
+                self.router.hooks.report_messages_of_session(session, &[message]);
             }
             Err(SessionWriteError::SessionEnded(OutboxItem { bytes, token })) => {
                 // the id lets the new session detect a duplicate if a new home node of the room
                 // sends the stanza again
                 let item = OutboxItem { bytes, token: token.with_dedup_id(dedup_id) };
-                match self.router.forward_to_successor(number, item) {
+                match self.router.resumption.forward_to_successor(number, item) {
                     Ok(()) => {}
                     // too many stanzas wait for the new session
-                    Err(item) if self.router.former_session(number).is_some() => {
+                    Err(item) if self.router.resumption.former_session(number).is_some() => {
                         self.router.reroute_in_task(vec![item]);
                     }
                     Err(item) => item.token.returned(),

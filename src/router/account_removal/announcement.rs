@@ -17,9 +17,8 @@ use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
-use crate::Router;
+use super::AccountRemoval;
 use crate::account_end::{AccountEndListener, EndedAccounts};
-use crate::extension::RouterHandle;
 
 /// The first byte of an [`AccountEndRequest`], which has the topic [`topic::KICK`]. No address
 /// begins with this byte. So a node of an older version answers at once that it has closed no
@@ -59,22 +58,22 @@ impl AccountEndRequest {
 }
 
 /// Whether a request with the topic [`topic::KICK`] is about the end of accounts.
-pub(super) fn is_account_end(request: &NodeRequest) -> bool {
+pub(crate) fn is_account_end(request: &NodeRequest) -> bool {
     request.body.first() == Some(&MARK)
 }
 
-impl Router {
+impl AccountRemoval {
     /// Adds the listeners that are not extensions. Called once, when the server starts.
     ///
     /// # Panics
     /// If it is called a second time.
-    pub fn attach_account_end_listeners(&self, others: Vec<Arc<dyn AccountEndListener>>) {
-        let listeners = self.local_router.account_end_listeners().chain(others).collect();
-        assert!(self.account_end_listeners.set(listeners).is_ok(), "the router has listeners");
+    pub fn attach_listeners(&self, others: Vec<Arc<dyn AccountEndListener>>) {
+        let listeners = self.router.local_router.account_end_listeners().chain(others).collect();
+        assert!(self.listeners.set(listeners).is_ok(), "the router has listeners");
     }
 
-    fn account_end_listeners(&self) -> Vec<Arc<dyn AccountEndListener>> {
-        self.account_end_listeners.get().cloned().unwrap_or_default()
+    fn listeners(&self) -> Vec<Arc<dyn AccountEndListener>> {
+        self.listeners.get().cloned().unwrap_or_default()
     }
 
     /// Tells all listeners on all members that accounts have ended. Returns whether that has
@@ -85,7 +84,7 @@ impl Router {
         self.modules.durable.flush().await;
         let mut by_node: BTreeMap<NodeId, Vec<BareJid>> =
             members.iter().map(|member| (member.node.id, Vec::new())).collect();
-        for listener in self.account_end_listeners() {
+        for listener in self.listeners() {
             for holder in listener.begin(Arc::clone(&self.modules), Arc::clone(&ended)).await? {
                 let home = members.home_node(holder.as_str().as_bytes());
                 by_node.entry(home).or_default().push(holder);
@@ -93,10 +92,10 @@ impl Router {
         }
         let mut requests = JoinSet::new();
         for (node, mut holders) in by_node {
-            let (router, ended) = (self.shared().ok_or_else(stopping)?, Arc::clone(&ended));
+            let (this, ended) = (Arc::clone(&self.router.removal), Arc::clone(&ended));
             holders.sort_unstable();
             holders.dedup();
-            requests.spawn(async move { router.tell_node(node, ended, holders).await });
+            requests.spawn(async move { this.tell_node(node, ended, holders).await });
         }
         let answers: Result<Vec<_>, _> = requests.join_all().await.into_iter().collect();
         let have_listeners = !answers?.contains(&NodeAnswer::OlderVersion);
@@ -132,14 +131,14 @@ impl Router {
     }
 
     /// Calls this node's listeners for a request of which [`is_account_end`] is true.
-    pub(super) fn answer_account_end(&self, request: NodeRequest) {
+    pub(crate) fn answer_account_end(&self, request: NodeRequest) {
         let Some(AccountEndRequest { ended, holders }) = AccountEndRequest::decode(&request.body)
         else {
             return warn!("cannot decode the end of an account");
         };
-        let Some(router) = self.shared() else { return };
+        let this = Arc::clone(&self.router.removal);
         spawn(async move {
-            let result = router.call_listeners(Arc::new(ended), holders).await;
+            let result = this.call_listeners(Arc::new(ended), holders).await;
             request.answer(postcard::to_stdvec(&result).expect("an answer can be written").into());
         });
     }
@@ -152,17 +151,13 @@ impl Router {
         // the rows that `AccountEndListener::begin` has written may still be on their way to disk
         self.modules.durable.flush().await;
         let mut result = Ok(());
-        for listener in self.account_end_listeners() {
-            let router: Arc<dyn RouterHandle> = Arc::<Self>::clone(&self);
-            let done = listener.on_each_node(router, Arc::clone(&ended), holders.clone());
+        for listener in self.listeners() {
+            let done =
+                listener.on_each_node(self.router.handle(), Arc::clone(&ended), holders.clone());
             result = result.and(done.await);
         }
         result
     }
-}
-
-fn stopping() -> ChangeError {
-    ChangeError::Store("this node is stopping".into())
 }
 
 #[cfg(test)]

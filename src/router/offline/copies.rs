@@ -26,9 +26,9 @@ use jabiru_util::{debug, warn};
 use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::stanza::Stanza;
 
-use crate::Router;
+use super::OfflineMessages;
+use super::storage::with_delay;
 use crate::extension::WaitingPlace;
-use crate::offline_storage::with_delay;
 
 /// Limit for the envelopes that this node has received but not yet acknowledged, from all nodes
 /// together. Normally, messages from other nodes are not copied to the offline store. Above the
@@ -47,9 +47,9 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// Offline copies that are not stored yet. Each pair holds this node's record of the copy's state,
 /// and the message to send to the account's home node.
-pub(super) type PendingOfflineCopies = Vec<(Arc<OfflineCopy>, MessageToCopy)>;
+pub(crate) type PendingOfflineCopies = Vec<(Arc<OfflineCopy>, MessageToCopy)>;
 
-impl Router {
+impl OfflineMessages {
     /// Copies messages to the offline store if a client has not acknowledged them in time.
     ///
     /// A message that came through another node is normally not copied. Two nodes already have it
@@ -68,14 +68,14 @@ impl Router {
                 continue;
             }
             match is_worth_storing(item) {
-                true => pending.push(self.create_offline_copy(session, item)),
+                true => pending.push(self.create_copy(session, item)),
                 // the offline store does not keep such messages, or the sender does not want this
                 // one stored
                 false => item.token.release_sender(),
             }
         }
-        let holder = SessionRef { owner: self.me(), number: session.number };
-        self.store_offline_copies(session.jid.bare(), Some(holder), pending);
+        let holder = SessionRef { owner: self.router.me(), number: session.number };
+        self.store_copies(session.jid.bare(), Some(holder), pending);
     }
 
     fn has_too_many_pending_acks(&self) -> bool {
@@ -84,7 +84,7 @@ impl Router {
 
     /// Creates the offline copy of a message, without storing it yet. The copy holds the message's
     /// delivery token until the copy is stored.
-    pub(super) fn create_offline_copy(
+    pub(crate) fn create_copy(
         &self,
         session: &BoundSession,
         item: &mut OutboxItem<DeliveryToken>,
@@ -112,13 +112,16 @@ impl Router {
     /// If a session is still trying to deliver the original messages, pass that session as
     /// `holder`. No other session gets the copies while that session is connected. If `holder` is
     /// `None`, any session of the account may get them.
-    pub(super) fn store_offline_copies(
+    pub(crate) fn store_copies(
         &self,
         account: BareJid,
         holder: Option<SessionRef>,
         mut pending: PendingOfflineCopies,
     ) {
-        let Some(router) = self.this.upgrade().filter(|_| !pending.is_empty()) else { return };
+        if pending.is_empty() {
+            return;
+        }
+        let this = Arc::clone(&self.router.offline);
         // if this task fails, the messages keep their delivery tokens
         spawn(async move {
             while !pending.is_empty() {
@@ -129,12 +132,12 @@ impl Router {
                 };
                 let count = pending.iter().take_while(fits).count().max(1);
                 let (copies, messages) = pending.drain(..count).unzip();
-                router.request_offline_copies(&account, holder, (copies, messages)).await;
+                this.request_copies(&account, holder, (copies, messages)).await;
             }
         });
     }
 
-    async fn request_offline_copies(
+    async fn request_copies(
         &self,
         account: &BareJid,
         holder: Option<SessionRef>,
@@ -167,18 +170,16 @@ impl Router {
 
     /// Stores copies of messages in the offline store, at the request of another node. This node is
     /// the home node of the recipient's account.
-    pub(super) fn answer_offline_copy_request(&self, node_request: NodeRequest) {
+    pub(crate) fn answer_offline_copy_request(&self, node_request: NodeRequest) {
         let Ok(request) = postcard::from_bytes::<OfflineCopyRequest>(&node_request.body) else {
             return warn!("unknown request to store copies; does that node run a newer version?");
         };
-        let (Some(router), Ok(account)) = (self.this.upgrade(), BareJid::parse(&request.account))
-        else {
-            return;
-        };
+        let Ok(account) = BareJid::parse(&request.account) else { return };
+        let this = Arc::clone(&self.router.offline);
         let name = account.clone();
-        let queued = self.account_queues.push(name.as_str(), async move {
-            router.wait_for_lost_node_changes().await;
-            if let Some(times) = router.store_offline_copies_here(&account, request).await {
+        let queued = self.router.account_queues.push(name.as_str(), async move {
+            this.router.wait_for_lost_node_changes().await;
+            if let Some(times) = this.store_copies_here(&account, request).await {
                 let times = postcard::to_stdvec(&times).expect("numbers can be written");
                 node_request.answer(times.into());
             }
@@ -189,7 +190,7 @@ impl Router {
         }
     }
 
-    async fn store_offline_copies_here(
+    async fn store_copies_here(
         &self,
         account: &BareJid,
         request: OfflineCopyRequest,
@@ -218,12 +219,12 @@ impl Router {
             return None;
         }
         if stored.times.iter().any(|time| *time != 0) {
-            self.report_waiting_messages(account, WaitingPlace::OfflineStore, || {
+            self.router.hooks.report_waiting_messages(account, WaitingPlace::OfflineStore, || {
                 stanzas.iter().map(Cow::Borrowed)
             });
             if request.holder.is_none() {
                 // another session may have become available in the meantime
-                self.request_offline_fetch(account);
+                self.request_fetch(account);
             }
         }
         Some(stored.times.into_iter().map(|time| (time != 0).then_some(time)).collect())
@@ -231,7 +232,7 @@ impl Router {
 }
 
 /// Whether a stanza is a message that the offline store keeps for its recipient.
-pub(super) fn is_worth_storing(item: &OutboxItem<DeliveryToken>) -> bool {
+pub(crate) fn is_worth_storing(item: &OutboxItem<DeliveryToken>) -> bool {
     let is_message = item.bytes.starts_with(b"<message");
     let stanza = is_message.then(|| Stanza::parse_bytes(item.bytes.clone()).ok()).flatten();
     stanza.is_some_and(|stanza| {

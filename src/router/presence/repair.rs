@@ -15,6 +15,7 @@
 //! twice, `ARRIVAL_TIME_MAX` apart, and repairs only what is missing both times.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use jabiru_cluster::node::NodeId;
@@ -24,7 +25,7 @@ use jabiru_util::supervision::spawn;
 use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
 use jabiru_xmpp::stanza::Stanza;
 
-use crate::Router;
+use super::Presence;
 use crate::extension::HookVerdict;
 
 /// The times at which a new session is checked for missing presence, measured from when it became
@@ -67,18 +68,18 @@ impl MissingPresence {
     }
 }
 
-impl Router {
+impl Presence {
     /// Starts to record with whom a session exchanges presence, and schedules the repair of missing
     /// presence after [`CHECK_DELAYS`]. Called when the session becomes available.
     pub(super) fn schedule_presence_repair(&self, session: &BoundSession) {
-        let Some(router) = self.this.upgrade() else { return };
+        let this = Arc::clone(&self.router.presence);
         let (number, account) = (session.number, session.jid.bare());
         self.presence_exchanges.insert(number, PresenceExchange::default());
         spawn(async move {
             // reading the rosters blocks
-            let reader = router.clone();
+            let reader = Arc::clone(&this);
             let name = account.clone();
-            let read = move || reader.presence_contacts(&name);
+            let read = move || reader.contacts(&name);
             // an error means a panic, which is logged, or the end of the process
             let Ok(mut contacts) = tokio::task::spawn_blocking(read).await else { return };
             let mut waited = Duration::ZERO;
@@ -86,9 +87,9 @@ impl Router {
                 tokio::time::sleep(delay - waited).await;
                 waited = delay;
                 // changes of groups may have reached the nodes at different times
-                let groups = router.modules.contacts.groups().announced();
+                let groups = this.modules.contacts.groups().announced();
                 contacts.shared = groups.known_to_all().view(&account);
-                let missing = || router.find_missing_presence(number, &account, &contacts);
+                let missing = || this.find_missing_presence(number, &account, &contacts);
                 let Some(first) = missing() else { break };
                 if first == MissingPresence::default() {
                     continue;
@@ -96,9 +97,9 @@ impl Router {
                 tokio::time::sleep(ARRIVAL_TIME_MAX).await;
                 waited += ARRIVAL_TIME_MAX;
                 let Some(second) = missing() else { break };
-                router.repair_presence(number, second.missing_since(&first));
+                this.repair_presence(number, second.missing_since(&first));
             }
-            router.presence_exchanges.remove(&number);
+            this.presence_exchanges.remove(&number);
         });
     }
 
@@ -135,6 +136,21 @@ impl Router {
         }
     }
 
+    /// See [`RouterHandle::add_viewers`](crate::extension::RouterHandle::add_viewers).
+    pub(crate) fn add_viewers(
+        &self,
+        session: &BoundSession,
+        presence: &Stanza,
+        mut viewers: Vec<BareJid>,
+    ) {
+        // a session that has just come online has already sent its presence to some of them
+        viewers.retain(|account| !self.has_sent_presence_to_all(session.number, account));
+        if !viewers.is_empty() {
+            self.note_presence_sent_to_accounts(session.number, &viewers);
+            self.broadcast(presence, viewers);
+        }
+    }
+
     /// Finds the available sessions on other nodes that should have exchanged presence with the new
     /// session `number`, but have not. Returns `None` if the new session has ended or is no longer
     /// available.
@@ -159,7 +175,7 @@ impl Router {
             )
             .filter(|(_, jid)| !has_received(jid))
             .collect(),
-            not_sent: on_other_nodes(self.presence_watchers(account, contacts))
+            not_sent: on_other_nodes(self.watchers(account, contacts))
                 .filter(|(_, jid)| !self.has_sent_presence_to(number, jid))
                 .collect(),
         })
@@ -189,7 +205,7 @@ impl Router {
             let copy = Stanza { to: Some(to.clone()), ..last.clone() };
             // the account may no longer be a contact
             if !self.modules.may_see(&own_account, &to)
-                || self.local_router.filter_sent(&copy) != HookVerdict::Pass
+                || self.router.local_router.filter_sent(&copy) != HookVerdict::Pass
             {
                 continue;
             }
@@ -198,15 +214,16 @@ impl Router {
         }
         for (owner, mut accounts) in missed {
             accounts.dedup();
-            self.send_presence_to_node(owner, last, &accounts);
+            self.send_to_node(owner, last, &accounts);
         }
     }
 
     /// Available sessions of an account on other nodes.
     fn sessions_on_other_nodes(&self, account: &BareJid) -> Vec<(NodeId, FullJid)> {
         let entries = self.modules.sessions.of(account.as_str());
-        let sessions =
-            entries.iter().filter(|entry| entry.row.priority.is_some() && entry.owner != self.me());
+        let sessions = entries
+            .iter()
+            .filter(|entry| entry.row.priority.is_some() && entry.owner != self.router.me());
         sessions
             .filter_map(|entry| Some((entry.owner, FullJid::parse(&entry.row.jid).ok()?)))
             .collect()
@@ -217,11 +234,7 @@ impl Router {
     ///
     /// Always `false` if the contact has no available session. Also `false` if the contact has a
     /// session on this node, because only recipients on other nodes are recorded.
-    pub(super) fn has_sent_presence_to_all(
-        &self,
-        number: SessionNumber,
-        account: &BareJid,
-    ) -> bool {
+    fn has_sent_presence_to_all(&self, number: SessionNumber, account: &BareJid) -> bool {
         let sessions = self.sessions_on_other_nodes(account);
         !sessions.is_empty()
             && self.modules.sessions.local_sessions(account).is_empty()

@@ -1,50 +1,79 @@
 //! Delivers presence (RFC 6121 §4). Recipients on the same node are batched into one envelope,
 //! which is a message between nodes. `session_manager/contacts` decides who the recipients are.
 
+mod last_activity;
+mod node_changes;
+mod probes;
+mod repair;
+mod size;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use bytes::Bytes;
+use dashmap::DashMap;
+use hashbrown::DefaultHashBuilder;
 use jabiru_cluster::node::NodeId;
-use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::contacts::PresenceContacts;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
-use jabiru_session_manager::session::{
-    BoundSession, DIRECTED_MAX, SessionWriteError, SessionWriteOutcome,
-};
-use jabiru_util::supervision::spawn;
+use jabiru_session_manager::session::{BoundSession, DIRECTED_MAX, SessionNumber};
 use jabiru_xmpp::circular::Circular;
 use jabiru_xmpp::error::StanzaCondition;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{Kind, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
+use parking_lot::Mutex;
 use smallvec::SmallVec;
 
-use crate::Router;
+use self::repair::PresenceExchange;
+use crate::RouterRef;
 use crate::dispatch::RouteContext;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader, StanzaEnvelopeToken, address_batches};
-use crate::extension::{HookVerdict, VisibleAccounts};
+use crate::extension::{HookVerdict, Modules, VisibleAccounts};
 use crate::im::presence;
+use crate::ordered_routing::NextStep;
 use crate::pair_order::{Way, WayGuard};
 
-impl Router {
+/// Delivers the presence of this node's sessions, and fetches that of their contacts.
+#[derive(Debug)]
+pub struct Presence {
+    router: RouterRef,
+    modules: Arc<Modules>,
+    /// Nodes that wait for the presence of this node's sessions. This node sends the presence to
+    /// each of them as soon as it accepts that node as a cluster member.
+    nodes_to_announce_to: Mutex<BTreeSet<NodeId>>,
+    /// For each session that has just become available, the sessions with which it has exchanged
+    /// presence.
+    presence_exchanges: DashMap<SessionNumber, PresenceExchange, DefaultHashBuilder>,
+}
+
+impl Presence {
+    pub(crate) fn new(router: &RouterRef, modules: &Arc<Modules>) -> Arc<Self> {
+        Arc::new(Self {
+            router: router.clone(),
+            modules: Arc::clone(modules),
+            nodes_to_announce_to: Mutex::default(),
+            presence_exchanges: DashMap::default(),
+        })
+    }
+
     /// Handles broadcast presence from a session (RFC 6121 §4.2, §4.4, §4.5).
-    pub(super) fn handle_broadcast_presence(&self, session: &BoundSession, stanza: &Stanza) {
+    pub(crate) fn handle_broadcast(&self, session: &BoundSession, stanza: Stanza) {
+        let Some(stanza) = &self.within_limit(session, stanza) else { return };
         if stanza.kind == Kind::Presence(PresenceType::Unavailable) {
             let was_available = session.is_available();
             self.modules.sessions.set_priority(session, None);
             // the broadcast reaches only available sessions, but its sender gets it too (§4.5.2)
             if was_available {
                 let to = Some(session.jid.bare().into());
-                self.write_to_session(session, Stanza { to, ..stanza.clone() }.write());
+                self.router.write_to_session(session, Stanza { to, ..stanza.clone() }.write());
             }
             return self.end_presence(session, stanza);
         }
         let priority = presence::priority(stanza);
         let account = session.jid.bare();
-        let completed = self.local_router.complete_presence(&account, stanza);
+        let completed = self.router.local_router.complete_presence(&account, stanza);
         let stanza = &*completed;
-        let contacts = self.presence_contacts(&account);
+        let contacts = self.contacts(&account);
         let before = session.row().priority;
         let starts_receiving = priority >= 0 && before.is_none_or(|before| before < 0);
         // new messages wait until the stored ones are fetched; the hold begins before other users
@@ -61,28 +90,28 @@ impl Router {
             if is_first {
                 self.modules.contacts.groups().note_first_presence(session.number);
             }
-            let watchers = self.presence_watchers(&account, &contacts);
+            let watchers = self.watchers(&account, &contacts);
             self.note_presence_sent_to_accounts(session.number, &watchers);
-            self.broadcast_presence(stanza, watchers);
-            self.send_presence_to_observers(stanza);
+            self.broadcast(stanza, watchers);
+            self.send_to_observers(stanza);
             is_first
         };
-        self.report_sent_presence(session, stanza, !is_first);
+        self.router.hooks.report_sent_presence(session, stanza, !is_first);
         if is_first {
             self.probe_contacts(session, &account, &contacts);
-            self.report_visible_accounts(session, &VisibleAccounts::All);
+            self.router.hooks.report_visible_accounts(session, &VisibleAccounts::All);
         }
         if starts_receiving {
-            self.fetch_offline_messages(session, None);
+            self.router.offline.fetch(session, None);
         }
         drop(hold);
     }
 
     /// Handles directed presence from a session (RFC 6121 §4.6).
-    pub(super) fn handle_directed_presence(&self, session: &BoundSession, stanza: Stanza) {
+    pub(crate) fn handle_directed(&self, session: &BoundSession, stanza: Stanza) {
         let Some(to) = stanza.to.clone() else { return };
         let account = session.jid.bare();
-        let stanza = self.local_router.complete_presence(&account, &stanza).into_owned();
+        let stanza = self.router.local_router.complete_presence(&account, &stanza).into_owned();
         {
             let mut sent_presence = session.sent_presence();
             if stanza.kind == Kind::Presence(PresenceType::Unavailable) {
@@ -91,12 +120,12 @@ impl Router {
                 && !sent_presence.directed_to.contains(&to)
             {
                 drop(sent_presence);
-                return self.bounce(&stanza, StanzaCondition::ResourceConstraint.into());
+                return self.router.bounce(&stanza, StanzaCondition::ResourceConstraint.into());
             } else {
                 sent_presence.directed_to.insert(to);
             }
         }
-        self.send_directed_presence(session, stanza);
+        self.send_directed(session, stanza);
     }
 
     /// Sends unavailable presence for one of this node's sessions, after its removal from the
@@ -104,7 +133,7 @@ impl Router {
     ///
     /// If another available session has taken over the full JID, nothing is broadcast. The stanza
     /// then goes only to addresses that knew of `session` through directed presence alone.
-    pub fn send_unavailable_presence(&self, session: &BoundSession) {
+    pub fn send_unavailable(&self, session: &BoundSession) {
         let from = session.jid.as_jid().clone();
         self.end_presence(
             session,
@@ -119,22 +148,19 @@ impl Router {
             let directed = std::mem::take(&mut sent_presence.directed_to);
             let was_available = sent_presence.last.take().is_some();
             if was_available && !self.has_other_session(&session.jid, session.number) {
-                self.broadcast_presence(stanza, self.unavailable_recipients(session, &account));
-                self.send_presence_to_observers(stanza);
+                self.broadcast(stanza, self.unavailable_recipients(session, &account));
+                self.send_to_observers(stanza);
                 self.store_last_activity(&account, Some(stanza));
             }
             (was_available, directed)
         };
         let watchers: BTreeSet<BareJid> = match was_available && !directed.is_empty() {
-            true => self
-                .presence_watchers(&account, &self.presence_contacts(&account))
-                .into_iter()
-                .collect(),
+            true => self.watchers(&account, &self.contacts(&account)).into_iter().collect(),
             false => BTreeSet::new(),
         };
         for to in directed {
             if !(watchers.contains(&to.bare()) && self.was_reached_by_broadcast(&to)) {
-                self.send_directed_presence(session, Stanza { to: Some(to), ..stanza.clone() });
+                self.send_directed(session, Stanza { to: Some(to), ..stanza.clone() });
             }
         }
     }
@@ -142,11 +168,11 @@ impl Router {
     /// The recipients of a session's unavailable presence. If the account was removed, the contacts
     /// in its roster are left out, because they have been informed already (see `account_removal`).
     fn unavailable_recipients(&self, session: &BoundSession, account: &BareJid) -> Vec<BareJid> {
-        let mut contacts = self.presence_contacts(account);
-        if !self.account_exists(&account.clone().into()) {
+        let mut contacts = self.contacts(account);
+        if !self.router.account_exists(&account.clone().into()) {
             contacts.own = Arc::from([]);
         }
-        let mut recipients = self.presence_watchers(account, &contacts);
+        let mut recipients = self.watchers(account, &contacts);
         let groups = self.modules.contacts.groups();
         let former = groups.former_watchers(session.number, account, &recipients);
         recipients.extend(former.into_iter().filter(|account| self.modules.is_online(account)));
@@ -155,11 +181,7 @@ impl Router {
 
     /// Returns the accounts that receive the presence of `account`. A contact whose subscription
     /// comes only from a shared group is left out while that contact is offline.
-    pub(super) fn presence_watchers(
-        &self,
-        account: &BareJid,
-        contacts: &PresenceContacts,
-    ) -> Vec<BareJid> {
+    fn watchers(&self, account: &BareJid, contacts: &PresenceContacts) -> Vec<BareJid> {
         contacts.watchers(account, |contact| self.modules.is_online(contact))
     }
 
@@ -180,7 +202,7 @@ impl Router {
 
     /// Sends a presence stanza to these accounts: to their sessions in this cluster, or to their
     /// servers. It overtakes no earlier stanza of its sender.
-    pub(super) fn broadcast_presence(&self, stanza: &Stanza, accounts: Vec<BareJid>) {
+    pub(crate) fn broadcast(&self, stanza: &Stanza, accounts: Vec<BareJid>) {
         let mut nodes: BTreeMap<NodeId, (Vec<Jid>, Vec<WayGuard>)> = BTreeMap::new();
         let mut copy = stanza.clone();
         for account in accounts {
@@ -191,19 +213,26 @@ impl Router {
                 continue;
             }
             copy.to = Some(account.clone().into());
-            if self.local_router.filter_sent(&copy) != HookVerdict::Pass {
+            if self.router.local_router.filter_sent(&copy) != HookVerdict::Pass {
                 continue;
             }
             if !is_local {
-                self.route(copy.clone());
+                self.router.route(copy.clone());
                 continue;
             }
-            let pair = self.pair_of(&copy);
+            let pair = self.router.order.pair_of(&copy);
             let guards: Option<SmallVec<[WayGuard; 2]>> =
-                owners.iter().map(|_| self.pair_order.begin(pair, Way::Straight).ok()).collect();
-            let Some(guards) = guards.filter(|_| !self.pair_order.has_detour(pair)) else {
-                let (context, next) = (RouteContext::default(), Self::send_presence_to_account);
-                self.send_in_order(pair, Way::Straight, copy.clone(), context, next);
+                owners.iter().map(|_| self.router.order.begin_straight(pair)).collect();
+            let Some(guards) = guards else {
+                let next: NextStep =
+                    |router, stanza, context| router.presence.send_to_account(stanza, context);
+                self.router.order.send_in_order(
+                    pair,
+                    Way::Straight,
+                    copy.clone(),
+                    RouteContext::default(),
+                    next,
+                );
                 continue;
             };
             for (owner, guard) in owners.into_iter().zip(guards) {
@@ -213,43 +242,41 @@ impl Router {
             }
         }
         for (owner, (accounts, guards)) in nodes {
-            self.send_presence_in_transit(owner, stanza, &accounts, &Transit::of(guards));
+            self.send_in_transit(owner, stanza, &accounts, &Transit::of(guards));
         }
     }
 
     /// Sends broadcast presence to the one account in its `to`, behind an earlier stanza.
-    fn send_presence_to_account(&self, stanza: Stanza, context: RouteContext) {
+    fn send_to_account(&self, stanza: Stanza, context: RouteContext) {
         let Some(to) = stanza.to.clone() else { return context.token.returned() };
-        match self.archive_routing().filter(|_| self.must_follow_detour(&stanza)) {
-            Some(archive) => match self.local_router.filter_arriving(&stanza) {
-                HookVerdict::Pass => archive.route_via_archive(self, stanza, &to, context),
+        match self
+            .router
+            .archive_routing()
+            .filter(|_| self.router.order.must_follow_detour(&stanza))
+        {
+            Some(archive) => match self.router.local_router.filter_arriving(&stanza) {
+                HookVerdict::Pass => archive.route_via_archive(&self.router, stanza, &to, context),
                 HookVerdict::Reject(_) | HookVerdict::Ignore => context.token.returned(),
             },
             None => {
                 for owner in self.nodes_with_sessions(&to.bare()) {
                     let accounts = std::slice::from_ref(&to);
-                    self.send_presence_in_transit(owner, &stanza, accounts, &context.transit);
+                    self.send_in_transit(owner, &stanza, accounts, &context.transit);
                 }
                 context.token.forwarded();
             }
         }
     }
 
-    pub(super) fn send_presence_to_node(&self, owner: NodeId, stanza: &Stanza, accounts: &[Jid]) {
-        self.send_presence_in_transit(owner, stanza, accounts, &Transit::default());
+    fn send_to_node(&self, owner: NodeId, stanza: &Stanza, accounts: &[Jid]) {
+        self.send_in_transit(owner, stanza, accounts, &Transit::default());
     }
 
     /// Sends presence to the sessions of `accounts` on one node, and keeps `transit` until that
     /// node has it.
-    fn send_presence_in_transit(
-        &self,
-        owner: NodeId,
-        stanza: &Stanza,
-        accounts: &[Jid],
-        transit: &Transit,
-    ) {
-        if owner == self.me() {
-            return self.write_presence_to_accounts(stanza, accounts);
+    fn send_in_transit(&self, owner: NodeId, stanza: &Stanza, accounts: &[Jid], transit: &Transit) {
+        if owner == self.router.me() {
+            return self.write_to_accounts(stanza, accounts);
         }
         let bytes = Stanza { to: None, ..stanza.clone() }.write();
         for batch in address_batches(accounts) {
@@ -261,14 +288,14 @@ impl Router {
     }
 
     /// Writes a presence stanza to the available sessions that `accounts` have on this node.
-    pub(super) fn write_presence_to_accounts(&self, stanza: &Stanza, accounts: &[Jid]) {
+    pub(crate) fn write_to_accounts(&self, stanza: &Stanza, accounts: &[Jid]) {
         let circular = Circular::new(stanza);
         let is_unavailable = stanza.kind == Kind::Presence(PresenceType::Unavailable);
         let from = stanza.from.as_ref().and_then(Jid::to_full);
         let mut copy = stanza.clone();
         for account in accounts {
             copy.to = Some(account.clone());
-            if self.local_router.filter_arriving(&copy) != HookVerdict::Pass {
+            if self.router.local_router.filter_arriving(&copy) != HookVerdict::Pass {
                 continue;
             }
             for session in self.modules.sessions.local_sessions(&account.bare()) {
@@ -289,50 +316,30 @@ impl Router {
                         false => self.note_presence_received(session.number, from),
                     }
                 }
-                self.write_to_session(&session, circular.to(account));
+                self.router.write_to_session(&session, circular.to(account));
             }
-        }
-    }
-
-    /// Writes a stanza, such as presence, an event or a request, to one session of this node. If
-    /// the session has ended, the stanza is dropped, because it is meant for no other session.
-    pub(super) fn write_to_session(&self, session: &BoundSession, bytes: Bytes) {
-        match self.modules.sessions.write_to(session, bytes, DeliveryToken::default(), 0) {
-            Ok(SessionWriteOutcome::AwaitsResumption(message)) => {
-                self.report_messages_of_session(session, &[message])
-            }
-            Err(SessionWriteError::Overflow(items)) => self.reroute_in_task(items),
-            Ok(SessionWriteOutcome::Written | SessionWriteOutcome::Duplicate)
-            | Err(SessionWriteError::SessionEnded(_)) => {}
         }
     }
 
     /// Routes directed presence from a session of this node.
-    fn send_directed_presence(&self, session: &BoundSession, presence: Stanza) {
-        let unrouted = self.services().try_fold(presence, |presence, service| {
+    fn send_directed(&self, session: &BoundSession, presence: Stanza) {
+        let unrouted = self.router.services().try_fold(presence, |presence, service| {
             service.route_directed_presence(session, presence)
         });
         if let Some(presence) = unrouted {
-            self.route(presence);
+            self.router.route(presence);
         }
     }
 
     /// Forwards a presence broadcast to the components that have the presence privilege (XEP-0356
     /// §7). The broadcast comes from a session of this node.
-    pub(super) fn send_presence_to_observers(&self, presence: &Stanza) {
-        self.privileged_hooks().for_each(|hooks| hooks.presence_broadcast(presence));
-    }
-
-    /// Reroutes stanzas that a session did not receive. This is done in a new task, because the
-    /// caller may hold locks.
-    pub fn reroute_in_task(&self, items: Vec<OutboxItem<DeliveryToken>>) {
-        let Some(router) = self.this.upgrade() else { return };
-        spawn(async move { router.reroute_unwritten(items) });
+    pub(crate) fn send_to_observers(&self, presence: &Stanza) {
+        self.router.privileged_hooks().for_each(|hooks| hooks.presence_broadcast(presence));
     }
 
     /// The contacts of `account` that have a presence subscription or a pending subscription
     /// request. Their roster names and groups are not included.
-    pub(super) fn presence_contacts(&self, account: &BareJid) -> PresenceContacts {
+    fn contacts(&self, account: &BareJid) -> PresenceContacts {
         self.modules.contacts.presence_contacts(account)
     }
 }

@@ -1,6 +1,8 @@
 //! Records when an account was last online (XEP-0012), and answers presence probes with that time
 //! (RFC 6121 §4.3.2).
 
+use std::sync::Arc;
+
 use jabiru_session_manager::last_activity::LastActivity;
 use jabiru_util::debug;
 use jabiru_util::supervision::spawn;
@@ -11,11 +13,11 @@ use jabiru_xmpp::kind::PresenceType;
 use jabiru_xmpp::namespaces::{CLIENT, DELAY};
 use jabiru_xmpp::stanza::Stanza;
 
-use crate::Router;
+use super::Presence;
 use crate::dispatch::RouteContext;
 use crate::im::presence;
 
-impl Router {
+impl Presence {
     /// Records the current time as the account's last activity, unless the account still has an
     /// available session. `stanza` is the unavailable presence that the last session sent, if any.
     /// Its status text is recorded too.
@@ -23,14 +25,14 @@ impl Router {
         if !self.nodes_with_sessions(account).is_empty() {
             return;
         }
-        let Some(router) = self.this.upgrade() else { return };
+        let this = Arc::clone(&self.router.presence);
         let (last_activity, account) =
             (LastActivity::now(stanza.and_then(status)), account.clone());
         spawn(async move {
-            if !router.account_exists(&account.clone().into()) {
+            if !this.router.account_exists(&account.clone().into()) {
                 return;
             }
-            if let Err(error) = router.modules.last_activity.note(&account, &last_activity).await {
+            if let Err(error) = this.modules.last_activity.note(&account, &last_activity).await {
                 debug!(%error, "cannot store when an account was last online");
             }
         });
@@ -55,7 +57,7 @@ impl Router {
             delay.write(CLIENT, &mut payload);
             presence.payload = payload.into();
         }
-        self.route_with(presence, RouteContext::default());
+        self.router.route_with(presence, RouteContext::default());
     }
 }
 

@@ -1,14 +1,16 @@
 //! Removes accounts with all their data. An account is first marked as being removed, on all nodes.
 //! From then on, it does not exist for users. The mark is deleted last, so that an interrupted
 //! removal can be continued later. Before that, everything else that names the account is told of
-//! its end ([`AccountEndListener`](crate::extension::AccountEndListener)).
+//! its end ([`AccountEndListener`]).
 //!
 //! Each account has a home node, which makes all changes of the account, one after the other in the
 //! account queue. An incarnation of an account is its life from creation to removal.
 
+pub(crate) mod announcement;
+
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use jabiru_net::rate_limit::UseRateLimit;
@@ -30,10 +32,10 @@ use jabiru_xmpp::jid::BareJid;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::Router;
+use self::announcement::ADDRESSES_MAX;
+use crate::RouterRef;
 use crate::account_end::{change_holders, search};
-use crate::account_end_delivery::ADDRESSES_MAX;
-use crate::extension::{Effect, EndedAccounts, RouterHandle};
+use crate::extension::{AccountEndListener, Effect, EndedAccounts, Modules};
 use crate::im::subscriptions;
 
 /// Maximum total size in bytes of the keys that are deleted in one transaction. It is half the size
@@ -62,10 +64,10 @@ const CLOCK_SKEW_MILLIS_MAX: u64 = 2_000;
 
 /// How many removals in a minute tell the listeners by themselves. Listeners search all accounts
 /// and rooms, so further removals, as in a purge, are told together by
-/// [`Router::complete_removals`]. This is an unmeasured default.
+/// [`AccountRemoval::complete_removals`]. This is an unmeasured default.
 const SINGLE_ENDS_PER_MINUTE_MAX: u32 = 30;
 
-/// How long [`Router::complete_removals`] collects removals, and waits after a failure. This is an
+/// How long [`AccountRemoval::complete_removals`] collects removals, and waits after a failure. This is an
 /// unmeasured default.
 const BATCH_PAUSE: Duration = Duration::from_secs(1);
 
@@ -77,10 +79,10 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// Decides when the listeners are told of the end of accounts.
 #[derive(Debug)]
-pub(super) struct RemovalSchedule {
+struct RemovalSchedule {
     /// The state of the limit [`SINGLE_ENDS_PER_MINUTE_MAX`].
     single_ends: Mutex<Instant>,
-    /// Wakes [`Router::complete_removals`].
+    /// Wakes [`AccountRemoval::complete_removals`].
     has_work: Notify,
     /// Whether nodes have joined that may have missed the end of accounts.
     may_have_missed: AtomicBool,
@@ -129,11 +131,30 @@ fn belongs_to_former_account(
     }
 }
 
-impl Router {
+/// Removes accounts, and whatever they have left behind.
+#[derive(Debug)]
+pub struct AccountRemoval {
+    router: RouterRef,
+    modules: Arc<Modules>,
+    /// The listeners for the end of an account. Set once, when the server starts.
+    listeners: OnceLock<Vec<Arc<dyn AccountEndListener>>>,
+    schedule: RemovalSchedule,
+}
+
+impl AccountRemoval {
+    pub(crate) fn new(router: &RouterRef, modules: &Arc<Modules>) -> Arc<Self> {
+        Arc::new(Self {
+            router: router.clone(),
+            modules: Arc::clone(modules),
+            listeners: OnceLock::default(),
+            schedule: RemovalSchedule::default(),
+        })
+    }
+
     /// Removes an account: informs its contacts, closes its sessions, deletes its data, and tells
     /// the listeners. If they are told later, the account stays marked until then. To be called only
     /// at the account's home node, by a job in the account queue.
-    pub(super) async fn remove_account(
+    pub(crate) async fn remove_account(
         &self,
         account: &BareJid,
     ) -> Result<ChangeConfirmation, AccountCommandError> {
@@ -147,7 +168,7 @@ impl Router {
             marked => marked?,
         };
         self.empty_account(account).await?;
-        if self.removals.allows_single_end() {
+        if self.schedule.allows_single_end() {
             match self.announce_end(self.ending_now([account])?).await {
                 Ok(is_complete) => return self.delete_mark(account, is_complete).await,
                 Err(error) => {
@@ -155,13 +176,13 @@ impl Router {
                 }
             }
         }
-        self.removals.has_work.notify_one();
+        self.schedule.has_work.notify_one();
         Ok(marked)
     }
 
     /// Makes sure that nothing is left of a former account with this name, which is about to be
     /// given to a new one. To be called like [`Self::remove_account`].
-    pub(super) async fn free_name(&self, account: &BareJid) -> Result<(), AccountCommandError> {
+    pub(crate) async fn free_name(&self, account: &BareJid) -> Result<(), AccountCommandError> {
         let unfinished = |error| {
             let text = "the removal of the former account with this name is not complete";
             ChangeError::Store(format!("{text} ({error}): try again"))
@@ -199,8 +220,8 @@ impl Router {
     async fn empty_account(&self, account: &BareJid) -> Result<(), AccountCommandError> {
         let effects = subscriptions::end_all_subscriptions(&self.modules, account)
             .map_err(|_| ChangeError::Store("the roster cannot be read".into()))?;
-        self.apply_effects(effects);
-        self.apply_effects(vec![Effect::CloseSessions(account.clone())]);
+        self.router.apply_effects(effects);
+        self.router.apply_effects(vec![Effect::CloseSessions(account.clone())]);
         self.delete_account_data(account).await
     }
 
@@ -234,7 +255,7 @@ impl Router {
         let mut expiry = tokio::time::interval(EXPIRY_INTERVAL);
         loop {
             tokio::select! {
-                () = self.removals.has_work.notified() => {}
+                () = self.schedule.has_work.notified() => {}
                 _ = expiry.tick() => {
                     if let Err(error) = self.forget_expired_names().await {
                         warn!(%error, "cannot forget the names of removed accounts");
@@ -243,7 +264,7 @@ impl Router {
                 }
             }
             tokio::time::sleep(pause).await;
-            let may_have_missed = self.removals.may_have_missed.swap(false, Ordering::Relaxed);
+            let may_have_missed = self.schedule.may_have_missed.swap(false, Ordering::Relaxed);
             let mut result = self.complete_marked().await;
             if may_have_missed {
                 result = result.and(self.repeat_missed_ends().await);
@@ -253,15 +274,14 @@ impl Router {
                 Err(error) => {
                     warn!(%error, "cannot complete the removal of accounts yet: their names stay taken");
                     pause = RETRY_PAUSE_MAX.min(2 * pause);
-                    self.removals.may_have_missed.fetch_or(may_have_missed, Ordering::Relaxed);
-                    self.removals.has_work.notify_one();
+                    self.schedule.may_have_missed.fetch_or(may_have_missed, Ordering::Relaxed);
+                    self.schedule.has_work.notify_one();
                 }
             }
         }
     }
 
     async fn complete_marked(self: &Arc<Self>) -> Result<(), ChangeError> {
-        let handle: Arc<dyn RouterHandle> = Arc::<Self>::clone(self);
         for accounts in self.own_accounts(AccountStore::being_removed).await?.chunks(ADDRESSES_MAX)
         {
             let mut ended = self.ending_now(accounts)?;
@@ -273,18 +293,18 @@ impl Router {
             let is_complete = self.announce_end(ended.clone()).await?;
             let (accounts, ended) = (Vec::from_iter(ended.accounts().cloned()), Arc::new(ended));
             let complete = |account: BareJid| {
-                let (router, ended) = (Arc::clone(self), Arc::clone(&ended));
+                let (this, ended) = (Arc::clone(self), Arc::clone(&ended));
                 async move {
-                    let is_same = !ended.unused(&router.modules, [&account])?.is_empty();
-                    if !is_same || !router.modules.accounts.is_being_removed(&account)? {
+                    let is_same = !ended.unused(&this.modules, [&account])?.is_empty();
+                    if !is_same || !this.modules.accounts.is_being_removed(&account)? {
                         return Ok(());
                     }
                     let failed = |error| ChangeError::Store(format!("{account}: {error}"));
-                    router.empty_account(&account).await.map_err(failed)?;
-                    router.delete_mark(&account, is_complete).await.map(drop).map_err(failed)
+                    this.empty_account(&account).await.map_err(failed)?;
+                    this.delete_mark(&account, is_complete).await.map(drop).map_err(failed)
                 }
             };
-            change_holders(&handle, accounts, complete).await?;
+            change_holders(&self.router.handle(), accounts, complete).await?;
         }
         Ok(())
     }
@@ -350,10 +370,7 @@ impl Router {
 
     /// Deletes all data of an account that is removed, or marked as being removed. The mark itself
     /// stays.
-    pub(super) async fn delete_account_data(
-        &self,
-        account: &BareJid,
-    ) -> Result<(), AccountCommandError> {
+    async fn delete_account_data(&self, account: &BareJid) -> Result<(), AccountCommandError> {
         if self.modules.accounts.exists(account)? {
             return Err(ChangeError::Exists.into());
         }
@@ -384,11 +401,11 @@ impl Router {
     }
 
     /// Queues the removal of an account that is marked for removal.
-    pub(super) fn queue_account_removal(&self, account: BareJid) {
-        let Some(router) = self.this.upgrade() else { return };
+    pub(crate) fn queue_removal(&self, account: BareJid) {
+        let this = Arc::clone(&self.router.removal);
         let name = account.clone();
-        let queued = self.account_queues.push(name.as_str(), async move {
-            match router.remove_account(&account).await {
+        let queued = self.router.account_queues.push(name.as_str(), async move {
+            match this.remove_account(&account).await {
                 // another node has already removed it
                 Ok(_) | Err(AccountCommandError::Change(ChangeError::Missing)) => {}
                 Err(error) => warn!(%account, %error, "cannot remove an account yet"),
@@ -408,19 +425,19 @@ impl Router {
     /// Queues the deletion of data that still exists for a removed account. Such data appears if
     /// the account was removed on one side of a network split and still used on the other side.
     fn queue_leftover_deletion(&self, account: BareJid) {
-        let Some(router) = self.this.upgrade() else { return };
+        let this = Arc::clone(&self.router.removal);
         let name = account.clone();
-        let queued = self.account_queues.push(name.as_str(), async move {
+        let queued = self.router.account_queues.push(name.as_str(), async move {
             // if a node has joined in the meantime, `finish_removals` repeats the check when its
             // rows are here
-            if !router.is_synced_with_all() || router.modules.accounts.exists(&account).unwrap_or(true) {
+            if !this.is_synced_with_all() || this.modules.accounts.exists(&account).unwrap_or(true) {
                 return;
             }
-            match subscriptions::end_all_subscriptions(&router.modules, &account) {
-                Ok(effects) => router.apply_effects(effects),
+            match subscriptions::end_all_subscriptions(&this.modules, &account) {
+                Ok(effects) => this.router.apply_effects(effects),
                 Err(_) => return warn!(%account, "cannot read the roster of a removed account"),
             }
-            match router.delete_account_data(&account).await {
+            match this.delete_account_data(&account).await {
                 Ok(()) => info!(%account, "deleted leftover data of a removed account"),
                 Err(error) => warn!(%account, %error, "could not delete leftover data of a removed account; tried again when a node joins or leaves"),
             }
@@ -437,12 +454,12 @@ impl Router {
     /// node may still be fetching missed rows, including marks, from other nodes. In that case, the
     /// task searches again when this node has caught up.
     pub fn finish_removals(&self) {
-        let Some(router) = self.this.upgrade() else { return };
+        let this = Arc::clone(&self.router.removal);
         spawn(async move {
-            let members = router.modules.cluster.members();
+            let members = this.modules.cluster.members();
             loop {
-                let is_synced = router.is_synced_with_all();
-                let searcher = Arc::clone(&router);
+                let is_synced = this.is_synced_with_all();
+                let searcher = Arc::clone(&this);
                 let search = move || searcher.queue_unfinished_removals(is_synced);
                 // an error means a panic, which has been logged
                 if let Ok(Err(error)) = tokio::task::spawn_blocking(search).await {
@@ -451,9 +468,9 @@ impl Router {
                 if is_synced {
                     return;
                 }
-                while !router.is_synced_with_all() {
+                while !this.is_synced_with_all() {
                     tokio::time::sleep(SYNC_CHECK_INTERVAL).await;
-                    if router.modules.cluster.members() != members {
+                    if this.modules.cluster.members() != members {
                         // `finish_removals` was called again for that change
                         return;
                     }
@@ -468,27 +485,27 @@ impl Router {
     pub async fn close_sessions_of_removed_accounts(self: Arc<Self>) {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            let router = Arc::clone(&self);
+            let this = Arc::clone(&self);
             let check = tokio::task::spawn_blocking(move || {
-                let sessions = router.modules.sessions.all_local();
+                let sessions = this.modules.sessions.all_local();
                 let accounts: BTreeSet<BareJid> =
                     sessions.iter().map(|session| session.jid.bare()).collect();
                 for_each_caught(&sessions, |session| {
                     let (account, bound_millis) =
                         (session.jid.bare(), bound_at(session.row().bound));
                     let incarnation =
-                        router.modules.accounts.incarnation(&account).unwrap_or_default();
+                        this.modules.accounts.incarnation(&account).unwrap_or_default();
                     if belongs_to_former_account(session.incarnation, bound_millis, incarnation) {
                         info!(%account, "closing a session: its account was deleted and created again");
                         let reason = "the account was removed";
                         let error = StreamError::new(StreamCondition::NotAuthorized, reason);
                         let resource = Some(session.jid.resource());
-                        router.modules.sessions.end(&account, resource, &error);
+                        this.modules.sessions.end(&account, resource, &error);
                     }
                 });
                 let mut unusable = Vec::new();
                 for_each_caught(accounts, |account| {
-                    if router.is_unusable(&account) {
+                    if this.is_unusable(&account) {
                         unusable.push(account);
                     }
                 });
@@ -502,10 +519,10 @@ impl Router {
             tokio::time::sleep(COMMAND_TIME_MAX).await;
             for_each_caught(unusable, |account| {
                 let sessions = self.modules.sessions.of(account.as_str());
-                let has_sessions = sessions.iter().any(|entry| entry.owner == self.me());
+                let has_sessions = sessions.iter().any(|entry| entry.owner == self.router.me());
                 if has_sessions && self.is_unusable(&account) {
                     info!(%account, "closing sessions of a removed or disabled account");
-                    self.end_sessions_here(&account);
+                    self.router.end_sessions_here(&account);
                 }
             });
         }
@@ -525,8 +542,8 @@ impl Router {
             let (being_removed, next) = self.modules.accounts.being_removed(&from)?;
             for account in being_removed.iter().filter_map(|name| BareJid::parse(name).ok()) {
                 let home = self.modules.cluster.members().home_node(account.as_str().as_bytes());
-                if home == self.me() {
-                    self.queue_account_removal(account);
+                if home == self.router.me() {
+                    self.queue_removal(account);
                 }
             }
             match next {
@@ -537,14 +554,14 @@ impl Router {
         if !is_synced {
             return Ok(());
         }
-        self.removals.may_have_missed.store(true, Ordering::Relaxed);
-        self.removals.has_work.notify_one();
+        self.schedule.may_have_missed.store(true, Ordering::Relaxed);
+        self.schedule.has_work.notify_one();
         from = String::new();
         loop {
             let (removed, next) = self.modules.accounts.removed(&from)?;
             for account in removed.iter().filter_map(|name| BareJid::parse(name).ok()) {
                 let home = self.modules.cluster.members().home_node(account.as_str().as_bytes());
-                if home == self.me() && self.has_account_rows(&account)? {
+                if home == self.router.me() && self.has_account_rows(&account)? {
                     self.queue_leftover_deletion(account);
                 }
             }
@@ -558,7 +575,7 @@ impl Router {
             let (recreated, next) = self.modules.accounts.recreated(&from)?;
             for account in recreated.iter().filter_map(|name| BareJid::parse(name).ok()) {
                 let home = self.modules.cluster.members().home_node(account.as_str().as_bytes());
-                if home == self.me() && self.has_former_rows(&account)? {
+                if home == self.router.me() && self.has_former_rows(&account)? {
                     self.queue_former_data_deletion(account);
                 }
             }
@@ -575,10 +592,10 @@ impl Router {
     /// current account were removed too, the rows would become visible again. So they must be
     /// deleted.
     fn queue_former_data_deletion(&self, account: BareJid) {
-        let Some(router) = self.this.upgrade() else { return };
+        let this = Arc::clone(&self.router.removal);
         let name = account.clone();
-        let queued = self.account_queues.push(name.as_str(), async move {
-            match router.delete_former_data(&account).await {
+        let queued = self.router.account_queues.push(name.as_str(), async move {
+            match this.delete_former_data(&account).await {
                 Ok(0) => {}
                 Ok(rows) => {
                     info!(%account, rows, "deleted leftover data of a former account")

@@ -1,11 +1,12 @@
 //! Stores messages for offline accounts. This happens on the account's home node, the node that
 //! makes all changes to the account. Messages that arrive during a write to the store are collected
-//! and then stored as one batch. `offline_fetch` later delivers stored messages to a session.
+//! and then stored as one batch. `fetch` later delivers stored messages to a session.
 //!
 //! The holder of a stanza's delivery token is responsible for the stanza, until a client, another
 //! node or a store has taken it over.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -22,7 +23,7 @@ use jabiru_xmpp::kind::Kind;
 use jabiru_xmpp::namespaces::{CLIENT, DELAY};
 use jabiru_xmpp::stanza::Stanza;
 
-use crate::Router;
+use super::OfflineMessages;
 use crate::dispatch::RouteContext;
 use crate::extension::WaitingPlace;
 
@@ -36,7 +37,7 @@ pub(super) type UnstoredMessages = Vec<(Stanza, RouteContext)>;
 
 /// A guard for the task that stores an account's messages. If the task fails, the guard drops the
 /// delivery tokens of the waiting messages. The router then routes these messages again.
-struct UnstoredGuard<'a>(&'a Router, &'a BareJid);
+struct UnstoredGuard<'a>(&'a OfflineMessages, &'a BareJid);
 
 impl UnstoredGuard<'_> {
     fn take_messages(self) -> UnstoredMessages {
@@ -52,15 +53,15 @@ impl Drop for UnstoredGuard<'_> {
     }
 }
 
-impl Router {
+impl OfflineMessages {
     /// Handles a stanza that cannot be delivered to a session. Either the recipient's home node has
     /// found no connected session for it, or the stanza has been forwarded between nodes too often.
     ///
     /// A message is queued for storage, returned to its sender or dropped, as the rules for offline
     /// messages decide. Any other stanza is returned to its sender, if the protocol allows that.
-    pub(super) fn store_or_return(&self, stanza: Stanza, context: RouteContext) {
+    pub(crate) fn store_or_return(&self, stanza: Stanza, context: RouteContext) {
         let Kind::Message(_) = stanza.kind else {
-            return self.return_to_sender(
+            return self.router.return_to_sender(
                 &stanza,
                 context,
                 StanzaCondition::ServiceUnavailable.into(),
@@ -69,7 +70,7 @@ impl Router {
         match decide_offline(&stanza) {
             OfflineDecision::Store => {}
             OfflineDecision::Bounce => {
-                return self.return_to_sender(
+                return self.router.return_to_sender(
                     &stanza,
                     context,
                     StanzaCondition::ServiceUnavailable.into(),
@@ -81,7 +82,7 @@ impl Router {
             return context.token.returned();
         };
         let context = RouteContext {
-            token: context.token.with_queue_duty(self.recovery(), &stanza),
+            token: context.token.with_queue_duty(self.router.recovery(), &stanza),
             ..context
         };
         let refused = {
@@ -100,18 +101,22 @@ impl Router {
             }
         };
         if let Some((stanza, context)) = refused {
-            self.return_to_sender(&stanza, context, StanzaCondition::ResourceConstraint.into());
+            self.router.return_to_sender(
+                &stanza,
+                context,
+                StanzaCondition::ResourceConstraint.into(),
+            );
         }
     }
 
     fn queue_message_storage(&self, account: BareJid) {
-        let Some(router) = self.this.upgrade() else { return };
+        let this = Arc::clone(&self.router.offline);
         let name = account.clone();
-        let queued = self.account_queues.push(name.as_str(), async move {
-            let guard = UnstoredGuard(&router, &account);
-            router.wait_for_lost_node_changes().await;
+        let queued = self.router.account_queues.push(name.as_str(), async move {
+            let guard = UnstoredGuard(&this, &account);
+            this.router.wait_for_lost_node_changes().await;
             let unstored = guard.take_messages();
-            router.store_messages(&account, unstored).await;
+            this.store_messages(&account, unstored).await;
         });
         if queued.is_err() {
             self.return_messages(
@@ -164,18 +169,18 @@ impl Router {
         let full = StanzaError::from(StanzaCondition::ResourceConstraint);
         self.return_messages(refused, full.with_text("the account's offline storage is full"));
         if !unstored.is_empty() {
-            self.report_waiting_messages(account, WaitingPlace::OfflineStore, || {
+            self.router.hooks.report_waiting_messages(account, WaitingPlace::OfflineStore, || {
                 unstored.iter().map(|(stanza, _)| Cow::Borrowed(stanza))
             });
             // another session may have become available in the meantime
-            self.request_offline_fetch(account);
+            self.request_fetch(account);
             unstored.into_iter().for_each(|(_, context)| context.token.stored());
         }
     }
 
     fn return_messages(&self, unstored: UnstoredMessages, error: StanzaError) {
         for (stanza, context) in unstored {
-            self.return_to_sender(&stanza, context, error);
+            self.router.return_to_sender(&stanza, context, error);
         }
     }
 }
@@ -193,7 +198,7 @@ fn leaves_space(unstored: &UnstoredMessages, stanza: &Stanza) -> bool {
 
 /// Serialises a message with a `<delay/>` element (XEP-0203) whose timestamp is `now`. If the
 /// message already has a `<delay/>` from `domain`, no second one is added.
-pub(super) fn with_delay(stanza: &Stanza, domain: &str, now: SystemTime) -> Bytes {
+pub(crate) fn with_delay(stanza: &Stanza, domain: &str, now: SystemTime) -> Bytes {
     let is_own_delay = |child: &Element| {
         child.is("delay", DELAY) && child.attribute("from").is_some_and(|from| from == domain)
     };

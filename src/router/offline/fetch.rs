@@ -18,13 +18,14 @@ use jabiru_session_manager::offline_delivery::OfflinePage;
 use jabiru_session_manager::session::{
     BoundSession, DISCONNECTED, MessageHold, SessionNumber, SessionRef, SessionWriteError,
 };
-use jabiru_util::supervision::fault;
+use jabiru_util::supervision::{catch_panic, fault};
 use jabiru_util::{debug, warn};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use tokio::sync::mpsc;
 
+use super::OfflineMessages;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
-use crate::{Router, session_ref};
+use crate::session_ref;
 
 /// Maximum number of attempts to fetch messages from a home node that does not answer. Together
 /// with the pauses between them, the attempts take longer than the cluster needs to detect a lost
@@ -38,33 +39,45 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// for new stanzas. This is an unmeasured default.
 const OUTBOX_SHARE: usize = 4;
 
-impl Router {
+impl OfflineMessages {
     /// Handles changes to the session table. If a session on another node is new or changed and
     /// accepts messages, tells one session of its account to fetch the stored messages. Only the
     /// account's home node does this.
     ///
     /// For example, the sessions on the other side of a network split reappear in the table when
     /// the split ends. They then fetch the messages that were stored during the split.
-    pub(super) fn handle_session_rows(&self, changes: &[RowChange]) {
+    pub(crate) fn handle_session_rows(&self, changes: &[RowChange]) {
         for change in changes {
-            if change.owner != self.me()
+            if change.owner != self.router.me()
                 && let Some(EphemeralRow::Session(row)) = &change.new
             {
-                self.request_offline_fetch_if_home(row);
+                self.request_fetch_if_home(row);
             }
         }
     }
 
+    /// Tells sessions on the newly joined `node` to fetch their offline messages. This covers only
+    /// accounts whose home node is this node.
+    pub(crate) fn handle_joined_node(&self, node: NodeId) {
+        let this = Arc::clone(&self.router.offline);
+        tokio::task::spawn_blocking(move || {
+            let sessions = &this.modules.cluster.tables().sessions;
+            sessions.for_each_of(node, |entry| {
+                catch_panic(|| this.request_fetch_if_home(&entry.row));
+            });
+        });
+    }
+
     /// Tells a session to fetch the stored messages of its account, if this node is the account's
     /// home node and the session accepts messages.
-    pub(super) fn request_offline_fetch_if_home(&self, row: &SessionRow) {
+    fn request_fetch_if_home(&self, row: &SessionRow) {
         if row.priority.is_none_or(|priority| priority < 0) {
             return;
         }
         if let Ok(account) = Jid::parse(&row.jid).map(|jid| jid.bare())
             && self.is_home_node_of(&account)
         {
-            self.request_offline_fetch(&account);
+            self.request_fetch(&account);
         }
     }
 
@@ -74,19 +87,19 @@ impl Router {
     pub fn handle_stored_messages(&self, accounts: &[Box<str>]) {
         let accounts = accounts.iter().filter_map(|account| BareJid::parse(account).ok());
         for account in accounts.filter(|account| self.is_home_node_of(account)) {
-            self.request_offline_fetch(&account);
+            self.request_fetch(&account);
         }
     }
 
     fn is_home_node_of(&self, account: &BareJid) -> bool {
         let home = self.modules.cluster.members().home_node(account.as_str().as_bytes());
-        home == self.me()
+        home == self.router.me()
     }
 
     /// Tells one session of the account to fetch the stored messages, if there are any. Chooses a
     /// session that is connected and available, with a priority of 0 or more. Does nothing if no
     /// session qualifies.
-    pub(super) fn request_offline_fetch(&self, account: &BareJid) {
+    pub(crate) fn request_fetch(&self, account: &BareJid) {
         let entries = self.modules.sessions.of(account.as_str());
         let available = entries.iter().find(|entry| {
             entry.row.priority.is_some_and(|p| p >= 0) && entry.row.flags & DISCONNECTED == 0
@@ -95,8 +108,8 @@ impl Router {
         if !self.modules.offline.has(account).unwrap_or(true) {
             return;
         }
-        if session_ref.owner == self.me() {
-            return self.fetch_offline_messages_from(session_ref, self.me());
+        if session_ref.owner == self.router.me() {
+            return self.fetch_from(session_ref, self.router.me());
         }
         let header = EnvelopeHeader::new(EnvelopeCommand::FetchOffline(session_ref), 1);
         self.modules.cluster.deliver(session_ref.owner, header.pack(&Bytes::new()));
@@ -105,39 +118,39 @@ impl Router {
     /// Fetches stored messages from the node `home` for a session of this node. Called when `home`,
     /// as the account's home node, has told the session to fetch them. The fetch goes to `home`
     /// even if this node does not yet count it as a member of the cluster.
-    pub(super) fn fetch_offline_messages_from(&self, session_ref: SessionRef, home: NodeId) {
+    pub(crate) fn fetch_from(&self, session_ref: SessionRef, home: NodeId) {
         if let Some(session) = self.modules.sessions.local(session_ref.number) {
-            self.fetch_offline_messages(&session, Some(home));
+            self.fetch(&session, Some(home));
         }
     }
 
     /// Fetches stored messages for a session of this node. They are fetched from the node `home`,
     /// or from the account's home node if `home` is `None`. Fetches for the same session run one
     /// after the other.
-    pub(super) fn fetch_offline_messages(&self, session: &BoundSession, home: Option<NodeId>) {
-        let Some(router) = self.this.upgrade() else { return };
+    pub(crate) fn fetch(&self, session: &BoundSession, home: Option<NodeId>) {
+        let this = Arc::clone(&self.router.offline);
         let (account, number) = (session.jid.bare(), session.number);
-        if self.awaiting_predecessor.contains_key(&number) {
+        if self.router.resumption.awaits_predecessor(number) {
             // fetched later, after the stanzas of the resumed session have arrived: some stored
             // messages are copies of them
             return;
         }
         let queue = format!("fetch {}", session.jid);
         let hold = session.hold_messages();
-        let job = async move { router.fetch_offline_pages((&account, number), home, hold).await };
-        let queued = self.account_queues.push(&queue, job);
+        let job = async move { this.fetch_pages((&account, number), home, hold).await };
+        let queued = self.router.account_queues.push(&queue, job);
         if queued.is_err() {
             debug!(jid = %session.jid, "fetch skipped: queued ones find the same messages");
         }
     }
 
-    async fn fetch_offline_pages(
+    async fn fetch_pages(
         &self,
         (account, number): (&BareJid, SessionNumber),
         home: Option<NodeId>,
         hold: MessageHold,
     ) {
-        let session_ref = SessionRef { owner: self.me(), number };
+        let session_ref = SessionRef { owner: self.router.me(), number };
         let mut after = Vec::new();
         let mut tries = 0;
         let mut hold = Some(hold);
@@ -158,7 +171,7 @@ impl Router {
             if let Some((last, _)) = page.messages.last() {
                 after.clone_from(last);
             }
-            if !self.write_offline_page(number, page).await || !has_more {
+            if !self.write_page(number, page).await || !has_more {
                 break;
             }
         }
@@ -167,7 +180,7 @@ impl Router {
 
     /// Writes stored messages to a session as fast as its client reads them. Returns `false` if the
     /// session has ended or has lost its connection.
-    async fn write_offline_page(&self, number: SessionNumber, page: OfflinePage) -> bool {
+    async fn write_page(&self, number: SessionNumber, page: OfflinePage) -> bool {
         let mut messages = page.messages.into_iter().peekable();
         while messages.peek().is_some() {
             let session = self.modules.sessions.local(number);
@@ -201,7 +214,7 @@ impl Router {
                     Err(SessionWriteError::SessionEnded(item)) => vec![item],
                     Err(SessionWriteError::Overflow(items)) => items,
                 };
-                self.reroute_unwritten(returned);
+                self.router.reroute_unwritten(returned);
                 return false;
             }
             drop(unwritten);
@@ -213,7 +226,7 @@ impl Router {
 
     /// Answers another node's request about stored messages. Any other request is returned to the
     /// caller unanswered.
-    pub(super) fn answer_offline_request(&self, request: NodeRequest) -> Option<NodeRequest> {
+    pub(crate) fn answer_offline_request(&self, request: NodeRequest) -> Option<NodeRequest> {
         let sessions = Arc::clone(&self.modules.sessions);
         let is_connected = move |account: &str, session_ref: SessionRef| {
             let entries = sessions.of(account);
@@ -229,9 +242,9 @@ impl Router {
         let Some((account, session_ref)) = OfflineStore::requesting_session(&request) else {
             return offline.answer(request, is_connected);
         };
-        self.report_connected_session(&account, session_ref);
+        self.router.hooks.report_connected_session(&account, session_ref);
         let answer = async move { drop(offline.answer(request, is_connected)) };
-        if self.account_queues.push(account.as_str(), answer).is_err() {
+        if self.router.account_queues.push(account.as_str(), answer).is_err() {
             debug!(%account, "account queue is full; the other node repeats its request");
         }
         None
@@ -247,7 +260,7 @@ impl Router {
     ///
     /// Messages that the offline store still has are not returned. They stay in the store, for the
     /// account's next session to fetch.
-    pub(super) fn leave_in_offline_store(
+    pub(crate) fn leave_in_store(
         &self,
         items: Vec<OutboxItem<DeliveryToken>>,
     ) -> Vec<OutboxItem<DeliveryToken>> {
@@ -272,7 +285,7 @@ impl Router {
                 _ => others.push(item),
             }
         }
-        accounts.iter().for_each(|account| self.request_offline_fetch(account));
+        accounts.iter().for_each(|account| self.request_fetch(account));
         others
     }
 }

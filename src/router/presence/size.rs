@@ -9,7 +9,7 @@ use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use jabiru_xmpp::kind::{Kind, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
 
-use crate::Router;
+use super::Presence;
 
 /// Maximum total size of the copies: half of the default queue of a component.
 const COPIES_BYTES_MAX: usize = 8 << 20;
@@ -18,16 +18,12 @@ const COPIES_BYTES_MAX: usize = 8 << 20;
 /// what clients send with a long status text.
 const SMALL_PRESENCE_BYTES_MAX: usize = 4 << 10;
 
-impl Router {
+impl Presence {
     /// Returns the presence that is to be broadcast for a session.
     ///
     /// If its copies would be too large, available presence is refused. Unavailable presence is
     /// sent without its content, because contacts must learn that the session has gone.
-    pub(super) fn presence_within_limit(
-        &self,
-        session: &BoundSession,
-        presence: Stanza,
-    ) -> Option<Stanza> {
+    pub(super) fn within_limit(&self, session: &BoundSession, presence: Stanza) -> Option<Stanza> {
         let attributes = [&presence.id, &presence.lang].into_iter().flatten();
         let bytes = presence.payload.len()
             + presence.extra.len()
@@ -36,7 +32,7 @@ impl Router {
             return Some(presence);
         }
         let account = session.jid.bare();
-        let watchers = self.presence_watchers(&account, &self.presence_contacts(&account)).len();
+        let watchers = self.watchers(&account, &self.contacts(&account)).len();
         let is_unavailable = presence.kind == Kind::Presence(PresenceType::Unavailable);
         let directed = if is_unavailable { session.sent_presence().directed_to.len() } else { 0 };
         if bytes.saturating_mul(watchers + directed) <= COPIES_BYTES_MAX {
@@ -48,7 +44,7 @@ impl Router {
         let error = StanzaError::from(StanzaCondition::PolicyViolation)
             .with_type(ErrorType::Modify)
             .with_text("this presence is too large: its copies may have at most 8 MiB together");
-        self.bounce(&presence, error);
+        self.router.bounce(&presence, error);
         None
     }
 }

@@ -21,7 +21,7 @@ use jabiru_xmpp::kind::{Kind, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
 use smallvec::SmallVec;
 
-use crate::Router;
+use super::Presence;
 use crate::dispatch::RouteContext;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader, address_batches};
 use crate::extension::{HookVerdict, VisibleAccounts};
@@ -35,7 +35,7 @@ use crate::im::presence;
 /// second.
 const ROWS_ARRIVAL_TIME: Duration = Duration::from_secs(2);
 
-impl Router {
+impl Presence {
     /// Sends a new session the presence of all accounts that it may see, and the subscription
     /// requests that wait for an answer.
     pub(super) fn probe_contacts(
@@ -51,7 +51,7 @@ impl Router {
                 let from = Jid::from(account.clone());
                 let probe =
                     presence::empty_presence(PresenceType::Probe, from, Some(contact.into()));
-                self.route_with(probe, RouteContext::default());
+                self.router.route_with(probe, RouteContext::default());
                 continue;
             }
             for owner in self.nodes_with_sessions(&contact) {
@@ -63,9 +63,9 @@ impl Router {
             contacts.own.iter().filter_map(|contact| contact.subscription.request.clone())
         {
             let stanza = Stanza::parse_bytes(request.clone());
-            if !stanza
-                .is_ok_and(|stanza| self.local_router.filter_arriving(&stanza) == HookVerdict::Pass)
-            {
+            if !stanza.is_ok_and(|stanza| {
+                self.router.local_router.filter_arriving(&stanza) == HookVerdict::Pass
+            }) {
                 continue;
             }
             // if the session ends now, the request is sent to the account's next session
@@ -75,13 +75,13 @@ impl Router {
     }
 
     /// Answers a probe from another server or a client (RFC 6121 §4.3.2).
-    pub(super) fn answer_probe(&self, stanza: &Stanza) {
+    pub(crate) fn answer_probe(&self, stanza: &Stanza) {
         let (Some(viewer), Some(to)) = (&stanza.from, &stanza.to) else { return };
         let account = to.bare();
         if !self.modules.may_see(&account, viewer) {
             let (from, to) = (account.into(), viewer.bare().into());
             let refusal = presence::empty_presence(PresenceType::Unsubscribed, from, Some(to));
-            return self.route_with(refusal, RouteContext::default());
+            return self.router.route_with(refusal, RouteContext::default());
         }
         let owners = self.nodes_with_sessions(&account);
         if owners.is_empty() {
@@ -97,16 +97,16 @@ impl Router {
     /// `account`. This keeps the presence behind this node's earlier stanzas to the viewer, such as
     /// `subscribed`. If this node probed `account` itself, the presence could come from a third
     /// node and overtake those stanzas.
-    pub(super) fn show_presence(&self, account: &BareJid, viewer: &Jid) {
+    pub(crate) fn show(&self, account: &BareJid, viewer: &Jid) {
         if viewer.resource().is_some() || !self.modules.serves(viewer.domain()) {
-            let hooks = self.local_router.presence_hooks();
+            let hooks = self.router.local_router.presence_hooks();
             hooks.for_each(|hooks| hooks.remote_viewer_added(account));
-            return self.show_presence_to(account, viewer);
+            return self.show_to(account, viewer);
         }
         let probe = presence::empty_presence(PresenceType::Probe, viewer.clone(), None).write();
         for owner in self.nodes_with_sessions(&viewer.bare()) {
-            if owner == self.me() {
-                self.show_presence_here(account, &viewer.bare());
+            if owner == self.router.me() {
+                self.show_here(account, &viewer.bare());
                 continue;
             }
             let header =
@@ -117,11 +117,11 @@ impl Router {
 
     /// Sends the presence of `account` to this node's available sessions of `viewer`. The presence
     /// comes from the sessions of `account` on all nodes.
-    pub(super) fn show_presence_here(&self, account: &BareJid, viewer: &BareJid) {
+    pub(crate) fn show_here(&self, account: &BareJid, viewer: &BareJid) {
         for session in self.modules.sessions.local_sessions(viewer) {
             if session.is_available() {
-                self.show_presence_to(account, session.jid.as_jid());
-                self.report_visible_accounts(
+                self.show_to(account, session.jid.as_jid());
+                self.router.hooks.report_visible_accounts(
                     &session,
                     &VisibleAccounts::New(vec![account.clone()]),
                 );
@@ -129,7 +129,7 @@ impl Router {
         }
     }
 
-    fn show_presence_to(&self, account: &BareJid, viewer: &Jid) {
+    fn show_to(&self, account: &BareJid, viewer: &Jid) {
         let owners = self.nodes_with_sessions(account).into_iter();
         let probed = owners.map(|owner| (owner, vec![account.clone().into()]));
         self.send_probes(viewer, probed.collect());
@@ -138,7 +138,7 @@ impl Router {
     pub(super) fn send_probes(&self, viewer: &Jid, probed: BTreeMap<NodeId, Vec<Jid>>) {
         let probe = presence::empty_presence(PresenceType::Probe, viewer.clone(), None);
         for (owner, addresses) in probed {
-            if owner == self.me() {
+            if owner == self.router.me() {
                 self.answer_probe_here(viewer, &addresses);
                 continue;
             }
@@ -152,7 +152,7 @@ impl Router {
     /// Answers a probe from `viewer` with the presence of sessions on this node. `addresses` lists
     /// the probed JIDs; a bare JID stands for all sessions of its account. Accounts whose presence
     /// the viewer may not see are skipped.
-    pub(super) fn answer_probe_here(&self, viewer: &Jid, addresses: &[Jid]) {
+    pub(crate) fn answer_probe_here(&self, viewer: &Jid, addresses: &[Jid]) {
         for address in addresses {
             let account = address.bare();
             if !self.modules.may_see(&account, viewer) {
@@ -169,9 +169,9 @@ impl Router {
                 let sent_presence = session.sent_presence();
                 if let Some(last) = &sent_presence.last {
                     let copy = Stanza { to: Some(viewer.clone()), ..last.clone() };
-                    if self.local_router.filter_sent(&copy) == HookVerdict::Pass {
+                    if self.router.local_router.filter_sent(&copy) == HookVerdict::Pass {
                         self.note_presence_sent(session.number, viewer);
-                        self.route_with(copy, RouteContext::default());
+                        self.router.route_with(copy, RouteContext::default());
                     }
                 }
             }
@@ -181,19 +181,19 @@ impl Router {
     /// Sends the presence of all sessions of this node to a node that had lost its connection to
     /// this node.
     pub(super) fn resend_presence_to(&self, to: NodeId) {
-        self.privileged_hooks().for_each(|hooks| hooks.node_needs_presence(to));
-        let Some(router) = self.this.upgrade() else { return };
-        spawn(Arc::clone(&router).resend_presence_to_groups(to));
+        self.router.privileged_hooks().for_each(|hooks| hooks.node_needs_presence(to));
+        let this = Arc::clone(&self.router.presence);
+        spawn(Arc::clone(&this).resend_presence_to_groups(to));
         tokio::task::spawn_blocking(move || {
-            for_each_caught(router.modules.sessions.all_local(), |session| {
+            for_each_caught(this.modules.sessions.all_local(), |session| {
                 let account = session.jid.bare();
-                let contacts = router.presence_contacts(&account);
+                let contacts = this.contacts(&account);
                 // members of the account's shared groups get it from `resend_presence_to_groups`
                 let accounts = contacts.watchers(&account, |_| false);
                 let accounts: Vec<Jid> = accounts.into_iter().map(Jid::from).collect();
                 let sent_presence = session.sent_presence();
                 if let Some(last) = &sent_presence.last {
-                    router.send_presence_to_node(to, last, &accounts);
+                    this.send_to_node(to, last, &accounts);
                 }
             });
         });
@@ -221,14 +221,14 @@ impl Router {
                     return;
                 }
                 let account = session.jid.bare();
-                let contacts = self.presence_contacts(&account);
+                let contacts = self.contacts(&account);
                 let shared = contacts.shared.iter().flat_map(|view| view.watchers());
                 let shared =
                     shared.filter(|jid| !contacts.has_own_subscriber(jid) && is_connected(jid));
                 let accounts: Vec<Jid> = shared.cloned().map(Jid::from).collect();
                 let sent_presence = session.sent_presence();
                 if let Some(last) = sent_presence.last.as_ref().filter(|_| !accounts.is_empty()) {
-                    self.send_presence_to_node(to, last, &accounts);
+                    self.send_to_node(to, last, &accounts);
                 }
             });
         };
@@ -239,7 +239,7 @@ impl Router {
     /// Records who has sent directed presence to a session of this node. If the sender's node is
     /// lost later, the session is then told that the sender is offline. `bytes` is the presence
     /// stanza that is about to be written to the session.
-    pub(super) fn note_presence_sender(&self, session_ref: SessionRef, bytes: &Bytes) {
+    pub(crate) fn note_sender(&self, session_ref: SessionRef, bytes: &Bytes) {
         let Some(session) = self.modules.sessions.local(session_ref.number) else { return };
         let Ok(stanza) = Stanza::parse_bytes(bytes.clone()) else { return };
         let Some(from) = stanza.from.as_ref().and_then(Jid::to_full) else { return };
@@ -281,7 +281,7 @@ impl Router {
         entries.iter().any(|entry| {
             *entry.row.jid == *jid.as_str()
                 && entry.row.priority.is_some()
-                && (entry.owner != self.me() || entry.number != except)
+                && (entry.owner != self.router.me() || entry.number != except)
         })
     }
 }

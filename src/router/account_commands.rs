@@ -1,0 +1,143 @@
+//! Carries out administrative commands for an account at its home node, one after the other in the
+//! account queue.
+
+use std::sync::Arc;
+
+use jabiru_cluster::node_request::NodeRequest;
+use jabiru_sasl::credentials::Credentials;
+use jabiru_session_manager::account_commands::{
+    self, AccountCommand, AccountCommandDone, AccountCommandError, AccountCommandResult,
+};
+use jabiru_session_manager::accounts::AccountBan;
+use jabiru_store::Table;
+use jabiru_store::change::{ChangeConfirmation, ChangeError, DurableChange};
+use jabiru_util::{info, warn};
+use jabiru_xmpp::jid::BareJid;
+
+use crate::RouterRef;
+use crate::extension::{Effect, Modules};
+use crate::im::roster_admin;
+
+/// Carries out the commands of operators for accounts whose home node is this one.
+#[derive(Debug)]
+pub(crate) struct AccountCommands {
+    router: RouterRef,
+    modules: Arc<Modules>,
+}
+
+impl AccountCommands {
+    pub(crate) fn new(router: &RouterRef, modules: &Arc<Modules>) -> Arc<Self> {
+        Arc::new(Self { router: router.clone(), modules: Arc::clone(modules) })
+    }
+
+    pub(super) fn queue_account_command(&self, request: NodeRequest) {
+        let Some((account, command)) = account_commands::decode(&request.body) else {
+            return warn!("unknown command from another node; does it run a newer version?");
+        };
+        let this = Arc::clone(&self.router.commands);
+        let name = account.clone();
+        let queued = self.router.account_queues.push(name.as_str(), async move {
+            let answer = this.execute(&account, command).await;
+            let answer = postcard::to_stdvec(&answer).expect("an answer can be written");
+            request.answer(answer.into());
+        });
+        if queued.is_err() {
+            // the request is dropped, and the other node runs into its timeout
+            warn!(account = %name, "account queue is full");
+        }
+    }
+
+    async fn execute(&self, account: &BareJid, command: AccountCommand) -> AccountCommandResult {
+        let accounts = &self.modules.accounts;
+        let exists = matches!(command, AccountCommand::Add(_)) || accounts.exists(account)?;
+        match command {
+            AccountCommand::Add(credentials) => {
+                Ok(self.add_account(account, credentials).await?.into())
+            }
+            AccountCommand::Password(credentials) => {
+                Ok(accounts.set_credentials(account, credentials).await?.into())
+            }
+            // done even if the account does not exist any more: an interrupted removal is continued
+            AccountCommand::Remove => Ok(self.router.removal.remove_account(account).await?.into()),
+            AccountCommand::Ban(reason) => {
+                let confirmation = accounts.set_ban(account, Some(AccountBan::now(reason))).await?;
+                info!(%account, "account disabled");
+                self.router.apply_effects(vec![Effect::CloseSessions(account.clone())]);
+                accounts.revoke_tokens(account).await?;
+                Ok(confirmation.into())
+            }
+            AccountCommand::Unban => self.unban_account(account).await,
+            AccountCommand::DeleteOldMessages { is_archive, before } => {
+                let count = match is_archive {
+                    true => {
+                        Arc::clone(self.router.archive()).remove_before(account, before).await?
+                    }
+                    false => self.modules.offline.remove_before(account, before).await?,
+                };
+                Ok(self.deletion_result(count))
+            }
+            _ if !exists => Err(AccountCommandError::NoAccount),
+            AccountCommand::Contact { jid, item, state } => {
+                let entry = (item, state);
+                self.contact_result(
+                    roster_admin::set_contact(&self.modules, account, &jid, entry).await,
+                )
+            }
+            AccountCommand::ContactRemove(jid) => self
+                .contact_result(roster_admin::remove_contact(&self.modules, account, &jid).await),
+            AccountCommand::OfflineClear => {
+                let count = self.modules.offline.clear(account).await?;
+                Ok(self.deletion_result(count))
+            }
+            AccountCommand::Vcard(vcard) => {
+                let change = match vcard.is_empty() {
+                    true => DurableChange::remove(Table::Vcard, account.as_str()),
+                    false => DurableChange::put(Table::Vcard, account.as_str(), vcard),
+                };
+                Ok(self.modules.durable.change([change]).await?.into())
+            }
+        }
+    }
+
+    /// Creates an account, after deleting the remaining data of a former account with the same
+    /// name.
+    async fn add_account(
+        &self,
+        account: &BareJid,
+        credentials: Credentials,
+    ) -> Result<ChangeConfirmation, AccountCommandError> {
+        if !self.modules.serves(account.domain()) {
+            return Err(AccountCommandError::DomainNotServed);
+        }
+        if self.modules.accounts.exists(account)? {
+            return Err(ChangeError::Exists.into());
+        }
+        self.router.removal.free_name(account).await?;
+        let confirmation = self.modules.accounts.add(account, credentials).await?;
+        info!(%account, "account added");
+        Ok(confirmation)
+    }
+
+    async fn unban_account(&self, account: &BareJid) -> AccountCommandResult {
+        let is_banned = self.modules.accounts.ban(account)?.is_some();
+        // an older version may have disabled the account without revoking its login tokens
+        self.modules.accounts.revoke_tokens(account).await?;
+        let confirmation = self.modules.accounts.set_ban(account, None).await?;
+        Ok(AccountCommandDone { confirmation, count: u64::from(is_banned) })
+    }
+
+    /// Builds the result of a command that has deleted `count` messages.
+    fn deletion_result(&self, count: usize) -> AccountCommandDone {
+        let nodes = u32::try_from(self.modules.cluster.members().count()).unwrap_or(1);
+        AccountCommandDone {
+            confirmation: ChangeConfirmation { nodes, late: 0 },
+            count: count as u64,
+        }
+    }
+
+    fn contact_result(&self, result: roster_admin::RosterChangeResult) -> AccountCommandResult {
+        let (confirmation, effects) = result?;
+        self.router.apply_effects(effects);
+        Ok(confirmation.into())
+    }
+}

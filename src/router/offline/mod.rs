@@ -1,0 +1,36 @@
+//! Offline messages (XEP-0160): `storage` stores those for which no session is there, `copies` those
+//! that a client has not acknowledged, and `fetch` brings them to a session. The rows are in
+//! `session_manager/offline`.
+
+mod copies;
+mod fetch;
+mod storage;
+
+use std::sync::Arc;
+
+use dashmap::DashMap;
+
+pub(crate) use self::copies::{PendingOfflineCopies, is_worth_storing};
+use self::storage::UnstoredMessages;
+pub(crate) use self::storage::with_delay;
+use crate::RouterRef;
+use crate::extension::Modules;
+
+/// Brings messages into the offline store, and from there to sessions.
+#[derive(Debug)]
+pub struct OfflineMessages {
+    router: RouterRef,
+    modules: Arc<Modules>,
+    /// Messages that wait to be written to the offline store, by account.
+    unstored_messages: DashMap<Box<str>, UnstoredMessages>,
+}
+
+impl OfflineMessages {
+    pub(crate) fn new(router: &RouterRef, modules: &Arc<Modules>) -> Arc<Self> {
+        Arc::new(Self {
+            router: router.clone(),
+            modules: Arc::clone(modules),
+            unstored_messages: DashMap::default(),
+        })
+    }
+}

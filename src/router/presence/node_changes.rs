@@ -1,0 +1,156 @@
+//! Presence when nodes are lost or come back. When a node is lost, every remaining node tells its
+//! own sessions which contacts have gone offline (RFC 6121 §4.5). Work that must be done only once
+//! for an account, such as informing other servers, is done by the account's home node.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use jabiru_cluster::node::NodeId;
+use jabiru_session_manager::session::BoundSession;
+use jabiru_util::info;
+use jabiru_util::supervision::for_each_caught;
+use jabiru_xmpp::jid::{BareJid, FullJid};
+use jabiru_xmpp::kind::PresenceType;
+
+use super::Presence;
+use crate::dispatch::RouteContext;
+use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
+use crate::im::presence;
+
+/// Available sessions that were lost with their node, by account.
+type SessionsOfLostNode = HashMap<BareJid, Vec<FullJid>>;
+
+/// Maximum size of the set `nodes_to_announce_to`. The set has the nodes that have asked for the
+/// presence of this node's sessions, but are not visible yet.
+///
+/// If the set is full, it is cleared before the next node is added. The limit equals the maximum
+/// size of a cluster.
+const UNANNOUNCED_MAX: usize = 256;
+
+impl Presence {
+    /// Asks a node that has become a member for the presence of its sessions. This node's sessions
+    /// have not seen them yet, or were told that they are offline.
+    pub(crate) fn meet_node(&self, node: NodeId) {
+        let header = EnvelopeHeader::new(EnvelopeCommand::ResendPresence, 1);
+        self.modules.cluster.deliver(node, header.pack(&Bytes::new()));
+        self.router.privileged_hooks().for_each(|hooks| hooks.node_needs_presence(node));
+        if self.nodes_to_announce_to.lock().remove(&node) {
+            self.resend_presence_to(node);
+        }
+    }
+
+    /// Sends the presence of this node's sessions to the node `to`, which has asked for it. If `to`
+    /// does not count as a cluster member yet, the presence is sent as soon as it does.
+    pub(crate) fn resend_when_visible(&self, to: NodeId) {
+        let mut unannounced = self.nodes_to_announce_to.lock();
+        if self.router.node_changes.is_known(to) {
+            drop(unannounced);
+            return self.resend_presence_to(to);
+        }
+        // nodes that never become visible are forgotten when the set is full
+        if unannounced.len() >= UNANNOUNCED_MAX {
+            unannounced.clear();
+        }
+        unannounced.insert(to);
+    }
+
+    /// Reports the sessions of a lost node as unavailable.
+    pub(crate) fn handle_lost_node(&self, node: NodeId) {
+        let this = Arc::clone(&self.router.presence);
+        tokio::task::spawn_blocking(move || {
+            let (mut lost, mut all_sessions) = (SessionsOfLostNode::new(), Vec::new());
+            this.modules.cluster.tables().sessions.for_each_of(node, |entry| {
+                let Ok(jid) = FullJid::parse(&entry.row.jid) else { return };
+                all_sessions.push(jid.clone());
+                if entry.row.priority.is_some() {
+                    lost.entry(jid.bare()).or_default().push(jid);
+                }
+            });
+            this.router.privileged_hooks().for_each(|hooks| hooks.sessions_lost(&all_sessions));
+            if lost.is_empty() {
+                return;
+            }
+            let sessions: usize = lost.values().map(Vec::len).sum();
+            info!(%node, sessions, "sessions were lost with their node");
+            this.tell_local_sessions_of_loss(&lost);
+            this.handle_lost_accounts(&lost);
+        });
+    }
+
+    /// Tells this node's sessions that the `lost` sessions are offline. Each local session gets
+    /// unavailable presence from every lost session whose presence it had received.
+    fn tell_local_sessions_of_loss(&self, lost: &SessionsOfLostNode) {
+        let mut watched_by_account: HashMap<BareJid, Arc<Vec<BareJid>>> = HashMap::new();
+        for_each_caught(self.modules.sessions.all_local(), |session| {
+            if session.row().priority.is_none() {
+                return;
+            }
+            let account = session.jid.bare();
+            let watched = watched_by_account.entry(account.clone()).or_insert_with(|| {
+                let is_lost = |contact: &BareJid| lost.contains_key(contact);
+                let watched = self.contacts(&account).watched(&account, is_lost);
+                Arc::new(watched.into_iter().filter(is_lost).collect())
+            });
+            self.tell_session_of_loss(&session, &account, watched, lost);
+        });
+    }
+
+    fn tell_session_of_loss(
+        &self,
+        session: &BoundSession,
+        account: &BareJid,
+        watched: &[BareJid],
+        lost: &SessionsOfLostNode,
+    ) {
+        let mut directed_from = session.directed_from();
+        let by_roster = watched.iter().filter_map(|contact| lost.get(contact)).flatten().cloned();
+        let directed = directed_from
+            .iter()
+            .filter(|jid| lost.get(&jid.bare()).is_some_and(|sessions| sessions.contains(jid)));
+        let unavailable: BTreeSet<FullJid> = by_roster.chain(directed.cloned()).collect();
+        for jid in unavailable {
+            directed_from.remove(&jid);
+            // the loss of a session is reported only once, even if its node comes back and is lost
+            // again before the session's presence arrives
+            if !self.has_other_session(&jid, 0) && session.lost_sessions().insert(jid.clone()) {
+                let from = jid.into();
+                let to = Some(account.clone().into());
+                let stanza = presence::empty_presence(PresenceType::Unavailable, from, to);
+                if self.router.local_router.allows(&stanza) {
+                    self.router.write_to_session(session, stanza.write());
+                }
+            }
+        }
+    }
+
+    /// Does the home node's work for the accounts in `lost` whose home node is this one. For each
+    /// account, it sends unavailable presence to contacts on other servers, records when the
+    /// account was last online, and tells a remaining session to fetch the undelivered messages.
+    fn handle_lost_accounts(&self, lost: &SessionsOfLostNode) {
+        let members = self.modules.cluster.members();
+        for_each_caught(lost, |(account, sessions)| {
+            if members.home_node(account.as_str().as_bytes()) != self.router.me() {
+                return;
+            }
+            let contacts = self.contacts(account);
+            // contacts that come only from a shared group are left out: they are accounts of this
+            // server
+            let remote_contacts = contacts.watchers(account, |_| false).into_iter();
+            let remote_contacts: Vec<BareJid> =
+                remote_contacts.filter(|contact| !self.modules.serves(contact.domain())).collect();
+            for jid in sessions.iter().filter(|jid| !self.has_other_session(jid, 0)) {
+                for contact in &remote_contacts {
+                    let to = Some(contact.clone().into());
+                    let from = jid.as_jid().clone();
+                    let stanza = presence::empty_presence(PresenceType::Unavailable, from, to);
+                    if self.router.local_router.allows(&stanza) {
+                        self.router.route_with(stanza, RouteContext::default());
+                    }
+                }
+            }
+            self.store_last_activity(account, None);
+            self.router.offline.request_fetch(account);
+        });
+    }
+}
