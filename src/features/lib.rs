@@ -24,7 +24,6 @@ pub mod register;
 pub mod server_info;
 pub mod session_establishment;
 pub mod stream_management;
-mod submitted_form;
 pub mod time;
 pub mod upload;
 pub mod vcard;

@@ -1,5 +1,6 @@
 //! Sockets: listeners, TLS, WebSocket, connections with a bounded outbox, and what streams of all
-//! kinds share: acknowledgements, rate limits and limits for each address.
+//! kinds share: acknowledgements, rate limits and limits for each address. Also the client for HTTP
+//! services.
 
 pub mod ack;
 pub mod ack_tracker;
@@ -10,6 +11,8 @@ pub mod client_hello;
 pub mod connection;
 pub mod connections;
 pub mod dns_name;
+pub mod happy_eyeballs;
+pub mod http_client;
 pub mod listen_address;
 pub mod listener;
 pub mod network;
@@ -17,9 +20,11 @@ pub mod outbox;
 pub mod peer_certificate;
 pub mod peer_tls;
 pub mod pem;
+pub mod pem_blocks;
 pub mod proxy_protocol;
 pub mod rate_limit;
 pub mod read_pause;
+pub mod service_tls;
 pub mod socket;
 pub mod stanza_limit;
 pub mod throttled_domains;

@@ -18,7 +18,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// Whether an item waits while the outbox holds items back. The number names the item's flow:
@@ -210,7 +210,7 @@ impl<T> Outbox<T> {
 
     /// Whether the connection has to end because the outbox has exceeded its size limit.
     pub fn is_overrun(&self) -> bool {
-        self.lock().is_overrun
+        self.queue.lock().is_overrun
     }
 
     /// Total size of the queued items that count towards the outbox's size limit,
@@ -231,7 +231,7 @@ impl<T> Outbox<T> {
     /// Puts items in front of all others, for example items that an earlier connection to the peer
     /// left unwritten. The outbox takes them even if it is full, because they were accepted before.
     pub fn put_back(&self, items: Vec<OutboxItem<T>>) {
-        let mut queue = self.lock();
+        let mut queue = self.queue.lock();
         let bytes: usize = items.iter().map(|item| item.bytes.len()).sum();
         queue.bytes = queue.bytes.saturating_add(bytes);
         queue.returned_bytes = queue.returned_bytes.saturating_add(bytes);
@@ -247,7 +247,7 @@ impl<T> Outbox<T> {
     /// # Errors
     /// Returns the item if the connection is closing or closed.
     pub fn push_returned(&self, item: OutboxItem<T>) -> Result<(), OutboxItem<T>> {
-        let mut queue = self.lock();
+        let mut queue = self.queue.lock();
         if !matches!(queue.state, OutboxState::Open) {
             return Err(item);
         }
@@ -270,7 +270,7 @@ impl<T> Outbox<T> {
         rule: impl FnOnce(&[u8]) -> HoldRule,
     ) -> Result<(), OutboxError<T>> {
         let item = OutboxItem { bytes, token };
-        let mut queue = self.lock();
+        let mut queue = self.queue.lock();
         if !matches!(queue.state, OutboxState::Open) {
             return Err(OutboxError::Closed(item));
         }
@@ -305,12 +305,12 @@ impl<T> Outbox<T> {
     /// can first add older items with [`Self::push`]. Each call must be matched by one call of
     /// [`Self::release`].
     pub fn hold_back(&self) {
-        self.lock().hold_count += 1;
+        self.queue.lock().hold_count += 1;
     }
 
     /// Releases the items that were held back, unless another caller still holds them back.
     pub fn release(&self) {
-        let mut queue = self.lock();
+        let mut queue = self.queue.lock();
         queue.hold_count = queue.hold_count.saturating_sub(1);
         if queue.hold_count == 0 {
             queue.release_held_back();
@@ -331,7 +331,7 @@ impl<T> Outbox<T> {
     /// Ends the stream gracefully: the connection will write the waiting items, then `last`, and
     /// then close. Only the first call has an effect.
     pub fn finish(&self, last: Bytes) {
-        let mut queue = self.lock();
+        let mut queue = self.queue.lock();
         if matches!(queue.state, OutboxState::Open) {
             queue.state = OutboxState::Finishing(last);
             if !queue.is_detached {
@@ -344,7 +344,7 @@ impl<T> Outbox<T> {
     /// Ends the stream without writing the waiting items, and returns these items. The connection
     /// will write only `last`, and then close.
     pub fn abort(&self, last: Bytes) -> Vec<OutboxItem<T>> {
-        let mut queue = self.lock();
+        let mut queue = self.queue.lock();
         if !matches!(queue.state, OutboxState::Closed) {
             queue.state = OutboxState::Finishing(last);
             queue.wake_reader();
@@ -354,7 +354,7 @@ impl<T> Outbox<T> {
 
     /// Takes all items, including those that are held back. The outbox stays open for further ones.
     pub fn take_all(&self) -> Vec<OutboxItem<T>> {
-        self.take_items(&mut self.lock())
+        self.take_items(&mut self.queue.lock())
     }
 
     /// Takes all items, and returns two lists: the items that were ready to be written, and the
@@ -365,7 +365,7 @@ impl<T> Outbox<T> {
     /// [`Self::push_or_hold`] holds new items back until the caller collects them. To do so, call
     /// `take_separately` again, or call `close_separately`.
     pub fn take_separately(&self) -> [Vec<OutboxItem<T>>; 2] {
-        let mut queue = self.lock();
+        let mut queue = self.queue.lock();
         if !queue.is_detached {
             queue.is_detached = true;
             queue.hold_count += 1;
@@ -379,7 +379,7 @@ impl<T> Outbox<T> {
     /// Call [`Self::take_separately`] first. Besides taking items, that call stops `release` from
     /// moving held-back items to the main queue, where they would mix with older items.
     pub fn close_separately(&self) -> [Vec<OutboxItem<T>>; 2] {
-        let mut queue = self.lock();
+        let mut queue = self.queue.lock();
         queue.state = OutboxState::Closed;
         self.take_both_lists(&mut queue)
     }
@@ -399,7 +399,7 @@ impl<T> Outbox<T> {
     /// end from [`Self::poll_take`].
     pub async fn ended(&self) {
         poll_fn(|cx| {
-            let mut queue = self.lock();
+            let mut queue = self.queue.lock();
             match queue.state {
                 OutboxState::Open => {
                     queue.register_reader(cx);
@@ -414,7 +414,7 @@ impl<T> Outbox<T> {
     /// Closes the outbox after its connection has ended: refuses all further items, and returns
     /// those that were not written.
     pub fn close(&self) -> Vec<OutboxItem<T>> {
-        let mut queue = self.lock();
+        let mut queue = self.queue.lock();
         queue.state = OutboxState::Closed;
         self.take_items(&mut queue)
     }
@@ -427,7 +427,7 @@ impl<T> Outbox<T> {
 
     /// Total size of the waiting items in bytes.
     pub fn len(&self) -> usize {
-        self.lock().bytes
+        self.queue.lock().bytes
     }
 
     /// Whether no item waits.
@@ -444,7 +444,7 @@ impl<T> Outbox<T> {
         batch: &mut VecDeque<OutboxItem<T>>,
         items_max: usize,
     ) -> Poll<OutboxAction> {
-        let mut queue = self.lock();
+        let mut queue = self.queue.lock();
         if queue.items.is_empty() {
             return match &queue.state {
                 OutboxState::Finishing(last) => Poll::Ready(OutboxAction::Finish(last.clone())),
@@ -476,10 +476,6 @@ impl<T> Outbox<T> {
         self.counted_bytes
             .store(queue.bytes.saturating_sub(queue.returned_bytes), Ordering::Relaxed);
         Poll::Ready(OutboxAction::Write)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, OutboxQueue<T>> {
-        self.queue.lock()
     }
 }
 
@@ -652,7 +648,7 @@ mod tests {
         assert!(push("as long") && push("again"));
         // the peer reads nothing
         let long_ago = Instant::now().checked_sub(BURST_TIME_MAX);
-        outbox.lock().over_limit_since = long_ago;
+        outbox.queue.lock().over_limit_since = long_ago;
         assert!(!push("word") || long_ago.is_none());
     }
 

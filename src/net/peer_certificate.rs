@@ -7,9 +7,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use jabiru_util::units::utf8;
 use jabiru_util::warn;
 use jabiru_xmpp::jid::Domain;
-use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, TrustAnchor, UnixTime};
 use webpki::{
     ALL_VERIFICATION_ALGS, EndEntityCert, KeyUsage, VerifiedPath, anchor_from_trusted_cert,
@@ -18,6 +18,7 @@ use x509_parser::asn1_rs::{Any, Class, Error, FromDer, Sequence, Tag, ToDer};
 use x509_parser::extensions::{GeneralName, GeneralSubtree, NameConstraints};
 
 use crate::dns_name::{server_name, to_ascii};
+use crate::pem_blocks;
 
 /// Maximum number of certificates that are checked besides the server's own; further ones are
 /// ignored. This is an unmeasured default; real chains have 2 to 4 certificates.
@@ -74,29 +75,41 @@ pub enum S2sCertificateError {
     Other(#[source] webpki::Error),
 }
 
+/// Reads the certificates of `file`, or the authorities of the system. The file is in PEM, or has
+/// one certificate in DER, as Windows exports it. Damaged PEM is `InvalidData`.
+pub(crate) fn read_authorities(file: Option<&Path>) -> io::Result<Vec<CertificateDer<'static>>> {
+    let Some(file) = file else {
+        let native = rustls_native_certs::load_native_certs();
+        for error in &native.errors {
+            warn!(%error, "cannot read some of the system's certificate authorities");
+        }
+        return Ok(native.certs);
+    };
+    let bytes = utf8(fs::read(file)?);
+    if x509_parser::parse_x509_certificate(&bytes).is_ok() {
+        return Ok(vec![bytes.into()]);
+    }
+    let text = String::from_utf8_lossy(&bytes);
+    let damaged = |reason| io::Error::new(io::ErrorKind::InvalidData, reason);
+    let blocks = pem_blocks::blocks(&text).map_err(damaged)?.into_iter();
+    Ok(blocks.filter(|(label, _)| *label == "CERTIFICATE").map(|(_, der)| der.into()).collect())
+}
+
 impl Roots {
     /// Reads the authorities from the file at `path`, or those of the system if the path is empty.
     ///
     /// # Errors
     /// [`RootsError`]: the file cannot be read, or contains no valid certificates.
     pub fn read(path: &Path) -> Result<Self, RootsError> {
-        let certificates = if path.as_os_str().is_empty() {
-            let native = rustls_native_certs::load_native_certs();
-            for error in &native.errors {
-                warn!(%error, "cannot read some of the system's certificate authorities");
-            }
-            native.certs
-        } else {
-            let failed = |source| RootsError::Read { path: path.to_owned(), source };
-            let text = fs::read(path).map_err(failed)?;
-            let certificates = CertificateDer::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>();
-            match certificates {
-                Ok(certificates) if !certificates.is_empty() => certificates,
-                _ => {
-                    return Err(RootsError::Pem { path: path.to_owned() });
-                }
-            }
-        };
+        let file = Some(path).filter(|path| !path.as_os_str().is_empty());
+        let no_pem = || RootsError::Pem { path: path.to_owned() };
+        let certificates = read_authorities(file).map_err(|source| match source.kind() {
+            io::ErrorKind::InvalidData => no_pem(),
+            _ => RootsError::Read { path: path.to_owned(), source },
+        })?;
+        if file.is_some() && certificates.is_empty() {
+            return Err(no_pem());
+        }
         let anchor = |certificate: &CertificateDer<'_>| {
             anchor_from_trusted_cert(certificate).map(|anchor| anchor.to_owned()).ok()
         };

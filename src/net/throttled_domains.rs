@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use jabiru_util::info;
 use jabiru_util::units::{Size, Span};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::rate_limit::{TrafficMeter, TrafficRateLimit};
 
@@ -109,7 +109,7 @@ impl ThrottledDomains {
     /// - the domain has used up its budget, or
     /// - the domain is not tracked yet, and the table of domains is full (`DOMAINS_MAX`).
     pub fn throttle(&self, domain: &str, time: Duration, interval: Duration) -> bool {
-        let (now, mut domains) = (Instant::now(), self.lock());
+        let (now, mut domains) = (Instant::now(), self.domains.lock());
         if domains.len() >= DOMAINS_MAX {
             domains.retain(|_, throttle| {
                 throttle.until > now || !throttle.recent_throttle_time(now).is_zero()
@@ -135,7 +135,7 @@ impl ThrottledDomains {
     /// Stops slowing a domain, so that its streams are read at full speed again. Returns whether
     /// the domain was slowed.
     pub fn release(&self, domain: &str) -> bool {
-        let (now, mut domains) = (Instant::now(), self.lock());
+        let (now, mut domains) = (Instant::now(), self.domains.lock());
         let throttle = domains.get_mut(domain).filter(|throttle| throttle.until > now);
         throttle.map(|throttle| throttle.until = now).is_some()
     }
@@ -145,7 +145,7 @@ impl ThrottledDomains {
         if self.domain_count.load(Ordering::Relaxed) == 0 {
             return false;
         }
-        let (now, mut domains) = (Instant::now(), self.lock());
+        let (now, mut domains) = (Instant::now(), self.domains.lock());
         let Some(throttle) = domains.get_mut(domain).filter(|throttle| throttle.until > now) else {
             return false;
         };
@@ -162,7 +162,7 @@ impl ThrottledDomains {
         if self.domain_count.load(Ordering::Relaxed) == 0 {
             return None;
         }
-        let (now, mut domains) = (Instant::now(), self.lock());
+        let (now, mut domains) = (Instant::now(), self.domains.lock());
         let throttle = domains.get(domain)?;
         if throttle.until <= now {
             if throttle.recent_throttle_time(now).is_zero() {
@@ -173,10 +173,6 @@ impl ThrottledDomains {
         }
         let next_allowed = throttle.meter.next_allowed_at(now)?;
         Some(next_allowed.min(now + THROTTLE_CHECK_INTERVAL))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<Box<str>, DomainThrottle>> {
-        self.domains.lock()
     }
 }
 

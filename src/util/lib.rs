@@ -2,6 +2,7 @@
 
 pub mod account_queues;
 pub mod aligned_sleep;
+pub mod backoff;
 pub mod child_process;
 pub mod drain;
 pub mod error_chain;
@@ -10,6 +11,7 @@ pub mod log;
 pub mod log_rate_limiter;
 pub mod metrics;
 pub mod percent;
+pub mod pool;
 pub mod random_id;
 pub mod shell;
 pub mod supervision;

@@ -3,6 +3,7 @@
 pub mod application;
 pub mod circular;
 pub mod content;
+pub mod data_form;
 pub mod date;
 pub mod domain_pair;
 pub mod error;

@@ -1,36 +1,30 @@
-//! HTTPS client for requests to the ACME authority. It limits the time and size of answers, and
-//! records when the authority asks for a pause (`Retry-After`).
+//! Sends the requests of the ACME library, and records when the authority asks for a pause
+//! (`Retry-After`).
 
 use std::future::Future;
-use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
-use std::{fs, io};
 
 use axum::body::{Body, to_bytes};
-use axum::http::header::RETRY_AFTER;
-use axum::http::{HeaderMap, Request, StatusCode};
 use bytes::Bytes;
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioExecutor;
-use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient};
-use jabiru_util::error_chain::error_chain;
+use instant_acme::{BodyWrapper, BytesResponse, Error};
+use jabiru_net::http_client::header::{HeaderMap, RETRY_AFTER};
+use jabiru_net::http_client::{
+    HttpClient, HttpError, HttpLimits, HttpSetupError, Repeat, Request, StatusCode,
+};
+use jabiru_net::service_tls::TrustError;
 use jabiru_util::unix_time::since_1970;
 use parking_lot::Mutex;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
-use rustls::{ClientConfig, RootCertStore};
-use tokio::time::timeout;
 
-/// Time limit for sending one request and receiving its response. This is an unmeasured default.
-const REQUEST_TIME_MAX: Duration = Duration::from_secs(30);
+use crate::acme::config::Config;
 
-/// Maximum size of a response in bytes. This is an unmeasured default, chosen to be far larger than
-/// a certificate chain.
-const ANSWER_BYTES_MAX: usize = 256 << 10;
+/// These are unmeasured defaults. The size is far larger than a certificate chain.
+const LIMITS: HttpLimits = HttpLimits {
+    time_max: Duration::from_secs(30),
+    answer_bytes_max: 256 << 10,
+    connections_max: 4,
+};
 
 /// Upper limit for the pause that an authority asks for with `Retry-After`. A longer pause is
 /// shortened to this value. This is an unmeasured default, chosen because the rate limits of Let's
@@ -41,81 +35,60 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(7 * 86_400);
 /// the end of the pause, in seconds since 1970, or 0 if there is no need to wait.
 pub(super) type SharedRetryAfter = Arc<Mutex<u64>>;
 
-/// HTTPS client for the ACME authority. It trusts only the root certificates that are passed to
-/// [`Self::new`].
+/// HTTPS client for the ACME authority.
 pub(super) struct AcmeHttpClient {
-    client: Client<HttpsConnector<HttpConnector>, BodyWrapper<Bytes>>,
+    client: HttpClient,
     retry_after: SharedRetryAfter,
 }
 
-/// Reads the trusted root certificates: those in a file, or those of the system if the path is
-/// empty.
-///
-/// # Errors
-/// If the file cannot be read, or there are no root certificates.
-pub(super) fn load_roots(path: &Path) -> io::Result<RootCertStore> {
-    let mut roots = RootCertStore::empty();
-    let found = match path.as_os_str().is_empty() {
-        true => rustls_native_certs::load_native_certs().certs,
-        false => CertificateDer::pem_slice_iter(&fs::read(path)?)
-            .collect::<Result<Vec<_>, _>>()
-            .map_err(io::Error::other)?,
-    };
-    match roots.add_parsable_certificates(found) {
-        (0, _) => Err(io::Error::other("there are no certificates in PEM")),
-        _ => Ok(roots),
-    }
-}
-
 impl AcmeHttpClient {
-    /// Creates a client that trusts `roots`. If the authority asks for a pause, the client stores
-    /// the end of the pause in `retry_after`.
+    /// Creates a client that trusts `acme.roots`. If the authority asks for a pause, the client
+    /// stores the end of the pause in `retry_after`.
     ///
     /// # Errors
-    /// Only if the crypto provider lacks TLS 1.2 or 1.3.
-    pub(super) fn new(
-        roots: RootCertStore,
-        retry_after: SharedRetryAfter,
-    ) -> Result<Self, rustls::Error> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let tls = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()?
-            .with_root_certificates(roots)
-            .with_no_client_auth();
-        let connector =
-            HttpsConnectorBuilder::new().with_tls_config(tls).https_only().enable_http1().build();
-        Ok(Self { client: Client::builder(TokioExecutor::new()).build(connector), retry_after })
+    /// A text that names the setting that cannot be used.
+    pub(super) fn new(config: &Config, retry_after: SharedRetryAfter) -> Result<Self, String> {
+        let roots = Some(&*config.roots).filter(|path| !path.as_os_str().is_empty());
+        let directory = config.directory.as_deref().unwrap_or_default();
+        let client = HttpClient::new(directory, roots, LIMITS).map_err(|error| match error {
+            HttpSetupError::Url(reason) => format!("{directory} (acme.directory): {reason}"),
+            HttpSetupError::Trust(TrustError::File(path, reason)) => {
+                format!("{} (acme.roots): {reason}", path.display())
+            }
+            HttpSetupError::Trust(TrustError::NoSystemAuthority) => {
+                "this machine trusts no certificate authority: install ca-certificates, or set acme.roots".into()
+            }
+        })?;
+        Ok(Self { client, retry_after })
     }
 }
 
-impl HttpClient for AcmeHttpClient {
+impl instant_acme::HttpClient for AcmeHttpClient {
     fn request(
         &self,
         request: Request<BodyWrapper<Bytes>>,
     ) -> Pin<Box<dyn Future<Output = Result<BytesResponse, Error>> + Send>> {
-        let host = request.uri().host().unwrap_or_default().to_owned();
-        let (answer, not_before) = (self.client.request(request), Arc::clone(&self.retry_after));
+        let (client, not_before) = (self.client.clone(), Arc::clone(&self.retry_after));
         Box::pin(async move {
-            let exchange = async {
-                let (parts, body) = answer.await?.into_parts();
-                if matches!(
-                    parts.status,
-                    StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE
-                ) {
-                    let until = retry_after(&parts.headers, SystemTime::now());
-                    *not_before.lock() = until;
-                }
-                let body = to_bytes(Body::new(body), ANSWER_BYTES_MAX).await?;
-                Ok::<_, Box<dyn std::error::Error + Send + Sync>>((parts, body))
-            };
-            let failed = |reason: String| Error::Other(format!("{host} {reason}").into());
-            match timeout(REQUEST_TIME_MAX, exchange).await {
-                Ok(Ok((parts, body))) => Ok(BytesResponse { parts, body: Box::new(body) }),
-                Ok(Err(error)) => {
-                    Err(failed(format!("cannot be reached: {}", error_chain(&*error))))
-                }
-                Err(_) => Err(failed("does not answer".into())),
+            let (head, body) = request.into_parts();
+            let host = head.uri.host().unwrap_or_default().to_owned();
+            let body = to_bytes(Body::new(body), usize::MAX).await;
+            let request =
+                Request::from_parts(head, body.map_err(|error| Error::Other(error.into()))?);
+            // the nonce in a request keeps the authority from carrying it out twice (RFC 8555 §6.5)
+            let answer =
+                client.send(request, Repeat::Harmless).await.map_err(|error| match error {
+                    HttpError::Timeout(_) => format!("{host} does not answer"),
+                    error => format!("{host} cannot be reached: {error}"),
+                });
+            let (parts, body) = answer.map_err(|text| Error::Other(text.into()))?.into_parts();
+            if matches!(
+                parts.status,
+                StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE
+            ) {
+                *not_before.lock() = retry_after(&parts.headers, SystemTime::now());
             }
+            Ok(BytesResponse { parts, body: Box::new(body) })
         })
     }
 }

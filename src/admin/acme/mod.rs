@@ -94,8 +94,7 @@ pub fn check(config: &Config) -> Result<(), String> {
     if !config.enabled {
         return Ok(());
     }
-    http::load_roots(&config.roots)
-        .map_err(|error| format!("{} (acme.roots): {error}", config.roots.display()))?;
+    http::AcmeHttpClient::new(config, http::SharedRetryAfter::default())?;
     let key = config.external_account_key_file.as_deref().map(order::read_external_key);
     key.transpose().map(drop)
 }

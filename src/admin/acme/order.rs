@@ -32,7 +32,7 @@ use tokio::time::sleep;
 use zeroize::Zeroizing;
 
 use crate::acme::config::ChallengeKind;
-use crate::acme::http::{AcmeHttpClient, SharedRetryAfter, load_roots};
+use crate::acme::http::{AcmeHttpClient, SharedRetryAfter};
 use crate::acme::rows::{IssuedCertificate, account_key};
 use crate::acme::{Acme, LeafCertificate, TOPIC};
 
@@ -281,10 +281,7 @@ impl Acme {
     }
 
     fn client(&self, retry_after: &SharedRetryAfter) -> Result<AccountBuilder, AcmeOrderError> {
-        let path = &self.config.roots;
-        let roots = load_roots(path)
-            .map_err(|error| failed(format!("{} (acme.roots): {error}", path.display())));
-        let client = AcmeHttpClient::new(roots?, Arc::clone(retry_after)).map_err(failed)?;
+        let client = AcmeHttpClient::new(&self.config, Arc::clone(retry_after)).map_err(failed)?;
         Ok(Account::builder_with_http(Box::new(client)))
     }
 

@@ -17,6 +17,7 @@ use jabiru_store::Table;
 use jabiru_store::change::DurableChange;
 use jabiru_store::readiness::wait_until_joined;
 use jabiru_util::aligned_sleep::aligned_sleep;
+use jabiru_util::backoff::{Backoff, Jitter};
 use jabiru_util::metrics;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_util::{debug, info, warn};
@@ -534,8 +535,7 @@ impl LeafCertificate {
 /// `random`, a number from 0 to 1, then lengthens the pause by at most 50 %. This jitter keeps
 /// clusters whose orders failed at the same time from retrying at the same time.
 fn pause(first: Duration, failures: u32, random: f64) -> Duration {
-    let doubled = first.saturating_mul(2_u32.saturating_pow(failures.saturating_sub(1)));
-    doubled.min(PAUSE_MAX.max(first)).mul_f64(1.0 + random / 2.0)
+    Jitter::Lengthen.apply(Backoff::new(first, PAUSE_MAX.max(first)).pause_after(failures), random)
 }
 
 #[cfg(test)]

@@ -1,12 +1,12 @@
 //! The data forms of a room (XEP-0004): configuration, service discovery and voice requests.
 
 use jabiru_xml::element::Element;
+use jabiru_xmpp::data_form::{SubmittedForm, invalid_form};
 use jabiru_xmpp::error::StanzaError;
 use jabiru_xmpp::namespaces::DATA;
 
 use crate::muc::limits::SETTING_LIMIT;
 use crate::muc::settings::{RoomSettings, Whois};
-use crate::submitted_form::{SubmittedForm, invalid_form};
 
 /// The `FORM_TYPE` of a voice request.
 pub(super) const VOICE_REQUEST: &str = "http://jabber.org/protocol/muc#request";

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use jabiru_xml::element::Element;
+use jabiru_xmpp::data_form::{SubmittedForm, invalid_form};
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{Kind, MessageType};
@@ -17,7 +18,6 @@ use crate::muc::handler::RoomHandler;
 use crate::muc::limits::{ID_LIMIT, REASON_LIMIT};
 use crate::muc::room_parts::{AffiliationEntry, Occupant};
 use crate::muc::step::{RoomChange, RoomRecipients};
-use crate::submitted_form::{SubmittedForm, invalid_form};
 
 /// The maximum number of invitations in one message. A message with more gets an error, and no
 /// invitation is sent. This is an unmeasured default.

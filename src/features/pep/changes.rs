@@ -7,6 +7,7 @@ use bytes::Bytes;
 use jabiru_router::extension::{Effect, IqContext, IqReply, IqResult};
 use jabiru_util::unix_time::micros;
 use jabiru_xml::element::Element;
+use jabiru_xmpp::data_form::invalid_form;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::namespaces::{AVATAR_METADATA, BOOKMARKS, OLD_BOOKMARKS, PUBSUB_ERRORS};
@@ -17,7 +18,6 @@ use crate::pep::pubsub_xml::{self, PepEvent};
 use crate::pep::request::PubsubRequest;
 use crate::pep::store::{PepItem, PepStore};
 use crate::pep::{Pep, avatar, bookmarks, displayed_sync, subscriptions};
-use crate::submitted_form::invalid_form;
 
 /// The text of the error for a form that cannot be applied.
 const UNSUPPORTED: &str = "an option is unknown or repeated, or has a value that is not supported";

@@ -4,11 +4,10 @@ use std::collections::BTreeSet;
 
 use jabiru_session_manager::access_model::AccessModel;
 use jabiru_xml::element::Element;
+use jabiru_xmpp::data_form::{SubmittedField, SubmittedForm};
 use jabiru_xmpp::error::StanzaError;
 use jabiru_xmpp::namespaces::DATA;
 use serde::{Deserialize, Serialize};
-
-use crate::submitted_form::{FormField, SubmittedForm};
 
 /// `FORM_TYPE` of the configuration form.
 const NODE_CONFIG: &str = "http://jabber.org/protocol/pubsub#node_config";
@@ -311,7 +310,10 @@ fn field(var: &str, kind: &str, values: &[&str], known: &[&str]) -> Element {
     values.iter().map(value).fold(field, Element::child)
 }
 
-fn one_of(known: &[&'static str], field: FormField<'_>) -> Result<&'static str, InvalidPepOptions> {
+fn one_of(
+    known: &[&'static str],
+    field: SubmittedField<'_>,
+) -> Result<&'static str, InvalidPepOptions> {
     let value = field.text()?;
     known.iter().copied().find(|word| *word == value).ok_or(InvalidPepOptions)
 }
@@ -327,11 +329,11 @@ fn parse_limit(text: &str) -> Result<Option<u32>, InvalidPepOptions> {
     }
 }
 
-fn parse_text(field: FormField<'_>, bytes_max: usize) -> Result<String, InvalidPepOptions> {
+fn parse_text(field: SubmittedField<'_>, bytes_max: usize) -> Result<String, InvalidPepOptions> {
     Some(field.text()?).filter(|text| text.len() <= bytes_max).ok_or(InvalidPepOptions)
 }
 
-fn parse_groups(field: FormField<'_>) -> Result<BTreeSet<String>, InvalidPepOptions> {
+fn parse_groups(field: SubmittedField<'_>) -> Result<BTreeSet<String>, InvalidPepOptions> {
     let groups: BTreeSet<String> = field.values().collect();
     match groups.iter().map(String::len).sum::<usize>() <= GROUPS_BYTES_MAX {
         true => Ok(groups),
@@ -341,7 +343,10 @@ fn parse_groups(field: FormField<'_>) -> Result<BTreeSet<String>, InvalidPepOpti
 
 /// Accepts an option that cannot be changed, if the field has the value that always applies.
 /// `None` if there is no such option.
-fn check_fixed_option(name: &str, field: FormField<'_>) -> Option<Result<(), InvalidPepOptions>> {
+fn check_fixed_option(
+    name: &str,
+    field: SubmittedField<'_>,
+) -> Option<Result<(), InvalidPepOptions>> {
     let is_fixed_value = match FIXED_FLAGS.iter().find(|(known, _)| *known == name) {
         Some((_, fixed)) => field.boolean().is_ok_and(|value| value == *fixed),
         None => {

@@ -7,12 +7,11 @@ use bytes::Bytes;
 use jabiru_xml::element::Element;
 use jabiru_xml::head::{Ns, Raw};
 use jabiru_xml::pieces::children;
+use jabiru_xmpp::data_form::SubmittedForm;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::kind::{IqType, Kind};
 use jabiru_xmpp::namespaces::{DATA, PUBSUB, PUBSUB_ERRORS, PUBSUB_OWNER, RESULT_SET};
-
-use crate::submitted_form::SubmittedForm;
 
 /// Maximum size of a PEP node's name in bytes. A longer name is refused. This is an unmeasured
 /// default, chosen to be above what clients use and far below the size limit for database keys.

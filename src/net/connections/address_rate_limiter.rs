@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::network;
 use crate::rate_limit::UseRateLimit;
@@ -61,7 +61,7 @@ impl AddressRateLimiter {
     /// # Errors
     /// [`AddressRateError`]. In that case, the quota is unchanged.
     pub fn acquire(&self, address: IpAddr, now: Instant) -> Result<(), AddressRateError> {
-        let mut usage = self.lock();
+        let mut usage = self.usage.lock();
         let client = network::client_key(address);
         if !usage.full_at.contains_key(&client) && !usage.has_capacity(now) {
             return Err(AddressRateError::TableFull);
@@ -76,7 +76,7 @@ impl AddressRateLimiter {
     /// Takes `times` uses from the quota of an address. If fewer are left, the quota is emptied. To
     /// be called for events that have already happened and cannot be refused.
     pub fn charge(&self, address: IpAddr, times: u32, now: Instant) {
-        let mut usage = self.lock();
+        let mut usage = self.usage.lock();
         let client = network::client_key(address);
         if usage.full_at.contains_key(&client) || usage.has_capacity(now) {
             let full_at = usage.full_at.entry(client).or_insert(now);
@@ -89,17 +89,11 @@ impl AddressRateLimiter {
     /// use from the address's quota. This call refunds a part, so that `failures_per_use` failures
     /// together cost one use.
     pub fn refund(&self, address: IpAddr, failures_per_use: u32) {
-        if let Some(full_at) = self.lock().full_at.get_mut(&network::client_key(address)) {
+        if let Some(full_at) = self.usage.lock().full_at.get_mut(&network::client_key(address)) {
             let use_interval = self.limit.use_interval;
             let part = use_interval / failures_per_use.max(1);
             *full_at = full_at.checked_sub(use_interval - part).unwrap_or(*full_at);
         }
-    }
-
-    /// Locks the table, even if a thread has panicked while it held the lock: no panic can leave
-    /// the table inconsistent.
-    fn lock(&self) -> MutexGuard<'_, AddressUsage> {
-        self.usage.lock()
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use jabiru_util::debug;
 use jabiru_util::supervision::{catch_panic, spawn};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
 
@@ -70,7 +70,7 @@ impl<K: PartialEq, R> ResumptionTable<K, R> {
     /// Adds a connected stream, so that `owner` can resume it later. Returns `None` if the table is
     /// full, in which case the stream is not resumable.
     pub fn insert(self: &Arc<Self>, id: String, owner: K) -> Option<ResumptionEntry<K, R>> {
-        let mut slots = self.lock();
+        let mut slots = self.slots.lock();
         if slots.len() >= self.streams_max {
             return None;
         }
@@ -85,7 +85,7 @@ impl<K: PartialEq, R> ResumptionTable<K, R> {
     /// has no such stream, or if the old connection does not end in time.
     pub async fn take_state(&self, id: &str, owner: &K) -> Option<R> {
         self.disconnect(id, owner).await;
-        let mut slots = self.lock();
+        let mut slots = self.slots.lock();
         let slot = slots.remove(id)?;
         match slot.state {
             State::Disconnected(stored, resumed_sender) if slot.owner == *owner => {
@@ -108,7 +108,7 @@ impl<K: PartialEq, R> ResumptionTable<K, R> {
     /// Returns `None` if `owner` has no such stream, or if the connection does not end in time.
     pub async fn read_state<T>(&self, id: &str, owner: &K, read: impl Fn(&R) -> T) -> Option<T> {
         self.disconnect(id, owner).await;
-        match self.lock().get(id) {
+        match self.slots.lock().get(id) {
             Some(ResumptionSlot { owner: stored_owner, state: State::Disconnected(stored, _) })
                 if stored_owner == owner =>
             {
@@ -125,7 +125,7 @@ impl<K: PartialEq, R> ResumptionTable<K, R> {
     /// `change` panics, in which case the stream stays in the table.
     pub fn change_state<T>(&self, id: &str, change: impl FnOnce(&mut R) -> T) -> Option<T> {
         let (mut stored, resumed_sender) = {
-            let mut slots = self.lock();
+            let mut slots = self.slots.lock();
             let slot = slots.get_mut(id)?;
             match std::mem::replace(&mut slot.state, State::Changing) {
                 State::Disconnected(stored, resumed_sender) => (stored, resumed_sender),
@@ -136,7 +136,7 @@ impl<K: PartialEq, R> ResumptionTable<K, R> {
             }
         };
         let result = catch_panic(|| change(&mut stored));
-        if let Some(slot) = self.lock().get_mut(id) {
+        if let Some(slot) = self.slots.lock().get_mut(id) {
             slot.state = State::Disconnected(stored, resumed_sender);
         }
         self.changed.notify_waiters();
@@ -151,7 +151,7 @@ impl<K: PartialEq, R> ResumptionTable<K, R> {
                 let changed = self.changed.notified();
                 tokio::pin!(changed);
                 changed.as_mut().enable();
-                match self.lock().get(id) {
+                match self.slots.lock().get(id) {
                     Some(ResumptionSlot {
                         owner: stored_owner,
                         state: State::Connected(takeover),
@@ -172,7 +172,7 @@ impl<K: PartialEq, R> ResumptionTable<K, R> {
     /// Removes all disconnected streams of `owner`. To be called when the owner has started a new
     /// stream instead of resuming.
     pub fn discard_disconnected(&self, owner: &K) {
-        let mut slots = self.lock();
+        let mut slots = self.slots.lock();
         let is_disconnected = |slot: &mut ResumptionSlot<K, R>| {
             slot.owner == *owner && matches!(slot.state, State::Disconnected(..))
         };
@@ -180,10 +180,6 @@ impl<K: PartialEq, R> ResumptionTable<K, R> {
         drop(slots);
         // after the lock is released, because dropping a state runs code of the caller
         drop(discarded);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, ResumptionSlot<K, R>>> {
-        self.slots.lock()
     }
 }
 
@@ -208,7 +204,7 @@ where
     ) {
         let (table, id) = (Arc::clone(&self.table), self.id.clone());
         let (resumed_sender, mut resumed) = oneshot::channel();
-        if let Some(slot) = table.lock().get_mut(&id) {
+        if let Some(slot) = table.slots.lock().get_mut(&id) {
             slot.state = State::Disconnected(Box::new(stored), resumed_sender);
         }
         table.changed.notify_waiters();
@@ -221,7 +217,7 @@ where
                 _ = &mut resumed => return,
                 () = until => {}
             }
-            let mut slots = table.lock();
+            let mut slots = table.slots.lock();
             let is_waiting = resumed.try_recv() == Err(oneshot::error::TryRecvError::Empty);
             let slot = is_waiting.then(|| slots.remove(&id)).flatten();
             drop(slots);
@@ -235,7 +231,7 @@ where
 impl<K: PartialEq, R> Drop for ResumptionEntry<K, R> {
     /// Removes the stream, unless its state was stored for resumption.
     fn drop(&mut self) {
-        let mut slots = self.table.lock();
+        let mut slots = self.table.slots.lock();
         let is_connected = |slot: &ResumptionSlot<K, R>| matches!(slot.state, State::Connected(_));
         let ended = slots.get(&self.id).is_some_and(is_connected);
         let slot = ended.then(|| slots.remove(&self.id));

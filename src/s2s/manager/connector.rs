@@ -14,6 +14,7 @@ use jabiru_net::ack::{AckSupport, S2sResumeParams};
 use jabiru_net::ack_tracker::OutboxToken;
 use jabiru_net::connection::{ConnectionEvent, StreamConnection};
 use jabiru_net::dns_name::server_name;
+use jabiru_net::happy_eyeballs::connect;
 use jabiru_net::outbox::Outbox;
 use jabiru_net::peer_tls::PeerTlsInfo;
 use jabiru_net::socket::Socket;
@@ -29,7 +30,6 @@ use tokio_rustls::TlsConnector;
 
 use crate::manager::dane::{DaneResult, Tlsa};
 use crate::manager::endpoint::{S2sEndpoint, S2sTlsMode};
-use crate::manager::happy_eyeballs::connect;
 use crate::manager::link_error::S2sLinkError;
 use crate::manager::resolver::{ResolveError, S2sResolver};
 use crate::manager::trust::{S2sPeerTrust, Trust};

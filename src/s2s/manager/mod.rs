@@ -8,7 +8,6 @@ pub mod connector;
 pub mod dane;
 pub mod endpoint;
 pub mod flow_queues;
-pub mod happy_eyeballs;
 pub mod incoming_streams;
 pub mod link;
 pub mod link_error;

@@ -1,19 +1,14 @@
 //! Authentication by an HTTP service that the operator provides. This server sends POST requests.
 //! The bodies of requests and answers are JSON objects, which docs/directory.md describes.
 
-use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
-use axum::body::Body;
-use hyper::body::Incoming;
-use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
-use hyper::{Method, Request, Response};
-use jabiru_util::debug;
+use jabiru_net::http_client::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
+use jabiru_net::http_client::{HttpClient, HttpLimits, Method, Repeat};
 use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 
-use crate::auth::http_endpoint::{HttpAuthConnection, HttpEndpoint, read_body};
-use crate::auth::pool::{IDLE_TIME_MAX, Pool, PoolSlot};
 use crate::auth::{
     Abilities, AuthAnswer, AuthBackend, AuthOperation, AuthReply, ServiceError, config, read_secret,
 };
@@ -24,11 +19,10 @@ const ANSWER_BYTES_MAX: usize = 16 << 10;
 
 #[derive(Debug)]
 pub(super) struct HttpBackend {
-    endpoint: HttpEndpoint,
+    client: HttpClient,
     /// The value of the `Authorization` header. If it is `None`, requests are sent without that
     /// header.
     secret: Option<HeaderValue>,
-    pool: Arc<Pool<HttpAuthConnection>>,
 }
 
 /// JSON body of a request to the service.
@@ -56,9 +50,14 @@ enum AnswerWord {
 }
 
 impl HttpBackend {
-    pub(super) fn new(section: &config::HttpAuthConfig) -> Result<Self, ServiceError> {
-        let endpoint =
-            HttpEndpoint::new("auth.http.url", &section.url, section.ca_file.as_deref())?;
+    pub(super) fn new(
+        section: &config::HttpAuthConfig,
+        time_max: Duration,
+    ) -> Result<Self, ServiceError> {
+        let connections_max = section.connections_max;
+        let limits = HttpLimits { time_max, answer_bytes_max: ANSWER_BYTES_MAX, connections_max };
+        let client = HttpClient::new(&section.url, section.ca_file.as_deref(), limits)
+            .map_err(|error| ServiceError::of_url("auth.http.url", &section.url, error))?;
         let secret = match &section.secret_file {
             Some(path) => {
                 let value = format!("Bearer {}", *read_secret(path)?);
@@ -71,15 +70,7 @@ impl HttpBackend {
             }
             None => None,
         };
-        Ok(Self { endpoint, secret, pool: Pool::new(section.connections_max, IDLE_TIME_MAX) })
-    }
-
-    fn request(&self, body: Vec<u8>) -> Request<Body> {
-        let mut request = self.endpoint.request(Method::POST, Body::from(body));
-        let headers = request.headers_mut();
-        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        headers.extend(self.secret.clone().map(|secret| (AUTHORIZATION, secret)));
-        request
+        Ok(Self { client, secret })
     }
 }
 
@@ -100,52 +91,25 @@ impl AuthBackend for HttpBackend {
             password: operation.password(),
         };
         let body = serde_json::to_vec(&request).map_err(ServiceError::new)?;
-        let slot = self.pool.acquire().await;
-        // the service may close an idle connection while a request is on its way; the request is
-        // then sent again on a new connection. A registration or removal must not be sent twice,
-        // because the service would refuse the second one, so it never uses an idle connection. The
-        // idle connection is closed instead, to keep within the maximum number of connections
-        let runs_once = matches!(operation, AuthOperation::Register(_) | AuthOperation::Remove);
-        let idle = open_idle_connection(&slot).await;
-        if let Some(mut connection) = idle.filter(|_| !runs_once) {
-            match connection.send_request(self.request(body.clone())).await {
-                Ok(response) => return read_answer(slot, connection, response).await,
-                Err(error) => debug!(%error, "the authentication service has closed a connection"),
-            }
-        }
-        let mut connection = self.endpoint.connect().await?;
-        let response = connection.send_request(self.request(body)).await;
-        read_answer(slot, connection, response.map_err(ServiceError::new)?).await
+        let mut request = self.client.request(Method::POST, body.into());
+        let headers = request.headers_mut();
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        headers.extend(self.secret.clone().map(|secret| (AUTHORIZATION, secret)));
+        let repeat = match operation {
+            // the service would refuse a second registration or removal
+            AuthOperation::Register(_) | AuthOperation::Remove => Repeat::Never,
+            _ => Repeat::Harmless,
+        };
+        let body = self.client.fetch(request, repeat).await.map_err(ServiceError::of_connection)?;
+        let response: AuthResponse = serde_json::from_slice(&body)
+            .map_err(|error| ServiceError(format!("its answer is not understood: {error}")))?;
+        Ok(AuthReply::from(match response.answer {
+            AnswerWord::Yes => AuthAnswer::Yes,
+            AnswerWord::No => AuthAnswer::No,
+            AnswerWord::Unknown => AuthAnswer::Unknown,
+            AnswerWord::Unsupported => AuthAnswer::Unsupported,
+        }))
     }
-}
-
-/// Takes an open, idle connection from the pool. Returns `None` if the pool has none.
-async fn open_idle_connection(slot: &PoolSlot<HttpAuthConnection>) -> Option<HttpAuthConnection> {
-    loop {
-        let mut idle = slot.take_idle()?;
-        if idle.ready().await.is_ok() {
-            return Some(idle);
-        }
-    }
-}
-
-/// Reads the service's answer to a request. Then puts the connection back into the pool for the
-/// next request.
-async fn read_answer(
-    slot: PoolSlot<HttpAuthConnection>,
-    connection: HttpAuthConnection,
-    response: Response<Incoming>,
-) -> Result<AuthReply, ServiceError> {
-    let body = read_body(response, ANSWER_BYTES_MAX).await?;
-    let response: AuthResponse = serde_json::from_slice(&body)
-        .map_err(|error| ServiceError(format!("its answer is not understood: {error}")))?;
-    slot.put_back(connection);
-    Ok(AuthReply::from(match response.answer {
-        AnswerWord::Yes => AuthAnswer::Yes,
-        AnswerWord::No => AuthAnswer::No,
-        AnswerWord::Unknown => AuthAnswer::Unknown,
-        AnswerWord::Unsupported => AuthAnswer::Unsupported,
-    }))
 }
 
 #[cfg(test)]
@@ -176,7 +140,7 @@ mod tests {
         });
         let url = format!("http://127.0.0.1:{port}/");
         let section = config::HttpAuthConfig { url, ..Default::default() };
-        let backend = HttpBackend::new(&section).expect("an address");
+        let backend = HttpBackend::new(&section, Duration::from_secs(60)).expect("an address");
         let romeo = BareJid::parse("romeo@im").expect("an address");
         for operation in
             [AuthOperation::Exists, AuthOperation::Exists, AuthOperation::Register("x")]

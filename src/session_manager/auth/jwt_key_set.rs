@@ -4,14 +4,13 @@
 //! Any text could be a shared secret. But a text that others know, such as a public key or an error
 //! page, must never become one, because anyone could then sign tokens.
 
+use jabiru_net::pem_blocks;
 use jsonwebtoken::jwk::Jwk;
 use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey};
 use serde_json::Value;
 use x509_parser::parse_x509_certificate;
 use x509_parser::prelude::FromDer;
 use x509_parser::x509::SubjectPublicKeyInfo;
-
-use crate::auth::pem;
 
 /// Minimum length in bytes of a secret that is shared with the issuer (RFC 7518 §3.2).
 const SECRET_BYTES_MIN: usize = 32;
@@ -84,8 +83,8 @@ impl JwtKeySet {
             Err(error) if text.starts_with('{') || text.contains("\"kty\"") => {
                 return Err(format!("it is not valid JSON: {error}"));
             }
-            _ if text.contains(pem::BEGIN) => structured(without_ids(pem_keys(text)?)),
-            _ => match der_key(bytes).or_else(|| der_key(&pem::decode(text)?)) {
+            _ if text.contains(pem_blocks::BEGIN) => structured(without_ids(pem_keys(text)?)),
+            _ => match der_key(bytes).or_else(|| der_key(&pem_blocks::decode(text)?)) {
                 Some(key) => structured(without_ids(vec![key])),
                 None => secret(bytes.trim_ascii(), text)?,
             },
@@ -167,13 +166,13 @@ fn json_key(json: &Value) -> Option<JwtKey> {
     }
     let jwk = serde_json::from_value::<Jwk>(json.clone()).ok();
     let key = jwk.and_then(|jwk| DecodingKey::from_jwk(&jwk).ok());
-    let key = key.or_else(|| der_key(&pem::decode(json.get("x5c")?.get(0)?.as_str()?)?))?;
+    let key = key.or_else(|| der_key(&pem_blocks::decode(json.get("x5c")?.get(0)?.as_str()?)?))?;
     Some(JwtKey { id: text("kid").map(str::to_owned), key })
 }
 
 /// Reads all public keys of a PEM text. Of a chain of certificates, the authorities are left out.
 fn pem_keys(text: &str) -> Result<Vec<DecodingKey>, String> {
-    let blocks = pem::blocks(text)?;
+    let blocks = pem_blocks::blocks(text)?;
     let parsed = blocks.iter().filter_map(|(_, der)| parse_x509_certificate(der).ok());
     let certificates: Vec<_> = parsed.map(|(_, certificate)| certificate).collect();
     let is_authority = |der: &[u8]| {

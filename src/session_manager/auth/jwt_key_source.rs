@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use axum::body::Body;
-use hyper::Method;
+use bytes::Bytes;
+use jabiru_net::http_client::{HttpClient, HttpLimits, Method, Repeat};
 use jabiru_util::units::utf8;
 use jabiru_util::unix_time::now_millis;
 use jabiru_util::{info, warn};
@@ -16,7 +16,6 @@ use jsonwebtoken::Algorithm;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use crate::auth::http_endpoint::{HttpEndpoint, read_body};
 use crate::auth::jwt_key_set::JwtKeySet;
 use crate::auth::{ServiceError, ServiceFault, config, no_answer_within, unreadable};
 
@@ -52,7 +51,7 @@ enum KeyPlace {
 
 #[derive(Debug)]
 struct KeyUrl {
-    endpoint: HttpEndpoint,
+    client: HttpClient,
     /// Time limit for one fetch. It is shorter than that of a login, so that tokens with unknown key
     /// ids cannot make the whole service count as failing.
     time_max: Duration,
@@ -89,10 +88,14 @@ impl JwtKeySource {
             state.keys = Some(Arc::new(read_file(&section.key_file, &algorithms)?));
             KeyPlace::File(section.key_file.clone())
         } else {
-            let ca_file = section.ca_file.as_deref();
+            let (url, time_max) = (&section.key_url, login_time_max * 4 / 5);
+            let limits =
+                HttpLimits { time_max, answer_bytes_max: KEYS_BYTES_MAX, connections_max: 1 };
+            let client = HttpClient::new(url, section.ca_file.as_deref(), limits);
             KeyPlace::Url(Box::new(KeyUrl {
-                endpoint: HttpEndpoint::new("auth.jwt.key_url", &section.key_url, ca_file)?,
-                time_max: login_time_max * 4 / 5,
+                client: client
+                    .map_err(|error| ServiceError::of_url("auth.jwt.key_url", url, error))?,
+                time_max,
                 unknown_id_at: tokio::sync::Mutex::default(),
             }))
         };
@@ -189,20 +192,16 @@ impl JwtKeySource {
 
     /// Asks the issuer for its keys. Returns whether it has sent usable ones.
     async fn fetch(&self, url: &KeyUrl) -> bool {
-        let download = async {
-            let mut connection = url.endpoint.connect().await?;
-            let request = url.endpoint.request(Method::GET, Body::empty());
-            let response = connection.send_request(request).await.map_err(ServiceError::new)?;
-            let body = read_body(response, KEYS_BYTES_MAX).await?;
+        let request = url.client.request(Method::GET, Bytes::new());
+        let body = url.client.fetch(request, Repeat::Harmless).await;
+        let keys = body.map_err(ServiceError::of_connection).and_then(|body| {
             let keys =
                 JwtKeySet::parse(&utf8(body.into()), &self.algorithms).map_err(ServiceError)?;
             match keys.has_secret() {
                 true => Err(ServiceError::new("it has something other than public keys")),
                 false => Ok(keys),
             }
-        };
-        let keys = timeout(url.time_max, download).await;
-        let keys = keys.unwrap_or_else(|_| Err(no_answer_within(url.time_max)));
+        });
         let is_good = keys.is_ok();
         let pause = if is_good { FETCH_INTERVAL } else { RETRY_INTERVAL };
         self.state.lock().due_at = Instant::now() + pause;

@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
+use jabiru_net::service_tls;
+use jabiru_util::pool::{IDLE_TIME_MAX, Pool};
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, warn};
 use jabiru_xmpp::jid::{BareJid, Domain};
@@ -20,11 +22,10 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
-use crate::auth::pool::{IDLE_TIME_MAX, Pool};
 use crate::auth::{
     Abilities, AuthAnswer, AuthBackend, AuthOperation, AuthReply, DirectoryEntry, DirectorySearch,
     OBJECT_SID, PRIMARY_GROUP_ATTRIBUTES, SearchScope, ServiceError, config, ldap_entry_state,
-    names_account, read_secret, tls,
+    names_account, read_secret,
 };
 
 /// Number of entries on each page of a search result. Active Directory returns at most 1,000 by
@@ -120,7 +121,8 @@ impl LdapBackend {
             server.starts_with("ldaps://") || section.start_tls && server.starts_with("ldap://")
         };
         let tls = section.servers.iter().any(uses_tls);
-        let tls = tls.then(|| tls::client_config(section.ca_file.as_deref())).transpose()?;
+        let tls = tls.then(|| service_tls::client_config(section.ca_file.as_deref()));
+        let tls = tls.transpose().map_err(ServiceError::new)?;
         let password = section.password_file.as_deref().map(read_secret).transpose()?;
         Ok(Self(Arc::new(LdapDirectory {
             password: password.unwrap_or_default(),
@@ -262,8 +264,9 @@ impl LdapDirectory {
         if let Some(tls) = &self.tls {
             settings = settings.set_config(Arc::clone(tls));
         }
-        let (connection, ldap) =
-            LdapConnAsync::with_settings(settings, server).await.map_err(tls::connection_error)?;
+        let (connection, ldap) = LdapConnAsync::with_settings(settings, server)
+            .await
+            .map_err(ServiceError::of_connection)?;
         spawn(async move {
             if let Err(error) = connection.drive().await {
                 debug!(%error, "a connection to the directory has ended");

@@ -7,7 +7,6 @@
 
 pub mod config;
 mod http;
-mod http_endpoint;
 mod jwt;
 mod jwt_key_set;
 mod jwt_key_source;
@@ -15,10 +14,7 @@ mod jwt_key_source;
 mod ldap;
 #[cfg(feature = "ldap")]
 mod ldap_entry_state;
-mod pem;
-mod pool;
 mod program;
-mod tls;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -27,7 +23,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
+use jabiru_net::http_client::HttpSetupError;
 use jabiru_util::aligned_sleep::aligned_sleep;
+use jabiru_util::backoff::Backoff;
 use jabiru_util::supervision::spawn_critical;
 use jabiru_util::units::read_text;
 use jabiru_util::unix_time::now_millis;
@@ -296,6 +294,26 @@ impl ServiceError {
     pub fn new(text: impl fmt::Display) -> Self {
         Self(text.to_string())
     }
+
+    /// The error for a request that has failed. If the certificate of the service was refused, it
+    /// says how to trust it.
+    fn of_connection(error: impl fmt::Display) -> Self {
+        let text = error.to_string();
+        if text.contains("invalid peer certificate") && !text.to_lowercase().contains("expired") {
+            return Self(format!(
+                "{text}: to trust it, put the server's own certificate into ca_file"
+            ));
+        }
+        Self(text)
+    }
+
+    /// The error for `url`, the value of the configuration key `key`, or for its `ca_file`.
+    fn of_url(key: &str, url: &str, error: HttpSetupError) -> Self {
+        match error {
+            HttpSetupError::Url(reason) => Self(format!("{key}: {url}: {reason}")),
+            HttpSetupError::Trust(error) => Self::new(error),
+        }
+    }
 }
 
 /// Shows the name of the operation, and no password.
@@ -344,7 +362,7 @@ impl ServiceHealth {
             self.failures = self.failures.saturating_add(1);
         }
         if let Some(extra) = self.failures.checked_sub(FAILURES_MAX) {
-            let pause = PAUSE_MIN.saturating_mul(1 << extra.min(8)).min(PAUSE_MAX);
+            let pause = Backoff::new(PAUSE_MIN, PAUSE_MAX).pause_after(extra + 1);
             self.paused_until = Some(now + pause);
         }
         let interval = if self.failing_since.is_some() { LOG_INTERVAL } else { LOG_INTERVAL_MIN };
@@ -374,7 +392,9 @@ impl AuthService {
             Config { ldap: Some(ldap), .. } => {
                 ("LDAP", Box::new(ldap::LdapBackend::new(ldap.clone(), timeout)?))
             }
-            Config { http: Some(http), .. } => ("HTTP", Box::new(http::HttpBackend::new(http)?)),
+            Config { http: Some(http), .. } => {
+                ("HTTP", Box::new(http::HttpBackend::new(http, timeout)?))
+            }
             Config { jwt: Some(jwt), .. } => ("JWT", Box::new(jwt::JwtBackend::new(jwt, timeout)?)),
             Config { program: Some(program), .. } => {
                 ("program", Box::new(program::ProgramBackend::new(program, timeout)?))

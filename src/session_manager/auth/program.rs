@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use jabiru_util::child_process;
+use jabiru_util::pool::Pool;
 use jabiru_util::supervision::spawn;
 use jabiru_util::{info, warn};
 use jabiru_xmpp::jid::BareJid;
@@ -17,7 +18,6 @@ use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
-use crate::auth::pool::Pool;
 use crate::auth::{
     Abilities, AuthAnswer, AuthBackend, AuthOperation, AuthReply, ServiceError, config,
 };

@@ -5,13 +5,13 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
 /// What the first line of a block begins with.
-pub(super) const BEGIN: &str = "-----BEGIN";
+pub const BEGIN: &str = "-----BEGIN";
 
 /// Returns the label and the content of each block.
 ///
 /// # Errors
 /// A text that says which block is damaged.
-pub(super) fn blocks(text: &str) -> Result<Vec<(&str, Vec<u8>)>, String> {
+pub fn blocks(text: &str) -> Result<Vec<(&str, Vec<u8>)>, String> {
     fn block(text: &str) -> Option<(&str, Vec<u8>)> {
         let (label, rest) = text.split_once("-----")?;
         let (content, _) = rest.split_once("-----END")?;
@@ -24,6 +24,6 @@ pub(super) fn blocks(text: &str) -> Result<Vec<(&str, Vec<u8>)>, String> {
 }
 
 /// Decodes Base64 with any white space in it.
-pub(super) fn decode(text: &str) -> Option<Vec<u8>> {
+pub fn decode(text: &str) -> Option<Vec<u8>> {
     STANDARD.decode(text.split_whitespace().collect::<String>()).ok()
 }

@@ -1,10 +1,9 @@
-//! TLS settings for connections to external authentication services.
+//! TLS settings for connections to services that the operator has configured: directories and
+//! HTTP services.
 
-use std::fmt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use jabiru_util::units::utf8;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};
@@ -15,7 +14,20 @@ use rustls::{
 use x509_parser::certificate::X509Certificate;
 use x509_parser::parse_x509_certificate;
 
-use crate::auth::{ServiceError, pem, unreadable};
+use crate::peer_certificate::read_authorities;
+
+/// There is no certificate that could be trusted.
+#[derive(Debug, thiserror::Error)]
+pub enum TrustError {
+    /// The file cannot be used, for this reason.
+    #[error("cannot read {0}: {1}")]
+    File(PathBuf, String),
+    /// No file is named, and the system has no authorities.
+    #[error(
+        "this machine trusts no certificate authority: install ca-certificates, or name a ca_file"
+    )]
+    NoSystemAuthority,
+}
 
 /// Accepts a server whose own certificate is in `ca_file`, whatever names and extensions it has.
 /// Other servers need a certificate for their name from a trusted authority.
@@ -28,57 +40,35 @@ struct PinningVerifier {
 
 /// Returns a TLS configuration that trusts the certificates in `ca_file`, as authorities and as
 /// servers. If `ca_file` is `None`, it trusts the authorities of the system.
-pub(super) fn client_config(ca_file: Option<&Path>) -> Result<Arc<ClientConfig>, ServiceError> {
-    let pinned = ca_file.map(read_certificates).transpose()?;
-    let certificates =
-        pinned.clone().unwrap_or_else(|| rustls_native_certs::load_native_certs().certs);
+///
+/// # Errors
+/// [`TrustError`].
+pub fn client_config(ca_file: Option<&Path>) -> Result<Arc<ClientConfig>, TrustError> {
+    let unusable = |reason: String| match ca_file {
+        Some(path) => TrustError::File(path.to_owned(), reason),
+        None => TrustError::NoSystemAuthority,
+    };
+    let certificates = read_authorities(ca_file).map_err(|error| unusable(error.to_string()))?;
+    let pinned = if ca_file.is_some() { certificates.clone() } else { Vec::new() };
     let mut roots = RootCertStore::empty();
-    let (count, _) = roots.add_parsable_certificates(certificates);
-    if count == 0 {
-        let nothing = "this machine trusts no certificate authority: install ca-certificates, or name a ca_file";
-        return Err(match ca_file {
-            Some(path) => unreadable(path, &"it contains no certificate in PEM"),
-            None => ServiceError::new(nothing),
-        });
-    }
+    roots.add_parsable_certificates(certificates);
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let authorities =
-        WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider));
+        WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider)).build();
     let verifier = PinningVerifier {
-        pinned: pinned.unwrap_or_default(),
-        authorities: authorities.build().map_err(ServiceError::new)?,
+        pinned,
+        // without revocation lists, the builder fails only for lack of roots
+        authorities: authorities
+            .map_err(|_| unusable("it contains no certificate in PEM".into()))?,
         algorithms: provider.signature_verification_algorithms,
     };
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
-        .map_err(ServiceError::new)?
+        .expect("ring has cipher suites for TLS 1.2 and 1.3")
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth();
     Ok(Arc::new(config))
-}
-
-/// The error for a connection that could not be made. If the certificate was refused, it says how
-/// to trust it.
-pub(super) fn connection_error(error: impl fmt::Display) -> ServiceError {
-    let text = error.to_string();
-    match text.contains("invalid peer certificate") && !text.to_lowercase().contains("expired") {
-        true => ServiceError(format!(
-            "{text}: to trust it, put the server's own certificate into ca_file"
-        )),
-        false => ServiceError(text),
-    }
-}
-
-/// Reads the certificates of a file in PEM, or the only one of a file in DER, as Windows exports it.
-fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, ServiceError> {
-    let bytes = std::fs::read(path).map(utf8).map_err(|error| unreadable(path, &error))?;
-    if parse_x509_certificate(&bytes).is_ok() {
-        return Ok(vec![bytes.into()]);
-    }
-    let text = String::from_utf8_lossy(&bytes);
-    let blocks = pem::blocks(&text).map_err(|error| unreadable(path, &error))?.into_iter();
-    Ok(blocks.filter(|(label, _)| *label == "CERTIFICATE").map(|(_, der)| der.into()).collect())
 }
 
 impl PinningVerifier {
