@@ -7,6 +7,7 @@ use jabiru_features::muc;
 use jabiru_session_manager::accounts;
 use jabiru_store::events::DurableSettings;
 use jabiru_store::fields::FieldCodec;
+use jabiru_store::node_registry::NODES;
 use jabiru_store::schema::{SchemaError, TableRegistry};
 
 use crate::config::Config;
@@ -23,8 +24,12 @@ pub(super) fn durable_settings(config: &Config) -> Result<DurableSettings, Schem
     // having been away for too long.
     let comparison_interval =
         DurableSettings::default().comparison_interval.min(tombstones_kept / 8);
-    let tables =
-        [jabiru_session_manager::tables(), jabiru_features::tables(), jabiru_admin::tables()];
+    let tables = [
+        vec![NODES.schema()],
+        jabiru_session_manager::tables(),
+        jabiru_features::tables(),
+        jabiru_admin::tables(),
+    ];
     let tables = Arc::new(TableRegistry::new(tables.concat())?);
     Ok(DurableSettings { tombstones_kept, comparison_interval, field_codecs: FIELD_CODECS, tables })
 }

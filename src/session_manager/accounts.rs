@@ -2,7 +2,7 @@
 //! has on its disk. The table holds salted keys, never the passwords themselves.
 //!
 //! After a network split, conflicting versions of an account's row are merged field by field
-//! ([`FIELDS`]). The fields are the password, the ban and the removal mark. For each field, the
+//! ([`ACCOUNTS`]). The fields are the password, the ban and the removal mark. For each field, the
 //! latest change wins.
 //!
 //! Methods that change an existing row read it first, so they must not run concurrently. They must
@@ -23,8 +23,11 @@ use jabiru_sasl::credentials::{Credentials, InvalidPassword, Iterations, SALT_BY
 use jabiru_store::change::{ChangeConfirmation, ChangeError, DurableChange, Precondition};
 use jabiru_store::engine::StoreError;
 use jabiru_store::fields::{FieldCodec, FieldValues, without_field_times};
+use jabiru_store::owner_rows::{OwnerRows, Page};
 use jabiru_store::restore::AccountLikeness;
 use jabiru_store::row_owners::AccountIncarnation;
+use jabiru_store::schema::TableSchema;
+use jabiru_store::table::OwnerTable;
 use jabiru_store::{DurableTables, Table};
 use jabiru_util::unix_time::{now_seconds, system_time};
 use jabiru_xmpp::jid::BareJid;
@@ -33,6 +36,20 @@ use serde::{Deserialize, Serialize};
 
 use crate::accounts::external_accounts::ExternalAccounts;
 use crate::accounts::sha512_keys::sha512_keys_change;
+
+/// The row of each account, with its field times.
+pub const ACCOUNTS: OwnerTable<(), Bytes> =
+    OwnerTable::of_names(1, "accounts").merged_by_fields(split, join);
+
+/// The tables of accounts and of their credentials.
+pub(super) const TABLES: &[TableSchema] = &[
+    ACCOUNTS.schema(),
+    external_accounts::ANSWERS.schema(),
+    login_tokens::LOGIN_TOKENS.schema(),
+    removed_names::REMOVED_NAMES.schema(),
+    sha512_keys::SHA512_KEYS.schema(),
+    token_identities::IDENTITIES.schema(),
+];
 
 /// How a row of the table `accounts` is split into the fields that are merged independently.
 pub const FIELDS: FieldCodec = FieldCodec { table: Table::Accounts, split, join };
@@ -225,7 +242,7 @@ impl AccountStore {
     /// # Errors
     /// [`StoreError`] if the store cannot be read.
     pub fn exists(&self, account: &BareJid) -> Result<bool, StoreError> {
-        let Some(stored) = self.durable.get(Table::Accounts, key(account))? else {
+        let Some(stored) = self.rows(account)?.get(&ACCOUNTS, &())? else {
             return Ok(false);
         };
         // a row that cannot be decoded still belongs to an account
@@ -325,7 +342,8 @@ impl AccountStore {
     ) -> DurableChange {
         let status = AccountStatus { ban, ..AccountStatus::default() };
         let row = AccountRow { credentials, status };
-        DurableChange::put(Table::Accounts, key(account), row.encode())
+        ACCOUNTS
+            .put(account.as_str(), &(), &row.encode().into())
             .with_precondition(Precondition::Absent)
     }
 
@@ -377,8 +395,8 @@ impl AccountStore {
         &self,
         account: &BareJid,
     ) -> Result<ChangeConfirmation, ChangeError> {
-        let change = DurableChange::remove(Table::Accounts, key(account))
-            .with_precondition(Precondition::Present);
+        let change =
+            ACCOUNTS.remove(account.as_str(), &()).with_precondition(Precondition::Present);
         self.durable.change([change]).await
     }
 
@@ -410,17 +428,14 @@ impl AccountStore {
     /// # Errors
     /// [`StoreError`] if the store cannot be read.
     pub fn incarnation(&self, account: &BareJid) -> Result<Option<AccountIncarnation>, StoreError> {
-        self.durable.incarnation(account.as_str())
+        self.rows(account)?.incarnation()
     }
 
     /// Returns a page of removed accounts, starting at the address `from`. Callers use it to find
     /// data that these accounts have left behind. An account is listed only as long as the
     /// tombstone of its row exists.
     pub fn removed(&self, from: &str) -> Result<AccountPage<String>, StoreError> {
-        let (keys, next) =
-            self.durable.tombstone_keys(Table::Accounts, from.as_bytes(), LIST_ROWS)?;
-        let text = |bytes: Vec<u8>| String::from_utf8(bytes).ok();
-        Ok((keys.into_iter().filter_map(text).collect(), next.and_then(text)))
+        self.durable.scan_removed_blocking(&ACCOUNTS, from.as_bytes(), LIST_ROWS).map(account_page)
     }
 
     /// Returns a page of the accounts that reuse the name of a removed account, starting at the
@@ -429,9 +444,7 @@ impl AccountStore {
     /// # Errors
     /// [`StoreError`] if the store cannot be read.
     pub fn recreated(&self, from: &str) -> Result<AccountPage<String>, StoreError> {
-        let (keys, next) = self.durable.recreated_accounts(from.as_bytes(), LIST_ROWS)?;
-        let text = |bytes: Vec<u8>| String::from_utf8(bytes).ok();
-        Ok((keys.into_iter().filter_map(text).collect(), next.and_then(text)))
+        self.durable.recreated_accounts(from.as_bytes(), LIST_ROWS).map(account_page)
     }
 
     /// A page of the accounts that are being removed. The page starts at the address `from`.
@@ -447,11 +460,16 @@ impl AccountStore {
         from: &str,
         pick: impl Fn(String, Option<AccountRow>) -> Option<T>,
     ) -> Result<AccountPage<T>, StoreError> {
-        let (rows, next) = self.durable.scan(Table::Accounts, from.as_bytes(), LIST_ROWS)?;
-        let text = |bytes: Vec<u8>| String::from_utf8(bytes).ok();
-        let picked =
-            rows.into_iter().filter_map(|(key, row)| pick(text(key)?, AccountRow::decode(&row)));
-        Ok((picked.collect(), next.and_then(text)))
+        let page = self.durable.scan_table_blocking(&ACCOUNTS, from.as_bytes(), LIST_ROWS)?;
+        let picked = page
+            .rows
+            .into_iter()
+            .filter_map(|(name, (), row)| pick(name, AccountRow::decode(&row)));
+        Ok(account_page(Page { rows: picked.collect(), next: page.next }))
+    }
+
+    fn rows<'a>(&'a self, account: &'a BareJid) -> Result<OwnerRows<'a>, StoreError> {
+        self.durable.loaded(account.as_str())
     }
 
     fn row(&self, account: &BareJid) -> Result<Option<AccountRow>, StoreError> {
@@ -461,7 +479,7 @@ impl AccountStore {
     /// Returns an account's row both as raw bytes and in decoded form, or `None` if there is no
     /// row. An update needs the raw bytes to determine which fields have changed.
     fn read(&self, account: &BareJid) -> Result<Option<(Bytes, AccountRow)>, StoreError> {
-        let Some(stored) = self.durable.get(Table::Accounts, key(account))? else {
+        let Some(stored) = self.rows(account)?.get(&ACCOUNTS, &())? else {
             return Ok(None);
         };
         let unreadable = || StoreError {
@@ -492,15 +510,15 @@ impl AccountStore {
         row: AccountRow,
         other_changes: Vec<DurableChange>,
     ) -> Result<ChangeConfirmation, ChangeError> {
-        let change = DurableChange::put(Table::Accounts, key(account), row.encode());
+        let change = ACCOUNTS.put(account.as_str(), &(), &row.encode().into());
         let change = change.based_on(stored).with_precondition(Precondition::Present);
         let changes: Vec<DurableChange> = std::iter::once(change).chain(other_changes).collect();
         self.durable.change(changes).await
     }
 }
 
-fn key(account: &BareJid) -> &[u8] {
-    account.as_str().as_bytes()
+fn account_page<T>(page: Page<T>) -> AccountPage<T> {
+    (page.rows, page.next.and_then(|next| String::from_utf8(next).ok()))
 }
 
 fn derive_keys(

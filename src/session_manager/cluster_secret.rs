@@ -6,8 +6,8 @@
 //! - To authenticate upload slots, and the ids of requests that are delegated to components.
 //!
 //! The cookie is the shared key with which nodes authenticate each other. In a new cluster, the
-//! node whose name sorts first derives the secret from the cookie, and writes the secret into the
-//! durable table `settings`. The secret stays the same when the cookie changes. Two nodes that are
+//! node whose name sorts first derives the secret from the cookie, and writes the secret into a
+//! durable table. The secret stays the same when the cookie changes. Two nodes that are
 //! not connected may each write a secret. Once they are connected, all nodes use the older one.
 
 use std::sync::Arc;
@@ -16,18 +16,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use jabiru_cluster::keyring::Keyring;
 use jabiru_cluster::members::ClusterMember;
-use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::DurableTables;
+use jabiru_store::change::ChangeError;
 use jabiru_store::readiness::wait_until_joined;
+use jabiru_store::schema::Place;
+use jabiru_store::table::GlobalTable;
 use jabiru_store::value_cache::ValueCache;
-use jabiru_store::{DurableTables, Table, key_of};
 use jabiru_util::unix_time::now_millis;
 use jabiru_util::{debug, warn};
 use zeroize::Zeroizing;
 
-/// Prefix of the secret's row key in the table `settings`. The rest of the row key is the time of
-/// writing and a random number. The prefix is named after decoy ("made-up") accounts, one use of
-/// the secret.
-const NAME: &str = "made-up accounts";
+/// The secrets that nodes have written, by the time of writing and a random number. The place is
+/// named after decoy ("made-up") accounts, one use of the secret.
+pub(super) const SECRETS: GlobalTable<[u8], Bytes> =
+    GlobalTable::global(26, "cluster secret").stored_at(Place::settings("made-up accounts"));
 
 /// Size of the cluster secret, in bytes.
 pub const SECRET_BYTES: usize = 32;
@@ -38,7 +40,7 @@ const TRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The cluster secret. Its memory is overwritten when it is dropped.
 pub type ClusterSecretBytes = Zeroizing<[u8; SECRET_BYTES]>;
 
-/// Reads the cluster secret from the table `settings`, and writes it there if it is missing.
+/// Reads the cluster secret from its table, and writes it there if it is missing.
 #[derive(Debug)]
 pub struct ClusterSecret {
     durable: Arc<DurableTables>,
@@ -61,8 +63,8 @@ impl ClusterSecret {
     }
 
     fn stored_secret(&self) -> Option<ClusterSecretBytes> {
-        self.cache.get_or_read(self.durable.write_count(Table::Settings), || {
-            Ok(first_secret(&self.durable.rows_of_owner(Table::Settings, NAME)?))
+        self.cache.get_or_read(self.durable.global().write_count(&SECRETS), || {
+            Ok(first_secret(&self.durable.global().all(&SECRETS)?))
         })
     }
 
@@ -74,7 +76,7 @@ impl ClusterSecret {
     pub async fn create_if_missing(self: Arc<Self>) {
         wait_until_joined(self.durable.cluster()).await;
         loop {
-            match self.durable.rows_of_owner(Table::Settings, NAME) {
+            match self.durable.global().all(&SECRETS) {
                 Ok(rows) if first_secret(&rows).is_some() => return,
                 Ok(_) if !self.may_write() => {}
                 Ok(_) => {
@@ -103,7 +105,7 @@ impl ClusterSecret {
 
     async fn write(&self) -> Result<(), ChangeError> {
         let value = Bytes::copy_from_slice(&*self.ring.decoy_account_key());
-        let change = DurableChange::put(Table::Settings, key(now_millis(), rand::random()), value);
+        let change = SECRETS.put(&key(now_millis(), rand::random()), &value);
         self.durable.change([change]).await.map(drop)
     }
 }
@@ -118,7 +120,7 @@ fn first_secret(rows: &[(Vec<u8>, Bytes)]) -> Option<ClusterSecretBytes> {
 }
 
 pub(super) fn key(time: u64, random: u64) -> Vec<u8> {
-    key_of(NAME, &[time.to_be_bytes(), random.to_be_bytes()].concat())
+    [time.to_be_bytes(), random.to_be_bytes()].concat()
 }
 
 #[cfg(test)]

@@ -12,18 +12,30 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use jabiru_store::change::{ChangeConfirmation, ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
-use jabiru_store::{DurableTables, Table, key_of};
+use jabiru_store::schema::key_names_account;
+use jabiru_store::table::{OwnerTable, PostcardValue};
+use jabiru_store::{DurableTables, Table};
 use jabiru_xmpp::jid::BareJid;
-use serde::{Deserialize, Serialize};
 
-use crate::contact::{Contact, ContactSubscription};
+use crate::contact::{Contact, ContactSubscription, RosterItem};
 use crate::groups::SharedGroups;
 use crate::groups::snapshot::{GroupView, WriteRosterItem};
 use crate::roster_summary::{RosterChangeCounters, RosterSummaries, RosterSummary};
 use crate::row_cache::AccountRowCache;
+
+/// The name and the groups of each contact.
+pub const ROSTER: OwnerTable<BareJid, RosterItem> =
+    OwnerTable::of_accounts(2, "roster").granting(key_names_account);
+
+/// The presence subscriptions with each contact.
+pub const SUBSCRIPTIONS: OwnerTable<BareJid, ContactSubscription> =
+    OwnerTable::of_accounts(3, "subscriptions").granting(key_names_account);
+
+impl PostcardValue for RosterItem {}
+
+impl PostcardValue for ContactSubscription {}
 
 /// The rosters and subscriptions of all accounts.
 #[derive(Debug)]
@@ -144,17 +156,12 @@ impl ContactStore {
     /// [`StoreError`] if the store cannot be read.
     pub fn all_own(&self, account: &BareJid) -> Result<Vec<Contact>, StoreError> {
         let mut all = BTreeMap::new();
-        let items = self.durable.rows_of_owner(Table::Roster, account.as_str())?;
-        let subscriptions = self.durable.rows_of_owner(Table::Subscriptions, account.as_str())?;
-        for (key, value) in items {
-            if let Some(contact) = entry(&mut all, key) {
-                contact.item = Some(decode(&value)?);
-            }
+        let rows = self.durable.loaded(account.as_str())?;
+        for (jid, item) in rows.all(&ROSTER)? {
+            entry(&mut all, jid).item = Some(item);
         }
-        for (key, value) in subscriptions {
-            if let Some(contact) = entry(&mut all, key) {
-                contact.subscription = decode(&value)?;
-            }
+        for (jid, subscription) in rows.all(&SUBSCRIPTIONS)? {
+            entry(&mut all, jid).subscription = subscription;
         }
         Ok(all.into_values().collect())
     }
@@ -196,7 +203,7 @@ impl ContactStore {
     /// # Errors
     /// [`StoreError`] if the store cannot be read.
     pub fn roster_summary(&self, account: &BareJid) -> Result<RosterSummary, StoreError> {
-        let counters = self.change_counters(account);
+        let counters = self.change_counters(account)?;
         if let Some(summary) = self.summaries.get(account.as_str(), counters) {
             return Ok(summary);
         }
@@ -205,9 +212,9 @@ impl ContactStore {
         Ok(summary)
     }
 
-    fn change_counters(&self, account: &BareJid) -> RosterChangeCounters {
-        let write_count = |table| self.durable.write_count_of_owner(table, account.as_str());
-        (write_count(Table::Roster), write_count(Table::Subscriptions))
+    fn change_counters(&self, account: &BareJid) -> Result<RosterChangeCounters, StoreError> {
+        let rows = self.durable.loaded(account.as_str())?;
+        Ok((rows.write_count(&ROSTER), rows.write_count(&SUBSCRIPTIONS)))
     }
 
     /// Returns the account's contacts that have a subscription or a pending request. They are
@@ -221,12 +228,8 @@ impl ContactStore {
     }
 
     fn read_presence_contacts(&self, account: &BareJid) -> Result<Vec<Contact>, StoreError> {
-        let rows = self.durable.rows_of_owner(Table::Subscriptions, account.as_str())?;
-        let contact = |(key, value): (Vec<u8>, Bytes)| {
-            let jid = address(&key)?;
-            Some(decode(&value).map(|subscription| Contact { jid, item: None, subscription }))
-        };
-        rows.into_iter().filter_map(contact).collect()
+        let rows = self.durable.loaded(account.as_str())?.all(&SUBSCRIPTIONS)?.into_iter();
+        Ok(rows.map(|(jid, subscription)| Contact { jid, item: None, subscription }).collect())
     }
 
     /// One contact of an account. If the account has no such contact, the result has neither a
@@ -271,13 +274,11 @@ impl ContactStore {
     /// # Errors
     /// [`StoreError`] if the store cannot be read.
     pub fn own_contact(&self, account: &BareJid, contact: &BareJid) -> Result<Contact, StoreError> {
-        let key = key(account, contact);
-        let item = self.durable.get(Table::Roster, &key)?;
-        let subscription = self.durable.get(Table::Subscriptions, &key)?;
+        let rows = self.durable.loaded(account.as_str())?;
         Ok(Contact {
             jid: contact.clone(),
-            item: item.as_deref().map(decode).transpose()?,
-            subscription: subscription.as_deref().map(decode).transpose()?.unwrap_or_default(),
+            item: rows.get(&ROSTER, contact)?,
+            subscription: rows.get(&SUBSCRIPTIONS, contact)?.unwrap_or_default(),
         })
     }
 
@@ -323,7 +324,7 @@ impl ContactStore {
         (before, after): (&Contact, &Contact),
         rows: Vec<DurableChange>,
     ) -> Result<ChangeConfirmation, ChangeError> {
-        let from = self.change_counters(account);
+        let from = self.change_counters(account)?;
         let has_changed = (before.item != after.item, before.subscription != after.subscription);
         let to = (from.0 + u64::from(has_changed.0), from.1 + u64::from(has_changed.1));
         let confirmation = self.durable.change(rows).await?;
@@ -338,18 +339,18 @@ impl ContactStore {
     /// Returns the row changes that turn the contact `before` into `after`, without applying them.
     /// The caller can then apply them together with other changes.
     pub fn rows(account: &BareJid, before: &Contact, after: &Contact) -> Vec<DurableChange> {
-        let key = key(account, &after.jid);
+        let (account, jid) = (account.as_str(), &after.jid);
         let mut changes = Vec::new();
         if before.item != after.item {
             changes.push(match &after.item {
-                Some(item) => DurableChange::put(Table::Roster, key.clone(), encode(item)),
-                None => DurableChange::remove(Table::Roster, key.clone()),
+                Some(item) => ROSTER.put(account, jid, item),
+                None => ROSTER.remove(account, jid),
             });
         }
         if before.subscription != after.subscription {
             changes.push(match after.subscription == ContactSubscription::default() {
-                false => DurableChange::put(Table::Subscriptions, key, encode(&after.subscription)),
-                true => DurableChange::remove(Table::Subscriptions, key),
+                false => SUBSCRIPTIONS.put(account, jid, &after.subscription),
+                true => SUBSCRIPTIONS.remove(account, jid),
             });
         }
         changes
@@ -370,26 +371,6 @@ fn replace_contact(rows: &[Contact], changed: &Contact) -> Vec<Contact> {
     before.iter().cloned().chain(changed).chain(rest).collect()
 }
 
-fn entry(all: &mut BTreeMap<Vec<u8>, Contact>, key: Vec<u8>) -> Option<&mut Contact> {
-    let jid = address(&key)?;
-    Some(all.entry(key).or_insert_with(|| Contact::stranger(jid)))
-}
-
-fn address(key: &[u8]) -> Option<BareJid> {
-    std::str::from_utf8(key).ok().and_then(|text| BareJid::parse(text).ok())
-}
-
-fn key(account: &BareJid, contact: &BareJid) -> Vec<u8> {
-    key_of(account.as_str(), contact.as_str().as_bytes())
-}
-
-fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("it has only fields that postcard knows")
-}
-
-fn decode<'a, T: Deserialize<'a>>(value: &'a (impl AsRef<[u8]> + ?Sized)) -> Result<T, StoreError> {
-    postcard::from_bytes(value.as_ref()).map_err(|_| StoreError {
-        place: "contacts".into(),
-        reason: "a contact's row cannot be decoded".into(),
-    })
+fn entry(all: &mut BTreeMap<BareJid, Contact>, jid: BareJid) -> &mut Contact {
+    all.entry(jid).or_insert_with_key(|jid| Contact::stranger(jid.clone()))
 }

@@ -1,15 +1,20 @@
-//! Stores when each account was last online, and its last status text (XEP-0012), in the durable
-//! table `last`.
+//! Stores when each account was last online, and its last status text (XEP-0012).
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use jabiru_store::DurableTables;
 use jabiru_store::change::{ChangeConfirmation, ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
-use jabiru_store::{DurableTables, Table};
+use jabiru_store::schema::BackupPolicy;
+use jabiru_store::table::{OwnerTable, PostcardValue};
 use jabiru_util::unix_time::{now_seconds, system_time};
 use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
+
+pub(super) const LAST_ACTIVITY: OwnerTable<(), LastActivity> =
+    OwnerTable::of_accounts(8, "last activities")
+        .with_backup(BackupPolicy::RestoredAfterLoss("last activities"));
 
 /// Maximum size of a status text, in bytes. A longer one is not stored. This is an unmeasured
 /// default, chosen to be longer than typical status texts.
@@ -31,6 +36,8 @@ pub struct LastActivity {
     pub status: String,
 }
 
+impl PostcardValue for LastActivity {}
+
 impl LastActivity {
     /// Creates a record with the current time and this status text. A status text that is too long
     /// is left out.
@@ -46,8 +53,7 @@ impl LastActivity {
 
     /// The change that stores this record for `account`.
     pub fn to_change(&self, account: &BareJid) -> DurableChange {
-        let value = postcard::to_stdvec(self).expect("it has only fields that postcard knows");
-        DurableChange::put(Table::Last, account.as_str(), value)
+        LAST_ACTIVITY.put(account.as_str(), &(), self)
     }
 
     /// When the account's last session ended.
@@ -67,9 +73,7 @@ impl LastSeen {
     /// # Errors
     /// [`StoreError`] if the store cannot be read.
     pub fn get(&self, account: &BareJid) -> Result<Option<LastActivity>, StoreError> {
-        let stored = self.durable.get(Table::Last, account.as_str().as_bytes())?;
-        // a row that cannot be decoded counts as missing
-        Ok(stored.and_then(|stored| postcard::from_bytes(&stored).ok()))
+        self.durable.loaded(account.as_str())?.get(&LAST_ACTIVITY, &())
     }
 
     /// Stores when the account's last session ended, and its status text.

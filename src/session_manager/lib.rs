@@ -42,6 +42,7 @@ pub mod sessions;
 pub mod sha1_accounts;
 pub mod subscription;
 mod sync_wait;
+pub mod vcards;
 #[cfg(test)]
 mod wire_format;
 pub mod write_outcome;
@@ -50,7 +51,11 @@ pub mod write_outcome;
 pub fn tables() -> Vec<jabiru_store::schema::TableSchema> {
     let tables: &[&[jabiru_store::schema::TableSchema]] = &[
         // accounts
+        accounts::TABLES,
+        &[cluster_secret::SECRETS.schema(), sha1_accounts::MARKS.schema()],
         // contacts and messages
+        &[contacts::ROSTER.schema(), contacts::SUBSCRIPTIONS.schema(), offline::OFFLINE.schema()],
+        &[last_activity::LAST_ACTIVITY.schema(), vcards::VCARDS.schema()],
         // shared groups
     ];
     tables.concat()

@@ -21,7 +21,10 @@ use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::hash::stable_hash;
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
-use jabiru_store::{DurableTables, Table, key_of, owner_of};
+use jabiru_store::owner_rows::Page;
+use jabiru_store::schema::{Arrivals, BackupPolicy};
+use jabiru_store::table::OwnerTable;
+use jabiru_store::{DurableTables, key_of, owner_of};
 use jabiru_util::debug;
 use jabiru_util::supervision::spawn_critical;
 use jabiru_util::unix_time::micros;
@@ -36,11 +39,17 @@ use crate::dedup::DedupId;
 use crate::delivery_token::DeliveryToken;
 use crate::handed_out::HandedOutMessages;
 use crate::offline_copies::{OfflineCopies, OfflineCopy};
-use crate::offline_delivery::{OfflineDelivery, READ_ROWS, remove_delivered};
+use crate::offline_delivery::{OfflineDelivery, remove_delivered};
 use crate::offline_quota::{OfflineQuotas, OfflineUsage, QuotaOwner};
 use crate::recovery::RecoverySender;
 use crate::session_ref::SessionRef;
 use crate::sync_wait::SyncWait;
+
+/// The stored messages of each account, by time and deduplication id. A restore leaves them out,
+/// because they may have been delivered since the backup.
+pub const OFFLINE: OwnerTable<[u8], Bytes> = OwnerTable::of_accounts(4, "offline messages")
+    .with_backup(BackupPolicy::RestoredOnRequest("waiting messages"))
+    .announcing(Arrivals::Owners);
 
 /// Maximum number of messages that are stored or removed in one transaction.
 pub(super) const BATCH_MESSAGES_MAX: usize = 256;
@@ -309,10 +318,10 @@ impl OfflineStore {
             usage.add(message.quota_owner.clone(), size, time);
             let dedup_id = if message.dedup_id == 0 { rand::random() } else { message.dedup_id };
             let key = message_key(account, time, dedup_id);
-            batch.changes.push(DurableChange::put(
-                Table::Offline,
-                key.clone(),
-                message.message.clone(),
+            batch.changes.push(OFFLINE.put(
+                account.as_str(),
+                key_in_account(&key),
+                &message.message,
             ));
             batch.keys.push(key);
             batch.times.push(time);
@@ -371,8 +380,9 @@ impl OfflineStore {
         if message.time == 0 {
             return None;
         }
+        let rows = self.durable.loaded(account.as_str()).ok()?;
         let is_stored =
-            |key: &[u8]| self.durable.has_row_or_tombstone(Table::Offline, key).unwrap_or(false);
+            |key: &[u8]| matches!(rows.stored_row(&OFFLINE, key_in_account(key)), Ok(Some(_)));
         let sent_key = message_key(account, message.time, message.dedup_id);
         if is_stored(&sent_key) {
             return Some(message.time);
@@ -414,7 +424,11 @@ impl OfflineStore {
     /// same message twice results in only one row.
     pub fn import_change(account: &BareJid, time: u64, message: Bytes) -> DurableChange {
         let dedup_id = stable_hash(&message);
-        DurableChange::put(Table::Offline, message_key(account, time, dedup_id), message)
+        OFFLINE.put(
+            account.as_str(),
+            key_in_account(&message_key(account, time, dedup_id)),
+            &message,
+        )
     }
 
     /// Number of stored messages that are in one of these states on this node:
@@ -430,18 +444,7 @@ impl OfflineStore {
     /// # Errors
     /// [`StoreError`] if the store cannot be read.
     pub fn has(&self, account: &BareJid) -> Result<bool, StoreError> {
-        let mut from = key_of(account.as_str(), b"");
-        loop {
-            // a page may be empty: removed rows stay for a while as tombstones
-            let (rows, next) = self.durable.scan(Table::Offline, &from, READ_ROWS)?;
-            if let Some((key, _)) = rows.first() {
-                return Ok(owner_of(key) == account.as_str().as_bytes());
-            }
-            match next {
-                Some(next) if owner_of(&next) == account.as_str().as_bytes() => from = next,
-                _ => return Ok(false),
-            }
-        }
+        self.durable.loaded(account.as_str())?.has_any(&OFFLINE, b"")
     }
 
     /// All messages of an account, the oldest first. Each comes with its key, without the account
@@ -450,7 +453,7 @@ impl OfflineStore {
     /// # Errors
     /// [`StoreError`] if the store cannot be read.
     pub fn all(&self, account: &BareJid) -> Result<Vec<(Vec<u8>, Bytes)>, StoreError> {
-        self.durable.rows_of_owner(Table::Offline, account.as_str())
+        self.durable.loaded(account.as_str())?.all(&OFFLINE)
     }
 
     /// Deletes all messages of an account, and returns their number.
@@ -458,7 +461,7 @@ impl OfflineStore {
     /// # Errors
     /// [`ChangeError`] if the change cannot be stored.
     pub async fn clear(&self, account: &BareJid) -> Result<usize, ChangeError> {
-        let messages = self.all(account)?;
+        let messages = self.durable.load(account.as_str()).await?.all(&OFFLINE)?;
         let keys: Vec<_> =
             messages.iter().map(|(rest, _)| key_of(account.as_str(), rest)).collect();
         self.remove(&keys).await?;
@@ -476,14 +479,9 @@ impl OfflineStore {
         account: &BareJid,
         before: u64,
     ) -> Result<usize, ChangeError> {
-        let mut from = Vec::new();
+        let (stored, mut from) = (self.durable.load(account.as_str()).await?, Vec::new());
         loop {
-            let (rows, next) = self.durable.scan_owner(
-                Table::Offline,
-                account.as_str(),
-                &from,
-                BATCH_MESSAGES_MAX,
-            )?;
+            let Page { rows, next } = stored.page(&OFFLINE, &from, BATCH_MESSAGES_MAX)?;
             let old =
                 rows.iter().take_while(|(rest, _)| time_of(rest).is_none_or(|time| time < before));
             let keys: Vec<_> = old.map(|(rest, _)| key_of(account.as_str(), rest)).collect();
@@ -503,7 +501,9 @@ impl OfflineStore {
         for batch in keys.chunks(BATCH_MESSAGES_MAX) {
             let removals: Vec<DurableChange> = batch
                 .iter()
-                .map(|key| DurableChange::remove(Table::Offline, key.clone()))
+                .map(|key| {
+                    OFFLINE.remove(&String::from_utf8_lossy(owner_of(key)), key_in_account(key))
+                })
                 .collect();
             self.durable.change(removals).await?;
         }
@@ -578,6 +578,11 @@ fn time_for(sent: u64, delay_max: u64, now: u64, usage: &OfflineUsage) -> u64 {
 
 pub(super) fn message_key(account: &BareJid, time: u64, dedup_id: DedupId) -> Vec<u8> {
     key_of(account.as_str(), &[time.to_be_bytes(), dedup_id.to_be_bytes()].concat())
+}
+
+/// A message's key without its account: the key in [`OFFLINE`].
+pub(super) fn key_in_account(key: &[u8]) -> &[u8] {
+    key.get(owner_of(key).len() + 1..).unwrap_or_default()
 }
 
 /// The deduplication id in a message's key.

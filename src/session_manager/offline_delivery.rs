@@ -14,7 +14,7 @@ use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::node_request::NodeRequest;
 use jabiru_store::engine::StoreError;
-use jabiru_store::{Table, key_of, owner_of};
+use jabiru_store::{key_of, owner_of};
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, error, warn};
 use jabiru_xmpp::jid::BareJid;
@@ -23,7 +23,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use crate::dedup::DedupId;
-use crate::offline::{BATCH_MESSAGES_MAX, OfflineStore, dedup_id_of, time_in};
+use crate::offline::{
+    BATCH_MESSAGES_MAX, OFFLINE, OfflineStore, dedup_id_of, key_in_account, time_in,
+};
 use crate::recovery::{RecoveryItem, TRIES_MAX};
 use crate::session_ref::SessionRef;
 use crate::sync_wait::UnsyncedNodes;
@@ -44,7 +46,7 @@ pub mod topic {
 const PAGE_BYTES: usize = 256 << 10;
 
 /// Number of rows that are read at a time to hand out messages.
-pub(super) const READ_ROWS: usize = 32;
+const READ_ROWS: usize = 32;
 
 /// Maximum number of entries in the map that counts the failed deliveries of each message. A full
 /// map is cleared.
@@ -316,17 +318,17 @@ impl OfflineStore {
         let account = &*request.account;
         let mut page = OfflinePage::default();
         let mut bytes = 0;
-        let mut from = request.after.clone();
-        from.push(0);
-        from = from.max(key_of(account, b""));
+        let stored = self.durable.loaded(account)?;
+        let mut from = match request.after.strip_prefix(&key_of(account, b"")[..]) {
+            Some(after) => [after, &[0]].concat(),
+            None => Vec::new(),
+        };
         loop {
-            let write_count = self.durable.write_count_of_owner(Table::Offline, account);
-            let (rows, next) = self.durable.scan(Table::Offline, &from, READ_ROWS)?;
+            let write_count = stored.write_count(&OFFLINE);
+            let found = stored.page(&OFFLINE, &from, READ_ROWS)?;
             let first = page.messages.len();
-            for (key, message) in rows {
-                if owner_of(&key) != account.as_bytes() {
-                    break;
-                }
+            for (key, message) in found.rows {
+                let key = key_of(account, &key);
                 if bytes > 0 && bytes + message.len() > PAGE_BYTES {
                     page.has_more = true;
                     break;
@@ -340,13 +342,11 @@ impl OfflineStore {
                     page.messages.push((key, message));
                 }
             }
-            if self.durable.write_count_of_owner(Table::Offline, account) != write_count {
+            if stored.write_count(&OFFLINE) != write_count {
                 self.leave_out_removed(account, &mut page.messages, first)?;
             }
-            match next {
-                Some(next) if !page.has_more && owner_of(&next) == account.as_bytes() => {
-                    from = next;
-                }
+            match found.next {
+                Some(next) if !page.has_more => from = next,
                 _ => return Ok(page),
             }
         }
@@ -361,7 +361,7 @@ impl OfflineStore {
         first: usize,
     ) -> Result<(), StoreError> {
         for (key, message) in messages.split_off(first) {
-            match self.durable.get(Table::Offline, &key)? {
+            match self.durable.loaded(account)?.get(&OFFLINE, key_in_account(&key))? {
                 Some(_) => messages.push((key, message)),
                 None => self.handed_out.forget(account, &key),
             }

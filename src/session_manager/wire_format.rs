@@ -88,7 +88,8 @@ fn table_rows_keep_their_wire_format() {
     wire_format.check_encoding("offline: a key", &key);
     wire_format.check_encoding(
         "settings: the key of the secret",
-        &cluster_secret::key(1_790_000_000_000, 300),
+        &cluster_secret::SECRETS.remove(&cluster_secret::key(1_790_000_000_000, 300)).stored_key()
+            [1..],
     );
     check_postcard(
         &mut wire_format,

@@ -355,20 +355,6 @@ impl DurableTables {
         Ok(self.row(table, key)?.is_some())
     }
 
-    /// Reads the value of a key directly from `store`. For use before the durable tables have been
-    /// opened. Returns `None` if the key has no value.
-    ///
-    /// # Errors
-    /// [`StoreError`].
-    pub fn get_from_store(
-        store: &dyn Store,
-        table: Table,
-        key: &[u8],
-    ) -> Result<Option<Bytes>, StoreError> {
-        let stored = store.get(&row_key(table, key))?;
-        Ok(stored.and_then(|stored| DurableRow::decode(&stored)).and_then(|row| row.value))
-    }
-
     /// Applies `changes` atomically. All changed rows must have the same owner, and the owner's
     /// home node makes the change. When this function returns `Ok`, the rows are on at least one
     /// disk, and the [`ChangeConfirmation`] says how many nodes have them.

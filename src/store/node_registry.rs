@@ -18,12 +18,21 @@ use jabiru_util::{info, warn};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use crate::change::{ChangeConfirmation, ChangeError, DurableChange};
+use crate::DurableTables;
+use crate::change::{ChangeConfirmation, ChangeError};
 use crate::engine::{Store, StoreError};
 use crate::layout::HISTORY_KEY;
+use crate::row::DurableRow;
+use crate::schema::BackupPolicy;
 use crate::sync_history::SyncHistory;
+use crate::table::OwnerTable;
 use crate::value_cache::ValueCache;
-use crate::{DurableTables, Table};
+use bytes::Bytes;
+
+/// The [`NodeRow`] of each node. It is in no backup, because an old list could exclude current
+/// nodes from the cluster.
+pub const NODES: OwnerTable<(), Bytes> =
+    OwnerTable::of_names(9, "nodes").with_backup(BackupPolicy::Excluded);
 
 /// Pause between a commit to the durable tables and the check whether nodes were removed. It lets
 /// several commits in a row share one check.
@@ -119,7 +128,7 @@ impl NodeRegistry {
         store: &dyn Store,
         name: &NodeName,
     ) -> Result<Option<Removal>, StoreError> {
-        let row = DurableTables::get_from_store(store, Table::Nodes, name.as_str().as_bytes())?;
+        let row = stored_row(store, name)?;
         Ok(row.and_then(|row| NodeRow::decode(&row)).and_then(|row| row.removed))
     }
 
@@ -129,8 +138,7 @@ impl NodeRegistry {
     /// # Errors
     /// [`StoreError`].
     pub fn was_ever_member(store: &dyn Store, name: &NodeName) -> Result<bool, StoreError> {
-        let has_served =
-            DurableTables::get_from_store(store, Table::Nodes, name.as_str().as_bytes())?.is_some();
+        let has_served = stored_row(store, name)?.is_some();
         let history: Option<SyncHistory> =
             store.get(HISTORY_KEY)?.and_then(|history| postcard::from_bytes(&history).ok());
         Ok(has_served || history.is_some_and(|history| history.last_in_sync.is_some()))
@@ -159,18 +167,17 @@ impl NodeRegistry {
     }
 
     fn cached_rows(&self) -> Arc<BTreeMap<String, NodeRow>> {
-        self.cache.get_or_read(self.durable.write_count(Table::Nodes), || self.read_all())
+        self.cache.get_or_read(self.durable.table_write_count(&NODES), || self.read_all())
     }
 
     fn read_all(&self) -> Result<Arc<BTreeMap<String, NodeRow>>, StoreError> {
         let mut all = BTreeMap::new();
         let mut from = Some(Vec::new());
         while let Some(key) = from {
-            let (rows, next) = self.durable.scan(Table::Nodes, &key, PAGE_ROWS)?;
-            all.extend(rows.into_iter().filter_map(|(key, value)| {
-                Some((String::from_utf8(key).ok()?, NodeRow::decode(&value)?))
-            }));
-            from = next;
+            let page = self.durable.scan_table_blocking(&NODES, &key, PAGE_ROWS)?;
+            let rows = page.rows.into_iter();
+            all.extend(rows.filter_map(|(name, (), value)| Some((name, NodeRow::decode(&value)?))));
+            from = page.next;
         }
         Ok(Arc::new(all))
     }
@@ -228,7 +235,7 @@ impl NodeRegistry {
             if now != address && self.register_self().await.is_ok() {
                 address = now;
             }
-            let changes = self.durable.write_count(Table::Nodes);
+            let changes = self.durable.table_write_count(&NODES);
             if last_changes.replace(changes) != Some(changes) {
                 self.expel_removed();
             }
@@ -276,10 +283,16 @@ impl NodeRegistry {
         name: &NodeName,
         row: &NodeRow,
     ) -> Result<ChangeConfirmation, ChangeError> {
-        self.durable.change([DurableChange::put(Table::Nodes, name.as_str(), row.encode())]).await
+        self.durable.change([NODES.put(name.as_str(), &(), &row.encode().into())]).await
     }
 
     fn cluster(&self) -> &Arc<Cluster> {
         self.durable.cluster()
     }
+}
+
+/// Reads the row of a node directly from `store`, before the durable tables are open.
+fn stored_row(store: &dyn Store, name: &NodeName) -> Result<Option<Bytes>, StoreError> {
+    let stored = store.get(&NODES.stored_key(name.as_str(), &()))?;
+    Ok(stored.and_then(|stored| DurableRow::decode(&stored)).and_then(|row| row.value))
 }

@@ -176,13 +176,20 @@ impl DurableTables {
     ///
     /// # Errors
     /// [`StoreError`].
-    pub fn recreated_accounts(&self, from: &[u8], limit: usize) -> Result<KeyPage, StoreError> {
+    pub fn recreated_accounts(
+        &self,
+        from: &[u8],
+        limit: usize,
+    ) -> Result<Page<String>, StoreError> {
         let (rows, next) = self.scan(Table::Accounts, from, limit)?;
         let is_recreated = |value: &[u8]| {
             split_field_times(value).1.is_some_and(|times| !times.former_tags.is_empty())
         };
         let recreated = rows.into_iter().filter(|(_, value)| is_recreated(value));
-        Ok((recreated.map(|(key, _)| key).collect(), next))
+        Ok(Page {
+            rows: recreated.filter_map(|(key, _)| String::from_utf8(key).ok()).collect(),
+            next,
+        })
     }
 
     /// Finds the tombstones in a table. Examines at most `limit` rows, starting at the key `from`.

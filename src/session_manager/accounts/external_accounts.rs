@@ -3,21 +3,22 @@
 //! first receives a stanza. The row records that the account exists, so that the server can store
 //! messages for it. The row has no password keys, because the service checks the password.
 //!
-//! The service's answers are cached on all nodes for a configured time. The cache is in the table
-//! named `last`, under keys that start with the account's address.
+//! The service's answers are cached on all nodes for a configured time.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use dashmap::DashMap;
 use hashbrown::DefaultHashBuilder;
 use jabiru_sasl::credentials::{
     Credentials, InvalidPassword, PASSWORD_BYTES_MAX, check_password_length,
 };
 use jabiru_sasl::failure::{SaslFailure, SaslRefusal};
-use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
-use jabiru_store::{Table, key_of};
+use jabiru_store::schema::{BackupPolicy, Place};
+use jabiru_store::table::OwnerTable;
 use jabiru_util::metrics;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_util::{debug, info};
@@ -34,9 +35,12 @@ use crate::auth::{
     AuthAnswer, AuthOperation, AuthReply, AuthService, AuthServices, PasswordStamp, ServiceError,
 };
 
-/// Key suffix of the row that caches a service's answers about an account. The full key is the
-/// account's address followed by this suffix.
-const KEY_SUFFIX: &[u8] = b"directory";
+/// The cached answers about each account, under the empty key. They are in no backup, because old
+/// passwords must not become valid again.
+pub(super) const ANSWERS: OwnerTable<str, Bytes> =
+    OwnerTable::of_accounts(17, "answers of authentication services")
+        .stored_at(Place::shared(8, b"directory"))
+        .with_backup(BackupPolicy::Excluded);
 
 /// Granularity of the delay before a login is refused. The server waits until the login has taken a
 /// multiple of this time. So the response time does not reveal whether the account exists. This is
@@ -78,9 +82,8 @@ pub struct ExternalAccounts {
     unknown: DashMap<Box<str>, Instant, DefaultHashBuilder>,
 }
 
-/// The cache entry for one account, with the external service's most recent answers. The entry is a
-/// row in the table `last`, separate from the account's row in `accounts`. New fields may only be
-/// appended.
+/// The cache entry for one account, with the external service's most recent answers. New fields may
+/// only be appended.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct ExternalAccountRow {
     /// Cached salted keys of the last password that the service has accepted. `None` if no password
@@ -356,7 +359,7 @@ impl AccountStore {
     }
 
     async fn write(&self, account: &BareJid, row: &ExternalAccountRow) {
-        let change = DurableChange::put(Table::Last, key(account), row.encode());
+        let change = ANSWERS.put(account.as_str(), "", &row.encode().into());
         if let Err(error) = within_login_time(self.durable.change([change])).await {
             debug!(%account, %error, "cannot store the answer of an authentication service");
         }
@@ -365,7 +368,7 @@ impl AccountStore {
     /// Invalidates the remembered password of an account, and all its login tokens. Called when the
     /// service no longer accepts the password or no longer knows the account.
     async fn forget_password(&self, account: &BareJid) {
-        let change = DurableChange::remove(Table::Last, key(account));
+        let change = ANSWERS.remove(account.as_str(), "");
         if let Err(error) = self.durable.change([change]).await {
             info!(%account, %error, "cannot forget the former password of an account");
         }
@@ -510,14 +513,10 @@ impl AccountStore {
     }
 
     fn external_row(&self, account: &BareJid) -> Result<Option<ExternalAccountRow>, StoreError> {
-        let stored = self.durable.get(Table::Last, &key(account))?;
+        let stored = self.rows(account)?.get(&ANSWERS, "")?;
         // a row that cannot be decoded counts as missing
         Ok(stored.and_then(|stored| ExternalAccountRow::decode(&stored)))
     }
-}
-
-fn key(account: &BareJid) -> Vec<u8> {
-    key_of(account.as_str(), KEY_SUFFIX)
 }
 
 fn unreadable(error: StoreError) -> SaslRefusal {
@@ -548,7 +547,8 @@ mod tests {
     fn external_account_rows_keep_their_wire_format() {
         let mut wire_format = WireFormatTest::load("session_manager", "outside");
         let account = BareJid::parse("romeo@example.org").expect("an address");
-        wire_format.check_encoding("a key", &key(&account));
+        wire_format
+            .check_encoding("a key", &ANSWERS.remove(account.as_str(), "").stored_key()[1..]);
         let iterations = Iterations::try_from(4096).expect("allowed");
         let keys = Some(Credentials::decoy("romeo", b"secret", iterations));
         let row = ExternalAccountRow {

@@ -2,9 +2,6 @@
 //! that is replicated to every node. So any node accepts a token, even if the node that issued it
 //! has failed.
 //!
-//! The rows are in the table named `last`, under keys that start with the account's address. Server
-//! versions without login tokens ignore these rows, but delete them together with the account.
-//!
 //! Each token is stored with a fingerprint of the account's password at the time of issue. A
 //! password change on any node therefore invalidates the token.
 
@@ -12,13 +9,15 @@ use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
 use jabiru_sasl::credentials::Credentials;
 use jabiru_sasl::failure::SaslFailure;
 use jabiru_sasl::hash::HashFunction;
 use jabiru_sasl::token::{FastTokenLogin, TokenMechanism, TokenProof};
 use jabiru_store::change::{ChangeConfirmation, ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
-use jabiru_store::{Table, key_of};
+use jabiru_store::schema::{BackupPolicy, Place};
+use jabiru_store::table::{OwnerTable, RowValue};
 use jabiru_util::unix_time::{now_seconds, system_time};
 use jabiru_util::{debug, info};
 use jabiru_xmpp::jid::BareJid;
@@ -28,9 +27,12 @@ use tokio::time::timeout;
 
 use crate::accounts::AccountStore;
 
-/// Label in the key of each row with a device's tokens. The key consists of the account's address,
-/// this label, and a hash of the device's name.
-const PREFIX: &[u8] = b"token ";
+/// The tokens of each device, by its [`key`]. They are in no backup, because revoked tokens must not
+/// become valid again.
+pub(super) const LOGIN_TOKENS: OwnerTable<[u8], DeviceTokens> =
+    OwnerTable::of_accounts(15, "login tokens")
+        .stored_at(Place::shared(8, b"token "))
+        .with_backup(BackupPolicy::Excluded);
 
 /// Number of random bytes in a token.
 const TOKEN_BYTES: usize = 24;
@@ -100,6 +102,17 @@ struct MatchedToken {
 impl std::fmt::Debug for LoginToken {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("LoginToken").field("mechanism", &self.mechanism).finish_non_exhaustive()
+    }
+}
+
+impl RowValue for DeviceTokens {
+    fn to_row(&self) -> Bytes {
+        self.encode().into()
+    }
+
+    /// A row that cannot be decoded counts as a device without tokens.
+    fn from_row(stored: Bytes) -> Option<Self> {
+        Some(Self::decode(&stored).unwrap_or_default())
     }
 }
 
@@ -202,12 +215,13 @@ impl AccountStore {
             info!(%error, account = %login.account, "cannot read an account's login tokens");
             SaslFailure::TemporaryAuthFailure
         };
+        let account = login.account.as_str();
+        let rows = self.durable.load(account).await.map_err(unreadable)?;
         let credentials = self.token_credentials(&login.account).map_err(unreadable)?;
         let credentials = credentials.ok_or(SaslFailure::NotAuthorized)?;
-        let key = key(&login.account, &login.device);
-        let stored = self.durable.get(Table::Last, &key).map_err(unreadable)?;
-        let mut device =
-            stored.and_then(|row| DeviceTokens::decode(&row)).ok_or(SaslFailure::NotAuthorized)?;
+        let key = key(&login.device);
+        let device = rows.get(&LOGIN_TOKENS, &key).map_err(unreadable)?;
+        let mut device = device.ok_or(SaslFailure::NotAuthorized)?;
         let now = now_seconds();
         let found = device.find(&login.proof, login.count, &credentials.fingerprint(), now)?;
         if credentials.is_disabled {
@@ -223,12 +237,12 @@ impl AccountStore {
                 // kept as expired, so that its client is told to use the password (XEP-0484 §4.2)
                 let current = device.current.take().map(|token| LoginToken { expires: 0, ..token });
                 let device = DeviceTokens { new: new.clone(), current };
-                Some(DurableChange::put(Table::Last, key, device.encode()))
+                Some(LOGIN_TOKENS.put(account, &key, &device))
             }
             (false, _) => {
                 device.new = new.clone().or(device.new.take());
                 let is_changed = found.is_changed || new.is_some();
-                is_changed.then(|| DurableChange::put(Table::Last, key, device.encode()))
+                is_changed.then(|| LOGIN_TOKENS.put(account, &key, &device))
             }
         };
         let must_be_stored = login.invalidates_token || login.count.is_some();
@@ -275,18 +289,18 @@ impl AccountStore {
             let token = LoginToken::generate(mechanism, &credentials, now, lifetime);
             let token =
                 token.ok_or_else(|| ChangeError::Store("cannot get random bytes".into()))?;
-            let (key, mut rows) = (key(account, device), self.devices(account)?);
+            let (key, mut rows) = (key(device), self.devices(account).await?);
             let tokens = rows.iter().position(|(other, _)| *other == key);
             let tokens = tokens.map(|index| rows.swap_remove(index).1).unwrap_or_default();
             let tokens = DeviceTokens { new: Some(token.clone()), ..tokens };
-            let mut changes = vec![DurableChange::put(Table::Last, key, tokens.encode())];
+            let mut changes = vec![LOGIN_TOKENS.put(account.as_str(), &key, &tokens)];
             // put the devices first whose tokens expire last
             rows.sort_by_key(|(_, device)| std::cmp::Reverse(device.expires()));
             let remaining =
                 rows.iter().take(DEVICES_MAX - 1).take_while(|(_, device)| device.expires() > now);
             let remaining = remaining.count();
             changes.extend(
-                rows.drain(remaining..).map(|(key, _)| DurableChange::remove(Table::Last, key)),
+                rows.drain(remaining..).map(|(key, _)| LOGIN_TOKENS.remove(account.as_str(), &key)),
             );
             within_login_time(self.durable.change(changes)).await?;
             Ok::<_, ChangeError>(token.to_issued())
@@ -299,21 +313,17 @@ impl AccountStore {
     /// # Errors
     /// [`ChangeError`] if the change cannot be stored.
     pub async fn revoke_tokens(&self, account: &BareJid) -> Result<(), ChangeError> {
-        let rows = self.devices(account)?.into_iter();
+        let rows = self.devices(account).await?.into_iter();
         let removals: Vec<DurableChange> =
-            rows.map(|(key, _)| DurableChange::remove(Table::Last, key)).collect();
+            rows.map(|(key, _)| LOGIN_TOKENS.remove(account.as_str(), &key)).collect();
         if !removals.is_empty() {
             self.durable.change(removals).await?;
         }
         Ok(())
     }
 
-    fn devices(&self, account: &BareJid) -> Result<Vec<(Vec<u8>, DeviceTokens)>, StoreError> {
-        let rows = self.durable.rows_of_owner(Table::Last, account.as_str())?.into_iter();
-        let rows = rows.filter(|(rest, _)| rest.starts_with(PREFIX));
-        // a row that cannot be decoded counts as a device whose tokens have expired
-        let device = |row: &[u8]| DeviceTokens::decode(row).unwrap_or_default();
-        Ok(rows.map(|(rest, row)| (key_of(account.as_str(), &rest), device(&row))).collect())
+    async fn devices(&self, account: &BareJid) -> Result<Vec<(Vec<u8>, DeviceTokens)>, StoreError> {
+        self.durable.load(account.as_str()).await?.all(&LOGIN_TOKENS)
     }
 }
 
@@ -329,8 +339,8 @@ pub(super) async fn within_login_time(
 
 /// Returns the key of a device's row. The device name is hashed, because the client chooses it and
 /// it may be long or contain private information.
-fn key(account: &BareJid, device: &str) -> Vec<u8> {
-    key_of(account.as_str(), &[PREFIX, &HashFunction::Sha256.digest(device.as_bytes())].concat())
+fn key(device: &str) -> Vec<u8> {
+    HashFunction::Sha256.digest(device.as_bytes())
 }
 
 #[cfg(test)]
@@ -364,7 +374,10 @@ mod tests {
     fn login_token_rows_keep_their_wire_format() {
         let mut wire_format = WireFormatTest::load("session_manager", "tokens");
         let account = BareJid::parse("romeo@example.org").expect("an address");
-        wire_format.check_encoding("a key", &key(&account, "d4565fa7"));
+        wire_format.check_encoding(
+            "a key",
+            &LOGIN_TOKENS.remove(account.as_str(), &key("d4565fa7")).stored_key()[1..],
+        );
         let new = LoginToken { mechanism: TokenMechanism::EndPoint, ..token("b", 300) };
         let current = LoginToken { counter: Some(300), ..token("a", 300) };
         let device = DeviceTokens { new: Some(new), current: Some(current) };

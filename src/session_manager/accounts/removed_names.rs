@@ -1,20 +1,20 @@
 //! Remembers the names of removed accounts: to keep them from registration for a time, and to know
 //! whether all nodes have heard of the account's end.
-//!
-//! The rows are in the settings table, where older versions of the server keep them too.
 
 use std::time::Duration;
 
 use jabiru_store::change::DurableChange;
 use jabiru_store::engine::StoreError;
-use jabiru_store::{Table, key_of};
+use jabiru_store::schema::Place;
+use jabiru_store::table::{GlobalTable, PostcardValue};
 use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 
-use crate::accounts::AccountStore;
+use crate::accounts::{ACCOUNTS, AccountStore};
 
-/// First part of a row's key; the account follows.
-const NAME: &str = "removed accounts";
+/// The last removal of each name.
+pub(super) const REMOVED_NAMES: GlobalTable<BareJid, RemovedName> =
+    GlobalTable::global(28, "removed accounts").stored_at(Place::settings("removed accounts"));
 
 /// What is remembered of a removed account. New fields may only be appended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,15 +25,7 @@ pub struct RemovedName {
     pub is_complete: bool,
 }
 
-impl RemovedName {
-    fn decode(stored: &[u8]) -> Option<Self> {
-        postcard::from_bytes(stored).ok()
-    }
-
-    fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("it has only fields that postcard knows")
-    }
-}
+impl PostcardValue for RemovedName {}
 
 impl AccountStore {
     /// Sets for how long clients cannot register the name of a removed account.
@@ -48,16 +40,15 @@ impl AccountStore {
     /// # Errors
     /// [`StoreError`].
     pub fn removed_name(&self, account: &BareJid) -> Result<Option<RemovedName>, StoreError> {
-        let row = self.durable.get(Table::Settings, &key(account))?;
-        let row = row.and_then(|row| RemovedName::decode(&row));
-        let tombstone = self.durable.removed_millis(Table::Accounts, super::key(account))?;
+        let row = self.durable.global().get(&REMOVED_NAMES, account)?;
+        let tombstone = self.rows(account)?.removed_millis(&ACCOUNTS, &())?;
         let later = tombstone.filter(|at_millis| row.is_none_or(|row| row.at_millis < *at_millis));
         Ok(later.map(|at_millis| RemovedName { at_millis, is_complete: false }).or(row))
     }
 
     /// Builds the change that remembers a removal.
     pub fn removed_name_change(account: &BareJid, removed: RemovedName) -> DurableChange {
-        DurableChange::put(Table::Settings, key(account), removed.encode())
+        REMOVED_NAMES.put(account, &removed)
     }
 
     /// Whether clients cannot register this name, because an account had it recently.
@@ -85,11 +76,11 @@ impl AccountStore {
     /// [`StoreError`].
     pub fn expired_name_changes(&self) -> Result<Vec<DurableChange>, StoreError> {
         let mut changes = Vec::new();
-        for (account, row) in self.durable.rows_of_owner(Table::Settings, NAME)? {
-            if RemovedName::decode(&row).is_some_and(|removed| !self.is_kept(removed))
-                && self.durable.removed_millis(Table::Accounts, &account)?.is_none()
+        for (account, removed) in self.durable.global().all(&REMOVED_NAMES)? {
+            if !self.is_kept(removed)
+                && self.rows(&account)?.removed_millis(&ACCOUNTS, &())?.is_none()
             {
-                changes.push(DurableChange::remove(Table::Settings, key_of(NAME, &account)));
+                changes.push(REMOVED_NAMES.remove(&account));
             }
         }
         Ok(changes)
@@ -97,17 +88,13 @@ impl AccountStore {
 
     /// Whether this node is the one that removes expired names.
     pub fn is_home_of_removed_names(&self) -> bool {
-        let members = self.durable.cluster().members();
-        members.home_node(NAME.as_bytes()) == members.me()
+        self.durable.global().is_home_node(&REMOVED_NAMES)
     }
-}
-
-fn key(account: &BareJid) -> Vec<u8> {
-    key_of(NAME, account.as_str().as_bytes())
 }
 
 #[cfg(test)]
 mod tests {
+    use jabiru_store::table::RowValue;
     use jabiru_util::wire_format::WireFormatTest;
 
     use super::*;
@@ -115,9 +102,17 @@ mod tests {
     #[test]
     fn removed_name_row_format() {
         let mut wire_format = WireFormatTest::load("account_end", "removed names");
-        wire_format.check_encoding("a key", &key(&BareJid::parse("a@im").expect("an address")));
+        wire_format.check_encoding(
+            "a key",
+            &REMOVED_NAMES.remove(&BareJid::parse("a@im").expect("an address")).stored_key()[1..],
+        );
         let row = RemovedName { at_millis: 300, is_complete: true };
-        wire_format.check_codec("a row", &row, RemovedName::encode, RemovedName::decode);
+        wire_format.check_codec(
+            "a row",
+            &row,
+            |row| row.to_row().to_vec(),
+            |stored| RemovedName::from_row(stored.to_vec().into()),
+        );
         wire_format.finish();
     }
 }

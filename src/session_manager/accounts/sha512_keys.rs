@@ -1,6 +1,5 @@
 //! Stores the accounts' keys for SCRAM-SHA-512. The keys are not in the table `accounts`, because
-//! older versions of the server could not decode a row that contains them. Like login tokens, the
-//! keys are in the table named `last`, in rows that are indexed by the account's address.
+//! rows of that table have no place for them.
 //!
 //! If `[sasl]` enables SCRAM-SHA-512 ([`AccountStore::with_sha512_keys`]), the server derives the
 //! keys when it sees the password. That happens when the password is set, and when a client logs in
@@ -10,17 +9,27 @@
 //! Keys that are obtained during a login are stored in a separate row for each password. A login
 //! that overlaps with a password change therefore cannot overwrite the new password's keys.
 
+use bytes::Bytes;
 use jabiru_sasl::credentials::Credentials;
 use jabiru_sasl::hash::HashFunction;
-use jabiru_store::backup::SHA512_KEYS;
 use jabiru_store::change::DurableChange;
 use jabiru_store::engine::StoreError;
-use jabiru_store::{Table, key_of};
+use jabiru_store::schema::Place;
+use jabiru_store::table::OwnerTable;
 use jabiru_util::info;
 use jabiru_xmpp::jid::BareJid;
 
 use crate::accounts::AccountStore;
 use crate::accounts::login_tokens::within_login_time;
+
+/// An account's keys for SCRAM-SHA-512. The row with the empty key has those that were stored with
+/// the password; the others have a [`login_key`].
+pub(super) const SHA512_KEYS: OwnerTable<[u8], Bytes> =
+    OwnerTable::of_accounts(18, "keys for SCRAM-SHA-512")
+        .stored_at(Place::shared(8, b"scram-sha-512"));
+
+/// The beginning of each [`login_key`].
+const LOGIN_PREFIX: &[u8] = b" ";
 
 impl AccountStore {
     /// Returns the credentials for a login, or `None` if the account does not exist. If `[sasl]`
@@ -42,8 +51,8 @@ impl AccountStore {
     /// [`StoreError`] if the store cannot be read.
     pub fn all_credentials(&self, account: &BareJid) -> Result<Option<Credentials>, StoreError> {
         let Some(mut credentials) = self.credentials(account)? else { return Ok(None) };
-        for key in [key(account), login_key(account, &credentials)] {
-            if let Some(stored) = self.durable.get(Table::Last, &key)? {
+        for key in [Vec::new(), login_key(&credentials)] {
+            if let Some(stored) = self.rows(account)?.get(&SHA512_KEYS, &key)? {
                 credentials.decode_sha512(&stored);
             }
             if credentials.keys(HashFunction::Sha512).is_some() {
@@ -86,11 +95,8 @@ impl AccountStore {
     ) -> Result<Vec<DurableChange>, StoreError> {
         // also remove the keys of earlier passwords, which a login that finished late may have
         // stored
-        let prefix = [SHA512_KEYS, b" "].concat();
-        let rows = self.durable.rows_of_owner(Table::Last, account.as_str())?.into_iter();
-        let removals = rows
-            .filter(|(rest, _)| rest.starts_with(&prefix))
-            .map(|(rest, _)| DurableChange::remove(Table::Last, key_of(account.as_str(), &rest)));
+        let rows = self.rows(account)?.starting_with(&SHA512_KEYS, LOGIN_PREFIX)?;
+        let removals = rows.iter().map(|(key, _)| SHA512_KEYS.remove(account.as_str(), key));
         Ok(sha512_keys_change(account, credentials).into_iter().chain(removals).collect())
     }
 
@@ -113,7 +119,7 @@ impl AccountStore {
 /// that mark, the account does not see the row.
 pub fn sha512_keys_change(account: &BareJid, credentials: &Credentials) -> Option<DurableChange> {
     let keys = credentials.encode_sha512();
-    (!keys.is_empty()).then(|| DurableChange::put(Table::Last, key(account), keys))
+    (!keys.is_empty()).then(|| SHA512_KEYS.put(account.as_str(), b"", &keys.into()))
 }
 
 /// Builds the row change that stores SCRAM-SHA-512 keys obtained during a login. Returns `None` if
@@ -123,18 +129,14 @@ pub fn sha512_keys_change(account: &BareJid, credentials: &Credentials) -> Optio
 /// password change has stored.
 fn login_keys_change(account: &BareJid, credentials: &Credentials) -> Option<DurableChange> {
     let keys = credentials.encode_sha512();
-    let key = login_key(account, credentials);
-    (!keys.is_empty()).then(|| DurableChange::put(Table::Last, key, keys))
-}
-
-fn key(account: &BareJid) -> Vec<u8> {
-    key_of(account.as_str(), SHA512_KEYS)
+    let key = login_key(credentials);
+    (!keys.is_empty()).then(|| SHA512_KEYS.put(account.as_str(), &key, &keys.into()))
 }
 
 /// Returns the key of the row for SCRAM-SHA-512 keys that were obtained during a login. Each
 /// password has its own row, identified by the fingerprint of `credentials`.
-fn login_key(account: &BareJid, credentials: &Credentials) -> Vec<u8> {
-    key_of(account.as_str(), &[SHA512_KEYS, b" ", &credentials.fingerprint()].concat())
+fn login_key(credentials: &Credentials) -> Vec<u8> {
+    [LOGIN_PREFIX, &credentials.fingerprint()].concat()
 }
 
 #[cfg(test)]
@@ -158,7 +160,7 @@ mod tests {
         let late = login_keys_change(&account, &old).expect("it has keys");
         let new = [sha512_keys_change(&account, &new), login_keys_change(&account, &new)];
         for change in new.iter().flatten() {
-            assert_ne!(late.summary(), change.summary());
+            assert_ne!(late.stored_key(), change.stored_key());
         }
     }
 
@@ -166,10 +168,11 @@ mod tests {
     fn scram_sha_512_keys_keep_their_wire_format() {
         let mut wire_format = WireFormatTest::load("session_manager", "scram-sha-512");
         let account = BareJid::parse("romeo@example.org").expect("an address");
-        wire_format.check_encoding("a key", &key(&account));
+        let key = |key: &[u8]| SHA512_KEYS.remove(account.as_str(), key).stored_key()[1..].to_vec();
+        wire_format.check_encoding("a key", &key(b""));
         let iterations = Iterations::try_from(4096).expect("allowed");
         let without = || Credentials::from_password("pencil", [7; 16], iterations).expect("valid");
-        wire_format.check_encoding("a key after a login", &login_key(&account, &without()));
+        wire_format.check_encoding("a key after a login", &key(&login_key(&without())));
         let mut credentials = without();
         credentials.add_sha512("pencil");
         wire_format.check_codec("keys", &credentials, Credentials::encode_sha512, |stored| {

@@ -1,19 +1,22 @@
 //! Binds an account that logs in with signed tokens (JWT) to one person. The claim that names the
 //! account may be chosen by users, or be given to another person later. Only issuer and subject
 //! identify a person (OpenID Connect Core §5.7), so those of the first login are stored.
-//!
-//! The row is in the table named `last`. Versions without it ignore the row, but delete it together
-//! with the account.
 
+use bytes::Bytes;
 use jabiru_sasl::failure::SaslFailure;
-use jabiru_store::backup::TOKEN_IDENTITY;
-use jabiru_store::change::{ChangeError, DurableChange, Precondition};
-use jabiru_store::{Table, key_of};
+use jabiru_store::change::{ChangeError, Precondition};
+use jabiru_store::schema::Place;
+use jabiru_store::table::OwnerTable;
 use jabiru_util::{info, warn};
 use jabiru_xmpp::jid::BareJid;
 
 use crate::accounts::AccountStore;
 use crate::auth::TokenIdentity;
+
+/// The issuer and subject of each account, under the empty key. Without this row, the first person
+/// with a token for the name would get the account.
+pub(super) const IDENTITIES: OwnerTable<str, Bytes> =
+    OwnerTable::of_accounts(19, "identities").stored_at(Place::shared(8, b"identity"));
 
 impl AccountStore {
     /// Checks that `identity` is that of the account's first login. If this is the first login,
@@ -27,16 +30,19 @@ impl AccountStore {
         identity: &TokenIdentity,
     ) -> Result<(), SaslFailure> {
         let stored = async {
-            if let Some(stored) = self.durable.get(Table::Last, &key(account))? {
+            if let Some(stored) = self.durable.load(account.as_str()).await?.get(&IDENTITIES, "")? {
                 return Ok(Some(decode(&stored)));
             }
-            let change = DurableChange::put(Table::Last, key(account), encode(identity));
+            let change = IDENTITIES.put(account.as_str(), "", &encode(identity).into());
             match self.durable.change([change.with_precondition(Precondition::Absent)]).await {
                 Ok(_) => Ok(Some(Some(identity.clone()))),
                 // another login was first
-                Err(ChangeError::Exists) => {
-                    Ok(self.durable.get(Table::Last, &key(account))?.map(|row| decode(&row)))
-                }
+                Err(ChangeError::Exists) => Ok(self
+                    .durable
+                    .load(account.as_str())
+                    .await?
+                    .get(&IDENTITIES, "")?
+                    .map(|row| decode(&row))),
                 Err(error) => Err(error),
             }
         };
@@ -65,17 +71,13 @@ impl AccountStore {
     /// # Errors
     /// [`ChangeError`] if the change cannot be stored.
     pub async fn reset_identity(&self, account: &BareJid) -> Result<bool, ChangeError> {
-        if self.durable.get(Table::Last, &key(account))?.is_none() {
+        if self.durable.load(account.as_str()).await?.get(&IDENTITIES, "")?.is_none() {
             return Ok(false);
         }
         self.revoke_tokens(account).await?;
-        self.durable.change([DurableChange::remove(Table::Last, key(account))]).await?;
+        self.durable.change([IDENTITIES.remove(account.as_str(), "")]).await?;
         Ok(true)
     }
-}
-
-fn key(account: &BareJid) -> Vec<u8> {
-    key_of(account.as_str(), TOKEN_IDENTITY)
 }
 
 fn encode(identity: &TokenIdentity) -> Vec<u8> {
@@ -97,7 +99,8 @@ mod tests {
     fn token_identity_rows_keep_their_wire_format() {
         let mut wire_format = WireFormatTest::load("session_manager", "identity");
         let account = BareJid::parse("romeo@example.org").expect("an address");
-        wire_format.check_encoding("a key", &key(&account));
+        wire_format
+            .check_encoding("a key", &IDENTITIES.remove(account.as_str(), "").stored_key()[1..]);
         let identity = TokenIdentity { issuer: "i".into(), subject: "s".into() };
         wire_format.check_codec("a person", &identity, encode, decode);
         wire_format.finish();
