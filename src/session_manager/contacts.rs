@@ -286,7 +286,7 @@ impl ContactStore {
     /// old and new state.
     ///
     /// Call this only on the account's home node, from a job in the account's queue
-    /// (`router::account_queues`), because changes to an account must not overlap.
+    /// (`util::account_queues`), because changes to an account must not overlap.
     ///
     /// # Errors
     /// [`ChangeError`] if the change cannot be stored.

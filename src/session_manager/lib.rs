@@ -2,7 +2,7 @@
 //! accounts, contacts and the offline store.
 //!
 //! Each account has a "home node", which applies the changes to the account's data in order, from a
-//! queue (`router::account_queues`). Every node computes an account's home node from the names of
+//! queue (`util::account_queues`). Every node computes an account's home node from the names of
 //! the live nodes (`cluster::home_node`).
 
 pub mod access_model;

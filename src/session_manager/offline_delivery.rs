@@ -203,7 +203,7 @@ impl OfflineStore {
     /// Otherwise returns `None`.
     ///
     /// The caller must answer such a request from the account's job queue
-    /// (`router::account_queues`). The request then waits for earlier jobs that store messages, so
+    /// (`util::account_queues`). The request then waits for earlier jobs that store messages, so
     /// the answer includes those messages.
     pub fn requesting_session(request: &NodeRequest) -> Option<(BareJid, SessionRef)> {
         let is_page_request = request.topic == topic::HAND_OUT;

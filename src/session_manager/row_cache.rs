@@ -51,6 +51,29 @@ impl<T> AccountRowCache<T> {
     /// Returns the rows of an account. `changes` is the account's current change counter. If no
     /// rows are cached for that counter value, calls `read` and caches the result.
     ///
+    /// # Errors
+    /// The error of `read`.
+    pub fn get(
+        &self,
+        account: &str,
+        changes: u64,
+        read: impl FnOnce() -> Result<Vec<T>, StoreError>,
+    ) -> Result<Arc<[T]>, StoreError> {
+        if let Some(cached) = self.accounts.get(account).filter(|cached| cached.changes == changes)
+        {
+            if !cached.was_used.load(Ordering::Relaxed) {
+                cached.was_used.store(true, Ordering::Relaxed);
+            }
+            return Ok(Arc::clone(&cached.rows));
+        }
+        let rows = Arc::from(read()?);
+        self.insert(account, changes, &rows);
+        Ok(rows)
+    }
+
+    /// Returns the rows of an account. `changes` is the account's current change counter. If no
+    /// rows are cached for that counter value, calls `read` and caches the result.
+    ///
     /// If `read` fails, returns the outdated rows from the cache, or an empty list if the account
     /// is not cached.
     pub fn get_or_read(
@@ -149,7 +172,7 @@ mod tests {
     /// Gets an account's rows from the cache. `stored` are the rows in the table, which are read if
     /// the cached ones are not valid for `changes`.
     fn get(cache: &AccountRowCache<u8>, account: &str, changes: u64, stored: &[u8]) -> Vec<u8> {
-        cache.get_or_read(account, changes, || Ok(stored.to_vec())).to_vec()
+        cache.get(account, changes, || Ok(stored.to_vec())).expect("read").to_vec()
     }
 
     #[test]
@@ -174,12 +197,13 @@ mod tests {
     }
 
     #[test]
-    fn row_cache_keeps_rows_if_reading_fails() {
+    fn row_cache_gives_no_outdated_rows_if_reading_fails() {
         let cache = AccountRowCache::new(100);
         let broken = || Err(StoreError { place: "a test".into(), reason: "broken".into() });
-        assert!(cache.get_or_read("a@b", 1, broken).is_empty());
+        assert!(cache.get("a@b", 1, broken).is_err());
         assert_eq!(get(&cache, "a@b", 1, &[1]), [1]);
-        assert_eq!(*cache.get_or_read("a@b", 2, broken), [1]);
+        assert_eq!(cache.get("a@b", 1, broken).as_deref(), Ok(&[1][..]));
+        assert!(cache.get("a@b", 2, broken).is_err());
         assert_eq!(
             get(&cache, "a@b", 2, &[2]),
             [2],

@@ -14,6 +14,26 @@ pub struct ValueCache<T>(Mutex<Option<(u64, T)>>);
 
 impl<T: Clone + Default> ValueCache<T> {
     /// Returns the cached value if it is still valid. `changes` is the current change counter. If
+    /// the counter has changed or nothing is cached, calls `read` to compute the value.
+    ///
+    /// # Errors
+    /// The error of `read`.
+    pub fn get(
+        &self,
+        changes: u64,
+        read: impl FnOnce() -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
+        // no lock is held during `read`, because it reads the disk
+        let cached = self.0.lock().clone();
+        if let Some((_, value)) = cached.filter(|(old_changes, _)| *old_changes == changes) {
+            return Ok(value);
+        }
+        let value = read()?;
+        *self.0.lock() = Some((changes, value.clone()));
+        Ok(value)
+    }
+
+    /// Returns the cached value if it is still valid. `changes` is the current change counter. If
     /// the counter has changed or nothing is cached, calls `read` to compute the value. If `read`
     /// fails, returns the outdated value, or `T::default()` if nothing is cached.
     pub fn get_or_read(&self, changes: u64, read: impl FnOnce() -> Result<T, StoreError>) -> T {

@@ -87,8 +87,8 @@ impl ArchiveStore {
         // The former account may have had the same messages with the same ids. A record of the log
         // never changes, and its removal is final.
         let name = account.as_str().as_bytes();
-        let (recreated, _) = self.durable.recreated_accounts(name, 1)?;
-        let is_recreated = recreated.first().is_some_and(|first| first == name);
+        let recreated = self.durable.recreated_accounts(name, 1)?.rows;
+        let is_recreated = recreated.first().is_some_and(|first| first.as_bytes() == name);
         let Some(log) = self.log.as_ref().filter(|log| log.is_in_use() && !is_recreated) else {
             others.extend(messages.iter().map(to_row));
             return Ok(others);
