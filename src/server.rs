@@ -39,7 +39,6 @@ use jabiru_cluster::driver::{self, ClusterThread};
 use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::history::ClusterHistoryEvent;
 use jabiru_cluster::node::ClusterNode;
-use jabiru_cluster::protocol::Protocol;
 use jabiru_component::delivery::ComponentService;
 use jabiru_features as features;
 use jabiru_features::invitations::Invites;
@@ -167,7 +166,7 @@ pub async fn serve(
     }
 
     config.cluster.seeds.extend(saved_state::load_node_addresses(&data_dir));
-    let protocol = Protocol::new(config.cluster.protocol_max).unwrap_or(Protocol::NEWEST);
+    let protocol = config.cluster.protocol();
     let startup =
         StartupContext { me: &me, keyring: &keyring, protocol, store: &store, health: &health };
     let Some(AdmittedStartup { listeners, surveyor }) =
@@ -341,6 +340,9 @@ pub async fn serve(
         },
     )?);
 
+    c2s.serve_other_nodes();
+    ticket_keys::serve(&cluster, &certificates);
+
     router.removal.finish_removals();
     spawn_critical("removals of accounts", Arc::clone(&router.removal).complete_removals());
     spawn_critical("recovery", Arc::clone(&router).recover_abandoned(abandoned));
@@ -359,18 +361,12 @@ pub async fn serve(
         durable: Arc::clone(&durable),
     };
     let (handler_admin, handler_certificates) = (Arc::clone(&admin), Arc::clone(&certificates));
-    let (handler_c2s, handler_uploads) = (Arc::clone(&c2s), Arc::clone(&uploads));
+    let handler_uploads = Arc::clone(&uploads);
     let mesh = spawn_critical(
         "traffic of other nodes",
         cluster_events::dispatch_events(modules, events, move |request| {
             let request = handler_admin.draining.answer(request);
-            let request = request.and_then(|request| handler_c2s.answer_resumption(request));
-            let request = request.and_then(|request| handler_c2s.answer_bosh_node_request(request));
-            let request = request.and_then(|request| handler_c2s.answer_failed_logins(request));
             let request = request.and_then(|request| handler_uploads.answer(request));
-            let request = request.and_then(|request| {
-                ticket_keys::answer_key_request(&handler_certificates, request)
-            });
             let request = request.and_then(|request| acme::answer(&handler_certificates, request));
             if let Some(request) =
                 request.and_then(|request| handler_admin.answer_node_request(request))

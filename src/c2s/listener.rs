@@ -6,7 +6,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use jabiru_cluster::handle::Cluster;
-use jabiru_cluster::node_request::NodeRequest;
 use jabiru_features::invitations::Invites;
 use jabiru_features::upload::Uploads;
 use jabiru_net::connections::address_limiter::AddressLimiter;
@@ -18,6 +17,7 @@ use jabiru_net::traffic_meters::TrafficMeters;
 use jabiru_router::Router;
 use jabiru_session_manager::accounts::AccountStore;
 use jabiru_session_manager::cluster_secret::ClusterSecret;
+use jabiru_session_manager::failed_logins::FAILED_LOGINS;
 use jabiru_session_manager::node_drain::NodeDrain;
 use jabiru_session_manager::sessions::SessionRegistry;
 use jabiru_session_manager::sha1_accounts::Sha1Accounts;
@@ -221,10 +221,13 @@ impl C2sListener {
         Arc::clone(&settings)
     }
 
-    /// Answers another node that asks which failed logins this node has recorded for an account.
-    /// Returns `None` after answering. If `request` is of any other kind, returns it unanswered.
-    pub fn answer_failed_logins(&self, request: NodeRequest) -> Option<NodeRequest> {
-        self.logins.answer_request(request)
+    /// Registers the services for other nodes: resumption, BOSH and the list of failed logins.
+    pub fn serve_other_nodes(self: &Arc<Self>) {
+        self.serve_resumption();
+        self.serve_forwarded_bosh();
+        self.cluster.serve_now(FAILED_LOGINS, self, |listener, account| {
+            listener.logins.by_account.of(&account)
+        });
     }
 
     pub(super) fn unauthenticated_limits(&self) -> Limits {

@@ -5,7 +5,6 @@ use std::fmt::{self, Display};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use jabiru_cluster::node_request::NodeRequest;
 use jabiru_sasl::failure::SaslFailure;
 use jabiru_session_manager::failed_logins::FailedByAccount;
 use jabiru_util::metrics;
@@ -36,7 +35,7 @@ pub(super) struct Logins {
     others: Mutex<LoginLogLimiter>,
     /// The latest failed logins of each account, for operators. Logins to accounts that do not
     /// exist are not included.
-    by_account: FailedByAccount,
+    pub(super) by_account: FailedByAccount,
 }
 
 /// Limits the number of log lines per second, and counts the lines that are left out.
@@ -93,12 +92,6 @@ impl Logins {
     /// Counts a successful login in the metrics.
     pub(super) fn count_success(&self) {
         metrics::add(metrics::LOGINS, 1);
-    }
-
-    /// Handles another node's request for the failed logins of an account, and returns `None`. If
-    /// the request is about something else, returns it unanswered.
-    pub(super) fn answer_request(&self, request: NodeRequest) -> Option<NodeRequest> {
-        self.by_account.answer(request)
     }
 
     /// Counts a failed login from this address, and logs it unless too many failed logins were

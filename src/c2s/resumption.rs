@@ -11,7 +11,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::node_request::NodeRequest;
+use jabiru_cluster::services::{Codec, Service};
 use jabiru_net::ack;
 use jabiru_net::connection::StreamConnection;
 use jabiru_net::outbox::Outbox;
@@ -32,14 +32,16 @@ use crate::stream::C2sStream;
 use crate::stream::stream_management::StreamManagementState;
 use crate::suspended_stream::{StreamDescription, SuspendedC2sStream};
 
-/// Numbers that identify the types of requests to other nodes.
-mod topic {
-    /// Asks the node that has the session for its `StreamDescription`. The asking node creates the
-    /// new session from it.
-    pub(super) const DESCRIBE: u8 = 32;
-    /// Asks the old node to hand over the stream, with its undelivered stanzas.
-    pub(super) const HAND_OVER: u8 = 33;
-}
+/// Asks the node that has a stream for its description, from which the asking node creates the new
+/// session.
+const DESCRIBE: Service<StreamClaim, Option<StreamDescription>> =
+    Service::new(32, "description of a stream", Codec::POSTCARD, Codec::POSTCARD)
+        .deadline(ANSWER_TIME_MAX);
+
+/// Asks the node that has a stream to hand it over, with its undelivered stanzas, to a new session.
+const HAND_OVER: Service<(StreamClaim, SessionRef), bool> =
+    Service::new(33, "handover of a stream", Codec::POSTCARD, Codec::POSTCARD)
+        .deadline(ANSWER_TIME_MAX);
 
 /// Time limit for another node to answer a request about a stream. That node may first have to
 /// close the client's old connection. This is an unmeasured default.
@@ -200,25 +202,14 @@ impl C2sListener {
         if owner == self.cluster.me().id {
             return self.describe_stream(claim).await;
         }
-        self.ask_node(owner, topic::DESCRIBE, claim).await?
+        self.cluster.call(DESCRIBE, owner, claim).await.ok()?
     }
 
     async fn request_handover(&self, owner: NodeId, claim: &StreamClaim, to: SessionRef) -> bool {
         if owner == self.cluster.me().id {
             return self.hand_over_stream(claim, to).await;
         }
-        self.ask_node(owner, topic::HAND_OVER, &(claim, to)).await == Some(true)
-    }
-
-    async fn ask_node<T: for<'a> Deserialize<'a>>(
-        &self,
-        owner: NodeId,
-        topic: u8,
-        body: &impl Serialize,
-    ) -> Option<T> {
-        let body = postcard::to_stdvec(body).expect("postcard can serialize all its fields");
-        let answer = self.cluster.request(owner, topic, body.into(), ANSWER_TIME_MAX).await;
-        postcard::from_bytes(&answer.ok()?).ok()
+        self.cluster.call(HAND_OVER, owner, &(claim.clone(), to)).await == Ok(true)
     }
 
     async fn describe_stream(&self, claim: &StreamClaim) -> Option<StreamDescription> {
@@ -227,7 +218,7 @@ impl C2sListener {
             .read_state(&claim.id, &claim.account, |suspended| suspended.describe(claim.h))
             .await;
         match (description, self.moved_streams.find(&claim.id)) {
-            (None, Some(owner)) => self.ask_node(owner, topic::DESCRIBE, claim).await?,
+            (None, Some(owner)) => self.cluster.call(DESCRIBE, owner, claim).await.ok()?,
             (description, _) => description?,
         }
     }
@@ -236,7 +227,7 @@ impl C2sListener {
         let Some(mut suspended) = self.resumption_table.take_state(&claim.id, &claim.account).await
         else {
             let Some(owner) = self.moved_streams.find(&claim.id) else { return false };
-            return self.ask_node(owner, topic::HAND_OVER, &(claim, to)).await == Some(true);
+            return self.cluster.call(HAND_OVER, owner, &(claim.clone(), to)).await == Ok(true);
         };
         if to.owner != self.cluster.me().id {
             self.moved_streams.insert(&claim.id, to.owner, Instant::now());
@@ -251,27 +242,14 @@ impl C2sListener {
         true
     }
 
-    /// Handles a request from another node. If the request is about the resumption of a stream,
-    /// answers it and returns `None`. Otherwise returns the request unanswered.
-    pub fn answer_resumption(self: &Arc<Self>, request: NodeRequest) -> Option<NodeRequest> {
-        let listener = Arc::clone(self);
-        match request.topic {
-            topic::DESCRIBE => drop(spawn(async move {
-                let Ok(claim) = postcard::from_bytes(&request.body) else { return };
-                request.answer(encode(&listener.describe_stream(&claim).await));
-            })),
-            topic::HAND_OVER => drop(spawn(async move {
-                let Ok((claim, to)) = postcard::from_bytes(&request.body) else { return };
-                request.answer(encode(&listener.hand_over_stream(&claim, to).await));
-            })),
-            _ => return Some(request),
-        }
-        None
+    pub(super) fn serve_resumption(self: &Arc<Self>) {
+        self.cluster.serve_async(DESCRIBE, self, async |listener, claim| {
+            listener.describe_stream(&claim).await
+        });
+        self.cluster.serve_async(HAND_OVER, self, async |listener, (claim, to)| {
+            listener.hand_over_stream(&claim, to).await
+        });
     }
-}
-
-fn encode(answer: &impl Serialize) -> Bytes {
-    postcard::to_stdvec(answer).expect("postcard can serialize all its fields").into()
 }
 
 #[cfg(test)]
@@ -311,6 +289,6 @@ mod tests {
     }
 
     fn as_bytes<T: Serialize>(value: &T) -> Vec<u8> {
-        encode(value).to_vec()
+        postcard::to_stdvec(value).expect("postcard knows all fields")
     }
 }

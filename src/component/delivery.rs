@@ -77,13 +77,15 @@ pub struct ComponentService {
 impl ComponentService {
     /// Creates the service for these components.
     pub fn new(router: &Arc<Router>, components: Arc<Components>) -> Arc<Self> {
-        Arc::new_cyclic(|this| Self {
+        let service = Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
             router: Arc::clone(router),
             modules: Arc::clone(&router.modules),
             components,
             queues: DashMap::new(),
-        })
+        });
+        service.serve_privileged_iqs();
+        service
     }
 
     /// Delivers a stanza to a component. If the recipient's domain does not belong to a component,

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use jabiru_cluster::ephemeral_rows::RowChange;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::node_request::NodeRequest;
 use jabiru_router::dispatch::RouteContext;
 use jabiru_router::domain_service::{
     DomainService, PrivilegedHooks, ReturnedEnvelope, retry_context,
@@ -18,7 +17,6 @@ use jabiru_xmpp::jid::{FullJid, Jid};
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::delivery::ComponentService;
-use crate::privileged_iq;
 
 impl DomainService for ComponentService {
     fn route(&self, stanza: Stanza, context: RouteContext) -> Option<(Stanza, RouteContext)> {
@@ -48,14 +46,6 @@ impl DomainService for ComponentService {
     fn handle_returned_envelope(&self, returned: ReturnedEnvelope) {
         let (context, _) = retry_context(&returned.header, returned.token, returned.reason);
         self.router.reroute(returned.content, context);
-    }
-
-    fn answer_node_request(&self, request: NodeRequest) -> Option<NodeRequest> {
-        if request.topic != privileged_iq::TOPIC {
-            return Some(request);
-        }
-        self.handle_privileged_iq_request(request);
-        None
     }
 
     fn rows_changed(&self, changes: &[RowChange]) {

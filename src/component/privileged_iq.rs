@@ -4,13 +4,12 @@
 //! Each account has a home node, which makes all changes to the account. The changes run one at a
 //! time, in a queue for that account (the account queue).
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use jabiru_cluster::node_request::NodeRequest;
+use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::dispatch::RouteContext;
-use jabiru_util::supervision::spawn;
-use jabiru_util::warn;
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use jabiru_xmpp::kind::{IqType, Kind};
 use jabiru_xmpp::stanza::Stanza;
@@ -18,13 +17,16 @@ use tokio::sync::oneshot;
 
 use crate::delivery::ComponentService;
 
-/// Topic of the request between nodes (`NodeRequest::topic`) that forwards a component's IQ to the
-/// account's home node.
-pub(super) const TOPIC: u8 = 18;
-
-/// How long this node waits for the account's home node to answer. This is an unmeasured default,
-/// chosen to be longer than the home node itself waits for other nodes when it makes a change.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
+/// Forwards a component's IQ to the account's home node. The answer is empty if the IQ has none. The
+/// deadline is an unmeasured default, longer than the home node itself waits for other nodes when it
+/// makes a change.
+const PRIVILEGED_IQ: Service<Stanza, Bytes> = Service::new(
+    18,
+    "privileged IQ",
+    Codec { encode: Stanza::write, decode: |bytes| Stanza::parse_bytes(bytes).ok() },
+    Codec::BYTES,
+)
+.deadline(Duration::from_secs(10));
 
 impl ComponentService {
     /// Answers a request that a component makes on behalf of an account of this server. A request
@@ -46,23 +48,18 @@ impl ComponentService {
             return self.answer_privileged_iq_here(request).await;
         }
         let result =
-            self.modules.cluster.request(home, TOPIC, request.write(), ANSWER_TIME_MAX).await;
+            self.modules.cluster.call_home(PRIVILEGED_IQ, account.as_str(), &request).await;
         match result.map(Stanza::parse_bytes) {
             Ok(Ok(answer)) => Some(answer),
             Ok(Err(_)) | Err(_) => request.error(retry_later_error()),
         }
     }
 
-    /// Answers a component's request that another node has forwarded here, because this node is the
-    /// account's home node.
-    pub(super) fn handle_privileged_iq_request(&self, node_request: NodeRequest) {
-        let Ok(request) = Stanza::parse_bytes(node_request.body.clone()) else {
-            return warn!("cannot parse a request from another node");
-        };
-        let Some(service) = self.this.upgrade() else { return };
-        spawn(async move {
+    /// Answers the requests that other nodes forward here, because this node is the home node.
+    pub(super) fn serve_privileged_iqs(self: &Arc<Self>) {
+        self.modules.cluster.serve_async(PRIVILEGED_IQ, self, async |service, request| {
             let answer = service.answer_privileged_iq_here(request).await;
-            node_request.answer(answer.map_or(Bytes::new(), |answer| answer.write()));
+            answer.map_or(Bytes::new(), |answer| answer.write())
         });
     }
 

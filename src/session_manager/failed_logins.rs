@@ -4,22 +4,17 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
-use bytes::Bytes;
 use jabiru_cluster::handle::Cluster;
-use jabiru_cluster::node_request::NodeRequest;
+use jabiru_cluster::services::{Codec, Service};
 use jabiru_util::unix_time::now_millis;
 use jabiru_xmpp::jid::BareJid;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::task::JoinSet;
 
-/// Type code of the request that asks another node for the failed logins of an account.
-pub const TOPIC: u8 = 51;
-
-/// How long a node may take to answer. After that, its failed logins are left out of the result.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(2);
+/// Asks a node for the failed logins of an account. JSON, so that later versions can add fields.
+pub const FAILED_LOGINS: Service<String, Vec<FailedLogins>> =
+    Service::new(51, "failed logins", Codec::TEXT, Codec::JSON);
 
 /// Maximum number of accounts whose failed logins are remembered. When this limit is reached, a
 /// quarter of the accounts are forgotten, starting with those that have gone longest without a
@@ -91,18 +86,6 @@ impl FailedByAccount {
         let accounts = self.0.lock();
         accounts.get(account).cloned().unwrap_or_default()
     }
-
-    /// Answers another node's request for the failed logins of an account. Returns `request` if it
-    /// is about something else.
-    pub fn answer(&self, request: NodeRequest) -> Option<NodeRequest> {
-        if request.topic != TOPIC {
-            return Some(request);
-        }
-        let failed = self.of(std::str::from_utf8(&request.body).unwrap_or_default());
-        // JSON, so that later versions can add fields
-        request.answer(serde_json::to_vec(&failed).unwrap_or_default().into());
-        None
-    }
 }
 
 /// The failed logins of an account on all nodes, each with the name of its node, the latest first.
@@ -111,19 +94,9 @@ pub async fn find_on_all_nodes(
     cluster: &Arc<Cluster>,
     account: &BareJid,
 ) -> Vec<(String, FailedLogins)> {
-    let mut requests = JoinSet::new();
-    for member in cluster.members().iter() {
-        let (cluster, node) = (Arc::clone(cluster), member.node.clone());
-        let body = Bytes::copy_from_slice(account.as_str().as_bytes());
-        requests.spawn(async move {
-            let answer = cluster.request(node.id, TOPIC, body, ANSWER_TIME_MAX).await.ok()?;
-            let failed: Vec<FailedLogins> = serde_json::from_slice(&answer).ok()?;
-            Some(failed.into_iter().map(move |logins| (node.name.to_string(), logins)))
-        });
-    }
     let mut all = Vec::new();
-    while let Some(answer) = requests.join_next().await {
-        all.extend(answer.ok().flatten().into_iter().flatten());
+    for (node, failed) in cluster.call_all(FAILED_LOGINS, &account.to_string()).await {
+        all.extend(failed.into_iter().flatten().map(|logins| (node.name.to_string(), logins)));
     }
     all.sort_by_key(|(_, logins)| std::cmp::Reverse(logins.last));
     all

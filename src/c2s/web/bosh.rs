@@ -17,7 +17,8 @@ use axum::http::{HeaderValue, Method, Request, Response, StatusCode};
 use bytes::{Bytes, BytesMut};
 use hyper::body::{Body as _, Incoming};
 use jabiru_cluster::node::{NodeId, NodeState};
-use jabiru_cluster::node_request::{NODE_REQUEST_BYTES_MAX, NodeRequest, NodeRequestError};
+use jabiru_cluster::protocol::Capability;
+use jabiru_cluster::services::{CallError, Codec, MESSAGE_BYTES_MAX, Reply, Service};
 use jabiru_net::connections::address_limiter::AddressRefusal;
 use jabiru_net::connections::config::STANZA_BYTES_MAX;
 use jabiru_net::socket::Socket;
@@ -26,7 +27,6 @@ use jabiru_util::log::Instrument;
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, debug_span, warn};
 use rand::seq::IteratorRandom as _;
-use serde::Serialize;
 use tokio::io::duplex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
@@ -50,48 +50,38 @@ pub(super) fn is_bosh_path(path: &str) -> bool {
     matches!(path.strip_suffix('/').unwrap_or(path), PATH | "/bosh")
 }
 
-/// Numbers that identify the types of requests between nodes.
-mod topic {
-    /// Forwards a client's HTTP request to the node that has the client's session.
-    pub(super) const ANSWER: u8 = 34;
-    /// Asks another node to start a session for a client, because the sending node accepts no new
-    /// clients.
-    pub(super) const BEGIN: u8 = 35;
-    /// Notice that a client has disconnected before its forwarded request was answered.
-    pub(super) const LOST: u8 = 36;
-    /// One part of a long HTTP answer, sent back to the node that forwarded the client's request.
-    /// The last part does not use this topic: it travels in the normal reply to that node.
-    pub(super) const PART: u8 = 37;
-}
+/// Forwards a client's HTTP request, with a number for it, to the node that has the session. That
+/// node may hold the request for up to a minute while it waits for data for the client.
+const FORWARD: Service<(u64, Bytes), Bytes> =
+    Service::new(34, "BOSH request", Codec::POSTCARD, Codec::BYTES)
+        .deadline(Duration::from_secs(75));
+
+/// Asks another node to start a session for a client, because this node accepts no new clients.
+const BEGIN: Service<(SocketAddr, Bytes), Bytes> =
+    Service::new(35, "new BOSH session", Codec::POSTCARD, Codec::BYTES)
+        .deadline(Duration::from_secs(10));
+
+/// Notice that a client has disconnected before its forwarded request was answered.
+const LOST: Service<u64, ()> =
+    Service::new(36, "lost BOSH request", Codec::POSTCARD, Codec::POSTCARD);
+
+/// One part of a long answer to a forwarded request, with its offset, such as a large roster. Only
+/// used with a node of protocol 3, which takes no answer above [`MESSAGE_BYTES_MAX`]. The last part
+/// is the answer to [`FORWARD`].
+const PART: Service<(u64, usize, Bytes), bool> =
+    Service::new(37, "part of a BOSH answer", Codec::POSTCARD, Codec::POSTCARD)
+        .deadline(Duration::from_secs(10));
 
 /// Maximum size of a request: enough for the largest stanza and 256 KiB of other elements.
 const REQUEST_BYTES_MAX: usize = STANZA_BYTES_MAX + (256 << 10);
 
-const _: () = assert!(REQUEST_BYTES_MAX < NODE_REQUEST_BYTES_MAX);
+const _: () = assert!(REQUEST_BYTES_MAX < MESSAGE_BYTES_MAX);
 
-/// Size of the parts in which a long HTTP answer is sent to the node that forwarded the request. An
-/// answer is split only if it does not fit into one response between nodes. That happens when it
-/// contains one large element, such as a roster.
-const PART_BYTES: usize = NODE_REQUEST_BYTES_MAX / 2;
-
-/// Time limit for sending one part of a long answer to another node. This is an unmeasured default.
-const PART_TIME_MAX: Duration = Duration::from_secs(10);
+/// Size of a [`PART`].
+const PART_BYTES: usize = MESSAGE_BYTES_MAX / 2;
 
 /// Time limit for receiving the body of an HTTP request. This is an unmeasured default.
 const READ_TIME_MAX: Duration = Duration::from_secs(30);
-
-/// Time limit for another node to answer a forwarded request. That node may hold the request for up
-/// to a minute while it waits for data for the client, so the limit must be longer than a minute.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(75);
-
-/// Time limit for another node to start a session on behalf of this node, and to send the first
-/// answer. Nodes of older versions do not support `topic::BEGIN`, so asking one of them always
-/// takes this long and fails.
-const BEGIN_TIME_MAX: Duration = Duration::from_secs(10);
-
-/// Timeout of the request that tells a session's node that the client has disconnected
-/// (`topic::LOST`).
-const LOST_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Size in bytes of the buffers between the HTTP side of a session and its XMPP stream, one for
 /// each direction.
@@ -334,8 +324,7 @@ impl C2sListener {
         let members = self.cluster.members();
         let serving = members.others().filter(|member| member.state == NodeState::Serving);
         let node = serving.map(|member| member.node.id).choose(&mut rand::rng())?;
-        let request = encode(&(address, body));
-        match self.cluster.request(node, topic::BEGIN, request, BEGIN_TIME_MAX).await {
+        match self.cluster.call(BEGIN, node, &(address, body.clone())).await {
             Ok(answer) => Some(answer),
             Err(error) => {
                 debug!(%node, %error, "another node did not start a BOSH session");
@@ -349,8 +338,7 @@ impl C2sListener {
         let not_found = terminate_body(Some("item-not-found"));
         let Some(node) = self.bosh_session_node(sid) else { return Ok(not_found) };
         let mut forwarded = ForwardedBoshRequest::new(self, node);
-        let request = encode(&(forwarded.number, &body));
-        let result = self.cluster.request(node, topic::ANSWER, request, ANSWER_TIME_MAX).await;
+        let result = self.cluster.call(FORWARD, node, &(forwarded.number, body)).await;
         let mut parts = forwarded.end();
         match result {
             Ok(answer) if parts.is_empty() => Ok(answer),
@@ -361,7 +349,7 @@ impl C2sListener {
             Err(error) => {
                 debug!(%node, %error, "forwarded BOSH request was not answered");
                 match (error, self.bosh_session_node(sid)) {
-                    (NodeRequestError::TooLong, _) | (_, None) => Ok(not_found),
+                    (CallError::TooLong, _) | (_, None) => Ok(not_found),
                     _ => Err((StatusCode::BAD_GATEWAY, "the node of this session does not answer")),
                 }
             }
@@ -375,65 +363,52 @@ impl C2sListener {
         members.others().map(|member| member.node.id).find(|node| node.random == random)
     }
 
-    /// Handles another node's request if it is for BOSH. Other requests, and malformed ones, are
-    /// returned unanswered, for the next handler.
-    pub fn answer_bosh_node_request(self: &Arc<Self>, request: NodeRequest) -> Option<NodeRequest> {
-        let (sender, number, body) = match request.topic {
-            topic::ANSWER => {
-                let Ok((number, body)) = postcard::from_bytes(&request.body) else {
-                    return Some(request);
-                };
-                (BoshRequestSource::Node, number, body)
-            }
-            topic::BEGIN => {
-                let Ok((address, body)) = postcard::from_bytes(&request.body) else {
-                    return Some(request);
-                };
-                (BoshRequestSource::Draining(address), rand::random(), body)
-            }
-            topic::LOST => {
-                let Ok(number) = postcard::from_bytes(&request.body) else { return Some(request) };
-                self.bosh.forwarded.remove(&(request.from, number));
-                request.answer(Bytes::new());
-                return None;
-            }
-            topic::PART => {
-                let Ok((number, offset, part)) =
-                    postcard::from_bytes::<(u64, usize, Bytes)>(&request.body)
-                else {
-                    return Some(request);
-                };
-                let is_added = self.bosh.add_answer_part(number, offset, &part);
-                request.answer(encode(&is_added));
-                return None;
-            }
-            _ => return Some(request),
-        };
-        let (listener, key) = (Arc::clone(self), (request.from, number));
+    pub(crate) fn serve_forwarded_bosh(self: &Arc<Self>) {
+        self.cluster.serve(FORWARD, self, |listener, request, reply| {
+            listener.answer_forwarded(BoshRequestSource::Node, request, reply);
+        });
+        self.cluster.serve(BEGIN, self, |listener, (address, body), reply| {
+            let sender = BoshRequestSource::Draining(address);
+            listener.answer_forwarded(sender, (rand::random(), body), reply);
+        });
+        self.cluster.serve(LOST, self, |listener, number, reply| {
+            listener.bosh.forwarded.remove(&(reply.from(), number));
+            reply.send(&());
+        });
+        self.cluster.serve_now(PART, self, |listener, (number, offset, part)| {
+            listener.bosh.add_answer_part(number, offset, &part)
+        });
+    }
+
+    fn answer_forwarded(
+        self: Arc<Self>,
+        sender: BoshRequestSource,
+        (number, body): (u64, Bytes),
+        reply: Reply<Bytes>,
+    ) {
+        let key = (reply.from(), number);
         let (connected, disconnected) = oneshot::channel();
         self.bosh.forwarded.insert(key, connected);
         spawn(async move {
             let answer = tokio::select! {
-                answer = listener.answer_bosh_request(sender, body) => Some(answer),
+                answer = self.answer_bosh_request(sender, body) => Some(answer),
                 // this drops the channel for the answer. The session notices that, and keeps its
                 // data until the client repeats the request
                 _ = disconnected => None,
             };
-            listener.bosh.forwarded.remove(&key);
+            self.bosh.forwarded.remove(&key);
             let Some(answer) = answer else { return };
             let answer = answer.unwrap_or_else(|_| terminate_body(Some("policy-violation")));
             // if a part is lost, so is the answer: the client repeats its request and gets it again
-            if let Some(last) = listener.send_answer_parts(key, answer).await {
-                request.answer(last);
+            if let Some(last) = self.send_answer_parts(key, answer).await {
+                reply.send(&last);
             }
         });
-        None
     }
 
     /// Sends all but the last part of a long answer to the node that forwarded the request.
     ///
-    /// An answer is split into parts if it does not fit in one response between nodes. `to` is the
-    /// forwarding node, and `number` identifies its request.
+    /// `to` is the forwarding node, and `number` identifies its request.
     ///
     /// Returns the last part, which the caller must send as the response. For a short answer, that
     /// is the whole answer. Returns `None` if `to` did not accept a part.
@@ -443,15 +418,13 @@ impl C2sListener {
         mut answer: Bytes,
     ) -> Option<Bytes> {
         let mut offset = 0;
-        while answer.len() > NODE_REQUEST_BYTES_MAX {
-            let part = answer.split_to(PART_BYTES);
-            let request = encode(&(number, offset, &part));
-            let response = self.cluster.request(to, topic::PART, request, PART_TIME_MAX).await;
-            let is_added = response.ok().and_then(|body| postcard::from_bytes::<bool>(&body).ok());
-            if is_added != Some(true) {
+        let takes_any_size = self.cluster.members().node_supports(to, Capability::LargeValues);
+        while !takes_any_size && answer.len() > MESSAGE_BYTES_MAX {
+            let part = (number, offset, answer.split_to(PART_BYTES));
+            if self.cluster.call(PART, to, &part).await != Ok(true) {
                 return None;
             }
-            offset += part.len();
+            offset += PART_BYTES;
         }
         Some(answer)
     }
@@ -519,17 +492,9 @@ impl Drop for ForwardedBoshRequest<'_> {
             return;
         }
         self.end();
-        let number = postcard::to_stdvec(&self.number).expect("a number can be encoded");
-        let (cluster, node) = (Arc::clone(&self.listener.cluster), self.node);
-        spawn(async move {
-            // if this fails, the other node holds the request until its time limit
-            let _ = cluster.request(node, topic::LOST, number.into(), LOST_TIME_MAX).await;
-        });
+        // if the notice is lost, the other node holds the request until its time limit
+        self.listener.cluster.send_notice(LOST, self.node, &self.number);
     }
-}
-
-fn encode(value: &impl Serialize) -> Bytes {
-    postcard::to_stdvec(value).expect("postcard can serialize all its fields").into()
 }
 
 #[cfg(test)]
@@ -538,23 +503,23 @@ mod tests {
 
     use super::*;
 
+    fn write<T: serde::Serialize>(value: &T) -> Vec<u8> {
+        postcard::to_stdvec(value).expect("postcard knows all fields")
+    }
+
     #[test]
     fn node_requests_keep_their_wire_format() {
         let mut wire_format = WireFormatTest::load("c2s", "bosh");
         wire_format.check_encoding(
             "topics: answer, begin, lost",
-            &[topic::ANSWER, topic::BEGIN, topic::LOST],
+            &[FORWARD.topic(), BEGIN.topic(), LOST.topic()],
         );
-        wire_format.check_encoding("topic: part", &[topic::PART]);
+        wire_format.check_encoding("topic: part", &[PART.topic()]);
         let answer = (300_u64, Bytes::from_static(b"<a/>"));
-        let write = |(number, body): &(u64, Bytes)| encode(&(*number, body)).to_vec();
         wire_format.check_codec("answer", &answer, write, |bytes| postcard::from_bytes(bytes).ok());
         let begin = (SocketAddr::from(([192, 0, 2, 7], 4000)), Bytes::from_static(b"<a/>"));
-        let write = |(address, body): &(SocketAddr, Bytes)| encode(&(*address, body)).to_vec();
         wire_format.check_codec("begin", &begin, write, |bytes| postcard::from_bytes(bytes).ok());
         let part = (300_u64, 524_288_usize, Bytes::from_static(b"<a/>"));
-        let write =
-            |(number, offset, part): &(u64, usize, Bytes)| encode(&(number, offset, part)).to_vec();
         wire_format.check_codec("part", &part, write, |bytes| postcard::from_bytes(bytes).ok());
         wire_format.finish();
     }
