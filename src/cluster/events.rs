@@ -164,23 +164,38 @@ impl ClusterEventSender {
 impl ClusterEvents {
     /// The next event; `None` when the cluster has ended.
     pub async fn next(&mut self) -> Option<ClusterEvent> {
-        let current = self.backlog.current.fetch_add(1, Ordering::Relaxed) + 1;
-        let mut event = self.receiver.recv().await?;
+        self.backlog.current.fetch_add(1, Ordering::Relaxed);
+        let event = self.receiver.recv().await?;
+        Some(self.hand_out(event))
+    }
+
+    /// The next event, if one waits. It shares the sequence number of the event before it.
+    pub(super) fn try_next(&mut self) -> Option<ClusterEvent> {
+        let event = self.receiver.try_recv().ok()?;
+        Some(self.hand_out(event))
+    }
+
+    /// Number of events that wait.
+    pub(super) fn waiting(&self) -> usize {
+        self.backlog.count.load(Ordering::Relaxed)
+    }
+
+    fn hand_out(&self, mut event: ClusterEvent) -> ClusterEvent {
         if let ClusterEvent::Delivery { ack_duty, .. } = &mut event {
-            ack_duty.event = current;
+            ack_duty.event = self.backlog.current.load(Ordering::Relaxed);
         }
         let before = self.backlog.count.fetch_sub(1, Ordering::Relaxed);
         if before == WAITING_MAX {
             self.backlog.below_limit.notify_waiters();
         }
-        Some(match event {
+        match event {
             ClusterEvent::NodeRequest(request) if request.caller.cluster.serves(request.topic) => {
                 let cluster = Arc::clone(&request.caller.cluster);
                 let handle = move || cluster.handle_request(request.body, request.caller);
                 ClusterEvent::Job(ClusterJob::new(handle))
             }
             event => event,
-        })
+        }
     }
 
     /// Answers requests, and acknowledges and drops all else. For programs that use the cluster

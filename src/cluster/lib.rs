@@ -60,6 +60,7 @@ pub mod proof;
 mod wire_format;
 
 pub mod ack_duty;
+pub mod envelope_lanes;
 pub mod events;
 pub mod handle;
 pub mod history;

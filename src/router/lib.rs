@@ -17,6 +17,7 @@ pub mod dispatch;
 pub mod domain_flow_control;
 pub mod domain_service;
 pub mod envelope;
+pub mod envelope_flow;
 pub mod extension;
 pub mod extension_hooks;
 pub mod external_stanzas;

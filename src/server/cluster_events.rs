@@ -4,14 +4,17 @@
 
 use std::sync::Arc;
 
+use jabiru_cluster::envelope_lanes::EnvelopeLanes;
 use jabiru_cluster::ephemeral_rows::{EphemeralRow, RowChange};
 use jabiru_cluster::events::{ClusterEvent, ClusterEvents};
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::node_request::NodeRequest;
 use jabiru_router::Router;
+use jabiru_router::envelope_flow::flow_of;
 use jabiru_session_manager::sessions::SessionRegistry;
 use jabiru_store::DurableTables;
 use jabiru_util::supervision::{catch_panic, fault};
+use tokio::runtime::Handle;
 
 /// Why this process has to exit.
 #[derive(Debug, thiserror::Error)]
@@ -61,16 +64,18 @@ fn session_address(change: &RowChange) -> &[u8] {
 /// handle are passed to `handle_other_request`.
 pub async fn dispatch_events(
     modules: ClusterEventModules,
-    mut events: ClusterEvents,
+    events: ClusterEvents,
     handle_other_request: impl Fn(NodeRequest),
 ) -> Option<ProcessExitReason> {
-    while let Some(event) = events.next().await {
+    let router = Arc::clone(&modules.router);
+    let threads = Handle::current().metrics().num_workers();
+    let mut lanes = EnvelopeLanes::new(events, threads, flow_of, move |body, ack_duty| {
+        router.receive_envelope(ack_duty.from(), &body, ack_duty);
+    });
+    while let Some(event) = lanes.next_other_event().await {
         match event {
-            // a panic while one envelope is handled must not stop the handling of others. The panic
-            // drops `ack_duty` or `token`, and so the envelope is delivered again.
-            ClusterEvent::Delivery { from, body, ack_duty } => {
-                catch_panic(|| modules.router.receive_envelope(from, &body, ack_duty));
-            }
+            ClusterEvent::Delivery { .. } => unreachable!("the lanes handle envelopes"),
+            // a panic drops `token`, and so the stanza is routed again
             ClusterEvent::Returned { to, body, token, reason } => {
                 catch_panic(|| modules.router.handle_returned_envelope(to, body, token, reason));
             }
