@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use jabiru_cluster::proof::AdmissionVerdict;
 use jabiru_util::shell::shell_operand;
 use jabiru_util::warn;
 use serde::{Deserialize, Serialize};
@@ -74,6 +75,7 @@ pub(super) fn all<'a>(
         alarms.extend(obstacle_alarm(report));
         alarms.extend(machine_alarms(report));
         alarms.extend(seed_alarms(report));
+        alarms.extend(version_alarms(report));
         alarms.extend(directory_alarm(report));
         alarms.extend(service_alarms(report));
     }
@@ -159,6 +161,14 @@ pub(super) fn seed_alarms(report: &NodeReport) -> Vec<Alarm> {
         Alarm::new(name, words, "start it, or correct `[cluster] seeds` there")
     };
     report.silent_seeds.iter().map(alarm).collect()
+}
+
+/// Returns one alarm for each node that the reporting node refuses because of its version.
+pub(super) fn version_alarms(report: &NodeReport) -> impl Iterator<Item = Alarm> {
+    report.too_old_nodes.iter().map(|old| {
+        let words = format!("{} refuses {old}: {}", report.name, AdmissionVerdict::TooOld);
+        Alarm::new(old, words, "")
+    })
 }
 
 /// Alarm if a node cannot read the shared groups from the LDAP directory.

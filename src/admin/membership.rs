@@ -88,10 +88,7 @@ pub async fn join(admin: &Arc<Admin>, seed: &str) -> ControlResponse {
     while begin.elapsed() < ROWS_TIME_MAX {
         let peers = cluster.peers();
         let visible = peers.iter().filter(|peer| peer.is_visible);
-        let mut matching_peers = visible.filter(|peer| match &name {
-            Some(name) => peer.node.name == *name,
-            None => peer.address == Some(by),
-        });
+        let mut matching_peers = visible.filter(|peer| peer.node.name == name);
         let has_rows = |peer: &&_| admin.has_rows_of(peer) && admin.serves();
         if let Some(peer) = matching_peers.next().filter(has_rows) {
             let members = cluster.members();

@@ -96,6 +96,9 @@ pub struct NodeReport {
     /// the seed and the reason.
     #[serde(default)]
     pub silent_seeds: Vec<(String, String)>,
+    /// Names of the running nodes that this node refuses because of their version.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub too_old_nodes: Vec<String>,
     /// Why this node cannot read the shared groups from the LDAP directory (`[directory_groups]`).
     /// `None` if reading works, or if reading the groups is another node's job.
     #[serde(default)]
@@ -167,6 +170,7 @@ impl NodeReport {
             obstacle: cluster.readiness.obstacle().map(|obstacle| obstacle.to_string()),
             certificates: admin.certificates.faults(SystemTime::now()),
             silent_seeds: cluster.silent_seeds(),
+            too_old_nodes: cluster.too_old.names(),
             directory_fault: admin.modules.contacts.groups().directory_fault(),
             service_faults: admin.modules.accounts.auth_services().faults(),
             activity: Some(admin.current_activity()),

@@ -42,8 +42,8 @@ pub enum Admission {
     Admitted {
         /// Address of the node that answered.
         by: SocketAddr,
-        /// Name of the node that answered; `None` if it runs an older version.
-        name: Option<NodeName>,
+        /// Name of the node that answered.
+        name: NodeName,
     },
     /// This node may not join the cluster.
     Refused {
@@ -100,30 +100,31 @@ async fn ask_seeds(
     let mut deadline = Instant::now() + ANSWER_TIME_MAX;
     let mut admission = Admission::Alone;
     while let Ok(Some(answer)) = timeout_at(deadline, inquiries.join_next()).await {
-        let Ok((by, Some((verdict, name)))) = answer else { continue };
+        let Ok((by, Some(answer))) = answer else { continue };
         deadline = deadline.min(Instant::now() + OTHERS_TIME_MAX);
-        admission = stronger_answer(admission, by, verdict, name);
+        admission = stronger_answer(admission, by, answer);
     }
     admission
 }
 
-/// Returns the stronger of two answers: `current`, the result so far, or `verdict`, a seed's new
-/// answer. `by` and `name` are that seed's address and name.
+/// Returns the stronger of two answers: `current`, the result so far, or `answer`, which the seed at
+/// `by` has given.
 ///
 /// `NameTaken` outweighs all other answers, because only some seeds may know that another node runs
 /// under the same name. `Admitted` outweighs `Removed`, because a seed may not know yet that the
-/// removal was revoked.
+/// removal was revoked. It also outweighs `TooOld`: one forgotten node must not keep the others from
+/// starting.
 fn stronger_answer(
     current: Admission,
     by: SocketAddr,
-    verdict: AdmissionVerdict,
-    name: Option<NodeName>,
+    answer: Result<NodeName, AdmissionVerdict>,
 ) -> Admission {
     let weight = |verdict| match verdict {
-        AdmissionVerdict::NameTaken => 4,
-        AdmissionVerdict::NormaliserDiffers => 3,
-        AdmissionVerdict::Admitted => 2,
-        AdmissionVerdict::Removed | AdmissionVerdict::ReturnNotStored => 1,
+        AdmissionVerdict::NameTaken => 5,
+        AdmissionVerdict::NormaliserDiffers => 4,
+        AdmissionVerdict::Admitted => 3,
+        AdmissionVerdict::Removed | AdmissionVerdict::ReturnNotStored => 2,
+        AdmissionVerdict::TooOld => 1,
         AdmissionVerdict::SameNode => 0,
     };
     let current_weight = match &current {
@@ -131,10 +132,12 @@ fn stronger_answer(
         Admission::Admitted { .. } => weight(AdmissionVerdict::Admitted),
         Admission::Refused { verdict, .. } => weight(*verdict),
     };
-    match verdict {
-        _ if weight(verdict) <= current_weight => current,
-        AdmissionVerdict::Admitted => Admission::Admitted { by, name },
-        verdict => Admission::Refused { by, verdict },
+    match answer {
+        Ok(name) if weight(AdmissionVerdict::Admitted) > current_weight => {
+            Admission::Admitted { by, name }
+        }
+        Err(verdict) if weight(verdict) > current_weight => Admission::Refused { by, verdict },
+        _ => current,
     }
 }
 
@@ -142,13 +145,11 @@ async fn dial(
     handshaker: &Handshaker,
     address: SocketAddr,
     request: HandshakeRequest,
-) -> Option<(AdmissionVerdict, Option<NodeName>)> {
+) -> Option<Result<NodeName, AdmissionVerdict>> {
     let tcp = TcpStream::connect(address).await.ok()?;
     match handshaker.dial(tcp, request).await {
-        Ok(peer) => Some((AdmissionVerdict::Admitted, Some(peer.node.name))),
-        Err(HandshakeError::NotAdmitted(verdict)) => Some((verdict, None)),
-        // the seed runs an older version, which admits every node
-        Err(HandshakeError::InquiryOnly) => Some((AdmissionVerdict::Admitted, None)),
+        Ok(peer) => Some(Ok(peer.node.name)),
+        Err(HandshakeError::NotAdmitted(verdict)) => Some(Err(verdict)),
         Err(error) => {
             debug!(%address, stranger = %error, "cannot ask a seed for admission");
             None
@@ -163,22 +164,29 @@ mod tests {
     #[test]
     fn admission_answer_with_a_taken_name_outweighs_the_others() {
         let by = SocketAddr::from(([192, 0, 2, 1], 4369));
+        let name = || "a".parse::<NodeName>().expect("a name");
         let combine = |verdicts: &[AdmissionVerdict]| {
             verdicts.iter().fold(Admission::Alone, |current, verdict| {
-                stronger_answer(current, by, *verdict, None)
+                let is_admitted = *verdict == AdmissionVerdict::Admitted;
+                stronger_answer(current, by, is_admitted.then(name).ok_or(*verdict))
             })
         };
         let refused = |verdict| Admission::Refused { by, verdict };
         assert_eq!(combine(&[AdmissionVerdict::SameNode]), Admission::Alone);
         assert_eq!(
             combine(&[AdmissionVerdict::Removed, AdmissionVerdict::Admitted]),
-            Admission::Admitted { by, name: None }
+            Admission::Admitted { by, name: name() }
         );
         assert_eq!(
             combine(&[AdmissionVerdict::Admitted, AdmissionVerdict::Removed]),
-            Admission::Admitted { by, name: None }
+            Admission::Admitted { by, name: name() }
         );
         assert_eq!(combine(&[AdmissionVerdict::Removed]), refused(AdmissionVerdict::Removed));
+        assert_eq!(combine(&[AdmissionVerdict::TooOld]), refused(AdmissionVerdict::TooOld));
+        assert_eq!(
+            combine(&[AdmissionVerdict::TooOld, AdmissionVerdict::Admitted]),
+            Admission::Admitted { by, name: name() }
+        );
         let with_taken_name =
             [AdmissionVerdict::NameTaken, AdmissionVerdict::Admitted, AdmissionVerdict::Removed];
         assert_eq!(combine(&with_taken_name), refused(AdmissionVerdict::NameTaken));

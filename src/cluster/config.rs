@@ -38,9 +38,9 @@ pub struct Config {
     /// the first, and accepts both from other nodes. Changes to the file take effect within
     /// seconds. The environment variable `JABIRU_COOKIE` takes precedence over the file.
     pub cookie_file: PathBuf,
-    /// Newest protocol version that this node speaks with others, 1 to 3. Each pair of nodes
-    /// negotiates the newest version that both speak. Lower this only as a temporary measure, if
-    /// nodes that have not been upgraded yet cause errors.
+    /// Newest protocol version that this node speaks with others; 1 and 2 count as 3. Each pair of
+    /// nodes negotiates the newest version that both speak. Lower this only as a temporary measure,
+    /// if nodes that have not been upgraded yet cause errors.
     pub protocol_max: u8,
     /// Interval at which this node sends gossip while another node may have failed or may be new.
     /// At other times the interval is one second. Suitable values are 100 ms for up to 20 nodes,
@@ -105,7 +105,8 @@ impl Default for Config {
 impl Config {
     /// The newest protocol that this node speaks.
     pub fn protocol(&self) -> Protocol {
-        Protocol::new(self.protocol_max).unwrap_or(Protocol::NEWEST)
+        let number = self.protocol_max.max(Protocol::OLDEST.number());
+        Protocol::new(number).unwrap_or(Protocol::NEWEST)
     }
 
     /// How long a node may leave gossip unanswered before it counts as silent.

@@ -716,31 +716,6 @@ mod tests {
     }
 
     #[test]
-    fn member_keeps_its_state_while_its_link_has_failed() {
-        let tables = Arc::new(EphemeralTables::new(1));
-        let mut core = ClusterCore::new(node(1, "a"), CoreSettings::default(), tables, 1);
-        let other = node(2, "b");
-        let gossip = |heartbeat| {
-            CoreEvent::Gossip(vec![GossipPeer {
-                node: node(2, "b"),
-                address: ([127, 0, 0, 1], 4369).into(),
-                state: NodeState::Joining,
-                state_since: None,
-                heartbeat,
-                is_of_first_release: false,
-                protocol: Protocol::NEWEST,
-            }])
-        };
-        let state = |core: &ClusterCore| core.members().get(other.id).map(|member| member.state);
-        core.handle(Moment::START, gossip(1), &mut Vec::new());
-        let link = open_link(&mut core, &other, 1);
-        for event in [gossip(2), CoreEvent::LinkLost { link }, gossip(3)] {
-            core.handle(Moment::START, event, &mut Vec::new());
-            assert_eq!(state(&core), Some(NodeState::Serving), "gossip is older than the link");
-        }
-    }
-
-    #[test]
     fn first_part_of_a_long_frame_shows_that_an_answer_may_be_arriving() {
         let tables = Arc::new(EphemeralTables::new(1));
         let mut core = ClusterCore::new(node(1, "a"), CoreSettings::default(), tables, 1);
@@ -832,9 +807,8 @@ mod tests {
                 node: other.clone(),
                 address: ([127, 0, 0, 1], 4369).into(),
                 state,
-                state_since: Some(since),
+                state_since: since,
                 heartbeat: since,
-                is_of_first_release: false,
                 protocol: Protocol::NEWEST,
             };
             core.handle(Moment::START, CoreEvent::Gossip(vec![report]), &mut Vec::new());

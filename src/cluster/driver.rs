@@ -7,7 +7,8 @@ use std::net::{SocketAddr, TcpListener as StdListener, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
-use jabiru_util::error;
+use jabiru_util::{error, warn};
+
 use jabiru_util::supervision::{critical, spawn_critical_thread};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
@@ -25,6 +26,7 @@ use crate::handle::Cluster;
 use crate::handshake::Handshaker;
 use crate::keyring::Keyring;
 use crate::node::{ClusterNode, NodeId};
+use crate::protocol::Protocol;
 use crate::seed_list::Seeds;
 
 /// Time limit for sending the goodbye frames when this node leaves the cluster.
@@ -91,6 +93,14 @@ pub fn start(
         Seeds::new(config.seeds.clone()),
         dial_requests,
     );
+    if config.protocol() < Protocol::NEWEST {
+        warn!(
+            protocol_max = config.protocol_max,
+            "this node speaks protocol {}: remove `[cluster] protocol_max`, or what needs protocol {} waits",
+            config.protocol(),
+            Protocol::NEWEST
+        );
+    }
     let handshaker = Handshaker::new(me.clone(), Arc::clone(ring), config.protocol())?;
     let (writer_guard, writers_done) = mpsc::channel(1);
     let refusals = parking_lot::Mutex::default();

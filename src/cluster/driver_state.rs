@@ -58,7 +58,7 @@ impl Driver {
     pub(super) async fn dial(self: Arc<Self>, peer: NodeId, address: Option<SocketAddr>) {
         let mut failure = DialFailure::Unreachable;
         for _ in 0..DIAL_TRIES {
-            match self.try_dial(address).await {
+            match self.try_dial(peer, address).await {
                 Ok(authenticated) => {
                     if authenticated.node.id != peer {
                         // If a new process of the same node answers, the former one has ended. If
@@ -87,6 +87,7 @@ impl Driver {
 
     async fn try_dial(
         &self,
+        peer: NodeId,
         address: Option<SocketAddr>,
     ) -> Result<AuthenticatedPeer, NodeDialError> {
         let address = address.ok_or(NodeDialError::Unreachable)?;
@@ -105,6 +106,14 @@ impl Driver {
             debug!(%address, stranger = %error, "handshake with a node failed");
             match error {
                 HandshakeError::Io(_) | HandshakeError::ProofRefused => NodeDialError::Broken,
+                HandshakeError::NotAdmitted(AdmissionVerdict::TooOld) => {
+                    if let Some(view) =
+                        self.cluster.peers().iter().find(|view| view.node.id == peer)
+                    {
+                        self.cluster.too_old.note(&view.node.name);
+                    }
+                    NodeDialError::Unreachable
+                }
                 HandshakeError::NotAdmitted(verdict) => {
                     self.handle_refusal(verdict);
                     NodeDialError::Unreachable

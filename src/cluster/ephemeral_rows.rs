@@ -30,10 +30,8 @@ pub struct SessionRow {
 
 /// The row for one component instance. The instance is connected to the node that owns the row.
 ///
-/// Old versions of the server know only the fields `domain` and `instance`. Their nodes must still
-/// keep the whole row, so that all copies have the same checksum. On the wire and in the table, the
-/// other fields are therefore appended to the text of `instance`. An old node treats that whole
-/// text as the instance name.
+/// On the wire and in the table, the fields behind `instance` are appended to its text. A node thus
+/// keeps the fields that it does not know, and all copies of the row have the same checksum.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "WireComponentRow", into = "WireComponentRow")]
 pub struct ComponentRow {

@@ -40,10 +40,6 @@ const VALUE_BYTES_MAX: usize = 1024;
 /// state changes, or if the core finds at a tick that it needs gossip (`needs_gossip`).
 pub(super) const REST_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Release number that this node announces under [`key::RELEASE`]. The number itself has no effect:
-/// other nodes check only whether the key exists.
-const RELEASE: u32 = 2;
-
 /// Maximum number of nodes that this node contacts in one gossip interval because they seem to be
 /// lost or new. If there are more, the rest are contacted in a later interval, or other nodes
 /// report on them. This is an unmeasured default.
@@ -54,15 +50,11 @@ const DOUBTFUL_ASKED_MAX: usize = 32;
 const OTHERS_ASKED: usize = 3;
 
 mod key {
-    /// Name of the gossip entry that holds a node's release number. The first version of the server
-    /// does not send the entry, and is recognised by that.
+    /// Only its presence matters: builds before release 0.1.0 do not send it.
     pub(super) const RELEASE: &str = "release";
     /// The newest protocol that the node speaks. A node of protocol 3 does not send it.
     pub(super) const PROTOCOL: &str = "protocol";
     pub(super) const MESH: &str = "mesh";
-    /// Gossip key whose value is the node's state, such as `serving`. The value of [`STATE_SINCE`]
-    /// contains the state too, but older versions of the server read only `STATE`.
-    pub(super) const STATE: &str = "state";
     /// Gossip key whose value has two parts: the node's state (such as `serving`), and the time at
     /// which the node began to announce that state.
     pub(super) const STATE_SINCE: &str = "state-since";
@@ -114,10 +106,9 @@ impl Gossip {
         };
         let keys = [
             // the first, so that no node learns of the others without it
-            (key::RELEASE, RELEASE.to_string()),
+            (key::RELEASE, "2".to_owned()),
             (key::PROTOCOL, config.protocol().to_string()),
             (key::MESH, address.to_string()),
-            (key::STATE, NodeState::Joining.to_string()),
             (key::SOFTWARE, env!("CARGO_PKG_VERSION").into()),
             (key::NORMALISER, NORMALISER.to_string()),
         ];
@@ -203,9 +194,7 @@ impl Gossip {
     pub(super) async fn publish(&self, (state, since): (NodeState, u64)) {
         let chitchat = self.chitchat.chitchat();
         let mut chitchat = chitchat.lock().await;
-        let own_state = chitchat.self_node_state();
-        own_state.set(key::STATE_SINCE, write_state_since(state, since));
-        own_state.set(key::STATE, state.to_string());
+        chitchat.self_node_state().set(key::STATE_SINCE, write_state_since(state, since));
     }
 
     /// Announces a new address of this node in gossip.
@@ -243,17 +232,19 @@ fn read_peer(id: &ChitchatId, keys: &ChitchatState) -> Option<GossipPeer> {
     let (_, name) = id.node_id.split_once('.')?;
     let address = keys.get(key::MESH).filter(|value| value.len() <= VALUE_BYTES_MAX)?;
     let state_since = keys.get(key::STATE_SINCE).and_then(read_state_since);
-    let state = || keys.get(key::STATE).map(read_state).unwrap_or_default();
-    let protocol = keys.get(key::PROTOCOL).and_then(|number| number.parse().ok());
+    let (state, state_since) = state_since.unwrap_or((NodeState::Joining, 0));
+    let protocol = match keys.get(key::PROTOCOL) {
+        Some(number) => number.parse().ok().and_then(Protocol::new).unwrap_or(Protocol::NEWEST),
+        None if keys.get(key::RELEASE).is_some() => Protocol::V3,
+        None => Protocol::TOO_OLD,
+    };
     Some(GossipPeer {
         node: ClusterNode { id: read_id(id)?, name: name.parse().ok()? },
         address: address.parse().ok()?,
-        state: state_since.map_or_else(state, |(state, _)| state),
-        state_since: state_since.map(|(_, since)| since),
+        state,
+        state_since,
         heartbeat: u64::from(keys.heartbeat()),
-        is_of_first_release: keys.get(key::RELEASE).is_none(),
-        protocol: protocol
-            .map_or(Protocol::V3, |number| Protocol::new(number).unwrap_or(Protocol::NEWEST)),
+        protocol,
     })
 }
 

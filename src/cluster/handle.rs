@@ -50,6 +50,7 @@ use crate::protocol::{Capability, Protocol};
 use crate::readiness_state::Readiness;
 use crate::seed_list::Seeds;
 use crate::services::{RequestKind, Services, transport};
+use crate::too_old_nodes::TooOldNodes;
 
 /// Capacity of a connection's send queue, in frames. If the queue is full, the connection is
 /// closed, and lost envelopes are sent again on the next connection.
@@ -91,6 +92,8 @@ pub struct Cluster {
     /// Record of the problem, if any, that keeps this node from serving clients until an operator
     /// acts. For example, a new node may need `jabiru bootstrap`.
     pub readiness: Readiness,
+    /// The nodes that are refused because of their version.
+    pub too_old: TooOldNodes,
     pub(super) seeds: Seeds,
     /// Names of this node's stores (durable tables, archives) that currently refuse writes.
     failing_stores: Mutex<BTreeSet<&'static str>>,
@@ -207,6 +210,7 @@ impl Cluster {
             services: Services::default(),
             history: ClusterHistory::default(),
             readiness: Readiness::default(),
+            too_old: TooOldNodes::default(),
             seeds,
             failing_stores: Mutex::default(),
             registry: OnceLock::new(),
@@ -261,16 +265,9 @@ impl Cluster {
         PeerView::all(&state.core, self.now(), address, protocol)
     }
 
-    /// Returns the members that count as too old for some administrative commands. A member counts
-    /// as too old in either of two cases:
-    ///
-    /// - The member runs the first version of the server.
-    /// - Its link with this node uses the oldest version of the cluster protocol.
+    /// The members that run a build before the first release: none, because they are refused.
     pub fn first_release_nodes(&self) -> Vec<ClusterNode> {
-        let is_first = |peer: &PeerView| {
-            peer.is_visible && (peer.is_of_first_release || peer.protocol == Some(Protocol::OLDEST))
-        };
-        self.peers().into_iter().filter(is_first).map(|peer| peer.node).collect()
+        Vec::new()
     }
 
     /// Counters of the cluster core since the start.
@@ -612,6 +609,10 @@ impl Cluster {
 
     pub(super) fn update_from_gossip(self: &Arc<Self>, mut peers: Vec<GossipPeer>) {
         peers.retain(|peer| !self.is_removed(&peer.node.name));
+        // otherwise such a node would become a member through a neighbour that has a link with it
+        for peer in peers.extract_if(.., |peer| peer.protocol < Protocol::OLDEST) {
+            self.too_old.note(&peer.node.name);
+        }
         let mut state = self.state.lock();
         for peer in &peers {
             state.addresses.insert(peer.node.id, peer.address);

@@ -67,11 +67,7 @@ impl Handshaker {
         let handshake = async {
             tcp.set_nodelay(true)?;
             let UnauthenticatedLink { mut tls, exporter, protocol } = self.tls.connect(tcp).await?;
-            let protocol = protocol.ok_or(HandshakeError::UnknownProtocol)?;
-            if request != HandshakeRequest::Link && protocol == Protocol::OLDEST {
-                // a peer of this version would turn every handshake into a link
-                return Err(HandshakeError::InquiryOnly);
-            }
+            let protocol = check_supported(protocol)?;
             let keys = self.ring.keys();
             let proof = self.proof(protocol, request.code());
             tls.write_all(&proof.encode(&keys, HandshakeRole::Dialer, &exporter)).await?;
@@ -110,7 +106,7 @@ impl Handshaker {
         let handshake = async {
             tcp.set_nodelay(true)?;
             let UnauthenticatedLink { mut tls, exporter, protocol } = self.tls.accept(tcp).await?;
-            let protocol = protocol.ok_or(HandshakeError::UnknownProtocol)?;
+            let protocol = check_supported(protocol)?;
             let keys = self.ring.keys();
             let peer_proof =
                 HandshakeProof::read(&mut tls, protocol, &keys, HandshakeRole::Dialer, &exporter)
@@ -121,12 +117,9 @@ impl Handshaker {
                 true => decide(&peer_proof.node, request).await,
                 false => AdmissionVerdict::NormaliserDiffers,
             };
-            // protocol 1 cannot express a refusal: the connection is closed instead
-            if verdict == AdmissionVerdict::Admitted || protocol > Protocol::OLDEST {
-                let proof = self.proof(protocol, verdict.code());
-                tls.write_all(&proof.encode(&keys, HandshakeRole::Listener, &exporter)).await?;
-                tls.flush().await?;
-            }
+            let proof = self.proof(protocol, verdict.code());
+            tls.write_all(&proof.encode(&keys, HandshakeRole::Listener, &exporter)).await?;
+            tls.flush().await?;
             match (verdict, request) {
                 (AdmissionVerdict::Admitted, HandshakeRequest::Link) => {
                     Ok(AuthenticatedPeer { node: peer_proof.node, tls, protocol })
@@ -143,6 +136,14 @@ impl Handshaker {
 
     fn proof(&self, protocol: Protocol, code: u8) -> HandshakeProof {
         HandshakeProof { protocol, code, normaliser: self.normaliser, node: self.me.clone() }
+    }
+}
+
+fn check_supported(negotiated: Option<Protocol>) -> Result<Protocol, HandshakeError> {
+    match negotiated {
+        None => Err(HandshakeError::UnknownProtocol),
+        Some(Protocol::TOO_OLD) => Err(HandshakeError::NotAdmitted(AdmissionVerdict::TooOld)),
+        Some(protocol) => Ok(protocol),
     }
 }
 
@@ -266,14 +267,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn refused_node_gets_no_answer_in_protocol_1() {
-        let (old, new) =
-            (handshaker("a", COOKIE, Protocol::OLDEST), newest_handshaker("b", COOKIE));
-        let results =
-            run_handshake(old, new, HandshakeRequest::Link, AdmissionVerdict::Removed).await;
-        let [Err(HandshakeError::ProofRefused), Err(HandshakeError::NotAdmitted(_))] = results
-        else {
-            panic!("{results:?}")
-        };
+    async fn node_of_protocol_2_is_refused_with_advice() {
+        let old = || handshaker("old", COOKIE, Protocol::TOO_OLD);
+        let new = || newest_handshaker("new", COOKIE);
+        let (request, verdict) = (HandshakeRequest::Link, AdmissionVerdict::Admitted);
+        let [dialed, _] = run_handshake(new(), old(), request, verdict).await;
+        let [_, accepted] = run_handshake(old(), new(), request, verdict).await;
+        for result in [dialed, accepted] {
+            let error = result.expect_err("it is refused").to_string();
+            assert!(error.contains("upgrade it to 0.1.0 first"), "{error}");
+        }
     }
 }

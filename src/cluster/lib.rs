@@ -56,6 +56,7 @@ mod gossip;
 mod handshake;
 mod mesh_tls;
 pub mod proof;
+pub mod too_old_nodes;
 #[cfg(test)]
 mod wire_format;
 

@@ -157,19 +157,8 @@ impl Membership {
                 peer.gossip_heartbeat =
                     Some(GossipHeartbeat { count: report.heartbeat, grew_at: now });
             }
-            peer.is_of_first_release = report.is_of_first_release;
             peer.protocol = report.protocol.min(self.settings.protocol);
-            match report.state_since {
-                Some(since) => peer.record_state(report.state, since),
-                // An older version does not say since when it has its state. A state received on a
-                // link is newer than one from gossip, also right after the link has failed.
-                None => {
-                    let has_just_lost_link = peer.is_visible() && peer.unlinked_since.is_some();
-                    if peer.link.is_none() && !has_just_lost_link {
-                        peer.state = report.state;
-                    }
-                }
-            }
+            peer.record_state(report.state, report.state_since);
         }
     }
 

@@ -57,8 +57,8 @@ impl MeshTls {
             .dangerous()
             .with_custom_certificate_verifier(AnyCertificateVerifier::new())
             .with_no_client_auth();
-        server.alpn_protocols = Protocol::alpn_names(newest);
-        client.alpn_protocols = Protocol::alpn_names(newest);
+        server.alpn_protocols = Protocol::offered(newest).map(Protocol::alpn).collect();
+        client.alpn_protocols = Protocol::offered(newest).map(Protocol::alpn).collect();
         Ok(Self {
             server: TlsAcceptor::from(Arc::new(server)),
             client: TlsConnector::from(Arc::new(client)),
@@ -85,7 +85,8 @@ impl MeshTls {
     /// same at the other end. The version is `None` if the two nodes have no version in common.
     fn negotiated<D>(&self, tls: &ConnectionCommon<D>) -> io::Result<([u8; 32], Option<Protocol>)> {
         let exporter = tls.export_keying_material([0; 32], EXPORTER, None);
-        let protocol = Protocol::from_alpn(tls.alpn_protocol(), self.newest);
+        let protocol = Protocol::offered(self.newest)
+            .find(|offered| tls.alpn_protocol() == Some(&offered.alpn()));
         Ok((exporter.map_err(io::Error::other)?, protocol))
     }
 }

@@ -160,15 +160,12 @@ pub struct GossipPeer {
     pub address: SocketAddr,
     /// State that the node announces.
     pub state: NodeState,
-    /// Time at which the peer began to announce the value in the field `state`. `None` if the peer
-    /// runs an older version of the server, which does not report the time. In milliseconds on the
-    /// peer's own clock, as in [`Heartbeat::stamp`](super::frame::Heartbeat::stamp).
-    pub state_since: Option<u64>,
+    /// Time at which the peer began to announce `state`, in milliseconds on the peer's own clock, as
+    /// in [`Heartbeat::stamp`](super::frame::Heartbeat::stamp).
+    pub state_since: u64,
     /// Heartbeat counter of gossip. It grows while the node is alive; its value has no other
     /// meaning.
     pub heartbeat: u64,
-    /// Whether the node runs the first release of this program.
-    pub is_of_first_release: bool,
     /// The newest protocol that the node speaks and this release knows.
     pub protocol: Protocol,
 }

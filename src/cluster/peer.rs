@@ -27,8 +27,6 @@ pub(super) struct PeerNode {
     /// Timestamp of the report from which `state` was taken, in milliseconds on the peer's own
     /// clock. Reports with an older timestamp are ignored.
     state_stamp: u64,
-    /// Whether the peer runs the first release of this program, according to gossip.
-    pub(super) is_of_first_release: bool,
     /// The newest protocol that the peer and this node both speak, according to a link or gossip.
     pub(super) protocol: Protocol,
     /// Version of the peer's own ephemeral rows according to its latest heartbeat, or `None` if no
@@ -179,7 +177,6 @@ impl PeerNode {
             node,
             state,
             state_stamp: 0,
-            is_of_first_release: false,
             protocol: Protocol::NEWEST,
             announced_version: None,
             age_limit: PeerAgeLimit::default(),

@@ -33,10 +33,6 @@ pub struct PeerView {
     pub is_visible: bool,
     /// Whether gossip reports the node alive.
     pub in_gossip: bool,
-    /// Whether the node runs the first version of the server. That version does not support all
-    /// requests between nodes. Also, an account with only SCRAM-SHA-1 keys may fail to log in
-    /// there.
-    pub is_of_first_release: bool,
     /// How long ago the node ceased to be a member, at which point its ephemeral rows were hidden.
     /// `None` if the node is a member, was never a member, or has been gone so long that its rows
     /// have been deleted.
@@ -81,7 +77,6 @@ impl PeerView {
                 state: peer.state,
                 is_visible: peer.is_visible(),
                 in_gossip: peer.gossip_heartbeat.is_some(),
-                is_of_first_release: peer.is_of_first_release,
                 hidden_for: match peer.visibility {
                     PeerVisibility::Hidden { since } => Some(now.since(since)),
                     PeerVisibility::New | PeerVisibility::Visible | PeerVisibility::Forgotten => {

@@ -4,9 +4,8 @@
 //! (RFC 5705), which rules out a man in the middle. A successful handshake normally turns the
 //! connection into a link, on which the nodes exchange frames.
 //!
-//! The fields of a proof are, in order: magic and protocol version, code of the request or answer
-//! (since protocol 2), version of the JID normalisation, node id, length of the node name, node
-//! name, HMAC-SHA-256.
+//! The fields of a proof are, in order: magic and protocol version, code of the request or answer,
+//! version of the JID normalisation, node id, length of the node name, node name, HMAC-SHA-256.
 
 use std::io;
 
@@ -91,6 +90,12 @@ pub enum AdmissionVerdict {
     /// could not write the readmission to the store.
     #[error("the readmission of the node could not be stored; try again")]
     ReturnNotStored,
+    /// The other node speaks no supported protocol. This node finds that out itself, so the verdict
+    /// is never sent.
+    #[error(
+        "it speaks protocol 2, which is older than release 0.1.0: upgrade it to 0.1.0 first, and do not set `[cluster] protocol_max` there"
+    )]
+    TooOld,
 }
 
 /// Message by which one node proves in the handshake that it knows the cookie.
@@ -98,7 +103,6 @@ pub enum AdmissionVerdict {
 pub(super) struct HandshakeProof {
     pub(super) protocol: Protocol,
     /// Number of the dialer's [`HandshakeRequest`], or of the listener's [`AdmissionVerdict`].
-    /// Protocol 1 does not transmit it.
     pub(super) code: u8,
     pub(super) normaliser: u16,
     pub(super) node: ClusterNode,
@@ -145,9 +149,7 @@ impl HandshakeProof {
         let name = self.node.name.as_str();
         let mut proof = MAGIC.to_vec();
         proof.push(self.protocol.number());
-        if self.protocol > Protocol::OLDEST {
-            proof.push(self.code);
-        }
+        proof.push(self.code);
         proof.extend_from_slice(&self.normaliser.to_be_bytes());
         proof.extend_from_slice(&self.node.id.generation.to_be_bytes());
         proof.extend_from_slice(&self.node.id.random.to_be_bytes());
@@ -174,11 +176,8 @@ impl HandshakeProof {
         if message != [&MAGIC[..], &[protocol.number()]].concat() {
             return Err(HandshakeError::UnknownProtocol);
         }
-        let code = match protocol > Protocol::OLDEST {
-            true => stream.read_u8().await?,
-            false => 0,
-        };
-        message.extend((protocol > Protocol::OLDEST).then_some(code));
+        let code = stream.read_u8().await?;
+        message.push(code);
         let normaliser = stream.read_u16().await?;
         let id = NodeId::new(stream.read_u64().await?, stream.read_u64().await?);
         let length = stream.read_u8().await?;
@@ -230,7 +229,7 @@ mod tests {
 
     fn proof(protocol: Protocol) -> HandshakeProof {
         let node = ClusterNode { id: NodeId::new(7, 8), name: "balcony".parse().expect("a name") };
-        let code = if protocol > Protocol::OLDEST { HandshakeRequest::Return.code() } else { 0 };
+        let code = HandshakeRequest::Return.code();
         HandshakeProof { protocol, code, normaliser: 3, node }
     }
 

@@ -1,14 +1,11 @@
 //! Versions of the protocol between nodes. This release speaks all from [`Protocol::OLDEST`] to
 //! [`Protocol::NEWEST`], so that nodes can be upgraded one by one.
 //!
-//! Two nodes negotiate the newest common version by ALPN (RFC 7301) in the TLS handshake; protocol
-//! 1 had no ALPN. Changes:
+//! Two nodes negotiate the newest common version by ALPN (RFC 7301) in the TLS handshake.
 //!
-//! - 1: first version.
-//! - 2: a refused node is told why; a node asks before it joins; frames carry their protocol
-//!   version.
-//! - 3: nodes replicate a log of message archives. Frames are those of protocol 2.
-//! - 4: see [`Capability`]. Frames are those of protocol 2.
+//! - 1 and 2: builds before release 0.1.0. Their nodes are refused.
+//! - 3: release 0.1.0.
+//! - 4: release 0.2.0, which adds what [`Capability`] lists. Frames are those of protocol 3.
 
 use std::fmt;
 
@@ -22,9 +19,12 @@ impl Protocol {
     /// The protocol of version 0.2.0.
     pub const V4: Self = Self(4);
     /// Oldest supported version.
-    pub const OLDEST: Self = Self(1);
+    pub const OLDEST: Self = Self::V3;
     /// Newest supported version.
     pub const NEWEST: Self = Self::V4;
+    /// The version before [`Self::OLDEST`]. It is offered in the TLS handshake only to recognise its
+    /// nodes, so that they can be refused with a reason.
+    pub(super) const TOO_OLD: Self = Self(2);
 
     /// Whether nodes of this version have the replicated log of message archives.
     pub fn has_archive_log(self) -> bool {
@@ -41,23 +41,14 @@ impl Protocol {
         self.0
     }
 
-    /// The ALPN name of this version, or `None` for protocol 1, which has no name.
-    pub(super) fn alpn(self) -> Option<Vec<u8>> {
-        (self.0 > 1).then(|| format!("jabiru/{}", self.0).into_bytes())
+    /// The ALPN name of this version.
+    pub(super) fn alpn(self) -> Vec<u8> {
+        format!("jabiru/{}", self.0).into_bytes()
     }
 
-    /// ALPN names of all supported versions up to `newest`, the newest first.
-    pub(super) fn alpn_names(newest: Self) -> Vec<Vec<u8>> {
-        (Self::OLDEST.0..=newest.0).rev().filter_map(|number| Self(number).alpn()).collect()
-    }
-
-    /// Returns the protocol version for the negotiated ALPN name. If no name was negotiated, that
-    /// is protocol 1. Returns `None` if the name is unknown, or belongs to a version later than
-    /// `newest`.
-    pub(super) fn from_alpn(alpn: Option<&[u8]>, newest: Self) -> Option<Self> {
-        let Some(alpn) = alpn else { return Self::new(1) };
-        let supported = (Self::OLDEST.0..=newest.0).map(Self);
-        supported.rev().find(|protocol| protocol.alpn().as_deref() == Some(alpn))
+    /// The versions that a node offers in the TLS handshake, beginning with `newest`.
+    pub(super) fn offered(newest: Self) -> impl Iterator<Item = Self> {
+        (Self::TOO_OLD.0..=newest.0).rev().map(Self)
     }
 }
 
@@ -94,20 +85,3 @@ impl Capability {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("this waits until all nodes are upgraded; an older version runs on: {}", .0.join(", "))]
 pub struct UpgradePending(pub Vec<String>);
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn offered_protocols_are_negotiated() {
-        assert_eq!(Protocol::alpn_names(Protocol::NEWEST), [b"jabiru/4", b"jabiru/3", b"jabiru/2"]);
-        assert_eq!(Protocol::alpn_names(Protocol::OLDEST), Vec::<Vec<u8>>::new());
-        let agreed = |alpn| Protocol::from_alpn(alpn, Protocol::NEWEST).map(Protocol::number);
-        assert_eq!(agreed(Some(&b"jabiru/3"[..])), Some(3));
-        assert_eq!(agreed(Some(&b"jabiru/2"[..])), Some(2));
-        assert_eq!(agreed(None), Some(1));
-        assert_eq!(agreed(Some(&b"jabiru/9"[..])), None);
-        assert_eq!(Protocol::from_alpn(Some(b"jabiru/2"), Protocol::OLDEST), None);
-    }
-}

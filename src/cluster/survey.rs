@@ -170,7 +170,6 @@ async fn probe_address(handshaker: &Handshaker, address: SocketAddr) -> Finding 
         Err(error) => return Finding::Doubt(error.to_string()),
     };
     match handshaker.dial(tcp, HandshakeRequest::Inquire).await {
-        // an older version does not know inquiries and accepts a link, which is dropped here
         Ok(_) | Err(HandshakeError::InquiryOnly) => {
             Finding::Doubt("it would admit this node, but gossip (UDP) does not reach it".into())
         }

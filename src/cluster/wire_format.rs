@@ -184,10 +184,7 @@ fn frame_length_precedes_the_frame() {
             written,
             read,
         );
-        format_test.check_encoding(
-            &format!("ALPN of protocol {protocol}"),
-            &protocol.alpn().unwrap_or_default(),
-        );
+        format_test.check_encoding(&format!("ALPN of protocol {protocol}"), &protocol.alpn());
     }
     format_test.finish();
 }
@@ -217,8 +214,7 @@ fn handshake_keeps_its_format() {
         for (role, side) in
             [(HandshakeRole::Dialer, "dialer"), (HandshakeRole::Listener, "listener")]
         {
-            let code = if protocol > Protocol::OLDEST { 1 } else { 0 };
-            let proof = HandshakeProof { protocol, code, normaliser: 3, node: node.clone() };
+            let proof = HandshakeProof { protocol, code: 1, normaliser: 3, node: node.clone() };
             let written = |proof: &HandshakeProof| proof.encode(&keys, role, &[7; 32]);
             let read = |mut bytes: &[u8]| {
                 let reading = HandshakeProof::read(&mut bytes, protocol, &keys, role, &[7; 32]);

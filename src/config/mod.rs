@@ -369,7 +369,7 @@ impl Config {
                 faults.push((key, format!("no network is trusted; {advice}")));
             }
         }
-        if Protocol::new(self.cluster.protocol_max).is_none() {
+        if !(1..=Protocol::NEWEST.number()).contains(&self.cluster.protocol_max) {
             let (oldest, newest) = (Protocol::OLDEST, Protocol::NEWEST);
             let text = format!("this version speaks protocols {oldest} to {newest}");
             faults.push(("cluster.protocol_max", text));

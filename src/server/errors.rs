@@ -107,6 +107,7 @@ fn advice(verdict: AdmissionVerdict) -> &'static str {
         AdmissionVerdict::Admitted
         | AdmissionVerdict::Removed
         | AdmissionVerdict::NormaliserDiffers
+        | AdmissionVerdict::TooOld
         | AdmissionVerdict::SameNode
         | AdmissionVerdict::ReturnNotStored => "",
     }

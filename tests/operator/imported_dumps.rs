@@ -67,7 +67,7 @@ fn published_items_of_mongooseim_6_8_are_imported() {
     assert!(items.contains(">k1</key>"), "{items}");
 }
 
-/// The export has the id that version 0.1.0 gives to the dump's message.
+/// The export has the id that builds before release 0.1.0 give to the dump's message.
 #[test]
 fn archived_message_of_mongooseim_keeps_the_position_of_earlier_imports() {
     let message = "<message xmlns='jabber:client' from='bob@x/pc' to='ann@DOMAIN' type='chat'>\

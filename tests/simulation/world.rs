@@ -531,9 +531,8 @@ impl World {
             node: ClusterNode { id: *other, name: name(known.slot) },
             address: ([127, 0, 0, 1], 4369).into(),
             state: known.state.0,
-            state_since: Some(known.state.1),
+            state_since: known.state.1,
             heartbeat: known.count,
-            is_of_first_release: false,
             protocol: Protocol::NEWEST,
         });
         let peers = peers.collect();

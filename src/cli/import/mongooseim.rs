@@ -88,7 +88,7 @@ pub(super) fn archived_message(
     // the last byte of an id is the number of the node that has archived the message
     let micros = id >> 8;
     let (stamp, message) = (stamp_of_micros(micros)?, message.ok_or("it is not a valid stanza")?);
-    // version 0.1.0 derives the message's position here from its time
+    // a build before release 0.1.0 derives the message's position here from its time
     let result = archive_result(&external_id(id), stamp, message).attr("seed", micros.to_string());
     Ok(Element::new("archive", PIE_MAM).child(result))
 }

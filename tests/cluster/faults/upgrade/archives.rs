@@ -1,5 +1,5 @@
-//! Archives of the older build, which are in durable tables, stay complete while its nodes are
-//! replaced, and while one is replaced by an older node again.
+//! Archives stay complete while the nodes of the older build are replaced, and while one is replaced
+//! by an older node again.
 
 use crate::faults::lock_tests;
 use crate::support::raw::Raw;
@@ -89,7 +89,6 @@ fn archives_survive_a_rolling_upgrade_and_an_older_node() {
     check_archives(&nodes, 50);
     let has_log = |node: &Node| node.metric("jabiru_archive_bytes") > 0.0;
     wait_for("the log of archives is used", || nodes.list.iter().all(has_log));
-    // the older node lacks the messages that were archived before it returned, but no later ones
     replace(&mut nodes, 1, super::use_older_build);
     send_messages(&nodes.list[1], 50);
     send_messages(&nodes.list[0], 60);

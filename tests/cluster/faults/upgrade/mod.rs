@@ -35,7 +35,7 @@ const OFFLINE_USERS: usize = 3;
 const CHAT_TIME: Duration = Duration::from_millis(1_500);
 
 const DEFAULT_CONFIG: &str = "cookie_file = \"../cookie\"";
-const OLDEST_PROTOCOL_CONFIG: &str = "cookie_file = \"../cookie\"\nprotocol_max = 1";
+const OLDEST_PROTOCOL_CONFIG: &str = "cookie_file = \"../cookie\"\nprotocol_max = 3";
 
 /// Lets a stopped node use the older build.
 fn use_older_build(node: &mut Node) {
@@ -172,7 +172,7 @@ async fn upgrade_one_by_one() {
     }
 }
 
-/// The only node that still has the token is of a build without login tokens.
+/// The only node that still has the token is of the older build.
 #[test]
 fn login_token_survives_on_an_older_node() {
     let _guard = lock_tests();
@@ -197,8 +197,8 @@ fn login_token_survives_on_an_older_node() {
     romeo.read_until("<authorization-identifier>romeo@localhost<");
 }
 
-/// Data of operators and users that the older build does not know survives on its node, also while
-/// no other node runs.
+/// Data of operators and users that a new node has written survives on an older one, also while no
+/// other node runs.
 #[test]
 fn newer_settings_survive_on_an_older_node() {
     let _guard = lock_tests();
@@ -215,12 +215,10 @@ fn newer_settings_survive_on_an_older_node() {
         &["group", "add", "Staff", "romeo@localhost", "juliet@localhost"],
         &["api", "token", "add", "billing", "--scope", "accounts:read"],
         &["block", "spam.example"],
+        &["block", "192.0.2.7", "--for", "1d"],
     ] {
         node.jabiru(args, "");
     }
-    let blocked = node.jabiru(&["block", "192.0.2.7", "--for", "1d"], "");
-    let older = format!("nodes with an older version do not apply this: {}\n", nodes.list[0].name);
-    assert!(blocked.ends_with(&older), "{blocked}");
     let mut juliet = Raw::direct(node);
     juliet.bind("juliet", "juliet", "home");
     juliet.send(
@@ -287,7 +285,7 @@ fn user_with_sha1_keys(name: &str, password: &str) -> String {
 }
 
 /// Accounts that are imported at a new node log in at an older one, and commands at the new nodes
-/// reach them there. An account that could not log in there is refused until that node is replaced.
+/// reach them there.
 #[test]
 fn imported_accounts_are_used_on_an_older_node() {
     let _guard = lock_tests();
@@ -308,10 +306,9 @@ fn imported_accounts_are_used_on_an_older_node() {
     let sha1 = write_export(folder.path(), "sha1", &user_with_sha1_keys("hashed", "secret"));
     let summary = nodes.list[1].jabiru(&["import", &export], "");
     assert_eq!(summary, format!("{IMPORTED} accounts taken over\n"));
-    let socket = format!("--socket={}", nodes.list[1].socket());
-    let refused = support::run(&["import", &socket, &sha1], "");
-    let error = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(!refused.status.success() && error.contains("runs an older version"), "{error}");
+    assert_eq!(nodes.list[1].jabiru(&["import", &sha1], ""), "1 account taken over\n");
+    nodes.wait_until_all_agree();
+    Raw::direct(&nodes.list[0]).bind("hashed", "secret", "home");
 
     for number in 0..IMPORTED {
         let (name, node) = (format!("u{number}"), &nodes.list[1 + number % 2]);
@@ -328,13 +325,18 @@ fn imported_accounts_are_used_on_an_older_node() {
         let received = client.read_until("waiting</body>");
         assert!(received.contains("waiting</body>"), "the stream has ended: {received}");
     }
+}
 
-    nodes.list[0].stop();
-    use_this_build(&mut nodes.list[0]);
-    nodes.list[0].start();
+/// A configuration of a build before the first release may name protocol 2.
+#[test]
+fn protocols_that_are_gone_count_as_the_oldest() {
+    let _guard = lock_tests();
+    let mut nodes = Nodes::prepare(2, "");
+    nodes.list[0].configure(DEFAULT_CONFIG, &OLDEST_PROTOCOL_CONFIG.replace('3', "2"));
+    nodes.list.iter_mut().for_each(Node::start);
     nodes.wait_until_all_agree();
-    assert_eq!(nodes.list[1].jabiru(&["import", &sha1], ""), "1 account taken over\n");
-    Raw::direct(&nodes.list[0]).bind("hashed", "secret", "home");
+    check_protocol(&nodes, Protocol::OLDEST);
+    assert!(nodes.list[0].log().contains("this node speaks protocol 3"));
 }
 
 /// Checks that all nodes speak this version of the protocol with each other.
