@@ -68,6 +68,7 @@ pub mod history;
 pub mod known_nodes;
 pub mod node_request;
 pub mod peer_view;
+pub mod replicated;
 pub mod services;
 
 mod action_executor;

@@ -68,6 +68,8 @@ pub enum Capability {
     LargeValues,
     /// A node says why it does not answer a request.
     Refusals,
+    /// A backup node can take over a replicated state with many steps under way.
+    StepPipeline,
 }
 
 impl Capability {
@@ -77,6 +79,7 @@ impl Capability {
             Self::Barrier => Protocol::V4,
             Self::LargeValues => Protocol::V4,
             Self::Refusals => Protocol::V4,
+            Self::StepPipeline => Protocol::V4,
         }
     }
 }

@@ -96,6 +96,7 @@ pub fn tables() -> Vec<jabiru_store::schema::TableSchema> {
         // archives
         // data of accounts
         // chat rooms
+        &[muc::fields::ROOMS.schema()],
         // uploads
     ];
     tables.concat()

@@ -1,8 +1,8 @@
 //! Simulates a whole cluster in one thread, with all random choices from one seed. The cluster has
 //! two to nine nodes, or many. The network loses, delays, cuts and resets connections. Nodes are
 //! killed, frozen, restarted or leave, while they change rows and send envelopes. `durable`
-//! simulates durable tables with their disks, `rooms` chat rooms, `order` the ways of stanzas.
-//! Sockets are tested by the program `cluster`.
+//! simulates durable tables with their disks, `replicated` replicated state, `rooms` chat rooms,
+//! `order` the ways of stanzas. Sockets are tested by the program `cluster`.
 //!
 //! The faults of a `Run` are drawn from its seed. When they are over, the run checks the
 //! invariants that `checks` lists. A run that fails prints its seed.
@@ -17,12 +17,14 @@ mod events;
 mod gossip;
 mod network;
 mod order;
+mod replicated;
 mod rooms;
 mod run;
 mod world;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use replicated::in_simulated_time;
 use run::Run;
 
 /// Number of runs if `JABIRU_SEEDS` is not set.
@@ -125,6 +127,21 @@ fn fields_of_durable_rows_merge_independently() {
 #[test]
 fn rooms_keep_changes_of_both_sides_of_a_partition() {
     simulate("rooms", SEEDS, |seed| rooms::Run::new(seed).run_and_check());
+}
+
+#[test]
+fn rooms_deliver_each_step_once_if_their_home_node_is_killed() {
+    simulate("busy rooms", SEEDS / 100, |seed| in_simulated_time(rooms::run_kill(seed)));
+}
+
+#[test]
+fn replicated_state_survives_faults_with_steps_under_way() {
+    simulate("replicas", SEEDS / 10, |seed| in_simulated_time(replicated::run_faults(seed)));
+}
+
+#[test]
+fn replicated_state_is_merged_after_a_partition() {
+    simulate("split replicas", SEEDS / 20, |seed| in_simulated_time(replicated::run_split(seed)));
 }
 
 #[test]

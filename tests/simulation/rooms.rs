@@ -2,12 +2,16 @@
 //! affiliations by real stanzas, while the nodes are partitioned and reconnected. After a merge, a
 //! change that only one side has made must be kept, and a ban in any case. Each occupant of either
 //! side must be in the room, or be notified of the removal.
+//!
+//! A room also runs on the nodes of `replicated`, with many steps under way.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use jabiru::cluster::node::NodeId;
+use jabiru::cluster::replicated::ReplicatedState;
 use jabiru::features::muc::affiliation::Affiliation;
 use jabiru::features::muc::config::Config;
 use jabiru::features::muc::exit::remove_lost_sessions;
@@ -16,6 +20,7 @@ use jabiru::features::muc::replica_merge::merge_replicas;
 use jabiru::features::muc::room_parts::StoredRoom;
 use jabiru::features::muc::state::RoomState;
 use jabiru::features::muc::step::{RoomOutput, RoomRecipients, RoomStep};
+use jabiru::features::muc::step_stanzas::StepStanzas;
 use jabiru::router::archive::rooms::RoomArchiveState;
 use jabiru::session_manager::session::SessionRef;
 use jabiru::xmpp::jid::{BareJid, Jid};
@@ -23,6 +28,8 @@ use jabiru::xmpp::stanza::Stanza;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
+
+use crate::replicated::{Model, Output, World, in_simulated_time};
 
 /// Number of users besides the owner. Those with even numbers are connected to one node, the rest
 /// to the other.
@@ -39,8 +46,6 @@ const AFFILIATIONS: [&str; 4] = ["outcast", "none", "member", "admin"];
 
 pub struct Run {
     random: StdRng,
-    config: Config,
-    now: SystemTime,
     dedup_id: u64,
     /// The room at its home node.
     home: RoomState,
@@ -54,6 +59,31 @@ fn jid(user: usize) -> Jid {
 
 fn node(number: usize) -> NodeId {
     NodeId::new(1 + number as u64 % 2, 0)
+}
+
+/// Passes a room a stanza of the user `name`, who is connected to the node `at`.
+fn handle(
+    state: &mut RoomState,
+    (name, at): (&str, usize),
+    stanza: &str,
+    dedup_id: u64,
+) -> RoomStep {
+    let stanza = Stanza::parse_bytes(Bytes::copy_from_slice(stanza.as_bytes()));
+    let from = Some(Jid::parse(&format!("{name}@im/x")).expect("an address"));
+    let stanza = Stanza { from, ..stanza.expect("a stanza") };
+    let session_ref = Some(SessionRef { owner: node(at), number: 1 });
+    let context = RoomContext {
+        config: &Config::default(),
+        secret: b"secret",
+        now: UNIX_EPOCH + Duration::from_secs(1_790_000_000 + dedup_id),
+        creation_error: None,
+        is_admin: false,
+        archive: RoomArchiveState::Unavailable,
+        stored_archive_choice: None,
+        archived_message: None,
+        vcard: None,
+    };
+    handle_stanza(state, &RoomInput { stanza, session_ref, dedup_id }, context)
 }
 
 /// Settings and affiliations by name, as an owner would list them.
@@ -76,12 +106,8 @@ fn fields(stored: &StoredRoom) -> BTreeMap<String, String> {
 
 impl Run {
     pub fn new(seed: u64) -> Self {
-        let room = BareJid::parse("hall@conference.im").expect("an address");
-        let empty = RoomState::new(room, StoredRoom::default());
-        let now = UNIX_EPOCH + Duration::from_secs(1_790_000_000);
-        let random = StdRng::seed_from_u64(seed);
-        let (config, copy) = (Config::default(), empty.clone());
-        let mut run = Self { random, config, now, dedup_id: 0, home: empty, copy };
+        let (random, empty) = (StdRng::seed_from_u64(seed), RoomState::empty());
+        let mut run = Self { random, dedup_id: 0, home: empty.clone(), copy: empty };
         let mut home = run.home.clone();
         run.send_stanza(
             &mut home,
@@ -103,26 +129,8 @@ impl Run {
         at: usize,
         stanza: &str,
     ) -> RoomStep {
-        let stanza = Stanza::parse_bytes(Bytes::copy_from_slice(stanza.as_bytes()));
-        let from = Some(Jid::parse(&format!("{name}@im/x")).expect("an address"));
-        let stanza = Stanza { from, ..stanza.expect("a stanza") };
         self.dedup_id += 1;
-        self.now += Duration::from_secs(1);
-        let session_ref = Some(SessionRef { owner: node(at), number: 1 });
-        let input = RoomInput { stanza, session_ref, dedup_id: self.dedup_id };
-        let (config, now) = (&self.config, self.now);
-        let context = RoomContext {
-            config,
-            secret: b"secret",
-            now,
-            creation_error: None,
-            is_admin: false,
-            archive: RoomArchiveState::Unavailable,
-            stored_archive_choice: None,
-            archived_message: None,
-            vcard: None,
-        };
-        handle_stanza(state, &input, context)
+        handle(state, (name, at), stanza, self.dedup_id)
     }
 
     fn send_owner_request(&mut self, state: &mut RoomState, ns: &str, content: &str) {
@@ -219,7 +227,9 @@ impl Run {
         self.dedup_id += 1;
         let step = merge_replicas(&mut here, there.clone(), self.dedup_id);
         assert_eq!(fields(&here.stored), expected, "a change of one side is kept");
-        assert_eq!(here.clone().rebuild_indexes(), here, "its size is counted correctly");
+        let mut rebuilt = here.clone();
+        rebuilt.rebuild_indexes();
+        assert_eq!(rebuilt, here, "its size is counted correctly");
         check_occupants(&here, [&before, &there], &step);
         here.mark_replicated();
         self.home = here;
@@ -264,4 +274,92 @@ fn check_occupants(room: &RoomState, sides: [&RoomState; 2], step: &RoomStep) {
             "{jid} was removed without notification"
         );
     }
+}
+
+/// The owner opens the room and then writes all the time, while a guest enters and leaves.
+impl Model for RoomState {
+    fn empty() -> Self {
+        Self::new(BareJid::parse("hall@conference.im").expect("an address"), StoredRoom::default())
+    }
+
+    fn handle(&mut self, input: u64) -> Option<RoomStep> {
+        let presence = |nick: &str, kind: &str| {
+            let x = "<x xmlns='http://jabber.org/protocol/muc'/>";
+            format!("<presence to='hall@conference.im/{nick}'{kind}>{x}</presence>")
+        };
+        let (name, stanza) = match (input, input % 50) {
+            (1, _) => ("owner", presence("owner", "")),
+            (2, _) => {
+                let form = "<x xmlns='jabber:x:data' type='submit'/>";
+                let query = "<query xmlns='http://jabber.org/protocol/muc#owner'>";
+                (
+                    "owner",
+                    format!(
+                        "<iq to='hall@conference.im' type='set' id='i'>{query}{form}</query></iq>"
+                    ),
+                )
+            }
+            (_, 10) => ("guest", presence("guest", "")),
+            (_, 40) => ("guest", presence("guest", " type='unavailable'")),
+            _ => {
+                let body = format!("<body>{input}</body>");
+                (
+                    "owner",
+                    format!("<message to='hall@conference.im' type='groupchat'>{body}</message>"),
+                )
+            }
+        };
+        Some(handle(self, (name, 0), &stanza, input)).filter(RoomStep::is_replicated)
+    }
+
+    fn output(&self, number: u64, step: &RoomStep) -> Output {
+        let (stanzas, mut texts) = (StepStanzas::new(self, number, step), Vec::new());
+        for (recipients, stanza) in &stanzas.stanzas {
+            let jids: Vec<&Jid> = match recipients {
+                RoomRecipients::Addresses(jids) => jids.iter().collect(),
+                _ => stanzas.listeners(recipients).map(|listener| &listener.jid).collect(),
+            };
+            texts.extend(jids.iter().map(|to| format!("{to} {}", String::from_utf8_lossy(stanza))));
+        }
+        (step.dedup_id, texts)
+    }
+
+    fn merge(&mut self, theirs: Self) -> RoomStep {
+        merge_replicas(self, theirs, 0)
+    }
+}
+
+/// Checks that the occupants have got exactly what a room without a cluster would have sent.
+async fn check_as_on_one_node(world: &Arc<World<RoomState>>) {
+    let (state, inputs) = world.finish().await;
+    let (mut alone, heard) = (RoomState::empty(), world.lock().heard.clone());
+    assert_eq!(heard.len() as u64, inputs);
+    for (input, heard) in (1..=inputs).zip(heard) {
+        let step = alone.handle(input).expect("each input makes a step");
+        assert_eq!(heard, alone.output(alone.steps, &step));
+    }
+    assert_eq!(state.history, alone.history);
+}
+
+/// The home node is killed while the pipeline is full.
+pub async fn run_kill(seed: u64) {
+    let world = World::<RoomState>::start(&[0, 1, 2]).await;
+    world.run(Duration::from_secs(1), 2).await;
+    let time = Duration::from_millis(StdRng::seed_from_u64(seed).random_range(90..450));
+    world.run(time, 800).await;
+    world.kill(0);
+    check_as_on_one_node(&world).await;
+    assert!(world.lock().rescued > 100, "many steps were only on the backup node");
+}
+
+#[test]
+fn room_carries_a_thousand_messages_a_second_with_80_ms_between_nodes() {
+    in_simulated_time(async {
+        let world = World::<RoomState>::start(&[0, 1, 2]).await;
+        world.run(Duration::from_secs(1), 2).await;
+        world.run(Duration::from_secs(2), u64::MAX).await;
+        let heard = world.lock().heard.len();
+        assert!(heard > 2_000, "{heard} in two seconds");
+        check_as_on_one_node(&world).await;
+    });
 }

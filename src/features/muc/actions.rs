@@ -4,28 +4,21 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use jabiru_cluster::node_request::NodeRequestError;
+use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::extension::Modules;
 use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 
-/// The request type that nodes use to send each other a [`RoomAdminCommand`].
-pub const TOPIC: u8 = 44;
+/// Carries out an action at the room's home node. The deadline is an unmeasured default, chosen to
+/// be shorter than the timeout of the `jabiru` command line.
+pub(super) const ROOM_COMMAND: Service<RoomAdminCommand, RoomAdminOutcome> =
+    Service::new(44, "command for a room", Codec::JSON, Codec::JSON)
+        .deadline(Duration::from_secs(10))
+        .elsewhere(|outcome| matches!(outcome, RoomAdminOutcome::Elsewhere));
 
 /// Maximum length in bytes of the reason that an operator gives for closing a room. A room's owner
 /// has the same limit.
 pub const REASON_BYTES_MAX: usize = 4_096;
-
-/// How long a room's home node may take to carry out an action. This is an unmeasured default,
-/// chosen to be shorter than the timeout of the `jabiru` command line.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
-
-/// Maximum number of attempts to send an action. An action is sent again if the home node cannot be
-/// reached, or if the room has moved to another home node because nodes joined or left.
-const TRIES_MAX: u32 = 4;
-/// Pause before an action is sent again.
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// The permanent relation of an account to a chat room (XEP-0045 §5.2), ordered from the fewest
 /// rights to the most.
@@ -52,7 +45,7 @@ pub enum RoomAffiliation {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RoomAdminCommand {
     /// The room.
-    pub room: String,
+    pub room: BareJid,
     /// What to do. In JSON, the field is called `wish`, because older versions know it by this
     /// name.
     #[serde(rename = "wish")]
@@ -192,25 +185,10 @@ pub(super) async fn send(
     if !modules.muc_domains.contains(room.domain()) || room.local().is_none() {
         return Err(RoomError::Foreign);
     }
-    let command = RoomAdminCommand { room: room.to_string(), action };
-    let body = Bytes::from(serde_json::to_vec(&command).expect("texts can be written"));
-    for _ in 0..TRIES_MAX {
-        let home = modules.cluster.members().home_node(room.as_str().as_bytes());
-        let older_nodes = modules.cluster.first_release_nodes();
-        if let Some(node) = older_nodes.iter().find(|node| node.id == home) {
-            let name = &node.name;
-            let reason = format!("its home node {name} runs an older version: upgrade it first");
-            return Err(RoomError::Unable(reason));
-        }
-        let result = modules.cluster.request(home, TOPIC, body.clone(), ANSWER_TIME_MAX).await;
-        match result.map(|answer| serde_json::from_slice(&answer)) {
-            Ok(Ok(RoomAdminOutcome::Done)) => return Ok(()),
-            Ok(Ok(RoomAdminOutcome::Refused(error))) => return Err(error),
-            Ok(Ok(RoomAdminOutcome::Elsewhere)) | Err(NodeRequestError::Unreachable) => {
-                tokio::time::sleep(RETRY_PAUSE).await;
-            }
-            Ok(Err(_)) | Err(NodeRequestError::TimedOut | NodeRequestError::TooLong) => break,
-        }
+    let command = RoomAdminCommand { room, action };
+    match modules.cluster.call_home(ROOM_COMMAND, command.room.as_str(), &command).await {
+        Ok(RoomAdminOutcome::Done) => Ok(()),
+        Ok(RoomAdminOutcome::Refused(error)) => Err(error),
+        Ok(RoomAdminOutcome::Elsewhere) | Err(_) => Err(RoomError::Silent),
     }
-    Err(RoomError::Silent)
 }

@@ -1,15 +1,22 @@
-//! Splits the rows of the table of rooms into fields: each setting, each affiliation and the
+//! The table of rooms. Its rows are split into fields: each setting, each affiliation and the
 //! subject. After a network split, each field is merged independently, and its latest value wins.
 
+use bytes::Bytes;
 use jabiru_cluster::hash::stable_hash;
 use jabiru_store::Table;
 use jabiru_store::fields::{FieldCodec, FieldValues};
+use jabiru_store::table::OwnerTable;
 use serde::{Deserialize, Serialize};
 
 use crate::muc::affiliation::Affiliation;
 use crate::muc::limits::MERGED_ROW_BYTES_MAX;
 use crate::muc::room_parts::StoredRoom;
 use crate::muc::settings::RoomSettings;
+
+/// The persistent rooms ([`StoredRoom`]) and the records of closed ones, with the times of their
+/// fields.
+pub const ROOMS: OwnerTable<(), Bytes> =
+    OwnerTable::of_names(13, "rooms").merged_by_fields(split, join);
 
 /// How a row of the table of rooms is split into fields, and joined again.
 pub const FIELDS: FieldCodec = FieldCodec { table: Table::Rooms, split, join };
@@ -137,7 +144,7 @@ mod tests {
             occupants_max: 300,
             ..RoomSettings::default()
         };
-        let subject = bytes::Bytes::from_static(b"<message/>");
+        let subject = Bytes::from_static(b"<message/>");
         StoredRoom { settings, affiliations: accounts.iter().map(entry).collect(), subject }
     }
 

@@ -32,9 +32,6 @@ const AFFILIATION_BYTES_MAX: usize = MERGED_ROW_BYTES_MAX;
 /// discarded the room's former state, because too many affiliations have changed
 /// (`AFFILIATION_BYTES_MAX`).
 ///
-/// Older versions of the server cannot decode an incomplete fork. They then merge no settings,
-/// affiliations or subject.
-///
 /// A complete fork never starts with this byte: its first byte is the length of a node name, at
 /// most 63.
 const INCOMPLETE: u8 = 0xFF;

@@ -162,14 +162,8 @@ pub(super) fn finish_step(state: &mut RoomState, step: RoomStep, was_persistent:
         state.record_step(step.dedup_id);
     }
     let is_persistent = state.stored.settings.is_persistent;
-    let is_stored = |change: &RoomChange| {
-        matches!(
-            change,
-            RoomChange::Affiliation(..) | RoomChange::Settings(_) | RoomChange::Subject(_)
-        )
-    };
     let row_action = match (was_persistent, is_persistent) {
-        (_, true) if step.changes.iter().any(is_stored) => RoomRowAction::Write,
+        (_, true) if step.changes.iter().any(RoomChange::is_stored) => RoomRowAction::Write,
         (true, false) => RoomRowAction::Remove,
         _ => RoomRowAction::Keep,
     };

@@ -2,8 +2,8 @@
 //!
 //! The files in this folder are the logic of a room, without I/O. A room handles one stanza at a
 //! time and returns a [`RoomStep`](step::RoomStep): the changes of its state and the stanzas to
-//! send. Nodes that apply the same steps have the same state. The module `service` decides which
-//! nodes have a copy of a room, and forwards stanzas to those nodes. The module `actions` sends
+//! send. Nodes that apply the same steps have the same state. The module `service` runs each room
+//! as a replicated state, and forwards stanzas to its home node. The module `actions` sends
 //! operators' commands to `service`.
 
 pub mod actions;
@@ -21,6 +21,7 @@ mod sizes;
 
 pub mod state;
 pub mod step;
+pub mod step_stanzas;
 
 pub mod closed_room;
 mod fan_out;

@@ -6,27 +6,54 @@
 //! applies all of them has the same state.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::{Arc, OnceLock};
 
+use jabiru_cluster::replicated::ReplicatedState;
 use jabiru_session_manager::dedup::DedupId;
+use jabiru_session_manager::session::SessionRef;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
-use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
 use serde::{Deserialize, Serialize};
 
 use crate::muc::affiliation::{Affiliation, Role};
 use crate::muc::closed_room::ClosedRoom;
 use crate::muc::fork::{Fork, PreviousValues};
 use crate::muc::limits::{ROOM_BYTES_MAX, ROW_BYTES_MAX};
-use crate::muc::room_parts::{
-    AffiliationEntry, HistoryMessage, Occupant, OccupantSession, StoredRoom,
-};
+use crate::muc::room_parts::{AffiliationEntry, HistoryMessage, Occupant, StoredRoom};
 use crate::muc::settings::Whois;
 use crate::muc::sizes::{self, Sizes};
-use crate::muc::step::{RoomChange, RoomRecipients, RoomStep};
+use crate::muc::step::{RoomChange, RoomStep};
 
 /// Maximum number of deduplication ids that a room remembers. The room uses them to recognise
-/// stanzas that are resent after a node failure. Beyond this number, the oldest id is dropped. This
-/// is an unmeasured default, about what a busy room handles in one second.
-const DEDUP_IDS_MAX: usize = 512;
+/// stanzas that are resent after a node failure. Beyond this number, the oldest id is dropped.
+///
+/// Other nodes resend the stanzas of unfinished steps, which are fewer than 512, and at most as
+/// many whose acknowledgements were under way.
+const DEDUP_IDS_MAX: usize = 1_024;
+
+/// A session of an occupant, as a recipient of the room's stanzas.
+#[derive(Debug)]
+pub struct Listener {
+    /// The session's real address.
+    pub jid: Jid,
+    /// Identifies the session within this cluster. `None` if the session is on another server.
+    pub session_ref: Option<SessionRef>,
+    pub(super) address: FullJid,
+    pub(super) entry_step: u64,
+    pub(super) sees_addresses: bool,
+}
+
+/// The listeners of a room, computed when they are first needed. Not a part of the room's value.
+#[derive(Debug, Clone, Default)]
+struct AudienceCache(OnceLock<Arc<[Listener]>>);
+
+impl PartialEq for AudienceCache {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for AudienceCache {}
 
 /// The complete state of a room.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,6 +78,8 @@ pub struct RoomState {
     /// The nickname under which each session is in the room, by the session's real address.
     #[serde(skip)]
     nicks: HashMap<Jid, Box<str>>,
+    #[serde(skip)]
+    audience: AudienceCache,
     /// The sizes of the stored data, the occupants and the history, updated with each change.
     #[serde(skip)]
     sizes: Sizes,
@@ -65,7 +94,10 @@ pub struct RoomState {
     /// replication. A merge after a network split needs these values to find what both copies of
     /// the room had in common.
     #[serde(skip)]
-    pub(super) unreplicated: PreviousValues,
+    unreplicated: PreviousValues,
+    /// The number of the latest step that has added to `unreplicated`, or 0.
+    #[serde(skip)]
+    unreplicated_until: u64,
 }
 
 impl RoomState {
@@ -81,16 +113,18 @@ impl RoomState {
             dedup_ids: VecDeque::new(),
             occupants: BTreeMap::new(),
             nicks: HashMap::new(),
+            audience: AudienceCache::default(),
             sizes,
             closed: None,
             fork: None,
             unreplicated: PreviousValues::default(),
+            unreplicated_until: 0,
         }
     }
 
     /// Completes a state that another node has sent: computes `nicks` and `sizes`, which are not
     /// sent between nodes.
-    pub fn rebuild_indexes(mut self) -> Self {
+    pub fn rebuild_indexes(&mut self) {
         let nicks = self.occupants.iter().flat_map(|(nick, occupant)| {
             occupant.sessions.iter().map(|session| (session.jid.clone(), nick.clone()))
         });
@@ -100,7 +134,6 @@ impl RoomState {
             occupants: self.occupants.values().map(sizes::occupant_bytes).sum(),
             history: self.history.iter().map(sizes::history_message_bytes).sum(),
         };
-        self
     }
 
     /// The approximate sizes of the stored data, the occupants and the history.
@@ -203,44 +236,18 @@ impl RoomState {
         self.dedup_ids.contains(&dedup_id)
     }
 
-    /// Whether `self` contains all changes of `other`, another copy of the same room. This is
-    /// assumed if `self` has handled the last stanza that `other` handled.
-    pub fn includes(&self, other: &Self) -> bool {
-        other.dedup_ids.back().is_none_or(|last| self.has_processed(*last))
-    }
-
-    /// Resolves `recipients` to the sessions of occupants. `step` is the number of the [`RoomStep`]
-    /// that sends the stanza. Only sessions that entered before that step are included.
-    ///
-    /// For [`RoomRecipients::Addresses`] the result is empty, because the caller sends to those
-    /// addresses directly.
-    pub fn recipients<'a>(
-        &'a self,
-        recipients: &'a RoomRecipients,
-        step: u64,
-    ) -> Vec<&'a OccupantSession> {
-        let sessions_of = |is_selected: &dyn Fn(&Occupant) -> bool| {
-            let occupants = self.occupants.values().filter(|occupant| is_selected(occupant));
-            let sessions = occupants.flat_map(|occupant| &occupant.sessions);
-            sessions.filter(|session| session.entry_step < step).collect()
-        };
-        match recipients {
-            RoomRecipients::All => sessions_of(&|_| true),
-            RoomRecipients::SeeingAddresses { except } => sessions_of(&|occupant| {
-                occupant.address.resource() != &**except && self.may_see_addresses(occupant)
-            }),
-            RoomRecipients::NotSeeingAddresses { except } => sessions_of(&|occupant| {
-                occupant.address.resource() != &**except && !self.may_see_addresses(occupant)
-            }),
-            RoomRecipients::Addresses(_) => Vec::new(),
-        }
-    }
-
-    /// Applies a [`RoomStep`] from the room's home node to this backup copy.
-    pub fn apply_step(&mut self, step: &RoomStep) {
-        step.changes.iter().for_each(|change| self.apply(change));
-        self.mark_replicated();
-        self.record_step(step.dedup_id);
+    /// The sessions of all occupants, ordered by nickname.
+    pub(super) fn audience(&self) -> Arc<[Listener]> {
+        let listeners = self.occupants().flat_map(|occupant| {
+            occupant.sessions.iter().map(|session| Listener {
+                jid: session.jid.clone(),
+                session_ref: session.session_ref,
+                address: occupant.address.clone(),
+                entry_step: session.entry_step,
+                sees_addresses: self.may_see_addresses(occupant),
+            })
+        });
+        Arc::clone(self.audience.0.get_or_init(|| listeners.collect()))
     }
 
     /// Increments the room's number of steps, and remembers the step's deduplication id. A
@@ -256,6 +263,9 @@ impl RoomState {
 
     pub(super) fn apply(&mut self, change: &RoomChange) {
         self.record_previous(change);
+        if !matches!(change, RoomChange::HistoryMessage { .. }) {
+            self.audience = AudienceCache::default();
+        }
         match change.clone() {
             RoomChange::Occupant(occupant) => {
                 let nick: Box<str> = occupant.address.resource().into();
@@ -300,31 +310,10 @@ impl RoomState {
         }
     }
 
-    /// Prepares for a later merge with the room's copy on the unreachable node `lost`. Saves the
-    /// last state that both copies had in common, as the base of that merge. Does nothing if a
-    /// merge is already pending.
-    pub fn begin_fork(&mut self, lost: &str) {
-        if self.fork.is_none() {
-            self.fork = Some(Fork { lost_node: lost.into(), previous: self.unreplicated.clone() });
-        }
-    }
-
-    /// The name of the node that became unreachable while it had a copy of the room. That copy must
-    /// be merged if the node returns. `None` if no merge is pending.
-    pub fn lost_node(&self) -> Option<&str> {
-        self.fork.as_ref().map(|fork| &*fork.lost_node)
-    }
-
-    /// Discards the state that `begin_fork` saved for a merge with another node's copy of the room.
-    /// Called when the other node no longer has a copy to merge, or has left the cluster for good.
-    pub fn end_fork(&mut self) {
-        self.fork = None;
-    }
-
     /// Marks all changes so far as replicated, by clearing `unreplicated`. Called when another node
     /// has an up-to-date copy of the room, or when no copy is needed.
     pub fn mark_replicated(&mut self) {
-        self.unreplicated = PreviousValues::default();
+        (self.unreplicated, self.unreplicated_until) = (PreviousValues::default(), 0);
     }
 
     /// Returns the room's configuration, affiliations and subject as they were before a network
@@ -335,7 +324,11 @@ impl RoomState {
 
     /// Remembers the value that `change` is about to replace. A merge after a network split needs
     /// the old value to reconstruct the state that both copies of the room had in common.
-    pub(super) fn record_previous(&mut self, change: &RoomChange) {
+    fn record_previous(&mut self, change: &RoomChange) {
+        if !change.is_stored() {
+            return;
+        }
+        self.unreplicated_until = self.steps + 1;
         self.unreplicated.record(&self.stored, change);
         if let Some(fork) = &mut self.fork {
             fork.previous.record(&self.stored, change);
@@ -348,5 +341,57 @@ impl RoomState {
         for session in before.sessions {
             self.nicks.remove(&session.jid);
         }
+    }
+}
+
+impl ReplicatedState for RoomState {
+    type Step = RoomStep;
+
+    fn steps(&self) -> u64 {
+        self.steps
+    }
+
+    fn apply_step(&mut self, step: &RoomStep) {
+        step.changes.iter().for_each(|change| self.apply(change));
+        self.mark_replicated();
+        self.record_step(step.dedup_id);
+    }
+
+    fn is_in_use(&self) -> bool {
+        self.exists()
+    }
+
+    /// Assumed if `self` has handled the last stanza that `other` handled.
+    fn includes(&self, other: &Self) -> bool {
+        other.dedup_ids.back().is_none_or(|last| self.has_processed(*last))
+    }
+
+    fn confirm(&mut self, number: u64) {
+        if number >= self.unreplicated_until {
+            self.mark_replicated();
+        }
+    }
+
+    fn begin_fork(&mut self, lost: &str) {
+        if self.fork.is_none() {
+            self.fork = Some(Fork { lost_node: lost.into(), previous: self.unreplicated.clone() });
+        }
+    }
+
+    fn lost_node(&self) -> Option<&str> {
+        self.fork.as_ref().map(|fork| &*fork.lost_node)
+    }
+
+    fn end_fork(&mut self) {
+        self.fork = None;
+    }
+
+    fn encode_fork(&self) -> Vec<u8> {
+        self.fork.as_ref().map(Fork::encode).unwrap_or_default()
+    }
+
+    fn restore(&mut self, fork: &[u8]) {
+        self.fork = Fork::decode(fork);
+        self.rebuild_indexes();
     }
 }

@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 use crate::muc::closed_room::ClosedRoom;
 use crate::muc::room_parts::{AffiliationEntry, HistoryMessage, Occupant, StoredRoom};
 use crate::muc::settings::RoomSettings;
-use crate::muc::sizes;
 
 /// A change of a room's state. Part of the protocol between nodes: append new variants at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,6 +38,13 @@ pub enum RoomChange {
         /// The number of messages that were removed from the room's history.
         removed: u32,
     },
+}
+
+impl RoomChange {
+    /// Whether the change concerns what a persistent room has on disk.
+    pub(super) fn is_stored(&self) -> bool {
+        matches!(self, Self::Affiliation(..) | Self::Settings(_) | Self::Subject(_))
+    }
 }
 
 /// The receivers of a stanza. Part of the protocol between nodes: append new variants at the end.
@@ -94,10 +100,6 @@ pub enum RoomOutput {
     ArchivedMessage(ArchivedRoomMessage),
     /// The presence that tells the occupants that the room is closed ("destroyed" in XEP-0045).
     /// Each occupant receives unavailable presence from its own occupant address.
-    ///
-    /// An older version of the server cannot decode this variant. A backup node with that version
-    /// cannot apply the step, and therefore loses its copy of the room. That is harmless, because
-    /// the room is closed anyway.
     Closed {
         /// The occupants of the closed room.
         occupants: Vec<RemovedOccupant>,
@@ -206,34 +208,5 @@ impl RoomStep {
             RoomOutput::ArchivedMessage(message) => Some(message),
             RoomOutput::Stanza(..) | RoomOutput::Welcome { .. } | RoomOutput::Closed { .. } => None,
         })
-    }
-
-    /// The approximate size of the encoded step in bytes.
-    pub fn bytes(&self) -> usize {
-        const ENTRY_BYTES: usize = 96;
-        let output_bytes = |output: &RoomOutput| match output {
-            RoomOutput::Stanza(RoomRecipients::Addresses(jids), stanza) => {
-                stanza.len() + jids.len() * ENTRY_BYTES
-            }
-            RoomOutput::Stanza(_, stanza) => stanza.len(),
-            RoomOutput::ArchivedMessage(message) => message.message.len(),
-            RoomOutput::Welcome { .. } => ENTRY_BYTES,
-            RoomOutput::Closed { occupants, payload } => {
-                payload.len() + occupants.len() * 2 * ENTRY_BYTES
-            }
-        };
-        let change_bytes = |change: &RoomChange| match change {
-            RoomChange::Occupant(occupant) => sizes::occupant_bytes(occupant),
-            RoomChange::Subject(message) => message.len(),
-            RoomChange::HistoryMessage { message, .. } => message.message.len(),
-            RoomChange::Settings(settings) => sizes::settings_bytes(settings),
-            RoomChange::Affiliation(account, entry) => {
-                entry.as_ref().map_or(0, |entry| sizes::affiliation_bytes(account, entry))
-            }
-            RoomChange::Left(_) | RoomChange::Locked(_) => 0,
-        };
-        let outputs = self.outputs.iter().map(|output| output_bytes(output) + ENTRY_BYTES);
-        let changes = self.changes.iter().map(|change| change_bytes(change) + ENTRY_BYTES);
-        outputs.sum::<usize>() + changes.sum::<usize>()
     }
 }

@@ -1,10 +1,14 @@
-//! A chat room is changed on both sides of a split. Afterwards, the bans and settings of both sides
-//! hold.
+//! Chat rooms on a bad network. After a split, the bans and settings of both sides hold. With a long
+//! way between the nodes, a room has many messages under way, and loses none with its home node.
+
+use std::time::{Duration, Instant};
 
 use jabiru::cluster::home_node::home_node;
 use jabiru::cluster::node::NodeName;
 
+use super::delay::Delay;
 use super::net::TestNetwork;
+use super::run_alone;
 use super::scenario::serving_node_count;
 use crate::support::raw::Raw;
 use crate::support::{DOMAIN, Node, Nodes, wait_for};
@@ -121,4 +125,126 @@ pub fn bans_and_settings() {
             });
         }
     }
+}
+
+/// A room whose home node is the first of three, with an occupant at each of the others, and 80 ms
+/// from one node to another.
+struct DistantRoom {
+    nodes: Nodes,
+    network: TestNetwork,
+    delay: Delay,
+    room: String,
+    writer: Owner,
+    reader: Owner,
+}
+
+impl DistantRoom {
+    fn open(config: &str) -> Self {
+        let network = TestNetwork::build(3);
+        let mut nodes = Nodes::prepare_at(
+            network.placements(),
+            &format!("[archive]\nenabled = true\n{config}"),
+        );
+        nodes.list.iter_mut().for_each(Node::spawn);
+        nodes.list.iter_mut().for_each(Node::wait_until_serving);
+        nodes.wait_until_all_agree();
+        nodes.account("ann", "secret");
+        let room = room_with_home_nodes([0, 1], &nodes, "busy");
+        let mut writer = Owner::connect(&nodes.list[2], "writer");
+        let mut reader = Owner::connect(&nodes.list[1], "reader");
+        writer.enter(&room, "writer");
+        writer.configure(&room, "roomname", "Hall");
+        reader.enter(&room, "reader");
+        let delay = Delay::begin(&network, 3, Duration::from_millis(80), Duration::ZERO);
+        Self { nodes, network, delay, room, writer, reader }
+    }
+
+    fn write(&mut self, numbers: std::ops::Range<usize>) {
+        let room = &self.room;
+        let message = |number| {
+            format!("<message to='{room}' type='groupchat'><body>{number}.</body></message>")
+        };
+        self.writer.raw.send(numbers.map(message).collect::<String>().as_bytes());
+    }
+
+    fn close(self) {
+        (0..3).for_each(|at| self.network.heal(at));
+        self.delay.end();
+    }
+}
+
+/// Reads on until the message with this number has arrived.
+fn read_up_to(client: &mut Owner, received: &mut String, number: usize) {
+    let end = format!("<body>{number}.</body>");
+    if !received.contains(&end) {
+        *received = client.raw.read_more_until(std::mem::take(received), &end);
+    }
+}
+
+fn numbers(received: &str) -> Vec<usize> {
+    let bodies = received.split("<body>").skip(1);
+    bodies.filter_map(|body| body.split_once('.')?.0.parse().ok()).collect()
+}
+
+#[test]
+fn busy_room_loses_nothing_with_its_distant_home_node() {
+    const COUNT: usize = 800;
+    run_alone(async {
+        let mut distant = DistantRoom::open("");
+        let (mut written, mut read) = (String::new(), String::new());
+        distant.write(0..COUNT - 1);
+        read_up_to(&mut distant.reader, &mut read, 300);
+        distant.nodes.list[0].kill();
+        read_up_to(&mut distant.reader, &mut read, COUNT - 2);
+        distant.write(COUNT - 1..COUNT);
+        read_up_to(&mut distant.reader, &mut read, COUNT - 1);
+        read_up_to(&mut distant.writer, &mut written, COUNT - 1);
+        let all: Vec<usize> = (0..COUNT).collect();
+        assert_eq!((numbers(&read), numbers(&written)), (all.clone(), all.clone()));
+
+        let (mut archived, mut after) = (Vec::new(), String::new());
+        while archived.len() < COUNT {
+            let set =
+                format!("<set xmlns='http://jabber.org/protocol/rsm'>{after}<max>100</max></set>");
+            let query = format!("<query xmlns='urn:xmpp:mam:2'>{set}</query>");
+            let iq = format!("<iq type='set' id='page' to='{}'>{query}</iq>", distant.room);
+            distant.reader.raw.send(iq.as_bytes());
+            let page = distant.reader.raw.read_until("</fin>");
+            archived.extend(numbers(&page));
+            let last = page.split("<last>").nth(1).and_then(|rest| rest.split('<').next());
+            after = format!("<after>{}</after>", last.expect("the archive has more"));
+        }
+        assert_eq!(archived, all);
+        distant.close();
+    });
+}
+
+/// Run with `cargo test --release --test cluster distant_room -- --ignored --nocapture`.
+#[test]
+#[ignore = "a measurement"]
+fn distant_room_messages_per_second() {
+    const BATCH: usize = 100;
+    /// Fewer than the queue of a room holds.
+    const BATCHES_UNDER_WAY: usize = 9;
+    run_alone(async {
+        let mut distant = DistantRoom::open("[c2s.per_account]\nstanzas_per_second_max = 0\n");
+        let (begin, mut count) = (Instant::now(), 0);
+        let (mut written, mut read) = (String::new(), String::new());
+        distant.write(0..BATCH * BATCHES_UNDER_WAY);
+        while begin.elapsed() < Duration::from_secs(10) {
+            count += BATCH;
+            for (client, received) in
+                [(&mut distant.writer, &mut written), (&mut distant.reader, &mut read)]
+            {
+                read_up_to(client, received, count - 1);
+                let end = received.find(&format!("<body>{}.", count - 1)).expect("it has arrived");
+                received.drain(..end);
+            }
+            let next = count + BATCH * (BATCHES_UNDER_WAY - 1);
+            distant.write(next..next + BATCH);
+        }
+        let rate = count as f64 / begin.elapsed().as_secs_f64();
+        println!("one room with 80 ms between its nodes: {rate:.0} messages a second");
+        distant.close();
+    });
 }

@@ -3,17 +3,15 @@
 //! until an operator names one.
 
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use jabiru_router::account_end::{
     AccountEndFuture, AccountEndListener, EndedAccounts, change_holders, search,
 };
 use jabiru_router::extension::{Modules, RouterHandle};
-use jabiru_session_manager::delivery_token::DeliveryToken;
-use jabiru_store::Table;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
-use jabiru_store::fields::without_field_times;
 use jabiru_util::info;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::jid::BareJid;
@@ -28,12 +26,9 @@ use crate::muc::handler::{finish_step, stanza_output};
 use crate::muc::merge::apply_merged_changes;
 use crate::muc::room_parts::StoredRoom;
 use crate::muc::service::MucService;
-use crate::muc::service::replica::RoomReplica;
+use crate::muc::service::room_rows::scan_rooms;
 use crate::muc::state::RoomState;
 use crate::muc::step::{RoomChange, RoomRecipients, RoomRowAction, RoomStep};
-
-/// Number of rows that are read from the disk at a time.
-const READ_ROWS: usize = 256;
 
 impl AccountEndListener for MucService {
     /// Finds the persistent rooms, loaded or not.
@@ -43,15 +38,11 @@ impl AccountEndListener for MucService {
         ended: Arc<EndedAccounts>,
     ) -> AccountEndFuture<Vec<BareJid>> {
         Box::pin(search(move || {
-            let (mut rooms, mut from) = (Vec::new(), Some(Vec::new()));
-            while let Some(start) = from {
-                let (rows, next) = modules.durable.scan(Table::Rooms, &start, READ_ROWS)?;
-                let naming = rows.iter().filter(|(_, row)| row_names(row, &ended));
-                rooms.extend(
-                    naming.filter_map(|(key, _)| BareJid::parse(str::from_utf8(key).ok()?).ok()),
-                );
-                from = next;
-            }
+            let mut rooms = Vec::new();
+            scan_rooms(&modules.durable, "", |room, row| {
+                rooms.extend(row_names(row, &ended).then_some(room));
+                ControlFlow::Continue(())
+            })?;
             Ok(rooms)
         }))
     }
@@ -76,17 +67,13 @@ impl MucService {
     /// The rooms in this node's memory that name an ended account. A backup copy counts if its home
     /// node is lost, because the room may then be nowhere else.
     fn loaded_rooms_naming(&self, ended: &EndedAccounts) -> BTreeSet<BareJid> {
-        let members = self.modules.cluster.members();
-        let naming = self.replicas.iter().filter_map(|replica| {
-            let state = match replica.value() {
-                RoomReplica::Home(home) => &home.state,
-                RoomReplica::Backup(copy) if !members.contains(copy.home_node) => &copy.state,
-                RoomReplica::Backup(_) => return None,
-            };
-            let is_naming = affiliated(&state.stored, ended).next().is_some();
-            is_naming.then(|| state.jid.clone())
-        });
-        naming.collect()
+        let mut rooms = BTreeSet::new();
+        let mut add = |state: &RoomState| {
+            rooms.extend(affiliated(&state.stored, ended).next().map(|_| state.jid.clone()));
+        };
+        self.replicas.for_each(&mut add);
+        self.replicas.for_each_orphan(add);
+        rooms
     }
 
     /// Must run in the room's queue.
@@ -95,63 +82,49 @@ impl MucService {
         room: BareJid,
         ended: Arc<EndedAccounts>,
     ) -> Result<(), ChangeError> {
-        if !self.has_home_replica(&room) {
-            let home = self.modules.cluster.members().home_node(room.as_str().as_bytes());
-            if home != self.router.me() {
-                return self.end_affiliations_elsewhere(&room, &ended).await;
-            }
-            self.router.wait_for_lost_node_changes().await;
-            self.become_room_home_node(&room).await;
+        if self.node_of(&room) != self.router.me() {
+            return self.end_affiliations_elsewhere(&room, &ended).await;
         }
-        self.apply_stored_row(&room).await;
-        let accounts = match self.replicas.get(room.as_str()).as_deref() {
-            Some(RoomReplica::Home(home)) => {
-                affiliated(&home.state.stored, &ended).cloned().collect()
-            }
-            _ => Vec::new(),
-        };
-        let accounts = ended.unused(&self.modules, &accounts)?;
-        let outdated_row = self.row_to_change(&room, &ended)?.map(|(row, _)| row);
-        let step = match self.replicas.get_mut(room.as_str()).as_deref_mut() {
-            Some(RoomReplica::Home(home)) if !accounts.is_empty() => {
-                Some(remove_affiliations(&mut home.state, &accounts))
+        let opened = self.open_room(&room).await;
+        opened.map_err(|error| ChangeError::Store(format!("{room}: {error}")))?;
+        let accounts: Option<Vec<BareJid>> =
+            self.read_room(&room, |state| affiliated(&state.stored, &ended).cloned().collect());
+        let accounts = ended.unused(&self.modules, &accounts.unwrap_or_default())?;
+        let outdated_row = self.row_to_change(&room, &ended).await?.map(|(row, _)| row);
+        let step = self.update_room(&room, |state| {
+            if !accounts.is_empty() {
+                return Some(remove_affiliations(state, &accounts));
             }
             // an earlier attempt has changed the room, but could not write its row
-            Some(RoomReplica::Home(home)) if home.state.stored.settings.is_persistent => {
-                outdated_row.map(|row| RoomStep {
-                    row_action: RoomRowAction::Write,
-                    row_before: Some(row),
-                    ..RoomStep::default()
-                })
-            }
-            _ => None,
-        };
-        if let Some(step) = step {
+            outdated_row.filter(|_| state.stored.settings.is_persistent).map(|row| RoomStep {
+                row_action: RoomRowAction::Write,
+                row_before: Some(row),
+                ..RoomStep::default()
+            })
+        });
+        if let Some(step) = step.flatten() {
             let has_ended = step.has_room_ended && step.is_replicated();
-            self.carry_out_step(&room, step, DeliveryToken::default()).await;
+            self.carry_out_step(&room, step).await;
             if has_ended {
                 self.clear_room_data(&room).await;
             }
             self.modules.durable.flush().await;
         }
-        if !self.room_exists_here(&room) || self.is_room_completely_stored(&room) {
-            self.unload_room(&room);
-        }
-        match self.row_to_change(&room, &ended)? {
+        self.finish_changes(&room).await;
+        match self.row_to_change(&room, &ended).await? {
             Some(_) => Err(ChangeError::Store(format!("the room {room} cannot be stored"))),
             None => Ok(()),
         }
     }
 
-    /// Changes a persistent room whose home node runs an older version or has just changed, by the
-    /// commands of operators.
+    /// Changes a persistent room whose home node has just changed, by the commands of operators.
     async fn end_affiliations_elsewhere(
         &self,
         room: &BareJid,
         ended: &EndedAccounts,
     ) -> Result<(), ChangeError> {
-        let Some((_, accounts)) = self.row_to_change(room, ended)? else {
-            let is_moving = self.replicas.get(room.as_str()).is_some();
+        let Some((_, accounts)) = self.row_to_change(room, ended).await? else {
+            let is_moving = self.replicas.contains(room.as_str());
             let moving = || Err(ChangeError::Store(format!("the room {room} is being moved")));
             return if is_moving { moving() } else { Ok(()) };
         };
@@ -176,15 +149,12 @@ impl MucService {
 
     /// The room as it is on this node's disk, and the ended accounts that it names. `None` if it
     /// names none.
-    fn row_to_change(
+    async fn row_to_change(
         &self,
         room: &BareJid,
         ended: &EndedAccounts,
     ) -> Result<Option<(StoredRoom, Vec<BareJid>)>, StoreError> {
-        let row = self.modules.durable.get(Table::Rooms, room.as_str().as_bytes())?;
-        let Some(stored) = row.and_then(|row| persistent_room(without_field_times(&row))) else {
-            return Ok(None);
-        };
+        let Some(stored) = self.read_stored_room(room).await? else { return Ok(None) };
         let accounts = ended.unused(&self.modules, affiliated(&stored, ended))?;
         Ok((!accounts.is_empty()).then_some((stored, accounts)))
     }
@@ -206,8 +176,7 @@ fn row_names(row: &[u8], ended: &EndedAccounts) -> bool {
     let is_in_row =
         |account: &BareJid| memchr::memmem::find(row, account.as_str().as_bytes()).is_some();
     ended.accounts().any(is_in_row)
-        && persistent_room(without_field_times(row))
-            .is_some_and(|room| affiliated(&room, ended).next().is_some())
+        && persistent_room(row).is_some_and(|room| affiliated(&room, ended).next().is_some())
 }
 
 fn remove_affiliations(state: &mut RoomState, accounts: &[BareJid]) -> RoomStep {

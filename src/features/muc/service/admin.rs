@@ -5,32 +5,26 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::time::Duration;
 
-use bytes::Bytes;
-use jabiru_cluster::node_request::NodeRequest;
+use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::dispatch::RouteContext;
-use jabiru_session_manager::delivery_token::DeliveryToken;
-use jabiru_store::change::DurableChange;
+use jabiru_store::DurableTables;
 use jabiru_store::engine::StoreError;
-use jabiru_store::fields::without_field_times;
-use jabiru_store::{DurableTables, Table};
 use jabiru_util::info;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
-use tokio::task::JoinSet;
 
 use crate::muc::actions::{RoomAdminAction, RoomAdminCommand, RoomAdminOutcome, RoomError};
 use crate::muc::affiliation::Affiliation;
-use crate::muc::closed_room::{self, ClosedRoom};
+use crate::muc::closed_room::ClosedRoom;
+use crate::muc::fields::ROOMS;
 use crate::muc::merge::close_room;
 use crate::muc::operator::set_affiliation;
 use crate::muc::operator_message;
 use crate::muc::room_parts::{AffiliationEntry, StoredRoom};
 use crate::muc::service::MucService;
-use crate::muc::service::replica::RoomReplica;
-use crate::muc::service::topic::LIST_ALL;
+use crate::muc::service::room_rows::scan_rooms;
 use crate::muc::settings::RoomSettings;
 use crate::muc::state::RoomState;
 
@@ -42,11 +36,9 @@ pub const PAGE_MAX: usize = 1_000;
 /// fields and for escaping.
 const PAGE_BYTES_MAX: usize = 256 << 10;
 
-/// Number of rows that are read from the disk at a time. One can have more than 500 KiB.
-const READ_ROWS: usize = 16;
-
-/// How long a node may take to list its rooms. This is an unmeasured default.
-const LIST_TIME_MAX: Duration = Duration::from_secs(2);
+/// Asks a node for a page of the rooms that it runs, public or not.
+pub(super) const ROOM_PAGE: Service<RoomPageRequest, RoomPagePart> =
+    Service::new(43, "page of rooms", Codec::JSON, Codec::JSON);
 
 /// A chat room in a list.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -76,7 +68,7 @@ pub struct RoomPage {
 
 /// A request for a page of rooms. Sent as JSON, so that later versions can add fields.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct RoomPageRequest {
+pub(super) struct RoomPageRequest {
     domain: Option<String>,
     from: String,
     limit: usize,
@@ -102,23 +94,11 @@ impl MucService {
         let limit = limit.clamp(1, PAGE_MAX);
         let request =
             RoomPageRequest { domain: domain.map(str::to_owned), from: from.to_owned(), limit };
-        let body = Bytes::from(serde_json::to_vec(&request).expect("texts can be written"));
-        let mut requests = JoinSet::new();
-        for member in self.modules.cluster.members().others() {
-            let (cluster, node) = (Arc::clone(&self.modules.cluster), member.node.clone());
-            let body = body.clone();
-            requests.spawn(async move {
-                let answer = cluster.request(node.id, LIST_ALL, body, LIST_TIME_MAX).await.ok();
-                let part =
-                    answer.and_then(|answer| serde_json::from_slice::<RoomPagePart>(&answer).ok());
-                part.ok_or_else(|| node.name.to_string())
-            });
-        }
-        let (mut parts, mut silent) = (vec![self.rooms_in_memory(&request)], Vec::new());
-        for answer in requests.join_all().await {
+        let (mut parts, mut silent) = (Vec::new(), Vec::new());
+        for (node, answer) in self.modules.cluster.call_all(ROOM_PAGE, &request).await {
             match answer {
                 Ok(part) => parts.push(part),
-                Err(node) => silent.push(node),
+                Err(_) => silent.push(node.name.to_string()),
             }
         }
         let (durable, end) = (Arc::clone(&self.modules.durable), end_of_page(&parts));
@@ -132,44 +112,18 @@ impl MucService {
         Ok(RoomPage { rooms, next, silent })
     }
 
-    /// Answers another node with a page of the rooms whose home node is this one.
-    pub(super) fn answer_room_page_request(&self, node_request: NodeRequest) {
-        if let Ok(request) = serde_json::from_slice::<RoomPageRequest>(&node_request.body) {
-            let part = serde_json::to_vec(&self.rooms_in_memory(&request));
-            node_request.answer(part.unwrap_or_default().into());
-        }
-    }
-
-    /// Carries out an operator's command for a room, in the room's queue. The command may come from
-    /// any node.
-    pub(super) fn handle_room_command(&self, node_request: NodeRequest) {
-        let command = serde_json::from_slice::<RoomAdminCommand>(&node_request.body).ok();
-        let command =
-            command.and_then(|command| Some((BareJid::parse(&command.room).ok()?, command.action)));
-        let (Some((room, action)), Some(service)) = (command, self.this.upgrade()) else { return };
-        let name = room.to_string();
-        // if the queue is full, the command is dropped, and the node that sent it gets a timeout
-        let _ = self.router.account_queues.push(&name, async move {
-            let outcome = service.execute_room_command(&room, action).await;
-            node_request.answer(serde_json::to_vec(&outcome).unwrap_or_default().into());
-        });
-    }
-
-    async fn execute_room_command(
-        &self,
-        room: &BareJid,
-        action: RoomAdminAction,
+    /// Carries out an operator's command. Must run in the room's queue.
+    pub(super) async fn execute_room_command(
+        self: Arc<Self>,
+        command: RoomAdminCommand,
     ) -> RoomAdminOutcome {
-        if !self.has_home_replica(room) {
-            if self.modules.cluster.members().home_node(room.as_str().as_bytes())
-                != self.router.me()
-            {
-                return RoomAdminOutcome::Elsewhere;
-            }
-            self.router.wait_for_lost_node_changes().await;
-            self.become_room_home_node(room).await;
+        let (room, action) = (&command.room, command.action);
+        if self.node_of(room) != self.router.me() {
+            return RoomAdminOutcome::Elsewhere;
         }
-        self.apply_stored_row(room).await;
+        if let Err(error) = self.open_room(room).await {
+            return RoomAdminOutcome::Refused(RoomError::Unable(error.to_string()));
+        }
         let result = match (action, self.room_exists_here(room)) {
             (RoomAdminAction::Make { .. }, true) => Err(RoomError::Exists),
             (RoomAdminAction::Make { owner }, false) => {
@@ -187,14 +141,9 @@ impl MucService {
                 self.handle_in_room(room, input, RouteContext::default()).await;
                 Ok(())
             }
-            (RoomAdminAction::Say { .. }, false) => Err(RoomError::Missing),
-            (RoomAdminAction::Close { .. } | RoomAdminAction::Affiliate { .. }, false) => {
-                Err(RoomError::Missing)
-            }
+            (_, false) => Err(RoomError::Missing),
         };
-        if !self.room_exists_here(room) || self.is_room_completely_stored(room) {
-            self.unload_room(room);
-        }
+        self.finish_changes(room).await;
         result.map_or_else(RoomAdminOutcome::Refused, |()| RoomAdminOutcome::Done)
     }
 
@@ -217,7 +166,7 @@ impl MucService {
             affiliations: affiliations.into_iter().collect(),
             ..StoredRoom::default()
         };
-        let row = DurableChange::put(Table::Rooms, room.as_str(), stored.encode());
+        let row = ROOMS.put(room.as_str(), &(), &stored.encode().into());
         let result = self.modules.durable.change([row]).await;
         result.map_err(|error| RoomError::Unable(error.to_string()))?;
         self.stored_room_counts.record(room, Some(&stored));
@@ -227,11 +176,9 @@ impl MucService {
 
     async fn close_room_here(&self, room: &BareJid, reason: String) {
         let closed = ClosedRoom::new(now_seconds(), Some(reason), None);
-        let step = match self.replicas.get_mut(room.as_str()).as_deref_mut() {
-            Some(RoomReplica::Home(home)) => close_room(&mut home.state, &closed, rand::random()),
-            Some(RoomReplica::Backup(_)) | None => return,
-        };
-        self.carry_out_step(room, step, DeliveryToken::default()).await;
+        let step = self.update_room(room, |state| close_room(state, &closed, rand::random()));
+        let Some(step) = step else { return };
+        self.carry_out_step(room, step).await;
         self.clear_room_data(room).await;
         info!(%room, "room closed by an operator");
     }
@@ -242,18 +189,16 @@ impl MucService {
         account: &BareJid,
         new: Affiliation,
     ) -> Result<(), RoomError> {
-        let (step, is_persistent) = match self.replicas.get_mut(room.as_str()).as_deref_mut() {
-            Some(RoomReplica::Home(home)) => (
-                set_affiliation(&mut home.state, account, new, rand::random()),
-                home.state.stored.settings.is_persistent,
-            ),
-            Some(RoomReplica::Backup(_)) | None => return Err(RoomError::Missing),
-        };
+        let changed = self.update_room(room, |state| {
+            let step = set_affiliation(state, account, new, rand::random());
+            (step, state.stored.settings.is_persistent)
+        });
+        let (step, is_persistent) = changed.ok_or(RoomError::Missing)?;
         let step = step.map_err(|error| {
             RoomError::Conflict(error.text.unwrap_or("the room does not allow this").into())
         })?;
-        self.carry_out_step(room, step, DeliveryToken::default()).await;
-        if is_persistent && self.stored_affiliation(room, account) != Some(new) {
+        self.carry_out_step(room, step).await;
+        if is_persistent && self.stored_affiliation(room, account).await != Some(new) {
             // a room without occupants is only on the disk
             let text = "the change may not be stored: check the disks, and repeat the command";
             return Err(RoomError::Unable(text.into()));
@@ -264,22 +209,18 @@ impl MucService {
 
     /// Reads an account's affiliation in a persistent room from this node's disk. Returns `None` if
     /// the room is not on the disk, or cannot be read.
-    fn stored_affiliation(&self, room: &BareJid, account: &BareJid) -> Option<Affiliation> {
-        let row = self.modules.durable.get(Table::Rooms, room.as_str().as_bytes()).ok()??;
-        let stored = closed_room::persistent_room(without_field_times(&row))?;
+    async fn stored_affiliation(&self, room: &BareJid, account: &BareJid) -> Option<Affiliation> {
+        let stored = self.read_stored_room(room).await.ok()??;
         let entry = stored.affiliations.get(account);
         Some(entry.map_or(Affiliation::None, |entry| entry.affiliation))
     }
 
     /// Lists the requested rooms that this node holds in memory as their home node.
-    fn rooms_in_memory(&self, request: &RoomPageRequest) -> RoomPagePart {
+    pub(super) fn rooms_in_memory(&self, request: RoomPageRequest) -> RoomPagePart {
         let mut rooms = BTreeMap::new();
-        self.replicas.visit_from(&request.from, |replica| {
-            if let RoomReplica::Home(home) = replica
-                && request.matches(home.state.jid.as_str(), home.state.jid.domain())
-                && home.state.exists()
-            {
-                rooms.insert(home.state.jid.to_string(), summary(&home.state));
+        self.replicas.visit_from(&request.from, |state| {
+            if request.matches(state.jid.as_str(), state.jid.domain()) && state.exists() {
+                rooms.insert(state.jid.to_string(), summary(state));
             }
             match rooms.len() > request.limit {
                 true => ControlFlow::Break(()),
@@ -303,21 +244,20 @@ fn persistent_rooms(
     request: &RoomPageRequest,
     end: Option<&str>,
 ) -> Result<RoomPagePart, StoreError> {
-    let (mut rooms, mut from) = (BTreeMap::new(), Some(request.from.clone().into_bytes()));
-    while let Some(start) = from.take_if(|_| rooms.len() <= request.limit) {
-        let (rows, next) = durable.scan(Table::Rooms, &start, READ_ROWS)?;
-        for (key, row) in rows {
-            let jid = std::str::from_utf8(&key).ok().and_then(|key| BareJid::parse(key).ok());
-            let Some((jid, settings)) = jid.zip(StoredRoom::decode_settings(&row)) else {
-                continue;
-            };
-            if settings.is_persistent && request.matches(jid.as_str(), jid.domain()) {
-                let stored = StoredRoom { settings, ..StoredRoom::default() };
-                rooms.insert(jid.to_string(), summary(&RoomState::new(jid, stored)));
-            }
+    let mut rooms = BTreeMap::new();
+    scan_rooms(durable, &request.from, |jid, row| {
+        if rooms.len() > request.limit || end.is_some_and(|end| jid.as_str() >= end) {
+            return ControlFlow::Break(());
         }
-        from = next.filter(|next| end.is_none_or(|end| next.as_slice() < end.as_bytes()));
-    }
+        if let Some(settings) = StoredRoom::decode_settings(row)
+            && settings.is_persistent
+            && request.matches(jid.as_str(), jid.domain())
+        {
+            let stored = StoredRoom { settings, ..StoredRoom::default() };
+            rooms.insert(jid.to_string(), summary(&RoomState::new(jid, stored)));
+        }
+        ControlFlow::Continue(())
+    })?;
     Ok(first_page(rooms, request.limit))
 }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use jabiru_cluster::replicated::HomeReplica;
 use jabiru_router::archive::rooms::SenderVisibility;
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, warn};
@@ -21,7 +22,7 @@ use crate::muc::affiliation::Role;
 use crate::muc::handler::{self, RoomContext, RoomInput};
 use crate::muc::retraction;
 use crate::muc::service::MucService;
-use crate::muc::service::replica::RoomReplica;
+use crate::muc::state::RoomState;
 use crate::muc::step::RoomStep;
 
 /// Maximum number of clients' archive queries that may be pending on this node, for all rooms
@@ -39,6 +40,12 @@ const READING_MAX: usize = 32;
 /// If writes take longer, the room continues. Its backup node keeps only a limited number of
 /// unwritten messages, so the oldest can then be lost if this node fails.
 const DISK_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// Number of unfinished steps at which a room waits for its archive. A step takes two round trips,
+/// to the backup node and then to the disks, so this allows 1,300 messages a second at 170 ms each.
+///
+/// A new home node delivers these steps again, and a session recognises only its last 512 stanzas.
+const UNFINISHED_STEPS_MAX: usize = 448;
 
 /// Pause between attempts to delete an archive if the disks fail.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -69,11 +76,9 @@ impl MucService {
     ) -> Option<RoomStep> {
         let mut step = None;
         self.router.archive().with_room_archive(name, &mut |archive| {
-            let mut replica = self.replicas.get_mut(name.as_str());
-            let Some(RoomReplica::Home(home)) = replica.as_deref_mut() else { return None };
             let context = RoomContext { archive, ..room_context };
-            let result = step.insert(handler::handle_stanza(&mut home.state, input, context));
-            result.archived_message().map(|message| message.position)
+            step = self.update_room(name, |state| handler::handle_stanza(state, input, context));
+            step.as_ref()?.archived_message().map(|message| message.position)
         });
         step
     }
@@ -126,10 +131,8 @@ impl MucService {
     /// Whether a moderator of a room has sent the stanza. Always false if this node is not the
     /// room's home node.
     fn is_from_moderator(&self, name: &BareJid, stanza: &Stanza) -> bool {
-        let replica = self.replicas.get(name.as_str());
-        let Some(RoomReplica::Home(home)) = replica.as_deref() else { return false };
-        let occupant = stanza.from.as_ref().and_then(|from| home.state.occupant_by_jid(from));
-        occupant.is_some_and(|occupant| occupant.role == Role::Moderator)
+        let role = |state: &RoomState| Some(state.occupant_by_jid(stanza.from.as_ref()?)?.role);
+        self.read_room(name, role).flatten() == Some(Role::Moderator)
     }
 
     /// Replaces the retracted message `id` in the room's archive with a placeholder. XEP-0425 calls
@@ -157,10 +160,8 @@ impl MucService {
     /// Until a message is on disk, the room's backup node keeps it in case this node fails. The
     /// backup node can keep only a limited number of such messages.
     pub(super) async fn wait_for_disks(&self, name: &BareJid) {
-        let is_behind = match self.replicas.get(name.as_str()).as_deref() {
-            Some(RoomReplica::Home(home)) => home.is_behind(),
-            _ => false,
-        };
+        let unfinished = self.replicas.read(name.as_str(), HomeReplica::unfinished_steps);
+        let is_behind = unfinished.is_some_and(|steps| steps >= UNFINISHED_STEPS_MAX);
         if is_behind && self.modules.durable.store_error().is_none() {
             let flushed = timeout(DISK_TIME_MAX, self.router.archive().flush()).await;
             if flushed.is_err() {

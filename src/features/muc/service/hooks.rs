@@ -5,7 +5,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::node_request::NodeRequest;
 use jabiru_router::UnfinishedWork;
 use jabiru_router::dispatch::RouteContext;
 use jabiru_router::domain_service::{DomainService, ReturnedEnvelope};
@@ -13,7 +12,7 @@ use jabiru_router::envelope::EnvelopeCommand;
 use jabiru_session_manager::session::BoundSession;
 use jabiru_xmpp::stanza::Stanza;
 
-use crate::muc::service::{MucService, topic};
+use crate::muc::service::MucService;
 
 impl MucService {
     fn is_addressee_of(&self, stanza: &Stanza) -> bool {
@@ -58,7 +57,7 @@ impl DomainService for MucService {
                     self.route_to_muc(stanza, session_ref, context)
                 });
             }
-            EnvelopeCommand::RoomReplica => self.receive_replica_message(from, &content),
+            EnvelopeCommand::RoomReplica => self.replicas.receive(from, &content),
             _ => self.receive_occupant_envelope(&content, context.dedup_id),
         }
         context.token.delivered();
@@ -70,25 +69,14 @@ impl DomainService for MucService {
             EnvelopeCommand::Room(_) => self.router.parse_from_node(content, |stanza| {
                 self.handle_returned_room_stanza(&header, stanza, token)
             }),
-            EnvelopeCommand::RoomReplica => self.handle_undelivered_replica_message(by, &content),
+            EnvelopeCommand::RoomReplica => self.replicas.handle_returned(by, &content),
             _ => self.handle_returned_occupant_envelope((by, reason), envelope, token),
         }
     }
 
-    fn answer_node_request(&self, request: NodeRequest) -> Option<NodeRequest> {
-        match request.topic {
-            topic::HAND_OVER => self.answer_replica_request(request),
-            topic::LIST_PUBLIC => self.answer_public_rooms_request(request),
-            topic::SNAPSHOT_PART => self.answer_snapshot_part_request(request),
-            topic::LIST_ALL => self.answer_room_page_request(request),
-            topic::ADMIN_COMMAND => self.handle_room_command(request),
-            _ => return Some(request),
-        }
-        None
-    }
-
     fn members_changed(&self, members: &Arc<ClusterMembers>) {
-        self.check_rooms(members);
+        self.replicas.members_changed();
+        self.probe_new_home_nodes(Arc::clone(members));
     }
 
     /// Tells each of the client's rooms about the new session after a stream resumption. Until
@@ -98,6 +86,6 @@ impl DomainService for MucService {
     }
 
     fn add_unfinished_work(&self, work: &mut UnfinishedWork) {
-        work.chat_rooms += self.rooms_to_hand_over();
+        work.chat_rooms += self.replicas.unfinished_count();
     }
 }

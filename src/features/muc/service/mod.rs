@@ -1,8 +1,8 @@
-//! Chat rooms in a cluster (XEP-0045). Each room has a home node, which handles the room's stanzas
-//! one at a time in the room's queue. The result of each stanza is copied to a backup node before
-//! any occupant receives it (`replication`). If the home node fails, the backup node therefore has
-//! the room with all its occupants (`home_change`). A replica is either the room itself or its
-//! backup copy. `features/muc` decides what happens inside a room.
+//! Chat rooms in a cluster (XEP-0045). Each room is a replicated state
+//! ([`jabiru_cluster::replicated`]), whose home node handles the room's stanzas one at a time in the
+//! room's queue. The result of each stanza is on a backup node before any occupant receives it. If
+//! the home node fails, the backup node therefore has the room with all its occupants.
+//! `features/muc` decides what happens inside a room.
 //!
 //! The holder of a stanza's delivery token is responsible for the stanza, until a client, another
 //! node or a store has taken it over.
@@ -11,14 +11,9 @@ mod account_end;
 pub mod admin;
 mod archive;
 mod disco;
-mod handover;
 mod home_change;
 mod hooks;
 mod occupant_delivery;
-mod replica;
-mod replica_message;
-mod replicas;
-mod replication;
 mod room_rows;
 mod stored_room_counts;
 mod vcard;
@@ -30,12 +25,16 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
-use dashmap::DashMap;
+use bytes::Bytes;
 use jabiru_cluster::envelope_token::{EnvelopeObserver, EnvelopeToken};
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
+use jabiru_cluster::replicated::message::PartRequest;
+use jabiru_cluster::replicated::network::ClusterNetwork;
+use jabiru_cluster::replicated::{LoadFailed, Replicas};
+use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::Router;
-use jabiru_router::archive::rooms::RoomArchiveState;
+use jabiru_router::archive::rooms::{RoomArchiveState, SenderVisibility};
 use jabiru_router::dispatch::RouteContext;
 use jabiru_router::envelope::{EnvelopeCommand, EnvelopeHeader};
 use jabiru_router::extension::Modules;
@@ -55,33 +54,25 @@ use jabiru_xmpp::kind::{Kind, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
 
+use crate::muc::actions;
 use crate::muc::affiliation::Affiliation;
 use crate::muc::config::Config;
 use crate::muc::handler::{RoomContext, RoomInput};
 use crate::muc::metrics;
 use crate::muc::service::archive::ArchiveReadLimits;
-use crate::muc::service::handover::SnapshotOffer;
-use crate::muc::service::replica::RoomReplica;
-use crate::muc::service::replica_message::{PartialReplicaMessages, ReplicaMessage};
-use crate::muc::service::replicas::RoomReplicas;
+use crate::muc::service::occupant_delivery::RoomEffect;
 use crate::muc::service::stored_room_counts::{RoomCount, StoredRoomCounts};
+use crate::muc::state::RoomState;
 use crate::muc::step::RoomStep;
+use crate::muc::step_stanzas::StepStanzas;
 
-/// Topic numbers that identify the kinds of node-to-node requests about chat rooms.
-mod topic {
-    /// Request with which a room's new home node asks another node for its copy of the room's
-    /// state.
-    pub(super) const HAND_OVER: u8 = 40;
-    /// Request for the receiving node's public rooms of one domain.
-    pub(super) const LIST_PUBLIC: u8 = 41;
-    /// Request for one part of a room's state. A large room is handed over in parts, because it
-    /// does not fit into one answer.
-    pub(super) const SNAPSHOT_PART: u8 = 42;
-    /// Request for a page of the receiving node's rooms, public or not.
-    pub(super) const LIST_ALL: u8 = 43;
-    /// Request to create, change or close a room whose home node is the receiving node.
-    pub(super) const ADMIN_COMMAND: u8 = crate::muc::actions::TOPIC;
-}
+/// A room's new home node asks another node for its replica of the room.
+const REPLICA: Service<String, Bytes> =
+    Service::new(40, "replica of a room", Codec::TEXT, Codec::BYTES);
+
+/// A node of protocol 3 fetches a large room in parts.
+const REPLICA_PART: Service<PartRequest, Bytes> =
+    Service::new(42, "part of a room", Codec::POSTCARD, Codec::BYTES);
 
 /// Maximum number of times that a stanza is forwarded between nodes to reach the room's home node.
 /// The node at which the limit is reached handles the stanza itself. Several hops can be needed
@@ -105,18 +96,13 @@ pub struct MucService {
     /// after it was destroyed.
     admins: BTreeSet<BareJid>,
     secret: Arc<ClusterSecret>,
-    replicas: RoomReplicas<RoomReplica>,
+    replicas: Replicas<Self>,
     /// For each room with stanzas in transit, the node to which they were sent. Later stanzas go to
     /// the same node even if the room's home node has changed, so that they arrive in order.
     routes: Arc<FlowOrder<BareJid, NodeId>>,
-    /// The cluster members at the time `check_rooms` last ran, or `None` before its first run.
+    /// The cluster members after their last change, or `None` before the first.
     members: Mutex<Option<Arc<ClusterMembers>>>,
     archive_read_limits: ArchiveReadLimits,
-    /// Partly received replication messages from other nodes.
-    partial_messages: PartialReplicaMessages,
-    /// Snapshots of large rooms, by room address. Other nodes are fetching them from this node,
-    /// part by part.
-    snapshot_offers: DashMap<Box<str>, SnapshotOffer>,
     stored_room_counts: StoredRoomCounts,
     /// Rate-limits the warning that no more rooms can be created.
     rooms_max_warning: Mutex<LogRateLimiter>,
@@ -148,13 +134,13 @@ impl EnvelopeObserver for RoomEnvelopeToken {
 impl MucService {
     /// Updates the metric that counts the rooms for which this node is the home node.
     pub fn update_metrics(&self) {
-        let replicas = self.replicas.iter();
-        let rooms = replicas.filter(|replica| matches!(replica.value(), RoomReplica::Home(_)));
-        metrics::MUC_ROOMS.set(rooms.count());
+        let mut rooms = 0_usize;
+        self.replicas.for_each(|_| rooms += 1);
+        metrics::MUC_ROOMS.set(rooms);
     }
 
-    /// Creates the chat room service for `domains`. `admins` are the administrators of the whole
-    /// server.
+    /// Creates the chat room service for `domains`, and registers its services. `admins` are the
+    /// administrators of the whole server.
     pub fn new(
         router: &Arc<Router>,
         config: Config,
@@ -163,11 +149,10 @@ impl MucService {
         secret: Arc<ClusterSecret>,
     ) -> Arc<Self> {
         let domains = domains.iter().map(|domain| domain.as_str().into()).collect();
-        let (replicas, routes) = (RoomReplicas::new(), Arc::default());
-        let (members, archive_read_limits) = (Mutex::default(), ArchiveReadLimits::default());
-        let (partial_messages, snapshot_offers) =
-            (PartialReplicaMessages::default(), DashMap::new());
-        Arc::new_cyclic(|this| Self {
+        let cluster = &router.modules.cluster;
+        let header = EnvelopeHeader::new(EnvelopeCommand::RoomReplica, 1).pack(&Bytes::new());
+        let network = ClusterNetwork::new(Arc::clone(cluster), header, REPLICA, REPLICA_PART);
+        let service = Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
             router: Arc::clone(router),
             modules: Arc::clone(&router.modules),
@@ -175,15 +160,23 @@ impl MucService {
             domains,
             admins,
             secret,
-            replicas,
-            routes,
-            members,
-            archive_read_limits,
-            partial_messages,
-            snapshot_offers,
+            replicas: Replicas::new(Weak::clone(this), network.clone()),
+            routes: Arc::default(),
+            members: Mutex::default(),
+            archive_read_limits: ArchiveReadLimits::default(),
             stored_room_counts: StoredRoomCounts::default(),
             rooms_max_warning: Mutex::default(),
-        })
+        });
+        network.serve(&service);
+        cluster.serve_now(disco::PUBLIC_ROOMS, &service, Self::public_rooms_here);
+        cluster.serve_now(admin::ROOM_PAGE, &service, Self::rooms_in_memory);
+        cluster.serve_in_queue(
+            actions::ROOM_COMMAND,
+            (&service, &router.account_queues),
+            |command| command.room.as_str(),
+            Self::execute_room_command,
+        );
+        service
     }
 
     /// Whether a domain has chat rooms.
@@ -218,11 +211,7 @@ impl MucService {
                 known => known,
             };
         }
-        // a former home node handles stanzas until the room is handed over
-        let home = match self.has_home_replica(&room) {
-            true => self.router.me(),
-            false => self.modules.cluster.members().home_node(room.as_str().as_bytes()),
-        };
+        let home = self.node_of(&room);
         // a returned stanza is sent directly to the current home node, before later stanzas
         let (to, route_guard) = match context.is_repeated {
             true => (home, None),
@@ -231,20 +220,20 @@ impl MucService {
                 (to, Some(route_guard))
             }
         };
-        if to == self.router.me() || context.hops >= HOPS_MAX {
-            return self.queue_in_room(
-                &room,
-                RoomInput { stanza, session_ref, dedup_id: context.dedup_id },
-                context,
-                route_guard,
-            );
+        let input = RoomInput { stanza, session_ref, dedup_id: context.dedup_id };
+        match to == self.router.me() || context.hops >= HOPS_MAX {
+            true => self.queue_in_room(&room, input, context, route_guard),
+            false => self.send_to_room_node(to, input, context, route_guard),
         }
-        self.send_to_room_node(
-            to,
-            RoomInput { stanza, session_ref, dedup_id: context.dedup_id },
-            context,
-            route_guard,
-        );
+    }
+
+    /// The node that handles the stanzas of a room: its home node, or a former one until the room
+    /// is handed over.
+    fn node_of(&self, room: &BareJid) -> NodeId {
+        match self.replicas.is_home(room.as_str()) {
+            true => self.router.me(),
+            false => self.modules.cluster.members().home_node(room.as_str().as_bytes()),
+        }
     }
 
     fn send_to_room_node(
@@ -315,10 +304,6 @@ impl MucService {
             room.as_str(),
             (input, context),
             |(input, context)| async move {
-                // the home node need not wait: it has the latest state of the room
-                if !service.has_home_replica(&name) {
-                    service.router.wait_for_lost_node_changes().await;
-                }
                 service.handle_in_room(&name, input, context).await;
                 drop(route_guard);
             },
@@ -359,19 +344,14 @@ impl MucService {
     /// Handles a stanza for a room if this node runs the room or has to take it over. Otherwise
     /// forwards the stanza to the room's home node.
     async fn handle_in_room(&self, name: &BareJid, input: RoomInput, context: RouteContext) {
-        if !self.has_home_replica(name) {
-            let home = self.modules.cluster.members().home_node(name.as_str().as_bytes());
-            if home != self.router.me() && context.hops < HOPS_MAX {
-                return self.send_to_room_node(home, input, context, None);
-            }
-            self.become_room_home_node(name).await;
+        let home = self.node_of(name);
+        if home != self.router.me() && context.hops < HOPS_MAX {
+            return self.send_to_room_node(home, input, context, None);
         }
-        self.apply_stored_row(name).await;
-        // the other side of a network split may have closed the room; then this node sets the room
-        // up again
-        if !self.has_home_replica(name) {
-            self.become_room_home_node(name).await;
-            self.apply_stored_row(name).await;
+        if self.open_room(name).await.is_err() {
+            let error = StanzaError::from(StanzaCondition::InternalServerError);
+            self.router.bounce(&input.stanza, error.with_type(ErrorType::Wait));
+            return context.token.returned();
         }
         let is_entering = input.stanza.kind == Kind::Presence(PresenceType::Available);
         let mut creation_error = None;
@@ -412,56 +392,76 @@ impl MucService {
             self.router.bounce(&input.stanza, error);
             RoomStep::default()
         });
-        let (archive_access, has_ended) =
-            (step.archive_access, step.has_room_ended && step.is_replicated());
-        self.carry_out_step(name, step, context.token).await;
+        let has_ended = step.has_room_ended && step.is_replicated();
+        let archive_query = step.archive_access.map(|visibility| (input.stanza, visibility));
+        self.commit_step(name, step, context.token, archive_query).await;
         // A room that is empty only because nodes were lost may still exist on the other side of a
         // network split. The archive on that side is deleted when another room gets the same name,
         // or when it expires.
         if has_ended {
             self.clear_room_data(name).await;
         }
-        if let Some(visibility) = archive_access {
-            self.answer_archive_request(name.clone(), input.stanza, visibility);
-        }
     }
 
-    /// Carries out `step`, the result of one event in a room. Stores its changes, copies them to
-    /// the backup node, and then notifies the occupants.
-    async fn carry_out_step(&self, name: &BareJid, step: RoomStep, token: DeliveryToken) {
+    /// Makes this node run a room, with all changes that other nodes have made to its row. Must run
+    /// in the room's queue.
+    async fn open_room(&self, name: &BareJid) -> Result<(), LoadFailed> {
+        // the row may say that the other side of a network split has closed the room; then this
+        // node sets the room up again
+        for _ in 0..2 {
+            // the home node need not wait: it has the latest state of the room
+            if !self.replicas.is_home(name.as_str()) {
+                self.router.wait_for_lost_node_changes().await;
+                self.replicas.become_home(name.as_str()).await?;
+            }
+            self.apply_stored_row(name).await;
+            if self.replicas.is_home(name.as_str()) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// As [`Self::commit_step`], for a step that no stanza has caused.
+    async fn carry_out_step(&self, name: &BareJid, step: RoomStep) {
+        self.commit_step(name, step, DeliveryToken::default(), None).await;
+    }
+
+    /// Stores the changes of `step`, the room's latest, and sends it to the backup node. Its stanzas
+    /// follow when that node has it.
+    async fn commit_step(
+        &self,
+        name: &BareJid,
+        step: RoomStep,
+        token: DeliveryToken,
+        archive_query: Option<(Stanza, SenderVisibility)>,
+    ) {
         self.store_room_row(name, &step).await;
         if let Some((id, tombstone)) = &step.tombstone {
             self.store_tombstone(name, id, tombstone).await;
         }
-        let (is_replicated, is_archived) =
-            (step.is_replicated(), step.archived_message().is_some());
-        // If this node dies, a request without an answer is sent again. A message that is archived
-        // is acknowledged when it is on disk.
-        let delivery_token =
-            if !is_replicated || is_archived { token.share() } else { DeliveryToken::default() }
-                .child();
-        if is_replicated {
-            self.replicate_room_step(name, &step, &delivery_token).await;
-        }
-        self.deliver_room_step(name, &step, &delivery_token);
-        token.delivered();
-        delivery_token.forwarded();
+        let latest = |state: &RoomState| (StepStanzas::of_latest(state, &step), is_unused(state));
+        let Some((stanzas, is_unused)) = self.read_room(name, latest) else {
+            return token.returned();
+        };
+        let mut effect = RoomEffect::new(name, &step, stanzas, token);
+        effect.archive_query = archive_query;
+        let (bytes, is_archived) = (effect.stanzas.bytes, step.archived_message().is_some());
+        let step = step.is_replicated().then_some(step);
+        self.replicas.commit(name.as_str(), step, effect, bytes).await;
         if is_archived {
             self.wait_for_disks(name).await;
         }
-        if step.has_room_ended || self.is_room_completely_stored(name) {
-            self.unload_room(name);
+        if is_unused {
+            self.replicas.unload(name.as_str()).await;
         }
     }
 
-    /// Removes a room from memory. Called in two cases:
-    /// - The room no longer exists.
-    /// - The room has neither occupants nor history. Its whole state is then on disk.
-    fn unload_room(&self, name: &BareJid) {
-        if let Some((_, RoomReplica::Home(home))) = self.replicas.remove(name.as_str())
-            && let Some(backup_node) = home.backup_node
-        {
-            self.send_replica_message(backup_node, name, &ReplicaMessage::DeleteCopy);
+    /// Waits until the occupants were sent all changes of a room, and unloads it if it is unused.
+    async fn finish_changes(&self, name: &BareJid) {
+        match self.read_room(name, is_unused) {
+            Some(true) => self.replicas.unload(name.as_str()).await,
+            _ => self.replicas.drain(name.as_str()).await,
         }
     }
 
@@ -510,11 +510,9 @@ impl MucService {
     fn count_rooms(&self, account: &BareJid) -> RoomCount {
         self.update_stored_room_counts();
         let (mut temporary, mut persistent) = (RoomCount::default(), RoomCount::default());
-        for replica in &self.replicas {
-            if let RoomReplica::Home(home) = replica.value()
-                && home.state.exists()
-            {
-                let stored = &home.state.stored;
+        self.replicas.for_each(|state| {
+            if state.exists() {
+                let stored = &state.stored;
                 let count =
                     if stored.settings.is_persistent { &mut persistent } else { &mut temporary };
                 let entry = stored.affiliations.get(account);
@@ -522,7 +520,7 @@ impl MucService {
                 count.total += 1;
                 count.owned += usize::from(is_owner);
             }
-        }
+        });
         // the count of stored rooms includes those in memory, but is incomplete right after a start
         let stored = self.stored_room_counts.count(account);
         RoomCount {
@@ -537,40 +535,32 @@ impl MucService {
         HashFunction::Sha256.hmac(&*self.secret.secret(), b"urn:xmpp:occupant-id:0")
     }
 
-    /// Whether this node runs the room, as opposed to having only a backup copy or nothing. A
-    /// former home node keeps running the room until it has handed it over.
-    fn has_home_replica(&self, name: &BareJid) -> bool {
-        matches!(self.replicas.get(name.as_str()).as_deref(), Some(RoomReplica::Home(_)))
+    /// Reads the state of a room. Returns `None` if this node does not run the room.
+    fn read_room<T>(&self, name: &BareJid, read: impl FnOnce(&RoomState) -> T) -> Option<T> {
+        self.replicas.read(name.as_str(), |home| read(&home.state))
     }
 
-    /// Whether a room has neither occupants nor history, so that everything about it is on disk.
-    fn is_room_completely_stored(&self, name: &BareJid) -> bool {
-        let replica = self.replicas.get(name.as_str());
-        matches!(replica.as_deref(), Some(RoomReplica::Home(home)) if home.state.is_idle())
+    /// Changes the state of a room. Returns `None` if this node does not run the room.
+    fn update_room<T>(
+        &self,
+        name: &BareJid,
+        update: impl FnOnce(&mut RoomState) -> T,
+    ) -> Option<T> {
+        self.replicas.update(name.as_str(), |home| update(&mut home.state))
     }
 
     /// Whether another node may have the room too. This is the case if a node did not answer when
     /// this node became the room's home node and asked the others for their replicas.
     fn may_room_exist_elsewhere(&self, name: &BareJid) -> bool {
-        let replica = self.replicas.get(name.as_str());
-        matches!(replica.as_deref(), Some(RoomReplica::Home(home)) if home.may_exist_elsewhere)
+        self.replicas.read(name.as_str(), |home| home.may_exist_elsewhere) == Some(true)
     }
 
     fn room_exists_here(&self, name: &BareJid) -> bool {
-        let replica = self.replicas.get(name.as_str());
-        matches!(replica.as_deref(), Some(RoomReplica::Home(home)) if home.state.exists())
+        self.read_room(name, RoomState::exists) == Some(true)
     }
+}
 
-    /// Number of rooms that this node still runs although another node has become their home node.
-    /// These rooms must be handed over before this node may stop.
-    pub(super) fn rooms_to_hand_over(&self) -> usize {
-        let (members, me) = (self.modules.cluster.members(), self.router.me());
-        let is_elsewhere = |name: &str| members.home_node(name.as_bytes()) != me;
-        let replicas = self.replicas.iter();
-        replicas
-            .filter(|replica| {
-                matches!(replica.value(), RoomReplica::Home(_)) && is_elsewhere(replica.key())
-            })
-            .count()
-    }
+/// Whether a room need not be in memory: it does not exist, or all of it is on disk.
+fn is_unused(state: &RoomState) -> bool {
+    !state.exists() || state.is_idle()
 }

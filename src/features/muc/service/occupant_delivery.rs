@@ -13,12 +13,14 @@ use bytes::Bytes;
 use jabiru_cluster::core_events::ReturnReason;
 use jabiru_cluster::envelope_token::{EnvelopeObserver, EnvelopeToken};
 use jabiru_cluster::node::NodeId;
+use jabiru_cluster::replicated::Unfinished;
 use jabiru_net::outbox::OutboxItem;
+use jabiru_router::archive::rooms::{ArchivedRoomMessage, SenderVisibility};
 use jabiru_router::envelope::{EnvelopeCommand, EnvelopeHeader};
 use jabiru_router::extension::HookVerdict;
 use jabiru_router::session_ref;
 use jabiru_session_manager::dedup::DedupId;
-use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
 use jabiru_session_manager::session::{
     BoundSession, DIRECTED_MAX, SessionNumber, SessionRef, SessionWriteError, SessionWriteOutcome,
 };
@@ -29,12 +31,10 @@ use jabiru_xmpp::kind::{Kind, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
 use serde::{Deserialize, Serialize};
 
-use crate::muc::room_parts::OccupantSession;
 use crate::muc::service::MucService;
-use crate::muc::service::replica::RoomReplica;
-use crate::muc::stanzas::{self, without_recipient};
-use crate::muc::state::RoomState;
-use crate::muc::step::{RoomOutput, RoomRecipients, RoomStep};
+use crate::muc::stanzas::without_recipient;
+use crate::muc::step::{RoomRecipients, RoomStep};
+use crate::muc::step_stanzas::StepStanzas;
 
 /// Target size of an envelope in bytes. A stanza that does not fit starts the next envelope. An
 /// envelope is larger only if it holds a single oversized stanza, which can have up to 1 MiB. That
@@ -51,6 +51,44 @@ const RECIPIENT_BYTES: usize = 10;
 /// bytes are collected, the full envelopes are sent before collection continues. This is an
 /// unmeasured default, equal to the size of eight envelopes.
 const COLLECTED_BYTES_MAX: usize = 2 << 20;
+
+/// What a step makes others see. It waits until the backup node has the step.
+#[derive(Debug)]
+pub struct RoomEffect {
+    room: BareJid,
+    dedup_id: DedupId,
+    pub(super) stanzas: StepStanzas,
+    archived_message: Option<ArchivedRoomMessage>,
+    private_message: Option<Stanza>,
+    /// A query of the archive, whose answer must include the messages of all earlier steps.
+    pub(super) archive_query: Option<(Stanza, SenderVisibility)>,
+    /// The token of the stanza that has caused the step.
+    token: DeliveryToken,
+    /// Whether `token` ends only with the delivery. If this node dies, a request without an answer
+    /// is then sent again, and so is a message that is not on disk yet.
+    is_token_kept: bool,
+}
+
+impl RoomEffect {
+    pub(super) fn new(
+        room: &BareJid,
+        step: &RoomStep,
+        stanzas: StepStanzas,
+        token: DeliveryToken,
+    ) -> Self {
+        let archived_message = step.archived_message().cloned();
+        Self {
+            room: room.clone(),
+            dedup_id: step.dedup_id,
+            stanzas,
+            is_token_kept: !step.is_replicated() || archived_message.is_some(),
+            archived_message,
+            private_message: step.private_message.clone(),
+            archive_query: None,
+            token,
+        }
+    }
+}
 
 /// A serialised stanza without a `to` attribute, and its recipient sessions on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -134,59 +172,33 @@ impl NodeEnvelopes {
 }
 
 impl MucService {
-    /// Delivers the stanzas that the room's latest event (`step`) has caused.
-    pub(super) fn deliver_room_step(
-        &self,
-        name: &BareJid,
-        step: &RoomStep,
-        delivery_token: &DeliveryToken,
-    ) {
-        let number = match self.replicas.get(name.as_str()).as_deref() {
-            Some(RoomReplica::Home(home)) if step.is_replicated() => home.state.steps,
-            Some(RoomReplica::Home(home)) => home.state.steps + 1,
-            _ => return,
-        };
-        self.deliver_numbered_room_step(name, (number, step), delivery_token);
-    }
-
-    /// Delivers the stanzas of `step`, whose sequence number in the room is `number`.
-    ///
-    /// The step need not be the room's latest: a node that takes over a room delivers the recent
-    /// steps again.
-    pub(super) fn deliver_numbered_room_step(
-        &self,
-        name: &BareJid,
-        (number, step): (u64, &RoomStep),
-        delivery_token: &DeliveryToken,
-    ) {
-        if !matches!(self.replicas.get(name.as_str()).as_deref(), Some(RoomReplica::Home(_))) {
-            return;
-        }
-        if let Some(message) = step.archived_message() {
-            self.router.archive().archive_room_message(
-                name,
-                step.dedup_id,
-                message,
-                delivery_token.share(),
-            );
+    /// Archives and sends the stanzas of a step. `unfinished` is kept until the archive and the
+    /// nodes of all recipients have them.
+    pub(super) fn deliver_effect(&self, effect: RoomEffect, unfinished: Unfinished) {
+        let RoomEffect { room, dedup_id, stanzas, token, .. } = effect;
+        let kept = if effect.is_token_kept { token.share() } else { DeliveryToken::default() };
+        let delivery_token = kept.with_transit(Transit::of(unfinished));
+        if let Some(message) = &effect.archived_message {
+            let token = delivery_token.share();
+            self.router.archive().archive_room_message(&room, dedup_id, message, token);
         }
         let mut deliveries = OccupantDeliveries::default();
-        for output in &step.outputs {
-            match self.replicas.get(name.as_str()).as_deref() {
-                Some(RoomReplica::Home(home)) => {
-                    self.collect_deliveries(&home.state, number, output, &mut deliveries);
-                }
-                _ => return,
-            }
+        for (recipients, stanza) in &stanzas.stanzas {
+            self.collect_deliveries(&stanzas, recipients, stanza, &mut deliveries);
             if deliveries.bytes > COLLECTED_BYTES_MAX {
-                self.send_to_occupants(&mut deliveries, false, step.dedup_id, delivery_token);
+                self.send_to_occupants(&mut deliveries, false, dedup_id, &delivery_token);
             }
         }
-        self.send_to_occupants(&mut deliveries, true, step.dedup_id, delivery_token);
-        if let Some(message) = &step.private_message
+        self.send_to_occupants(&mut deliveries, true, dedup_id, &delivery_token);
+        if let Some(message) = &effect.private_message
             && let Some(archive) = self.router.archive_routing()
         {
             archive.archive_room_message(&self.router, message);
+        }
+        token.delivered();
+        delivery_token.forwarded();
+        if let Some((query, visibility)) = effect.archive_query {
+            self.answer_archive_request(room, query, visibility);
         }
     }
 
@@ -238,57 +250,17 @@ impl MucService {
 
     fn collect_deliveries(
         &self,
-        state: &RoomState,
-        number: u64,
-        output: &RoomOutput,
-        deliveries: &mut OccupantDeliveries,
-    ) {
-        match output {
-            RoomOutput::Stanza(RoomRecipients::Addresses(recipients), stanza) => {
-                let recipients = recipients.iter().map(|recipient| (recipient, None));
-                self.add_recipients(recipients, stanza, deliveries);
-            }
-            RoomOutput::Stanza(recipients, stanza) => {
-                self.collect_for_occupants(
-                    state.recipients(recipients, number),
-                    stanza,
-                    deliveries,
-                );
-            }
-            RoomOutput::ArchivedMessage(message) => {
-                self.collect_for_occupants(
-                    state.recipients(&RoomRecipients::All, number),
-                    &message.message,
-                    deliveries,
-                );
-            }
-            RoomOutput::Welcome { jid, codes, id, history } => {
-                for stanza in state.welcome_stanzas((jid, number), codes, id.as_deref(), *history) {
-                    self.add_recipients([(jid, None)].into_iter(), &stanza, deliveries);
-                }
-            }
-            RoomOutput::Closed { occupants, payload } => {
-                for occupant in occupants {
-                    let stanza = stanzas::closing_presence(occupant, payload);
-                    let recipients = occupant.jids.iter().map(|jid| (jid, None));
-                    self.add_recipients(recipients, &stanza, deliveries);
-                }
-            }
-        }
-    }
-
-    fn collect_for_occupants(
-        &self,
-        recipients: Vec<&OccupantSession>,
+        step: &StepStanzas,
+        recipients: &RoomRecipients,
         stanza: &Bytes,
         deliveries: &mut OccupantDeliveries,
     ) {
+        if let RoomRecipients::Addresses(jids) = recipients {
+            return self.add_recipients(jids.iter().map(|jid| (jid, None)), stanza, deliveries);
+        }
         let before = deliveries.elsewhere.len();
-        self.add_recipients(
-            recipients.into_iter().map(|recipient| (&recipient.jid, recipient.session_ref)),
-            stanza,
-            deliveries,
-        );
+        let listeners = step.listeners(recipients).map(|one| (&one.jid, one.session_ref));
+        self.add_recipients(listeners, stanza, deliveries);
         // nothing is routed to addresses of this server that have no session: their sessions have
         // ended, and leave the room separately
         let others = deliveries.elsewhere.split_off(before).into_iter();

@@ -1,35 +1,144 @@
-//! Rows of persistent rooms in the durable table [`Table::Rooms`]. They are written after each
+//! Rows of persistent rooms in the durable table [`ROOMS`]. They are written after each
 //! change, and read again if the other side of a network split has written them too.
 
+use std::ops::ControlFlow;
+
 use bytes::Bytes;
-use jabiru_session_manager::delivery_token::DeliveryToken;
-use jabiru_store::Table;
+use jabiru_cluster::replicated::LoadFailed;
+use jabiru_store::DurableTables;
 use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::engine::StoreError;
 use jabiru_store::fields::{with_field_times_of, without_field_times};
+use jabiru_store::row::RowTimestamp;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_util::warn;
 use jabiru_xmpp::jid::BareJid;
 
 use crate::muc::closed_room::{self, ClosedRoom};
+use crate::muc::fields::ROOMS;
 use crate::muc::merge::{become_stored_room, close_room, merge_row};
 use crate::muc::room_parts::StoredRoom;
 use crate::muc::service::MucService;
-use crate::muc::service::replica::{KnownRoomRow, RoomReplica};
+use crate::muc::state::RoomState;
 use crate::muc::step::{RoomRowAction, RoomStep};
+
+/// Number of rows that are read from the disk at a time. One can have more than 500 KiB.
+const READ_ROWS: usize = 32;
+
+/// The content of a room's row when this node last read or wrote it.
+#[derive(Debug, Default)]
+pub struct KnownRoomRow {
+    /// The content of the row, or `None` if this node has neither read nor written it.
+    content: Option<StoredRoom>,
+    /// Timestamp of the latest row version that the room in memory already includes, if any.
+    stamp: Option<RowTimestamp>,
+    /// The value that a write counter (`OwnerRows::write_count`) had when this node
+    /// last read the row. If the counter has increased since, the row must be read again.
+    write_count: Option<u64>,
+}
+
+impl KnownRoomRow {
+    /// Whether the room in memory already includes the version of the row with this timestamp, or a
+    /// later one.
+    fn is_applied(&self, stamp: RowTimestamp) -> bool {
+        self.stamp.is_some_and(|known| known >= stamp)
+    }
+
+    /// Records a version of the row that this node has just read from disk. `room` and `stamp` are
+    /// the row's content and timestamp.
+    ///
+    /// Returns:
+    /// - `Some(previous)` if the version is new. `previous` is the content recorded before, if any.
+    /// - `None` if this version or a later one was already recorded. Nothing changes then. An old
+    ///   version can reappear after a disk fault.
+    fn update_from_disk(
+        &mut self,
+        stamp: RowTimestamp,
+        room: &StoredRoom,
+    ) -> Option<Option<StoredRoom>> {
+        if self.is_applied(stamp) {
+            return None;
+        }
+        self.stamp = Some(stamp);
+        Some(self.content.replace(room.clone()))
+    }
+
+    /// Records that this node has written `room` to the row. `stamp` is the row's timestamp, as
+    /// read back from disk afterwards.
+    ///
+    /// The timestamp is recorded so that this write is not mistaken for another node's change. Pass
+    /// `None` if the content on disk differs from `room`. That happens after a disk failure, or if
+    /// another node has also written the row.
+    fn record_written(&mut self, room: StoredRoom, stamp: Option<RowTimestamp>) {
+        self.stamp = stamp.or(self.stamp);
+        self.content = Some(room);
+    }
+}
 
 /// Decodes a room's row. The row holds either a persistent room or a `ClosedRoom`, a temporary
 /// record that the room was closed. Returns `(None, None)` if that record has expired, or if the
 /// row cannot be decoded.
-pub(super) fn decode_row(row: &[u8]) -> (Option<ClosedRoom>, Option<StoredRoom>) {
+fn decode_row(row: &[u8]) -> (Option<ClosedRoom>, Option<StoredRoom>) {
     let row = without_field_times(row);
     let closed = ClosedRoom::decode(row, now_seconds());
-    // a node of an older version may have merged two full rooms into a row that cannot be written
-    // again
+    // an older version may have stored the merge of two full rooms, which cannot be written again
     let room = closed_room::persistent_room(row).map(StoredRoom::without_excess_affiliations);
     (closed, room)
 }
 
+/// Passes the rows of rooms to `visit` in the order of their addresses, beginning at `from`, until
+/// it breaks. The rows are without the times of their fields. Blocks the thread.
+pub(super) fn scan_rooms(
+    durable: &DurableTables,
+    from: &str,
+    mut visit: impl FnMut(BareJid, &[u8]) -> ControlFlow<()>,
+) -> Result<(), StoreError> {
+    let mut next = Some(from.as_bytes().to_vec());
+    while let Some(from) = next {
+        let page = durable.scan_table_blocking(&ROOMS, &from, READ_ROWS)?;
+        for (room, (), row) in page.rows {
+            if BareJid::parse(&room)
+                .is_ok_and(|room| visit(room, without_field_times(&row)).is_break())
+            {
+                return Ok(());
+            }
+        }
+        next = page.next;
+    }
+    Ok(())
+}
+
 impl MucService {
+    /// Reads a room's row and its timestamp from this node's disk.
+    pub(super) async fn read_row(
+        &self,
+        name: &BareJid,
+    ) -> Result<Option<(RowTimestamp, Bytes)>, StoreError> {
+        let row = self.modules.durable.load(name.as_str()).await?.stored_row(&ROOMS, &())?;
+        Ok(row.and_then(|row| Some((row.stamp, row.value?))))
+    }
+
+    /// Reads a persistent room from this node's disk.
+    pub(super) async fn read_stored_room(
+        &self,
+        name: &BareJid,
+    ) -> Result<Option<StoredRoom>, StoreError> {
+        let row = self.read_row(name).await?;
+        Ok(row.and_then(|(_, row)| closed_room::persistent_room(without_field_times(&row))))
+    }
+
+    /// Sets up a room that no node has in memory: as its row says, or as one that does not exist.
+    pub(super) async fn load_room(&self, name: BareJid) -> Result<RoomState, LoadFailed> {
+        let row = self.read_row(&name).await.map_err(|error| {
+            warn!(%error, room = %name, "cannot read a room's row");
+            LoadFailed
+        })?;
+        let (closed, stored) = row.map(|(_, row)| decode_row(&row)).unwrap_or_default();
+        let mut state = RoomState::new(name, stored.unwrap_or_default());
+        state.closed = closed;
+        Ok(state)
+    }
+
     /// Writes or removes the row of a persistent room after an event in the room. `step` is the
     /// result of the event. Does nothing if `step` does not affect the row.
     pub(super) async fn store_room_row(&self, name: &BareJid, step: &RoomStep) {
@@ -37,17 +146,18 @@ impl MucService {
         let change = match (step.row_action, &step.closed) {
             (RoomRowAction::Keep, _) => return,
             (RoomRowAction::Remove, Some(closed)) => {
-                DurableChange::put(Table::Rooms, name.as_str(), closed.encode())
+                ROOMS.put(name.as_str(), &(), &closed.encode().into())
             }
-            (RoomRowAction::Remove, None) => DurableChange::remove(Table::Rooms, name.as_str()),
+            (RoomRowAction::Remove, None) => ROOMS.remove(name.as_str(), &()),
             (RoomRowAction::Write, _) => {
-                let replica = self.replicas.get(name.as_str());
-                let Some(RoomReplica::Home(home)) = replica.as_deref() else { return };
-                known =
-                    step.row_before.as_ref().or(home.row.content.as_ref()).map(StoredRoom::encode);
-                let room = &home.state.stored;
-                written = Some(room.clone());
-                DurableChange::put(Table::Rooms, name.as_str(), room.encode())
+                let room = self.replicas.read(name.as_str(), |home| {
+                    let before = step.row_before.as_ref().or(home.local.content.as_ref());
+                    known = before.map(StoredRoom::encode);
+                    home.state.stored.clone()
+                });
+                let Some(room) = room else { return };
+                let room = written.insert(room);
+                ROOMS.put(name.as_str(), &(), &room.encode().into())
             }
         };
         let encoded = change.value().cloned().unwrap_or_default();
@@ -57,18 +167,16 @@ impl MucService {
             // two nodes have the room in memory, and its row is written with the next change
             return warn!(%error, room = %name, "cannot store a room's row");
         }
-        let stored =
-            self.modules.durable.get_with_timestamp(Table::Rooms, name.as_str().as_bytes());
+        let stored = self.read_row(name).await;
         // a newer version may have appended fields
         let is_as_written = |row: &Bytes| without_field_times(row).starts_with(&encoded);
+        // without a timestamp, the row is read and compared again
         let stamp = stored.ok().flatten().filter(|(_, row)| is_as_written(row));
         let stamp = stamp.map(|(stamp, _)| stamp);
-        if let Some(RoomReplica::Home(home)) = self.replicas.get_mut(name.as_str()).as_deref_mut() {
-            match written {
-                Some(room) => home.row.record_written(room, stamp),
-                None => home.row = KnownRoomRow::default(),
-            }
-        }
+        self.replicas.update(name.as_str(), |home| match written {
+            Some(room) => home.local.record_written(room, stamp),
+            None => home.local = KnownRoomRow::default(),
+        });
     }
 
     /// Writes or removes a room's row.
@@ -83,8 +191,8 @@ impl MucService {
         known: Option<Vec<u8>>,
     ) -> Result<(), ChangeError> {
         let durable = &self.modules.durable;
-        let stored = durable.get(Table::Rooms, name.as_str().as_bytes()).ok().flatten();
-        if let Some((known, stored)) = known.zip(stored) {
+        // if this node's disk fails, the other nodes still get the whole row
+        if let (Some(known), Ok(Some((_, stored)))) = (known, self.read_row(name).await) {
             let read: Bytes = with_field_times_of(&stored, &known);
             match durable.change([change.clone().based_on(read)]).await {
                 // the row was removed in the meantime, but the room still exists: write all of it
@@ -101,47 +209,44 @@ impl MucService {
     /// temporary room. This function then turns the temporary room into the imported room. If the
     /// room stayed temporary, the imported archive would be deleted when the room ends.
     pub(super) async fn apply_stored_row(&self, name: &BareJid) {
-        let changes = self.modules.durable.write_count_of_owner(Table::Rooms, name.as_str());
-        match self.replicas.get_mut(name.as_str()).as_deref_mut() {
-            Some(RoomReplica::Home(home)) if home.row_changes != Some(changes) => {
-                home.row_changes = Some(changes);
-            }
-            _ => return,
+        let count = self.modules.durable.load(name.as_str()).await;
+        let count = count.map(|rows| rows.write_count(&ROOMS)).ok();
+        let before = self
+            .replicas
+            .update(name.as_str(), |home| std::mem::replace(&mut home.local.write_count, count));
+        if before.is_none_or(|before| before == count && count.is_some()) {
+            return;
         }
-        let stored =
-            self.modules.durable.get_with_timestamp(Table::Rooms, name.as_str().as_bytes());
+        let stored = self.read_row(name).await;
         let (stamp, row) = match stored {
             Ok(Some(stored)) => stored,
             Ok(None) => return,
             Err(error) => return warn!(%error, room = %name, "cannot read a room's row"),
         };
         // after each of this node's own writes; decoding a large room takes milliseconds
-        if let Some(RoomReplica::Home(home)) = self.replicas.get(name.as_str()).as_deref()
-            && home.row.is_applied(stamp)
-        {
+        if self.replicas.read(name.as_str(), |home| home.local.is_applied(stamp)) != Some(false) {
             return;
         }
-        let step = match (self.replicas.get_mut(name.as_str()).as_deref_mut(), decode_row(&row)) {
-            (Some(RoomReplica::Home(home)), (Some(closed), _))
-                if home.state.stored.settings.is_persistent && !home.row.is_applied(stamp) =>
-            {
-                close_room(&mut home.state, &closed, rand::random())
-            }
-            (Some(RoomReplica::Home(home)), (None, Some(room))) => {
-                let Some(known) = home.row.update_from_disk(stamp, &room) else { return };
-                let known = home.state.merge_base().or(known).filter(|known| *known != room);
-                match known {
-                    _ if !home.state.stored.settings.is_persistent => {
-                        become_stored_room(&mut home.state, &room, rand::random())
+        let decoded = decode_row(&row);
+        let step = self.replicas.update(name.as_str(), |home| {
+            let (state, dedup_id) = (&mut home.state, rand::random());
+            let is_persistent = state.stored.settings.is_persistent;
+            match decoded {
+                (Some(closed), _) => is_persistent.then(|| close_room(state, &closed, dedup_id)),
+                (None, Some(room)) => {
+                    let known = home.local.update_from_disk(stamp, &room)?;
+                    if !is_persistent {
+                        return Some(become_stored_room(state, &room, dedup_id));
                     }
-                    Some(known) => merge_row(&mut home.state, &known, &room, rand::random()),
-                    None => return,
+                    let known = state.merge_base().or(known).filter(|known| *known != room)?;
+                    Some(merge_row(state, &known, &room, dedup_id))
                 }
+                (None, None) => None,
             }
-            _ => return,
-        };
+        });
+        let Some(step) = step.flatten() else { return };
         if step.is_replicated() || step.has_room_ended {
-            self.carry_out_step(name, step, DeliveryToken::default()).await;
+            self.carry_out_step(name, step).await;
         } else {
             self.store_room_row(name, &step).await;
         }
@@ -151,7 +256,6 @@ impl MucService {
 #[cfg(test)]
 mod tests {
     use jabiru_cluster::node::NodeId;
-    use jabiru_store::row::RowTimestamp;
 
     use super::*;
 

@@ -7,12 +7,11 @@
 use std::collections::HashMap;
 use std::collections::hash_map::{Entry, RandomState};
 use std::hash::BuildHasher;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use jabiru_cluster::members::ClusterMembers;
-use jabiru_store::Table;
-use jabiru_store::fields::without_field_times;
 use jabiru_util::supervision::spawn;
 use jabiru_util::warn;
 use jabiru_xmpp::jid::BareJid;
@@ -21,13 +20,11 @@ use parking_lot::{Mutex, MutexGuard};
 use crate::muc::closed_room::persistent_room;
 use crate::muc::room_parts::StoredRoom;
 use crate::muc::service::MucService;
+use crate::muc::service::room_rows::scan_rooms;
 
 /// How long the result of a scan stays valid. After this time, the next room creation starts a new
 /// scan, because operators may have imported or restored rooms. This is an unmeasured default.
 const COUNT_TIME_MAX: Duration = Duration::from_secs(600);
-
-/// Rows that are read at a time.
-const READ_ROWS: usize = 256;
 
 /// Two counts of the rooms whose home node is this node. `total` counts rooms of any owner, and
 /// `owned` counts those that a given account owns.
@@ -179,28 +176,18 @@ impl MucService {
     /// Reads the owners of all persistent rooms for which this node is the home node. Returns
     /// `None` if the rows cannot be read.
     fn read_room_owners(&self, members: &ClusterMembers) -> Option<RoomOwners> {
-        let (mut owners, mut from) = (RoomOwners::default(), Vec::new());
-        loop {
-            let (rows, next) = match self.modules.durable.scan(Table::Rooms, &from, READ_ROWS) {
-                Ok(page) => page,
-                Err(error) => {
-                    warn!(%error, "cannot count the persistent rooms");
-                    return None;
-                }
-            };
-            for (room, row) in rows {
-                if members.home_node(&room) == members.me()
-                    && let Some(stored) = persistent_room(without_field_times(&row))
-                {
-                    let counts = &self.stored_room_counts;
-                    owners.apply(counts.owners_change(&room, Some(&stored)));
-                }
+        let mut owners = RoomOwners::default();
+        let scanned = scan_rooms(&self.modules.durable, "", |room, row| {
+            let room = room.as_str().as_bytes();
+            if members.home_node(room) == members.me()
+                && let Some(stored) = persistent_room(row)
+            {
+                owners.apply(self.stored_room_counts.owners_change(room, Some(&stored)));
             }
-            match next {
-                Some(next) => from = next,
-                None => return Some(owners),
-            }
-        }
+            ControlFlow::Continue(())
+        });
+        scanned.inspect_err(|error| warn!(%error, "cannot count the persistent rooms")).ok()?;
+        Some(owners)
     }
 }
 

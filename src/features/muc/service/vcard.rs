@@ -10,7 +10,6 @@ use jabiru_xmpp::stanza::Stanza;
 
 use crate::muc::handler::RoomInput;
 use crate::muc::service::MucService;
-use crate::muc::service::replica::RoomReplica;
 use crate::muc::step::RoomStep;
 use crate::muc::vcard::{announce_vcard, needs_vcard};
 
@@ -45,10 +44,8 @@ impl MucService {
         vcard: &Bytes,
     ) -> Result<RoomStep, StanzaError> {
         self.store_vcard(name, vcard).await?;
-        match self.replicas.get_mut(name.as_str()).as_deref_mut() {
-            Some(RoomReplica::Home(home)) => Ok(announce_vcard(&mut home.state, request, vcard)),
-            Some(RoomReplica::Backup(_)) | None => Err(StanzaCondition::ItemNotFound.into()),
-        }
+        let step = self.update_room(name, |state| announce_vcard(state, request, vcard));
+        step.ok_or_else(|| StanzaCondition::ItemNotFound.into())
     }
 
     async fn store_vcard(&self, name: &BareJid, vcard: &Bytes) -> Result<(), ChangeError> {

@@ -1,10 +1,13 @@
 //! Wire-format tests for the messages by which nodes replicate rooms, and for the rows of rooms on
 //! disk. The expected bytes are in `tests/wire/router`.
 
+use std::borrow::Cow;
 use std::fmt::Debug;
 
 use bytes::Bytes;
 use jabiru_cluster::node::NodeId;
+use jabiru_cluster::replicated::ReplicatedState;
+use jabiru_cluster::replicated::message::{HandedOver, PartRequest, ReplicaMessage, Snapshot};
 use jabiru_router::archive::ArchivePosition;
 use jabiru_router::archive::rooms::ArchivedRoomMessage;
 use jabiru_session_manager::session::SessionRef;
@@ -18,12 +21,9 @@ use crate::muc::fork::Fork;
 use crate::muc::room_parts::{
     AffiliationEntry, HistoryMessage, Occupant, OccupantSession, StoredRoom,
 };
-use crate::muc::service::disco::RoomNames;
-use crate::muc::service::handover::{HandedOverReplica, SnapshotPartRequest};
+use crate::muc::service::disco::{PUBLIC_ROOMS, RoomNames};
 use crate::muc::service::occupant_delivery::OccupantStanza;
-use crate::muc::service::replica::RoomSnapshot;
-use crate::muc::service::replica_message::{ReplicaMessage, encode_message};
-use crate::muc::service::topic;
+use crate::muc::service::{REPLICA, REPLICA_PART};
 use crate::muc::settings::{RoomSettings, Whois};
 use crate::muc::state::RoomState;
 use crate::muc::step::{
@@ -135,7 +135,7 @@ fn outputs() -> [(&'static str, RoomOutput); 7] {
 #[test]
 fn wire_format_of_room_messages_is_stable() {
     let mut wire_format = WireFormatTest::load("router", "rooms");
-    wire_format.check_encoding("topics: take, list", &[topic::HAND_OVER, topic::LIST_PUBLIC]);
+    wire_format.check_encoding("topics: take, list", &[REPLICA.topic(), PUBLIC_ROOMS.topic()]);
     for (name, change) in changes() {
         check_postcard(&mut wire_format, name, &change);
     }
@@ -147,34 +147,34 @@ fn wire_format_of_room_messages_is_stable() {
     let step = RoomStep { dedup_id: 300, changes, outputs, ..RoomStep::default() };
     let mut state = RoomState::new(room(), stored_room());
     apply_all_changes(&mut state);
-    let snapshot = RoomSnapshot { epoch: 300, state, recent_steps: vec![(300, step.clone())] };
+    let snapshot = Snapshot { epoch: 300, state, recent_steps: vec![(300, step.clone())] };
     for (name, message) in [
-        ("whole", ReplicaMessage::Snapshot(Box::new(snapshot.clone()))),
+        ("whole", ReplicaMessage::Snapshot(snapshot.clone())),
         (
             "step",
             ReplicaMessage::Step {
                 epoch: 300,
                 number: 7,
-                delivered_up_to: 5,
-                step: Box::new(step),
+                finished_up_to: 5,
+                step: Cow::Owned(step),
             },
         ),
         ("forget", ReplicaMessage::DeleteCopy),
         ("look", ReplicaMessage::HasReplica),
         ("part", ReplicaMessage::Part { offset: 300, length: 400, bytes: MESSAGE }),
     ] {
-        wire_format.check_encoding(name, &encode_message(room().as_str(), &message));
+        wire_format.check_encoding(name, &message.encode(room().as_str()));
     }
-    let handed_over = Some(HandedOverReplica { snapshot, copy_of: Some(NODE) });
+    let handed_over = Some(HandedOver { snapshot, copy_of: Some(NODE) });
     wire_format.check_encoding("given", &postcard::to_stdvec(&handed_over).expect("plain"));
     check_postcard(
         &mut wire_format,
         "pieces",
         &vec![OccupantStanza { recipients: vec![300, 7], stanza: MESSAGE }],
     );
-    let request = SnapshotPartRequest { room: room().as_str().into(), id: 300, offset: 7 };
+    let request = PartRequest { key: room().as_str().into(), id: 300, offset: 7 };
     check_postcard(&mut wire_format, "part that is wanted", &request);
-    wire_format.check_encoding("topic: part", &[topic::SNAPSHOT_PART]);
+    wire_format.check_encoding("topic: part", &[REPLICA_PART.topic()]);
     check_postcard(&mut wire_format, "names", &RoomNames::from([(room(), "Hall".into())]));
     let mut forked = RoomState::new(room(), stored_room());
     forked.begin_fork("n1");

@@ -1,5 +1,7 @@
 //! Limits for the texts that users write, and for the whole state of a room.
 
+use jabiru_cluster::replicated::ReplicatedState;
+
 use super::{JOIN, RoomScenario, check, jid};
 use crate::muc::limits::{ROOM_BYTES_MAX, ROW_BYTES_MAX};
 use crate::muc::step::RoomOutput;
@@ -66,7 +68,7 @@ fn too_long_text_is_refused_with_its_limit() {
     let leave =
         format!("<presence to='hall@conference.im/bob' type='unavailable'>{status}</presence>");
     check(scenario.send("bob", &leave), &["bob: -bob 110", "ann: -bob"]);
-    assert!(scenario.last.bytes() < 4_096);
+    assert!(scenario.sent().len() < 4_096);
 }
 
 #[test]

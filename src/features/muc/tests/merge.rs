@@ -1,5 +1,6 @@
 //! Merges of the changes that both sides of a network split have made.
 
+use jabiru_cluster::replicated::ReplicatedState;
 use jabiru_xmpp::jid::BareJid;
 use proptest::prelude::*;
 
@@ -160,6 +161,25 @@ fn unreplicated_ban_survives_the_merge() {
     for (ours, theirs) in &mut both {
         merge_replicas(ours, theirs.clone(), 5_000);
         assert_eq!(ours.affiliation(&bob), Affiliation::Outcast);
+    }
+}
+
+#[test]
+fn merge_base_lacks_only_the_changes_that_are_not_confirmed() {
+    let mut local = RoomScenario::with_occupants("", &["ann"]);
+    let before = local.state.stored.clone();
+    let groupchat = |payload: &str| {
+        format!("<message to='hall@conference.im' type='groupchat'>{payload}</message>")
+    };
+    let first = local.state.steps + 1;
+    for payload in ["<body>one</body>", "<subject>two</subject>", "<body>three</body>"] {
+        local.handle(&jid("ann"), &groupchat(payload));
+    }
+    for (confirmed, base) in [(first, &before), (first + 1, &local.state.stored)] {
+        let mut state = local.state.clone();
+        state.confirm(confirmed);
+        state.begin_fork("there");
+        assert_eq!(state.merge_base().as_ref(), Some(base), "{confirmed}");
     }
 }
 

@@ -19,6 +19,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use jabiru_cluster::node::NodeId;
+use jabiru_cluster::replicated::ReplicatedState;
 use jabiru_router::archive::ArchivePosition;
 use jabiru_router::archive::rooms::{ArchivedRoomMessage, RoomArchiveState};
 use jabiru_session_manager::session::SessionRef;
@@ -32,9 +33,9 @@ use jabiru_xmpp::stanza::Stanza;
 use crate::muc::config::Config;
 use crate::muc::handler::{RoomContext, RoomInput, handle_stanza};
 use crate::muc::room_parts::StoredRoom;
-use crate::muc::stanzas::closing_presence;
 use crate::muc::state::RoomState;
 use crate::muc::step::{RoomOutput, RoomRecipients, RoomStep};
+use crate::muc::step_stanzas::StepStanzas;
 
 const JOIN: &str = "<x xmlns='http://jabber.org/protocol/muc'/>";
 
@@ -154,44 +155,10 @@ impl RoomScenario {
         }
         self.state.mark_replicated();
         assert_eq!(self.copy, self.state, "the steps reproduce the state");
-        let mut rebuilt = self.state.clone().rebuild_indexes();
-        rebuilt.closed = self.state.closed.clone();
+        let mut rebuilt = self.state.clone();
+        rebuilt.rebuild_indexes();
         assert_eq!(rebuilt, self.state, "its size is counted correctly");
-        let number = self.state.steps + u64::from(!step.is_replicated());
-        let mut lines = Vec::new();
-        let mut receive = |to: &Jid, stanza: &Bytes| {
-            let name = to.as_str().replace("@im", "").replace("/x", "");
-            lines.push(format!("{name}: {}", summary(stanza)));
-        };
-        for output in &step.outputs {
-            match output {
-                RoomOutput::Stanza(RoomRecipients::Addresses(jids), stanza) => {
-                    jids.iter().for_each(|to| receive(to, stanza));
-                }
-                RoomOutput::Stanza(recipients, stanza) => {
-                    let sessions = self.state.recipients(recipients, number);
-                    sessions.iter().for_each(|to| receive(&to.jid, stanza));
-                }
-                RoomOutput::ArchivedMessage(message) => {
-                    let sessions = self.state.recipients(&RoomRecipients::All, number);
-                    sessions.iter().for_each(|to| receive(&to.jid, &message.message));
-                }
-                RoomOutput::Welcome { jid, codes, id, history } => {
-                    let stanzas =
-                        self.state.welcome_stanzas((jid, number), codes, id.as_deref(), *history);
-                    stanzas.iter().for_each(|stanza| receive(jid, stanza));
-                }
-                RoomOutput::Closed { occupants, payload } => {
-                    for occupant in occupants {
-                        occupant
-                            .jids
-                            .iter()
-                            .for_each(|to| receive(to, &closing_presence(occupant, payload)));
-                    }
-                }
-            }
-        }
-        lines
+        lines(&StepStanzas::of_latest(&self.state, step))
     }
 
     fn enter(&mut self, who: &str) -> Vec<String> {
@@ -247,6 +214,22 @@ impl RoomScenario {
     fn administer(&mut self, who: &str, item: &str) -> Vec<String> {
         self.query(who, "set", "muc#admin", &format!("<item {item}/>"))
     }
+}
+
+/// The stanzas that users receive, each as a line `recipient: summary`.
+fn lines(step: &StepStanzas) -> Vec<String> {
+    let mut lines = Vec::new();
+    for (recipients, stanza) in &step.stanzas {
+        let jids: Vec<&Jid> = match recipients {
+            RoomRecipients::Addresses(jids) => jids.iter().collect(),
+            _ => step.listeners(recipients).map(|listener| &listener.jid).collect(),
+        };
+        for to in jids {
+            let name = to.as_str().replace("@im", "").replace("/x", "");
+            lines.push(format!("{name}: {}", summary(stanza)));
+        }
+    }
+    lines
 }
 
 /// Describes a stanza in the short notation that the tests use for expected stanzas. In these
