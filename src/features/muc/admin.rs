@@ -1,7 +1,7 @@
 //! Changes of roles and affiliations (XEP-0045 §8.2 to §9.8, §10.3 to §10.8). A request is executed
 //! completely or not at all.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
@@ -171,28 +171,35 @@ impl RoomHandler<'_> {
     }
 
     /// Checks that each nickname that the request newly reserves is valid, and that afterwards only
-    /// one account has it.
+    /// one account has reserved it or uses it.
     fn check_reserved_nicks(&self, items: &[AdminItem]) -> Result<(), StanzaError> {
         let entries = &self.state.stored.affiliations;
-        let (mut changed, mut new_nicks) = (HashSet::new(), HashSet::new());
+        let (mut changed, mut new_nicks) = (HashSet::new(), HashMap::new());
         for item in items {
             let AdminItem::Affiliation { account, entry, .. } = item else { continue };
             if entries.get(account).is_some_and(|before| before.nick == entry.nick) {
                 continue;
             }
             changed.insert(account);
-            if !entry.nick.is_empty() && !new_nicks.insert(FoldedNick::of_new(&entry.nick)?) {
+            if !entry.nick.is_empty()
+                && new_nicks.insert(FoldedNick::of_new(&entry.nick)?, account).is_some()
+            {
                 return Err(StanzaCondition::Conflict.into());
             }
         }
-        let mut kept =
-            entries.iter().filter(|(jid, entry)| !entry.nick.is_empty() && !changed.contains(jid));
-        if !new_nicks.is_empty()
-            && kept.any(|(_, entry)| new_nicks.contains(&FoldedNick::of(&entry.nick)))
-        {
-            return Err(StanzaCondition::Conflict.into());
+        if new_nicks.is_empty() {
+            return Ok(());
         }
-        Ok(())
+        let kept = entries.iter().filter(|(jid, _)| !changed.contains(jid));
+        let reserved = kept.map(|(jid, entry)| (jid, &*entry.nick));
+        let used = self.state.occupants().map(|one| (&one.account, one.address.resource()));
+        let is_taken = |(holder, nick): (&BareJid, &str)| {
+            new_nicks.get(&FoldedNick::of(nick)).is_some_and(|account| *account != holder)
+        };
+        match reserved.chain(used).any(is_taken) {
+            true => Err(StanzaCondition::Conflict.into()),
+            false => Ok(()),
+        }
     }
 
     /// Refuses a request that would make the room send too much.

@@ -7,6 +7,7 @@ use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::prep;
 use stringprep::tables::case_fold_for_nfkc;
 use unicode_normalization::UnicodeNormalization as _;
+use unicode_normalization::char::is_combining_mark;
 
 use crate::muc::state::RoomState;
 
@@ -41,10 +42,11 @@ impl FoldedNick {
         if prep::chosen_resource(nick).is_err() {
             return Err(malformed("this nickname has characters that a nickname must not have"));
         }
-        let folded = Self::of(nick);
-        match folded.0.is_empty() {
+        // a combining mark alone is drawn onto whatever stands before the nickname
+        let without_marks: String = nick.chars().filter(|c| !is_combining_mark(*c)).collect();
+        match Self::of(&without_marks).0.is_empty() {
             true => Err(malformed("a nickname needs a visible character")),
-            false => Ok(folded),
+            false => Ok(Self::of(nick)),
         }
     }
 

@@ -26,9 +26,12 @@ fn nickname_that_looks_like_another_is_a_conflict() {
 #[test]
 fn blank_and_long_nicknames_are_refused() {
     let long = "x".repeat(129);
-    for (nick, error) in
-        [("\u{3164}", "jid-malformed"), ("\u{2800} ", "jid-malformed"), (&long, "not-acceptable")]
-    {
+    for (nick, error) in [
+        ("\u{3164}", "jid-malformed"),
+        ("\u{2800} ", "jid-malformed"),
+        ("\u{301}\u{20dd}", "jid-malformed"),
+        (&long, "not-acceptable"),
+    ] {
         let refusal = format!("ann: not {error}");
         let mut scenario = RoomScenario::new();
         check(scenario.enter_as("ann", nick, JOIN), &[&refusal]);
@@ -49,6 +52,17 @@ fn nickname_is_reserved_for_one_account() {
     assert_eq!(request(reserve("dan", "X")), "ann: not conflict");
     assert_eq!(request(reserve("bob", "x") + &reserve("dan", "x")), "ann: not conflict");
     assert_eq!(request(reserve("bob", "y") + &reserve("cyd", "x")), "ann: result");
+}
+
+#[test]
+fn nickname_in_use_is_reserved_only_for_its_occupant() {
+    let mut scenario = RoomScenario::with_occupants("", &["ann", "bob"]);
+    for nick in ["bob", "BOB"] {
+        let received = scenario.query("ann", "set", "muc#admin", &reserve("cyd", nick));
+        check(received, &["ann: not conflict"]);
+    }
+    let received = scenario.query("ann", "set", "muc#admin", &reserve("bob", "Bob"));
+    assert!(received.contains(&"ann: result".to_owned()), "{received:?}");
 }
 
 #[test]
