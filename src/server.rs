@@ -23,7 +23,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use jabiru_admin::acme::{self, Acme};
+use jabiru_admin::acme::Acme;
 use jabiru_admin::activity::{self, ActivityHistory};
 use jabiru_admin::certificates::CertificateWatch;
 use jabiru_admin::http::{self, ProcessHealth};
@@ -360,14 +360,11 @@ pub async fn serve(
         sessions: Arc::clone(&sessions),
         durable: Arc::clone(&durable),
     };
-    let (handler_admin, handler_certificates) = (Arc::clone(&admin), Arc::clone(&certificates));
-    let handler_uploads = Arc::clone(&uploads);
+    let handler_admin = Arc::clone(&admin);
     let mesh = spawn_critical(
         "traffic of other nodes",
         cluster_events::dispatch_events(modules, events, move |request| {
             let request = handler_admin.draining.answer(request);
-            let request = request.and_then(|request| handler_uploads.answer(request));
-            let request = request.and_then(|request| acme::answer(&handler_certificates, request));
             if let Some(request) =
                 request.and_then(|request| handler_admin.answer_node_request(request))
             {

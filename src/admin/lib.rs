@@ -212,6 +212,7 @@ impl Admin {
 pub fn tables() -> Vec<jabiru_store::schema::TableSchema> {
     let tables: &[&[jabiru_store::schema::TableSchema]] = &[
         // certificates
+        acme::TABLES,
         // the API
         // imports
     ];

@@ -2,6 +2,7 @@
 //! configuration keys, if any, are listed in this file and form the section `[xep]`.
 
 pub mod abuse;
+pub mod account_tables;
 pub mod announcements;
 pub mod archive;
 pub mod blocking;
@@ -95,9 +96,12 @@ pub fn tables() -> Vec<jabiru_store::schema::TableSchema> {
         // abuse and invitations
         // archives
         // data of accounts
+        account_tables::TABLES,
+        pep::store::TABLES,
         // chat rooms
         &[muc::fields::ROOMS.schema()],
         // uploads
+        upload::TABLES,
     ];
     tables.concat()
 }

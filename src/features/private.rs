@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use jabiru_router::extension::{Answer, Extension, ExtensionInfo, IqContext, IqReply, IqResult};
 use jabiru_store::change::DurableChange;
-use jabiru_store::{Table, key_of};
 use jabiru_util::units::Size;
 use jabiru_xml::element::Element;
 use jabiru_xml::head::{Ns, Raw};
@@ -17,6 +16,7 @@ use jabiru_xmpp::kind::{IqType, Kind};
 use jabiru_xmpp::namespaces::{CLIENT, OLD_BOOKMARKS, PRIVATE};
 use jabiru_xmpp::stanza::{ChildName, Stanza};
 
+use crate::account_tables::PRIVATE_XML;
 use crate::config::limit;
 use crate::pep::bookmarks;
 use crate::pep::store::PepStore;
@@ -78,7 +78,7 @@ impl Extension for PrivateXmlStorage {
             let elements = children(&query).map_err(|_| StanzaCondition::BadRequest)?;
             match request.kind {
                 Kind::Iq(IqType::Set) => self.set(cx, &account, &elements).await,
-                _ => get(cx, &account, &elements),
+                _ => get(cx, &account, &elements).await,
             }
         })
     }
@@ -90,13 +90,9 @@ impl PrivateXmlStorage {
         if elements.is_empty() {
             return Err(StanzaCondition::NotAcceptable.into());
         }
-        let mut sizes: BTreeMap<Vec<u8>, usize> = cx
-            .modules
-            .durable
-            .rows_of_owner(Table::Private, account.as_str())?
-            .into_iter()
-            .map(|(name, element)| (name, element.len()))
-            .collect();
+        let stored = cx.modules.durable.load(account.as_str()).await?.all(&PRIVATE_XML)?;
+        let mut sizes: BTreeMap<String, usize> =
+            stored.into_iter().map(|(name, element)| (name, element.len())).collect();
         let (mut changes, mut effects_after) = (Vec::new(), Vec::new());
         let mut names = BTreeSet::new();
         let store = PepStore::of(&cx.modules.durable, account);
@@ -106,7 +102,6 @@ impl PrivateXmlStorage {
                 // the same element twice
                 return Err(StanzaCondition::BadRequest.into());
             }
-            let key = key_of(account.as_str(), &name);
             let (mut bytes, mut is_empty) = (element.bytes.clone(), is_blank(element));
             if is_bookmarks(element) {
                 bookmarks::merge_old_list(&store).await?;
@@ -118,10 +113,10 @@ impl PrivateXmlStorage {
             }
             if is_empty {
                 sizes.remove(&name);
-                changes.push(DurableChange::remove(Table::Private, key));
+                changes.push(PRIVATE_XML.remove(account.as_str(), &name));
             } else {
+                changes.push(PRIVATE_XML.put(account.as_str(), &name, &bytes));
                 sizes.insert(name, bytes.len());
-                changes.push(DurableChange::put(Table::Private, key, bytes));
             }
         }
         if sizes.len() > self.elements_max || sizes.values().sum::<usize>() > self.bytes_max {
@@ -139,10 +134,10 @@ impl PrivateXmlStorage {
 /// Answers a request to read private XML. `elements` are the children of the request's `<query/>`,
 /// and there must be exactly one. The answer contains the stored element with the same name and
 /// namespace as that child, or an empty element if none is stored.
-fn get(cx: &IqContext<'_>, account: &BareJid, elements: &[Raw]) -> IqResult {
+async fn get(cx: &IqContext<'_>, account: &BareJid, elements: &[Raw]) -> IqResult {
     let [element] = elements else { return Err(StanzaCondition::BadRequest.into()) };
-    let key = key_of(account.as_str(), &element_key(element)?);
-    let mut stored = cx.modules.durable.get(Table::Private, &key)?;
+    let key = element_key(element)?;
+    let mut stored = cx.modules.durable.load(account.as_str()).await?.get(&PRIVATE_XML, &key)?;
     if is_bookmarks(element) {
         let store = PepStore::of(&cx.modules.durable, account);
         stored = Some(bookmarks::old_list(&store)?.to_bytes(PRIVATE));
@@ -156,11 +151,10 @@ fn get(cx: &IqContext<'_>, account: &BareJid, elements: &[Raw]) -> IqResult {
 /// Returns the database change that stores an element imported from another server. Returns `None`
 /// if the element has no namespace of its own, or if its name is too long.
 pub fn import_change(account: &BareJid, element: &Element) -> Option<DurableChange> {
-    let name = [element.ns.as_bytes(), &[0], element.name.as_bytes()].concat();
+    let name = format!("{}\0{}", element.ns, element.name);
     let is_own = ![CLIENT, PRIVATE, ""].contains(&element.ns.as_str());
-    (is_own && name.len() <= NAME_BYTES_MAX).then(|| {
-        DurableChange::put(Table::Private, key_of(account.as_str(), &name), element.to_bytes(""))
-    })
+    (is_own && name.len() <= NAME_BYTES_MAX)
+        .then(|| PRIVATE_XML.put(account.as_str(), &name, &element.to_bytes("")))
 }
 
 fn is_bookmarks(element: &Raw) -> bool {
@@ -169,10 +163,10 @@ fn is_bookmarks(element: &Raw) -> bool {
 
 /// Returns the storage key of an element, which consists of its namespace and name. Fails if the
 /// element does not declare a namespace of its own, or if its name is too long.
-fn element_key(element: &Raw) -> Result<Vec<u8>, StanzaError> {
+fn element_key(element: &Raw) -> Result<String, StanzaError> {
     let ns = element.ns(CLIENT);
     let is_own = matches!(element.head.ns, Ns::Declared(_)) && ns != PRIVATE;
-    let name = [ns.as_bytes(), &[0], element.name().as_bytes()].concat();
+    let name = format!("{ns}\0{}", element.name());
     match is_own && name.len() <= NAME_BYTES_MAX {
         true => Ok(name),
         false => Err(StanzaCondition::NotAcceptable.into()),
@@ -195,7 +189,7 @@ mod tests {
     fn check(element: &'static str, expected: Option<&str>) {
         let pieces = pieces(&Bytes::from_static(element.as_bytes())).expect("an element");
         let name = element_key(&pieces[0]).ok();
-        let name = name.map(|name| String::from_utf8(name).expect("text").replace('\0', " "));
+        let name = name.map(|name| name.replace('\0', " "));
         assert_eq!(name.as_deref(), expected, "{element}");
     }
 

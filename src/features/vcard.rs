@@ -5,11 +5,9 @@
 use jabiru_router::extension::{
     Answer, Extension, ExtensionInfo, IqAddressee, IqContext, IqReply, IqResult,
 };
-use jabiru_store::Table;
-use jabiru_store::change::DurableChange;
+use jabiru_session_manager::vcards::VCARDS;
 use jabiru_util::units::Size;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
-use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::kind::{IqType, Kind};
 use jabiru_xmpp::namespaces::VCARD;
 use jabiru_xmpp::stanza::{ChildName, Stanza};
@@ -59,7 +57,7 @@ impl Extension for Vcard {
                 (_, IqAddressee::Host) => {
                     Ok(format!("<vCard xmlns='{VCARD}'><FN>Jabiru</FN></vCard>").into())
                 }
-                (_, IqAddressee::Account) => get(cx, request),
+                (_, IqAddressee::Account) => get(cx, request).await,
             }
         })
     }
@@ -74,7 +72,7 @@ impl Vcard {
                 .with_text("this vCard exceeds the server's size limit"));
         }
         // an empty vCard is stored too: unlike a missing one, it is shown to everyone
-        let change = DurableChange::put(Table::Vcard, key(&account), vcard.bytes.clone());
+        let change = VCARDS.put(account.as_str(), &(), &vcard.bytes);
         cx.modules.durable.change([change]).await?;
         Ok(IqReply {
             effects_after: avatar::publish_from_vcard(cx, &account, &vcard).await?,
@@ -86,12 +84,12 @@ impl Vcard {
 /// Returns the account's vCard. If there is none, the account itself (XEP-0054 §3.1) and its
 /// contacts get an empty vCard, as they would from ejabberd and Prosody. Other users get an error,
 /// so that they cannot find out whether the account exists (RFC 6121 §8.5.1).
-fn get(cx: &IqContext<'_>, request: &Stanza) -> IqResult {
+async fn get(cx: &IqContext<'_>, request: &Stanza) -> IqResult {
     let (Some(from), Some(to)) = (&request.from, &request.to) else {
         return Err(StanzaCondition::BadRequest.into());
     };
     let account = to.bare();
-    let vcard = cx.modules.durable.get(Table::Vcard, &key(&account))?;
+    let vcard = cx.modules.durable.load(account.as_str()).await?.get(&VCARDS, &())?;
     match avatar::vcard_with_avatar(cx.modules, &account, from, vcard)? {
         Some(vcard) => Ok(vcard.into()),
         None if cx.modules.may_see(&account, from) => {
@@ -99,8 +97,4 @@ fn get(cx: &IqContext<'_>, request: &Stanza) -> IqResult {
         }
         None => Err(StanzaCondition::ServiceUnavailable.into()),
     }
-}
-
-fn key(account: &BareJid) -> Vec<u8> {
-    account.as_str().into()
 }

@@ -24,14 +24,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use jabiru_cluster::keyring::Keyring;
-use jabiru_cluster::node_request::NodeRequest;
+use jabiru_cluster::services::{Codec, Service};
 use jabiru_net::acme_challenges::AcmeChallenge;
 use jabiru_net::tls::Certificates;
-use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::DurableTables;
+use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
-use jabiru_store::{DurableTables, Table};
+use jabiru_store::schema::TableSchema;
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::metrics;
 use jabiru_util::unix_time::now_seconds;
@@ -44,14 +44,17 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
 
 use crate::acme::config::{Config, dns_name};
-use crate::acme::rows::{AcmeRow, AcmeRows, IssuedCertificate, OrderAttempt};
+use crate::acme::rows::{AcmeRow, AcmeRows, IssuedCertificate, OrderAttempt, ROWS};
 
 /// Name of the folder in the data directory that holds the certificates obtained by ACME.
 const FOLDER: &str = "acme";
 
-/// Topic (type number) of the node-to-node request that shares ACME challenges. The node that
-/// orders a certificate sends this request, so that every node can answer the challenges.
-const TOPIC: u8 = 31;
+pub(crate) const TABLES: &[TableSchema] = &[ROWS.schema()];
+
+/// Gives a node the challenges of an order. Every node needs them, because the authority may
+/// connect to any node.
+const CHALLENGES: Service<Vec<AcmeChallenge>, ()> =
+    Service::new(31, "ACME challenges", Codec::POSTCARD, Codec::POSTCARD);
 
 /// How often a node checks for new certificates, and for certificates that are to be renewed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -185,6 +188,9 @@ impl Acme {
         let certificate_names =
             if config.enabled { certificates_for(domains) } else { BTreeMap::new() };
         let (config, folder) = (config.clone(), data_dir.join(FOLDER));
+        durable.cluster().serve_now(CHALLENGES, &certificates, |certificates, challenges| {
+            certificates.challenges().add(challenges, Instant::now());
+        });
         Arc::new(Self { config, certificate_names, folder, certificates, durable, keyring })
     }
 
@@ -254,7 +260,7 @@ impl Acme {
                     .unwrap_or_default(),
                 is_renewal_requested: true,
             };
-            DurableChange::put(Table::Settings, OrderAttempt::key(domain), attempt.encode())
+            attempt.put(domain)
         };
         self.durable.change(domains.iter().map(change).collect::<Vec<_>>()).await?;
         Ok(domains)
@@ -266,7 +272,7 @@ impl Acme {
         let mut installed = None;
         loop {
             // the counter is read before the rows, so that a change in between causes another read
-            let changes = self.durable.write_count(Table::Settings);
+            let changes = self.durable.global().write_count(&ROWS);
             if installed != Some(changes) {
                 let is_done = match AcmeRows::load(&self.durable) {
                     Ok(rows) => self.write_files(&rows),
@@ -356,22 +362,6 @@ impl Acme {
         let others = files.filter_map(|file| Some(file.ok()?.path())).filter(is_other);
         others.filter(|path| fs::remove_file(path).is_ok()).count() > 0
     }
-}
-
-/// Handles the request in which another node shares ACME challenges: stores the challenges and
-/// confirms their receipt. Every node needs them, because the authority may connect to any node.
-///
-/// Returns `None` if the request was handled. A request with a different topic is given back to the
-/// caller.
-pub fn answer(certificates: &Certificates, request: NodeRequest) -> Option<NodeRequest> {
-    if request.topic != TOPIC {
-        return Some(request);
-    }
-    if let Ok((challenges, _)) = postcard::take_from_bytes::<Vec<AcmeChallenge>>(&request.body) {
-        certificates.challenges().add(challenges, Instant::now());
-        request.answer(Bytes::new());
-    }
-    None
 }
 
 /// The parts of a certificate that determine when it must be renewed: its validity period and its

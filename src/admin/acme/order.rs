@@ -13,7 +13,6 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{URL_SAFE, URL_SAFE_NO_PAD};
-use bytes::Bytes;
 use instant_acme::{
     Account, AccountBuilder, AccountCredentials, AuthorizationStatus, CertificateIdentifier,
     ChallengeType, Error, ExternalAccountKey, Identifier, NewAccount, NewOrder, Order, OrderStatus,
@@ -21,20 +20,17 @@ use instant_acme::{
 };
 use jabiru_net::acme_challenges::AcmeChallenge;
 use jabiru_net::tls::parse_combined;
-use jabiru_store::Table;
-use jabiru_store::change::DurableChange;
 use jabiru_util::error_chain::error_chain;
 use jabiru_util::terminal::single_line;
 use jabiru_util::units::read_text;
 use jabiru_util::{debug, warn};
-use tokio::task::JoinSet;
 use tokio::time::sleep;
 use zeroize::Zeroizing;
 
 use crate::acme::config::ChallengeKind;
 use crate::acme::http::{AcmeHttpClient, SharedRetryAfter};
-use crate::acme::rows::{IssuedCertificate, account_key};
-use crate::acme::{Acme, LeafCertificate, TOPIC};
+use crate::acme::rows::{IssuedCertificate, ROWS, account_key};
+use crate::acme::{Acme, CHALLENGES, LeafCertificate};
 
 /// How long the authority may take for each of two steps: checking the names, and issuing the
 /// certificate.
@@ -223,14 +219,13 @@ impl Acme {
         retry_after: &SharedRetryAfter,
     ) -> Result<Account, AcmeOrderError> {
         let directory = self.config.directory.as_deref().unwrap_or_default();
-        let key = account_key(directory);
-        let stored = self.durable.get(Table::Settings, &key).map_err(failed)?;
+        let stored = self.durable.global().get(&ROWS, &account_key(directory)).map_err(failed)?;
         let opened = stored.and_then(|sealed| self.keyring.open(directory, &sealed));
         if let Some(opened) = opened.filter(|_| !is_lost)
             && let Ok(known) = serde_json::from_slice::<AccountCredentials>(&opened.secret)
         {
             if opened.is_old {
-                self.store_account(key, directory, &opened.secret).await?;
+                self.store_account(directory, &opened.secret).await?;
             }
             return Ok(self.client(retry_after)?.from_credentials(known).await?);
         }
@@ -245,7 +240,7 @@ impl Acme {
         let client = self.client(retry_after)?;
         let (account, new) = client.create(&new, directory.to_owned(), external.as_ref()).await?;
         let new = Zeroizing::new(serde_json::to_vec(&new).map_err(failed)?);
-        self.store_account(key, directory, &new).await?;
+        self.store_account(directory, &new).await?;
         Ok(account)
     }
 
@@ -253,30 +248,21 @@ impl Acme {
     /// changed. Does nothing if they are already encrypted with the current cookie.
     pub(super) async fn reseal_account(&self) -> Result<(), AcmeOrderError> {
         let directory = self.config.directory.as_deref().unwrap_or_default();
-        let key = account_key(directory);
-        let stored = self.durable.get(Table::Settings, &key).map_err(failed)?;
+        let stored = self.durable.global().get(&ROWS, &account_key(directory)).map_err(failed)?;
         match stored.and_then(|sealed| self.keyring.open(directory, &sealed)) {
-            Some(opened) if opened.is_old => {
-                self.store_account(key, directory, &opened.secret).await
-            }
+            Some(opened) if opened.is_old => self.store_account(directory, &opened.secret).await,
             _ => Ok(()),
         }
     }
 
     /// Stores `secret`, the credentials of the cluster's ACME account, encrypted with the cookie.
-    /// `key` identifies the row in the settings table.
     ///
     /// `directory` is the URL of the authority's ACME directory. The URL is a further input to the
     /// encryption, so decryption needs both the cookie and the same URL.
-    async fn store_account(
-        &self,
-        key: Vec<u8>,
-        directory: &str,
-        secret: &[u8],
-    ) -> Result<(), AcmeOrderError> {
+    async fn store_account(&self, directory: &str, secret: &[u8]) -> Result<(), AcmeOrderError> {
         let sealed =
             self.keyring.seal(directory, secret).ok_or_else(|| failed("there is no cookie"))?;
-        let change = DurableChange::put(Table::Settings, key, sealed);
+        let change = ROWS.put(&account_key(directory), &sealed.into());
         self.durable.change([change]).await.map(drop).map_err(failed)
     }
 
@@ -295,19 +281,14 @@ impl Acme {
     /// Tells all nodes how to answer the challenges, and waits until they have confirmed it, but
     /// not longer than `ANSWER_TIME_MAX`.
     async fn share_challenges(&self, challenges: Vec<AcmeChallenge>) {
-        let body = postcard::to_stdvec(&challenges).expect("postcard can encode texts");
-        self.certificates.challenges().add(challenges, Instant::now());
-        let (cluster, body) = (self.durable.cluster(), Bytes::from(body));
-        let members = cluster.members();
-        let requests = members.others().map(|member| {
-            let (cluster, body, node) = (Arc::clone(cluster), body.clone(), member.node.clone());
-            async move {
-                let answer = cluster.request(node.id, TOPIC, body, ANSWER_TIME_MAX).await;
-                answer.err().map(|error| (node.name, error))
-            }
-        });
-        let silent = requests.collect::<JoinSet<_>>().join_all().await;
-        for (node, error) in silent.into_iter().flatten() {
+        self.certificates.challenges().add(challenges.clone(), Instant::now());
+        let cluster = self.durable.cluster();
+        let others = cluster.members().others().map(|member| member.node.clone()).collect();
+        let answers =
+            cluster.call_each(CHALLENGES.deadline(ANSWER_TIME_MAX), others, &challenges).await;
+        for (node, error) in
+            answers.into_iter().filter_map(|(node, answer)| Some((node.name, answer.err()?)))
+        {
             warn!(
                 %node,
                 %error,

@@ -1,10 +1,5 @@
-//! The rows in which the cluster stores its ACME certificates and the state of their orders. Every
-//! node has a copy on disk. The rows are in the settings table, because nodes that run an older
-//! version preserve unknown rows in that table.
-//!
-//! The prefix of a row's key determines which node is responsible for the row: its "home node". All
-//! rows of this module have the prefix `OWNER`, and thus the same home node. That node orders the
-//! certificates.
+//! The rows in which the cluster stores its ACME certificates and the state of their orders. They
+//! all have the same home node, which orders the certificates.
 //!
 //! Private keys are encrypted with the cluster's cookie, a secret that all nodes share.
 
@@ -13,23 +8,27 @@ use std::fmt;
 
 use bytes::Bytes;
 use jabiru_cluster::node::NodeId;
+use jabiru_store::DurableTables;
+use jabiru_store::change::DurableChange;
 use jabiru_store::engine::StoreError;
-use jabiru_store::{DurableTables, Table, key_of};
+use jabiru_store::schema::Place;
+use jabiru_store::table::GlobalTable;
 use serde::{Deserialize, Serialize};
 
-/// Key prefix of all rows in this module. The prefix determines their home node, which requests the
-/// certificates from the ACME authority.
+/// The name that decides the home node of the rows.
 pub(super) const OWNER: &str = "ACME";
 
-/// Key tag for certificates. The full key is [`OWNER`], this tag and the certificate's domain.
+/// All rows. The tag at the beginning of a key says what the value is.
+pub(super) const ROWS: GlobalTable<str, Bytes> =
+    GlobalTable::global(44, OWNER).stored_at(Place::settings(OWNER));
+
+/// Key tag for certificates. The certificate's domain follows.
 const CERTIFICATE: &str = "certificate ";
-/// Key tag for former certificates. The full key is [`OWNER`], this tag and `former_name`.
+/// Key tag for former certificates. `former_name` follows.
 const FORMER: &str = "former ";
-/// Key tag for [`OrderAttempt`] rows. The full key is [`OWNER`], this tag and the certificate's
-/// domain.
+/// Key tag for [`OrderAttempt`] rows. The certificate's domain follows.
 const ATTEMPT: &str = "attempt ";
-/// Key tag for the cluster's ACME account. The full key is [`OWNER`], this tag and the URL of the
-/// authority's directory.
+/// Key tag for the cluster's ACME account. The URL of the authority's directory follows.
 #[cfg(feature = "acme")]
 const ACCOUNT: &str = "account ";
 
@@ -80,7 +79,7 @@ impl fmt::Debug for IssuedCertificate {
 
 /// Encoding and keys of the rows about certificates.
 pub(super) trait AcmeRow: Serialize + for<'a> Deserialize<'a> {
-    /// Marks the type of the row. A row's key consists of [`OWNER`], this text and the domain.
+    /// Marks the type of the row. A row's key consists of this text and the domain.
     const KEY_PREFIX: &'static str;
 
     /// Decodes a row. Additional fields that a newer version has written are ignored.
@@ -94,8 +93,13 @@ pub(super) trait AcmeRow: Serialize + for<'a> Deserialize<'a> {
     }
 
     /// The key of the row about `domain`.
-    fn key(domain: &str) -> Vec<u8> {
-        key_of(OWNER, [Self::KEY_PREFIX, domain].concat().as_bytes())
+    fn key(domain: &str) -> String {
+        [Self::KEY_PREFIX, domain].concat()
+    }
+
+    /// The change that stores this row for `domain`.
+    fn put(&self, domain: &str) -> DurableChange {
+        ROWS.put(&Self::key(domain), &self.encode().into())
     }
 }
 
@@ -110,8 +114,8 @@ impl AcmeRow for OrderAttempt {
 /// The key of the row with the cluster's account at an authority. `directory` is the address of the
 /// authority's ACME directory.
 #[cfg(feature = "acme")]
-pub(super) fn account_key(directory: &str) -> Vec<u8> {
-    key_of(OWNER, [ACCOUNT, directory].concat().as_bytes())
+pub(super) fn account_key(directory: &str) -> String {
+    [ACCOUNT, directory].concat()
 }
 
 /// The name of a former certificate: one that was replaced, but stays in use for names that its
@@ -126,8 +130,8 @@ pub(super) fn former_name(domain: &str, not_after: u64) -> String {
 
 /// The key of the row with a former certificate. Its value is an [`IssuedCertificate`].
 #[cfg(feature = "acme")]
-pub(super) fn former_key(name: &str) -> Vec<u8> {
-    key_of(OWNER, [FORMER, name].concat().as_bytes())
+pub(super) fn former_key(name: &str) -> String {
+    [FORMER, name].concat()
 }
 
 /// All rows about certificates, by domain.
@@ -151,8 +155,7 @@ impl AcmeRows {
             }
         }
         let mut rows = Self::default();
-        for (key, row) in durable.rows_of_owner(Table::Settings, OWNER)? {
-            let key = String::from_utf8_lossy(&key);
+        for (key, row) in durable.global().all(&ROWS)? {
             insert_row(&mut rows.issued, &key, &row);
             insert_row(&mut rows.attempts, &key, &row);
             if let Some(name) = key.strip_prefix(FORMER) {
@@ -184,12 +187,14 @@ mod tests {
     #[test]
     fn certificate_row_format() {
         let mut wire_format = WireFormatTest::load("acme", "rows");
-        wire_format.check_encoding("key of a certificate", &IssuedCertificate::key("im.example"));
-        wire_format.check_encoding("key of an attempt", &OrderAttempt::key("im.example"));
+        let stored = |key: String| ROWS.remove(&key).stored_key()[1..].to_vec();
+        wire_format
+            .check_encoding("key of a certificate", &stored(IssuedCertificate::key("im.example")));
+        wire_format.check_encoding("key of an attempt", &stored(OrderAttempt::key("im.example")));
         #[cfg(feature = "acme")]
         wire_format.check_encoding(
             "key of a former certificate",
-            &former_key(&former_name("im.example", 9)),
+            &stored(former_key(&former_name("im.example", 9))),
         );
         let directory = "https://ca.example/directory".to_owned();
         let issued = IssuedCertificate {

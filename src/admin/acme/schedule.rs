@@ -13,7 +13,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jabiru_cluster::node::NodeId;
-use jabiru_store::Table;
 use jabiru_store::change::DurableChange;
 use jabiru_store::readiness::wait_until_joined;
 use jabiru_util::aligned_sleep::aligned_sleep;
@@ -26,7 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::acme::http::SharedRetryAfter;
 use crate::acme::order::{AcmeOrderError, certificate_id};
 use crate::acme::rows::{
-    AcmeRow, AcmeRows, IssuedCertificate, OWNER, OrderAttempt, former_key, former_name,
+    AcmeRow, AcmeRows, IssuedCertificate, OWNER, OrderAttempt, ROWS, former_key, former_name,
 };
 use crate::acme::{Acme, CHECK_INTERVAL, LeafCertificate};
 
@@ -100,7 +99,7 @@ impl Acme {
                 continue;
             }
             // the counter is read before the rows, so that a change in between causes another read
-            let changes = self.durable.write_count(Table::Settings);
+            let changes = self.durable.global().write_count(&ROWS);
             if loaded != Some(changes) {
                 match AcmeRows::load(&self.durable) {
                     Ok(read) => {
@@ -321,10 +320,9 @@ impl Acme {
         mut changes: Vec<DurableChange>,
         attempt: Option<&OrderAttempt>,
     ) -> bool {
-        let key = OrderAttempt::key(domain);
         changes.push(match attempt {
-            Some(attempt) => DurableChange::put(Table::Settings, key, attempt.encode()),
-            None => DurableChange::remove(Table::Settings, key),
+            Some(attempt) => attempt.put(domain),
+            None => ROWS.remove(&OrderAttempt::key(domain)),
         });
         let written = self.durable.change(changes).await;
         if let Err(error) = &written {
@@ -348,9 +346,7 @@ impl Acme {
             return;
         }
         let new = IssuedCertificate { key, ..issued.clone() };
-        let change =
-            DurableChange::put(Table::Settings, IssuedCertificate::key(domain), new.encode());
-        if let Err(error) = self.durable.change([change]).await {
+        if let Err(error) = self.durable.change([new.put(domain)]).await {
             warn!(domain, %error, "cannot store the key of a certificate");
         }
     }
@@ -426,16 +422,14 @@ fn replacement(
         })
     };
     let obsolete = rows.former_of(domain).filter(|(_, former)| if_needed(former).is_none());
-    let mut changes: Vec<_> = obsolete
-        .map(|(name, _)| DurableChange::remove(Table::Settings, former_key(name)))
-        .collect();
+    let mut changes: Vec<_> = obsolete.map(|(name, _)| ROWS.remove(&former_key(name))).collect();
     if let Some(present) = rows.issued.get(domain).filter(|_| reason != RenewalReason::Revocation)
         && let Some(leaf) = if_needed(present)
     {
         let key = former_key(&former_name(domain, leaf.not_after));
-        changes.push(DurableChange::put(Table::Settings, key, present.encode()));
+        changes.push(ROWS.put(&key, &present.encode().into()));
     }
-    changes.push(DurableChange::put(Table::Settings, IssuedCertificate::key(domain), new.encode()));
+    changes.push(new.put(domain));
     changes
 }
 

@@ -8,10 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use jabiru_session_manager::row_cache::AccountRowCache;
-use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::DurableTables;
+use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
-use jabiru_store::{DurableTables, Table, key_of};
 use jabiru_xmpp::jid::{BareJid, Jid};
+
+use crate::account_tables::BLOCKED;
 
 /// Size limit of the cache: the number of lists plus the number of addresses in them. A full cache
 /// takes about 10 MB (not measured).
@@ -92,22 +94,27 @@ pub(super) fn is_self_or_server(account: &str, other: &Jid) -> bool {
 impl AccountBlockLists {
     /// Whether no account has blocked anything, so that no list need be looked up.
     pub(super) fn are_all_empty(&self, durable: &DurableTables) -> bool {
-        let writes = durable.write_count(Table::Blocked);
+        let writes = durable.table_write_count(&BLOCKED);
         let last_search = self.last_search.load(Ordering::Relaxed);
         if last_search >> 1 == writes {
             return last_search & 1 == 1;
         }
-        let first = durable.scan(Table::Blocked, b"", 1);
-        let is_empty = first.is_ok_and(|(rows, next)| rows.is_empty() && next.is_none());
+        let is_empty = !durable.may_have_rows(&BLOCKED);
         self.last_search.store((writes << 1) | u64::from(is_empty), Ordering::Relaxed);
         is_empty
     }
 
     /// The account's block list on this node. Changes that another node has just made may be
     /// missing.
-    pub(super) fn of(&self, durable: &DurableTables, account: &str) -> AccountBlockList {
-        let changes = durable.write_count_of_owner(Table::Blocked, account);
-        AccountBlockList(self.cache.get_or_read(account, changes, || read(durable, account)))
+    pub(super) fn of(
+        &self,
+        durable: &DurableTables,
+        account: &str,
+    ) -> Result<AccountBlockList, StoreError> {
+        let rows = durable.loaded(account)?;
+        // the list is sorted, because the rows are sorted by key
+        let read = || Ok(rows.all(&BLOCKED)?.into_iter().map(|(key, ())| key.into()).collect());
+        self.cache.get(account, rows.write_count(&BLOCKED), read).map(AccountBlockList)
     }
 
     /// Blocks or unblocks addresses. Must be called on the account's home node (the node that makes
@@ -122,15 +129,12 @@ impl AccountBlockLists {
         addresses: &[Jid],
         operation: BlockListChange,
     ) -> Result<(), ChangeError> {
-        let change = |address: &Jid| {
-            let key = key_of(account.as_str(), address.as_str().as_bytes());
-            match operation {
-                BlockListChange::Block => DurableChange::put(Table::Blocked, key, ""),
-                BlockListChange::Unblock => DurableChange::remove(Table::Blocked, key),
-            }
+        let change = |address: &Jid| match operation {
+            BlockListChange::Block => BLOCKED.put(account.as_str(), address.as_str(), &()),
+            BlockListChange::Unblock => BLOCKED.remove(account.as_str(), address.as_str()),
         };
         for batch in addresses.chunks(BATCH_ROWS_MAX) {
-            let from = durable.write_count_of_owner(Table::Blocked, account.as_str());
+            let from = durable.load(account.as_str()).await?.write_count(&BLOCKED);
             durable.change(batch.iter().map(change).collect::<Vec<_>>()).await?;
             let counts = (from, from + batch.len() as u64);
             self.cache.change(account.as_str(), counts, |list| changed(list, batch, operation));
@@ -149,13 +153,6 @@ fn changed(list: &[Box<str>], addresses: &[Jid], operation: BlockListChange) -> 
         }
     }
     list.into_iter().collect()
-}
-
-/// Reads an account's list. It is sorted, because the rows are sorted by key.
-fn read(durable: &DurableTables, account: &str) -> Result<Vec<Box<str>>, StoreError> {
-    let rows = durable.rows_of_owner(Table::Blocked, account)?.into_iter();
-    let address = |(key, _)| String::from_utf8(key).ok().map(String::into_boxed_str);
-    Ok(rows.filter_map(address).collect())
 }
 
 #[cfg(test)]

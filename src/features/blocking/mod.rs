@@ -16,6 +16,7 @@ use jabiru_router::extension::{
 use jabiru_session_manager::contact::Contact;
 use jabiru_session_manager::session;
 use jabiru_store::engine::StoreError;
+use jabiru_util::warn;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, Jid};
@@ -81,7 +82,7 @@ impl Extension for Blocking {
             let element = element.ok_or(StanzaCondition::BadRequest)?;
             match (request.kind, &*child.name) {
                 (Kind::Iq(IqType::Get), "blocklist") => {
-                    let list = self.block_lists.of(&cx.modules.durable, account.as_str());
+                    let list = self.block_lists.of(&cx.modules.durable, account.as_str())?;
                     Ok(item_list("blocklist", list.addresses()).to_bytes(CLIENT).into())
                 }
                 (Kind::Iq(IqType::Set), "block") => {
@@ -112,8 +113,10 @@ impl StanzaHooks for Blocking {
         }
         let (Some(from), Some(to)) = (&stanza.from, &stanza.to) else { return HookVerdict::Pass };
         let account = from.bare_str();
-        if !self.block_lists.of(&modules.durable, account).covers(account, to) {
-            return HookVerdict::Pass;
+        match self.block_lists.of(&modules.durable, account) {
+            Ok(blocked) if blocked.covers(account, to) => {}
+            Ok(_) => return HookVerdict::Pass,
+            Err(error) => return unreadable_verdict(account, to, error),
         }
         let error = StanzaError::from(StanzaCondition::NotAcceptable);
         HookVerdict::Reject(
@@ -129,7 +132,10 @@ impl StanzaHooks for Blocking {
         }
         let (Some(from), Some(to)) = (&stanza.from, &stanza.to) else { return HookVerdict::Pass };
         let account = to.bare_str();
-        let blocked = self.block_lists.of(&modules.durable, account);
+        let blocked = match self.block_lists.of(&modules.durable, account) {
+            Ok(blocked) => blocked,
+            Err(error) => return unreadable_verdict(account, from, error),
+        };
         if !blocked.covers(account, from) {
             // an invitation sent by a chat room must not come from a blocked user either
             let is_blocked = |inviter: Jid| blocked.covers(account, &inviter);
@@ -138,6 +144,16 @@ impl StanzaHooks for Blocking {
         }
         blocked_sender_verdict(stanza)
     }
+}
+
+/// The verdict on a stanza between `account` and `other`, if the block list of `account` cannot be
+/// read. The sender may try again.
+fn unreadable_verdict(account: &str, other: &Jid, error: StoreError) -> HookVerdict {
+    if is_self_or_server(account, other) {
+        return HookVerdict::Pass;
+    }
+    warn!(%error, "cannot read a block list: the stanza is refused");
+    HookVerdict::Reject(error.into())
 }
 
 /// What happens to a stanza from a blocked address (§3.3).
@@ -172,14 +188,14 @@ impl Blocking {
             return Err(StanzaError::from(StanzaCondition::NotAllowed)
                 .with_text("an account cannot block itself"));
         }
-        let before = self.block_lists.of(&modules.durable, account.as_str());
+        let before = self.block_lists.of(&modules.durable, account.as_str())?;
         let new: Vec<Jid> = items.iter().filter(|item| !before.has(item)).cloned().collect();
         if before.addresses().len() + new.len() > self.blocked_max {
             return Err(StanzaError::from(StanzaCondition::ResourceConstraint)
                 .with_text("the block list is full"));
         }
         self.block_lists.change(&modules.durable, account, &new, BlockListChange::Block).await?;
-        let after = self.block_lists.of(&modules.durable, account.as_str());
+        let after = self.block_lists.of(&modules.durable, account.as_str())?;
         let effects_after =
             pushes(modules, account, &item_list("block", items.iter().map(Jid::as_str)));
         let mut effects_before = Vec::new();
@@ -193,7 +209,7 @@ impl Blocking {
 
     async fn unblock(&self, modules: &Modules, account: &BareJid, element: &Element) -> IqResult {
         let items = parse_items(element)?;
-        let before = self.block_lists.of(&modules.durable, account.as_str());
+        let before = self.block_lists.of(&modules.durable, account.as_str())?;
         let old: Vec<Jid> = match items.is_empty() {
             true => {
                 before.addresses().iter().filter_map(|address| Jid::parse(address).ok()).collect()
@@ -201,7 +217,7 @@ impl Blocking {
             false => items.iter().filter(|item| before.has(item)).cloned().collect(),
         };
         self.block_lists.change(&modules.durable, account, &old, BlockListChange::Unblock).await?;
-        let after = self.block_lists.of(&modules.durable, account.as_str());
+        let after = self.block_lists.of(&modules.durable, account.as_str())?;
         let mut effects_after =
             pushes(modules, account, &item_list("unblock", items.iter().map(Jid::as_str)));
         for (contact, viewer) in newly_covered(modules, account, &after, &before, &old)? {

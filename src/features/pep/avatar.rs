@@ -11,10 +11,10 @@ use jabiru_router::extension::{
 };
 use jabiru_session_manager::access_model::AccessModel;
 use jabiru_session_manager::row_cache::AccountRowCache;
-use jabiru_store::Table;
-use jabiru_store::change::DurableChange;
+use jabiru_session_manager::vcards::VCARDS;
 use jabiru_store::engine::StoreError;
 use jabiru_util::unix_time::micros;
+use jabiru_util::warn;
 use jabiru_xml::element::Element;
 use jabiru_xml::head::Raw;
 use jabiru_xml::pieces::{children, pieces};
@@ -90,7 +90,7 @@ impl AvatarHashes {
         account: &BareJid,
         presence: &Stanza,
     ) -> Option<Stanza> {
-        let hash = self.of(modules, account)?;
+        let hash = self.of(modules, account).ok()??;
         if has_empty_hash(&presence.payload) { None } else { presence_with_hash(presence, &hash) }
     }
 
@@ -98,7 +98,7 @@ impl AvatarHashes {
     /// the hash of the new avatar.
     pub(super) fn rebroadcast(&self, router: &dyn RouterHandle, account: &BareJid) {
         let modules = router.modules();
-        let hash = self.of(modules, account);
+        let Ok(hash) = self.of(modules, account) else { return };
         if hash.is_none()
             && !is_retracted(&PepStore::of(&modules.durable, account)).unwrap_or(false)
         {
@@ -123,13 +123,14 @@ impl AvatarHashes {
         }
     }
 
-    fn of(&self, modules: &Modules, account: &BareJid) -> Option<Box<str>> {
-        let durable = &modules.durable;
-        let changes = durable.write_count_of_owner(Table::Pubsub, account.as_str());
-        let hashes = self.0.get_or_read(account.as_str(), changes, || {
-            Ok(published_hash(&PepStore::of(durable, account))?.into_iter().collect())
-        });
-        hashes.first().cloned()
+    /// The hash of the account's avatar, if it has one. An error is logged.
+    fn of(&self, modules: &Modules, account: &BareJid) -> Result<Option<Box<str>>, StoreError> {
+        let store = PepStore::of(&modules.durable, account);
+        let read = || Ok(published_hash(&store)?.into_iter().collect());
+        let hashes =
+            store.write_count().and_then(|count| self.0.get(account.as_str(), count, read));
+        let hashes = hashes.inspect_err(|error| warn!(%error, "cannot read an avatar"))?;
+        Ok(hashes.first().cloned())
     }
 }
 
@@ -259,10 +260,10 @@ pub async fn remove_from_vcard(cx: &IqContext<'_>, account: &BareJid) -> Result<
     if !is_retracted(&PepStore::of(durable, account))? {
         return Ok(());
     }
-    let before = durable.get(Table::Vcard, account.as_str().as_bytes())?;
+    let before = durable.load(account.as_str()).await?.get(&VCARDS, &())?;
     let after = with_photo(before.clone(), None);
     if let Some(vcard) = after.filter(|after| Some(after) != before.as_ref()) {
-        durable.change([DurableChange::put(Table::Vcard, account.as_str(), vcard)]).await?;
+        durable.change([VCARDS.put(account.as_str(), &(), &vcard)]).await?;
     }
     Ok(())
 }

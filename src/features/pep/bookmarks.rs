@@ -10,16 +10,19 @@ use jabiru_router::extension::{Effect, Extension, ExtensionInfo};
 use jabiru_session_manager::access_model::AccessModel;
 use jabiru_store::change::DurableChange;
 use jabiru_store::engine::StoreError;
-use jabiru_store::{Table, key_of};
 use jabiru_util::unix_time::micros;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
-use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::namespaces::{BOOKMARKS, OLD_BOOKMARKS};
 
+use crate::account_tables::PRIVATE_XML;
 use crate::pep::options::{PepNodeOptions, SendLastItem};
 use crate::pep::pubsub_xml::{self, PepEvent};
 use crate::pep::store::{PepItem, PepStore};
+
+/// The key in private XML of the parts of an old list that are not bookmarks of rooms.
+const OTHER_ELEMENTS: &str = "storage:bookmarks\0storage";
 
 /// Maximum number of rooms in the list of an older client. A longer list is refused. This is an
 /// unmeasured default, small enough that the items for all rooms can be stored in one transaction.
@@ -154,10 +157,10 @@ pub async fn merge_old_list(store: &PepStore<'_>) -> Result<(), StanzaError> {
     changes.extend(new.map(|(room, item)| store.put_item(BOOKMARKS, &room, &item)));
     let other_elements = read_other_elements(store)?;
     if other_elements.elements().next().is_some() {
-        changes.push(DurableChange::put(
-            Table::Private,
-            other_elements_key(store.account),
-            other_elements.to_bytes(""),
+        changes.push(PRIVATE_XML.put(
+            store.account.as_str(),
+            OTHER_ELEMENTS,
+            &other_elements.to_bytes(""),
         ));
     }
     let old_items: Vec<String> = old_items.into_iter().map(|(id, _)| id).collect();
@@ -178,10 +181,10 @@ pub async fn store_old_list(
     merge_old_list(store).await?;
     let BookmarkChanges { mut changes, mut notifications, other_elements } =
         plan_changes(store, storage, now)?;
-    let key = other_elements_key(store.account);
+    let account = store.account.as_str();
     changes.push(match other_elements.elements().next() {
-        Some(_) => DurableChange::put(Table::Private, key, other_elements.to_bytes("")),
-        None => DurableChange::remove(Table::Private, key),
+        Some(_) => PRIVATE_XML.put(account, OTHER_ELEMENTS, &other_elements.to_bytes("")),
+        None => PRIVATE_XML.remove(account, OTHER_ELEMENTS),
     });
     store.durable.change(changes).await?;
     notifications.push(old_notification(store)?);
@@ -281,7 +284,7 @@ pub fn old_list(store: &PepStore<'_>) -> Result<Element, StoreError> {
 /// private XML. Until [`merge_old_list`] has run, the PEP node `storage:bookmarks` may hold more of
 /// them, which are included.
 fn read_other_elements(store: &PepStore<'_>) -> Result<Element, StoreError> {
-    let stored = store.durable.get(Table::Private, &other_elements_key(store.account))?;
+    let stored = store.durable.loaded(store.account.as_str())?.get(&PRIVATE_XML, OTHER_ELEMENTS)?;
     let stored = stored.and_then(|stored| Element::parse(&stored, OLD_BOOKMARKS).ok());
     let mut elements = stored.unwrap_or_else(|| Element::new("storage", OLD_BOOKMARKS));
     for (_, old_item) in store.items(OLD_BOOKMARKS)? {
@@ -306,12 +309,6 @@ fn parsed_bookmarks(
         is_bookmark.then_some((room, (item.time, conference)))
     });
     Ok(rooms)
-}
-
-/// Key of the private XML row with the account's bookmarks for things other than rooms, such as web
-/// pages.
-fn other_elements_key(account: &BareJid) -> Vec<u8> {
-    key_of(account.as_str(), format!("{OLD_BOOKMARKS}\0storage").as_bytes())
 }
 
 /// The address of the room in an XEP-0048 bookmark, or `None` if the address is missing or invalid.

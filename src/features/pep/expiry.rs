@@ -8,8 +8,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use jabiru_router::account_end::search;
 use jabiru_router::extension::{Modules, RouterHandle};
-use jabiru_store::engine::StoreError;
+use jabiru_store::change::ChangeError;
 use jabiru_util::unix_time::micros;
 use jabiru_util::warn;
 use jabiru_xmpp::error::StanzaError;
@@ -18,7 +19,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::pep::item_index::{ItemIndex, ItemIndexes};
-use crate::pep::store::{self, PepStore};
+use crate::pep::store::{NODES, PepStore};
 
 // Unmeasured defaults.
 
@@ -72,16 +73,13 @@ impl ItemKeeper {
             if Instant::now() < search_at {
                 continue;
             }
-            let (keeper, modules) = (Arc::clone(&self), Arc::clone(router.modules()));
-            let start = std::mem::take(&mut from);
-            match tokio::task::spawn_blocking(move || keeper.search(&modules, start)).await {
-                Ok(Ok(Some(next))) => {
+            match self.search(router.modules(), &std::mem::take(&mut from)).await {
+                Ok(Some(next)) => {
                     from = next;
                     continue;
                 }
-                Ok(Err(error)) => warn!(%error, "cannot look for expired PEP items"),
-                // a panic has been logged
-                Ok(Ok(None)) | Err(_) => {}
+                Ok(None) => {}
+                Err(error) => warn!(%error, "cannot look for expired PEP items"),
             }
             search_at = Instant::now() + SEARCH_PAUSE;
         }
@@ -98,22 +96,28 @@ impl ItemKeeper {
 
     /// Notes this node's accounts that have a PEP node whose items expire. Begins at the key
     /// `from`, and returns the key at which to go on.
-    fn search(&self, modules: &Modules, mut from: Vec<u8>) -> Result<Option<Vec<u8>>, StoreError> {
-        for _ in 0..SEARCHED_PER_TICK {
-            let Some((account, next)) = store::next_account(&modules.durable, &from)? else {
-                return Ok(None);
-            };
-            from = next;
-            let Some(account) = account.filter(|account| is_home(modules, account)) else {
-                continue;
-            };
-            match PepStore::of(&modules.durable, &account).nodes() {
-                Ok(nodes) if nodes.iter().all(|(_, options)| options.item_seconds.is_none()) => {}
-                Ok(_) => self.note(&account, 0),
-                Err(error) => warn!(%error, %account, "cannot read the PEP nodes of an account"),
+    async fn search(
+        self: &Arc<Self>,
+        modules: &Arc<Modules>,
+        from: &[u8],
+    ) -> Result<Option<Vec<u8>>, ChangeError> {
+        let page = modules.durable.scan_owners(&NODES, from, SEARCHED_PER_TICK).await?;
+        let (keeper, modules) = (Arc::clone(self), Arc::clone(modules));
+        search(move || {
+            let accounts = page.rows.iter().filter_map(|name| BareJid::parse(name).ok());
+            for account in accounts.filter(|account| is_home(&modules, account)) {
+                match PepStore::of(&modules.durable, &account).nodes() {
+                    Ok(nodes)
+                        if nodes.iter().all(|(_, options)| options.item_seconds.is_none()) => {}
+                    Ok(_) => keeper.note(&account, 0),
+                    Err(error) => {
+                        warn!(%error, %account, "cannot read the PEP nodes of an account")
+                    }
+                }
             }
-        }
-        Ok(Some(from))
+            Ok(page.next)
+        })
+        .await
     }
 
     fn queue_removal(self: &Arc<Self>, router: &Arc<dyn RouterHandle>, account: BareJid) {

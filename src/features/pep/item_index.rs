@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
-use jabiru_store::Table;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_xmpp::jid::BareJid;
@@ -67,7 +66,7 @@ impl ItemIndexes {
     /// Takes the account's index out of the cache, or reads it if it is missing or outdated. Must
     /// be called in the account's queue.
     pub(super) fn take(&self, store: &PepStore<'_>) -> Result<ItemIndex, StoreError> {
-        let write_count = store.durable.write_count_of_owner(Table::Pubsub, store.account.as_str());
+        let write_count = store.write_count()?;
         let kept = {
             let (indexes, bytes) = &mut *self.0.lock();
             indexes.remove(store.account).inspect(|index| *bytes -= index.memory_bytes())

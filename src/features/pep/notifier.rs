@@ -16,7 +16,6 @@ use jabiru_session_manager::access_model::AccessModel;
 use jabiru_session_manager::pep_interests::{PepInterests, PepNodeNames};
 use jabiru_session_manager::row_cache::AccountRowCache;
 use jabiru_session_manager::session::{BoundSession, SessionNumber};
-use jabiru_store::Table;
 use jabiru_store::engine::StoreError;
 use jabiru_util::supervision::spawn;
 use jabiru_util::warn;
@@ -211,10 +210,8 @@ impl PepNotifier {
             let is_sent = options.send_last == SendLastItem::Online || options.send_last == when;
             is_sent && wanted.contains(node.as_str())
         };
-        let durable = &modules.durable;
-        let changes = durable.write_count_of_owner(Table::Pubsub, account.as_str());
-        let read = || PepStore::of(durable, account).nodes();
-        let all = self.nodes.get_or_read(account.as_str(), changes, read);
+        let store = PepStore::of(&modules.durable, account);
+        let all = self.nodes.get(account.as_str(), store.write_count()?, || store.nodes())?;
         let own = all.iter().filter(|(node, _)| node != OLD_BOOKMARKS);
         let mut nodes: Vec<(String, PepNodeOptions)> = own.filter(is_wanted).cloned().collect();
         if reader == account {

@@ -1,26 +1,34 @@
-//! Storage of PEP nodes and their items in a replicated database table. Each item has its own row,
+//! Storage of PEP nodes and their items in durable tables. Each item has its own row,
 //! so no item is lost if both sides of a network split publish different items.
 
 use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use jabiru_store::DurableTables;
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
-use jabiru_store::{DurableTables, Table, key_of, owner_of};
+use jabiru_store::owner_rows::OwnerRows;
+use jabiru_store::schema::{AccountTest, Place, TableSchema};
+use jabiru_store::table::{OwnerTable, PostcardValue, RowValue};
 use jabiru_util::unix_time::micros;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use serde::{Deserialize, Serialize};
 
 use crate::pep::options::PepNodeOptions;
 
-/// The part of a row's key that marks the row as the configuration of a PEP node. This part comes
-/// right after the account, so an account's configurations can be listed without reading items.
-const NODES: &str = "n";
-/// The part of a row's key that marks the row as an item. It comes right after the account.
-const ITEMS: &str = "i";
-/// The part of a row's key that marks the row as a subscriber. It comes right after the account.
-const SUBSCRIBERS: &str = "s";
+/// The configuration of each PEP node, by the node's name.
+pub(super) const NODES: OwnerTable<str, PepNodeOptions> =
+    OwnerTable::of_accounts(11, "PEP nodes").stored_at(Place::shared(11, b"n\0"));
+/// Items, by their node, a NUL and their id.
+const ITEMS: OwnerTable<str, PepItem> =
+    OwnerTable::of_accounts(21, "PEP items").stored_at(Place::shared(11, b"i\0"));
+/// Subscribers, by their node, a NUL and their bare JID.
+const SUBSCRIBERS: OwnerTable<str, PepSubscriber> = OwnerTable::of_accounts(22, "PEP subscribers")
+    .stored_at(Place::shared(11, b"s\0"))
+    .granting(names_subscriber);
+
+pub(crate) const TABLES: &[TableSchema] = &[NODES.schema(), ITEMS.schema(), SUBSCRIBERS.schema()];
 
 /// Maximum number of rows that one transaction removes. Their keys take less than 200 KiB of the
 /// 512 KiB that a transaction may have (`CHANGE_BYTES_MAX`). So the same transaction can also store
@@ -39,6 +47,24 @@ pub struct PepItem {
     pub time: u64,
     /// Payload of the item, unchanged.
     pub payload: Bytes,
+}
+
+/// The address with which a user has subscribed.
+#[derive(Debug, Serialize, Deserialize)]
+struct PepSubscriber(Jid);
+
+impl PostcardValue for PepItem {}
+
+impl PostcardValue for PepSubscriber {}
+
+impl RowValue for PepNodeOptions {
+    fn to_row(&self) -> Bytes {
+        self.encode().into()
+    }
+
+    fn from_row(stored: Bytes) -> Option<Self> {
+        Self::decode(&stored)
+    }
 }
 
 /// Metadata of an item, without its payload.
@@ -69,14 +95,23 @@ impl<'a> PepStore<'a> {
         Self { durable, account }
     }
 
+    fn rows(&self) -> Result<OwnerRows<'a>, StoreError> {
+        self.durable.loaded(self.account.as_str())
+    }
+
+    /// A counter that increases with each write to the account's nodes, items or subscribers.
+    pub(super) fn write_count(&self) -> Result<u64, StoreError> {
+        // the three tables are in one key space, and so have one counter
+        Ok(self.rows()?.write_count(&NODES))
+    }
+
     /// Configuration of a PEP node; `None` if the node does not exist.
     ///
     /// # Errors
     ///
     /// [`StoreError`].
     pub fn node(&self, node: &str) -> Result<Option<PepNodeOptions>, StoreError> {
-        let row = self.durable.get(Table::Pubsub, &node_key(self.account, node))?;
-        row.as_deref().map(decode_options).transpose()
+        self.rows()?.get(&NODES, node)
     }
 
     /// All PEP nodes of the account with their configurations, sorted by name.
@@ -85,8 +120,7 @@ impl<'a> PepStore<'a> {
     ///
     /// [`StoreError`].
     pub fn nodes(&self) -> Result<Vec<(String, PepNodeOptions)>, StoreError> {
-        let rows = self.durable.rows_of_owner(Table::Pubsub, &key_prefix(self.account, NODES))?;
-        rows.into_iter().map(|(name, row)| Ok((text(name)?, decode_options(&row)?))).collect()
+        self.rows()?.all(&NODES)
     }
 
     /// The item with this id, or `None` if the node has no such item or it has expired.
@@ -94,10 +128,7 @@ impl<'a> PepStore<'a> {
     /// # Errors
     /// [`StoreError`].
     pub fn item(&self, node: &str, id: &str) -> Result<Option<PepItem>, StoreError> {
-        let row = self.durable.get(Table::Pubsub, &item_key(self.account, node, id))?;
-        let Some(item) = row.as_deref().map(decode::<PepItem>).transpose()? else {
-            return Ok(None);
-        };
+        let Some(item) = self.rows()?.get(&ITEMS, &key_in(node, id))? else { return Ok(None) };
         Ok((item.time >= self.live_since(node)?).then_some(item))
     }
 
@@ -125,10 +156,9 @@ impl<'a> PepStore<'a> {
     /// # Errors
     /// [`StoreError`].
     pub fn stored_items(&self, node: &str) -> Result<Vec<(String, PepItem)>, StoreError> {
-        let owner = format!("{}\0{node}", key_prefix(self.account, ITEMS));
-        let rows = self.durable.rows_of_owner(Table::Pubsub, &owner)?.into_iter();
-        let items = rows.map(|(id, row)| Ok((text(id)?, decode::<PepItem>(&row)?)));
-        let mut items = items.collect::<Result<Vec<_>, StoreError>>()?;
+        let prefix = key_in(node, "");
+        let mut items = self.rows()?.starting_with(&ITEMS, prefix.as_bytes())?;
+        items.iter_mut().for_each(|(key, _)| key.replace_range(..prefix.len(), ""));
         items.sort_by(|(a_id, a), (b_id, b)| (b.time, b_id.as_str()).cmp(&(a.time, a_id.as_str())));
         Ok(items)
     }
@@ -144,11 +174,9 @@ impl<'a> PepStore<'a> {
     ///
     /// [`StoreError`].
     pub fn item_metadata(&self) -> Result<Vec<PepItemMetadata>, StoreError> {
-        let rows = self.durable.rows_of_owner(Table::Pubsub, &key_prefix(self.account, ITEMS))?;
-        let metadata = |(key, row): (Vec<u8>, Bytes)| {
-            let PepItem { time, payload } = decode(&row)?;
-            let key = text(key)?;
-            let (node, id) = key.split_once('\0').ok_or_else(unreadable)?;
+        let rows = self.rows()?.all(&ITEMS)?;
+        let metadata = |(key, PepItem { time, payload }): (String, PepItem)| {
+            let (node, id) = split_key(&key)?;
             let bytes = self.item_bytes(node, id, &payload);
             Ok(PepItemMetadata { node: node.into(), id: id.into(), time, bytes })
         };
@@ -163,9 +191,8 @@ impl<'a> PepStore<'a> {
     ///
     /// [`StoreError`].
     pub fn subscribers(&self, node: &str) -> Result<Vec<Jid>, StoreError> {
-        let owner = format!("{}\0{node}", key_prefix(self.account, SUBSCRIBERS));
-        let rows = self.durable.rows_of_owner(Table::Pubsub, &owner)?;
-        rows.into_iter().map(|(_, row)| decode(&row)).collect()
+        let rows = self.rows()?.starting_with(&SUBSCRIBERS, key_in(node, "").as_bytes())?;
+        Ok(rows.into_iter().map(|(_, subscriber)| subscriber.0).collect())
     }
 
     /// The subscriptions to all nodes: the name of the node, and the subscribed address.
@@ -174,14 +201,8 @@ impl<'a> PepStore<'a> {
     ///
     /// [`StoreError`].
     pub fn all_subscriptions(&self) -> Result<Vec<(String, Jid)>, StoreError> {
-        let rows =
-            self.durable.rows_of_owner(Table::Pubsub, &key_prefix(self.account, SUBSCRIBERS))?;
-        let subscription = |(key, row): (Vec<u8>, Bytes)| {
-            let key = text(key)?;
-            let (node, _) = key.split_once('\0').ok_or_else(unreadable)?;
-            Ok((node.to_owned(), decode(&row)?))
-        };
-        rows.into_iter().map(subscription).collect()
+        let rows = self.rows()?.all(&SUBSCRIBERS)?.into_iter();
+        rows.map(|(key, subscriber)| Ok((split_key(&key)?.0.to_owned(), subscriber.0))).collect()
     }
 
     /// The address with which `reader` has subscribed to a node, if any.
@@ -190,8 +211,8 @@ impl<'a> PepStore<'a> {
     ///
     /// [`StoreError`].
     pub fn subscriber(&self, node: &str, reader: &BareJid) -> Result<Option<Jid>, StoreError> {
-        let row = self.durable.get(Table::Pubsub, &subscriber_key(self.account, node, reader))?;
-        row.as_deref().map(decode).transpose()
+        let row = self.rows()?.get(&SUBSCRIBERS, &key_in(node, reader.as_str()))?;
+        Ok(row.map(|subscriber| subscriber.0))
     }
 
     /// Stores `changes`, and deletes from `node` the items whose ids are in `removed`. The first
@@ -224,90 +245,52 @@ impl<'a> PepStore<'a> {
 
     /// Returns the change that creates a PEP node, or replaces its configuration.
     pub fn put_node(&self, node: &str, options: &PepNodeOptions) -> DurableChange {
-        DurableChange::put(Table::Pubsub, node_key(self.account, node), options.encode())
+        NODES.put(self.account.as_str(), node, options)
     }
 
     /// Returns the change that deletes a PEP node. The items and the subscribers remain, because
     /// they have rows of their own.
     pub fn remove_node(&self, node: &str) -> DurableChange {
-        DurableChange::remove(Table::Pubsub, node_key(self.account, node))
+        NODES.remove(self.account.as_str(), node)
     }
 
     /// Returns the change that stores an item. An existing item with the same id is replaced.
     pub fn put_item(&self, node: &str, id: &str, item: &PepItem) -> DurableChange {
-        DurableChange::put(Table::Pubsub, item_key(self.account, node, id), encode(item))
+        ITEMS.put(self.account.as_str(), &key_in(node, id), item)
     }
 
     /// Returns the change that subscribes `jid` to a node. A user has at most one subscription per
     /// node, so this replaces an earlier subscription with the same bare JID.
     pub fn put_subscriber(&self, node: &str, jid: &Jid) -> DurableChange {
-        let key = subscriber_key(self.account, node, &jid.bare());
-        DurableChange::put(Table::Pubsub, key, encode(jid))
+        let key = key_in(node, jid.bare_str());
+        SUBSCRIBERS.put(self.account.as_str(), &key, &PepSubscriber(jid.clone()))
     }
 
     /// Returns the change that removes a subscriber of a PEP node.
     pub fn remove_subscriber(&self, node: &str, reader: &BareJid) -> DurableChange {
-        DurableChange::remove(Table::Pubsub, subscriber_key(self.account, node, reader))
+        SUBSCRIBERS.remove(self.account.as_str(), &key_in(node, reader.as_str()))
     }
 
     /// Returns the change that removes an item.
     pub fn remove_item(&self, node: &str, id: &str) -> DurableChange {
-        DurableChange::remove(Table::Pubsub, item_key(self.account, node, id))
+        ITEMS.remove(self.account.as_str(), &key_in(node, id))
     }
 }
 
-/// The owner of a row, if it is a valid address, and the key that follows all rows of that owner.
-type NextAccount = (Option<BareJid>, Vec<u8>);
-
-/// Finds the account of the first row at or after the key `from`, without reading its other rows.
-pub(super) fn next_account(
-    durable: &DurableTables,
-    from: &[u8],
-) -> Result<Option<NextAccount>, StoreError> {
-    // the key of the next page begins with that of the row, even if the row was removed
-    let (_, Some(key)) = durable.scan(Table::Pubsub, from, 1)? else { return Ok(None) };
-    let owner = owner_of(&key);
-    let account = std::str::from_utf8(owner).ok().and_then(|owner| BareJid::parse(owner).ok());
-    Ok(Some((account, [owner, &[1]].concat())))
+/// The key of an item or a subscriber of `node`.
+fn key_in(node: &str, name: &str) -> String {
+    format!("{node}\0{name}")
 }
 
-/// Returns the key prefix for one kind of an account's PEP data. `what` is the kind: `NODES`,
-/// [`ITEMS`] or `SUBSCRIBERS`. Each kind has its own prefix, so that its rows can be listed
-/// separately.
-fn key_prefix(account: &BareJid, what: &str) -> String {
-    format!("{account}\0{what}")
+fn split_key(key: &str) -> Result<(&str, &str), StoreError> {
+    let unreadable = || StoreError { place: "PEP".into(), reason: "a key has no node".into() };
+    key.split_once('\0').ok_or_else(unreadable)
 }
 
-fn node_key(account: &BareJid, node: &str) -> Vec<u8> {
-    key_of(&key_prefix(account, NODES), node.as_bytes())
-}
-
-fn item_key(account: &BareJid, node: &str, id: &str) -> Vec<u8> {
-    key_of(&key_prefix(account, ITEMS), format!("{node}\0{id}").as_bytes())
-}
-
-fn subscriber_key(account: &BareJid, node: &str, reader: &BareJid) -> Vec<u8> {
-    key_of(&key_prefix(account, SUBSCRIBERS), format!("{node}\0{reader}").as_bytes())
-}
-
-fn text(bytes: Vec<u8>) -> Result<String, StoreError> {
-    String::from_utf8(bytes).map_err(|_| unreadable())
-}
-
-fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("it has only fields that postcard knows")
-}
-
-fn decode<'b, T: Deserialize<'b>>(value: &'b (impl AsRef<[u8]> + ?Sized)) -> Result<T, StoreError> {
-    postcard::from_bytes(value.as_ref()).map_err(|_| unreadable())
-}
-
-fn decode_options(row: &[u8]) -> Result<PepNodeOptions, StoreError> {
-    PepNodeOptions::decode(row).ok_or_else(unreadable)
-}
-
-fn unreadable() -> StoreError {
-    StoreError { place: "pubsub".into(), reason: "a node or an item cannot be read".into() }
+/// A subscription grants something to the subscriber only, whatever the name of the node is.
+fn names_subscriber(key: &[u8], _: &[u8], is_account: AccountTest<'_>) -> bool {
+    let last = key.rsplit(|byte| *byte == 0).next().unwrap_or_default();
+    str::from_utf8(last).is_ok_and(is_account)
 }
 
 #[cfg(test)]
@@ -318,17 +301,28 @@ mod tests {
     use super::*;
     use crate::pep::options::SendLastItem;
 
+    fn encode(value: &impl Serialize) -> Vec<u8> {
+        postcard::to_stdvec(value).expect("it has only fields that postcard knows")
+    }
+
     #[test]
     fn pubsub_row_format() {
         let mut wire_format = WireFormatTest::load("xep", "pubsub");
-        let account = BareJid::parse("romeo@example.org").expect("an address");
-        wire_format.check_encoding("a node's key", &node_key(&account, "urn:n"));
-        wire_format.check_encoding("an item's key", &item_key(&account, "urn:n", "1"));
-        let reader = Jid::parse("juliet@example.net/balcony").expect("an address");
-        let key = subscriber_key(&account, "urn:n", &reader.bare());
-        wire_format.check_encoding("a subscriber's key", &key);
-        wire_format.check_codec("a subscriber", &reader, encode, |bytes| decode(bytes).ok());
-        assert_eq!(owner_of(&item_key(&account, "urn:n", "1")), b"romeo@example.org");
+        let (account, reader) = ("romeo@example.org", "juliet@example.net/balcony");
+        let reader = Jid::parse(reader).expect("an address");
+        for (name, change) in [
+            ("a node's key", NODES.remove(account, "urn:n")),
+            ("an item's key", ITEMS.remove(account, &key_in("urn:n", "1"))),
+            (
+                "a subscriber's key",
+                SUBSCRIBERS.remove(account, &key_in("urn:n", reader.bare_str())),
+            ),
+        ] {
+            wire_format.check_encoding(name, &change.stored_key()[1..]);
+        }
+        let write = |jid: &Jid| PepSubscriber(jid.clone()).to_row().to_vec();
+        let read = |bytes: &[u8]| Some(PepSubscriber::from_row(bytes.to_vec().into())?.0);
+        wire_format.check_codec("a subscriber", &reader, write, read);
         let roster = AccessModel::Roster(["Friends".to_owned()].into());
         for (name, access, send_last) in [
             ("a node: open, never", AccessModel::Open, SendLastItem::Never),
@@ -355,10 +349,12 @@ mod tests {
         };
         let name = "a node: item_expire, itemreply, notify_sub, description";
         wire_format.check_codec(name, &node, PepNodeOptions::encode, PepNodeOptions::decode);
-        // older versions read the row with serde alone
-        assert_eq!(decode(&node.encode()).ok(), Some(PepNodeOptions::default()));
+        // the further options stand behind the first ones
+        assert_eq!(postcard::from_bytes(&node.encode()).ok(), Some(PepNodeOptions::default()));
         let item = PepItem { time: 1_790_000_000_000_000, payload: Bytes::from_static(b"<a/>") };
-        wire_format.check_codec("an item", &item, encode, |bytes| decode(bytes).ok());
+        wire_format.check_codec("an item", &item, encode, |bytes| {
+            PepItem::from_row(bytes.to_vec().into())
+        });
         wire_format.finish();
     }
 }

@@ -96,9 +96,7 @@ impl PushNotifier {
     ) {
         let modules = router.modules();
         let registrations = self.registrations.of(&modules.durable, account);
-        if registrations.is_empty() {
-            return;
-        }
+        let Some(registrations) = registrations.filter(|all| !all.is_empty()) else { return };
         let entries = modules.sessions.of(account.as_str());
         let selected = registrations
             .iter()
@@ -120,9 +118,9 @@ impl PushNotifier {
         }
     }
 
-    /// Whether an account has registered push services.
+    /// Whether an account has registered push services, or may have.
     pub(super) fn has_push_services(&self, modules: &Modules, account: &BareJid) -> bool {
-        !self.registrations.of(&modules.durable, account).is_empty()
+        self.registrations.of(&modules.durable, account).is_none_or(|all| !all.is_empty())
     }
 
     /// Resets a client's rate limiter, so that the next message causes a notification at once.
@@ -134,7 +132,7 @@ impl PushNotifier {
         if !self.rate_limiters.contains_key(account) {
             return;
         }
-        let registrations = self.registrations.of(&modules.durable, account);
+        let Some(registrations) = self.registrations.of(&modules.durable, account) else { return };
         let is_of_client = |registration: &PushRegistration, key: &PushKey| {
             registration.key == *key && *registration.stored.client == *client
         };
@@ -170,7 +168,7 @@ impl PushNotifier {
             .with_rate_limiter(account, key, |limiter| limiter.start_notification(Instant::now()));
         let Some(messages) = started.flatten() else { return };
         let modules = router.modules();
-        let registrations = self.registrations.of(&modules.durable, account);
+        let Some(registrations) = self.registrations.of(&modules.durable, account) else { return };
         let Some(registration) = registrations.iter().find(|registration| registration.key == *key)
         else {
             return;

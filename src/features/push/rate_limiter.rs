@@ -4,6 +4,8 @@
 
 use std::time::{Duration, Instant};
 
+use jabiru_util::backoff::Backoff;
+
 /// Pause between the first notification and the second. All messages that arrive during the pause
 /// share the second notification. Prosody uses the same value.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -28,7 +30,8 @@ const RETRY_TIME_MAX: Duration = Duration::from_secs(60 * 60);
 pub(super) struct PushRateLimiter {
     /// Number of messages that wait for the client.
     messages: usize,
-    pause: Duration,
+    /// Number of notifications since the client was last connected.
+    notifications: u32,
     /// Earliest time for the next notification. `None` if it may be sent at once.
     next_allowed: Option<Instant>,
     /// Whether a notification is scheduled and was not sent yet.
@@ -67,8 +70,9 @@ impl PushRateLimiter {
         if !std::mem::take(&mut self.is_pending) {
             return None;
         }
-        self.pause = (2 * self.pause).clamp(PAUSE_MIN, PAUSE_MAX);
-        self.next_allowed = Some(now + self.pause);
+        self.notifications = self.notifications.saturating_add(1);
+        let pause = Backoff::new(PAUSE_MIN, PAUSE_MAX).pause_after(self.notifications);
+        self.next_allowed = Some(now + pause);
         Some(self.messages)
     }
 

@@ -1,27 +1,28 @@
 //! Deletes the files of an account that has ended, and ends its upload slots.
 //!
-//! A slot's URL is valid without any row. So each deleted file gets a mark in the settings table
+//! A slot's URL is valid without any row. So each deleted file gets a mark
 //! until it would have expired. The mark also tells a node that was away to delete its copy.
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use jabiru_cluster::hash::stable_hash;
 use jabiru_router::account_end::{AccountEndFuture, AccountEndListener, EndedAccounts, search};
 use jabiru_router::extension::{Modules, RouterHandle};
-use jabiru_store::change::{ChangeError, DurableChange};
-use jabiru_store::{Table, key_of};
+use jabiru_store::change::ChangeError;
+use jabiru_store::schema::Place;
+use jabiru_store::table::GlobalTable;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_util::warn;
 use jabiru_xmpp::jid::BareJid;
 
 use crate::upload::Uploads;
+use crate::upload::account_files::{BATCH_ROWS_MAX, UPLOADS};
 use crate::upload::slot::FileId;
 
-/// First part of a mark's key; the name of the file follows. The value is [`account_hash`].
-const NAME: &str = "deleted uploads";
-
-/// Maximum number of marks in one transaction. This is an unmeasured default.
-const MARKS_PER_CHANGE_MAX: usize = 256;
+/// The marks of deleted files. The value is [`account_hash`].
+pub(super) const DELETED: GlobalTable<FileId, Bytes> =
+    GlobalTable::global(40, "deleted uploads").stored_at(Place::settings("deleted uploads"));
 
 impl AccountEndListener for Uploads {
     fn begin(
@@ -31,14 +32,14 @@ impl AccountEndListener for Uploads {
     ) -> AccountEndFuture<Vec<BareJid>> {
         Box::pin(async move {
             for account in ended.unused(&modules, ended.accounts())? {
-                let (uploads, name) = (Arc::clone(&self), account.clone());
-                let files = search(move || uploads.account_files.with_keys(name.as_str())).await?;
-                let hash = account_hash(&account);
-                for part in files.chunks(MARKS_PER_CHANGE_MAX) {
-                    let (keys, files): (Vec<Vec<u8>>, Vec<FileId>) = part.iter().cloned().unzip();
-                    let mark = |file| DurableChange::put(Table::Settings, key(file), hash.clone());
-                    self.durable.change(files.into_iter().map(mark).collect::<Vec<_>>()).await?;
-                    self.account_files.remove(&keys).await?;
+                let (files, hash) =
+                    (self.account_files.of(account.as_str()).await?, account_hash(&account));
+                for part in files.chunks(BATCH_ROWS_MAX) {
+                    let marks = part.iter().map(|entry| DELETED.put(&entry.file, &hash));
+                    self.durable.change(marks.collect::<Vec<_>>()).await?;
+                    let rows =
+                        part.iter().map(|entry| UPLOADS.remove(account.as_str(), &entry.file));
+                    self.durable.change(rows.collect::<Vec<_>>()).await?;
                 }
             }
             Ok(Vec::new())
@@ -52,10 +53,8 @@ impl AccountEndListener for Uploads {
         _: Vec<BareJid>,
     ) -> AccountEndFuture {
         Box::pin(async move {
-            let hashes: Vec<Vec<u8>> = ended.accounts().map(account_hash).collect();
-            for file in
-                self.marked_files(move |mark| hashes.iter().any(|hash| hash == mark)).await?
-            {
+            let hashes: Vec<Bytes> = ended.accounts().map(account_hash).collect();
+            for file in self.marked_files(move |mark| hashes.contains(mark)).await? {
                 self.files.remove(file).await;
             }
             Ok(())
@@ -67,7 +66,7 @@ impl Uploads {
     /// Whether a file must not be uploaded or downloaded, because its account has ended. Also true
     /// if the store cannot be read.
     pub(super) fn is_deleted(&self, file: FileId) -> bool {
-        let mark = self.durable.get(Table::Settings, &key(file));
+        let mark = self.durable.global().get(&DELETED, &file);
         let mark =
             mark.inspect_err(|error| warn!(%error, "cannot read whether a file was deleted"));
         !matches!(mark, Ok(None))
@@ -75,43 +74,33 @@ impl Uploads {
 
     /// Deletes this node's copies of marked files, and removes the marks of expired files.
     pub(super) async fn tidy_deleted_files(&self) -> Result<(), ChangeError> {
-        let is_home = self.cluster.members().home_node(NAME.as_bytes()) == self.cluster.me().id;
+        let is_home = self.durable.global().is_home_node(&DELETED);
         let mut expired = Vec::new();
         for file in self.marked_files(|_| true).await? {
             self.files.remove(file).await;
             if is_home && self.retention.expires_at(file) < now_seconds() {
-                expired.push(DurableChange::remove(Table::Settings, key(file)));
+                expired.push(DELETED.remove(&file));
             }
         }
-        for part in expired.chunks(MARKS_PER_CHANGE_MAX) {
-            self.durable.change(part.to_vec()).await?;
-        }
-        Ok(())
+        self.change_in_batches(&expired).await
     }
 
     async fn marked_files(
         &self,
-        is_selected: impl Fn(&[u8]) -> bool + Send + 'static,
+        is_selected: impl Fn(&Bytes) -> bool + Send + 'static,
     ) -> Result<Vec<FileId>, ChangeError> {
         let durable = Arc::clone(&self.durable);
         search(move || {
-            let rows = durable.rows_of_owner(Table::Settings, NAME)?;
-            let names = rows.iter().filter(|(_, mark)| is_selected(mark)).map(|(name, _)| name);
-            Ok(names
-                .filter_map(|name| FileId::from_file_name(str::from_utf8(name).ok()?))
-                .collect())
+            let marks = durable.global().all(&DELETED)?.into_iter();
+            Ok(marks.filter(|(_, mark)| is_selected(mark)).map(|(file, _)| file).collect())
         })
         .await
     }
 }
 
-fn key(file: FileId) -> Vec<u8> {
-    key_of(NAME, file.file_name().as_bytes())
-}
-
 /// Stands for the account in a mark, which may outlast the account by a year.
-fn account_hash(account: &BareJid) -> Vec<u8> {
-    stable_hash(account.as_str().as_bytes()).to_le_bytes().to_vec()
+fn account_hash(account: &BareJid) -> Bytes {
+    Bytes::copy_from_slice(&stable_hash(account.as_str().as_bytes()).to_le_bytes())
 }
 
 #[cfg(test)]
@@ -124,7 +113,7 @@ mod tests {
     fn deleted_file_row_format() {
         let mut wire_format = WireFormatTest::load("account_end", "deleted files");
         let file = FileId::from_file_name(&format!("{:010x}{:032x}", 300, 7)).expect("a name");
-        wire_format.check_encoding("a key", &key(file));
+        wire_format.check_encoding("a key", &DELETED.remove(&file).stored_key()[1..]);
         wire_format.finish();
     }
 }

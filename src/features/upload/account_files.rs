@@ -7,17 +7,18 @@
 use std::sync::Arc;
 
 use jabiru_session_manager::row_cache::AccountRowCache;
-use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::DurableTables;
+use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
-use jabiru_store::{DurableTables, Table, key_of, owner_of};
-use postcard::{from_bytes, to_stdvec};
+use jabiru_store::schema::Place;
+use jabiru_store::table::{OwnerTable, RowKey};
 
 use crate::upload::retention::Retention;
 use crate::upload::slot::FileId;
 
-/// Distinguishes the rows of uploaded files from the account's other rows in the same table. The
-/// key of a file's row consists of the account, this prefix, and the file name.
-const PREFIX: &[u8] = b"upload ";
+/// The size of each file or slot of an account. The owner may also be the domain of a component.
+pub(super) const UPLOADS: OwnerTable<FileId, u64> =
+    OwnerTable::of_names(39, "uploads").stored_at(Place::shared(10, b"upload "));
 
 /// Every file counts against its account's quota with at least this many bytes, because its row and
 /// its directory entry also take space. This is an unmeasured default.
@@ -28,7 +29,7 @@ const COUNTED_BYTES_MIN: u64 = 16 << 10;
 const CACHED_FILES_MAX: usize = 100_000;
 
 /// Maximum number of rows that are read or removed at a time. This is an unmeasured default.
-const BATCH_ROWS_MAX: usize = 256;
+pub(super) const BATCH_ROWS_MAX: usize = 256;
 
 #[derive(Debug)]
 pub(super) struct AccountFiles {
@@ -51,20 +52,11 @@ impl AccountFiles {
 
     /// Returns the files of an account, some of which may have expired. Files sent in messages come
     /// first, followed by profile files such as avatars. Each group is sorted oldest first.
-    pub(super) fn of(&self, account: &str) -> Arc<[AccountFile]> {
-        let changes = self.durable.write_count_of_owner(Table::Settings, account);
-        self.cache.get_or_read(account, changes, || self.files_of_account(account))
-    }
-
-    fn files_of_account(&self, account: &str) -> Result<Vec<AccountFile>, StoreError> {
-        let rows = self.durable.rows_of_owner(Table::Settings, account)?;
-        Ok(rows.iter().filter_map(|(rest, row)| parse_row(rest, row)).collect())
-    }
-
-    /// Reads the files of an account from the store, each with the key of its row.
-    pub(super) fn with_keys(&self, account: &str) -> Result<Vec<(Vec<u8>, FileId)>, StoreError> {
-        let files = self.files_of_account(account)?;
-        Ok(files.iter().map(|entry| (key(account, entry.file), entry.file)).collect())
+    pub(super) async fn of(&self, account: &str) -> Result<Arc<[AccountFile]>, StoreError> {
+        let rows = self.durable.load(account).await?;
+        let file = |(file, bytes)| AccountFile { file, bytes };
+        let read = || Ok(rows.all(&UPLOADS)?.into_iter().map(file).collect());
+        self.cache.get(account, rows.write_count(&UPLOADS), read)
     }
 
     /// Records a slot that was granted to an account.
@@ -74,51 +66,36 @@ impl AccountFiles {
         file: FileId,
         bytes: u64,
     ) -> Result<(), ChangeError> {
-        let bytes = to_stdvec(&bytes).expect("a number can be written");
-        self.durable
-            .change([DurableChange::put(Table::Settings, key(account, file), bytes)])
-            .await?;
-        Ok(())
+        self.durable.change([UPLOADS.put(account, &file, &bytes)]).await.map(drop)
     }
 
-    /// Searches the files of all accounts, and returns the selected ones with the keys of their
-    /// rows. `is_selected` is called with each row's key and file.
-    pub(super) fn find_all(
+    /// Searches the files of all accounts, and returns the selected ones with their accounts.
+    pub(super) async fn find_all(
         &self,
-        is_selected: impl Fn(&[u8], &AccountFile) -> bool,
-    ) -> Result<Vec<(Vec<u8>, AccountFile)>, StoreError> {
-        let (mut files, mut from) = (Vec::new(), Vec::new());
-        loop {
-            let (rows, next) = self.durable.scan(Table::Settings, &from, BATCH_ROWS_MAX)?;
-            files.extend(rows.into_iter().filter_map(|(key, row)| {
-                let rest = key.get(owner_of(&key).len() + 1..)?;
-                let file = parse_row(rest, &row)?;
-                is_selected(&key, &file).then_some((key, file))
-            }));
-            match next {
-                Some(next) => from = next,
-                None => return Ok(files),
-            }
+        is_selected: impl Fn(&str, &AccountFile) -> bool,
+    ) -> Result<Vec<(String, AccountFile)>, StoreError> {
+        let (mut files, mut from) = (Vec::new(), Some(Vec::new()));
+        while let Some(start) = from {
+            let page = self.durable.scan_table(&UPLOADS, &start, BATCH_ROWS_MAX).await?;
+            let found = page.rows.into_iter();
+            let found = found.map(|(account, file, bytes)| (account, AccountFile { file, bytes }));
+            files.extend(found.filter(|(account, file)| is_selected(account, file)));
+            from = page.next;
         }
-    }
-
-    /// Removes rows of expired files and of unused slots. `keys` come from [`Self::find_all`].
-    pub(super) async fn remove(&self, keys: &[Vec<u8>]) -> Result<(), ChangeError> {
-        for batch in keys.chunks(BATCH_ROWS_MAX) {
-            let removal = |key: &Vec<u8>| DurableChange::remove(Table::Settings, key.clone());
-            self.durable.change(batch.iter().map(removal).collect::<Vec<_>>()).await?;
-        }
-        Ok(())
+        Ok(files)
     }
 }
 
-fn key(account: &str, file: FileId) -> Vec<u8> {
-    key_of(account, &[PREFIX, file.file_name().as_bytes()].concat())
-}
+impl RowKey for FileId {
+    type Parsed = Self;
 
-fn parse_row(rest: &[u8], row: &[u8]) -> Option<AccountFile> {
-    let name = std::str::from_utf8(rest.strip_prefix(PREFIX)?).ok()?;
-    Some(AccountFile { file: FileId::from_file_name(name)?, bytes: from_bytes(row).ok()? })
+    fn write(&self, out: &mut Vec<u8>) {
+        self.file_name().as_str().write(out);
+    }
+
+    fn parse(bytes: &[u8]) -> Option<Self> {
+        Self::from_file_name(str::from_utf8(bytes).ok()?)
+    }
 }
 
 /// Checks whether an account may store a new file of size `bytes`. Together with the account's
@@ -161,8 +138,10 @@ mod tests {
     fn uploaded_file_rows_keep_their_wire_format() {
         let mut wire_format = WireFormatTest::load("upload", "stored");
         let slot = slot::open(b"", &slot::seal(b"", 300, 1, "a/b", 7)).expect("a slot");
-        wire_format.check_encoding("a key", &key("romeo@example.org", slot.file));
-        wire_format.check_encoding("a row", &to_stdvec(&300_u64).expect("a number"));
+        let change = UPLOADS.put("romeo@example.org", &slot.file, &300);
+        wire_format.check_encoding("a key", &change.stored_key()[1..]);
+        wire_format.check_encoding("a row", change.value().expect("a value"));
+        assert_eq!(UPLOADS.row_of(&change), Some(("romeo@example.org", slot.file)));
         wire_format.finish();
     }
 
@@ -187,10 +166,6 @@ mod tests {
             Err(101),
             "the smallest file takes some space"
         );
-        let row = to_stdvec(&300_u64).expect("a number");
-        let key = key("a@b", file(7));
-        assert_eq!(parse_row(&key[4..], &row), Some(AccountFile { file: file(7), bytes: 300 }));
-        assert_eq!(parse_row(b"another setting", &row), None);
     }
 
     #[test]

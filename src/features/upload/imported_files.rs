@@ -1,13 +1,15 @@
 //! Files that were uploaded to another server, and whose links go on working here.
 //!
-//! An imported file is stored, copied and removed like any other. A row of the durable table
-//! `Settings` leads from its old link to its slot. The link is recognised by its end, the random
+//! An imported file is stored, copied and removed like any other. A row of a durable table
+//! leads from its old link to its slot. The link is recognised by its end, the random
 //! part and the file name, so the path before it may be whatever the other server had.
 
+use bytes::Bytes;
 use jabiru_sasl::hash::HashFunction;
-use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
-use jabiru_store::{Table, key_of};
+use jabiru_store::schema::Place;
+use jabiru_store::table::GlobalTable;
 use jabiru_util::percent::decode_percent;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_util::warn;
@@ -15,11 +17,13 @@ use serde::{Deserialize, Serialize};
 use tokio::fs::File;
 use tokio::io::AsyncReadExt;
 
+use crate::upload::account_files::BATCH_ROWS_MAX;
 use crate::upload::slot::{self, FilePurpose, UploadSlot};
 use crate::upload::{PutError, Uploads};
 
-/// The first part of the key of each link's row. A hash of the link follows.
-const LINKS: &str = "imported files";
+/// The token of each imported file's slot, by [`link_key`].
+pub(super) const LINKS: GlobalTable<[u8], Bytes> =
+    GlobalTable::global(41, "imported files").stored_at(Place::settings("imported files"));
 
 /// Minimum length of a link's random part: the least that ejabberd allows (`secret_length`). A file
 /// with a shorter one is not imported, because its link could be guessed.
@@ -27,9 +31,6 @@ pub const RANDOM_PART_BYTES_MIN: usize = 8;
 
 /// Number of bytes that are copied at a time.
 const COPY_BYTES: usize = 256 << 10;
-
-/// Number of rows that are read at a time. This is an unmeasured default.
-const BATCH_ROWS_MAX: usize = 256;
 
 /// A file of another server. Part of the protocol of the control socket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,7 +82,7 @@ pub enum FileImportError {
 /// The key of a link's row. It is a hash because a file name may be long.
 fn link_key(random_part: &str, name: Option<&str>) -> Vec<u8> {
     let link = format!("{random_part}/{}", name.unwrap_or_default());
-    key_of(LINKS, &HashFunction::Sha256.hmac(LINKS.as_bytes(), link.as_bytes()))
+    HashFunction::Sha256.hmac(b"imported files", link.as_bytes()).to_vec()
 }
 
 impl Uploads {
@@ -99,7 +100,7 @@ impl Uploads {
         (is_dry, pending_bytes): (bool, u64),
     ) -> Result<FileImportOutcome, FileImportError> {
         let key = link_key(&file.random_part, file.name.as_deref());
-        if self.durable.get(Table::Settings, &key)?.is_some() {
+        if self.durable.global().get(&LINKS, &key)?.is_some() {
             return Ok(FileImportOutcome::Known);
         }
         let size = content.metadata().await.map_err(FileImportError::Read)?.len();
@@ -130,7 +131,7 @@ impl Uploads {
         if let Some(account) = &file.account {
             self.account_files.add(account, slot.file, size).await?;
         }
-        self.durable.change([DurableChange::put(Table::Settings, key, token)]).await?;
+        self.durable.change([LINKS.put(&key, &token.into())]).await?;
         Ok(FileImportOutcome::Stored)
     }
 
@@ -147,7 +148,7 @@ impl Uploads {
             return Ok(None);
         }
         for name in [Some(&*name), None] {
-            if let Some(token) = self.durable.get(Table::Settings, &link_key(&random_part, name))? {
+            if let Some(token) = self.durable.global().get(&LINKS, &link_key(&random_part, name))? {
                 return Ok(self.slot_of_row(&token));
             }
         }
@@ -160,7 +161,7 @@ impl Uploads {
 
     /// Removes the links of imported files that have expired. One node does that for the cluster.
     pub(super) async fn remove_expired_links(&self) {
-        if self.cluster.members().home_node(LINKS.as_bytes()) == self.cluster.me().id
+        if self.durable.global().is_home_node(&LINKS)
             && let Err(error) = self.try_remove_expired_links().await
         {
             warn!(%error, "cannot remove the links of imported files that have expired");
@@ -170,13 +171,12 @@ impl Uploads {
     async fn try_remove_expired_links(&self) -> Result<(), ChangeError> {
         let mut from = Some(Vec::new());
         while let Some(key) = from {
-            let (rows, next) =
-                self.durable.scan_owner(Table::Settings, LINKS, &key, BATCH_ROWS_MAX)?;
-            let expired = rows.iter().filter(|(_, token)| self.slot_of_row(token).is_none());
-            let keys: Vec<Vec<u8>> = expired.map(|(key, _)| key_of(LINKS, key)).collect();
-            self.account_files.remove(&keys).await?;
+            let page = self.durable.global().page(&LINKS, &key, BATCH_ROWS_MAX)?;
+            let expired = page.rows.iter().filter(|(_, token)| self.slot_of_row(token).is_none());
+            let removals: Vec<_> = expired.map(|(key, _)| LINKS.remove(key)).collect();
+            self.change_in_batches(&removals).await?;
             tokio::task::yield_now().await;
-            from = next;
+            from = page.next;
         }
         Ok(())
     }
@@ -191,8 +191,10 @@ mod tests {
     #[test]
     fn links_of_imported_files_keep_their_wire_format() {
         let mut wire_format = WireFormatTest::load("upload", "imported");
-        wire_format.check_encoding("a link", &link_key("0123456789", Some("a.png")));
-        wire_format.check_encoding("a link with any name", &link_key("0123456789", None));
+        for (what, name) in [("a link", Some("a.png")), ("a link with any name", None)] {
+            let change = LINKS.remove(&link_key("0123456789", name));
+            wire_format.check_encoding(what, &change.stored_key()[1..]);
+        }
         wire_format.finish();
     }
 }

@@ -21,7 +21,6 @@ mod retention;
 pub mod slot;
 pub mod slot_requests;
 
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::path::PathBuf;
@@ -30,7 +29,11 @@ use std::time::Duration;
 
 use jabiru_cluster::handle::Cluster;
 use jabiru_session_manager::cluster_secret::ClusterSecret;
-use jabiru_store::{DurableTables, owner_of};
+use jabiru_store::DurableTables;
+use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::engine::StoreError;
+use jabiru_store::schema::TableSchema;
+use jabiru_util::account_queues::AccountQueues;
 use jabiru_util::units::Size;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_util::warn;
@@ -39,7 +42,9 @@ use tokio::fs::File;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::spawn_blocking;
 
-use crate::upload::account_files::{AccountFile, AccountFiles, check_quota};
+use crate::upload::account_files::{
+    AccountFile, AccountFiles, BATCH_ROWS_MAX, UPLOADS, check_quota,
+};
 use crate::upload::config::Config;
 use crate::upload::daily_uploads::DailyUploads;
 use crate::upload::disk_space::{DiskSpace, FileOrigin};
@@ -47,6 +52,9 @@ use crate::upload::files::{PartialFile, UploadFiles};
 use crate::upload::node_requests::{UploadSlotGrant, UploadSlotRequest};
 use crate::upload::retention::Retention;
 use crate::upload::slot::{FilePurpose, UPLOAD_START_SECONDS_MAX, UploadSlot};
+
+pub(crate) const TABLES: &[TableSchema] =
+    &[UPLOADS.schema(), account_end::DELETED.schema(), imported_files::LINKS.schema()];
 
 /// Maximum number of uploads and downloads at a time; further ones are refused. Each transfer uses
 /// a few buffers of 32 KiB.
@@ -91,9 +99,8 @@ pub struct Uploads {
     pub disk_space: Arc<DiskSpace>,
     daily_uploads: Mutex<DailyUploads>,
     account_files: AccountFiles,
-    /// Locks that ensure that an account's slots are granted one at a time, so that each quota
-    /// check sees all earlier slots. The hash of the account selects the lock.
-    grant_locks: [tokio::sync::Mutex<()>; 32],
+    /// An account's slots are granted one at a time, so that each quota check sees all earlier ones.
+    grant_queues: Arc<AccountQueues>,
     transfer_permits: Arc<Semaphore>,
     fetch_permits: Semaphore,
 }
@@ -127,7 +134,9 @@ impl From<io::Error> for PutError {
 }
 
 impl Uploads {
-    /// Opens the file storage in `folder`. `account_bytes_max` limits the total size of one
+    /// Opens the file storage in `folder`, and serves other nodes.
+    ///
+    /// `account_bytes_max` limits the total size of one
     /// account's files. If it is 0, the limit is the larger of two values: a quarter of
     /// `[upload] bytes_max`, and the account's daily upload limit.
     ///
@@ -148,7 +157,7 @@ impl Uploads {
         let disk_space = DiskSpace::new(folder.clone(), config.free_bytes_min.map_or(0, bytes));
         let retention = Retention::new(config);
         let files = UploadFiles::new(folder, retention, config.bytes_max.bytes() as u64)?;
-        Ok(Arc::new(Self {
+        let uploads = Arc::new(Self {
             config: config.clone(),
             retention,
             account_bytes_max,
@@ -159,10 +168,12 @@ impl Uploads {
             disk_space,
             daily_uploads: Mutex::default(),
             account_files: AccountFiles::new(Arc::clone(&durable)),
-            grant_locks: Default::default(),
+            grant_queues: Arc::default(),
             transfer_permits: Arc::new(Semaphore::new(TRANSFERS_MAX)),
             fetch_permits: Semaphore::new(FETCHES_MAX),
-        }))
+        });
+        uploads.serve();
+        Ok(uploads)
     }
 
     /// Removes expired files regularly; never returns.
@@ -252,19 +263,15 @@ impl Uploads {
         &self,
         request: &UploadSlotRequest,
         purpose: FilePurpose,
-    ) -> UploadSlotGrant {
+    ) -> Result<UploadSlotGrant, StoreError> {
         let UploadSlotRequest { account, size, media_type } = request;
-        let mut hasher = DefaultHasher::new();
-        account.hash(&mut hasher);
-        let index = usize::try_from(hasher.finish() % self.grant_locks.len() as u64).unwrap_or(0);
-        let _guard = match self.grant_locks.get(index) {
-            Some(lock) => Some(lock.lock().await),
-            None => None,
-        };
+        let files = self.account_files.of(account).await?;
         let now = now_seconds();
-        let files = self.account_files.of(account);
-        check_quota(&files, (*size, self.account_bytes_max), self.retention, now)
-            .map_err(|expires_at| expires_at + 1)?;
+        if let Err(expires_at) =
+            check_quota(&files, (*size, self.account_bytes_max), self.retention, now)
+        {
+            return Ok(Err(expires_at + 1));
+        }
         let is_kept_profile = |entry: &&AccountFile| {
             entry.file.purpose() == FilePurpose::Profile
                 && self.retention.expires_at(entry.file) > now
@@ -277,10 +284,9 @@ impl Uploads {
             true => purpose,
             false => FilePurpose::Message,
         };
-        {
-            let bytes_max = self.config.account_bytes_per_day_max.bytes() as u64;
-            let mut daily_uploads = self.daily_uploads.lock();
-            daily_uploads.count_upload(account, *size, bytes_max, now)?;
+        let bytes_max = self.config.account_bytes_per_day_max.bytes() as u64;
+        if let Err(later) = self.daily_uploads.lock().count_upload(account, *size, bytes_max, now) {
+            return Ok(Err(later));
         }
         let secret = *self.cluster_secret.secret();
         let (stamp, media_type) = (purpose.stamp(now), slot::valid_media_type(media_type));
@@ -290,39 +296,39 @@ impl Uploads {
         {
             warn!(%error, "cannot record an uploaded file: it does not count towards its account's limit");
         }
-        Ok(token)
+        Ok(Ok(token))
     }
 
     /// Removes the records of expired files and of slots that were never used. Handles only the
     /// accounts that have this node as their home node.
-    async fn remove_stale_records(self: &Arc<Self>) {
+    async fn remove_stale_records(&self) {
         let (now, retention) = (now_seconds(), self.retention);
         let is_expired = move |entry: &AccountFile| retention.expires_at(entry.file) < now;
-        let uploads = Arc::clone(self);
-        let find_due = move || {
-            let (members, me) = (uploads.cluster.members(), uploads.cluster.me().id);
-            let is_due = |entry: &AccountFile| {
-                let age = now.saturating_sub(entry.file.granted_at());
-                is_expired(entry) || UNUSED_AFTER.contains(&age)
-            };
-            uploads
-                .account_files
-                .find_all(|key, entry| is_due(entry) && members.home_node(owner_of(key)) == me)
+        let members = self.cluster.members();
+        let is_due = |account: &str, entry: &AccountFile| {
+            let age = now.saturating_sub(entry.file.granted_at());
+            (is_expired(entry) || UNUSED_AFTER.contains(&age))
+                && members.home_node(account.as_bytes()) == members.me()
         };
-        let files = match spawn_blocking(find_due).await {
-            Ok(Ok(files)) => files,
-            // the panic was logged already
-            Err(_) => return,
-            Ok(Err(error)) => return warn!(%error, "cannot read the records of uploaded files"),
+        let files = match self.account_files.find_all(is_due).await {
+            Ok(files) => files,
+            Err(error) => return warn!(%error, "cannot read the records of uploaded files"),
         };
-        let mut keys = Vec::new();
-        for (key, file) in files {
-            if is_expired(&file) || self.is_missing_everywhere(file).await {
-                keys.push(key);
+        let mut removals = Vec::new();
+        for (account, entry) in files {
+            if is_expired(&entry) || self.is_missing_everywhere(entry).await {
+                removals.push(UPLOADS.remove(&account, &entry.file));
             }
         }
-        if let Err(error) = self.account_files.remove(&keys).await {
+        if let Err(error) = self.change_in_batches(&removals).await {
             warn!(%error, "cannot remove the records of deleted files: they still count towards their accounts' limits");
         }
+    }
+
+    async fn change_in_batches(&self, changes: &[DurableChange]) -> Result<(), ChangeError> {
+        for batch in changes.chunks(BATCH_ROWS_MAX) {
+            self.durable.change(batch.to_vec()).await?;
+        }
+        Ok(())
     }
 }

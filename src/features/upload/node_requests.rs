@@ -10,7 +10,7 @@ use bytes::Bytes;
 use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::home_node::rendezvous_hash;
 use jabiru_cluster::node::{NodeId, NodeState};
-use jabiru_cluster::node_request::NodeRequest;
+use jabiru_cluster::services::{Codec, Service};
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, warn};
 use serde::{Deserialize, Serialize};
@@ -21,17 +21,22 @@ use crate::upload::disk_space::FileOrigin;
 use crate::upload::slot::{FileId, FilePurpose, UploadSlot};
 use crate::upload::{PutError, Uploads};
 
-/// The numbers that identify each kind of request between nodes about files.
-mod topic {
-    /// Request to grant an upload slot for a file that a user shares in a chat.
-    pub(super) const GRANT: u8 = 60;
-    /// Request for the part of a file that begins at an offset.
-    pub(super) const PART: u8 = 61;
-    /// Request that the receiving node fetch a file from the sending node, and keep a copy.
-    pub(super) const COPY: u8 = 62;
-    /// Request to grant an upload slot for a file in a user's profile, such as an avatar.
-    pub(super) const GRANT_PROFILE: u8 = 63;
-}
+/// Grants an upload slot for a file that a user shares in a chat.
+const GRANT: Service<UploadSlotRequest, UploadSlotGrant> =
+    Service::new(60, "upload slots", Codec::POSTCARD, Codec::POSTCARD).deadline(ANSWER_TIME_MAX);
+
+/// Grants an upload slot for a file in a user's profile, such as an avatar.
+const GRANT_PROFILE: Service<UploadSlotRequest, UploadSlotGrant> =
+    Service::new(63, "upload slots for profiles", Codec::POSTCARD, Codec::POSTCARD)
+        .deadline(ANSWER_TIME_MAX);
+
+/// Reads the part of a file that begins at an offset: see [`Uploads::read_part`].
+const PART: Service<(FileId, u64), Option<Bytes>> =
+    Service::new(61, "parts of files", Codec::POSTCARD, Codec::POSTCARD).deadline(ANSWER_TIME_MAX);
+
+/// Fetches a file of the given size from the caller, and keeps a copy.
+const COPY: Service<(FileId, u64), FileCopyResult> =
+    Service::new(62, "copies of files", Codec::POSTCARD, Codec::POSTCARD);
 
 /// Maximum size of one part of a file. Each answer carries one part. This is an unmeasured default:
 /// by calculation, one part delays stanzas by two milliseconds on a gigabit link.
@@ -50,7 +55,6 @@ const FETCH_BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 /// asks them in turn, and stops when one has stored the copy. This is an unmeasured default.
 ///
 /// The limit is small because the upload waits for a timeout at each node that does not answer.
-/// Nodes with older versions of the server never answer.
 const COPY_NODES_ASKED_MAX: usize = 3;
 
 /// Request of a client for a slot.
@@ -82,37 +86,21 @@ enum FileCopyResult {
 }
 
 /// Requests a slot from the account's home node, which is the node that tracks the account's quota.
-/// If that node does not answer, for example because it is down or runs an older version, this node
-/// handles the request itself. Returns `None` if that fails too.
+/// If that node does not answer, this node handles the request itself. Returns `None` if that fails
+/// too.
 pub async fn request_slot(
     cluster: &Arc<Cluster>,
     request: &UploadSlotRequest,
     purpose: FilePurpose,
 ) -> Option<UploadSlotGrant> {
-    let topic = match purpose {
-        FilePurpose::Message => topic::GRANT,
-        FilePurpose::Profile => topic::GRANT_PROFILE,
+    let service = match purpose {
+        FilePurpose::Message => GRANT,
+        FilePurpose::Profile => GRANT_PROFILE,
     };
-    let home = cluster.members().home_node(request.account.as_bytes());
-    match send_request(cluster, home, topic, request, ANSWER_TIME_MAX).await {
-        None => send_request(cluster, cluster.me().id, topic, request, ANSWER_TIME_MAX).await,
-        granted => granted,
+    match cluster.call_home(service, &request.account, request).await {
+        Ok(grant) => Some(grant),
+        Err(_) => cluster.call(service, cluster.me().id, request).await.ok(),
     }
-}
-
-async fn send_request<T: for<'a> Deserialize<'a>>(
-    cluster: &Arc<Cluster>,
-    node: NodeId,
-    topic: u8,
-    request: &impl Serialize,
-    timeout: Duration,
-) -> Option<T> {
-    let answer = cluster.request(node, topic, encode(request), timeout).await;
-    postcard::from_bytes(&answer.ok()?).ok()
-}
-
-fn encode(value: &impl Serialize) -> Bytes {
-    postcard::to_stdvec(value).expect("postcard can serialize all its fields").into()
 }
 
 impl Uploads {
@@ -143,11 +131,11 @@ impl Uploads {
         let is_alone = others.is_empty();
         let mut has_failed = false;
         for node in others.into_iter().take(COPY_NODES_ASKED_MAX) {
-            match send_request(&self.cluster, node, topic::COPY, &request, timeout).await {
-                Some(FileCopyResult::Stored) => return Ok(()),
-                Some(FileCopyResult::AlreadyStored) => return Err(PutError::Used),
-                Some(FileCopyResult::Failed) => has_failed = true,
-                None => debug!(%node, "a node did not answer whether it stores a copy of a file"),
+            match self.cluster.call(COPY.deadline(timeout), node, &request).await {
+                Ok(FileCopyResult::Stored) => return Ok(()),
+                Ok(FileCopyResult::AlreadyStored) => return Err(PutError::Used),
+                Ok(FileCopyResult::Failed) => has_failed = true,
+                Err(_) => debug!(%node, "a node did not answer whether it stores a copy of a file"),
             }
         }
         if has_failed {
@@ -184,9 +172,7 @@ impl Uploads {
     }
 
     async fn fetch_part(&self, from: NodeId, file: FileId, offset: u64) -> io::Result<Bytes> {
-        let request = (file, offset);
-        let part = send_request(&self.cluster, from, topic::PART, &request, ANSWER_TIME_MAX).await;
-        let part: Option<Bytes> = part.flatten();
+        let part = self.cluster.call(PART, from, &(file, offset)).await.ok().flatten();
         part.filter(|part| !part.is_empty()).ok_or_else(|| ErrorKind::NotFound.into())
     }
 
@@ -211,10 +197,7 @@ impl Uploads {
         }
         for node in self.copy_nodes(file) {
             // request the part after the last byte, which is empty if the node has the file
-            let part: Option<Option<Bytes>> =
-                send_request(&self.cluster, node, topic::PART, &(file, bytes), ANSWER_TIME_MAX)
-                    .await;
-            if part != Some(None) {
+            if self.cluster.call(PART, node, &(file, bytes)).await != Ok(None) {
                 return false;
             }
         }
@@ -233,33 +216,32 @@ impl Uploads {
         }
     }
 
-    /// Answers another node's request about uploaded files, and returns `None`. A request about
-    /// anything else is returned unchanged, for the caller to handle.
-    pub fn answer(self: &Arc<Self>, request: NodeRequest) -> Option<NodeRequest> {
-        let uploads = Arc::clone(self);
-        match request.topic {
-            topic::GRANT | topic::GRANT_PROFILE => {
-                let Ok(slot_request) = postcard::from_bytes(&request.body) else { return None };
-                let purpose = match request.topic {
-                    topic::GRANT_PROFILE => FilePurpose::Profile,
-                    _ => FilePurpose::Message,
-                };
-                spawn(async move {
-                    request.answer(encode(&uploads.grant_slot(&slot_request, purpose).await));
+    /// Registers the services for uploaded files.
+    pub(super) fn serve(self: &Arc<Self>) {
+        for (service, purpose) in
+            [(GRANT, FilePurpose::Message), (GRANT_PROFILE, FilePurpose::Profile)]
+        {
+            self.cluster.serve(service, self, move |uploads, request, reply| {
+                let (queues, account) =
+                    (Arc::clone(&uploads.grant_queues), request.account.clone());
+                // without an answer, also if the queue is full, the call fails
+                let _ = queues.push(&account, async move {
+                    match uploads.grant_slot(&request, purpose).await {
+                        Ok(grant) => reply.send(&grant),
+                        Err(error) => warn!(%error, "cannot read the records of uploaded files"),
+                    }
                 });
-            }
-            topic::PART => drop(spawn(async move {
-                let Ok((file, offset)) = postcard::from_bytes(&request.body) else { return };
-                request.answer(encode(&uploads.read_part(file, offset).await));
-            })),
-            topic::COPY => drop(spawn(async move {
-                let Ok((file, size)) = postcard::from_bytes(&request.body) else { return };
-                let result = uploads.store_copy(request.from, file, size).await;
-                request.answer(encode(&result));
-            })),
-            _ => return Some(request),
+            });
         }
-        None
+        self.cluster.serve_async(PART, self, |uploads, (file, offset)| async move {
+            uploads.read_part(file, offset).await
+        });
+        self.cluster.serve(COPY, self, |uploads, (file, size), reply| {
+            spawn(async move {
+                let result = uploads.store_copy(reply.from(), file, size).await;
+                reply.send(&result);
+            });
+        });
     }
 }
 
@@ -276,7 +258,7 @@ mod tests {
         where
             T: Serialize + for<'a> Deserialize<'a> + std::fmt::Debug,
         {
-            let write = |value: &T| encode(value).to_vec();
+            let write = |value: &T| (Codec::POSTCARD.encode)(value).to_vec();
             wire_format.check_codec(name, value, write, |bytes| postcard::from_bytes(bytes).ok());
         }
         let mut wire_format = WireFormatTest::load("upload", "questions");
@@ -297,9 +279,11 @@ mod tests {
             "kept",
             &[FileCopyResult::Stored, FileCopyResult::AlreadyStored, FileCopyResult::Failed],
         );
-        wire_format
-            .check_encoding("topics: grant, part, keep", &[topic::GRANT, topic::PART, topic::COPY]);
-        wire_format.check_encoding("topic: grant for a profile", &[topic::GRANT_PROFILE]);
+        wire_format.check_encoding(
+            "topics: grant, part, keep",
+            &[GRANT.topic(), PART.topic(), COPY.topic()],
+        );
+        wire_format.check_encoding("topic: grant for a profile", &[GRANT_PROFILE.topic()]);
         wire_format.finish();
     }
 }

@@ -39,9 +39,6 @@ const NAME_BYTES_MAX: usize = 200;
 
 /// The bit of [`FileId::stamp`] that marks profile files, such as avatars. The other bits hold the
 /// time at which the slot was granted.
-///
-/// Earlier versions of the server do not know this bit. They read a marked stamp as a time in the
-/// far future, so they do not delete the file as old.
 const PROFILE_BIT: u64 = 1 << 36;
 
 /// What a file is for (XEP-0363 §5).
