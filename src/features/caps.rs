@@ -8,6 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use jabiru_router::extension::{Extension, ExtensionInfo, IqAddressee, IqContext, IqResult};
 use jabiru_xml::element::Element;
+use jabiru_xmpp::data_form::{FORM_TYPE, SubmittedField, unchecked_fields};
 use jabiru_xmpp::namespaces::{CAPS, CLIENT, DATA, DISCO_INFO};
 use jabiru_xmpp::stanza::Stanza;
 use memchr::memmem;
@@ -158,16 +159,16 @@ pub fn hash_input(info: &Element) -> String {
 
 /// The part of [`hash_input`] that describes a form: its type, then each field with its values.
 fn form_text(form: &Element) -> String {
-    let is_type = |field: &Element| field.attribute("var") == Some("FORM_TYPE");
-    let values = |field: &Element| {
-        sorted_texts(field, "value", DATA, |value| format!("{}<", value.own_text())).concat()
+    let is_type = |field: &SubmittedField<'_>| field.var() == FORM_TYPE;
+    let values = |field: SubmittedField<'_>| {
+        let mut values: Vec<String> = field.lines().map(|value| value + "<").collect();
+        values.sort_unstable();
+        values.concat()
     };
-    let kind = form.elements().find(|field| is_type(field)).map(values).unwrap_or_default();
-    let mut fields: Vec<String> = form
-        .elements()
-        .filter(|field| field.is("field", DATA) && !is_type(field))
-        .map(|field| format!("{}<{}", field.attribute("var").unwrap_or_default(), values(field)))
-        .collect();
+    let kind = unchecked_fields(form).find(is_type).map(values).unwrap_or_default();
+    let fields = unchecked_fields(form).filter(|field| !is_type(field));
+    let mut fields: Vec<String> =
+        fields.map(|field| format!("{}<{}", field.var(), values(field))).collect();
     fields.sort_unstable();
     kind + &fields.concat()
 }

@@ -2,7 +2,8 @@
 
 use jabiru_router::extension::{Extension, ExtensionInfo};
 use jabiru_xml::element::Element;
-use jabiru_xmpp::namespaces::{DATA, SERVER_INFO};
+use jabiru_xmpp::data_form::{Field, FieldType, Form};
+use jabiru_xmpp::namespaces::SERVER_INFO;
 use serde::{Deserialize, Serialize};
 
 use crate::config::Setting;
@@ -58,14 +59,10 @@ impl Extension for ContactAddresses {
         ];
         let mut published = addresses.into_iter().filter(|(_, uris)| !uris.is_empty()).peekable();
         published.peek()?;
-        let value = |text: &str| Element::new("value", DATA).text(text);
-        let field = |name| Element::new("field", DATA).attr("var", name);
-        let kind = field("FORM_TYPE").attr("type", "hidden").child(value(SERVER_INFO));
-        let form = Element::new("x", DATA).attr("type", "result").child(kind);
-        Some(published.fold(form, |form, (purpose, uris)| {
-            let field = field(purpose).attr("type", "list-multi");
-            form.child(uris.iter().fold(field, |field, uri| field.child(value(uri))))
-        }))
+        let field = |(purpose, uris): (&str, &Vec<String>)| {
+            Field::new(purpose, FieldType::ListMulti).values(uris)
+        };
+        Some(Form::result().form_type(SERVER_INFO).fields(published.map(field)).into())
     }
 }
 

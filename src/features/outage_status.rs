@@ -3,7 +3,7 @@
 
 use jabiru_router::extension::{Extension, ExtensionInfo};
 use jabiru_xml::element::Element;
-use jabiru_xmpp::namespaces::DATA;
+use jabiru_xmpp::data_form::{Field, FieldType, Form};
 
 /// `[xep] outage_status_urls`: URLs of a file that tells clients about outages.
 pub type OutageStatusUrls = Vec<String>;
@@ -30,12 +30,8 @@ impl Extension for OutageStatus {
         if self.urls.is_empty() {
             return None;
         }
-        let value = |text: &str| Element::new("value", DATA).text(text);
-        let field = |name| Element::new("field", DATA).attr("var", name);
-        let kind = field("FORM_TYPE").attr("type", "hidden").child(value(FORM_TYPE));
-        let addresses = field("external-status-addresses").attr("type", "list-multi");
-        let addresses = self.urls.iter().fold(addresses, |field, url| field.child(value(url)));
-        Some(Element::new("x", DATA).attr("type", "result").child(kind).child(addresses))
+        let addresses = Field::new("external-status-addresses", FieldType::ListMulti);
+        Some(Form::result().form_type(FORM_TYPE).field(addresses.values(&self.urls)).into())
     }
 }
 

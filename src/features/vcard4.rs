@@ -6,9 +6,10 @@ use jabiru_router::extension::{
     Answer, Extension, ExtensionInfo, IqAddressee, IqContext, IqReply, IqResult,
 };
 use jabiru_xml::element::Element;
+use jabiru_xmpp::data_form::{Field, Form};
 use jabiru_xmpp::error::StanzaCondition;
 use jabiru_xmpp::kind::{IqType, Kind};
-use jabiru_xmpp::namespaces::{DATA, VCARD4, VCARD4_NODE};
+use jabiru_xmpp::namespaces::{VCARD4, VCARD4_NODE};
 use jabiru_xmpp::stanza::{ChildName, Stanza};
 
 use crate::pep::request::PubsubRequest;
@@ -105,7 +106,5 @@ fn get(cx: &IqContext<'_>, request: &Stanza) -> IqResult {
 
 /// Publish options that let everyone read the vCard (XEP-0222), as XEP-0292 requires.
 fn public_options() -> Element {
-    let value = Element::new("value", DATA).text("open");
-    let field = Element::new("field", DATA).attr("var", "pubsub#access_model").child(value);
-    Element::new("x", DATA).attr("type", "submit").child(field)
+    Form::submission().field(Field::untyped("pubsub#access_model").value("open")).into()
 }

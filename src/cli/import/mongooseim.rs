@@ -9,6 +9,7 @@ use jabiru_features::pep::options::PUBLISH_OPTIONS;
 use jabiru_router::archive::config::ArchivePolicy;
 use jabiru_xml::element::Element;
 use jabiru_xml::escape::{escape_text, write_attribute};
+use jabiru_xmpp::data_form::{FORM_TYPE, Field, Form};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::namespaces::CLIENT;
 use jabiru_xmpp::stanza::Stanza;
@@ -16,7 +17,6 @@ use serde_json::Value;
 
 use crate::cli::import::archived_message::{archive_result, room_message};
 use crate::cli::import::erlang::{self, ErlangTerm};
-use crate::cli::import::options::{form_field, submitted_form};
 use crate::cli::import::source::scram_credentials;
 use crate::cli::import::sql::row::SqlRow;
 use crate::cli::import::stored_xml::{
@@ -221,15 +221,14 @@ pub(super) fn push_subscription(row: &SqlRow) -> XmlResult {
     let at = row.text("created_at").parse::<u64>().unwrap_or_default() / 1_000_000;
     let form = json_term(row.text("form"));
     let form = form.as_ref().and_then(ErlangTerm::properties).ok_or("its form cannot be read")?;
-    let fields = form.iter().filter(|(name, _)| *name != "FORM_TYPE");
+    let fields = form.iter().filter(|(name, _)| *name != FORM_TYPE);
     let fields = fields.map(|(name, value)| {
-        form_field(
-            name,
-            value.text().into_iter().chain(value.parts().iter().filter_map(ErlangTerm::text)),
-        )
+        let values = value.parts().iter().filter_map(ErlangTerm::text);
+        Field::untyped(name).values(value.text()).values(values)
     });
-    let fields = std::iter::once(form_field("FORM_TYPE", [PUBLISH_OPTIONS])).chain(fields);
-    Ok(push_registration(service, node, "", at, (!form.is_empty()).then(|| submitted_form(fields))))
+    let options = Form::submission().field(Field::untyped(FORM_TYPE).value(PUBLISH_OPTIONS));
+    let options = (!form.is_empty()).then(|| options.fields(fields).into());
+    Ok(push_registration(service, node, "", at, options))
 }
 
 #[cfg(test)]

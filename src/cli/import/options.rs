@@ -4,7 +4,8 @@
 use jabiru_admin::import::PIE;
 use jabiru_admin::import_elements::close_room;
 use jabiru_xml::element::Element;
-use jabiru_xmpp::namespaces::{CLIENT, DATA, MUC_ADMIN, PUBSUB_OWNER};
+use jabiru_xmpp::data_form::{Field, Form};
+use jabiru_xmpp::namespaces::{CLIENT, MUC_ADMIN, PUBSUB_OWNER};
 
 use crate::cli::import::erlang::ErlangTerm;
 use crate::cli::import::ledger::{Fields, left_out};
@@ -104,16 +105,6 @@ pub(super) fn may_be_ban(name: &str) -> bool {
     BANNING_WORDS.iter().any(|word| name.contains(word))
 }
 
-/// A field of a data form (XEP-0004).
-pub(super) fn form_field<'a>(var: &str, values: impl IntoIterator<Item = &'a str>) -> Element {
-    let values = values.into_iter().map(|value| Element::new("value", DATA).text(value));
-    values.fold(Element::new("field", DATA).attr("var", var), Element::child)
-}
-
-pub(super) fn submitted_form(fields: impl Iterator<Item = Element>) -> Element {
-    fields.fold(Element::new("x", DATA).attr("type", "submit"), Element::child)
-}
-
 /// The configuration of a PEP node. The names of `options` lack the prefix `pubsub#`. The node that
 /// stores it names the options that it does not support, and closes an unknown access model.
 pub(super) fn node_configuration<'a>(
@@ -128,17 +119,18 @@ pub(super) fn node_configuration<'a>(
             _ if is_usual || IGNORED_NODE_OPTIONS.contains(&name) => return None,
             _ => value,
         };
-        Some(form_field(&format!("pubsub#{name}"), value.0.iter().map(String::as_str)))
+        Some(Field::untyped(&format!("pubsub#{name}")).values(value.0))
     });
     let configure = Element::new("configure", PUBSUB_OWNER).attr("node", node);
-    Element::new("pubsub", PUBSUB_OWNER).child(configure.child(submitted_form(fields)))
+    Element::new("pubsub", PUBSUB_OWNER)
+        .child(configure.child(Form::submission().fields(fields).into()))
 }
 
 /// A persistent chat room whose options are being converted.
 pub(super) struct RoomBuilder {
     /// The options as the other server names them.
     options: Fields<OptionValue>,
-    fields: Vec<Element>,
+    fields: Vec<Field>,
     affiliations: Vec<Element>,
     subject: Option<Element>,
     /// Why the room is closed to all but its members.
@@ -150,7 +142,7 @@ impl RoomBuilder {
     pub(super) fn new(options: Fields<OptionValue>) -> Self {
         Self {
             options,
-            fields: vec![form_field("muc#roomconfig_persistentroom", ["1"])],
+            fields: vec![Field::untyped("muc#roomconfig_persistentroom").value("1")],
             affiliations: Vec::new(),
             subject: None,
             restriction: None,
@@ -175,7 +167,7 @@ impl RoomBuilder {
 
     /// Sets the field `muc#roomconfig_NAME`.
     pub(super) fn set(&mut self, name: &str, value: &str) {
-        self.fields.push(form_field(&format!("muc#roomconfig_{name}"), [value]));
+        self.fields.push(Field::untyped(&format!("muc#roomconfig_{name}")).value(value));
     }
 
     pub(super) fn set_flag(&mut self, name: &str, is_on: bool) {
@@ -243,7 +235,7 @@ impl RoomBuilder {
         });
         let list = Element::new("query", MUC_ADMIN);
         let list = self.affiliations.into_iter().fold(list, Element::child);
-        let room = Element::new("room", PIE).child(submitted_form(self.fields.into_iter()));
+        let room = Element::new("room", PIE).child(Form::submission().fields(self.fields).into());
         let room = self.subject.into_iter().fold(room.child(list), Element::child);
         let room = self.restriction.iter().fold(room, |room, why| close_room(room, why));
         std::iter::once(ImportRecord::Data(room)).chain(self.remarks).chain(left).collect()

@@ -3,6 +3,7 @@
 use jabiru_router::archive::config::ArchivePolicy;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_xml::element::Element;
+use jabiru_xmpp::data_form::{FORM_TYPE, unchecked_fields};
 use jabiru_xmpp::date;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::Jid;
@@ -81,12 +82,8 @@ fn read_form(
     if form.attribute("type") != Some("submit") {
         return Err(bad);
     }
-    let fields = form.elements().filter(|child| child.is("field", DATA));
-    for field in fields {
-        let values =
-            field.elements().filter(|child| child.is("value", DATA)).map(Element::own_text);
-        let values: Vec<String> = values.filter(|value| !value.is_empty()).collect();
-        let var = field.attribute("var").unwrap_or_default();
+    for field in unchecked_fields(form) {
+        let (var, values) = (field.var(), field.values().collect::<Vec<_>>());
         if var == "ids" && values.len() <= IDS_MAX {
             query.ids = values.iter().map(|id| find(id)).collect::<Result<_, _>>()?;
             continue;
@@ -96,14 +93,14 @@ fn read_form(
             if values.is_empty() { continue } else { return Err(bad) }
         };
         match var {
-            "FORM_TYPE" if value == MAM => {}
+            FORM_TYPE if value == MAM => {}
             "with" => query.with = Some(Jid::parse(value).map_err(|_| bad)?),
             "start" => query.start = Some(parse_time(value)?),
             // clients see times in milliseconds: include all messages of the last millisecond
             "end" => query.end = Some(parse_time(value)?.saturating_add(999)),
             "after-id" => query.after = Some(find(value)?),
             "before-id" => query.before = Some(find(value)?),
-            "FORM_TYPE" => return Err(bad),
+            FORM_TYPE => return Err(bad),
             _ => return Err(StanzaCondition::FeatureNotImplemented.into()),
         }
     }

@@ -4,45 +4,29 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use jabiru_xml::element::Element;
+use jabiru_xmpp::data_form::{Field, FieldType, Form};
 use jabiru_xmpp::date::utc_millis;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{Kind, MessageType};
-use jabiru_xmpp::namespaces::{CLIENT, DATA, DELAY, FORWARD, MAM, RESULT_SET, VALIDATE};
+use jabiru_xmpp::namespaces::{CLIENT, DELAY, FORWARD, MAM, RESULT_SET, VALIDATE};
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::archive::store::paging::ArchivePage;
 use crate::archive::store::preferences::ArchivePreferences;
 use crate::archive::store::record::ArchiveEntry;
 
-/// Fields of the query form and their types (XEP-0313 §4.1.5).
-const FIELDS: [(&str, &str); 6] = [
-    ("with", "jid-single"),
-    ("start", "text-single"),
-    ("end", "text-single"),
-    ("before-id", "text-single"),
-    ("after-id", "text-single"),
-    ("ids", "list-multi"),
-];
-
-/// The form with the fields that a query can have.
+/// The form with the fields that a query can have (XEP-0313 §4.1.5).
 pub fn query_form() -> Element {
-    let field =
-        |var: &str, kind: &str| Element::new("field", DATA).attr("var", var).attr("type", kind);
-    let value = Element::new("value", DATA).text(MAM);
-    let form = Element::new("x", DATA).attr("type", "form");
-    let form = form.child(field("FORM_TYPE", "hidden").child(value));
-    let form = FIELDS.iter().fold(form, |form, (var, kind)| {
-        let field = field(var, kind);
-        form.child(match *kind {
-            // the field takes any values, not only those that the form lists
-            "list-multi" => {
-                let validate = Element::new("validate", VALIDATE).attr("datatype", "xs:string");
-                field.child(validate.child(Element::new("open", VALIDATE)))
-            }
-            _ => field,
-        })
-    });
-    Element::new("query", MAM).child(form)
+    let texts = ["start", "end", "before-id", "after-id"];
+    // `ids` takes any values, not only those that the form lists
+    let open = Element::new("validate", VALIDATE).attr("datatype", "xs:string");
+    let open = open.child(Element::new("open", VALIDATE));
+    let form = Form::request()
+        .form_type(MAM)
+        .field(Field::new("with", FieldType::JidSingle))
+        .fields(texts.map(|var| Field::new(var, FieldType::TextSingle)))
+        .field(Field::new("ids", FieldType::ListMulti).child(open));
+    Element::new("query", MAM).child(form.into())
 }
 
 /// Builds the `<result/>` element for one archived message (XEP-0313 §4.2). `query` is the client's

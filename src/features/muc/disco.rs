@@ -3,9 +3,10 @@
 use bytes::Bytes;
 use jabiru_router::archive::rooms::RoomArchiveState;
 use jabiru_xml::element::Element;
+use jabiru_xmpp::data_form::{Field, FieldType};
 use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::namespaces::{
-    CLIENT, DATA, DISCO_INFO, DISCO_ITEMS, MAM, MAM_EXTENDED, MODERATION, MUC, OCCUPANT_ID,
+    CLIENT, DISCO_INFO, DISCO_ITEMS, MAM, MAM_EXTENDED, MODERATION, MUC, OCCUPANT_ID,
     OLD_MODERATION, PING, STANZA_ID, VCARD,
 };
 use jabiru_xmpp::stanza::Stanza;
@@ -91,16 +92,9 @@ impl RoomState {
         let subject = shows_subject.then_some(subject.as_str());
         let info = form::info_form(settings, subject, self.occupants().len(), history);
         let hashes = vcard.map(|vcard| avatar_hashes(vcard)).unwrap_or_default();
-        let info = match hashes.is_empty() {
-            true => info,
-            false => {
-                let field = Element::new("field", DATA)
-                    .attr("var", "muc#roominfo_avatarhash")
-                    .attr("type", "text-multi");
-                let value = |hash: String| Element::new("value", DATA).text(hash);
-                info.child(hashes.into_iter().map(value).fold(field, Element::child))
-            }
-        };
+        let avatars = Field::new("muc#roominfo_avatarhash", FieldType::TextMulti);
+        let info: Element =
+            info.fields((!hashes.is_empty()).then(|| avatars.values(hashes))).into();
         let archive: &[&str] = match archive {
             RoomArchiveState::On(_) => &[MAM, MAM_EXTENDED],
             RoomArchiveState::Off | RoomArchiveState::Unavailable => &[],

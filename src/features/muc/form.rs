@@ -1,9 +1,8 @@
 //! The data forms of a room (XEP-0004): configuration, service discovery and voice requests.
 
 use jabiru_xml::element::Element;
-use jabiru_xmpp::data_form::{SubmittedForm, invalid_form};
+use jabiru_xmpp::data_form::{Field, FieldType, Form, SubmittedForm, invalid_form};
 use jabiru_xmpp::error::StanzaError;
-use jabiru_xmpp::namespaces::DATA;
 
 use crate::muc::limits::SETTING_LIMIT;
 use crate::muc::settings::{RoomSettings, Whois};
@@ -13,46 +12,9 @@ pub(super) const VOICE_REQUEST: &str = "http://jabber.org/protocol/muc#request";
 const CONFIGURATION: &str = "http://jabber.org/protocol/muc#roomconfig";
 const INFO: &str = "http://jabber.org/protocol/muc#roominfo";
 
-/// The fields of the configuration form, as `(name, type, label)`. The names omit the prefix
-/// `muc#roomconfig_`.
-const LABELS: [(&str, &str, &str); 12] = [
-    ("roomname", "text-single", "Name"),
-    ("roomdesc", "text-single", "Description"),
-    ("persistentroom", "boolean", "The room stays when all have left"),
-    ("publicroom", "boolean", "The room is in the list of rooms"),
-    ("membersonly", "boolean", "Only members may enter"),
-    ("moderatedroom", "boolean", "Only those with voice may speak"),
-    ("passwordprotectedroom", "boolean", "A password is needed to enter"),
-    ("roomsecret", "text-private", "The password"),
-    ("whois", "list-single", "Who sees real addresses"),
-    ("allowinvites", "boolean", "Members may invite others"),
-    ("changesubject", "boolean", "All with voice may change the subject"),
-    ("maxusers", "list-single", "Maximum number of people"),
-];
-
 /// Choices that the configuration form offers for the maximum number of occupants. The room's
 /// current limit and the service's limit are offered too.
 const OCCUPANT_LIMITS: [u32; 6] = [10, 20, 50, 100, 200, 500];
-
-fn field(var: &str, kind: &str, label: &str, value: &str) -> Element {
-    let field = Element::new("field", DATA).attr("var", var).attr("type", kind);
-    let field = if label.is_empty() { field } else { field.attr("label", label) };
-    field.child(Element::new("value", DATA).text(value))
-}
-
-fn form(kind: &str, form_type: &str) -> Element {
-    let form = Element::new("x", DATA).attr("type", kind);
-    form.child(field("FORM_TYPE", "hidden", "", form_type))
-}
-
-fn option(field: Element, label: &str, value: &str) -> Element {
-    let value = Element::new("value", DATA).text(value);
-    field.child(Element::new("option", DATA).attr("label", label).child(value))
-}
-
-fn bit(value: bool) -> &'static str {
-    if value { "1" } else { "0" }
-}
 
 /// The form field that turns the archive on and off. Clients know this name from Prosody; no XEP
 /// defines it.
@@ -71,44 +33,51 @@ pub(super) fn configuration_form(
     } else {
         settings.occupants_max.min(service_max)
     };
-    let occupants_max = occupants_max.to_string();
-    let title = Element::new("title", DATA).text("Configuration of the room");
-    let form = form("form", CONFIGURATION).child(title);
-    let form = LABELS.into_iter().fold(form, |form, (name, kind, label)| {
-        let value: &str = match name {
-            "roomname" => &settings.name,
-            "roomdesc" => &settings.description,
-            "persistentroom" => bit(settings.is_persistent),
-            "publicroom" => bit(settings.is_public),
-            "membersonly" => bit(settings.is_members_only),
-            "moderatedroom" => bit(settings.is_moderated),
-            "passwordprotectedroom" => bit(!settings.password.is_empty()),
-            "roomsecret" => &settings.password,
-            "whois" if settings.whois == Whois::Anyone => "anyone",
-            "whois" => "moderators",
-            "allowinvites" => bit(settings.members_invite),
-            "changesubject" => bit(settings.anyone_changes_subject),
-            _ => &occupants_max,
-        };
-        let field = field(&format!("muc#roomconfig_{name}"), kind, label, value);
-        form.child(match name {
-            "whois" => option(option(field, "Moderators", "moderators"), "Everybody", "anyone"),
-            "maxusers" => {
-                let mut limits: Vec<u32> =
-                    OCCUPANT_LIMITS.into_iter().filter(|limit| *limit < service_max).collect();
-                limits.push(service_max);
-                let limits = limits.into_iter().map(|limit| limit.to_string());
-                let is_missing = limits.clone().all(|limit| limit != occupants_max);
-                let limits = limits.chain(is_missing.then(|| occupants_max.clone()));
-                limits.fold(field, |field, limit| option(field, &limit, &limit))
-            }
-            _ => field,
-        })
-    });
+    let mut limits: Vec<u32> =
+        OCCUPANT_LIMITS.into_iter().filter(|limit| *limit < service_max).collect();
+    limits.push(service_max);
+    if !limits.contains(&occupants_max) {
+        limits.push(occupants_max);
+    }
+    let var = |name: &str| format!("muc#roomconfig_{name}");
+    let field =
+        |name, kind, label, value: &str| Field::new(&var(name), kind).label(label).value(value);
+    let flag = |name, label, value| Field::boolean(&var(name), value).label(label);
+    let whois = if settings.whois == Whois::Anyone { "anyone" } else { "moderators" };
+    let occupants = occupants_max.to_string();
+    let occupants =
+        field("maxusers", FieldType::ListSingle, "Maximum number of people", &occupants);
+    let fields = [
+        field("roomname", FieldType::TextSingle, "Name", &settings.name),
+        field("roomdesc", FieldType::TextSingle, "Description", &settings.description),
+        flag("persistentroom", "The room stays when all have left", settings.is_persistent),
+        flag("publicroom", "The room is in the list of rooms", settings.is_public),
+        flag("membersonly", "Only members may enter", settings.is_members_only),
+        flag("moderatedroom", "Only those with voice may speak", settings.is_moderated),
+        flag(
+            "passwordprotectedroom",
+            "A password is needed to enter",
+            !settings.password.is_empty(),
+        ),
+        field("roomsecret", FieldType::TextPrivate, "The password", &settings.password),
+        field("whois", FieldType::ListSingle, "Who sees real addresses", whois)
+            .option("Moderators", "moderators")
+            .option("Everybody", "anyone"),
+        flag("allowinvites", "Members may invite others", settings.members_invite),
+        flag(
+            "changesubject",
+            "All with voice may change the subject",
+            settings.anyone_changes_subject,
+        ),
+        limits
+            .iter()
+            .map(u32::to_string)
+            .fold(occupants, |field, limit| field.option(&limit, &limit)),
+    ];
     let label = "Messages are archived for all who may enter";
-    is_archived.into_iter().fold(form, |form, is_archived| {
-        form.child(field(ARCHIVE, "boolean", label, bit(is_archived)))
-    })
+    let archive = is_archived.map(|is_archived| Field::boolean(ARCHIVE, is_archived).label(label));
+    let form = Form::request().form_type(CONFIGURATION).title("Configuration of the room");
+    form.fields(fields).fields(archive).into()
 }
 
 /// Whether the submitted form turns the archive on or off; `None`: the form lacks this field.
@@ -178,34 +147,32 @@ pub(super) fn info_form(
     subject: Option<&str>,
     occupants: usize,
     history: usize,
-) -> Element {
-    let count = occupants.to_string();
-    let changes = bit(settings.anyone_changes_subject);
-    let invites = bit(settings.members_invite || !settings.is_members_only);
-    [
-        ("muc#roominfo_description", "text-single", &*settings.description),
-        ("muc#roomconfig_roomname", "text-single", &*settings.name),
-        ("muc#roominfo_subject", "text-single", subject.unwrap_or_default()),
-        ("muc#roominfo_subjectmod", "boolean", changes),
-        ("muc#roominfo_changesubject", "boolean", changes),
-        ("muc#roomconfig_changesubject", "boolean", changes),
-        ("muc#roomconfig_allowinvites", "boolean", invites),
-        ("muc#roominfo_occupants", "text-single", &count),
-        ("muc#maxhistoryfetch", "text-single", &history.to_string()),
-    ]
-    .into_iter()
-    .filter(|(var, ..)| subject.is_some() || *var != "muc#roominfo_subject")
-    .fold(form("result", INFO), |form, (var, kind, value)| form.child(field(var, kind, "", value)))
+) -> Form {
+    let changes = settings.anyone_changes_subject;
+    let invites = settings.members_invite || !settings.is_members_only;
+    Form::result()
+        .form_type(INFO)
+        .field(Field::text("muc#roominfo_description", &*settings.description))
+        .field(Field::text("muc#roomconfig_roomname", &*settings.name))
+        .fields(subject.map(|subject| Field::text("muc#roominfo_subject", subject)))
+        .field(Field::boolean("muc#roominfo_subjectmod", changes))
+        .field(Field::boolean("muc#roominfo_changesubject", changes))
+        .field(Field::boolean("muc#roomconfig_changesubject", changes))
+        .field(Field::boolean("muc#roomconfig_allowinvites", invites))
+        .field(Field::text("muc#roominfo_occupants", occupants.to_string()))
+        .field(Field::text("muc#maxhistoryfetch", history.to_string()))
 }
 
 /// The form that moderators get when a visitor requests voice (XEP-0045 §8.6). `jid` and `nick` are
 /// the visitor's real address and nickname.
 pub(super) fn voice_request_form(jid: &str, nick: &str) -> Element {
-    let title = Element::new("title", DATA).text("A visitor requests voice");
-    form("form", VOICE_REQUEST)
-        .child(title)
-        .child(field("muc#role", "list-single", "Requested role", "participant"))
-        .child(field("muc#jid", "jid-single", "Address", jid))
-        .child(field("muc#roomnick", "text-single", "Nickname", nick))
-        .child(field("muc#request_allow", "boolean", "Give this person voice?", "false"))
+    let field = |var, kind, label, value: &str| Field::new(var, kind).label(label).value(value);
+    Form::request()
+        .form_type(VOICE_REQUEST)
+        .title("A visitor requests voice")
+        .field(field("muc#role", FieldType::ListSingle, "Requested role", "participant"))
+        .field(field("muc#jid", FieldType::JidSingle, "Address", jid))
+        .field(field("muc#roomnick", FieldType::TextSingle, "Nickname", nick))
+        .field(field("muc#request_allow", FieldType::Boolean, "Give this person voice?", "false"))
+        .into()
 }

@@ -11,9 +11,10 @@ use jabiru_session_manager::access_model::AccessModel;
 use jabiru_xml::element::Element;
 use jabiru_xml::escape::may_hold;
 use jabiru_xml::pieces::pieces;
+use jabiru_xmpp::data_form::{Field, Form};
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::kind::{IqType, Kind};
-use jabiru_xmpp::namespaces::{CLIENT, DATA, DISPLAYED, PUBSUB};
+use jabiru_xmpp::namespaces::{CLIENT, DISPLAYED, PUBSUB};
 use jabiru_xmpp::stanza::{ChildName, Stanza};
 use memchr::memmem::Finder;
 
@@ -98,17 +99,12 @@ fn publish_request(message: &Stanza, marker: &Element) -> Option<Stanza> {
     let item = Element::new("item", PUBSUB).attr("id", message.to.as_ref()?.as_str());
     let publish = Element::new("publish", PUBSUB).attr("node", DISPLAYED);
     let publish = publish.child(item.child(marker.clone()));
-    // the options are explicit, because the account's home node may run an older version, whose
-    // defaults let contacts read the PEP node
-    let field = |name: &str, value: &str| {
-        let value = Element::new("value", DATA).text(value);
-        Element::new("field", DATA).attr("var", name).child(value)
-    };
-    let form = Element::new("x", DATA).attr("type", "submit");
-    let form = form.child(field("FORM_TYPE", PUBLISH_OPTIONS).attr("type", "hidden"));
-    let form = form.child(field("pubsub#access_model", "whitelist"));
-    let options = Element::new("publish-options", PUBSUB);
-    let options = options.child(form.child(field("pubsub#max_items", "max")));
+    // with these options, nothing is published to a PEP node that contacts may read
+    let form = Form::submission()
+        .form_type(PUBLISH_OPTIONS)
+        .field(Field::untyped("pubsub#access_model").value("whitelist"))
+        .field(Field::untyped("pubsub#max_items").value("max"));
+    let options = Element::new("publish-options", PUBSUB).child(form.into());
     let pubsub = Element::new("pubsub", PUBSUB).child(publish).child(options);
     let payload: Bytes = pubsub.to_bytes(CLIENT);
     let (from, to) = (Some(account.clone().into()), Some(account.into()));

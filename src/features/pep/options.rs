@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use jabiru_session_manager::access_model::AccessModel;
 use jabiru_xml::element::Element;
-use jabiru_xmpp::data_form::{SubmittedField, SubmittedForm};
+use jabiru_xmpp::data_form::{FORM_TYPE, Field, FieldType, Form, SubmittedField, SubmittedForm};
 use jabiru_xmpp::error::StanzaError;
 use jabiru_xmpp::namespaces::DATA;
 use serde::{Deserialize, Serialize};
@@ -53,7 +53,7 @@ const ACCESS_MODELS: [&str; 4] = ["open", "presence", "roster", "whitelist"];
 const SEND_LAST_VALUES: [&str; 3] = ["never", "on_sub", "on_sub_and_presence"];
 
 /// Configuration of a PEP node. The encoding on disk has no field names. Fields that serde skips
-/// are stored after the others, where older versions ignore them: see [`Self::encode`].
+/// are stored after the others: see [`Self::encode`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PepNodeOptions {
     /// Who may read the node.
@@ -170,14 +170,14 @@ impl PepNodeOptions {
         let mut options = self.clone();
         let (mut access, mut groups) = (self.access.word(), self.access.groups());
         for (var, field) in SubmittedForm::read(form)?.fields() {
-            if var == "FORM_TYPE" {
-                one_of(&[NODE_CONFIG, PUBLISH_OPTIONS], field)?;
+            if var == FORM_TYPE {
+                field.one_of(&[NODE_CONFIG, PUBLISH_OPTIONS])?;
                 continue;
             }
             match var.strip_prefix("pubsub#").unwrap_or_default() {
                 // Converse.js sends back without a value each list that it does not mean to change
                 "send_last_published_item" | "itemreply" if field.values().next().is_none() => {}
-                "access_model" => access = one_of(&ACCESS_MODELS, field)?,
+                "access_model" => access = field.one_of(&ACCESS_MODELS)?,
                 "roster_groups_allowed" => groups = parse_groups(field)?,
                 "max_items" => options.items_max = parse_limit(&field.text()?)?,
                 "item_expire" => {
@@ -188,19 +188,19 @@ impl PepNodeOptions {
                 }
                 "persist_items" => options.is_persistent = field.boolean()?,
                 "send_last_published_item" => {
-                    options.send_last = SendLastItem::read(one_of(&SEND_LAST_VALUES, field)?)
+                    options.send_last = SendLastItem::read(field.one_of(&SEND_LAST_VALUES)?)
                 }
                 "itemreply" => {
                     // `none` is ejabberd's name for items that name no publisher
-                    let reply = one_of(&["none", "owner", "publisher"], field)?;
+                    let reply = field.one_of(&["none", "owner", "publisher"])?;
                     options.names_publisher = reply == "publisher";
                 }
                 "notify_retract" => options.notify_retract = field.boolean()?,
                 "notify_delete" => options.notify_delete = field.boolean()?,
                 "notify_sub" => options.notify_sub = field.boolean()?,
-                "title" => options.title = parse_text(field, TEXT_BYTES_MAX)?,
-                "description" => options.description = parse_text(field, DESCRIPTION_BYTES_MAX)?,
-                "type" => options.payload_type = parse_text(field, TEXT_BYTES_MAX)?,
+                "title" => options.title = field.text_within(TEXT_BYTES_MAX)?,
+                "description" => options.description = field.text_within(DESCRIPTION_BYTES_MAX)?,
+                "type" => options.payload_type = field.text_within(TEXT_BYTES_MAX)?,
                 name => check_fixed_option(name, field).unwrap_or(unknown)?,
             }
         }
@@ -215,38 +215,32 @@ impl PepNodeOptions {
 
     /// The configuration form with the current values (§8.2.2).
     pub fn to_form(&self) -> Element {
-        let flag = |value: bool| if value { "1" } else { "0" };
         let limit = |limit: Option<u32>| limit.map_or("max".to_owned(), |limit| limit.to_string());
-        let (items_max, item_seconds) = (limit(self.items_max), limit(self.item_seconds));
+        let choice = |var, options: &[&str], value: &str| {
+            Field::new(var, FieldType::ListSingle).options(options.iter().copied()).value(value)
+        };
         let item_reply = if self.names_publisher { "publisher" } else { "owner" };
         let groups = self.access.groups();
-        let groups: Vec<&str> = groups.iter().map(String::as_str).collect();
-        let kind = [NODE_CONFIG];
+        let allowed = Field::new("pubsub#roster_groups_allowed", FieldType::ListMulti);
         let fields = [
-            field("FORM_TYPE", "hidden", &kind, &[]),
-            field("pubsub#title", "text-single", &[&self.title], &[]),
-            field("pubsub#description", "text-single", &[&self.description], &[]),
-            field("pubsub#type", "text-single", &[&self.payload_type], &[]),
-            field("pubsub#access_model", "list-single", &[self.access.word()], &ACCESS_MODELS),
-            field("pubsub#roster_groups_allowed", "list-multi", &groups, &groups),
-            field("pubsub#persist_items", "boolean", &[flag(self.is_persistent)], &[]),
-            field("pubsub#max_items", "text-single", &[&items_max], &[]),
-            field("pubsub#item_expire", "text-single", &[&item_seconds], &[]),
-            field("pubsub#itemreply", "list-single", &[item_reply], &ITEM_REPLIES),
-            field(
-                "pubsub#send_last_published_item",
-                "list-single",
-                &[self.send_last.word()],
-                &SEND_LAST_VALUES,
-            ),
-            field("pubsub#notify_retract", "boolean", &[flag(self.notify_retract)], &[]),
-            field("pubsub#notify_delete", "boolean", &[flag(self.notify_delete)], &[]),
-            field("pubsub#notify_sub", "boolean", &[flag(self.notify_sub)], &[]),
+            Field::text("pubsub#title", &self.title),
+            Field::text("pubsub#description", &self.description),
+            Field::text("pubsub#type", &self.payload_type),
+            choice("pubsub#access_model", &ACCESS_MODELS, self.access.word()),
+            allowed.options(&groups).values(&groups),
+            Field::boolean("pubsub#persist_items", self.is_persistent),
+            Field::text("pubsub#max_items", limit(self.items_max)),
+            Field::text("pubsub#item_expire", limit(self.item_seconds)),
+            choice("pubsub#itemreply", &ITEM_REPLIES, item_reply),
+            choice("pubsub#send_last_published_item", &SEND_LAST_VALUES, self.send_last.word()),
+            Field::boolean("pubsub#notify_retract", self.notify_retract),
+            Field::boolean("pubsub#notify_delete", self.notify_delete),
+            Field::boolean("pubsub#notify_sub", self.notify_sub),
         ];
-        fields.into_iter().fold(Element::new("x", DATA).attr("type", "form"), Element::child)
+        Form::request().form_type(NODE_CONFIG).fields(fields).into()
     }
 
-    /// Encodes the configuration as the value of a row. The fields that older versions lack follow
+    /// Encodes the configuration as the value of a row. The fields that serde skips follow
     /// only if one of them is set.
     pub fn encode(&self) -> Vec<u8> {
         let later: LaterOptions =
@@ -302,22 +296,6 @@ impl SendLastItem {
     }
 }
 
-fn field(var: &str, kind: &str, values: &[&str], known: &[&str]) -> Element {
-    let value = |text: &&str| Element::new("value", DATA).text(*text);
-    let option = |text: &&str| Element::new("option", DATA).child(value(text));
-    let field = Element::new("field", DATA).attr("var", var).attr("type", kind);
-    let field = known.iter().map(option).fold(field, Element::child);
-    values.iter().map(value).fold(field, Element::child)
-}
-
-fn one_of(
-    known: &[&'static str],
-    field: SubmittedField<'_>,
-) -> Result<&'static str, InvalidPepOptions> {
-    let value = field.text()?;
-    known.iter().copied().find(|word| *word == value).ok_or(InvalidPepOptions)
-}
-
 /// Parses a positive number, or `max` for no limit of the node's own.
 fn parse_limit(text: &str) -> Result<Option<u32>, InvalidPepOptions> {
     match text {
@@ -327,10 +305,6 @@ fn parse_limit(text: &str) -> Result<Option<u32>, InvalidPepOptions> {
             Ok(number) => Ok(Some(number)),
         },
     }
-}
-
-fn parse_text(field: SubmittedField<'_>, bytes_max: usize) -> Result<String, InvalidPepOptions> {
-    Some(field.text()?).filter(|text| text.len() <= bytes_max).ok_or(InvalidPepOptions)
 }
 
 fn parse_groups(field: SubmittedField<'_>) -> Result<BTreeSet<String>, InvalidPepOptions> {
@@ -370,7 +344,9 @@ mod tests {
                 let (name, values) = word.split_once('=').expect("name=value");
                 let values: Vec<&str> = values.split_terminator(',').collect();
                 let var = if name == "FORM_TYPE" { name.into() } else { format!("pubsub#{name}") };
-                form.child(field(&var, "text-single", &values, &[]))
+                let value = |value: &&str| Element::new("value", DATA).text(*value);
+                let field = Element::new("field", DATA).attr("var", var);
+                form.child(values.iter().map(value).fold(field, Element::child))
             },
         )
     }

@@ -2,8 +2,9 @@
 
 use bytes::Bytes;
 use jabiru_xml::element::Element;
+use jabiru_xmpp::data_form::{Field, Form};
 use jabiru_xmpp::kind::{IqType, Kind};
-use jabiru_xmpp::namespaces::{CLIENT, DATA, PUBSUB, PUSH, PUSH_SUMMARY, STANZA_ERRORS};
+use jabiru_xmpp::namespaces::{CLIENT, PUBSUB, PUSH, PUSH_SUMMARY, STANZA_ERRORS};
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::push::registrations::PushRegistration;
@@ -41,16 +42,11 @@ pub(super) enum PushResponse {
 /// Builds the payload of a notification. `messages` is the number of messages that wait for the
 /// client.
 pub(super) fn notification_payload(registration: &PushRegistration, messages: usize) -> Bytes {
-    let field = |var: &str, value: &str| {
-        let value = Element::new("value", DATA).text(value);
-        Element::new("field", DATA).attr("var", var).child(value)
-    };
-    let summary = Element::new("x", DATA)
-        .attr("type", "submit")
-        .child(field("FORM_TYPE", PUSH_SUMMARY).attr("type", "hidden"))
-        .child(field("message-count", &messages.to_string()))
-        .child(field("last-message-body", MESSAGE_BODY));
-    let notification = Element::new("notification", PUSH).child(summary);
+    let summary = Form::submission()
+        .form_type(PUSH_SUMMARY)
+        .field(Field::untyped("message-count").value(messages.to_string()))
+        .field(Field::untyped("last-message-body").value(MESSAGE_BODY));
+    let notification = Element::new("notification", PUSH).child(summary.into());
     let item = Element::new("item", PUBSUB).child(notification);
     let publish = Element::new("publish", PUBSUB);
     let publish = match &*registration.key.node {

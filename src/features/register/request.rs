@@ -6,6 +6,7 @@ use std::fmt;
 use bytes::Bytes;
 use jabiru_sasl::credentials::PASSWORD_BYTES_MAX;
 use jabiru_xml::element::Element;
+use jabiru_xmpp::data_form::{Field, FieldType, Form, unchecked_fields};
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, Domain};
 use jabiru_xmpp::kind::{IqType, Kind};
@@ -210,31 +211,21 @@ fn query_element(first: Element, username: Option<&str>, wants_invitation: bool)
 /// Builds the data form with the required fields. If `username` is given, it is filled in. If
 /// `wants_invitation` is true, the form also has a field for an invitation.
 fn registration_form(username: Option<&str>, wants_invitation: bool) -> Element {
-    let value = |text: &str| Element::new("value", DATA).text(text);
-    let field = |var: &str, kind: &str, label: &str| {
-        let field = Element::new("field", DATA).attr("var", var).attr("type", kind);
-        field.attr("label", label).child(Element::new("required", DATA))
-    };
-    let kind = Element::new("field", DATA).attr("var", "FORM_TYPE").attr("type", "hidden");
-    let name = field("username", "text-single", "Username");
-    let form = Element::new("x", DATA)
-        .attr("type", "form")
-        .child(Element::new("instructions", DATA).text(INSTRUCTIONS))
-        .child(kind.child(value(REGISTER)))
-        .child(username.map(value).into_iter().fold(name, Element::child))
-        .child(field("password", "text-private", "Password"));
-    match wants_invitation {
-        true => form.child(field(INVITATION_FIELD, "text-single", "Invitation code")),
-        false => form,
-    }
+    let field = |var, kind, label| Field::new(var, kind).label(label).required();
+    let invitation = || field(INVITATION_FIELD, FieldType::TextSingle, "Invitation code");
+    Form::request()
+        .instructions(INSTRUCTIONS)
+        .form_type(REGISTER)
+        .field(field("username", FieldType::TextSingle, "Username").values(username))
+        .field(field("password", FieldType::TextPrivate, "Password"))
+        .fields(wants_invitation.then(invitation))
+        .into()
 }
 
 /// The value of the field `name` in a data form, or `None` if the client has not submitted one.
 fn submitted_value(form: &Element, name: &str) -> Option<String> {
     let is_submitted = form.attribute("type").is_none_or(|kind| kind == "submit");
-    let mut fields = form.elements().filter(|field| is_submitted && field.is("field", DATA));
-    let field = fields.find(|field| field.attribute("var") == Some(name))?;
-    field.find("value", DATA).map(Element::own_text)
+    unchecked_fields(form).find(|field| is_submitted && field.var() == name)?.lines().next()
 }
 
 /// The error if too many accounts were created from the client's IP address.

@@ -14,10 +14,11 @@ use jabiru_router::extension::{
 };
 use jabiru_util::supervision::spawn_critical;
 use jabiru_xml::element::Element;
+use jabiru_xmpp::data_form::{Field, Form};
 use jabiru_xmpp::domain_pair::DomainPair;
 use jabiru_xmpp::jid::Domain;
 use jabiru_xmpp::namespaces::{
-    CLIENT, DATA, DISCO_INFO, DISCO_ITEMS, FEDERATION_INFO, PUBSUB, SERVER_INFO,
+    CLIENT, DISCO_INFO, DISCO_ITEMS, FEDERATION_INFO, PUBSUB, SERVER_INFO,
 };
 use jabiru_xmpp::stanza::Stanza;
 
@@ -69,12 +70,9 @@ impl Extension for ServerInfo {
 
     /// Announces the address of the pubsub node (§3).
     fn disco_form(&self) -> Option<Element> {
-        let value = |text: &str| Element::new("value", DATA).text(text);
-        let field = |name| Element::new("field", DATA).attr("var", name);
         let node = format!("xmpp:{}?;node={NODE}", self.domain.as_ref()?);
-        let kind = field("FORM_TYPE").attr("type", "hidden").child(value(SERVER_INFO));
-        let node = field("serverinfo-pubsub-node").attr("type", "text-single").child(value(&node));
-        Some(Element::new("x", DATA).attr("type", "result").child(kind).child(node))
+        let node = Field::text("serverinfo-pubsub-node", node);
+        Some(Form::result().form_type(SERVER_INFO).field(node).into())
     }
 
     fn answer_disco_node(

@@ -6,10 +6,11 @@ use std::time::{Duration, UNIX_EPOCH};
 use jabiru_router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
 use jabiru_xml::element::Element;
 use jabiru_xmpp::application::Application;
+use jabiru_xmpp::data_form::{Field, Form};
 use jabiru_xmpp::date::utc;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::kind::{IqType, Kind};
-use jabiru_xmpp::namespaces::{CLIENT, DATA, UPLOAD, UPLOAD_PURPOSE};
+use jabiru_xmpp::namespaces::{CLIENT, UPLOAD, UPLOAD_PURPOSE};
 use jabiru_xmpp::stanza::{ChildName, Stanza};
 
 use crate::upload::config::DomainBaseUrl;
@@ -45,13 +46,8 @@ impl Extension for Upload {
 
     /// Announces the maximum file size (§3).
     fn disco_form(&self) -> Option<Element> {
-        let field = |name, value: &str| {
-            let value = Element::new("value", DATA).text(value);
-            Element::new("field", DATA).attr("var", name).child(value)
-        };
-        let form = Element::new("x", DATA).attr("type", "result");
-        let form = form.child(field("FORM_TYPE", UPLOAD).attr("type", "hidden"));
-        Some(form.child(field("max-file-size", &self.bytes_max.to_string())))
+        let size = Field::untyped("max-file-size").value(self.bytes_max.to_string());
+        Some(Form::result().form_type(UPLOAD).field(size).into())
     }
 
     fn answer<'a>(
