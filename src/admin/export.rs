@@ -6,6 +6,7 @@ use base64::engine::general_purpose::STANDARD;
 use jabiru_features::muc::closed_room;
 use jabiru_features::pep::bookmarks;
 use jabiru_features::pep::store::PepStore;
+use jabiru_router::archive::preferences::PREFERENCES;
 use jabiru_sasl::hash::HashFunction;
 use jabiru_session_manager::contact::Contact;
 use jabiru_store::Table;
@@ -21,7 +22,7 @@ use jabiru_xmpp::namespaces::{
 use crate::Admin;
 use crate::control_protocol::{ControlResponse, ExportCursor};
 use crate::import::{PIE, PIE_MAM, PIE_SCRAM};
-use crate::import_converter::{archive_preferences, push_registrations};
+use crate::import_converter::push_registrations;
 use crate::import_elements;
 use crate::responses::{failed, parse_bare_jid};
 
@@ -172,8 +173,8 @@ fn first_page_elements(admin: &Admin, jid: &BareJid) -> Result<Option<Vec<Elemen
     let private = private.filter(|element| !element.is("storage", OLD_BOOKMARKS)).chain(bookmarks);
     elements.push(private.fold(Element::new("query", PRIVATE), Element::child));
     elements.extend(blocked_addresses(admin, jid)?);
-    let preferences = admin.durable.get(Table::Archive, jid.as_str().as_bytes())?;
-    elements.extend(preferences.and_then(|row| archive_preferences::row_to_element(&row)));
+    let preferences = admin.durable.loaded(jid.as_str())?.get(&PREFERENCES, &())?;
+    elements.extend(preferences.map(|preferences| preferences.to_element()));
     elements.push(pep_nodes(&pep_store)?);
     elements.retain(|element| has_children(element) || element.name == "presence");
     let seconds = |time| since_1970(time).as_secs();

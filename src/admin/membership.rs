@@ -454,11 +454,13 @@ impl Admin {
     pub(super) fn answer_catch_up_request(self: &Arc<Self>, request: NodeRequest) {
         let (admin, node, begin) = (Arc::clone(self), request.from, Instant::now());
         spawn(async move {
-            let archive = admin.router.archive();
+            let log = admin.router.archive().log();
             admin.durable.start_catch_up(node);
-            archive.start_catch_up(node);
+            log.inspect(|log| log.start_catch_up(node));
             while begin.elapsed() < ROWS_TIME_MAX && admin.is_member(node) {
-                if admin.durable.has_caught_up_with(node) && archive.has_caught_up_with(node) {
+                if admin.durable.has_caught_up_with(node)
+                    && log.is_none_or(|log| log.has_caught_up_with(node))
+                {
                     return request.answer(Bytes::from_static(b"met"));
                 }
                 sleep(POLL_INTERVAL).await;

@@ -57,9 +57,6 @@ pub enum ClusterEvent {
     Rows(Vec<RowChange>),
     /// Offline messages for these accounts (bare JIDs) were copied from other nodes to this one.
     OfflineMessages(Vec<Box<str>>),
-    /// Archived messages were copied from other nodes to this one. Holds the keys of their rows in
-    /// the archive table.
-    ArchiveRows(Vec<Vec<u8>>),
     /// The set of cluster members, or the state of a member, has changed.
     Members(Arc<ClusterMembers>),
     /// Work that must run in order with the other events, such as the handler of a request.

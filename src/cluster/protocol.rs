@@ -70,6 +70,8 @@ pub enum Capability {
     Refusals,
     /// A backup node can take over a replicated state with many steps under way.
     StepPipeline,
+    /// A node keeps records of the log that were stored below a deletion mark.
+    RecordsBelowMarks,
 }
 
 impl Capability {
@@ -80,6 +82,7 @@ impl Capability {
             Self::LargeValues => Protocol::V4,
             Self::Refusals => Protocol::V4,
             Self::StepPipeline => Protocol::V4,
+            Self::RecordsBelowMarks => Protocol::V4,
         }
     }
 }

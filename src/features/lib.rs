@@ -95,6 +95,8 @@ pub fn tables() -> Vec<jabiru_store::schema::TableSchema> {
     let tables: &[&[jabiru_store::schema::TableSchema]] = &[
         // abuse and invitations
         // archives
+        &[jabiru_router::archive::preferences::PREFERENCES.schema()],
+        archive::TABLES,
         // data of accounts
         account_tables::TABLES,
         pep::store::TABLES,

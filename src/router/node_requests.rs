@@ -53,7 +53,6 @@ impl Router {
                 let request = self
                     .services()
                     .try_fold(request, |request, service| service.answer_node_request(request))?;
-                let request = self.archive().answer_node_request(request)?;
                 return self.offline.answer_offline_request(request);
             }
         }

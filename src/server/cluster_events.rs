@@ -87,9 +87,6 @@ pub async fn dispatch_events(
             ClusterEvent::OfflineMessages(accounts) => {
                 modules.router.offline.handle_stored_messages(&accounts)
             }
-            ClusterEvent::ArchiveRows(keys) => {
-                Arc::clone(modules.router.archive()).note_replicated_messages(&keys);
-            }
             ClusterEvent::Members(members) => {
                 modules.router.node_changes.handle_membership_change(&members);
                 modules.sessions.close_all_conflicting();

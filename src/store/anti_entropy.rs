@@ -5,9 +5,6 @@
 //! then the checksums of the buckets in each group that differs. Finally it fetches the rows of the
 //! buckets that differ. If this node lacks most rows, it first copies whole tables (`table_copy`).
 //!
-//! A comparison with a node runs when that node becomes a member of the cluster, and then at a
-//! regular interval. Only one comparison runs at a time.
-//!
 //! Rows are fetched in pages, one after the other. The next pages are fetched while earlier ones
 //! wait for the disk, so that a slow disk writes many pages with one sync. About 32 MiB of fetched
 //! rows may wait at a time.
@@ -20,7 +17,6 @@ use crate::clock::ClockReading;
 use crate::comparison::{
     Comparison, ComparisonStep, PagePosition, announce_keys, announce_new_rows,
 };
-use crate::comparison_schedule::{REFUSED_PAUSE_MILLIS, RETRY_PAUSE_MILLIS};
 use crate::core::{DurableCore, PAGE_TIME_MAX, QUICK_ANSWER_TIME_MAX};
 use crate::engine::{StoreError, StoredRows};
 use crate::events::{DurableAction, DurableLogMessage};
@@ -40,24 +36,20 @@ use crate::sync_history::{FreshnessRank, NodeFreshness, StaleNode};
 /// At this limit, no further page is requested.
 const UNWRITTEN_BYTES_MAX: usize = 32 << 20;
 
+/// Maximum interval between comparisons after this node has refused rows with timestamps in the
+/// future, in milliseconds. The rows may soon become acceptable. This is an unmeasured default.
+const REFUSED_PAUSE_MILLIS: u64 = 10_000;
+
 impl DurableCore {
     /// Starts the most overdue comparison. Does nothing if no comparison is due, or if one is
     /// already running.
     pub(super) fn start_next_comparison(&mut self, at: ClockReading, out: &mut Vec<DurableAction>) {
-        if self.comparisons.running.is_some() {
-            return;
-        }
-        let due = self.comparisons.due.iter().min_by_key(|(_, due)| **due);
-        let Some(node) = due.filter(|(_, due)| **due <= at.steady).map(|(node, _)| *node) else {
-            return;
-        };
+        let Some(node) = self.comparisons.schedule.start_next(at.steady) else { return };
         self.comparisons.serial += 1;
-        self.comparisons.must_repeat = false;
         let serial = self.comparisons.serial;
         self.comparisons.running = Some(Comparison {
             node,
             serial,
-            has_missed_rows: false,
             step: ComparisonStep::GroupChecksums,
             peer_freshness: None,
             stale_node: StaleNode::Neither,
@@ -365,7 +357,7 @@ impl DurableCore {
             }
             None => {
                 announce_new_rows(&mut comparison, out);
-                self.comparisons.due.insert(comparison.node, at.steady + RETRY_PAUSE_MILLIS);
+                self.comparisons.schedule.fail(at.steady);
                 self.start_next_comparison(at, out);
             }
         }
@@ -434,13 +426,8 @@ impl DurableCore {
     ) {
         let interval =
             u64::try_from(self.settings.comparison_interval.as_millis()).unwrap_or(u64::MAX);
-        let pause = match std::mem::take(&mut self.comparisons.must_repeat) {
-            true => 0,
-            false if comparison.has_missed_rows => RETRY_PAUSE_MILLIS,
-            false if self.comparisons.has_refused => interval.min(REFUSED_PAUSE_MILLIS),
-            false => interval,
-        };
-        self.comparisons.due.insert(comparison.node, at.steady.saturating_add(pause));
+        let pause_max = if self.comparisons.has_refused { REFUSED_PAUSE_MILLIS } else { u64::MAX };
+        self.comparisons.schedule.finish(at.steady, interval.min(pause_max));
         let from = comparison.node;
         if comparison.stale_node == StaleNode::Local {
             out.push(DurableAction::Log(DurableLogMessage::Discarded {
@@ -481,13 +468,7 @@ impl DurableCore {
             let visible_names = self.members.others().map(|member| member.node.name.clone());
             self.history.remember_node(&member.node.name, visible_names);
         }
-        if !comparison.has_missed_rows {
-            self.comparisons.caught_up_with.insert(comparison.node);
-        }
-        let has_caught_up = self
-            .members
-            .others()
-            .all(|member| self.comparisons.caught_up_with.contains(&member.node.id));
+        let has_caught_up = self.comparisons.schedule.has_caught_up(&self.members);
         match (comparison.stale_node, freshness.rank) {
             (StaleNode::Local, _) => {
                 // from now on this node's rows are as current as those of the other node

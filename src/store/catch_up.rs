@@ -16,7 +16,7 @@ impl DurableCore {
     /// Whether this node has finished fetching all rows of `node`. A fetch counts only if it took
     /// place after `node` last joined or rejoined the cluster.
     pub fn has_caught_up_with(&self, node: NodeId) -> bool {
-        self.comparisons.caught_up_with.contains(&node)
+        self.comparisons.schedule.has_caught_up_with(node)
     }
 
     /// Whether this node has caught up with every other member of the cluster. Members whose clocks
@@ -36,7 +36,9 @@ impl DurableTables {
         // the core may not know yet that the node was lost and has come back
         let members = self.cluster.members();
         let core = self.core.lock();
-        members.get(node).is_some_and(|member| core.comparisons.has_caught_up_with_member(member))
+        members
+            .get(node)
+            .is_some_and(|member| core.comparisons.schedule.has_caught_up_with_member(member))
     }
 
     /// Whether this node has fetched all rows of all other members of the cluster. Members whose

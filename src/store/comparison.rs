@@ -5,26 +5,41 @@
 //! Rows are divided into **buckets** by a hash of their keys. The nodes compare the checksums of
 //! their buckets, and this node fetches the rows of the differing buckets in pages.
 
+use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
 
+use crate::comparison_schedule::ComparisonSchedule;
 use crate::events::DurableAction;
 use crate::intent::BucketCursor;
 use crate::page_size::PageSize;
 use crate::requests::{KeyRange, StoreSummary};
 use crate::row_announcement::RowAnnouncement;
 use crate::sync_history::{NodeFreshness, StaleNode};
+use crate::table_copy::TableCopy;
 
 /// Maximum number of buckets in one request for rows. It limits the request to a few kilobytes.
 const REQUESTED_BUCKETS_MAX: usize = 1_024;
+
+/// The state of this node's comparisons of rows.
+#[derive(Debug, Default)]
+pub(super) struct Comparisons {
+    pub(super) schedule: ComparisonSchedule,
+    pub(super) running: Option<Comparison>,
+    pub(super) serial: u64,
+    /// Whether this node has refused rows with timestamps in the future. If so, comparisons run
+    /// more often, because the rows become acceptable as time passes.
+    pub(super) has_refused: bool,
+    /// Whether this node has been in sync with the other nodes at least once since it started.
+    /// Ensures that `DurableLogMessage::InSync` is logged only once.
+    pub(super) has_been_in_sync: bool,
+    pub(super) copy: TableCopy,
+}
 
 /// A running comparison of this node's rows with those of one other node.
 #[derive(Debug)]
 pub(super) struct Comparison {
     pub(super) node: NodeId,
     pub(super) serial: u64,
-    /// Whether this node has missed rows while this comparison was running, because a write to its
-    /// disk failed. If so, the node may still lack rows after the comparison has succeeded.
-    pub(super) has_missed_rows: bool,
     pub(super) step: ComparisonStep,
     pub(super) peer_freshness: Option<NodeFreshness>,
     pub(super) stale_node: StaleNode,
@@ -72,6 +87,43 @@ pub(super) enum PagePosition {
     /// Whole tables are being copied. Contains the key ranges that remain to be fetched. The page
     /// begins at the start of the first range.
     Ranges(Vec<KeyRange>),
+}
+
+impl Comparisons {
+    /// Removes and returns the running comparison if its serial number is `serial`, and returns
+    /// `None` otherwise. This check prevents a late answer for a cancelled comparison from being
+    /// applied to a newer one.
+    pub(super) fn take_running(&mut self, serial: u64) -> Option<Comparison> {
+        self.running.take_if(|comparison| comparison.serial == serial)
+    }
+
+    /// Makes a new comparison with `node` due, and cancels one that is running.
+    pub(super) fn start_catch_up(&mut self, node: NodeId, now: u64, out: &mut Vec<DurableAction>) {
+        self.schedule.catch_up(node, now);
+        self.cancel_outdated(out);
+    }
+
+    pub(super) fn update_members(
+        &mut self,
+        members: &ClusterMembers,
+        now: u64,
+        out: &mut Vec<DurableAction>,
+    ) {
+        self.schedule.update_members(members, now);
+        if std::mem::take(&mut self.has_refused) {
+            // other members may change cluster time, and the refused rows may then be accepted
+            self.schedule.compare_all(now);
+        }
+        self.cancel_outdated(out);
+    }
+
+    fn cancel_outdated(&mut self, out: &mut Vec<DurableAction>) {
+        if self.schedule.cancel_outdated()
+            && let Some(mut cancelled) = self.running.take()
+        {
+            announce_new_rows(&mut cancelled, out);
+        }
+    }
 }
 
 impl Comparison {

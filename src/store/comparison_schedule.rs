@@ -1,138 +1,167 @@
-//! Schedules comparisons. In a comparison (`anti_entropy`), this node compares its rows with those
-//! of another node and fetches the rows that it lacks. A comparison with a node is due when that
-//! node becomes a member of the cluster, when it reports new rows, when a caller requests one, and
-//! at a regular interval.
+//! Decides when this node compares its stored data with that of which other node, and knows with
+//! which nodes it has caught up. In a comparison, this node fetches what it lacks. The durable
+//! tables (`anti_entropy`) and the log each have a schedule.
+//!
+//! One comparison runs at a time. A comparison with a node is due when that node becomes a member,
+//! when data may have been missed, and at a regular interval. Times are readings of a monotonic
+//! clock in milliseconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use jabiru_cluster::members::{ClusterMember, ClusterMembers};
 use jabiru_cluster::node::NodeId;
 
-use crate::clock::ClockReading;
-use crate::comparison::{Comparison, announce_new_rows};
-use crate::events::DurableAction;
-use crate::table_copy::TableCopy;
-
 /// The pause before a failed comparison is retried, in milliseconds. This is an unmeasured default.
 pub(super) const RETRY_PAUSE_MILLIS: u64 = 1_000;
 
-/// The shortened interval between comparisons after this node has refused rows with timestamps in
-/// the future, in milliseconds. If the regular interval is even shorter, the regular interval
-/// applies.
-///
-/// The interval is short because the refused rows may soon become acceptable. This is an unmeasured
-/// default.
-pub(super) const REFUSED_PAUSE_MILLIS: u64 = 10_000;
-
-/// The schedule of this node's comparisons. It records when the next comparison with each other
-/// node is due, and which comparison is running.
+/// The schedule of this node's comparisons of one kind of data.
 #[derive(Debug, Default)]
 pub(super) struct ComparisonSchedule {
-    /// For each other node, when the next comparison with it is due, in milliseconds of the
-    /// monotonic clock (`ClockReading::steady`).
-    pub(super) due: BTreeMap<NodeId, u64>,
-    pub(super) running: Option<Comparison>,
-    /// Whether the running comparison must be repeated, because the other node has reported more
-    /// rows since it began.
-    pub(super) must_repeat: bool,
-    pub(super) serial: u64,
-    /// The nodes from which this node has fetched all rows that it lacked. A node is removed from
-    /// the set when it leaves the cluster. A failed write to the local disk clears the whole set,
-    /// because the write may have held rows of any node.
+    /// For each other node, when the next comparison with it is due.
+    due: BTreeMap<NodeId, u64>,
+    running: Option<RunningComparison>,
+    /// The nodes from which this node has fetched all that it lacked.
     pub(super) caught_up_with: BTreeSet<NodeId>,
     /// The last known [`ClusterMember::arrival`] of each other member. This number changes when the
-    /// member leaves the cluster and returns. A new comparison with the member is then due.
+    /// member leaves the cluster and returns.
     arrivals: BTreeMap<NodeId, u64>,
-    /// Whether this node has refused rows with timestamps in the future. If so, comparisons run
-    /// more often, because the rows become acceptable as time passes.
-    ///
-    /// This node judges timestamps by the median of the members' clocks. So the rows may also
-    /// become acceptable when a member joins or leaves. In that case, this node schedules all
-    /// comparisons at once, and clears the flag.
-    pub(super) has_refused: bool,
-    /// Whether this node has been in sync with the other nodes at least once since it started.
-    /// Ensures that `DurableLogMessage::InSync` is logged only once.
-    pub(super) has_been_in_sync: bool,
-    pub(super) copy: TableCopy,
+}
+
+/// What has happened since the running comparison began.
+#[derive(Debug)]
+struct RunningComparison {
+    node: NodeId,
+    /// The other node has reported more data. The comparison counts, but another one follows.
+    must_repeat: bool,
+    /// The comparison began too early to count: see [`ComparisonSchedule::catch_up`].
+    is_outdated: bool,
+    /// A write to the local disk has failed, so this node may lack data even after a success.
+    has_missed: bool,
 }
 
 impl ComparisonSchedule {
-    /// Records that this node has missed rows, so that it must compare its rows with those of all
-    /// other nodes again.
-    pub(super) fn record_missed_rows(&mut self, at: ClockReading) {
-        self.caught_up_with.clear();
-        if let Some(comparison) = &mut self.running {
-            comparison.has_missed_rows = true;
+    /// Adapts the schedule to the present members. Returns those that are new or have returned; a
+    /// comparison with each of them is due at once.
+    pub(super) fn update_members(&mut self, members: &ClusterMembers, now: u64) -> Vec<NodeId> {
+        let arrivals = members.others().map(|member| (member.node.id, member.arrival)).collect();
+        let former = std::mem::replace(&mut self.arrivals, arrivals);
+        // a node that was away for a moment may have data that this node has missed
+        let has_stayed = |node: &NodeId| {
+            self.arrivals.contains_key(node) && self.arrivals.get(node) == former.get(node)
+        };
+        self.due.retain(|node, _| has_stayed(node));
+        self.caught_up_with.retain(has_stayed);
+        if let Some(running) = &mut self.running {
+            running.is_outdated |= !has_stayed(&running.node);
         }
-        self.due.values_mut().for_each(|due| *due = (*due).min(at.steady + RETRY_PAUSE_MILLIS));
+        let arrived: Vec<NodeId> =
+            self.arrivals.keys().filter(|node| !has_stayed(node)).copied().collect();
+        self.due.extend(arrived.iter().map(|node| (*node, now)));
+        arrived
     }
 
-    /// Schedules a comparison with `node`, which has reported rows that this node may lack.
-    pub(super) fn handle_compare_notice(&mut self, node: NodeId, at: ClockReading) {
-        self.due.insert(node, at.steady);
-        self.must_repeat |= self.running.as_ref().is_some_and(|comparison| comparison.node == node);
+    /// Makes a comparison with `node` due, which has reported data that this node may lack.
+    pub(super) fn compare(&mut self, node: NodeId, now: u64) {
+        self.due.insert(node, now);
+        if let Some(running) = &mut self.running {
+            running.must_repeat |= running.node == node;
+        }
     }
 
-    /// Makes a new comparison with `node` due immediately. If a comparison with that node is
-    /// already running, it is cancelled.
-    pub(super) fn start_catch_up(
-        &mut self,
-        node: NodeId,
-        at: ClockReading,
-        out: &mut Vec<DurableAction>,
-    ) {
+    /// Makes a comparison with each node due at `time` or earlier.
+    pub(super) fn compare_all(&mut self, time: u64) {
+        self.due.values_mut().for_each(|due| *due = time.min(*due));
+    }
+
+    /// Makes a comparison with `node` due. This node has not caught up with it until one has
+    /// succeeded that began after this call.
+    pub(super) fn catch_up(&mut self, node: NodeId, now: u64) {
         self.caught_up_with.remove(&node);
-        self.due.insert(node, at.steady);
-        self.cancel_running(|comparison| comparison.node == node, out);
+        self.due.insert(node, now);
+        if let Some(running) = &mut self.running {
+            running.is_outdated |= running.node == node;
+        }
     }
 
-    /// Whether this node has finished fetching all rows of `member`. A fetch counts only if it took
-    /// place after `member` last joined or rejoined the cluster.
+    /// Like [`Self::catch_up`], for all nodes.
+    pub(super) fn catch_up_with_all(&mut self, now: u64) {
+        let nodes: Vec<NodeId> = self.due.keys().copied().collect();
+        nodes.into_iter().for_each(|node| self.catch_up(node, now));
+    }
+
+    /// Records that a write to the local disk has failed. It may have held data of any node.
+    pub(super) fn record_missed_write(&mut self, now: u64) {
+        self.caught_up_with.clear();
+        self.compare_all(now + RETRY_PAUSE_MILLIS);
+        if let Some(running) = &mut self.running {
+            running.has_missed = true;
+        }
+    }
+
+    /// When the next comparison is due. `None` while one is running.
+    pub(super) fn next_due(&self) -> Option<u64> {
+        self.due.values().min().copied().filter(|_| self.running.is_none())
+    }
+
+    /// Begins the most overdue comparison, and returns the other node. Returns `None` if none is
+    /// due, or one is running. The caller ends it with [`Self::finish`], [`Self::fail`] or
+    /// [`Self::cancel_outdated`].
+    pub(super) fn start_next(&mut self, now: u64) -> Option<NodeId> {
+        let first = self.next_due().filter(|due| *due <= now)?;
+        let (&node, _) = self.due.iter().find(|(_, due)| **due == first)?;
+        let (must_repeat, is_outdated, has_missed) = (false, false, false);
+        self.running = Some(RunningComparison { node, must_repeat, is_outdated, has_missed });
+        Some(node)
+    }
+
+    /// Ends the running comparison if it can no longer count, and returns whether it has done so.
+    /// The next one with that node is due already.
+    pub(super) fn cancel_outdated(&mut self) -> bool {
+        self.running.take_if(|running| running.is_outdated).is_some()
+    }
+
+    /// Whether this node will have caught up with the other node if the running comparison
+    /// succeeds.
+    pub(super) fn may_catch_up(&self) -> bool {
+        self.running.as_ref().is_some_and(|running| !running.is_outdated && !running.has_missed)
+    }
+
+    /// Ends the running comparison, which has fetched everything. The next one with that node is
+    /// due after `interval`, or earlier if there is a reason. Returns [`Self::may_catch_up`].
+    pub(super) fn finish(&mut self, now: u64, interval: u64) -> bool {
+        let has_caught_up = self.may_catch_up();
+        let Some(running) = self.running.take() else { return false };
+        let pause = match running.must_repeat || running.is_outdated {
+            true => 0,
+            false if running.has_missed => RETRY_PAUSE_MILLIS,
+            false => interval,
+        };
+        self.due.entry(running.node).and_modify(|due| *due = now.saturating_add(pause));
+        self.caught_up_with.extend(has_caught_up.then_some(running.node));
+        has_caught_up
+    }
+
+    /// Ends the running comparison, which has failed and is retried after a pause.
+    pub(super) fn fail(&mut self, now: u64) {
+        if let Some(running) = self.running.take() {
+            self.due.entry(running.node).and_modify(|due| *due = now + RETRY_PAUSE_MILLIS);
+        }
+    }
+
+    /// Whether this node has fetched all that it lacked from `node`.
+    pub(super) fn has_caught_up_with(&self, node: NodeId) -> bool {
+        self.caught_up_with.contains(&node)
+    }
+
+    /// Like [`Self::has_caught_up_with`], for a member that may have left and returned since the
+    /// last [`Self::update_members`].
     pub(super) fn has_caught_up_with_member(&self, member: &ClusterMember) -> bool {
-        self.caught_up_with.contains(&member.node.id)
+        self.has_caught_up_with(member.node.id)
             && self.arrivals.get(&member.node.id) == Some(&member.arrival)
     }
 
-    /// Removes and returns the running comparison if its serial number is `serial`, and returns
-    /// `None` otherwise. This check prevents a late answer for a cancelled comparison from being
-    /// applied to a newer one.
-    pub(super) fn take_running(&mut self, serial: u64) -> Option<Comparison> {
-        self.running.take_if(|comparison| comparison.serial == serial)
-    }
-
-    fn cancel_running(
-        &mut self,
-        is_cancelled: impl Fn(&Comparison) -> bool,
-        out: &mut Vec<DurableAction>,
-    ) {
-        if let Some(mut cancelled) = self.running.take_if(|comparison| is_cancelled(comparison)) {
-            announce_new_rows(&mut cancelled, out);
-        }
-    }
-
-    /// Adapts the schedule to a changed set of cluster members: a comparison with each new or
-    /// returned member is due at once.
-    pub(super) fn update_members(
-        &mut self,
-        members: &ClusterMembers,
-        at: ClockReading,
-        out: &mut Vec<DurableAction>,
-    ) {
-        let arrivals: BTreeMap<NodeId, u64> =
-            members.others().map(|member| (member.node.id, member.arrival)).collect();
-        let former = std::mem::replace(&mut self.arrivals, arrivals.clone());
-        // a node that was away for a moment may have rows that this node has missed
-        let has_stayed =
-            |node: NodeId| arrivals.contains_key(&node) && arrivals.get(&node) == former.get(&node);
-        self.due.retain(|node, _| has_stayed(*node));
-        self.caught_up_with.retain(|node| has_stayed(*node));
-        for node in arrivals.keys() {
-            self.due.entry(*node).or_insert(at.steady);
-        }
-        if std::mem::take(&mut self.has_refused) {
-            // other members may change cluster time, and the refused rows may then be accepted
-            self.due.values_mut().for_each(|due| *due = at.steady);
-        }
-        self.cancel_running(|comparison| !has_stayed(comparison.node), out);
+    /// Whether this node has caught up with all other `members`.
+    pub(super) fn has_caught_up(&self, members: &ClusterMembers) -> bool {
+        members.others().all(|member| self.has_caught_up_with(member.node.id))
     }
 }

@@ -22,7 +22,7 @@ use crate::change::{ChangeConfirmation, ChangeError, DurableChange};
 use crate::change_replication::{ChangeReplication, has_waited};
 use crate::checksums::BucketChecksums;
 use crate::clock::{AHEAD_MAX, ClockReading, ClusterClock};
-use crate::comparison_schedule::ComparisonSchedule;
+use crate::comparison::Comparisons;
 use crate::engine::StoreError;
 use crate::events::{DurableAction, DurableEvent, DurableLogMessage, DurableSettings};
 use crate::intent::{Intent, IntentOutcome};
@@ -83,7 +83,7 @@ pub struct DurableCore {
     pub(super) members: Arc<ClusterMembers>,
     pub(super) clock: ClusterClock,
     pub(super) history: SyncHistory,
-    pub(super) comparisons: ComparisonSchedule,
+    pub(super) comparisons: Comparisons,
     last_number: u64,
     pub(super) requests: BTreeMap<u64, PendingRowRequest>,
     pub(super) intents: BTreeMap<u64, PendingIntent>,
@@ -121,7 +121,7 @@ impl DurableCore {
             ),
             settings,
             members,
-            comparisons: ComparisonSchedule::default(),
+            comparisons: Comparisons::default(),
             last_number: 0,
             requests: BTreeMap::new(),
             intents: BTreeMap::new(),
@@ -155,7 +155,7 @@ impl DurableCore {
             DurableEvent::Members(members) => {
                 self.clock.retain_nodes(|node| members.contains(node));
                 self.members = members;
-                self.comparisons.update_members(&self.members, at, out);
+                self.comparisons.update_members(&self.members, at.steady, out);
                 self.nodes_behind.retain(|node, _| self.members.contains(*node));
                 self.slow_nodes.retain(|node, _| self.members.contains(*node));
                 self.start_next_comparison(at, out);
@@ -179,7 +179,7 @@ impl DurableCore {
             }
             DurableEvent::CatchUp { node } => {
                 if self.members.contains(node) {
-                    self.comparisons.start_catch_up(node, at, out);
+                    self.comparisons.start_catch_up(node, at.steady, out);
                     self.start_next_comparison(at, out);
                 }
             }
@@ -268,7 +268,7 @@ impl DurableCore {
             }
             topic::COMPARE => {
                 out.push(DurableAction::Reply { number, body: Bytes::new() });
-                self.comparisons.handle_compare_notice(from, at);
+                self.comparisons.schedule.compare(from, at.steady);
                 self.start_next_comparison(at, out);
             }
             _ => {
@@ -437,7 +437,7 @@ impl DurableCore {
         for (number, result) in results {
             if result.is_err() {
                 // the rows that were not written may have come from other nodes
-                self.comparisons.record_missed_rows(at);
+                self.comparisons.schedule.record_missed_write(at.steady);
             }
             match (self.intents.remove(&number), result) {
                 (Some(PendingIntent::Replicate(replication)), result) => {

@@ -210,7 +210,7 @@ impl DurableTables {
         self.handle_event(DurableEvent::Answer { request, answer });
     }
 
-    /// Sends events about the offline and archived messages among rows that have arrived from other
+    /// Sends events about the offline messages among rows that have arrived from other
     /// nodes, so that clients receive those messages. `keys` are the store keys of all new rows.
     fn announce_new_rows(&self, keys: &[Vec<u8>]) {
         let keys_of = |table: Table| {
@@ -221,10 +221,6 @@ impl DurableTables {
         let owners: BTreeSet<Box<str>> = keys_of(Table::Offline).map(owner).collect();
         if !owners.is_empty() {
             self.cluster.events.send(ClusterEvent::OfflineMessages(owners.into_iter().collect()));
-        }
-        let archived: Vec<Vec<u8>> = keys_of(Table::Archive).map(<[u8]>::to_vec).collect();
-        if !archived.is_empty() {
-            self.cluster.events.send(ClusterEvent::ArchiveRows(archived));
         }
     }
 

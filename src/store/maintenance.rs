@@ -38,11 +38,8 @@ impl DurableCore {
     /// How long the driver waits before it sends the next
     /// [`DurableEvent::Tick`](super::events::DurableEvent::Tick).
     pub(super) fn next_tick(&self, at: ClockReading) -> Duration {
-        let comparison = match self.comparisons.running {
-            Some(_) => None,
-            None => self.comparisons.due.values().min(),
-        };
-        let due = comparison.into_iter().chain(self.nodes_behind.values()).min();
+        let comparison = self.comparisons.schedule.next_due();
+        let due = comparison.iter().chain(self.nodes_behind.values()).min();
         let pause = due.map(|due| Duration::from_millis(due.saturating_sub(at.steady)));
         let is_idle = self.replications.is_empty() && self.intents.is_empty();
         let longest = if is_idle { TICK_INTERVAL_MAX } else { BUSY_TICK_INTERVAL_MAX };

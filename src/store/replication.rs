@@ -704,7 +704,7 @@ mod tests {
             handle_event(core, DurableEvent::Members(members));
         };
         join(&mut core, 1);
-        core.comparisons.caught_up_with.insert(NodeId::new(2, 0));
+        core.comparisons.schedule.caught_up_with.insert(NodeId::new(2, 0));
         join(&mut core, 1);
         assert!(core.has_caught_up(), "the same members again");
         join(&mut core, 2);
@@ -714,7 +714,7 @@ mod tests {
     #[test]
     fn node_that_missed_rows_has_not_caught_up() {
         let mut core = core_with([member(2)]);
-        core.comparisons.caught_up_with.insert(NodeId::new(2, 0));
+        core.comparisons.schedule.caught_up_with.insert(NodeId::new(2, 0));
         assert!(core.has_caught_up());
         let full = StoreError { place: "disk".into(), reason: "full".into() };
         handle_event(&mut core, DurableEvent::Written(vec![(5, Err(full))]));

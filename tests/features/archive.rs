@@ -1,5 +1,7 @@
 //! Message Archive Management (XEP-0313), also after the home node of an account was killed.
 
+use std::fs;
+
 use jabiru::cluster::home_node::home_node;
 use jabiru::cluster::node::NodeName;
 
@@ -187,6 +189,12 @@ fn restored_messages_appear_before_those_that_an_archive_has() {
         nodes.list[0].jabiru(&["purge", "archives", "--older-than", "0s"], "");
     }
     let [old, new] = &backups;
+    let first_id = |node: &Node| {
+        let mut juliet = log_in(node, "juliet", "reader");
+        juliet.send(b"<iq type='get' id='m'><metadata xmlns='urn:xmpp:mam:2'/></iq>");
+        let metadata = juliet.read_until("</iq>");
+        metadata.split("<start id='").nth(1).expect("a first message")[..32].to_owned()
+    };
     nodes.list[0].jabiru(&["restore", "--all", new], "");
     // the node has to find out again where the archive begins
     nodes.list[0].stop();
@@ -194,7 +202,14 @@ fn restored_messages_appear_before_those_that_an_archive_has() {
     assert_eq!(archived(&nodes.list[0], "juliet"), (10..20).collect::<Vec<_>>());
     nodes.list[0].jabiru(&["restore", "--all", old], "");
     assert_eq!(archived(&nodes.list[0], "juliet"), (0..20).collect::<Vec<_>>());
-    // removed rows stay in the table for a while; both directions must end there
+    let first = first_id(&nodes.list[0]);
+    let key = u128::from_str_radix(&first, 16).expect("an id").to_be_bytes();
+    let backup = fs::read(old).expect("a backup");
+    assert!(memchr::memmem::find(&backup, &key).is_some(), "a message keeps its id");
+    let after_first = read_archive(&nodes.list[0], "juliet", &format!("<after>{first}</after>"));
+    assert_eq!(after_first.0, (1..20).collect::<Vec<_>>());
+    nodes.list[0].jabiru(&["restore", "--all", old], "");
+    assert_eq!(archived(&nodes.list[0], "juliet").len(), 20, "nothing is restored twice");
     nodes.list[0].jabiru(&["purge", "archives", "--older-than", "0s"], "");
     let mut romeo = log_in(&nodes.list[0], "romeo", "garden");
     send_numbered(&mut romeo, "juliet@localhost", 20, 21);
@@ -203,6 +218,36 @@ fn restored_messages_appear_before_those_that_an_archive_has() {
             read_archive(&nodes.list[0], "juliet", set).0 == [20]
         });
     }
+}
+
+#[test]
+fn messages_are_archived_while_the_log_cannot_be_opened() {
+    let mut nodes = Nodes::start_with(1, "[archive]");
+    nodes.account("romeo", "secret");
+    nodes.account("juliet", "secret");
+    let (node, mut sent) = (&mut nodes.list[0], 0);
+    let lock = node.folder.join("data/archives/lock");
+    for is_broken in [false, true, false] {
+        node.stop();
+        match is_broken {
+            true => fs::remove_file(&lock).and_then(|()| fs::create_dir(&lock)).expect("writable"),
+            false => drop(fs::remove_dir(&lock)),
+        }
+        node.start();
+        let mut romeo = log_in(node, "romeo", "garden");
+        romeo.send(b"<enable xmlns='urn:xmpp:sm:3'/>");
+        romeo.read_until("/>");
+        send_numbered(&mut romeo, "juliet@localhost", sent, sent + 5);
+        sent += 5;
+        wait_for("all messages are acknowledged", || {
+            romeo.send(b"<r xmlns='urn:xmpp:sm:3'/>");
+            romeo.read_until("/>").contains("h='5'")
+        });
+        romeo.send(b"<iq type='set' id='a'><query xmlns='urn:xmpp:mam:2'/></iq>");
+        let answer = romeo.read_until("</iq>");
+        assert_eq!(answer.contains("<error type='wait'"), is_broken, "never a gap: {answer}");
+    }
+    assert_eq!(archived(node, "juliet"), (0..sent).collect::<Vec<_>>());
 }
 
 #[test]
@@ -266,16 +311,16 @@ fn new_room_has_no_messages_of_one_that_ended_before_archives_were_turned_off() 
 fn damage(node: &Node, removes_all: bool) {
     let folder = node.folder.join("data/archives");
     if removes_all {
-        return std::fs::remove_dir_all(folder).expect("a folder of archives");
+        return fs::remove_dir_all(folder).expect("a folder of archives");
     }
-    let files = std::fs::read_dir(folder).expect("a folder of archives");
+    let files = fs::read_dir(folder).expect("a folder of archives");
     let files = files.map(|file| file.expect("a file").path());
     let is_large = |path: &std::path::PathBuf| path.metadata().is_ok_and(|file| file.len() > 1_000);
     for path in files.filter(is_large) {
-        let mut bytes = std::fs::read(&path).expect("readable");
+        let mut bytes = fs::read(&path).expect("readable");
         let last = bytes.iter().rposition(|byte| *byte != 0).expect("not only zeros");
         bytes[last / 2] ^= 1;
-        std::fs::write(&path, bytes).expect("writable");
+        fs::write(&path, bytes).expect("writable");
     }
 }
 

@@ -18,6 +18,7 @@ mod offline;
 mod pep;
 mod private_xml;
 mod push;
+mod released_archives;
 mod rooms;
 mod roster;
 mod service_discovery;

@@ -5,16 +5,15 @@
 //! interrupted purge.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use jabiru_router::archive::MessageArchive;
+use jabiru_router::archive::{MessageArchive, OldMessageCounts};
 use jabiru_router::extension::Modules;
 use jabiru_session_manager::account_commands::{self, AccountCommand, AccountCommandError};
-use jabiru_session_manager::offline::time_of;
+use jabiru_session_manager::offline::{OFFLINE, time_of};
+use jabiru_store::DurableTables;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
-use jabiru_store::{DurableTables, Table, owner_of};
 use jabiru_util::unix_time::micros;
 use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
@@ -34,14 +33,6 @@ const BATCH_MAX: usize = 100;
 
 /// Maximum number of rows that are read from the store at a time.
 const PAGE_ROWS_MAX: usize = 256;
-
-/// Prefix that marks a position ([`PurgeResult::next`]) as being in the archive log.
-///
-/// [`purge_messages`] searches for archived messages in two places: first in the durable table
-/// `Table::Archive`, then in the archive log. In both, a position is based on the address of an
-/// account or room. The prefix tells the next call in which place to continue. No address begins
-/// with this character.
-const ELSEWHERE: char = '\u{2}';
 
 /// Which messages are deleted.
 #[derive(
@@ -159,34 +150,22 @@ pub async fn purge_messages(
     let before = micros(options.before);
     let is_archive = kind != StoredMessageKind::Offline;
     let (mut purged, mut from) = (PurgeResult::default(), Some(options.from));
-    let mut listed = BTreeSet::new();
+    let is_selected = |owner: &str| {
+        let domain = owner.split_once('@').map_or(owner, |(_, domain)| domain);
+        let is_of_kind = match kind {
+            StoredMessageKind::AccountArchives => !modules.muc_domains.contains(domain),
+            StoredMessageKind::RoomArchives => modules.muc_domains.contains(domain),
+            StoredMessageKind::Offline | StoredMessageKind::Archives => true,
+        };
+        is_of_kind && options.domain.as_deref().is_none_or(|wanted| wanted == domain)
+    };
     while let Some(at) = from {
-        let search = OldMessageSearch {
-            durable: Arc::clone(&modules.durable),
-            table: if is_archive { Table::Archive } else { Table::Offline },
-            before,
-            domain: options.domain.clone(),
-            is_room: match kind {
-                StoredMessageKind::AccountArchives => Some(false),
-                StoredMessageKind::RoomArchives => Some(true),
-                StoredMessageKind::Offline | StoredMessageKind::Archives => None,
-            },
-            muc_domains: modules.muc_domains.clone(),
+        let OldMessageCounts { mut owners, next } = match is_archive {
+            true => archive.old_messages(before, &at).await?,
+            false => old_offline_messages(&modules.durable, before, &at).await?,
         };
-        let elsewhere = |name: String| format!("{ELSEWHERE}{name}");
-        let is_elsewhere = at.starts_with(ELSEWHERE);
-        let (found, next) = if is_elsewhere {
-            let counts = archive.old_messages(before, at.trim_start_matches(ELSEWHERE)).await?;
-            let mut found = counts.owners;
-            found.retain(|(owner, _)| search.matches(owner));
-            (found, counts.next.map(elsewhere))
-        } else {
-            let found = tokio::task::spawn_blocking(move || search.next(at)).await;
-            let (found, next) = found.map_err(|error| ActionError::Unable(error.to_string()))??;
-            let next = next.or_else(|| is_archive.then(|| elsewhere(String::new())));
-            (found.into_iter().collect(), next)
-        };
-        let mut found = found.into_iter().peekable();
+        owners.retain(|(owner, _)| is_selected(owner));
+        let mut found = owners.into_iter().peekable();
         while let Some((owner, count)) = found.next() {
             let command = AccountCommand::DeleteOldMessages { is_archive, before };
             let (count, is_done) = match options.is_dry_run {
@@ -194,16 +173,13 @@ pub async fn purge_messages(
                 false => delete_old_messages(modules, &owner, command, started).await?,
             };
             purged.messages += count;
-            // an archive can have messages in both places, and a dry run deletes neither
-            if listed.insert(owner.clone()) {
-                purged.owners.push(owner.clone());
-            }
+            purged.owners.push(owner.clone());
             let following =
                 if is_done { found.peek().map(|(next, _)| next.clone()) } else { Some(owner) };
             if started.elapsed() > WORK_TIME
                 && let Some(following) = following
             {
-                purged.next = Some(if is_elsewhere { elsewhere(following) } else { following });
+                purged.next = Some(following);
                 return Ok(purged);
             }
         }
@@ -242,73 +218,29 @@ async fn delete_old_messages(
     }
 }
 
-/// A search for accounts and rooms with old messages, on the disk of this node.
-struct OldMessageSearch {
-    durable: Arc<DurableTables>,
-    table: Table,
-    /// Messages are old if they were stored before this time, in microseconds since 1970.
+/// Counts the offline messages from before the time `before` of some accounts, beginning with the
+/// account `from`.
+async fn old_offline_messages(
+    durable: &DurableTables,
     before: u64,
-    domain: Option<String>,
-    /// `Some(true)` selects only rooms, `Some(false)` selects only accounts, and `None` selects
-    /// both.
-    is_room: Option<bool>,
-    muc_domains: BTreeSet<Box<str>>,
-}
-
-/// Result of one call of [`OldMessageSearch::next`], as a pair:
-/// - The next account or room that has old messages, with the number of those messages. `None` if
-///   this call found none; a later call may still find one.
-/// - The key at which the next call continues. `None` if the search is complete.
-type OldMessageSearchStep = (Option<(String, u64)>, Option<String>);
-
-impl OldMessageSearch {
-    fn next(&self, from: String) -> Result<OldMessageSearchStep, StoreError> {
-        let (mut from, mut searched, mut limit) = (from.into_bytes(), 0, 1);
-        loop {
-            let (rows, next) = self.durable.scan(self.table, &from, limit)?;
-            // removed rows stay for a while as tombstones, often many together: skip them in large
-            // pages
-            limit = if rows.is_empty() { PAGE_ROWS_MAX } else { 1 };
-            let owner = rows.first().map(|(key, _)| owner_of(key).to_vec());
-            from = match (owner, next) {
-                (None, None) => return Ok((None, None)),
-                (None, Some(next)) => next,
-                (Some(owner), _) => {
-                    // the search continues after all other rows of this owner
-                    let next = [&owner[..], &[1]].concat();
-                    let owner = String::from_utf8_lossy(&owner).into_owned();
-                    let count = if self.matches(&owner) { self.count_old(&owner)? } else { 0 };
-                    searched += 1;
-                    if count > 0 || searched == BATCH_MAX {
-                        let found = (count > 0).then_some((owner, count));
-                        return Ok((found, String::from_utf8(next).ok()));
-                    }
-                    next
-                }
-            };
+    from: &str,
+) -> Result<OldMessageCounts, StoreError> {
+    let accounts = durable.scan_owners(&OFFLINE, from.as_bytes(), BATCH_MAX).await?;
+    let is_old = |key: &[u8]| time_of(key).is_some_and(|time| time < before);
+    let mut owners = Vec::new();
+    for account in accounts.rows {
+        let (mut count, mut from) = (0, Some(Vec::new()));
+        while let Some(start) = from {
+            let page = durable.load(&account).await?.page(&OFFLINE, &start, PAGE_ROWS_MAX)?;
+            count += page.rows.iter().filter(|(key, _)| is_old(key)).count() as u64;
+            from = page.next.filter(|next| is_old(next));
+            // the reads do not wait, and there may be many
+            tokio::task::yield_now().await;
         }
+        owners.extend((count > 0).then_some((account, count)));
     }
-
-    fn matches(&self, owner: &str) -> bool {
-        let domain = owner.split_once('@').map_or(owner, |(_, domain)| domain);
-        let is_room = self.muc_domains.contains(domain);
-        self.domain.as_deref().is_none_or(|wanted| wanted == domain)
-            && self.is_room.is_none_or(|of_rooms| of_rooms == is_room)
-    }
-
-    fn count_old(&self, owner: &str) -> Result<u64, StoreError> {
-        let (mut count, mut from) = (0, Vec::new());
-        loop {
-            let (rows, next) = self.durable.scan_owner(self.table, owner, &from, PAGE_ROWS_MAX)?;
-            let is_old = |key: &[u8]| time_of(key).is_some_and(|time| time < self.before);
-            let old = rows.iter().take_while(|(key, _)| is_old(key)).count();
-            // rows with the time 0 are no messages, but the index of an imported archive
-            count +=
-                rows.iter().take(old).filter(|(key, _)| time_of(key) != Some(0)).count() as u64;
-            match next {
-                Some(next) if old == rows.len() => from = next,
-                _ => return Ok(count),
-            }
-        }
-    }
+    Ok(OldMessageCounts {
+        owners,
+        next: accounts.next.and_then(|next| String::from_utf8(next).ok()),
+    })
 }

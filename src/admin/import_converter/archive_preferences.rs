@@ -1,20 +1,12 @@
-//! Converts the archive preferences of an account (XEP-0441) between their stored form, a table
-//! row, and the `<prefs/>` element of imported and exported files. XEP-0227 itself has no element
-//! for these preferences.
+//! Converts the archive preferences of an account (XEP-0441) from the `<prefs/>` element of imported
+//! files. XEP-0227 itself has no element for these preferences.
 
 use jabiru_router::archive::config::ArchivePolicy;
-use jabiru_store::Table;
+use jabiru_router::archive::preferences::{ArchivePreferences, PREFERENCES};
 use jabiru_store::change::DurableChange;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::namespaces::MAM;
-
-/// Stored archive preferences of an account: the default policy, the addresses whose messages are
-/// always archived, and the addresses whose messages are never archived.
-///
-/// This tuple mirrors `ArchivePreferences` in `features::archive`. That type cannot be used here,
-/// because the server can be built without the archive feature.
-type PreferencesRow = (ArchivePolicy, Vec<Box<str>>, Vec<Box<str>>);
 
 /// Builds the `<prefs/>` element. `exceptions` lists the addresses to which the policy `default`
 /// does not apply. The flag of an address is `true` if its messages are always archived, and
@@ -32,15 +24,6 @@ pub fn preferences_element(
         }
     }
     Element::new("prefs", MAM).attr("default", default.word()).child(always).child(never)
-}
-
-/// Converts a stored row with archive preferences to the element `<prefs/>`. Returns `None` if the
-/// row cannot be decoded.
-pub(crate) fn row_to_element(row: &[u8]) -> Option<Element> {
-    let (default, always, never): PreferencesRow = postcard::from_bytes(row).ok()?;
-    let always = always.into_iter().map(|address| (String::from(address), true));
-    let never = never.into_iter().map(|address| (String::from(address), false));
-    Some(preferences_element(default, always.chain(never)))
 }
 
 /// Converts the element `<prefs/>` to the row with the archive preferences of `account`, and adds
@@ -72,14 +55,16 @@ pub(super) fn convert(
         }
         valid
     };
-    let row: PreferencesRow = (default, addresses("always"), addresses("never"));
-    let row = postcard::to_stdvec(&row).map_err(|error| error.to_string())?;
-    changes.push(DurableChange::put(Table::Archive, account.as_str(), row));
+    let preferences =
+        ArchivePreferences { default, always: addresses("always"), never: addresses("never") };
+    changes.push(PREFERENCES.put(account.as_str(), &(), &preferences));
     result
 }
 
 #[cfg(test)]
 mod tests {
+    use jabiru_store::table::RowValue;
+
     use super::*;
 
     #[test]
@@ -92,8 +77,9 @@ mod tests {
         let why = convert(&account, &prefs, &mut changes).expect_err("an address is not valid");
         assert_eq!(why, "an archive preference for the invalid address @");
         let [change] = &changes[..] else { panic!("{changes:?}") };
-        assert_eq!(change.summary(), (Table::Archive, &b"romeo@d"[..], false));
-        let stored = row_to_element(change.value().expect("a value")).expect("preferences");
+        assert_eq!(PREFERENCES.row_of(change), Some(("romeo@d", ())));
+        let stored = ArchivePreferences::from_row(change.value().expect("a value").clone());
+        let stored = stored.expect("preferences").to_element();
         assert_eq!(
             String::from_utf8_lossy(&stored.to_bytes("")),
             "<prefs xmlns='urn:xmpp:mam:2' default='roster'><always><jid>a@b</jid></always>\

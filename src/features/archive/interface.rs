@@ -5,10 +5,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use jabiru_cluster::node::NodeId;
-use jabiru_cluster::node_request::NodeRequest;
 use jabiru_router::archive::config::ArchivePolicy;
 use jabiru_router::archive::id::ArchiveId;
+use jabiru_router::archive::preferences::{ArchivePreferences, PREFERENCES};
 use jabiru_router::archive::rooms::{ArchivedRoomMessage, RoomArchiveState, SenderVisibility};
 use jabiru_router::archive::{
     AccountArchive, ArchiveExport, ArchiveFuture, ArchivePosition, MessageArchive, OldMessageCounts,
@@ -18,14 +17,14 @@ use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_store::backup::FurtherBackupRows;
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
+use jabiru_store::log::driver::ReplicatedLog;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::StanzaError;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::archive::room_requests;
-use crate::archive::store::preferences::ArchivePreferences;
-use crate::archive::store::{ArchiveStore, ArchivedConversation, Tail};
+use crate::archive::store::{ArchiveStore, ArchivedConversation, OwnerSettings, Tail};
 
 /// An account's archive, locked for the delivery of one message. No other message can be appended
 /// in the meantime, because appending needs the archive's [`Tail`], which this struct borrows
@@ -33,6 +32,7 @@ use crate::archive::store::{ArchiveStore, ArchivedConversation, Tail};
 struct LockedArchive<'a> {
     store: &'a ArchiveStore,
     account: &'a BareJid,
+    settings: &'a [OwnerSettings],
     tail: &'a mut Tail,
 }
 
@@ -44,7 +44,8 @@ impl AccountArchive for LockedArchive<'_> {
         dedup_id: DedupId,
         token: DeliveryToken,
     ) -> Option<ArchiveId> {
-        let conversation = ArchivedConversation { account: self.account, with };
+        let conversation =
+            ArchivedConversation { account: self.account, settings: self.settings, with };
         self.store.archive_message(self.tail, conversation, message, (dedup_id, token))
     }
 }
@@ -58,8 +59,12 @@ impl MessageArchive for ArchiveStore {
         &self,
         account: &BareJid,
         deliver: &mut dyn FnMut(&mut dyn AccountArchive),
-    ) {
-        self.with_tail(account, |tail| deliver(&mut LockedArchive { store: self, account, tail }));
+    ) -> Result<(), StoreError> {
+        let settings = if self.is_on() { self.settings(account)? } else { Arc::default() };
+        self.with_tail(account, |tail| {
+            deliver(&mut LockedArchive { store: self, account, settings: &settings, tail });
+        });
+        Ok(())
     }
 
     fn recent_ids<'a>(
@@ -69,24 +74,12 @@ impl MessageArchive for ArchiveStore {
         Box::pin(ArchiveStore::recent_ids(self, account))
     }
 
-    fn answer_node_request(&self, request: NodeRequest) -> Option<NodeRequest> {
-        self.answer_node_request(request)
-    }
-
     fn store_error(&self) -> Option<StoreError> {
-        self.store_error()
+        self.storage.error()
     }
 
-    fn start_catch_up(&self, node: NodeId) {
-        self.start_catch_up(node);
-    }
-
-    fn has_caught_up_with(&self, node: NodeId) -> bool {
-        self.has_caught_up_with(node)
-    }
-
-    fn note_replicated_messages(self: Arc<Self>, keys: &[Vec<u8>]) {
-        ArchiveStore::note_replicated_messages(&self, keys);
+    fn log(&self) -> Option<&ReplicatedLog> {
+        self.storage.log().map(Arc::as_ref)
     }
 
     fn with_room_archive(
@@ -134,7 +127,7 @@ impl MessageArchive for ArchiveStore {
 
     fn room_choice_change(&self, room: &BareJid, is_archived: bool) -> Option<DurableChange> {
         let default = if is_archived { ArchivePolicy::Always } else { ArchivePolicy::Never };
-        Some(ArchivePreferences::of(default).to_change(room))
+        Some(PREFERENCES.put(room.as_str(), &(), &ArchivePreferences::of(default)))
     }
 
     fn clear_room<'a>(&'a self, room: &'a BareJid) -> ArchiveFuture<'a, Result<(), ChangeError>> {
@@ -171,11 +164,11 @@ impl MessageArchive for ArchiveStore {
         before: u64,
         from: &'a str,
     ) -> ArchiveFuture<'a, Result<OldMessageCounts, StoreError>> {
-        Box::pin(self.old_messages(before, from))
+        Box::pin(self.storage.old_messages(before, from))
     }
 
     fn backup_rows(self: Arc<Self>) -> FurtherBackupRows {
-        ArchiveStore::backup_rows(self)
+        Arc::clone(&self.storage).backup_rows()
     }
 
     fn export_messages<'a>(

@@ -2,6 +2,7 @@
 
 use jabiru_router::archive::config::ArchivePolicy;
 use jabiru_router::archive::id::ArchiveId;
+use jabiru_router::archive::preferences::ArchivePreferences;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::data_form::{FORM_TYPE, unchecked_fields};
 use jabiru_xmpp::date;
@@ -10,7 +11,6 @@ use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::namespaces::{DATA, MAM, RESULT_SET};
 
 use crate::archive::store::paging::{ArchiveQuery, RsmPosition};
-use crate::archive::store::preferences::ArchivePreferences;
 
 /// Number of messages on a page if the client gives no page size. Clients that do give one
 /// typically ask for 20 to 100.

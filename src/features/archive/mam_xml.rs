@@ -12,7 +12,6 @@ use jabiru_xmpp::namespaces::{CLIENT, DELAY, FORWARD, MAM, RESULT_SET, VALIDATE}
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::archive::store::paging::ArchivePage;
-use crate::archive::store::preferences::ArchivePreferences;
 use crate::archive::store::record::ArchiveEntry;
 
 /// The form with the fields that a query can have (XEP-0313 §4.1.5).
@@ -80,17 +79,6 @@ pub fn metadata(ends: Option<(ArchiveEntry, ArchiveEntry)>) -> Element {
         Element::new(name, MAM).attr("id", entry.public_id()).attr("timestamp", stamp)
     };
     metadata.child(entry_element("start", &first)).child(entry_element("end", &last))
-}
-
-/// The element with an account's archive preferences (XEP-0441).
-pub fn preferences(preferences: &ArchivePreferences) -> Element {
-    let list = |name: &str, addresses: &[Box<str>]| {
-        addresses.iter().fold(Element::new(name, MAM), |list, jid| {
-            list.child(Element::new("jid", MAM).text(&**jid))
-        })
-    };
-    let prefs = Element::new("prefs", MAM).attr("default", preferences.default.word());
-    prefs.child(list("always", &preferences.always)).child(list("never", &preferences.never))
 }
 
 #[cfg(test)]

@@ -24,6 +24,7 @@ use jabiru_router::extension::{
     Modules, RouterHandle, StanzaHooks,
 };
 use jabiru_session_manager::session::SessionRef;
+use jabiru_store::schema::TableSchema;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::StanzaCondition;
 use jabiru_xmpp::jid::BareJid;
@@ -36,6 +37,15 @@ use crate::archive::mam_request::MamQuery;
 use crate::archive::quota::ArchiveQuota;
 use crate::archive::routing::ArchiveRouter;
 use crate::archive::store::ArchiveStore;
+
+/// The durable tables of this feature.
+pub const TABLES: &[TableSchema] = &[
+    store::storage::MESSAGE_ROWS.schema(),
+    store::storage::MARKS.schema(),
+    store::storage::RESTORED_MARKS.schema(),
+    store::imported_ids::INDEX.schema(),
+    quota::COUNTERS.schema(),
+];
 
 /// The extension that owns the archives and answers clients' queries.
 #[derive(Debug)]
@@ -104,7 +114,7 @@ impl Extension for MessageArchiveManagement {
                     answer_query((cx, store), &account, request, element).await
                 }
                 (Kind::Iq(IqType::Get), "prefs") => {
-                    Ok(mam_xml::preferences(&store.preferences(&account)?).to_bytes(CLIENT).into())
+                    Ok(store.preferences(&account).await?.to_element().to_bytes(CLIENT).into())
                 }
                 (Kind::Iq(IqType::Get), child) => {
                     Ok(reader::form_or_metadata(store, &account, child).await?.into())
@@ -112,7 +122,7 @@ impl Extension for MessageArchiveManagement {
                 (Kind::Iq(IqType::Set), "prefs") => {
                     let preferences = mam_request::parse_preferences(&element)?;
                     store.set_preferences(&account, &preferences).await?;
-                    Ok(mam_xml::preferences(&preferences).to_bytes(CLIENT).into())
+                    Ok(preferences.to_element().to_bytes(CLIENT).into())
                 }
                 _ => Err(StanzaCondition::BadRequest.into()),
             }

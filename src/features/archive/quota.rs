@@ -1,7 +1,7 @@
 //! Limits what one sender puts into the archives of accounts and rooms, and keeps disk space free.
 //!
 //! A message is counted on the node where it enters the cluster, and is refused there before it is
-//! delivered. Counters are in memory. A node stores a counter in the settings table only when it
+//! delivered. Counters are in memory. A node stores a counter in a durable table only when it
 //! has grown by a part of the quota, so ordinary senders cause no writes. These rows are how nodes
 //! know each other's counters, also after a restart, and which disks are low.
 
@@ -17,8 +17,9 @@ use jabiru_router::account_end::{AccountEndFuture, AccountEndListener, EndedAcco
 use jabiru_router::archive::config::Config;
 use jabiru_router::archive::content::{is_archivable, is_archivable_in_room, is_conversation};
 use jabiru_router::extension::{HookVerdict, Modules, RouterHandle, StanzaHooks};
-use jabiru_store::change::{ChangeError, DurableChange};
-use jabiru_store::{Table, key_of};
+use jabiru_store::change::ChangeError;
+use jabiru_store::schema::Place;
+use jabiru_store::table::{GlobalTable, PostcardValue};
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::supervision::spawn_critical;
 use jabiru_util::unix_time::now_seconds;
@@ -33,9 +34,10 @@ use crate::archive::metrics;
 use crate::archive::store::ArchiveStore;
 use crate::upload::disk_space::free_bytes;
 
-/// First part of a row's key. The sender follows, then a NUL and the name of the node that has
-/// counted. A row without a sender says that the node's disk is low.
-const NAME: &str = "archive quota";
+/// The stored counters. A key has the sender, a NUL and the name of the node that has counted. A row
+/// without a sender says that the node's disk is low.
+pub(super) const COUNTERS: GlobalTable<str, Usage> =
+    GlobalTable::global(42, "archive quota").stored_at(Place::settings("archive quota"));
 
 /// Bytes are counted by periods, of which this many cover `[archive] keep`. They stop counting up
 /// to one period after their message has expired.
@@ -98,7 +100,9 @@ struct SenderCounter {
 /// Bytes by the time until which they count, in seconds since 1970, the earliest first. This is
 /// the value of a row.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Usage(Vec<(u64, u64)>);
+pub(super) struct Usage(Vec<(u64, u64)>);
+
+impl PostcardValue for Usage {}
 
 /// Why a message is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -121,14 +125,6 @@ impl Usage {
             }
         }
     }
-
-    fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("numbers can be written")
-    }
-
-    fn decode(row: &[u8]) -> Option<Self> {
-        postcard::from_bytes(row).ok()
-    }
 }
 
 impl StanzaHooks for ArchiveQuota {
@@ -150,9 +146,11 @@ impl AccountEndListener for ArchiveQuota {
     ) -> AccountEndFuture<Vec<BareJid>> {
         Box::pin(async move {
             for account in ended.unused(&modules, ended.accounts())? {
-                let owner = format!("{NAME}\0{account}");
-                for key in modules.durable.keys_of(Table::Settings, &owner)? {
-                    modules.durable.change([DurableChange::remove(Table::Settings, key)]).await?;
+                let prefix = format!("{account}\0");
+                for (key, _) in
+                    modules.durable.global().starting_with(&COUNTERS, prefix.as_bytes())?
+                {
+                    modules.durable.change([COUNTERS.remove(&key)]).await?;
                 }
             }
             Ok(Vec::new())
@@ -352,16 +350,15 @@ impl ArchiveQuota {
         modules: &Modules,
         state: &mut SharedState,
     ) -> Result<(), ChangeError> {
-        let write_count = Some(modules.durable.write_count_of_owner(Table::Settings, NAME));
+        let write_count = Some(modules.durable.global().write_count(&COUNTERS));
         if state.write_count == write_count {
             return Ok(());
         }
         let durable = Arc::clone(&modules.durable);
-        let rows = search(move || durable.rows_of_owner(Table::Settings, NAME)).await?;
+        let rows = search(move || durable.global().all(&COUNTERS)).await?;
         let before = std::mem::take(&mut state.stored);
-        for (key, row) in rows {
-            let names = str::from_utf8(&key).ok().and_then(|key| key.split_once('\0'));
-            if let Some(((sender, node), usage)) = names.zip(Usage::decode(&row)) {
+        for (key, usage) in rows {
+            if let Some((sender, node)) = key.split_once('\0') {
                 state.stored.entry(sender.into()).or_default().insert(node.into(), usage);
             }
         }
@@ -385,32 +382,30 @@ impl ArchiveQuota {
 
     async fn write_rows(&self, modules: &Modules, state: &SharedState) -> Result<(), ChangeError> {
         let (me, now) = (modules.cluster.me().name.as_str(), self.now.load(Ordering::Relaxed));
-        let key = |sender: &str, node: &str| key_of(NAME, format!("{sender}\0{node}").as_bytes());
+        let key = |sender: &str, node: &str| format!("{sender}\0{node}");
         let mut changes = Vec::new();
         if state.is_low_here != state.has_low_row(me) {
             changes.push(match state.is_low_here {
-                true => DurableChange::put(Table::Settings, key("", me), Usage::default().encode()),
-                false => DurableChange::remove(Table::Settings, key("", me)),
+                true => COUNTERS.put(&key("", me), &Usage::default()),
+                false => COUNTERS.remove(&key("", me)),
             });
         }
         let senders: Vec<Box<str>> =
             self.unstored.iter().map(|sender| sender.key().clone()).collect();
         for sender in senders {
             self.unstored.remove(&sender);
-            let usage = self.senders.get(&sender).map(|counter| counter.here.encode());
-            changes.extend(
-                usage.map(|row| DurableChange::put(Table::Settings, key(&sender, me), row)),
-            );
+            let usage = self.senders.get(&sender).map(|counter| counter.here.clone());
+            changes.extend(usage.map(|usage| COUNTERS.put(&key(&sender, me), &usage)));
         }
         // each node removes its own expired rows, and one node those of nodes that are gone
         let members = modules.cluster.members();
-        let is_home = members.home_node(NAME.as_bytes()) == members.me();
+        let is_home = modules.durable.global().is_home_node(&COUNTERS);
         let is_member = |node: &str| members.iter().any(|member| member.node.name.as_str() == node);
         for (sender, by_node) in state.stored.iter().filter(|(sender, _)| !sender.is_empty()) {
             for (node, _) in by_node.iter().filter(|(_, usage)| usage.total(now) == 0) {
                 if &**node == me || is_home && !is_member(node) {
                     // first, so that a new counter of this sender stays
-                    changes.insert(0, DurableChange::remove(Table::Settings, key(sender, node)));
+                    changes.insert(0, COUNTERS.remove(&key(sender, node)));
                 }
             }
         }
@@ -440,6 +435,7 @@ impl SharedState {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_store::table::RowValue;
     use jabiru_util::units::{Size, Span};
     use jabiru_util::wire_format::WireFormatTest;
 
@@ -486,7 +482,9 @@ mod tests {
     #[test]
     fn archive_quota_row_format() {
         let mut wire_format = WireFormatTest::load("account_end", "archive quota");
-        wire_format.check_codec("a row", &Usage(vec![(300, 7)]), Usage::encode, Usage::decode);
+        let encode = |usage: &Usage| usage.to_row().to_vec();
+        let decode = |row: &[u8]| Usage::from_row(row.to_vec().into());
+        wire_format.check_codec("a row", &Usage(vec![(300, 7)]), encode, decode);
         wire_format.finish();
     }
 }

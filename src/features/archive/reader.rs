@@ -1,5 +1,4 @@
-//! Reads archives, both of accounts and of chat rooms. An archive's home node is the node that
-//! makes all changes of the archive.
+//! Answers queries of archives, both of accounts and of chat rooms.
 
 use std::sync::Arc;
 
@@ -13,7 +12,9 @@ use jabiru_xmpp::stanza::Stanza;
 use crate::archive::mam_request::{self, MamQuery};
 use crate::archive::mam_xml;
 use crate::archive::store::ArchiveStore;
-use crate::archive::store::paging::{ArchivePage, ArchivePageError, ArchiveQuery};
+use crate::archive::store::paging::{
+    ArchiveEntries, ArchivePage, ArchivePageError, ArchiveQuery, select_page,
+};
 use crate::archive::store::record::ArchiveEntry;
 
 /// Answers a request for the query form or for metadata (XEP-0313 §4.1.5, §5); `child` is the name
@@ -30,10 +31,9 @@ pub async fn form_or_metadata(
     match child {
         "query" => Ok(mam_xml::query_form().to_bytes(CLIENT)),
         "metadata" => {
-            store.wait_until_complete(owner).await;
-            let (store, owner) = (Arc::clone(store), owner.clone());
-            let read = tokio::task::spawn_blocking(move || store.first_and_last(&owner)).await;
-            let first_and_last = read.map_err(|_| StanzaCondition::InternalServerError)??;
+            store.wait_until_complete(owner).await?;
+            let first_and_last =
+                store.storage.page(owner.as_str(), |reader| reader.first_and_last()).await?;
             Ok(mam_xml::metadata(first_and_last).to_bytes(CLIENT))
         }
         _ => Err(StanzaCondition::BadRequest.into()),
@@ -57,14 +57,14 @@ pub async fn read_page(
     element: Element,
     restrict: impl FnOnce(ArchiveQuery) -> Result<ArchiveQuery, StanzaError> + Send + 'static,
 ) -> Result<(MamQuery, ArchivePage), StanzaError> {
-    store.wait_until_complete(owner).await;
+    store.wait_until_complete(owner).await?;
     let (store, owner) = (Arc::clone(store), owner.clone());
     let read = tokio::task::spawn_blocking(move || {
         let mut finder = store.finder(&owner)?;
         let find = &mut |id: &str| Ok(finder.find(id)?.ok_or(StanzaCondition::ItemNotFound)?.id);
         let request = mam_request::parse_query(&element, find)?;
         let request = MamQuery { query: restrict(request.query)?, ..request };
-        match store.read_page(&owner, &request.query) {
+        match select_page(&finder.messages, &request.query) {
             Ok(page) => Ok((request, page)),
             Err(ArchivePageError::UnknownId) => Err(StanzaCondition::ItemNotFound.into()),
             Err(ArchivePageError::Store(error)) => Err(error.into()),

@@ -27,10 +27,10 @@ use jabiru_router::envelope::{ArchiveParty, EnvelopeCommand, EnvelopeHeader};
 use jabiru_router::extension::HookVerdict;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
 use jabiru_util::account_queues::AccountQueueFull;
-use jabiru_util::debug;
 use jabiru_util::flow_order::{FlowGuard, FlowOrder, FlowWaiter};
 use jabiru_util::supervision::spawn;
-use jabiru_xmpp::error::StanzaCondition;
+use jabiru_util::{debug, warn};
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::Kind;
 use jabiru_xmpp::stanza::Stanza;
@@ -68,6 +68,10 @@ pub(super) struct ArchiveRouter {
     /// For each account, the resent messages that this node has received. They wait here until this
     /// node checks whether they are already archived.
     retries: DashMap<Box<str>, ArchiveRetries>,
+}
+
+fn queue_full() -> StanzaError {
+    StanzaCondition::ResourceConstraint.into()
 }
 
 impl ArchiveRouting for ArchiveRouter {
@@ -154,7 +158,7 @@ impl ArchiveRouting for ArchiveRouter {
             }
         };
         if let Some((stanza, context)) = refused {
-            self.refuse_archive(router, &stanza, party, context);
+            self.refuse_archive(router, &stanza, party, context, queue_full());
         }
     }
 
@@ -254,11 +258,11 @@ impl ArchiveRouter {
             },
         );
         if let Err(AccountQueueFull((stanza, context))) = queued {
-            self.refuse_archive(router, &stanza, party, context);
+            self.refuse_archive(router, &stanza, party, context, queue_full());
         }
     }
 
-    /// Handles a message that cannot be archived because a queue is full. The outcome depends on
+    /// Handles a message that cannot be archived because of `error`. The outcome depends on
     /// whose archive it is (`party`):
     /// - `Recipient`: the message is not delivered, and its sender gets an error.
     /// - `Sender`: the message is delivered, but is missing from the sender's archive.
@@ -270,15 +274,10 @@ impl ArchiveRouter {
         stanza: &Stanza,
         party: ArchiveParty,
         context: RouteContext,
+        error: StanzaError,
     ) {
         match party {
-            ArchiveParty::Recipient => {
-                router.return_to_sender(
-                    stanza,
-                    context,
-                    StanzaCondition::ResourceConstraint.into(),
-                );
-            }
+            ArchiveParty::Recipient => router.return_to_sender(stanza, context, error),
             // the message is delivered, but missing from this archive
             ArchiveParty::Sender | ArchiveParty::RoomReader => {
                 metrics::ARCHIVE_REFUSED.add(1);
@@ -367,7 +366,7 @@ impl ArchiveRouter {
         if queued.is_err() {
             let refused = take_retries(self, &name);
             for (stanza, party, context) in refused {
-                self.refuse_archive(router, &stanza, party, context);
+                self.refuse_archive(router, &stanza, party, context, queue_full());
             }
         }
     }
@@ -425,7 +424,7 @@ impl ArchiveRouter {
         // the archive's share of the delivery token; ended below if the message is not archived
         let archive_token = Cell::new(context.token.share_with_archive());
         let mut message = Some((stanza, context));
-        router.archive().with_account_archive(&account, &mut |archive| {
+        let result = router.archive().with_account_archive(&account, &mut |archive| {
             let Some((stanza, context)) = message.take() else { return };
             let mut add_to_archive = |stanza: Stanza| {
                 let id = known
@@ -460,6 +459,10 @@ impl ArchiveRouter {
             }
         });
         archive_token.take().returned();
+        if let (Err(error), Some((stanza, context))) = (result, message) {
+            warn!(%account, %error, "cannot read archiving preferences: the message is refused");
+            return self.refuse_archive(router, &stanza, party, context, error.into());
+        }
         if let Some(message) = reported.filter(|_| is_archived.get()) {
             router.hooks.report_archived_message(&account, &message);
         }

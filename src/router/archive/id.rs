@@ -6,6 +6,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use jabiru_session_manager::dedup::DedupId;
+use jabiru_store::table::RowKey;
 
 /// Number of hexadecimal digits in each half of an id's text. The first half is the time, and the
 /// second half is the random number.
@@ -52,6 +53,18 @@ impl ArchiveId {
         let (micros, dedup_id) = key.split_first_chunk::<8>()?;
         let dedup_id = dedup_id.try_into().ok()?;
         Some(Self { micros: u64::from_be_bytes(*micros), dedup_id: u64::from_be_bytes(dedup_id) })
+    }
+}
+
+impl RowKey for ArchiveId {
+    type Parsed = Self;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        out.extend(self.key());
+    }
+
+    fn parse(bytes: &[u8]) -> Option<Self> {
+        Self::of_key(bytes)
     }
 }
 

@@ -3,17 +3,11 @@
 //! The router, chat rooms and operators' commands use this interface, and the extension
 //! `features::archive` implements it. Without the extension, messages are delivered as on a server
 //! whose archives are turned off.
-//!
-//! Terms used here:
-//! - The home node of an account or room makes all changes to its data.
-//! - A delivery token stands for the responsibility for a message. It is ended when a client or a
-//!   store has the message.
-//! - A deduplication id identifies a message, even if it is sent again after a failure.
-//! - The durable tables are the database tables that every node has on its disk.
 
 pub mod config;
 pub mod content;
 pub mod id;
+pub mod preferences;
 pub mod rooms;
 pub mod routing;
 pub mod stanza_id;
@@ -25,13 +19,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use jabiru_cluster::node::NodeId;
-use jabiru_cluster::node_request::NodeRequest;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_store::backup::FurtherBackupRows;
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
+use jabiru_store::log::driver::ReplicatedLog;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, Jid};
@@ -88,13 +81,17 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
     /// `deliver` archives a message with [`AccountArchive::add`], and delivers it. Because of the
     /// lock, messages are archived in the order in which they are delivered. `deliver` must not
     /// call `with_account_archive` again: that would deadlock.
+    ///
+    /// # Errors
+    /// [`StoreError`] if the account's preferences cannot be read. `deliver` is not called then.
     fn with_account_archive(
         &self,
         account: &BareJid,
         deliver: &mut dyn FnMut(&mut dyn AccountArchive),
-    ) {
+    ) -> Result<(), StoreError> {
         let _ = account;
         deliver(&mut NoArchive);
+        Ok(())
     }
 
     /// Returns the archive ids of an account's recent messages, keyed by deduplication id.
@@ -110,40 +107,16 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         Box::pin(ready(HashMap::new()))
     }
 
-    /// Handles a request of another node if it is about archives, and then returns `None`. Returns
-    /// other requests unchanged.
-    fn answer_node_request(&self, request: NodeRequest) -> Option<NodeRequest> {
-        Some(request)
-    }
-
     /// Returns the error that prevents this node from writing archived messages to its disk, if
     /// there is one. Errors in storing other kinds of data are not reported here.
     fn store_error(&self) -> Option<StoreError> {
         None
     }
 
-    /// Starts to fetch archived messages from the peer `node`, which is about to leave the cluster.
-    /// Only the archives that this node keeps are fetched. [`Self::has_caught_up_with`] returns
-    /// `true` once this node has them.
-    fn start_catch_up(&self, node: NodeId) {
-        let _ = node;
-    }
-
-    /// Whether this node has all archived messages that `node` had when [`Self::start_catch_up`]
-    /// was called for it. Only the archives that this node keeps count.
-    fn has_caught_up_with(&self, node: NodeId) -> bool {
-        let _ = node;
-        true
-    }
-
-    /// Tells the archive which archived messages replication has copied into this node's durable
-    /// tables. Must be called after each such copy. `keys` are the messages' database keys.
-    ///
-    /// Clients fetch only what follows the last message that they know, so they would miss an older
-    /// message that arrives late. The archive therefore moves a late message behind all others,
-    /// where that is possible.
-    fn note_replicated_messages(self: Arc<Self>, keys: &[Vec<u8>]) {
-        let _ = keys;
+    /// The log with the messages, if it is open. A node that leaves the cluster waits until the
+    /// others have copied its records.
+    fn log(&self) -> Option<&ReplicatedLog> {
+        None
     }
 
     /// Locks a room's archive and calls `handle` once. `handle` processes a stanza that was sent to
@@ -253,8 +226,6 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
 
     /// Removes the old messages of an account or a room, and returns how many it has removed. A
     /// message is old if it was archived earlier than `before`, a time in microseconds since 1970.
-    ///
-    /// One call may leave some old messages, so callers repeat it until it returns 0.
     fn remove_before<'a>(
         self: Arc<Self>,
         owner: &'a BareJid,
@@ -268,9 +239,6 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
     /// names the page's first account or room, and is empty for the first page. A message is old if
     /// it was archived earlier than `before`, in microseconds since 1970. May be called at any
     /// node.
-    ///
-    /// Messages that are stored in the durable tables are left out. Every node has these tables, so
-    /// the caller counts those messages itself.
     fn old_messages<'a>(
         &'a self,
         before: u64,
@@ -280,8 +248,7 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         Box::pin(ready(Ok(OldMessageCounts::default())))
     }
 
-    /// Reads archived messages for a backup. Messages that are stored in the durable tables are
-    /// left out, because the backup already contains these tables. May be called at any node.
+    /// Reads the messages in the log for a backup. May be called at any node.
     fn backup_rows(self: Arc<Self>) -> FurtherBackupRows {
         FurtherBackupRows::none()
     }
@@ -298,12 +265,9 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         Box::pin(ready(Ok((Vec::new(), None))))
     }
 
-    /// Stores imported messages in the archive's log, a storage separate from the durable tables.
-    /// `rows` are the messages, as [`Self::import_message`] has converted them. May be called at
-    /// any node.
-    ///
-    /// Returns the rows that the log cannot take, for example all rows if the log is not in use.
-    /// The caller must write the returned rows to the durable tables.
+    /// Stores the imported messages among `rows`, as [`Self::import_message`] has converted them.
+    /// Returns the rows that the caller must write to the durable tables. May be called at any
+    /// node.
     fn store_imported<'a>(
         &'a self,
         account: &'a BareJid,

@@ -1,66 +1,60 @@
-//! Schedules comparisons, in which this node compares its message archives with those of another
-//! node and fetches the records that it lacks. A record is an archived message, or the removal of
-//! one. This node compares with each other node whenever the cluster membership changes, and then
-//! once a minute. Only one comparison runs at a time.
+//! Compares this node's records with those of another node, and fetches the ones that it lacks.
+//! `comparison_schedule` decides when.
 //!
 //! After a comparison, this node has all the records that it needs up to a certain position in the
 //! other node's log. It stores this position as a mark, and the next comparison covers only the
-//! archives that have changed since the mark. Marks become invalid when the set of nodes that store
-//! archives changes, or when this node loses records.
+//! owners that have changed since the mark. Marks become invalid when the set of nodes that store
+//! records changes, or when this node loses records.
 
 use std::collections::BTreeMap;
 
+use jabiru_cluster::hash::stable_hash;
 use jabiru_cluster::members::ClusterMember;
 use jabiru_cluster::node::{NodeId, NodeState};
 
-use crate::log::comparison_state::{ArchiveComparison, Marks};
+use crate::comparison_schedule::RETRY_PAUSE_MILLIS;
+use crate::log::comparison_state::{LogComparison, Marks};
 use crate::log::events::{ReadAction, ReplicationAction};
 use crate::log::replication::{ReplicationCore, is_settled};
-use crate::log::requests::{ListRequest, ListedOwners, LogRequest, WantedRecords, encode};
+use crate::log::requests::{ListRequest, ListedOwners, LogRequest, MemberView, WantedRecords};
+use crate::requests::encode;
 
 /// Time between two comparisons with the same node, in milliseconds.
 const INTERVAL_MILLIS: u64 = 60_000;
 
-/// Pause before a failed comparison is repeated, in milliseconds.
-const RETRY_MILLIS: u64 = 1_000;
-
 /// How long a periodic comparison waits before it looks for missing records, in milliseconds.
 ///
-/// The wait begins when this node receives the other node's list of changed archives. The newest
+/// The wait begins when this node receives the other node's list of changed owners. The newest
 /// records may still be on their way to this node, and need not be fetched if they arrive in time.
 /// An urgent comparison, such as the first after a membership change, does not wait.
 const GRACE_MILLIS: u64 = 3_000;
 
-/// How long the cluster waits for a lost node to return, in milliseconds. Afterwards, the archives
-/// that the lost node stored are copied to other nodes. During the wait, these archives have two
+/// How long the cluster waits for a lost node to return, in milliseconds. Afterwards, the records
+/// that the lost node stored are copied to other nodes. During the wait, these records have two
 /// copies instead of three. This is an unmeasured default, chosen to be longer than an upgrade or a
 /// reboot.
 const ABSENCE_MILLIS: u64 = 900_000;
 
 impl ReplicationCore {
-    /// Schedules the comparisons that are needed after a change in the cluster membership.
-    ///
-    /// Returns the nodes that have just joined or rejoined the cluster. These nodes may have missed
-    /// records, so the caller asks each of them to start its own comparison with this node.
-    pub(super) fn update_comparisons(&mut self, now: u64) -> Vec<NodeId> {
+    /// Which nodes this node takes for members, and which of them for possible home nodes.
+    pub fn view(&self) -> MemberView {
         let members = &self.members;
-        let state = &mut self.comparison;
         // this node's membership state does not show whether its disk works
         let may_be_home = |member: &ClusterMember| match member.node.id == members.me() {
             true => members.is_home_candidate(),
             false => is_settled(member),
         };
-        let candidate =
-            |member: &ClusterMember| (member.node.id, (member.arrival, may_be_home(member)));
-        let candidates: BTreeMap<NodeId, (u64, bool)> = members.iter().map(candidate).collect();
-        let has_changed = candidates != state.candidates;
-        let has_stayed = |member: &&ClusterMember| {
-            let known = state.candidates.get(&member.node.id);
-            known.is_some_and(|(arrival, _)| *arrival == member.arrival)
-        };
-        let new = members.others().filter(|member| !has_stayed(member));
-        let new = new.map(|member| member.node.id).collect();
-        state.candidates = candidates;
+        let view: Vec<(NodeId, bool)> =
+            members.iter().map(|member| (member.node.id, may_be_home(member))).collect();
+        MemberView(stable_hash(&encode(&view)))
+    }
+
+    /// Schedules the comparisons that are needed after a change in the cluster membership.
+    ///
+    /// Returns the nodes that have just joined or rejoined the cluster. These nodes may have missed
+    /// records, so the caller asks each of them to start its own comparison with this node.
+    pub(super) fn update_comparisons(&mut self, now: u64) -> Vec<NodeId> {
+        let (view, members, state) = (Some(self.view()), &self.members, &mut self.comparison);
         for (name, lost_at) in &mut state.names {
             if members.named(name).is_none() {
                 lost_at.get_or_insert(now);
@@ -68,76 +62,32 @@ impl ReplicationCore {
         }
         for member in members.iter() {
             match member.state {
-                // the other nodes take over the archives of a leaving node before it is gone
+                // the other nodes take over the records of a leaving node before it is gone
                 NodeState::Leaving => drop(state.names.remove(&member.node.name)),
                 _ => drop(state.names.insert(member.node.name.clone(), None)),
             }
         }
-        if has_changed {
-            // This node may have become the home node of more archives, and their former home node
+        let arrived = state.schedule.update_members(members, now);
+        if std::mem::replace(&mut state.view, view) != view || !arrived.is_empty() {
+            // This node may have become the home node of more owners, and their former home node
             // may have sent its last records to only some of the nodes.
-            state.caught_up_with.clear();
-            state.changed_at = now;
-            state.due = members.others().map(|member| (member.node.id, now)).collect();
-            if let Some(running) = &mut state.running {
-                running.is_outdated = true;
-            }
+            state.catch_up_with_all(now);
         }
-        new
+        arrived
     }
 
-    /// Schedules an immediate comparison with every other node. Called after this process has
-    /// stalled, because other nodes may have archived messages in the meantime.
-    pub(super) fn catch_up_with_all(&mut self, now: u64) {
-        let nodes: Vec<NodeId> = self.comparison.due.keys().copied().collect();
-        nodes.into_iter().for_each(|node| self.catch_up_with(now, node));
-    }
-
-    /// Schedules an immediate comparison with a node that is about to leave the cluster, or was out
-    /// of contact with this one.
-    pub(super) fn catch_up_with(&mut self, now: u64, node: NodeId) {
-        let state = &mut self.comparison;
-        state.changed_at = now;
-        state.caught_up_with.remove(&node);
-        if let Some(due) = state.due.get_mut(&node) {
-            *due = now;
-        }
-        if let Some(running) = state.running.as_mut().filter(|running| running.node == node) {
-            running.is_outdated = true;
-        }
-    }
-
-    /// Schedules a comparison with every other node, to start within [`RETRY_MILLIS`]. Called when
-    /// this node has failed to write records to its disk, and must fetch them again.
-    pub(super) fn note_failed_write(&mut self, now: u64) {
-        let state = &mut self.comparison;
-        state.caught_up_with.clear();
-        let soon = now + RETRY_MILLIS;
-        state.due.values_mut().for_each(|due| *due = soon.min(*due));
-        if let Some(running) = &mut state.running {
-            running.has_failure = true;
-        }
-    }
-
-    /// Forgets the results of all earlier comparisons, so that the next ones cover all archives.
+    /// Forgets the results of all earlier comparisons, so that the next ones cover all owners.
     /// Called when this node has lost records.
     pub(super) fn forget_marks(&mut self, now: u64, out: &mut Vec<ReplicationAction>) {
         let state = &mut self.comparison;
-        // the names stay: without them, this node would copy all archives after a restart
+        // the names stay: without them, this node would copy all records after a restart
         state.marks.positions.clear();
-        state.caught_up_with.clear();
-        state.due.values_mut().for_each(|due| *due = now);
-        if let Some(running) = &mut state.running {
-            running.is_outdated = true;
-        }
+        state.schedule.catch_up_with_all(now);
         out.push(ReplicationAction::SaveMarks(encode(&state.marks)));
     }
 
-    /// Starts the next comparison if one is due, or resumes a paused one.
-    ///
-    /// A periodic comparison pauses for [`GRACE_MILLIS`] after receiving a list of changed archives
-    /// from the other node. The pause lets records arrive that are already on their way to this
-    /// node.
+    /// Starts the next comparison if one is due, or resumes one that has paused for
+    /// [`GRACE_MILLIS`].
     pub(super) fn continue_comparison(&mut self, now: u64, out: &mut Vec<ReplicationAction>) {
         let state = &mut self.comparison;
         let may_come_back = |lost_at: &Option<u64>| {
@@ -146,10 +96,10 @@ impl ReplicationCore {
         let known = state.names.len();
         state.names.retain(|_, lost_at| may_come_back(lost_at));
         if state.names.len() < known {
-            state.due.values_mut().for_each(|due| *due = now);
+            state.schedule.compare_all(now);
         }
         if let Some(running) = &mut state.running {
-            if running.delayed.is_some() && (running.is_outdated || running.has_failure) {
+            if running.delayed.is_some() && !state.schedule.may_catch_up() {
                 // it is repeated in any case, so it need not wait
                 return self.end_comparison(now, true, out);
             }
@@ -158,25 +108,16 @@ impl ReplicationCore {
             }
             return;
         }
-        let next = state.due.iter().filter(|(_, due)| **due <= now).min_by_key(|(_, due)| **due);
-        let Some(member) = next.and_then(|(node, _)| self.members.get(*node)) else { return };
-        let (node, name, names) = (member.node.id, member.node.name.clone(), state.names());
-        state.running = Some(ArchiveComparison {
-            node,
-            name,
-            names,
-            position: None,
-            next: None,
-            delayed: None,
-            is_outdated: false,
-            has_failure: false,
-        });
+        let Some(node) = state.schedule.start_next(now) else { return };
+        let Some(member) = self.members.get(node) else { return state.schedule.fail(now) };
+        let (name, names) = (member.node.name.clone(), state.names());
+        state.running =
+            Some(LogComparison { node, name, names, start: None, next: None, delayed: None });
         self.list_owners(out);
     }
 
     fn list_owners(&mut self, out: &mut Vec<ReplicationAction>) {
-        let Some(ArchiveComparison { node, name, names, next, .. }) = &self.comparison.running
-        else {
+        let Some(LogComparison { node, name, names, next, .. }) = &self.comparison.running else {
             return;
         };
         let node = *node;
@@ -194,17 +135,18 @@ impl ReplicationCore {
     pub(super) fn handle_listed_owners(
         &mut self,
         now: u64,
-        answer: Option<ListedOwners>,
+        answer: Option<(ListedOwners, Option<MemberView>)>,
         out: &mut Vec<ReplicationAction>,
     ) {
-        let Some(ListedOwners { position, owners, next }) = answer else {
+        let Some((ListedOwners { position, owners, next }, view)) = answer else {
             return self.end_comparison(now, false, out);
         };
         let state = &mut self.comparison;
         let Some(running) = &mut state.running else { return };
-        running.position.get_or_insert(position);
+        running.start.get_or_insert((position, view));
         running.next = next;
-        let is_urgent = !state.caught_up_with.contains(&running.node);
+        let is_urgent = !state.schedule.has_caught_up_with(running.node)
+            || view.is_some() && !state.same_view.contains(&running.node);
         match owners.is_empty() || is_urgent {
             true => self.read_for_comparison(ReadAction::FindMissing(owners), out),
             false => running.delayed = Some((now + GRACE_MILLIS, owners)),
@@ -231,9 +173,10 @@ impl ReplicationCore {
         is_complete: bool,
         out: &mut Vec<ReplicationAction>,
     ) {
-        // an outdated comparison begins again with the present members
-        let has_next = |running: &ArchiveComparison| running.next.is_some() && !running.is_outdated;
-        match is_complete && self.comparison.running.as_ref().is_some_and(has_next) {
+        let state = &self.comparison;
+        let has_next = state.running.as_ref().is_some_and(|running| running.next.is_some());
+        // a comparison that no longer counts begins again with the present members
+        match is_complete && has_next && state.schedule.may_catch_up() {
             true => self.list_owners(out),
             false => self.end_comparison(now, is_complete, out),
         }
@@ -241,21 +184,21 @@ impl ReplicationCore {
 
     fn end_comparison(&mut self, now: u64, is_complete: bool, out: &mut Vec<ReplicationAction>) {
         let state = &mut self.comparison;
-        let Some(running) = state.running.take() else { return };
-        let is_complete = is_complete && !running.has_failure;
-        let ArchiveComparison { node, name, names, position, is_outdated, .. } = running;
-        let is_valid = is_complete && !is_outdated;
-        if let Some(due) = state.due.get_mut(&node) {
-            *due = match is_valid {
-                true => now + INTERVAL_MILLIS,
-                false if is_complete => now,
-                false => now + RETRY_MILLIS,
+        let Some(LogComparison { node, name, names, start, .. }) = state.running.take() else {
+            return;
+        };
+        let Some((position, view)) = start.filter(|_| is_complete) else {
+            state.schedule.fail(now);
+            return self.continue_comparison(now, out);
+        };
+        // the other node will learn of a change of the members in a moment, or this one will
+        let differs = view.is_some() && view != state.view;
+        let interval = if differs { RETRY_PAUSE_MILLIS } else { INTERVAL_MILLIS };
+        if state.schedule.finish(now, interval) {
+            match view.is_some() && !differs {
+                true => state.same_view.insert(node),
+                false => state.same_view.remove(&node),
             };
-            if is_valid {
-                state.caught_up_with.insert(node);
-            }
-        }
-        if let Some(position) = position.filter(|_| is_valid) {
             if state.marks.names != names {
                 state.marks = Marks { names, positions: BTreeMap::new() };
             }

@@ -1,21 +1,15 @@
-//! The state of comparisons, in which this node compares its message archives with those of another
-//! node and fetches the records that it lacks.
-//!
-//! A record is an archived message, or the removal of one. Its owner is the account or chat room to
-//! which the archive belongs. The owner's home node makes all changes to the archive.
-//!
-//! Each node stores its records in a log. A mark is the saved result of a comparison: the position
-//! in the other node's log up to which this node has all the records that it needs.
+//! The state of the log's comparisons (`comparison`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::{NodeId, NodeName};
 use serde::{Deserialize, Serialize};
 
+use crate::comparison_schedule::ComparisonSchedule;
 use crate::log::keepers::COPIES;
 use crate::log::record_store::StorePosition;
-use crate::log::requests::{ListedOwner, decode};
+use crate::log::requests::{ListedOwner, MemberView};
+use crate::requests::decode;
 
 /// The state of the comparisons. Times are readings of a monotonic clock, in milliseconds.
 #[derive(Debug, Default)]
@@ -28,21 +22,18 @@ pub(super) struct ComparisonState {
     /// After a restart, the nodes come from `Marks::names`. None of them counts as lost until this
     /// node next receives the list of members.
     pub(super) names: BTreeMap<NodeName, Option<u64>>,
-    /// A snapshot of the cluster members, used to detect the next membership change. For each
-    /// member, it holds:
-    /// - its `ClusterMember::arrival`, a number that changes when the node leaves and returns;
-    /// - whether it is eligible to be a home node.
-    pub(super) candidates: BTreeMap<NodeId, (u64, bool)>,
-    /// For every other member, the time at which the next comparison with it is due, in
-    /// milliseconds.
-    pub(super) due: BTreeMap<NodeId, u64>,
-    pub(super) caught_up_with: BTreeSet<NodeId>,
+    pub(super) schedule: ComparisonSchedule,
+    /// This node's view of the members, or `None` before it has received them.
+    pub(super) view: Option<MemberView>,
+    /// The nodes that had the same view as this one when the last comparison with them began. Such
+    /// a node confirms no further record of this node's owners before this node has it.
+    pub(super) same_view: BTreeSet<NodeId>,
     /// The last time at which this node may have become the home node of further archives.
     ///
     /// The time is set at each membership change. It is also set when this node may have missed a
     /// membership change, for example because the process was suspended.
     pub(super) changed_at: u64,
-    pub(super) running: Option<ArchiveComparison>,
+    pub(super) running: Option<LogComparison>,
 }
 
 /// The marks that this node saves on its disk. They say how far this node has compared its archives
@@ -60,25 +51,19 @@ pub(super) struct Marks {
 
 /// A comparison with one other node.
 #[derive(Debug)]
-pub(super) struct ArchiveComparison {
+pub(super) struct LogComparison {
     pub(super) node: NodeId,
     pub(super) name: NodeName,
     pub(super) names: Vec<NodeName>,
-    /// Where the other node's log ended when the comparison began. It is `None` until the other
-    /// node has answered.
-    pub(super) position: Option<StorePosition>,
+    /// Where the other node's log ended when the comparison began, and that node's view. It is
+    /// `None` until the other node has answered.
+    pub(super) start: Option<(StorePosition, Option<MemberView>)>,
     /// The paging cursor for the other node's list of archive owners: the next page begins after
     /// this owner. It is `None` before the first page and after the last.
     pub(super) next: Option<Box<str>>,
     /// `Some` while the comparison pauses to let records in transit arrive. Holds the time at which
     /// the pause ends, and the owners whose archives are compared then.
     pub(super) delayed: Option<(u64, Vec<ListedOwner>)>,
-    /// Whether the comparison must be repeated, for example because nodes have joined or left the
-    /// cluster since it began.
-    pub(super) is_outdated: bool,
-    /// Whether this node has failed to store records during the comparison. If so, the comparison
-    /// must be repeated.
-    pub(super) has_failure: bool,
 }
 
 impl ComparisonState {
@@ -90,8 +75,12 @@ impl ComparisonState {
         Self { marks, names, ..Self::default() }
     }
 
-    pub(super) fn has_caught_up(&self, members: &ClusterMembers) -> bool {
-        members.others().all(|member| self.caught_up_with.contains(&member.node.id))
+    /// Compares with all nodes, because other nodes may have been the home nodes of this node's
+    /// owners.
+    pub(super) fn catch_up_with_all(&mut self, now: u64) {
+        self.changed_at = now;
+        self.same_view.clear();
+        self.schedule.catch_up_with_all(now);
     }
 
     /// Returns the names of the nodes across which archives are distributed, or an empty list if
@@ -113,7 +102,7 @@ mod tests {
     use jabiru_util::wire_format::WireFormatTest;
 
     use super::*;
-    use crate::log::requests::encode;
+    use crate::requests::encode;
 
     #[test]
     fn archive_log_marks_keep_their_format() {

@@ -1,27 +1,18 @@
-//! The archive log, replicated on several nodes. This module connects the replication state machine
-//! (`log::replication`) to the cluster, the clock and this node's disk, and executes its actions.
-//!
-//! A record is an archived message, or the removal of one. Its owner is the account or chat room
-//! whose archive it belongs to. The owner's home node makes all changes to the archive. A message's
-//! position is the timestamp in its id, which orders the archive. A node has caught up when it has
-//! fetched the records that it was missing from the other members of the cluster.
-//!
-//! Older versions of the server have no archive log. They keep messages in the durable table, a
-//! database table that every node has a full copy of.
+//! The log, replicated on several nodes. This module connects the state machine (`replication`) to
+//! the cluster, the clock and this node's disk, and executes its actions.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Weak};
-use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::members::{ClusterMember, ClusterMembers};
 use jabiru_cluster::node::{NodeId, NodeName};
-use jabiru_cluster::node_request::NodeRequest;
+use jabiru_cluster::services::{Codec, Reply, Service};
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::supervision::spawn_critical_thread;
 use jabiru_util::{error, info, warn};
@@ -38,16 +29,16 @@ use crate::log::record::{OwnedRecord, RecordId};
 use crate::log::record_store::RecordStore;
 use crate::log::replication::{ReplicationCore, is_settled};
 use crate::log::requests::{
-    self, ArchiveShare, CountRequest, ExportRequest, ExportedRecords, FetchedRecords, ListedOwners,
-    LogRequest, NO_ANSWER, NOT_STORED, OldRecordCounts, decode, describe_archive, encode,
-    find_missing,
+    self, APPEND_BYTES_MAX, ArchiveShare, CountRequest, ExportRequest, ExportedRecords,
+    FetchedRecords, ListedOwners, LogRequest, NO_ANSWER, NOT_STORED, OldRecordCounts,
+    describe_archive, find_missing,
 };
 use crate::log::store::{ArchiveLog, LogSize, Retention};
+use crate::requests::{decode, encode};
 use crate::store_health::StoreHealth;
 
-/// The topic number that marks a request between nodes as being about archives. The receiving node
-/// uses it to dispatch the request to this module.
-pub const TOPIC: u8 = 70;
+/// All requests about the log. Each kind has its own type of answer.
+const LOG: Service<LogRequest, Bytes> = Service::new(70, "archives", Codec::POSTCARD, Codec::BYTES);
 
 /// How often the state machine receives [`ReplicationEvent::Tick`].
 const TICK: Duration = Duration::from_millis(500);
@@ -89,14 +80,6 @@ const CLOCK_LEAP_MAX: Duration = Duration::from_secs(60);
 /// be wrong, and does not affect new positions.
 const CLOCK_BACK_MICROS_MAX: u64 = 86_400_000_000;
 
-/// How long new messages still go to the durable table after the loss of a node whose version has
-/// no archive log.
-///
-/// That node may return with the same version, and could then read only the durable table. The
-/// period ends at once if the node returns upgraded. This is an unmeasured default, chosen to be
-/// longer than an upgrade takes, including a rollback.
-const OLD_NODE_TIME: Duration = Duration::from_secs(3_600);
-
 /// Safety margin before the expiry of a record, in microseconds. Records that expire within this
 /// time are left out of comparisons between nodes. A node whose clock is ahead may already have
 /// deleted them.
@@ -129,11 +112,8 @@ const COMPLETION_TIME_MAX: Duration = Duration::from_secs(30);
 /// How long [`ReplicatedLog::flush`] waits before it retries if the write queue is full.
 const FLUSH_RETRY_PAUSE: Duration = Duration::from_millis(10);
 
-/// Maximum number of received batches of records that wait to be checked for late messages.
-///
-/// A message from another node is late if clients may already have received newer ones. It is then
-/// moved to the end of its archive (`late_messages`). Batches beyond this limit are not
-/// checked, so their late messages stay where they are.
+/// Maximum number of batches of [`ReceivedRecords`] that wait for the user of the log. Further ones
+/// are not reported.
 const RECEIVED_MAX: usize = 1_024;
 
 /// The name that identifies the log in error messages. It is also used when this node tells other
@@ -185,23 +165,6 @@ struct QueuedWrite {
     flushed: Option<oneshot::Sender<()>>,
 }
 
-/// The members of the cluster, and which of them support the archive log. Older versions of the
-/// server do not support it.
-struct LogMembers {
-    /// All members, as of the last update of this struct. `None` before the first update.
-    all: Option<Arc<ClusterMembers>>,
-    /// This node, and the other members that support the archive log.
-    with_log: Arc<ClusterMembers>,
-    /// For every other member, whether its version of the server supports the archive log. While
-    /// there is no connection to a member, its entry stays as it is.
-    knows_log: BTreeMap<NodeId, bool>,
-    /// Lost nodes that did not support the archive log, with the time at which each was lost.
-    lost_old_nodes: BTreeMap<NodeName, Instant>,
-    /// Whether a member runs a version of the server that has no archive log. Also true if such a
-    /// node was lost less than [`OLD_NODE_TIME`] ago.
-    has_old_node: bool,
-}
-
 /// The clock that decides when records expire.
 ///
 /// The system clock can be briefly wrong, for example between boot and the first contact with a
@@ -234,7 +197,7 @@ pub struct ReplicatedLog {
     queued_bytes: AtomicUsize,
     appends: Mutex<HashMap<u64, oneshot::Sender<Result<u32, StoreError>>>>,
     completions: Mutex<HashMap<u64, oneshot::Sender<bool>>>,
-    node_requests: Mutex<HashMap<u64, NodeRequest>>,
+    node_requests: Mutex<HashMap<u64, Reply<Bytes>>>,
     received: mpsc::Sender<ReceivedRecords>,
     read_permits: Semaphore,
     runtime: Handle,
@@ -247,11 +210,10 @@ pub struct ReplicatedLog {
     has_caught_up: AtomicBool,
     /// Whether `has_caught_up` was true at any time since this node began to serve.
     was_caught_up: AtomicBool,
-    /// Whether new messages belong in the log: see [`Self::is_in_use`].
-    is_in_use: AtomicBool,
     /// The time of the newest record on this node's disk: see [`Self::last_micros`].
     last_micros: AtomicU64,
-    members: Mutex<LogMembers>,
+    /// The members that the state machine has received last.
+    members: Mutex<Option<Arc<ClusterMembers>>>,
 }
 
 impl std::fmt::Debug for ReplicatedLog {
@@ -272,17 +234,16 @@ fn first_compared(policy: &dyn RetentionPolicy, owner: &str) -> RecordId {
     policy.first_kept(owner).max(RecordId::first_at(expired))
 }
 
-/// Answers another node's request about archives when this node has no archive log. The answer is a
-/// refusal or an empty result, so that the asking node need not wait for a timeout.
-pub fn refuse_request(node_request: NodeRequest) {
-    let answer = match decode(&node_request.body) {
-        Some(LogRequest::Store(_)) => NOT_STORED,
+/// Answers the requests of other nodes on a node that has no log, as long as `owner` exists. The
+/// answer is a refusal or an empty result, so that the asking node need not wait for a timeout.
+pub fn refuse_requests<T: Send + Sync + 'static>(cluster: &Cluster, owner: &Arc<T>) {
+    cluster.serve_now(LOG, owner, |_, request| match request {
+        LogRequest::Store(_) => NOT_STORED,
         // this node has no records that the other one could fetch
-        Some(LogRequest::List(_)) => encode(&ListedOwners::default()),
-        Some(LogRequest::Fetch(_)) => encode(&FetchedRecords::default()),
+        LogRequest::List(_) => encode(&ListedOwners::default()),
+        LogRequest::Fetch(_) => encode(&FetchedRecords::default()),
         _ => NO_ANSWER,
-    };
-    node_request.answer(answer);
+    });
 }
 
 impl ExpiryClock {
@@ -335,7 +296,7 @@ impl ReplicatedLog {
         let last_micros = log.last_id().map_or(0, RecordId::micros);
         let is_plausible = last_micros <= policy.now().saturating_add(CLOCK_BACK_MICROS_MAX);
         let (name, members) = (cluster.me().name.clone(), cluster.members());
-        let core = ReplicationCore::new(name, Arc::clone(&members), marks.as_deref());
+        let core = ReplicationCore::new(name, members, marks.as_deref());
         let (writes, queued_writes) = sync_channel(QUEUED_WRITES_MAX);
         let (received, received_records) = mpsc::channel(RECEIVED_MAX);
         let health = StoreHealth::new({
@@ -361,15 +322,8 @@ impl ReplicatedLog {
             health,
             has_caught_up: AtomicBool::new(false),
             was_caught_up: AtomicBool::new(false),
-            is_in_use: AtomicBool::new(false),
             last_micros: AtomicU64::new(if is_plausible { last_micros } else { 0 }),
-            members: Mutex::new(LogMembers {
-                all: None,
-                with_log: members,
-                knows_log: BTreeMap::new(),
-                lost_old_nodes: BTreeMap::new(),
-                has_old_node: false,
-            }),
+            members: Mutex::default(),
         });
         replicated_log.report_loss();
         let weak = Arc::downgrade(&replicated_log);
@@ -377,19 +331,13 @@ impl ReplicatedLog {
         spawn_critical_thread("archive log", write).map_err(failed)?;
         let weak = Arc::downgrade(&replicated_log);
         spawn_critical_thread("archive files", move || maintain_files(&weak)).map_err(failed)?;
+        replicated_log.cluster.serve(LOG, &replicated_log, Self::handle_request);
         Ok((replicated_log, received_records))
     }
 
     /// The log on this node's disk.
     pub fn log(&self) -> &ArchiveLog {
         &self.log
-    }
-
-    /// Whether new messages are written to the log. This requires that all members run a version
-    /// with the log, and that no node with an older version was lost within the last hour.
-    /// Otherwise, new messages go to the durable table, which every version can read.
-    pub fn is_in_use(&self) -> bool {
-        self.is_in_use.load(Ordering::Relaxed)
     }
 
     /// The time of the newest record on this node's disk, in microseconds since 1970. New messages
@@ -409,8 +357,7 @@ impl ReplicatedLog {
     /// Stores records on several nodes, and returns the number of disks that have them. If the
     /// number differs between records, returns the lowest. Storing a record again has no effect.
     ///
-    /// Must be called on the owners' home node. The total size of the records must not exceed
-    /// [`APPEND_BYTES_MAX`](requests::APPEND_BYTES_MAX), unless there is only one record.
+    /// The total size of the records must not exceed [`APPEND_BYTES_MAX`], unless there is only one record.
     ///
     /// The records are sent during the call, before the returned future is polled. Nodes therefore
     /// receive them in call order, even if the caller does not await one call before making the
@@ -432,6 +379,25 @@ impl ReplicatedLog {
             let _ = sender.send(Err(append_error("a message is too large")));
         }
         async move { finished.await.unwrap_or_else(|_| Err(append_error("this node is stopping"))) }
+    }
+
+    /// Like [`Self::append`], for records of any total size. They are stored in their order.
+    ///
+    /// # Errors
+    /// [`StoreError`]; some of the records may be stored.
+    pub async fn append_all(&self, mut records: Vec<OwnedRecord>) -> Result<u32, StoreError> {
+        let mut disks = u32::MAX;
+        while !records.is_empty() {
+            let mut bytes = 0;
+            let fitting = records.iter().take_while(|record| {
+                bytes += record.encoded_bytes();
+                bytes <= APPEND_BYTES_MAX
+            });
+            let count = fitting.count().max(1);
+            let batch = records.drain(..count).collect();
+            disks = disks.min(self.append(batch).await?);
+        }
+        Ok(disks)
     }
 
     /// Makes this node's copy of an owner's archive complete, by fetching missing records from the
@@ -509,9 +475,7 @@ impl ReplicatedLog {
     /// Whether this node has all the records that `node` had when [`Self::start_catch_up`] was
     /// called. Only the archives that this node keeps count.
     pub fn has_caught_up_with(&self, node: NodeId) -> bool {
-        // a node with an older version has no records
-        let has_log = self.members.lock().with_log.contains(node);
-        !has_log || self.core.lock().has_caught_up_with(node)
+        self.core.lock().has_caught_up_with(node)
     }
 
     /// Keeps this node's archives equal to those of the other nodes. Runs until this node stops.
@@ -520,20 +484,12 @@ impl ReplicatedLog {
         self.update_members();
         self.tick();
         loop {
-            members.mark_unchanged();
-            self.update_members();
-            loop {
-                tokio::select! {
-                    changed = members.changed() => match changed {
-                        Ok(()) => break,
-                        Err(_) => return,
-                    },
-                    () = aligned_sleep(TICK) => {
-                        // the version of a member may be known by now
-                        self.update_members();
-                        self.tick();
-                    }
-                }
+            tokio::select! {
+                changed = members.changed() => match changed {
+                    Ok(()) => self.update_members(),
+                    Err(_) => return,
+                },
+                () = aligned_sleep(TICK) => self.tick(),
             }
         }
     }
@@ -543,26 +499,18 @@ impl ReplicatedLog {
         self.health.update(Instant::now(), self.has_caught_up(), true);
     }
 
-    /// Handles a request of another node about archives.
-    pub fn handle_request(&self, node_request: NodeRequest) {
-        let Some(log) = self.weak_self.upgrade() else { return };
-        match decode(&node_request.body) {
-            Some(LogRequest::Store(records)) => {
+    fn handle_request(self: Arc<Self>, request: LogRequest, reply: Reply<Bytes>) {
+        match request {
+            LogRequest::Store(records) => {
                 let number = self.next_number();
-                self.node_requests.lock().insert(number, node_request);
+                self.node_requests.lock().insert(number, reply);
                 self.handle_event(ReplicationEvent::StoreRequest { number, records });
             }
-            Some(LogRequest::Compare) => {
-                self.handle_event(ReplicationEvent::CatchUp { node: node_request.from });
-                node_request.answer(NO_ANSWER);
+            LogRequest::Compare => {
+                self.handle_event(ReplicationEvent::CatchUp { node: reply.from() });
+                reply.send(&NO_ANSWER);
             }
-            Some(request) => {
-                self.runtime.spawn(log.answer_from_disk(node_request, request));
-            }
-            None => {
-                warn!("malformed request about archives from another node");
-                node_request.answer(NO_ANSWER);
-            }
+            request => drop(self.runtime.clone().spawn(self.answer_from_disk(request, reply))),
         }
     }
 
@@ -572,8 +520,7 @@ impl ReplicatedLog {
     /// A caller that exports or counts all archives asks each of these nodes for that node's share.
     /// Exactly one node then answers for each archive.
     pub fn shares(&self) -> Vec<(NodeId, ArchiveShare)> {
-        self.update_members();
-        let members = Arc::clone(&self.members.lock().with_log);
+        let members = self.cluster.members();
         let mut homes: Vec<&ClusterMember> =
             members.iter().filter(|member| is_settled(member)).collect();
         if homes.is_empty() {
@@ -611,7 +558,7 @@ impl ReplicatedLog {
         owner: &str,
         from: RecordId,
     ) -> Result<(Vec<OwnedRecord>, Option<RecordId>), StoreError> {
-        let home = self.members.lock().with_log.home_node(owner.as_bytes());
+        let home = self.cluster.members().home_node(owner.as_bytes());
         let request = ExportRequest { owner: owner.into(), from, share: None };
         let (records, next) = self.export(home, request).await?;
         Ok((records, next.map(|(_, next)| next)))
@@ -635,7 +582,7 @@ impl ReplicatedLog {
         node: NodeId,
         request: LogRequest,
     ) -> Result<T, StoreError> {
-        let answer = self.cluster.request(node, TOPIC, encode(&request), ANSWER_TIME_MAX).await;
+        let answer = self.cluster.call(LOG.deadline(ANSWER_TIME_MAX), node, &request).await;
         let answer = answer.map_err(|error| self.unanswered(node, &error.to_string()))?;
         decode(&answer).ok_or_else(|| self.unanswered(node, "malformed answer"))
     }
@@ -647,7 +594,7 @@ impl ReplicatedLog {
         StoreError { place: format!("{STORE_NAME} of {name}").into(), reason: reason.into() }
     }
 
-    async fn answer_from_disk(self: Arc<Self>, node_request: NodeRequest, request: LogRequest) {
+    async fn answer_from_disk(self: Arc<Self>, request: LogRequest, reply: Reply<Bytes>) {
         let is_complete = match &request {
             LogRequest::Export(ExportRequest { owner, share: None, .. }) => {
                 // the newest messages may wait for this node's disk
@@ -659,17 +606,18 @@ impl ReplicatedLog {
         };
         if !is_complete {
             warn!("another node needs archives that this one does not have completely yet");
-            return node_request.answer(NO_ANSWER);
+            return reply.send(&NO_ANSWER);
         }
         let _permit = self.read_permits.acquire().await;
-        let log = Arc::clone(&self);
+        self.update_members();
+        let (log, view) = (Arc::clone(&self), self.core.lock().view());
         let read = move || {
             let first_compared = |owner: &str| first_compared(&*log.policy, owner);
-            match requests::answer(&log.log, &first_compared, &request) {
-                Ok(body) => node_request.answer(body.unwrap_or(NO_ANSWER)),
+            match requests::answer(&log.log, &first_compared, view, &request) {
+                Ok(body) => reply.send(&body.unwrap_or(NO_ANSWER)),
                 Err(error) => {
                     warn!(%error, "cannot read the archives that another node needs");
-                    node_request.answer(NO_ANSWER);
+                    reply.send(&NO_ANSWER);
                 }
             }
         };
@@ -686,43 +634,14 @@ impl ReplicatedLog {
         has_archives()
     }
 
-    /// Updates the list of members, and determines which of them run a version with the log. Only
-    /// those members are sent requests about the log.
+    /// Tells the state machine the present members, if they have changed.
     fn update_members(&self) {
         // locked until the state machine knows the members, so that an older list cannot replace a
         // newer one
-        let mut state = self.members.lock();
+        let mut known = self.members.lock();
         let current = self.cluster.members();
-        let is_new = state.all.as_ref().is_none_or(|all| !Arc::ptr_eq(all, &current));
-        if !is_new && self.is_in_use() {
-            return;
-        }
-        for peer in self.cluster.peers() {
-            if let Some(protocol) = peer.protocol {
-                state.knows_log.insert(peer.node.id, protocol.has_archive_log());
-            }
-        }
-        state.update_old_nodes(&current, Instant::now());
-        let has_log = |member: &ClusterMember| state.knows_log.get(&member.node.id) == Some(&true);
-        let is_in_use = current.others().all(has_log) && state.lost_old_nodes.is_empty();
-        let with_log = match is_in_use {
-            true => Arc::clone(&current),
-            false => Arc::new(current.with_others(has_log)),
-        };
-        self.is_in_use.store(is_in_use, Ordering::Relaxed);
-        // for a moment, the version of a new member is unknown
-        let is_old = |member: &ClusterMember| state.knows_log.get(&member.node.id) == Some(&false);
-        let has_old_node = current.others().any(is_old) || !state.lost_old_nodes.is_empty();
-        if std::mem::replace(&mut state.has_old_node, has_old_node) != has_old_node {
-            match has_old_node {
-                true => info!("a node has an older version: all nodes keep new archived messages"),
-                false => info!("new archived messages are kept by three nodes"),
-            }
-        }
-        let has_changed = is_new || state.with_log != with_log;
-        (state.all, state.with_log) = (Some(current), Arc::clone(&with_log));
-        if has_changed {
-            self.handle_event(ReplicationEvent::Members(with_log));
+        if known.replace(Arc::clone(&current)).is_none_or(|known| !Arc::ptr_eq(&known, &current)) {
+            self.handle_event(ReplicationEvent::Members(current));
         }
     }
 
@@ -769,11 +688,18 @@ impl ReplicatedLog {
     fn execute(&self, action: ReplicationAction, marks_number: u64) {
         match action {
             ReplicationAction::SendRequest { request, to, body, timeout } => {
-                self.send_request(request, to, encode(&body), timeout);
+                let Some(log) = self.weak_self.upgrade() else { return };
+                // the time limit needs the runtime, also in threads of this file
+                let _runtime = self.runtime.enter();
+                // sent here and not in the task, so that records arrive in their order
+                let call = self.cluster.call(LOG.deadline(timeout), to, &body);
+                self.runtime.spawn(async move {
+                    log.handle_event(ReplicationEvent::Answer { request, answer: call.await.ok() });
+                });
             }
             ReplicationAction::Reply { number, body } => {
-                if let Some(request) = self.node_requests.lock().remove(&number) {
-                    request.answer(body);
+                if let Some(reply) = self.node_requests.lock().remove(&number) {
+                    reply.send(&body);
                 }
             }
             ReplicationAction::Write { write, records, is_foreign } => {
@@ -897,46 +823,6 @@ impl ReplicatedLog {
             Err(error) => self.record_failure(error),
         }
     }
-
-    /// Sends a request to another node, and passes the answer to the state machine when it arrives.
-    /// The request is sent before this method returns, so that requests arrive in call order.
-    /// Otherwise an archived message could arrive after a newer one and be treated as late
-    /// (`late_messages`).
-    fn send_request(&self, request: u64, to: NodeId, body: Bytes, timeout: Duration) {
-        let Some(log) = self.weak_self.upgrade() else { return };
-        let cluster = Arc::clone(&self.cluster);
-        let mut answer =
-            Box::pin(async move { cluster.request(to, TOPIC, body, timeout).await.ok() });
-        // the time limit needs the runtime, also in threads of this file
-        let _runtime = self.runtime.enter();
-        // the first poll sends the request
-        let first_poll = answer.as_mut().poll(&mut Context::from_waker(Waker::noop()));
-        self.runtime.spawn(async move {
-            let answer = match first_poll {
-                Poll::Ready(answer) => answer,
-                Poll::Pending => answer.await,
-            };
-            log.handle_event(ReplicationEvent::Answer { request, answer });
-        });
-    }
-}
-
-impl LogMembers {
-    /// Tracks lost nodes that ran a version without the log. Each is remembered until it returns or
-    /// [`OLD_NODE_TIME`] has passed.
-    fn update_old_nodes(&mut self, current: &ClusterMembers, now: Instant) {
-        for member in self.all.iter().flat_map(|all| all.others()) {
-            if !current.contains(member.node.id)
-                && self.knows_log.get(&member.node.id) == Some(&false)
-            {
-                self.lost_old_nodes.insert(member.node.name.clone(), now);
-            }
-        }
-        self.knows_log.retain(|node, _| current.contains(*node));
-        self.lost_old_nodes.retain(|name, lost_at| {
-            now.saturating_duration_since(*lost_at) < OLD_NODE_TIME && current.named(name).is_none()
-        });
-    }
 }
 
 /// Writes queued records to this node's disk until the log is dropped. Records that arrive during a
@@ -1000,8 +886,6 @@ fn maintain_files(replicated_log: &Weak<ReplicatedLog>) {
 
 #[cfg(test)]
 mod tests {
-    use jabiru_cluster::node::{ClusterNode, NodeState};
-
     use super::*;
 
     #[test]
@@ -1019,44 +903,5 @@ mod tests {
         check(3, 1_003, 1_003);
         check(4, 1_004, 1_003);
         check(6, 1_006, 1_004);
-    }
-
-    #[test]
-    fn archives_use_the_table_until_a_lost_old_node_is_upgraded() {
-        let member = |generation, name: &str| ClusterMember {
-            node: ClusterNode {
-                id: NodeId::new(generation, 0),
-                name: name.parse().expect("a name"),
-            },
-            state: NodeState::Serving,
-            arrival: 0,
-        };
-        let members = |others: &[ClusterMember]| {
-            Arc::new(ClusterMembers::new(member(1, "a"), others.to_vec()))
-        };
-        let (old, now) = (member(2, "b"), Instant::now());
-        let mut state = LogMembers {
-            all: Some(members(std::slice::from_ref(&old))),
-            with_log: members(&[]),
-            knows_log: BTreeMap::from([(old.node.id, false)]),
-            lost_old_nodes: BTreeMap::new(),
-            has_old_node: false,
-        };
-        let mut waits = |others: &[ClusterMember], now| {
-            let current = members(others);
-            state.update_old_nodes(&current, now);
-            state.all = Some(current);
-            !state.lost_old_nodes.is_empty()
-        };
-        assert!(waits(&[], now), "it may come back");
-        assert!(!waits(&[member(3, "b")], now), "it is back, with a version of its own");
-        assert!(!waits(&[], now));
-        let mut state = LogMembers { all: Some(members(std::slice::from_ref(&old))), ..state };
-        state.knows_log.insert(old.node.id, false);
-        state.update_old_nodes(&members(&[]), now);
-        assert_eq!(state.lost_old_nodes.len(), 1);
-        state.all = Some(members(&[]));
-        state.update_old_nodes(&members(&[]), now + OLD_NODE_TIME);
-        assert!(state.lost_old_nodes.is_empty(), "it does not come back");
     }
 }

@@ -1,11 +1,5 @@
-//! The inputs (events) and outputs (actions) of the state machine in `replication`, which
-//! replicates message archives between nodes.
-//!
-//! A record is an archived message, or the removal of one. Its owner is the account or chat room to
-//! which the archive belongs. Each node stores its records on disk in a log. In a comparison, a
-//! node finds out which records it lacks, and fetches them from another node.
-//!
-//! The driver is the code that passes events to the state machine and carries out its actions.
+//! The inputs (events) and outputs (actions) of the state machine in `replication`. `driver` passes
+//! the events to it, and carries out the actions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -107,9 +101,8 @@ pub enum ReplicationAction {
         write: u64,
         /// The records to store.
         records: Vec<OwnedRecord>,
-        /// Whether the records came from another node. Such records may be older than messages that
-        /// clients already have. Clients ask only for newer messages and would miss them, so the
-        /// driver must report the records to `late_messages`.
+        /// Whether the records came from another node. They may be older than records that were
+        /// read here already, so the driver reports them to the user of the log.
         is_foreign: bool,
     },
     /// Read the log of this node.

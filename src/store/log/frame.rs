@@ -1,6 +1,4 @@
-//! Frames are the checksummed units in which the files of the message archive log are written.
-//! These files are journals, to which new records (archived messages) are appended, and segments,
-//! into which full journals are rewritten.
+//! Frames are the checksummed units in which the files of the log are written.
 //!
 //! A frame is a 16-byte header followed by a payload. The header has four little-endian `u32`
 //! fields: the kind of the payload, its length, a checksum of these two fields, and a checksum of

@@ -1,6 +1,4 @@
-//! A journal is a file to which the records of message archives are appended as they arrive. A
-//! record is an archived message, or the removal of one. Its value is the message itself, and its
-//! owner is the account or chat room to which the archive belongs.
+//! A journal is a file to which records are appended as they arrive.
 //!
 //! Records are written and synced in batches. A batch consists of one or more checksummed frames
 //! (`frame`). An in-memory index locates each record, until the full journal is rewritten as

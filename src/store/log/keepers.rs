@@ -1,4 +1,4 @@
-//! Decides which nodes store the archive of an owner (an account or a chat room). These are the
+//! Decides which nodes store the archive of an owner. These are the
 //! three nodes with the highest rendezvous hashes for the owner. The highest is the owner's home
 //! node, which makes all changes to the archive. If it is lost, the second highest takes over.
 

@@ -1,10 +1,11 @@
-//! The replicated log that stores message archives. Messages are appended to files on three nodes,
-//! and expire when a whole file is deleted. `driver` connects the log to the cluster, and
-//! `store` decides what is written to it and read from it.
+//! A replicated append-only log of records. Records are appended to files on three nodes, and
+//! expire when a whole file is deleted. `driver` is what its user sees, and connects the log to the
+//! cluster.
 //!
 //! # Records
 //!
-//! A record has an owner (a bare JID), an id, and a value that this module treats as opaque. The
+//! A record has an owner, an id, and a value that this module treats as opaque. All records of one
+//! owner are its **archive**; a **digest** is a checksum of a range of them. The
 //! upper half of the id is the record's timestamp, and the lower half is random. A record never
 //! changes, and its id is never reused. To remove a record, a node writes a removal: a record with
 //! the same id and no value. The removal wins, whichever of the two arrives first.
@@ -21,7 +22,7 @@
 //! `store` appends new records to a journal file. Records that arrive during a sync are written
 //! afterwards as one batch. `store` rewrites full journals as segment files, in which the records
 //! are grouped by owner, and it merges small segments. Each segment covers one time span, an eighth
-//! of the retention period, so expired messages are deleted by deleting their file.
+//! of the retention period, so expired records are deleted by deleting their file.
 //!
 //! | what happens | what follows |
 //! |---|---|
@@ -41,7 +42,7 @@
 //! writes them to its own disk, and confirms them once they are on two disks. If a node fails to
 //! store the records, they are sent to a further node. In a cluster of one node, one disk is
 //! enough. If another node has become the home node in the meantime, the records must reach its
-//! disk as well, because that node serves reads and places new messages after the last one it has.
+//! disk as well, because that node serves reads and places new records after the last one it has.
 //!
 //! This does not guarantee that a node receives every record, because it may be slow, restarting or
 //! unreachable. Each node therefore regularly asks every other node which archives have changed,
@@ -56,35 +57,15 @@
 //! | a node is back after a minute or a day | it asks for the archives that have changed since its last comparison with each node, and fetches only the missing ranges |
 //! | a node does not come back | after 15 minutes the others divide its archives among them, and copy them at a limited rate |
 //! | a node leaves for good | the others divide its archives among them while it is still there |
-//! | a node joins while messages arrive | it gets new records at once, and the older ones in the background; archives that it needs earlier are fetched when they are needed |
-//! | a split with two home nodes | both add records. Afterwards both sides have all of them. Messages that come from the other side are late: `late_messages` moves them to the end, which is a removal and a new record |
-//! | the disk of a node fails | it is not a home node any more, and the others store its records on further nodes. If no node can store them, they go to the durable table |
+//! | a node joins while records arrive | it gets new records at once, and the older ones in the background; archives that it needs earlier are fetched when they are needed |
+//! | a split with two home nodes | both add records. Afterwards both sides have all of them. The user of the log is told which records have come from other nodes |
+//! | the disk of a node fails | it is not a home node any more, and the others store its records on further nodes |
 //!
 //! Copies that are not needed any more stay until their files expire.
 //!
-//! # What the log leaves to other modules
-//!
-//! The durable table is the replicated table on disk that every node has in full. It is separate
-//! from the log, and can hold archived messages too.
-//!
-//! - **Deleted messages.** One small row of the durable table says "everything of this owner before
-//!   this id is deleted" (`deletions`). Earlier messages are neither shown nor compared.
-//!   Their space is freed when files are merged, when more than half of a file is not needed, or at
-//!   the latest when they expire. The messages of a removed account are removed one by one, because
-//!   the row that marks the account as removed expires before they do.
-//! - **Accounts that are removed and created again.** A record's timestamp cannot tell the two
-//!   accounts apart, because during a network split the old account may get messages after the new
-//!   one was created. So each record says which of them it belongs to (the account's incarnation),
-//!   and readers leave out the records of other incarnations (`LoggedMessage`).
-//! - **Commands.** No node has all archives if there are more than three. Backups, exports and purges
-//!   ask each home node for its archives. A backup has them as rows of the durable table, so every
-//!   version can restore it. Restored messages stay in that table; imported ones go to the log.
-//! - **Versions.** Nodes that run a version without the log ignore its requests. They are
-//!   recognised by the protocol version of their connections. While such a node is a member, or was
-//!   lost less than an hour ago, messages go to the durable table. Query results are merged from
-//!   the table and the log, so old messages stay visible until they expire. If such a node joins
-//!   later, new messages go to the table again. In the archives for which it is the home node,
-//!   clients then do not see messages that are only in the log.
+//! The user of the log can say that all records of an owner before an id are deleted
+//! (`RetentionPolicy`). These are not compared. Their space is freed when files are merged, when
+//! more than half of a file is not needed, or at the latest when they expire.
 
 mod frame;
 pub mod state_file;

@@ -1,6 +1,4 @@
-//! Records of the archive log, and their encoding in files and in messages between nodes. A record
-//! is an archived message, or the removal of one. Its owner is the account or chat room whose
-//! archive it belongs to.
+//! Records of the log, and their encoding in files and in messages between nodes.
 //!
 //! Records are encoded in groups, and all records of a group have the same owner. A group begins
 //! with the length of the owner's name (u16), the name, and the number of records (u32). A table
@@ -26,28 +24,27 @@ pub(super) const REMOVED: u32 = u32::MAX;
 /// (u32).
 const GROUP_BYTES: usize = 2 + 4 + 8 + 8 + 4;
 
-/// The id of a record, which is the message's archive id as one number. The upper half is the time
-/// in microseconds since 1970. The lower half is the message's deduplication id, normally a random
-/// number. Ids are never used twice, and sort in the order of the archive.
+/// The id of a record. The upper half is a time in microseconds since 1970, and the lower half is
+/// normally random. Ids are never used twice, and sort in the order of the archive.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct RecordId(u128);
 
-/// An archived message, or the removal of one. It does not say to whose archive it belongs.
+/// A value, or the removal of one. It does not say to whose archive it belongs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogRecord {
     /// The id of the record; for a removal, the id of the record that it removes.
     pub id: RecordId,
-    /// The archived message, or `None` if this record is a removal. A removal takes effect even if
-    /// the message with the same id arrives after it.
+    /// The value, or `None` if this record is a removal. A removal takes effect even if the value
+    /// with the same id arrives after it.
     pub value: Option<Bytes>,
 }
 
 /// A record with the name of its owner.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OwnedRecord {
-    /// The bare JID of the account or room that owns the archive.
+    /// The name of the archive.
     pub owner: Arc<str>,
     /// The record, with its id and its value.
     pub record: LogRecord,

@@ -1,11 +1,6 @@
 //! The interface through which replication accesses a node's archive log.
 //! [`ArchiveLog`](super::store::ArchiveLog) implements it with files, and the simulation implements
 //! it in memory.
-//!
-//! A record is an archived message, or the removal of one. Its owner is the account or chat room
-//! whose archive it belongs to. A digest is a checksum of a range of records, which nodes compare
-//! to find out whether they have the same records. The store appends new records to numbered files
-//! called journals.
 
 use std::ops::RangeInclusive;
 

@@ -1,11 +1,5 @@
 //! State machine that replicates archives, without I/O: consumes events and emits actions. It
 //! stores new records on several nodes, and fetches missing records from other nodes.
-//!
-//! A record is an archived message, or the removal of one. Its owner is the account or chat room
-//! whose archive it belongs to. The owner's home node makes all changes to the archive. A record is
-//! confirmed when the caller is told that it is stored. In a comparison, this node checks its
-//! archives against those of another member of the cluster and fetches the records that it lacks.
-//! The module `comparison` decides when that happens.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,8 +14,9 @@ use crate::log::events::{ReadAction, ReplicationAction, ReplicationEvent};
 use crate::log::keepers::{COPIES, keepers};
 use crate::log::record::{OwnedRecord, decode_records};
 use crate::log::requests::{
-    FetchedRecords, LogRequest, NOT_STORED, STORED, WANTED_OWNERS, WantedRecords, decode, remaining,
+    FetchedRecords, LogRequest, NOT_STORED, STORED, WANTED_OWNERS, WantedRecords, remaining,
 };
+use crate::requests::{decode, decode_with_addition};
 
 /// How many disks must have a new record before it is confirmed. If fewer nodes can store it, fewer
 /// disks are enough.
@@ -34,14 +29,6 @@ const STORE_TIME_MAX: Duration = Duration::from_millis(2_500);
 /// Time limit for a request that another node must answer by reading from its disk. This is an
 /// unmeasured default.
 const READ_TIME_MAX: Duration = Duration::from_secs(10);
-
-/// Time allowed for all nodes to learn that a node has joined or left, in milliseconds. This is an
-/// unmeasured default, chosen to be longer than the nodes usually need.
-///
-/// Such a change can give an archive a new home node. The former home node goes on confirming
-/// records until it learns of the change. For this long after a change, the new home node therefore
-/// does not assume that it has all records.
-const VIEW_MILLIS: u64 = 1_000;
 
 /// Upper estimate of the time that a record waits in this node's write queue, in milliseconds.
 ///
@@ -232,7 +219,7 @@ impl ReplicationCore {
     /// monotonic clock, in milliseconds.
     pub fn handle(&mut self, now: u64, event: ReplicationEvent, out: &mut Vec<ReplicationAction>) {
         if now.saturating_sub(std::mem::replace(&mut self.now, now)) > STALL_MILLIS {
-            self.catch_up_with_all(now);
+            self.comparison.catch_up_with_all(now);
         }
         match event {
             ReplicationEvent::Tick => {
@@ -264,7 +251,7 @@ impl ReplicationCore {
                     self.handle_stored(append, node, answer == Some(STORED), out);
                 }
                 Some(PendingRequest::List) => {
-                    let answer = answer.and_then(|answer| decode(&answer));
+                    let answer = answer.and_then(|answer| decode_with_addition(&answer));
                     self.handle_listed_owners(now, answer, out);
                 }
                 Some(PendingRequest::Fetch(job)) => {
@@ -275,7 +262,7 @@ impl ReplicationCore {
             },
             ReplicationEvent::Written { write, result } => {
                 if result.is_err() {
-                    self.note_failed_write(now);
+                    self.comparison.schedule.record_missed_write(now);
                 }
                 match self.writes.remove(&write) {
                     Some(PendingWrite::Append(append)) => self.handle_written(append, result, out),
@@ -302,7 +289,10 @@ impl ReplicationCore {
                 self.continue_comparison(now, out);
             }
             ReplicationEvent::CatchUp { node } => {
-                self.catch_up_with(now, node);
+                self.comparison.changed_at = now;
+                if self.members.contains(node) {
+                    self.comparison.schedule.catch_up(node, now);
+                }
                 self.continue_comparison(now, out);
             }
         }
@@ -311,7 +301,7 @@ impl ReplicationCore {
     /// Whether this node has compared its archives with those of all other members since the
     /// members last changed, and has fetched what it lacked.
     pub fn has_caught_up(&self) -> bool {
-        self.comparison.has_caught_up(&self.members)
+        self.comparison.schedule.has_caught_up(&self.members)
     }
 
     /// Whether this node is sure to have every archive for which it is the home node. Two
@@ -341,7 +331,7 @@ impl ReplicationCore {
     /// `ReplicationEvent::CatchUp` for `node`, a stall of this process, a failed write and a loss
     /// of records. The result becomes `true` again when a new comparison with `node` has succeeded.
     pub fn has_caught_up_with(&self, node: NodeId) -> bool {
-        self.comparison.caught_up_with.contains(&node)
+        self.comparison.schedule.has_caught_up_with(node)
     }
 
     // --- new records
@@ -526,13 +516,14 @@ impl ReplicationCore {
     /// Fetches the missing records from all other nodes, unless the copy is known to be complete
     /// already.
     fn complete(&mut self, number: u64, owner: Box<str>, out: &mut Vec<ReplicationAction>) {
-        // within the last second, another node may have confirmed records that are not here yet
-        let is_view_settled = self.now >= self.comparison.changed_at + VIEW_MILLIS;
+        // a former home node goes on confirming records alone until it learns of the change
+        let same_view = &self.comparison.same_view;
+        let is_view_shared = self.members.others().all(|other| same_view.contains(&other.node.id));
         // if all keepers are lost or have just started, a node without the archive is its home node
         let names = self.comparison.names();
         let is_keeper =
             names.is_empty() || keepers(&owner, &names).any(|keeper| *keeper == self.name);
-        if self.has_caught_up() && is_view_settled && is_keeper {
+        if self.has_caught_up() && is_view_shared && is_keeper {
             let finished = ReplicationAction::FinishCompletion { number, is_complete: true };
             return out.push(finished);
         }
@@ -720,7 +711,8 @@ mod tests {
 
     use super::*;
     use crate::log::record::{LogRecord, RecordId, VALUE_BYTES_MAX, encode_records};
-    use crate::log::requests::{ListedOwner, ListedOwners, encode};
+    use crate::log::requests::{ListedOwner, ListedOwners, MemberView};
+    use crate::requests::encode;
 
     fn member(number: u64) -> ClusterMember {
         let name = format!("n{number}").parse().expect("a name");
@@ -918,6 +910,34 @@ mod tests {
             let (request, answer) = (request.expect("it is asked at once"), Some(list(false)));
             core.handle(0, ReplicationEvent::Answer { request, answer }, &mut out);
         }
+    }
+
+    #[test]
+    fn archive_is_fetched_before_each_read_until_all_nodes_agree_on_the_members() {
+        let members = Arc::new(ClusterMembers::new(member(1), [member(2)]));
+        let mut core = ReplicationCore::new(member(1).node.name, Arc::clone(&members), None);
+        let mut out = Vec::new();
+        core.handle(0, ReplicationEvent::Members(members), &mut out);
+        let mut now = 0;
+        for (view, is_fetched) in
+            [(MemberView(7), true), (MemberView(7), true), (core.view(), false)]
+        {
+            let request = take_request(&mut out, |body| matches!(body, LogRequest::List(_)));
+            let answer = Some(encode(&(ListedOwners::default(), view)));
+            let request = request.expect("the node is asked until it agrees");
+            core.handle(now, ReplicationEvent::Answer { request, answer }, &mut out);
+            let read = take_read(&mut out);
+            core.handle(now, ReplicationEvent::Read { read, result: Ok(Vec::new()) }, &mut out);
+            assert!(core.has_caught_up());
+            out.clear();
+            core.handle(now, ReplicationEvent::Complete { number: 1, owner: "a".into() }, &mut out);
+            assert_eq!(matches!(out.pop(), Some(ReplicationAction::Read { .. })), is_fetched);
+            for _ in 0..2 {
+                now += 500;
+                core.handle(now, ReplicationEvent::Tick, &mut out);
+            }
+        }
+        assert!(out.is_empty(), "{out:?}");
     }
 
     #[test]

@@ -1,10 +1,7 @@
 //! Requests that nodes send each other about archives, and the functions that answer them from the
 //! local log. No state is kept between requests.
 //!
-//! A record is an archived message, or the removal of one. Its owner is the account or chat room
-//! whose archive it belongs to. The owner's home node makes all changes to the archive. A node's
-//! share is the set of archives for which it is the home node. A digest is a checksum of a range of
-//! records.
+//! A node's share is the set of owners for which it is the home node.
 //!
 //! A node finds its missing records by a comparison with another node. First it asks the other node
 //! for a list of owners, with a digest of each archive. Then it requests the records of each
@@ -24,6 +21,7 @@ use crate::engine::StoreError;
 use crate::log::keepers::keepers;
 use crate::log::record::{OwnedRecord, RecordId, decode_records, encode_records};
 use crate::log::record_store::{OwnerPage, RangeDigest, RecordStore, StorePosition};
+use crate::requests::encode;
 
 /// Total size of records at which an answer is full, in bytes. The last record may exceed the
 /// limit. Even with a last record of the maximum size, the answer fits into a message between
@@ -205,6 +203,11 @@ pub struct ListedOwners {
     pub next: Option<Box<str>>,
 }
 
+/// A hash of the members as one node sees them. Two nodes with the same view agree on all home
+/// nodes. It follows [`ListedOwners`] in an answer; nodes of protocol 3 do not send it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberView(pub(super) u64);
+
 /// Asks for the records of one archive that the requesting node may lack.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WantedRecords {
@@ -232,16 +235,6 @@ pub struct FetchedRecords {
     pub next: Option<(u32, RecordId)>,
 }
 
-/// Encodes a request or an answer.
-pub fn encode(message: &impl Serialize) -> Bytes {
-    postcard::to_stdvec(message).expect("it has only fields that postcard knows").into()
-}
-
-/// Decodes a request or an answer; `None` if it is malformed.
-pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
-    postcard::from_bytes(bytes).ok()
-}
-
 /// A function that returns the smallest id that is still kept in an owner's archive.
 ///
 /// Records with smaller ids have expired or were deleted. They may still be on the disks of some
@@ -250,17 +243,21 @@ pub type FirstKept<'a> = &'a dyn Fn(&str) -> RecordId;
 
 /// Reads this node's log to answer another node's request. Returns `None` for `Store` and
 /// `Compare`: these requests do not read the log, and the module `replication` handles them.
+/// `view` must be from before this call.
 ///
 /// # Errors
 /// [`StoreError`].
 pub fn answer(
     store: &dyn RecordStore,
     first_kept: FirstKept<'_>,
+    view: MemberView,
     request: &LogRequest,
 ) -> Result<Option<Bytes>, StoreError> {
     Ok(match request {
         LogRequest::Store(_) | LogRequest::Compare => None,
-        LogRequest::List(request) => Some(encode(&list_owners(store, first_kept, request)?)),
+        LogRequest::List(request) => {
+            Some(encode(&(list_owners(store, first_kept, request)?, view)))
+        }
         LogRequest::Fetch(wanted) => Some(encode(&fetch_records(store, wanted)?)),
         LogRequest::Export(request) => Some(encode(&export_records(store, first_kept, request)?)),
         LogRequest::CountOld(request) => Some(encode(&count_old(store, first_kept, request)?)),
@@ -487,10 +484,7 @@ fn count_old(
 }
 
 /// Counts an owner's records with ids in `first..before`. Removed records do not count.
-///
-/// # Errors
-/// [`StoreError`].
-pub fn count_before(
+fn count_before(
     store: &dyn RecordStore,
     owner: &str,
     first: RecordId,
@@ -567,6 +561,7 @@ mod tests {
     use super::*;
     use crate::log::record::LogRecord;
     use crate::log::store::ArchiveLog;
+    use crate::requests::decode;
 
     const OWNER: &str = "a@im";
 
@@ -587,7 +582,7 @@ mod tests {
             after: Box::default(),
         };
         let ask = |request: LogRequest| {
-            let answer = answer(other, &first_kept, &request).expect("readable");
+            let answer = answer(other, &first_kept, MemberView(0), &request).expect("readable");
             answer.expect("another node answers it from its log")
         };
         let listed: ListedOwners = decode(&ask(LogRequest::List(request))).expect("a list");
@@ -724,6 +719,7 @@ mod tests {
         let listed = ListedOwner { owner: owner.clone(), first: id, last: id, digest: 300 };
         let owners = ListedOwners { position, owners: vec![listed], next: Some(owner.clone()) };
         check_message(&mut wire_format, "listed owners", &owners);
+        check_message(&mut wire_format, "listed owners with a view", &(owners, MemberView(300)));
         let fetched = FetchedRecords { records: records.clone(), next: Some((1, id)) };
         check_message(&mut wire_format, "fetched records", &fetched);
         let exported = ExportedRecords { records, next: Some((owner.clone(), id)) };

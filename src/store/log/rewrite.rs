@@ -1,9 +1,5 @@
 //! Merges the records of several files of the archive log, so that they can be written to new
 //! segments. Duplicates of a record are dropped, and a removal replaces the record that it removes.
-//!
-//! A record is an archived message, or the removal of one. Its owner is the account or chat room
-//! whose archive it belongs to. A journal is a file with records in order of arrival. A segment is
-//! a file with records sorted by owner and id.
 
 use std::collections::VecDeque;
 use std::io;

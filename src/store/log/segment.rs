@@ -1,7 +1,4 @@
-//! Segments: immutable files of the archive log, with records sorted by owner and id. A record is
-//! an archived message, or the removal of one. Its owner is the account or chat room whose archive
-//! it belongs to. New records first go to a journal, a numbered file that is later rewritten as
-//! segments.
+//! Segments: immutable files of the log, with records sorted by owner and id.
 //!
 //! A segment consists of frames, which are blocks with checksums. A part is a frame with some
 //! kilobytes of consecutive records of one owner. After every few parts comes an index frame, which

@@ -539,8 +539,9 @@ impl ArchiveRun {
                 } else if let LogRequest::Compare = body {
                     self.handle(machine, ReplicationEvent::CatchUp { node: from });
                 } else {
-                    let answer =
-                        requests::answer(&self.machines[machine].log, &|_| RecordId::MIN, &body);
+                    let view = self.run_of(machine).core.view();
+                    let log = &self.machines[machine].log;
+                    let answer = requests::answer(log, &|_| RecordId::MIN, view, &body);
                     let answer = answer.expect("it is in memory");
                     self.send_answer(machine, from, request, answer);
                 }

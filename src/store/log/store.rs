@@ -1,14 +1,12 @@
-//! The archive log on the disk of one node. A record is an archived message, or the removal of one.
-//! Its owner is the account or chat room whose archive it belongs to.
+//! The log on the disk of one node.
 //!
 //! New records are appended to a file called a journal (`journal`). A full journal is rewritten as
 //! segments (`segment`), which are files sorted by owner and id. Each segment covers one time span.
 //! Segments of the same span are merged, and a segment is deleted when all its records have
 //! expired.
 //!
-//! Nodes compare their records by digests, which are checksums of ranges of records. The module
-//! `replication` does this. The saved results of the comparisons are called marks, and are stored
-//! here too. An epoch is one run of the log, from opening to closing.
+//! The marks of `comparison` are stored here too. An epoch is one run of the log, from opening to
+//! closing.
 //!
 //! A crash may leave obsolete files behind, or two files with the same records. Both are harmless,
 //! because reads merge duplicate records, and [`ArchiveLog::open`] removes such files. If a file is

@@ -1,8 +1,4 @@
 //! Export and import of archived messages, for accounts that move between servers (XEP-0227).
-//!
-//! Messages are stored in the archive log, or as rows of the durable table `Archive`, a database
-//! table that every node has a full copy of. A message's position is the timestamp that orders it
-//! in its archive.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -11,9 +7,6 @@ use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::{ArchiveExport, ArchivePosition};
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
-use jabiru_store::log::requests::APPEND_BYTES_MAX;
-use jabiru_store::row_owners::AccountIncarnation;
-use jabiru_store::{Table, key_of};
 use jabiru_xml::element::Element;
 use jabiru_xmpp::date;
 use jabiru_xmpp::date::utc_millis;
@@ -23,7 +16,8 @@ use jabiru_xmpp::stanza::Stanza;
 
 use crate::archive::store::ArchiveStore;
 use crate::archive::store::imported_ids::{IMPORTED_ID_BYTES_MAX, index_rows};
-use crate::archive::store::record::{ArchiveEntry, ArchiveRecord, LoggedMessage};
+use crate::archive::store::record::{ArchiveEntry, ArchiveRecord};
+use crate::archive::store::storage::{MESSAGE_ROWS, message_row};
 
 /// The length of an encoded [`ArchiveId`].
 const KEY_BYTES: usize = 16;
@@ -46,27 +40,13 @@ impl ArchiveStore {
     ) -> Result<ArchiveExport, StoreError> {
         // the key of the last message of the page before, and a further byte
         let after = from.first_chunk::<KEY_BYTES>().and_then(|key| ArchiveId::of_key(key));
-        let entries = self.export_page(account, after).await?;
+        let entries = self.storage.export(account.as_str(), after).await?;
         let next = entries.last().map(|entry| entry.id.key());
         let results = entries.iter().filter_map(|entry| result_element(account, entry));
         Ok((results.collect(), next))
     }
 
-    /// Stores imported messages, given as `rows`, in the log. `account` is the account or chat room
-    /// that owns the archive. Repeating an import does not change the log. Implements
-    /// `MessageArchive::store_imported`.
-    ///
-    /// A deletion in the log is final: storing a message with the same id again does not bring the
-    /// message back.
-    ///
-    /// Returns the rows that were not stored, which the caller must write to the durable tables:
-    /// - Rows that are not archived messages, or are too large for the log.
-    /// - The index of the messages' imported ids.
-    /// - All rows, if the log is not in use.
-    /// - All rows, if the account was removed and created again. The log may have deleted messages
-    ///   of the former account that had the same ids.
-    /// - For the same reason, some rows of a chat room that was closed and created again. These are
-    ///   the messages that are older than the closing.
+    /// Stores the imported messages among `rows`. Implements `MessageArchive::store_imported`.
     ///
     /// # Errors
     /// [`ChangeError`]; some of the messages may be stored.
@@ -77,44 +57,13 @@ impl ArchiveStore {
     ) -> Result<Vec<DurableChange>, ChangeError> {
         let (mut messages, mut others) = (Vec::new(), Vec::new());
         for row in rows {
-            match message_of_row(account, &row) {
+            match message_of_row(&row) {
                 Some(message) => messages.push(message),
                 None => others.push(row),
             }
         }
         others.extend(index_rows(account, &mut messages));
-        let to_row = |entry: &ArchiveEntry| message_row(account, entry);
-        // The former account may have had the same messages with the same ids. A record of the log
-        // never changes, and its removal is final.
-        let name = account.as_str().as_bytes();
-        let recreated = self.durable.recreated_accounts(name, 1)?.rows;
-        let is_recreated = recreated.first().is_some_and(|first| first.as_bytes() == name);
-        let Some(log) = self.log.as_ref().filter(|log| log.is_in_use() && !is_recreated) else {
-            others.extend(messages.iter().map(to_row));
-            return Ok(others);
-        };
-        let incarnation = self.durable.incarnation(account.as_str())?;
-        let incarnation = incarnation.map_or(0, AccountIncarnation::tag);
-        let first_visible = self.deletions.end_of_closed_room(account.as_str())?;
-        let (mut records, mut bytes) = (Vec::new(), 0);
-        for entry in messages {
-            let message =
-                LoggedMessage { incarnation, is_imported: true, record: entry.record.clone() };
-            let record = message.to_record(account.as_str(), entry.id);
-            if !record.is_valid() || record.record.id < first_visible {
-                others.push(to_row(&entry));
-                continue;
-            }
-            if bytes + record.encoded_bytes() > APPEND_BYTES_MAX {
-                log.append(std::mem::take(&mut records)).await?;
-                bytes = 0;
-            }
-            bytes += record.encoded_bytes();
-            records.push(record);
-        }
-        if !records.is_empty() {
-            log.append(records).await?;
-        }
+        others.extend(self.storage.import(account.as_str(), messages).await?);
         Ok(others)
     }
 
@@ -177,19 +126,13 @@ impl ArchiveStore {
             message,
             imported_id: (own_id.is_none() && !old_id.is_empty()).then(|| old_id.into()),
         };
-        Ok(message_row(owner, &ArchiveEntry { id, record }))
+        Ok(message_row(owner.as_str(), id, &record))
     }
 }
 
-fn message_row(owner: &BareJid, ArchiveEntry { id, record }: &ArchiveEntry) -> DurableChange {
-    DurableChange::put(Table::Archive, key_of(owner.as_str(), &id.key()), record.encode())
-}
-
 /// The message in a row that [`message_row`] has made; `None` for any other row.
-fn message_of_row(owner: &BareJid, row: &DurableChange) -> Option<ArchiveEntry> {
-    let (table, key, _) = row.summary();
-    let id = key.get(owner.as_str().len() + 1..).and_then(ArchiveId::of_key);
-    let id = id.filter(|_| table == Table::Archive)?;
+fn message_of_row(row: &DurableChange) -> Option<ArchiveEntry> {
+    let (_, id) = MESSAGE_ROWS.row_of(row)?;
     Some(ArchiveEntry { id, record: ArchiveRecord::decode(row.value()?)? })
 }
 

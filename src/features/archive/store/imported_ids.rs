@@ -5,24 +5,33 @@
 //! message therefore keeps that id ([`ArchiveRecord::imported_id`]), and an index leads from a hash
 //! of it to the message's position.
 //!
-//! The index consists of rows of the durable table `Archive`, each for some consecutive messages.
-//! It takes about nine bytes for a message, on every node. Nodes of older versions ignore these
-//! rows, because their keys are longer than those of messages.
+//! The index consists of rows of a durable table, each for some consecutive messages. It takes
+//! about nine bytes for a message, on every node.
 
 use std::collections::HashSet;
 
+use bytes::Bytes;
 use jabiru_cluster::hash::stable_hash;
 use jabiru_router::archive::id::ArchiveId;
+use jabiru_router::archive::preferences::BACKUP;
+use jabiru_store::DurableTables;
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
-use jabiru_store::{DurableTables, Table, key_of};
+use jabiru_store::schema::Place;
+use jabiru_store::table::OwnerTable;
 use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 
 use crate::archive::store::ArchiveStore;
 use crate::archive::store::paging::{ArchiveEntries, find_entry};
-use crate::archive::store::reader::ArchiveReader;
-use crate::archive::store::record::{ArchiveEntry, ArchiveRecord, INDEX_PREFIX, is_index_key};
+use crate::archive::store::record::{ArchiveEntry, ArchiveRecord};
+use crate::archive::store::storage::ArchiveReader;
+
+/// The index. A key has the positions of the row's last and first message, so the rows that expire
+/// first come first. A value is a list of [`IndexEntry`].
+pub(crate) const INDEX: OwnerTable<[u8], Bytes> = OwnerTable::of_accounts(25, "imported ids")
+    .stored_at(Place::shared(12, &[0; 8]))
+    .with_backup(BACKUP);
 
 /// Maximum length of an imported id in bytes. Those of known servers have at most 36.
 pub(super) const IMPORTED_ID_BYTES_MAX: usize = 1_023;
@@ -30,8 +39,8 @@ pub(super) const IMPORTED_ID_BYTES_MAX: usize = 1_023;
 /// Maximum number of messages in one index row, which then has about 2 kB.
 const ROW_MESSAGES_MAX: usize = 256;
 
-/// Number of rows, or of messages with the same position, that are read at a time.
-const READ_ROWS: usize = 16;
+/// Number of rows that are read at a time.
+const READ_ROWS: usize = 64;
 
 /// The part of an id's hash that the index has. A match is checked against the message itself.
 type IdHash = [u8; 4];
@@ -48,7 +57,7 @@ struct IndexEntry {
 pub struct MessageFinder<'a> {
     durable: &'a DurableTables,
     owner: &'a BareJid,
-    messages: ArchiveReader<'a>,
+    pub(crate) messages: ArchiveReader<'a>,
     /// The hash and the position of each imported message, read when they are first needed.
     index: Option<Vec<(IdHash, u64)>>,
 }
@@ -75,9 +84,9 @@ pub(super) fn index_rows(owner: &BareJid, messages: &mut [ArchiveEntry]) -> Vec<
             last = micros;
         }
         let first = entries.first().map_or(0, |entry| entry.distance);
-        let key = [INDEX_PREFIX, last.to_be_bytes(), first.to_be_bytes()].concat();
+        let key = [last.to_be_bytes(), first.to_be_bytes()].concat();
         let value = postcard::to_stdvec(&entries).expect("it has only fields that postcard knows");
-        DurableChange::put(Table::Archive, key_of(owner.as_str(), &key), value)
+        INDEX.put(owner.as_str(), &key, &value.into())
     };
     indexed.chunks(ROW_MESSAGES_MAX).map(row).collect()
 }
@@ -88,10 +97,13 @@ impl MessageFinder<'_> {
     /// # Errors
     /// [`StoreError`].
     pub fn find(&mut self, id: &str) -> Result<Option<ArchiveEntry>, StoreError> {
-        if let Ok(own) = id.parse()
-            && let Some(entry) = find_entry(&self.messages, own)?
-        {
-            return Ok(Some(entry));
+        if let Ok(own) = id.parse::<ArchiveId>() {
+            let found = find_entry(&self.messages, own).transpose();
+            // a copy of the message has another id with the same time
+            let copy = || find_at(&self.messages, own.micros, id).transpose();
+            if let Some(entry) = found.or_else(copy) {
+                return entry.map(Some);
+            }
         }
         let index = match &self.index {
             Some(index) => index,
@@ -99,9 +111,7 @@ impl MessageFinder<'_> {
         };
         let hash = hash_of(id);
         for (_, micros) in index.iter().rev().filter(|(other, _)| *other == hash) {
-            let previous = ArchiveId { micros: *micros, dedup_id: 0 }.previous();
-            let mut entries = self.messages.after(previous, 2)?.into_iter();
-            let found = entries.find(|entry| entry.record.imported_id.as_deref() == Some(id));
+            let found = find_at(&self.messages, *micros, id)?;
             if found.is_some() {
                 return Ok(found);
             }
@@ -110,19 +120,32 @@ impl MessageFinder<'_> {
     }
 }
 
-fn read_index(durable: &DurableTables, owner: &BareJid) -> Result<Vec<(IdHash, u64)>, StoreError> {
-    let (mut index, mut from) = (Vec::new(), Some(INDEX_PREFIX.to_vec()));
-    while let Some(key) = from {
-        let (rows, next) = durable.scan_owner(Table::Archive, owner.as_str(), &key, READ_ROWS)?;
-        for (_, value) in rows.iter().filter(|(key, _)| is_index_key(key)) {
-            let entries: Vec<IndexEntry> = postcard::from_bytes(value).unwrap_or_default();
-            let mut micros = 0_u64;
-            for IndexEntry { hash, distance } in entries {
-                micros = micros.saturating_add(distance);
-                index.push((hash, micros));
+/// Finds the message with the position `micros` that clients know by `id` instead of its own.
+fn find_at(
+    messages: &impl ArchiveEntries,
+    micros: u64,
+    id: &str,
+) -> Result<Option<ArchiveEntry>, StoreError> {
+    let mut after = ArchiveId { micros, dedup_id: 0 }.previous();
+    loop {
+        match messages.after(after, 1)?.into_iter().next().filter(|next| next.id.micros == micros) {
+            Some(other) if other.record.imported_id.as_deref() != Some(id) => {
+                after = Some(other.id)
             }
+            found => return Ok(found),
         }
-        from = next.filter(|key| is_index_key(key));
+    }
+}
+
+fn read_index(durable: &DurableTables, owner: &BareJid) -> Result<Vec<(IdHash, u64)>, StoreError> {
+    let mut index = Vec::new();
+    for (_, value) in durable.loaded(owner.as_str())?.all(&INDEX)? {
+        let entries: Vec<IndexEntry> = postcard::from_bytes(&value).unwrap_or_default();
+        let mut micros = 0_u64;
+        for IndexEntry { hash, distance } in entries {
+            micros = micros.saturating_add(distance);
+            index.push((hash, micros));
+        }
     }
     Ok(index)
 }
@@ -133,29 +156,40 @@ impl ArchiveStore {
     /// # Errors
     /// [`StoreError`].
     pub fn finder<'a>(&'a self, owner: &'a BareJid) -> Result<MessageFinder<'a>, StoreError> {
-        let messages = self.reader(owner, self.table_start(owner)?)?;
+        let messages = self.storage.reader(owner.as_str())?;
         Ok(MessageFinder { durable: &self.durable, owner, messages, index: None })
+    }
+
+    /// Removes those index rows of this node's archives whose messages have all expired.
+    pub(super) async fn remove_expired_index_rows(&self) -> Result<(), ChangeError> {
+        let kept = u64::try_from(self.config.keep.get().as_micros()).unwrap_or(u64::MAX);
+        let (since, mut from) = (self.now_micros().saturating_sub(kept), Some(Vec::new()));
+        while let Some(start) = from {
+            let owners = self.durable.scan_owners(&INDEX, &start, READ_ROWS).await?;
+            for owner in owners.rows.iter().filter(|owner| self.storage.is_home(owner)) {
+                self.remove_index_rows(owner, since).await?;
+            }
+            from = owners.next;
+        }
+        Ok(())
     }
 
     /// Removes the index rows whose messages were all archived before `since`, in microseconds
     /// since 1970.
     pub(super) async fn remove_index_rows(
         &self,
-        owner: &BareJid,
+        owner: &str,
         since: u64,
     ) -> Result<(), ChangeError> {
-        let (owner, end) = (owner.as_str(), [INDEX_PREFIX, since.to_be_bytes()].concat());
-        let mut from = Some(INDEX_PREFIX.to_vec());
-        while let Some(key) = from {
-            let (rows, next) = self.durable.scan_owner(Table::Archive, owner, &key, READ_ROWS)?;
-            let expired = rows.iter().filter(|(key, _)| *key < end);
-            let removals: Vec<DurableChange> = expired
-                .map(|(key, _)| DurableChange::remove(Table::Archive, key_of(owner, key)))
-                .collect();
+        let (end, mut from) = (since.to_be_bytes().to_vec(), Some(Vec::new()));
+        while let Some(start) = from {
+            let page = self.durable.load(owner).await?.page(&INDEX, &start, READ_ROWS)?;
+            let expired = page.rows.iter().filter(|(key, _)| *key < end);
+            let removals: Vec<_> = expired.map(|(key, _)| INDEX.remove(owner, key)).collect();
             if !removals.is_empty() {
                 self.durable.change(removals).await?;
             }
-            from = next.filter(|key| *key < end);
+            from = page.next.filter(|key| *key < end);
         }
         Ok(())
     }
@@ -163,7 +197,6 @@ impl ArchiveStore {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
     use jabiru_util::wire_format::WireFormatTest;
 
     use super::*;
@@ -189,7 +222,7 @@ mod tests {
         let owner = BareJid::parse("romeo@example.org").expect("an address");
         let mut messages = [entry(300, Some("old")), entry(500, Some("older"))];
         let rows = index_rows(&owner, &mut messages);
-        wire_format.check_encoding("the key of an index row", rows[0].summary().1);
+        wire_format.check_encoding("the key of an index row", &rows[0].stored_key()[1..]);
         wire_format.check_encoding("an index row", rows[0].value().expect("a value"));
         let record = &messages[0].record;
         wire_format.check_codec("a message", record, ArchiveRecord::encode, ArchiveRecord::decode);

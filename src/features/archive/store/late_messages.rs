@@ -12,9 +12,6 @@
 //! copy is late. All nodes follow this rule, so no node removes the copy that another node keeps. A
 //! client that has read the archive up to some point either has the message already or finds it
 //! after that point.
-//!
-//! Messages are stored in the archive log or in the durable table, a database table that every node
-//! has a full copy of.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -23,29 +20,21 @@ use jabiru_cluster::home_node::home_node;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
-use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
 use jabiru_store::log::driver::ReceivedRecords;
-use jabiru_store::log::record::{LogRecord, OwnedRecord};
-use jabiru_store::{Table, key_of, owner_of};
 use jabiru_util::{info, warn};
 use jabiru_xmpp::jid::BareJid;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
-use tokio::task::{JoinError, spawn_blocking};
 
-use crate::archive::store::paging::ArchiveEntries;
-use crate::archive::store::record::{
-    ArchiveEntry, ArchiveRecord, LoggedMessage, archive_id, record_id,
-};
+use crate::archive::store::paging::{ArchiveEntries, find_entry};
+use crate::archive::store::record::{ArchiveEntry, ArchiveRecord, archive_id};
+use crate::archive::store::storage::ArchiveReader;
 use crate::archive::store::write_queue::ArchiveWrite;
-use crate::archive::store::{ArchiveStore, OwnerSettings, RECENT_MICROS, ReplicatedPlace, Tail};
+use crate::archive::store::{ArchiveStore, RECENT_MICROS, ReplicatedPlace, Tail};
 
 /// Maximum number of messages that are moved together.
 const MOVED_MAX: usize = 64;
-
-/// Maximum number of messages that are removed in one write to the durable table or the log.
-const REMOVED_MAX: usize = 256;
 
 /// Number of messages that are read at once.
 const READ_ROWS: usize = 256;
@@ -135,24 +124,46 @@ impl OrderPlan {
     }
 }
 
-/// The error if a task that reads from the disk has panicked.
-fn failed(error: JoinError) -> ChangeError {
-    ChangeError::Store(error.to_string())
+/// Plans which messages of an archive to move, and which duplicates to remove. `late` has the
+/// ids of late messages, and `copies` has the ids of suspected duplicates.
+///
+/// The function searches the archive for every occurrence of these messages. A duplicate can have
+/// an earlier position, so the search begins `RECENT_MICROS` (ten minutes) before the earliest
+/// of the ids.
+fn plan_order(
+    reader: &ArchiveReader<'_>,
+    LateIds { mut late, mut copies, .. }: LateIds,
+) -> Result<OrderPlan, StoreError> {
+    let mut settled = HashSet::new();
+    for id in late.iter().chain(&copies) {
+        settled.extend(reader.keeps_place(*id)?.then_some(*id));
+    }
+    late.retain(|id| !settled.contains(id));
+    copies.retain(|id| !settled.contains(id));
+    let Some(first) = late.first().into_iter().chain(copies.first()).min() else {
+        return Ok(OrderPlan::default());
+    };
+    let start = first.micros.saturating_sub(RECENT_MICROS);
+    let messages: HashSet<DedupId> = late.iter().chain(&copies).map(|id| id.dedup_id).collect();
+    let mut copies: HashMap<DedupId, BTreeSet<ArchiveId>> = HashMap::new();
+    let mut after = ArchiveId { micros: start, dedup_id: 0 }.previous();
+    loop {
+        let entries = reader.after(after, READ_ROWS)?;
+        let Some(last) = entries.last().map(|entry| entry.id) else { break };
+        let ids = entries.iter().map(|entry| entry.id);
+        for id in ids.filter(|id| messages.contains(&id.dedup_id)) {
+            copies.entry(id.dedup_id).or_default().insert(id);
+        }
+        after = Some(last);
+    }
+    let mut plan = OrderPlan::default();
+    copies.values().for_each(|copies| plan.add(copies, &late));
+    // they keep their order
+    plan.moved.sort_unstable();
+    Ok(plan)
 }
 
 impl ArchiveStore {
-    /// Checks messages that other nodes have replicated to the durable table, and queues those that
-    /// are late or duplicates. `keys` are the row keys of the messages.
-    pub fn note_replicated_messages(&self, keys: &[Vec<u8>]) {
-        for key in keys {
-            let owner = owner_of(key);
-            let id = key.get(owner.len() + 1..).and_then(ArchiveId::of_key);
-            if let (Ok(owner), Some(id)) = (std::str::from_utf8(owner), id) {
-                self.note_replicated(owner, id);
-            }
-        }
-    }
-
     /// Looks for late messages among the log records received from other nodes. Runs until the log
     /// is closed.
     pub(super) async fn watch_received(
@@ -196,91 +207,23 @@ impl ArchiveStore {
         self: &Arc<Self>,
         owner: &BareJid,
         late: LateIds,
-    ) -> Result<(), ChangeError> {
+    ) -> Result<(), StoreError> {
         self.flush().await;
         let is_ordering_node = self.is_ordering_node(owner, late.followed_since);
-        let (store, name) = (Arc::clone(self), owner.clone());
-        let plan = spawn_blocking(move || store.plan_order(&name, late)).await;
-        let OrderPlan { mut moved, mut superfluous } = plan.map_err(failed)??;
+        let plan = self.storage.page(owner.as_str(), |reader| plan_order(reader, late)).await;
+        let OrderPlan { mut moved, superfluous } = plan?;
         if !is_ordering_node {
             moved.clear();
-        }
-        // Versions without the log remove the copy that arrives late, whichever it is. If such a
-        // node is the other home node, both copies would go.
-        if self.log.as_ref().is_none_or(|log| !log.is_in_use()) {
-            superfluous.clear();
         }
         let count = moved.len();
         for batch in moved.chunks(MOVED_MAX) {
             self.move_to_end(owner, batch).await?;
         }
-        self.remove_messages(owner, superfluous).await?;
+        self.storage.remove(owner.as_str(), &superfluous).await?;
         if count > 0 {
             info!(%owner, count, "moved late messages of another home node to the end of the archive");
         }
         Ok(())
-    }
-
-    /// Plans which messages of an archive to move, and which duplicates to remove. `late` has the
-    /// ids of late messages, and `copies` has the ids of suspected duplicates.
-    ///
-    /// The method searches the archive for every occurrence of these messages. A duplicate can have
-    /// an earlier position, so the search begins `RECENT_MICROS` (ten minutes) before the earliest
-    /// of the ids.
-    fn plan_order(
-        &self,
-        owner: &BareJid,
-        LateIds { mut late, mut copies, .. }: LateIds,
-    ) -> Result<OrderPlan, StoreError> {
-        let me = self.durable.cluster().me().id;
-        let mut settled = HashSet::new();
-        for id in late.iter().chain(&copies) {
-            let key = key_of(owner.as_str(), &id.key());
-            // if the disk of this node has failed, other nodes send its messages back
-            let is_own = self.durable.writer_of(Table::Archive, &key)? == Some(me);
-            // a message that was retracted is an old one, which was written again
-            let row = self.durable.get(Table::Archive, &key)?;
-            let is_retracted = row
-                .and_then(|row| ArchiveRecord::decode(&row))
-                .is_some_and(|record| record.is_tombstone());
-            let is_settled = is_own || is_retracted || self.is_imported(owner, *id)?;
-            settled.extend(is_settled.then_some(*id));
-        }
-        late.retain(|id| !settled.contains(id));
-        copies.retain(|id| !settled.contains(id));
-        let Some(first) = late.first().into_iter().chain(copies.first()).min() else {
-            return Ok(OrderPlan::default());
-        };
-        let start = first.micros.saturating_sub(RECENT_MICROS);
-        let messages: HashSet<DedupId> = late.iter().chain(&copies).map(|id| id.dedup_id).collect();
-        let mut copies: HashMap<DedupId, BTreeSet<ArchiveId>> = HashMap::new();
-        let reader = self.reader(owner, start)?;
-        let mut after = ArchiveId { micros: start, dedup_id: 0 }.previous();
-        loop {
-            let entries = reader.after(after, READ_ROWS)?;
-            let Some(last) = entries.last().map(|entry| entry.id) else { break };
-            let ids = entries.iter().map(|entry| entry.id);
-            for id in ids.filter(|id| messages.contains(&id.dedup_id)) {
-                copies.entry(id.dedup_id).or_default().insert(id);
-            }
-            after = Some(last);
-        }
-        let mut plan = OrderPlan::default();
-        copies.values().for_each(|copies| plan.add(copies, &late));
-        // they keep their order
-        plan.moved.sort_unstable();
-        Ok(plan)
-    }
-
-    /// Whether a message in the log was imported from another server's export. Imported messages
-    /// keep their old positions, but do not count as late.
-    fn is_imported(&self, owner: &BareJid, id: ArchiveId) -> Result<bool, StoreError> {
-        let Some(log) = &self.log else { return Ok(false) };
-        let id = record_id(id);
-        let found = log.log().records_from(owner.as_str(), id, 1)?.pop();
-        let value = found.filter(|record| record.id == id).and_then(|record| record.value);
-        let message = value.and_then(|value| LoggedMessage::decode(&value));
-        Ok(message.is_some_and(|message| message.is_imported))
     }
 
     /// Moves messages to the end of the archive. Each message is archived again with a new id, and
@@ -290,33 +233,33 @@ impl ArchiveStore {
         self: &Arc<Self>,
         owner: &BareJid,
         ids: &[ArchiveId],
-    ) -> Result<(), ChangeError> {
-        let (store, name, ids) = (Arc::clone(self), owner.clone(), ids.to_vec());
-        let read = spawn_blocking(move || -> Result<Vec<ArchiveEntry>, StoreError> {
-            let (reader, mut found) = (store.reader(&name, 0)?, Vec::new());
-            for id in ids {
-                let next = reader.after(id.previous(), 1)?.into_iter().next();
-                found.extend(next.filter(|entry| entry.id == id));
-            }
-            Ok(found)
-        });
-        let entries = read.await.map_err(failed)??;
+    ) -> Result<(), StoreError> {
+        let ids = ids.to_vec();
+        let read = move |reader: &ArchiveReader<'_>| {
+            ids.into_iter().filter_map(|id| find_entry(reader, id).transpose()).collect()
+        };
+        let entries: Vec<ArchiveEntry> = self.storage.page(owner.as_str(), read).await?;
+        let incarnation = self.settings(owner)?.first().map_or(0, |settings| settings.incarnation);
         let moved: Vec<ArchiveId> = entries
             .into_iter()
             .filter_map(|ArchiveEntry { id, record }| {
-                self.archive_at_end(owner, id.dedup_id, record).then_some(id)
+                self.archive_at_end(owner, incarnation, id.dedup_id, record).then_some(id)
             })
             .collect();
         self.flush().await;
-        self.remove_messages(owner, moved).await
+        self.storage.remove(owner.as_str(), &moved).await
     }
 
     /// Queues a late message to be written at the end of an archive. Returns `false` if the queue
     /// is full.
-    fn archive_at_end(&self, owner: &BareJid, dedup_id: DedupId, record: ArchiveRecord) -> bool {
-        let members = self.durable.cluster().members();
-        let is_home = members.home_node(owner.as_str().as_bytes()) == members.me();
-        let incarnation = self.settings(owner).first().and_then(OwnerSettings::incarnation_tag);
+    fn archive_at_end(
+        &self,
+        owner: &BareJid,
+        incarnation: u32,
+        dedup_id: DedupId,
+        record: ArchiveRecord,
+    ) -> bool {
+        let is_home = self.storage.is_home(owner.as_str());
         let now = self.new_position(self.durable.cluster_time_millis());
         self.with_tail(owner, |tail| {
             let last_assigned = tail.last_assigned;
@@ -329,50 +272,6 @@ impl ArchiveStore {
             let token = DeliveryToken::default();
             self.enqueue(tail, ArchiveWrite { owner, id, record, incarnation, token })
         })
-    }
-
-    /// Removes messages from the log and from the durable table, wherever they are.
-    async fn remove_messages(
-        self: &Arc<Self>,
-        owner: &BareJid,
-        ids: Vec<ArchiveId>,
-    ) -> Result<(), ChangeError> {
-        for batch in ids.chunks(REMOVED_MAX) {
-            let (store, name, batch) = (Arc::clone(self), owner.clone(), batch.to_vec());
-            let find = spawn_blocking(move || store.removals(&name, &batch));
-            let (rows, records) = find.await.map_err(failed)??;
-            if !rows.is_empty() {
-                self.durable.change(rows).await?;
-            }
-            if let Some(log) = self.log.as_ref().filter(|_| !records.is_empty()) {
-                log.append(records).await?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Builds the changes that remove the messages `ids` from an archive. Returns the changes for
-    /// the durable table and the removal records for the log.
-    pub(super) fn removals(
-        &self,
-        owner: &BareJid,
-        ids: &[ArchiveId],
-    ) -> Result<(Vec<DurableChange>, Vec<OwnedRecord>), StoreError> {
-        let (mut rows, mut records) = (Vec::new(), Vec::new());
-        for id in ids {
-            let key = key_of(owner.as_str(), &id.key());
-            if self.durable.get(Table::Archive, &key)?.is_some() {
-                rows.push(DurableChange::remove(Table::Archive, key));
-            }
-            let Some(log) = &self.log else { continue };
-            let id = record_id(*id);
-            let found = log.log().records_from(owner.as_str(), id, 1)?;
-            if found.first().is_some_and(|record| record.id == id) {
-                let record = LogRecord { id, value: None };
-                records.push(OwnedRecord { owner: owner.as_str().into(), record });
-            }
-        }
-        Ok((rows, records))
     }
 
     /// Whether this node is responsible for moving an account's late messages. `followed_since` is

@@ -1,30 +1,22 @@
 //! The message archives of accounts and rooms. The account or room is called the archive's owner.
 //!
-//! New messages go to the log (`log`), which keeps each archive on three nodes. They go to the
-//! durable table `Archive` instead if the log fails, or while the cluster has a node with an older
-//! server version. Every node has a full copy of that table, which also holds older and restored
-//! messages. Readers merge the messages from both places.
+//! `storage` has the messages; this module decides what is added to them.
 //!
 //! Each account has one home node, which makes all changes to it. `features::archive::routing`
 //! sends messages to that node. The home node gives each message a position: a time in microseconds
 //! since 1970 that is later than all earlier positions in the archive. A message's id consists of
 //! its position and its deduplication id, which stays the same if the message is resent. The tail
 //! of an archive (`Tail`) is the in-memory state needed to append to it.
-//!
-//! An account that is removed and created again gets a new incarnation, which distinguishes its
-//! messages from those of the former account.
 
 mod account_data;
-mod backup;
-mod deletions;
 pub mod imported_ids;
 mod late_messages;
 pub mod paging;
-pub mod preferences;
 mod reader;
 pub mod record;
 mod retention;
 mod rooms;
+pub(super) mod storage;
 mod write_queue;
 mod writer;
 
@@ -34,27 +26,25 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use dashmap::{DashMap, DashSet};
-use jabiru_cluster::node::NodeId;
-use jabiru_cluster::node_request::NodeRequest;
 use jabiru_router::archive::ArchivePosition;
-use jabiru_router::archive::config::{ArchivePolicy, Config};
+use jabiru_router::archive::config::Config;
 use jabiru_router::archive::content::is_archivable;
 use jabiru_router::archive::id::ArchiveId;
+use jabiru_router::archive::preferences::{ArchivePreferences, PREFERENCES};
 use jabiru_router::extension::Modules;
 use jabiru_session_manager::contacts::ContactStore;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::offline::OfflineStore;
 use jabiru_session_manager::row_cache::AccountRowCache;
-use jabiru_store::change::{CHANGE_BYTES_MAX, ChangeConfirmation, ChangeError};
+use jabiru_store::DurableTables;
+use jabiru_store::change::{ChangeConfirmation, ChangeError};
 use jabiru_store::engine::StoreError;
-use jabiru_store::log::driver::{
-    ReceivedRecords, ReplicatedLog, STORE_NAME, TOPIC, refuse_request,
-};
+use jabiru_store::log::driver::ReceivedRecords;
+use jabiru_store::log::record::VALUE_BYTES_MAX;
 use jabiru_store::row_owners::AccountIncarnation;
-use jabiru_store::{DurableTables, Table};
+use jabiru_util::debug;
 use jabiru_util::supervision::spawn_critical;
-use jabiru_util::{debug, error, warn};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
@@ -62,10 +52,9 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use crate::archive::metrics;
-use crate::archive::store::deletions::DeletionMarks;
 use crate::archive::store::late_messages::LateMessages;
-use crate::archive::store::preferences::ArchivePreferences;
 use crate::archive::store::record::ArchiveRecord;
+use crate::archive::store::storage::ArchiveStorage;
 use crate::archive::store::write_queue::{ArchiveWrite, ArchiveWriteQueue};
 
 /// Number of archives whose [`Tail`] is cached in memory. When the cache reaches this size, tails
@@ -102,29 +91,15 @@ const MESSAGE_BYTES: usize = 16 << 10;
 /// long as a write may take before the disk counts as failing.
 const STORED_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Name of the log's folder, inside the data directory.
-const LOG_FOLDER: &str = "archives";
-
 /// The archives of all accounts and rooms.
 #[derive(Debug)]
 pub struct ArchiveStore {
     config: Config,
     durable: Arc<DurableTables>,
-    /// The log. `None` if archives are turned off or the log could not be opened.
-    log: Option<Arc<ReplicatedLog>>,
-    /// The error from opening the log. `None` if the log is open or archives are turned off.
-    log_error: Option<StoreError>,
-    /// Whether this node has log files on its disk but does not use them, because archives are
-    /// turned off or opening the log failed.
-    ///
-    /// The files may hold messages of any chat room. So destroying a room must write a deletion
-    /// mark (see `deletions`), although no log is in use. Otherwise the room's messages would
-    /// reappear when the log is next opened.
-    has_closed_log: bool,
+    pub(super) storage: Arc<ArchiveStorage>,
     /// The channel that reports log records received from other nodes. `None` if there is no log,
     /// or after [`Self::start_tasks`] has taken the channel.
     received: Mutex<Option<mpsc::Receiver<ReceivedRecords>>>,
-    deletions: Arc<DeletionMarks>,
     late_messages: LateMessages,
     /// Cache of the settings of accounts and rooms. `AccountRowCache` holds a list for each owner;
     /// here each list has one entry.
@@ -142,12 +117,12 @@ pub struct ArchiveStore {
 
 /// The data about an account or a room that is needed to archive its messages.
 #[derive(Debug, Clone)]
-struct OwnerSettings {
+pub(super) struct OwnerSettings {
     /// The archiving preferences, or `None` if the owner has not set any.
     preferences: Option<ArchivePreferences>,
-    /// Distinguishes the account from former accounts of the same name. It is `Ok(None)` for a
-    /// room, for a removed account, and for an account created by an older server version.
-    incarnation: Result<Option<AccountIncarnation>, StoreError>,
+    /// The number that distinguishes the account from former accounts of the same name
+    /// ([`AccountIncarnation::tag`]), or 0 if the owner has none.
+    incarnation: u32,
 }
 
 /// The in-memory state needed to append to an archive. It is protected by a lock, and messages are
@@ -172,9 +147,8 @@ pub struct Tail {
     /// consecutively, so that this node can count them without reading them. A message that waits
     /// in the write queue may have no number yet.
     last_number: u64,
-    /// Whether `last_position` and `last_number` have been updated from the log. If not, both
-    /// fields reflect only the durable table. [`ArchiveStore::read_log_end`] must then be called
-    /// before new messages are written.
+    /// Whether `last_position` and `last_number` have been read from the disk. If not,
+    /// [`ArchiveStore::read_end`] must be called before new messages are written.
     is_numbered: bool,
     /// The sequence number of the oldest message that is still in the archive.
     first_number: u64,
@@ -185,9 +159,6 @@ pub struct Tail {
     /// The size of the messages that this node has written since it last checked the size of the
     /// archive.
     unchecked_bytes: usize,
-    /// Where this archive's messages begin in the durable table. `None` if that has not been read
-    /// yet.
-    table_start: Option<TableStart>,
     /// The archive's last position at the moment when this node began to watch for late messages.
     /// This node begins to watch once it has caught up with the other nodes. Until then the field
     /// is `None`, and no message counts as late.
@@ -196,18 +167,6 @@ pub struct Tail {
     /// messages (see `late_messages`). This node does not know in which order messages arrived
     /// before it began to watch. So messages up to this position never count as late.
     followed_since: Option<u64>,
-}
-
-/// The cached position at which an archive begins in the durable table. Removed messages leave
-/// tombstones in the table, and starting at this position saves a slow scan over them.
-#[derive(Debug, Clone, Copy)]
-struct TableStart {
-    /// A lower bound for the positions of the archive's messages in the durable table.
-    position: u64,
-    /// The number of writes to the table (`DurableTables::write_count`) just before `position` was
-    /// determined. If the number has changed since, `position` may be out of date: any write may
-    /// add older messages, for example from a backup.
-    write_count: u64,
 }
 
 /// The result of checking a message that was replicated from another node: in order, late, or a
@@ -231,6 +190,8 @@ enum ReplicatedPlace {
 pub struct ArchivedConversation<'a> {
     /// The owner of the archive.
     pub account: &'a BareJid,
+    /// The result of [`ArchiveStore::settings`] for the owner.
+    pub(super) settings: &'a [OwnerSettings],
     /// The other party.
     pub with: &'a Jid,
 }
@@ -240,34 +201,12 @@ impl ArchiveStore {
     /// that case, it must be called within a Tokio runtime.
     pub fn new(modules: &Modules, config: Config) -> Self {
         let kept = u64::try_from(config.keep.get().as_micros()).unwrap_or(u64::MAX);
-        let deletions = Arc::new(DeletionMarks::new(Arc::clone(&modules.durable), kept));
-        let opened = config.enabled.then(|| {
-            let (cluster, folder) =
-                (Arc::clone(&modules.cluster), modules.data_dir.join(LOG_FOLDER));
-            ReplicatedLog::open(cluster, &folder, Arc::<DeletionMarks>::clone(&deletions))
-        });
-        let (log, received, log_error): (Option<Arc<ReplicatedLog>>, _, _) = match opened {
-            Some(Ok((log, received))) => (Some(log), Some(received), None),
-            Some(Err(error)) => {
-                error!(
-                    %error,
-                    "cannot open the archive log: messages in it are missing on this node until it \
-                     is restarted and can open the log; new ones go to the durable table"
-                );
-                modules.cluster.set_store_writable(STORE_NAME, false);
-                (None, None, Some(error))
-            }
-            None => (None, None, None),
-        };
-        let has_closed_log = log.is_none() && modules.data_dir.join(LOG_FOLDER).exists();
+        let (storage, received) = ArchiveStorage::open(modules, config.enabled, kept);
         Self {
             config,
             durable: Arc::clone(&modules.durable),
-            log,
-            log_error,
-            has_closed_log,
+            storage,
             received: Mutex::new(received),
-            deletions,
             late_messages: LateMessages::default(),
             settings: AccountRowCache::new(CACHED_SETTINGS_MAX),
             contacts: Arc::clone(&modules.contacts),
@@ -285,47 +224,15 @@ impl ArchiveStore {
             return;
         }
         spawn_critical("archives", Arc::clone(self).write_messages());
-        spawn_critical("age of archives", Arc::clone(self).enforce_retention());
-        if let Some(log) = &self.log {
+        if let Some(log) = self.storage.log() {
             spawn_critical("log of archives", Arc::clone(log).keep_in_sync());
+            spawn_critical("rows of archives", Arc::clone(&self.storage).move_all_rows());
+            spawn_critical("age of archives", Arc::clone(self).enforce_retention());
         }
         if let Some(received) = self.received.lock().take() {
             spawn_critical("received messages", Arc::clone(self).watch_received(received));
         }
         spawn_critical("late messages", Arc::clone(self).order_late_messages());
-    }
-
-    /// Handles a request of another node, or returns it if it is not about archives.
-    pub fn answer_node_request(&self, request: NodeRequest) -> Option<NodeRequest> {
-        if request.topic != TOPIC {
-            return Some(request);
-        }
-        match &self.log {
-            Some(log) => log.handle_request(request),
-            None => refuse_request(request),
-        }
-        None
-    }
-
-    /// Starts to copy the archived messages from the log of `node`, which is about to leave the
-    /// cluster. Only the archives that this node keeps are copied. Implements
-    /// `MessageArchive::start_catch_up`.
-    pub fn start_catch_up(&self, node: NodeId) {
-        if let Some(log) = &self.log {
-            log.start_catch_up(node);
-        }
-    }
-
-    /// Whether this node has all archived messages that `node` had when `start_catch_up` was
-    /// called. Only the archives that this node keeps count. Implements
-    /// `MessageArchive::has_caught_up_with`.
-    pub fn has_caught_up_with(&self, node: NodeId) -> bool {
-        self.log.as_ref().is_none_or(|log| log.has_caught_up_with(node))
-    }
-
-    /// Returns the error that prevents this node from opening or writing the log, if there is one.
-    pub fn store_error(&self) -> Option<StoreError> {
-        self.log_error.clone().or_else(|| self.log.as_ref()?.store_error())
     }
 
     /// Whether messages are archived at all.
@@ -359,7 +266,7 @@ impl ArchiveStore {
             token.returned();
             return None;
         }
-        let settings = self.settings(conversation.account);
+        let settings = conversation.settings;
         let preferences = settings.first().and_then(|settings| settings.preferences.as_ref());
         if !self.is_archived(preferences, conversation) {
             token.returned();
@@ -375,7 +282,7 @@ impl ArchiveStore {
             message: message.write(),
             imported_id: None,
         };
-        let incarnation = settings.first().and_then(OwnerSettings::incarnation_tag);
+        let incarnation = settings.first().map_or(0, |settings| settings.incarnation);
         let write =
             ArchiveWrite { owner: conversation.account.clone(), id, record, incarnation, token };
         self.enqueue(tail, write).then_some(id)
@@ -385,7 +292,7 @@ impl ArchiveStore {
     /// full.
     fn enqueue(&self, tail: &mut Tail, write: ArchiveWrite) -> bool {
         let id = write.id;
-        let queued = match write.bytes() > CHANGE_BYTES_MAX {
+        let queued = match write.bytes() > VALUE_BYTES_MAX {
             true => Err(Box::new(write)),
             false => self.write_queue.enqueue(write),
         };
@@ -413,31 +320,29 @@ impl ArchiveStore {
         self.write_queue.waiting_count()
     }
 
-    /// Waits until the log or the durable table has confirmed the write of every message queued so
-    /// far.
+    /// Waits until every message queued so far is stored.
     pub async fn flush(&self) {
         self.write_queue.flush().await;
     }
 
-    /// Waits until this node can read all messages of an archive. The waits have time limits, so
-    /// messages may still be missing afterwards. The steps are:
-    /// - wait until this node has fetched the durable rows that it lacks;
-    /// - wait, for at most `STORED_TIME_MAX`, until the archive's queued messages are on disk;
-    /// - fetch the messages that only other nodes have in their logs.
-    pub async fn wait_until_complete(&self, owner: &BareJid) {
+    /// Waits until this node can read all messages of an archive. The wait for queued messages has
+    /// a time limit, so the latest ones may still be missing afterwards.
+    ///
+    /// # Errors
+    /// [`StoreError`] if a read would have a gap.
+    pub async fn wait_until_complete(&self, owner: &BareJid) -> Result<(), StoreError> {
         self.offline.wait_for_sync().await;
         if timeout(STORED_TIME_MAX, self.wait_until_stored(owner)).await.is_err() {
             // they follow those on disks, so a later query returns them
             debug!(%owner, "an archive is read without its latest messages: no disk has them yet");
         }
-        self.fetch_missing(owner).await;
+        self.storage.complete(owner.as_str()).await
     }
 
-    /// Waits, without a time limit, until the archive's queued messages are on disk. Then fetches
-    /// the messages that only other nodes have in their logs.
-    async fn complete(&self, owner: &BareJid) {
+    /// Like [`Self::wait_until_complete`], without a time limit.
+    async fn complete(&self, owner: &BareJid) -> Result<(), StoreError> {
         self.wait_until_stored(owner).await;
-        self.fetch_missing(owner).await;
+        self.storage.complete(owner.as_str()).await
     }
 
     async fn wait_until_stored(&self, owner: &BareJid) {
@@ -447,74 +352,47 @@ impl ArchiveStore {
         self.write_queue.wait_until_stored(queued_count).await;
     }
 
-    /// Fetches those messages of an archive that are only in the logs of other nodes.
-    async fn fetch_missing(&self, owner: &BareJid) {
-        if let Some(log) = &self.log
-            && !log.complete(owner.as_str()).await
-        {
-            debug!(%owner, "another node has not sent its part of an archive");
-        }
-    }
-
     /// Returns a lower bound for the position of a new message. This is the current time, or one
     /// microsecond after the newest message in this node's whole log, whichever is later.
     /// `now_millis` is the current time in milliseconds since 1970.
     fn new_position(&self, now_millis: u64) -> u64 {
-        let last = self.log.as_ref().map_or(0, |log| log.last_micros());
+        let last = self.storage.log().map_or(0, |log| log.last_micros());
         now_millis.saturating_mul(1_000).max(last + 1)
+    }
+
+    /// The current cluster time in microseconds since 1970.
+    fn now_micros(&self) -> u64 {
+        self.durable.cluster_time_millis().saturating_mul(1_000)
     }
 
     /// Whether this node has all messages that other nodes have archived.
     fn has_caught_up(&self) -> bool {
-        self.durable.has_caught_up() && self.log.as_ref().is_none_or(|log| log.has_caught_up())
+        self.durable.has_caught_up() && self.storage.log().is_none_or(|log| log.has_caught_up())
     }
 
     /// The archiving preferences of an account, or the configured default if it has chosen none.
     ///
     /// # Errors
     /// [`StoreError`].
-    pub fn preferences(&self, account: &BareJid) -> Result<ArchivePreferences, StoreError> {
-        Ok(self
-            .stored_preferences(account)?
-            .unwrap_or_else(|| ArchivePreferences::of(self.config.default)))
-    }
-
-    fn stored_preferences(
-        &self,
-        account: &BareJid,
-    ) -> Result<Option<ArchivePreferences>, StoreError> {
-        let row = self.durable.get(Table::Archive, account.as_str().as_bytes())?;
-        Ok(row.and_then(|row| postcard::from_bytes(&row).ok()))
+    pub async fn preferences(&self, account: &BareJid) -> Result<ArchivePreferences, StoreError> {
+        let stored = self.durable.load(account.as_str()).await?.get(&PREFERENCES, &())?;
+        Ok(stored.unwrap_or_else(|| ArchivePreferences::of(self.config.default)))
     }
 
     /// Returns the cached settings of an account or a room: its archiving preferences and its
     /// incarnation. The result is a list because the cache stores lists, but it has just one entry.
-    /// If the preferences cannot be read, the policy "always archive" takes their place.
     ///
     /// The settings are read again when:
     /// - the account or its preferences change;
     /// - the database is reopened after a failure;
     /// - a damaged row is replaced.
-    fn settings(&self, owner: &BareJid) -> Arc<[OwnerSettings]> {
-        let changes = self.durable.write_count_of_owner(Table::Archive, owner.as_str());
-        self.settings.get_or_read(owner.as_str(), changes, || {
-            let preferences = self.stored_preferences(owner).unwrap_or_else(|error| {
-                warn!(%owner, %error, "cannot read archiving preferences: archiving all messages");
-                Some(ArchivePreferences::of(ArchivePolicy::Always))
-            });
-            let incarnation = self.durable.incarnation(owner.as_str());
+    pub(super) fn settings(&self, owner: &BareJid) -> Result<Arc<[OwnerSettings]>, StoreError> {
+        let rows = self.durable.loaded(owner.as_str())?;
+        self.settings.get(owner.as_str(), rows.write_count(&PREFERENCES), || {
+            let preferences = rows.get(&PREFERENCES, &())?;
+            let incarnation = rows.incarnation()?.map_or(0, AccountIncarnation::tag);
             Ok(vec![OwnerSettings { preferences, incarnation }])
         })
-    }
-
-    /// Returns the account's incarnation, which distinguishes it from former accounts of the same
-    /// name. Returns `None` for a room, for a removed account, and for an account created by an
-    /// older server version.
-    fn incarnation(&self, owner: &BareJid) -> Result<Option<AccountIncarnation>, StoreError> {
-        match self.settings(owner).first() {
-            Some(settings) => settings.incarnation.clone(),
-            None => self.durable.incarnation(owner.as_str()),
-        }
     }
 
     /// Sets the archiving preferences of an account.
@@ -526,7 +404,7 @@ impl ArchiveStore {
         account: &BareJid,
         preferences: &ArchivePreferences,
     ) -> Result<ChangeConfirmation, ChangeError> {
-        self.durable.change([preferences.to_change(account)]).await
+        self.durable.change([PREFERENCES.put(account.as_str(), &(), preferences)]).await
     }
 
     /// Whether the account's `preferences` allow archiving the messages of `conversation`. If
@@ -555,7 +433,7 @@ impl ArchiveStore {
             return Arc::clone(&tail);
         }
         if self.tails.len() >= self.tails_max.load(Ordering::Relaxed) {
-            let now = self.durable.cluster_time_millis().saturating_mul(1_000);
+            let now = self.now_micros();
             self.tails.retain(|_, tail| {
                 Arc::strong_count(tail) > 1
                     || tail.lock().last_position.saturating_add(RECENT_MICROS) > now
@@ -564,22 +442,7 @@ impl ArchiveStore {
             let tails_max = TAILS_MAX.max(self.tails.len() + TAILS_MAX / 2);
             self.tails_max.store(tails_max, Ordering::Relaxed);
         }
-        let read = self.read_tail(account).unwrap_or_else(|error| {
-            warn!(%error, "cannot read an archive: continuing at the position of the current time");
-            Tail::default()
-        });
-        let new = || Arc::new(Mutex::new(read));
-        Arc::clone(&self.tails.entry(account.as_str().into()).or_insert_with(new))
-    }
-}
-
-impl OwnerSettings {
-    /// Returns the number that distinguishes the account from former accounts of the same name
-    /// (`AccountIncarnation::tag`). The number is 0 if the owner has no incarnation, for example
-    /// because it is a room. Returns `None` if the incarnation could not be read.
-    fn incarnation_tag(&self) -> Option<u32> {
-        let incarnation = self.incarnation.as_ref().ok()?;
-        Some(incarnation.map_or(0, AccountIncarnation::tag))
+        Arc::clone(&self.tails.entry(account.as_str().into()).or_default())
     }
 }
 

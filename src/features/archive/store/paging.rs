@@ -47,6 +47,15 @@ pub trait ArchiveEntries {
         before: Option<ArchiveId>,
         limit: usize,
     ) -> Result<Vec<ArchiveEntry>, StoreError>;
+
+    /// The first and the last message, if there are any.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    fn first_and_last(&self) -> Result<Option<(ArchiveEntry, ArchiveEntry)>, StoreError> {
+        let (first, last) = (self.after(None, 1)?, self.before(None, 1)?);
+        Ok(first.into_iter().next().zip(last.into_iter().next()))
+    }
 }
 
 /// A request for a page of archived messages. Filters that are `None` do not apply.

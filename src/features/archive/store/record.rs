@@ -1,13 +1,8 @@
-//! An archived message, and its encoding in the two places that store messages: the log
-//! (append-only files) and the durable table (rows that every node has on disk).
-//!
-//! The owner of an archive is an account or a chat room. An incarnation is one life of an account,
-//! from its creation to its removal. If a removed account is created again, the incarnation tells
-//! its messages apart from those of the old account.
+//! An archived message, and its encoding in the log and in backups.
 
 use bytes::Bytes;
 use jabiru_router::archive::id::ArchiveId;
-use jabiru_store::log::record::{LogRecord, OwnedRecord, RecordId};
+use jabiru_store::log::record::{LogRecord, RecordId};
 use jabiru_store::row_owners::AccountIncarnation;
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::kind::{Kind, MessageType};
@@ -28,8 +23,9 @@ pub struct ArchiveRecord {
     pub with: Box<str>,
     /// The message stanza as XML.
     pub message: Bytes,
-    /// The id that the message had on the server from which it was imported. Clients see it instead
-    /// of [`ArchiveEntry::id`]. It is encoded only if there is one.
+    /// The id that clients know instead of [`ArchiveEntry::id`]: that of the server from which the
+    /// message was imported, or that of the message of which this is a copy. It is encoded only if
+    /// there is one.
     #[serde(skip)]
     pub imported_id: Option<Box<str>>,
 }
@@ -49,32 +45,24 @@ pub struct LoggedMessage {
     /// A number that identifies the account's incarnation (`AccountIncarnation::tag`). It is 0 for
     /// a chat room, and for an account of an older server version, which recorded no incarnations.
     pub incarnation: u32,
-    /// Whether the message was imported from another server. Imported messages keep their place in
-    /// the archive. Other messages are moved to the end if they reach a node out of order (see
-    /// `late_messages`).
-    pub is_imported: bool,
+    /// Whether the message keeps its place in the archive, because it was imported or restored.
+    /// Other messages are moved to the end if they reach a node out of order (`late_messages`).
+    pub keeps_place: bool,
+    /// The deletion mark that does not hide this message, because it was stored after that mark.
+    /// It is encoded only if there is one, behind [`ArchiveRecord::imported_id`].
+    pub restored_below: Option<RecordId>,
     /// The message, with its number and time.
     pub record: ArchiveRecord,
 }
 
-/// The bit that marks an imported message. [`LoggedMessage::encode`] stores it in the same `u32` as
-/// the field `incarnation`, which needs only 24 of the bits.
-const IMPORTED: u32 = 1 << 31;
+/// The bit for [`LoggedMessage::keeps_place`]. It is stored in the same `u32` as the field
+/// `incarnation`, which needs only 24 of the bits.
+const KEEPS_PLACE: u32 = 1 << 31;
 
 /// Maximum encoding overhead of a message in the log, in bytes. It covers the incarnation, the
 /// sequence number, the time and two length prefixes. The stanza and the other party's address are
 /// counted separately.
 const ENCODING_BYTES: usize = 4 + 10 + 10 + 5 + 5;
-
-/// The key of a row in the index of imported ids (`imported_ids`) consists of the owner, this
-/// prefix, and the positions of the row's last and first message. No message has the position 0, so
-/// the index precedes the owner's messages, and the rows that expire first come first.
-pub(super) const INDEX_PREFIX: [u8; 8] = [0; 8];
-
-/// Whether a row of the table `Archive` belongs to that index. `key` is the part after the owner.
-pub(super) fn is_index_key(key: &[u8]) -> bool {
-    key.starts_with(&INDEX_PREFIX)
-}
 
 /// Converts the id of an archived message to the id of its record in the log.
 pub fn record_id(id: ArchiveId) -> RecordId {
@@ -88,9 +76,6 @@ pub fn archive_id(id: RecordId) -> ArchiveId {
 
 /// Encodes an archived message (`record`) for the log. The result begins with `tag` as a
 /// little-endian `u32`. The message follows, encoded like a row of the durable table.
-///
-/// `tag` identifies the account's incarnation, and has the bit `IMPORTED` set for an imported
-/// message.
 pub fn encode_logged(tag: u32, record: &ArchiveRecord) -> Vec<u8> {
     let mut value = Vec::with_capacity(ENCODING_BYTES + record.with.len() + record.message.len());
     value.extend_from_slice(&tag.to_le_bytes());
@@ -105,18 +90,31 @@ impl ArchiveEntry {
 }
 
 impl LoggedMessage {
+    /// Creates a message that keeps its place.
+    pub fn keeping_place(incarnation: u32, record: ArchiveRecord) -> Self {
+        Self { incarnation, keeps_place: true, restored_below: None, record }
+    }
+
     /// Encodes the message as the value of a record in the log.
     pub fn encode(&self) -> Vec<u8> {
-        let imported = if self.is_imported { IMPORTED } else { 0 };
-        encode_logged(self.incarnation | imported, &self.record)
+        let flag = if self.keeps_place { KEEPS_PLACE } else { 0 };
+        let value = encode_logged(self.incarnation | flag, &self.record);
+        match &self.restored_below {
+            Some(mark) => postcard::to_io(mark, value).expect("a number can be written"),
+            None => value,
+        }
     }
 
     /// Decodes the value of a record in the log; `None`: it is invalid.
     pub fn decode(value: &[u8]) -> Option<Self> {
         let (tag, row) = value.split_first_chunk::<4>()?;
-        let tag = u32::from_le_bytes(*tag);
-        let (incarnation, is_imported) = (tag & !IMPORTED, tag & IMPORTED != 0);
-        Some(Self { incarnation, is_imported, record: ArchiveRecord::decode(row)? })
+        let (tag, (record, rest)) = (u32::from_le_bytes(*tag), ArchiveRecord::take(row)?);
+        Some(Self {
+            incarnation: tag & !KEEPS_PLACE,
+            keeps_place: tag & KEEPS_PLACE != 0,
+            restored_below: postcard::from_bytes(rest).ok(),
+            record,
+        })
     }
 
     /// Whether the message belongs to the current account, rather than to a removed account of the
@@ -134,10 +132,9 @@ impl LoggedMessage {
         })
     }
 
-    /// The message as a record of the log.
-    pub fn to_record(&self, owner: &str, id: ArchiveId) -> OwnedRecord {
-        let value = Some(self.encode().into());
-        OwnedRecord { owner: owner.into(), record: LogRecord { id: record_id(id), value } }
+    /// The message as the record with this id.
+    pub fn at(&self, id: RecordId) -> LogRecord {
+        LogRecord { id, value: Some(self.encode().into()) }
     }
 }
 
@@ -162,9 +159,14 @@ impl ArchiveRecord {
 
     /// Decodes the value of a row in the durable table; `None`: it is invalid.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
+        Some(Self::take(bytes)?.0)
+    }
+
+    /// Decodes a message, and returns the bytes that follow it.
+    fn take(bytes: &[u8]) -> Option<(Self, &[u8])> {
         let (record, rest) = postcard::take_from_bytes(bytes).ok()?;
-        let imported_id = if rest.is_empty() { None } else { postcard::from_bytes(rest).ok() };
-        Some(Self { imported_id, ..record })
+        let (imported_id, rest) = postcard::take_from_bytes(rest).ok().unzip();
+        Some((Self { imported_id, ..record }, rest.unwrap_or_default()))
     }
 
     /// Whether the record is a tombstone: the placeholder that remains in a room's archive after a
@@ -199,12 +201,11 @@ impl ArchiveRecord {
 #[cfg(test)]
 mod tests {
     use jabiru_router::archive::config::ArchivePolicy;
-    use jabiru_store::key_of;
+    use jabiru_router::archive::preferences::ArchivePreferences;
     use jabiru_util::wire_format::WireFormatTest;
 
     use super::*;
-    use crate::archive::store::deletions::{mark_key, mark_value};
-    use crate::archive::store::preferences::ArchivePreferences;
+    use crate::archive::store::storage::MESSAGE_ROWS;
 
     #[test]
     fn logged_message_belongs_to_one_account_of_its_name() {
@@ -212,7 +213,7 @@ mod tests {
         let with_tag = |incarnation| {
             let (with, message) = ("a@b".into(), Bytes::new());
             let record = ArchiveRecord::new(1, 2, with, message);
-            LoggedMessage { incarnation, is_imported: false, record }
+            LoggedMessage::keeping_place(incarnation, record)
         };
         let check = |tag, account, millis: u64, expected: bool| {
             let id = RecordId::first_at(millis * 1_000);
@@ -284,7 +285,10 @@ mod tests {
     fn archive_rows_keep_their_wire_format() {
         let mut wire_format = WireFormatTest::load("archive", "rows");
         let id = ArchiveId { micros: 1_790_000_000_000_000, dedup_id: 300 };
-        wire_format.check_encoding("a key", &key_of("romeo@example.org", &id.key()));
+        wire_format.check_encoding(
+            "a key",
+            &MESSAGE_ROWS.remove("romeo@example.org", &id).stored_key()[1..],
+        );
         let (with, message) = ("juliet@example.org/balcony".into(), "<message/>".into());
         let record = ArchiveRecord::new(300, 1_790_000_000_000, with, message);
         wire_format.check_codec("a message", &record, ArchiveRecord::encode, ArchiveRecord::decode);
@@ -296,15 +300,15 @@ mod tests {
             let decode = |bytes: &[u8]| postcard::from_bytes(bytes).ok();
             wire_format.check_codec(&format!("wishes: {word}"), &preferences, encode, decode);
         }
-        wire_format
-            .check_encoding("a deletion mark", &mark_key("romeo@example.org", record_id(id)));
-        wire_format.check_encoding("the value of a deletion mark", &mark_value(false));
-        wire_format.check_encoding("the value of the mark of a closed room", &mark_value(true));
-        let logged = LoggedMessage { incarnation: 0x12_3456, is_imported: false, record };
+        let logged = LoggedMessage::keeping_place(0x12_3456, record);
+        let logged = LoggedMessage { keeps_place: false, ..logged };
         let name = "a message in the log";
         wire_format.check_codec(name, &logged, LoggedMessage::encode, LoggedMessage::decode);
-        let imported = LoggedMessage { is_imported: true, ..logged };
-        assert_eq!(LoggedMessage::decode(&imported.encode()), Some(imported));
+        let record = ArchiveRecord { imported_id: Some("id".into()), ..logged.record };
+        let restored_below = Some(RecordId::new(0, 300));
+        let copy = LoggedMessage { restored_below, ..LoggedMessage::keeping_place(0, record) };
+        let name = "a copy below a deletion mark";
+        wire_format.check_codec(name, &copy, LoggedMessage::encode, LoggedMessage::decode);
         wire_format.finish();
     }
 }

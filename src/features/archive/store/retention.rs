@@ -1,42 +1,28 @@
-//! Enforces the limits of archives: removes expired messages, and the oldest messages of archives
-//! that have too many messages or bytes.
-//!
-//! Messages are stored in the log (append-only files) or in the durable table (rows that every node
-//! has on disk). A file of the log is deleted once all its messages have expired. To remove
-//! messages from the log earlier, a deletion mark is written, which hides all messages of an
-//! archive before a given id. Rows of the durable table are removed in small batches, one archive
-//! at a time, to spread the load.
-//!
-//! Each archive has a home node, which writes its deletion marks and removes its rows.
+//! Enforces the limits of archives on their home nodes: removes the oldest messages of those that
+//! have too many messages or bytes. Expired messages need no removal, because readers skip them and
+//! the log deletes their files.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use jabiru_router::archive::id::ArchiveId;
-use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
-use jabiru_store::log::record::{LogRecord, OwnedRecord, RecordId};
-use jabiru_store::log::record_store::{OwnerPage, RecordStore};
-use jabiru_store::log::requests::count_before;
-use jabiru_store::{Table, key_of, owner_of};
+use jabiru_store::log::record::RecordId;
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::{debug, warn};
 use jabiru_xmpp::jid::BareJid;
-use tokio::task::{JoinError, spawn_blocking};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::archive::store::ArchiveStore;
 use crate::archive::store::paging::ArchiveEntries;
-use crate::archive::store::record::{ArchiveEntry, record_id};
+use crate::archive::store::record::ArchiveEntry;
+use crate::archive::store::storage::ArchiveReader;
 
 /// How often all archives are checked against their limits. This is an unmeasured default. It can
 /// be long: expired messages are hidden from clients anyway, and an archive that grows far too
 /// large is trimmed without waiting for this check.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3_600);
-
-/// Page size for listing the archives in the log.
-const OWNERS_PAGE: usize = 1_024;
 
 /// Number of messages that are read at a time to compute the size of an archive. Messages can be
 /// large, half a mebibyte each, so only a few are read together.
@@ -45,22 +31,8 @@ const LARGE_BATCH: usize = 16;
 /// How often the archives that were flagged as too large (`ArchiveStore::oversized`) are trimmed.
 const OVERSIZED_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum number of messages that are removed at once.
+/// Number of messages that are read at a time to count them.
 const BATCH_MAX: usize = 256;
-/// Pause after each batch of removals. It limits the rate to about 2,500 messages per second.
-const BATCH_PAUSE: Duration = Duration::from_millis(100);
-
-/// [`ArchiveStore::remove_before`] returns after it has removed this many messages from the durable
-/// table, so that a call takes only seconds.
-const REMOVED_PER_CALL: usize = 4_096;
-
-/// Page size for listing removed accounts.
-const ACCOUNTS_PAGE: usize = 256;
-
-/// Converts the failure of a task that panicked while reading from the disk to a `ChangeError`.
-fn failed(error: JoinError) -> ChangeError {
-    ChangeError::Store(error.to_string())
-}
 
 /// Returns the time of the oldest message to keep when an archive is cut to its newest
 /// `messages_max` messages. The time is in microseconds since 1970.
@@ -152,292 +124,100 @@ impl ArchiveStore {
         }
     }
 
-    /// Applies the limits for age, message count and size to all archives whose home node is this
-    /// node. Also deletes the messages of removed accounts from the log, and loads all deletion
-    /// marks into memory.
+    /// Applies the limits to all archives whose home node is this node.
     async fn shorten_all(self: &Arc<Self>) -> Result<(), ChangeError> {
-        let (mut from, mut marks) = (Vec::new(), self.removed_accounts()?);
-        let removed: Vec<(Box<str>, RecordId)> =
-            marks.iter().map(|(name, removed_at)| (name.clone(), *removed_at)).collect();
-        for (name, removed_at) in removed {
-            if self.deletions.is_known(&name, removed_at) {
-                continue;
+        self.storage.tidy().await?;
+        self.remove_expired_index_rows().await?;
+        let mut after = Some(Box::default());
+        while let Some(name) = after {
+            let mut page = self.storage.owners(&name).await?;
+            for (owner, _) in &page.owners {
+                self.shorten_if_home(owner).await;
             }
-            let is_done =
-                self.delete_removed_account(&name, removed_at).await.unwrap_or_else(|error| {
-                    warn!(account = %name, %error, "cannot delete the messages of a removed account");
-                    false
-                });
-            if !is_done {
-                marks.remove(&name);
-            }
+            after = page.owners.pop().filter(|_| !page.is_last).map(|(last, _)| last);
         }
-        loop {
-            let (rows, next) = self.durable.scan(Table::Archive, &from, 1)?;
-            let account = rows.first().map(|(key, _)| owner_of(key).to_vec());
-            from = match (account, next) {
-                (Some(account), _) => {
-                    let name = String::from_utf8_lossy(&account);
-                    let mark = self.deletions.find(&name)?;
-                    if mark > RecordId::MIN {
-                        marks.insert((&*name).into(), mark);
-                    }
-                    self.shorten_if_home(&name).await;
-                    // skip the remaining rows of this account
-                    [&account[..], &[1]].concat()
-                }
-                (None, Some(next)) => next,
-                (None, None) => {
-                    self.deletions.set_known(marks);
-                    return self.shorten_logged().await;
-                }
-            };
-        }
-    }
-
-    /// Applies the limits for age, message count and size to the archives that have no rows in the
-    /// durable table.
-    async fn shorten_logged(self: &Arc<Self>) -> Result<(), ChangeError> {
-        let Some(log) = &self.log else { return Ok(()) };
-        let mut after = Box::<str>::default();
-        loop {
-            let log = Arc::clone(log);
-            let list =
-                spawn_blocking(move || log.log().changed_owners(None, &after, OWNERS_PAGE)).await;
-            let OwnerPage { mut owners, is_last } = list.map_err(failed)??;
-            for (owner, _) in &owners {
-                if self.durable.scan_owner(Table::Archive, owner, &[], 1)?.0.is_empty() {
-                    self.shorten_if_home(owner).await;
-                }
-            }
-            match owners.pop().filter(|_| !is_last) {
-                Some((last, _)) => after = last,
-                None => return Ok(()),
-            }
-        }
-    }
-
-    /// Returns the time at which each removed account was removed, by account name.
-    ///
-    /// The time is given as a record id of the log, because these ids are ordered by time. Messages
-    /// with lower ids belong to the removed account and are no longer needed.
-    fn removed_accounts(&self) -> Result<HashMap<Box<str>, RecordId>, StoreError> {
-        let (mut from, mut removed) = (Vec::new(), HashMap::new());
-        loop {
-            let (keys, next) =
-                self.durable.tombstone_keys(Table::Accounts, &from, ACCOUNTS_PAGE)?;
-            for key in keys {
-                let millis = self.durable.removed_millis(Table::Accounts, &key)?;
-                let first_kept = millis.map(|millis| millis.saturating_mul(1_000));
-                let name: Box<str> = String::from_utf8_lossy(&key).into();
-                removed.extend(first_kept.map(|first| (name, RecordId::first_at(first))));
-            }
-            match next {
-                Some(next) => from = next,
-                None => return Ok(removed),
-            }
-        }
-    }
-
-    /// Deletes a removed account's messages from the log. `removed_at` is the time of the removal,
-    /// expressed as a message id. Only messages with lower ids are deleted.
-    ///
-    /// The account's tombstone hides the messages only for a limited time. After that, they would
-    /// reappear in backups. If accounts come from an external service such as LDAP, a new user with
-    /// the same name could also get the messages.
-    ///
-    /// Only the account's home node deletes, and returns `true` when it is done. Any other node
-    /// returns `false` and must try again later: it may become the home node before the messages
-    /// are deleted.
-    async fn delete_removed_account(
-        self: &Arc<Self>,
-        name: &str,
-        removed_at: RecordId,
-    ) -> Result<bool, ChangeError> {
-        let members = self.durable.cluster().members();
-        let Some(log) = &self.log else { return Ok(true) };
-        if members.home_node(name.as_bytes()) != members.me() {
-            return Ok(false);
-        }
-        let (owner, mut from) = (Arc::<str>::from(name), RecordId::MIN);
-        loop {
-            let (log_reader, reader_owner) = (Arc::clone(log), Arc::clone(&owner));
-            let read = spawn_blocking(move || {
-                log_reader.log().records_from(&reader_owner, from, BATCH_MAX)
-            });
-            let records = read.await.map_err(failed)??;
-            let last = records.last().filter(|_| records.len() >= BATCH_MAX).map(|last| last.id);
-            let ids = records.iter().map(|record| record.id).filter(|id| *id < removed_at);
-            let removal = |id| OwnedRecord {
-                owner: Arc::clone(&owner),
-                record: LogRecord { id, value: None },
-            };
-            let removals: Vec<OwnedRecord> = ids.map(removal).collect();
-            // by now there may be a new account, with old messages that were imported
-            if self.durable.removed_millis(Table::Accounts, name.as_bytes())?.is_none() {
-                return Ok(true);
-            }
-            if !removals.is_empty() {
-                log.append(removals).await?;
-            }
-            match last.and_then(RecordId::next).filter(|next| *next < removed_at) {
-                Some(next) => from = next,
-                None => return Ok(true),
-            }
-        }
+        Ok(())
     }
 
     async fn shorten_if_home(self: &Arc<Self>, account: &str) {
-        let home = self.durable.cluster().members().home_node(account.as_bytes());
-        let Ok(account) = BareJid::parse(account) else { return };
-        if home != self.durable.cluster().me().id {
+        if !self.storage.is_home(account) {
             return;
         }
-        match self.shorten(&account).await {
+        match self.shorten(account).await {
             Ok(0) => {}
             Ok(count) => debug!(%account, count, "removed old messages"),
             Err(error) => warn!(%account, %error, "cannot remove old messages"),
         }
     }
 
-    /// Trims an archive to its limits, and returns the number of removed messages.
-    ///
-    /// First removes the messages that are older than `archive.keep`. Then removes the oldest
-    /// messages until the archive is within `archive.messages_max` and [`Self::bytes_max`].
-    async fn shorten(self: &Arc<Self>, account: &BareJid) -> Result<usize, ChangeError> {
-        let expired = self.remove_rows(account, self.expired_before(), usize::MAX).await?;
-        self.remove_index_rows(account, self.expired_before()).await?;
-        self.deletions.remove_expired(account.as_str()).await?;
-        let (store, owner) = (Arc::clone(self), account.clone());
-        let search = spawn_blocking(move || store.find_excess(&owner));
-        let Some((first_kept, count)) = search.await.map_err(failed)?? else { return Ok(expired) };
-        self.remove_rows(account, first_kept.micros(), usize::MAX).await?;
-        let (store, owner) = (Arc::clone(self), account.clone());
-        let search = spawn_blocking(move || store.has_logged_before(&owner, first_kept));
-        if search.await.map_err(failed)?? {
-            self.deletions.delete_before(account.as_str(), first_kept, false).await?;
-        }
-        Ok(expired + count)
-    }
-
-    /// Whether the log has a message in the archive of `owner` whose id is lower than `id`.
-    fn has_logged_before(&self, owner: &BareJid, id: RecordId) -> Result<bool, StoreError> {
-        let Some(log) = &self.log else { return Ok(false) };
-        let first = log.log().records_from(owner.as_str(), RecordId::MIN, 1)?.pop();
-        Ok(first.is_some_and(|first| first.id < id))
+    /// Removes the oldest messages until the archive is within `archive.messages_max` and
+    /// [`Self::bytes_max`], and returns their number.
+    async fn shorten(self: &Arc<Self>, owner: &str) -> Result<u64, ChangeError> {
+        let (store, name) = (Arc::clone(self), owner.to_owned());
+        let excess = self.storage.page(owner, move |reader| store.find_excess(&name, reader));
+        let Some((first_kept, count)) = excess.await? else { return Ok(0) };
+        self.storage.remove_before(owner, first_kept).await?;
+        Ok(count)
     }
 
     /// Finds where to cut an archive that exceeds `archive.messages_max` or [`Self::bytes_max`].
-    /// Returns the smallest id to keep, and the number of messages to remove. Returns `None` if the
-    /// archive is within both limits.
-    fn find_excess(&self, owner: &BareJid) -> Result<Option<(RecordId, usize)>, StoreError> {
-        let reader = self.reader(owner, 0)?;
+    /// Returns the position of the first message to keep, and the number of messages to remove.
+    /// Returns `None` if the archive is within both limits.
+    fn find_excess(
+        &self,
+        owner: &str,
+        reader: &ArchiveReader<'_>,
+    ) -> Result<Option<(u64, u64)>, StoreError> {
         let Some((first, last)) = reader.first_and_last()? else { return Ok(None) };
         // this sum counts duplicates too, so if it is too large, the messages are read and measured
-        let logged_bytes = match &self.log {
-            Some(log) => log.log().bytes_from(owner.as_str(), record_id(first.id))?,
-            None => 0,
-        };
-        let is_large = logged_bytes > self.bytes_max() as u64;
-        let kept = if is_large { find_first_within(&reader, self.bytes_max())? } else { None };
-        let by_size = kept.filter(|kept| kept.id > first.id).map(|kept| {
-            let count = kept.record.number.saturating_sub(first.record.number);
-            (RecordId::first_at(kept.id.micros), usize::try_from(count).unwrap_or(usize::MAX))
-        });
-        Ok(by_size.max(self.find_excess_by_number(owner, &reader, (first, last))?))
+        let is_large = reader.bytes_from(first.id)? > self.bytes_max() as u64;
+        let kept = if is_large { find_first_within(reader, self.bytes_max())? } else { None };
+        let by_size = kept
+            .filter(|kept| kept.id > first.id)
+            .map(|kept| (kept.id.micros, kept.record.number.saturating_sub(first.record.number)));
+        Ok(by_size.max(self.find_excess_by_number(owner, reader, (first, last))?))
     }
 
     fn find_excess_by_number(
         &self,
-        owner: &BareJid,
+        owner: &str,
         reader: &impl ArchiveEntries,
         (first, last): (ArchiveEntry, ArchiveEntry),
-    ) -> Result<Option<(RecordId, usize)>, StoreError> {
+    ) -> Result<Option<(u64, u64)>, StoreError> {
         let messages_max = u64::try_from(self.config.messages_max).unwrap_or(u64::MAX);
         let number = (last.record.number + 1).saturating_sub(messages_max);
         let is_in_order = first.record.number <= last.record.number;
         // if the numbers are out of order, the numbering has restarted at 1
         let first_number = if is_in_order { first.record.number } else { 1 };
         // update the in-memory state of the archive, but do not create it for an idle archive
-        if let Some(tail) = self.tails.get(owner.as_str()).map(|tail| Arc::clone(&tail)) {
+        if let Some(tail) = self.tails.get(owner).map(|tail| Arc::clone(&tail)) {
             tail.lock().first_number = number.max(first_number);
         }
         if first_number >= number {
             return Ok(None);
         }
-        let count = usize::try_from(number - first_number).unwrap_or(usize::MAX);
         let position = find_first_of_latest(reader, (first.id, last.id), number, messages_max)?;
-        Ok(position.map(|position| (RecordId::first_at(position), count)))
+        Ok(position.map(|position| (position, number - first_number)))
     }
 
-    /// Removes the account's messages that were archived earlier than `before`, in microseconds
-    /// since 1970, and returns how many were removed. A call can stop early: see
-    /// `REMOVED_PER_CALL`. Implements `MessageArchive::remove_before`.
+    /// Removes the messages that were archived earlier than `before`, in microseconds since 1970,
+    /// and returns their number. Implements `MessageArchive::remove_before`.
     ///
     /// # Errors
     /// [`ChangeError`].
     pub async fn remove_before(
         self: Arc<Self>,
-        account: &BareJid,
+        owner: &BareJid,
         before: u64,
     ) -> Result<usize, ChangeError> {
-        self.complete(account).await;
-        let rows = self.remove_rows(account, before, REMOVED_PER_CALL).await?;
-        if rows >= REMOVED_PER_CALL {
-            return Ok(rows);
-        }
-        let (store, owner, end) = (Arc::clone(&self), account.clone(), RecordId::first_at(before));
-        let counting = spawn_blocking(move || -> Result<(u64, Option<RecordId>), StoreError> {
-            let Some(log) = &store.log else { return Ok((0, None)) };
-            let expired = RecordId::first_at(store.expired_before());
-            let first = store.deletions.find_first_kept(owner.as_str())?.max(expired);
-            let count = count_before(log.log(), owner.as_str(), first, end)?;
-            // a mark at `before` would also hide new messages if the clock of the caller is ahead
-            let last =
-                end.previous().map(|end| log.log().records_back_from(owner.as_str(), end, 1));
-            let last = last.transpose()?.and_then(|records| records.first()?.id.next());
-            Ok((count, last))
-        });
-        let (logged, first_kept) = counting.await.map_err(failed)??;
-        if let Some(first_kept) = first_kept.filter(|_| logged > 0) {
-            self.deletions.delete_before(account.as_str(), first_kept, false).await?;
-        }
-        Ok(rows + usize::try_from(logged).unwrap_or(usize::MAX))
-    }
-
-    /// Removes an account's old messages from the durable table, and returns their number. `since`
-    /// is the start of the period to keep, in microseconds since 1970. Stops early once at least
-    /// `enough` messages are removed.
-    async fn remove_rows(
-        &self,
-        account: &BareJid,
-        since: u64,
-        enough: usize,
-    ) -> Result<usize, ChangeError> {
-        let (mut from, mut count) = (Vec::new(), 0);
-        loop {
-            let (rows, next) =
-                self.durable.scan_owner(Table::Archive, account.as_str(), &from, BATCH_MAX)?;
-            let messages: Vec<ArchiveId> =
-                rows.iter().filter_map(|(key, _)| ArchiveId::of_key(key)).collect();
-            let removals: Vec<DurableChange> = messages
-                .iter()
-                .take_while(|id| id.micros < since)
-                .map(|id| {
-                    DurableChange::remove(Table::Archive, key_of(account.as_str(), &id.key()))
-                })
-                .collect();
-            let is_done = removals.len() < messages.len();
-            if !removals.is_empty() {
-                count += removals.len();
-                self.durable.change(removals).await?;
-                sleep(BATCH_PAUSE).await;
+        self.complete(owner).await?;
+        let count = match self.storage.log() {
+            Some(_) => {
+                self.storage.ids_before(owner.as_str(), RecordId::first_at(before)).await?.len()
             }
-            match next {
-                Some(next) if !is_done && count < enough => from = next,
-                _ => return Ok(count),
-            }
-        }
+            None => 0,
+        };
+        Ok(self.storage.remove_before(owner.as_str(), before).await?.max(count))
     }
 }
 

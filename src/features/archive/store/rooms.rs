@@ -6,33 +6,26 @@
 //! position of each message together with the room's state, so the backup node knows the position
 //! before any occupant gets the message. If the backup node takes over the room, it archives the
 //! message at the same position.
-//!
-//! Messages are stored in the log (append-only files) or in the durable table (rows that every node
-//! has on disk).
 
 use bytes::Bytes;
 use jabiru_router::archive::ArchivePosition;
 use jabiru_router::archive::config::ArchivePolicy;
 use jabiru_router::archive::id::ArchiveId;
+use jabiru_router::archive::preferences::PREFERENCES;
 use jabiru_router::archive::rooms::{ArchivedRoomMessage, RoomArchiveState};
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
-use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
-use jabiru_store::log::record::RecordId;
-use jabiru_store::{Table, key_of};
 use jabiru_util::warn;
 use jabiru_xmpp::jid::BareJid;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::block_in_place;
 
-use crate::archive::store::deletions::parse_mark;
+use crate::archive::store::ArchiveStore;
 use crate::archive::store::record::{ArchiveEntry, ArchiveRecord};
+use crate::archive::store::storage::message_row;
 use crate::archive::store::write_queue::ArchiveWrite;
-use crate::archive::store::{ArchiveStore, OwnerSettings, Tail};
-
-/// Maximum number of messages that are removed in one write to the durable table.
-const BATCH_MAX: usize = 1_024;
 
 /// Runs `read`, which may block this thread because it reads from the disk. Meanwhile, the async
 /// runtime runs the other tasks of this thread on another thread.
@@ -53,7 +46,11 @@ impl ArchiveStore {
     /// Whether the room's owner has turned its archive on (`true`) or off (`false`). Returns `None`
     /// if the owner has made no choice. Implements `MessageArchive::room_choice`.
     pub fn room_choice(&self, room: &BareJid) -> Option<bool> {
-        let settings = self.settings(room);
+        let Ok(settings) = self.settings(room) else {
+            // a room cannot refuse a message for this reason, and must not lose it
+            warn!(%room, "cannot read archiving preferences: archiving all messages");
+            return Some(true);
+        };
         let preferences = settings.first()?.preferences.as_ref()?;
         Some(preferences.default != ArchivePolicy::Never)
     }
@@ -109,7 +106,7 @@ impl ArchiveStore {
                 message: message.clone(),
                 imported_id: None,
             },
-            incarnation: self.settings(room).first().and_then(OwnerSettings::incarnation_tag),
+            incarnation: 0,
             token,
         };
         self.with_tail(room, |tail| {
@@ -131,13 +128,11 @@ impl ArchiveStore {
         if !self.is_on() {
             return Ok(None);
         }
-        self.complete(room).await;
+        self.complete(room).await?;
         Ok(read_in_place(|| self.finder(room)?.find(id))?.map(|entry| entry.record.message))
     }
 
-    /// Replaces the content of a message in a room's archive. Records of the log cannot be edited,
-    /// so the new content is written to the durable table. The old message is then removed from the
-    /// log.
+    /// Replaces a retracted message in a room's archive by its tombstone.
     ///
     /// # Errors
     /// [`ChangeError`].
@@ -147,18 +142,18 @@ impl ArchiveStore {
         id: &str,
         message: Bytes,
     ) -> Result<(), ChangeError> {
+        if !self.is_on() {
+            return Ok(());
+        }
         let Some(ArchiveEntry { id, record }) = read_in_place(|| self.finder(room)?.find(id))?
         else {
             return Ok(());
         };
-        let (_, logged) = read_in_place(|| self.removals(room, &[id]))?;
+        // as a row, because a record cannot be changed: `storage` then makes a copy
         let record = ArchiveRecord { message, ..record };
-        let key = key_of(room.as_str(), &id.key());
-        self.durable.change([DurableChange::put(Table::Archive, key, record.encode())]).await?;
-        if let Some(log) = self.log.as_ref().filter(|_| !logged.is_empty()) {
-            log.append(logged).await?;
-        }
-        Ok(())
+        self.durable.change([message_row(room.as_str(), id, &record)]).await?;
+        self.durable.flush().await;
+        Ok(self.storage.complete(room.as_str()).await?)
     }
 
     /// Reads the position of the last message in a room's archive from the disk, so that new
@@ -168,23 +163,14 @@ impl ArchiveStore {
         if !self.is_on() {
             return;
         }
-        match self.read_tail(room) {
-            Ok(Tail { last_position, last_number, first_number, .. }) => {
-                self.with_tail(room, |tail| {
-                    tail.advance_to(ArchivePosition { micros: last_position, number: last_number });
-                    tail.last_number = last_number;
-                    tail.first_number = first_number;
-                });
-            }
-            Err(error) => return warn!(%error, %room, "cannot read the archive of a room"),
-        }
+        self.with_tail(room, |tail| (tail.first_number, tail.last_number) = (0, 0));
         self.continue_numbers(room);
     }
 
     /// Reads the last message of a room's archive, so that new messages continue its sequence of
     /// numbers.
     fn continue_numbers(&self, room: &BareJid) {
-        if let Err(error) = read_in_place(|| self.read_log_end(room)) {
+        if let Err(error) = read_in_place(|| self.read_end(room)) {
             warn!(%error, %room, "cannot read the end of a room's archive: counts may be wrong");
         }
     }
@@ -197,35 +183,13 @@ impl ArchiveStore {
     /// # Errors
     /// [`ChangeError`].
     pub async fn clear_room(&self, room: &BareJid) -> Result<(), ChangeError> {
-        self.complete(room).await;
-        let (owner, mut from) = (room.as_str(), Vec::new());
-        let first_kept = match &self.log {
-            Some(log) => {
-                let read = || log.log().records_back_from(owner, RecordId::MAX, 1);
-                read_in_place(read)?.pop().and_then(|last| last.id.next())
-            }
-            None => self.has_closed_log.then(|| RecordId::first_at(self.now_micros())),
-        };
-        if let Some(first_kept) = first_kept {
-            self.deletions.delete_before(owner, first_kept, true).await?;
-        }
-        loop {
-            let (rows, next) = self.durable.scan_owner(Table::Archive, owner, &from, BATCH_MAX)?;
-            // the deletion mark stays until all messages have expired
-            let messages = rows.iter().filter(|(key, _)| parse_mark(key).is_none());
-            let removals: Vec<DurableChange> = messages
-                .map(|(key, _)| DurableChange::remove(Table::Archive, key_of(owner, key)))
-                .collect();
-            if !removals.is_empty() {
-                self.durable.change(removals).await?;
-            }
-            match next {
-                Some(next) => from = next,
-                None => break,
-            }
-        }
-        if self.stored_preferences(room)?.is_some() {
-            self.durable.change([DurableChange::remove(Table::Archive, owner)]).await?;
+        let owner = room.as_str();
+        self.wait_until_stored(room).await;
+        self.storage.clear(owner).await?;
+        self.remove_index_rows(owner, u64::MAX).await?;
+        let choice = self.durable.load(owner).await?.stored_row(&PREFERENCES, &())?;
+        if choice.is_some_and(|row| row.value.is_some()) {
+            self.durable.change([PREFERENCES.remove(owner, &())]).await?;
         }
         self.tails.remove(owner);
         Ok(())

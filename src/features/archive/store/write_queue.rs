@@ -1,7 +1,5 @@
 //! The queue of messages that wait to be written to archives. One queue serves all accounts and
-//! rooms whose home node (the node that makes their changes) is this node. Messages are written
-//! either to the log (append-only files) or to the durable table (rows that every node has on
-//! disk).
+//! rooms whose home node is this node.
 //!
 //! Delivery does not wait for the write. Each queued message has a delivery token, which represents
 //! the responsibility for the message. The token ends once the message is on disk.
@@ -12,11 +10,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
-use jabiru_store::change::DurableChange;
 use jabiru_store::log::record::{LogRecord, OwnedRecord};
-use jabiru_store::{Table, key_of};
 use jabiru_xmpp::jid::BareJid;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use crate::archive::store::record::{ArchiveRecord, encode_logged, record_id};
@@ -57,12 +53,8 @@ pub(super) struct ArchiveWrite {
     /// already numbered when it is queued. An account's message, and any late message that is
     /// moved, has the number 0 until just before the write.
     pub(super) record: ArchiveRecord,
-    /// A number that distinguishes the account from earlier accounts of the same name
-    /// (`AccountIncarnation::tag`). For a room, the number is 0.
-    ///
-    /// `None` if the number could not be read. The message is then written to the durable table
-    /// rather than to the log, and the number is looked up during that write.
-    pub(super) incarnation: Option<u32>,
+    /// See [`LoggedMessage::incarnation`](super::record::LoggedMessage::incarnation).
+    pub(super) incarnation: u32,
     pub(super) token: DeliveryToken,
 }
 
@@ -79,15 +71,9 @@ impl ArchiveWrite {
     /// `owner` is the archive's account or room, and must equal [`Self::owner`]. The caller
     /// supplies it so that all records of one archive can share one `Arc`.
     pub(super) fn to_logged(&self, owner: &Arc<str>) -> OwnedRecord {
-        let value = encode_logged(self.incarnation.unwrap_or_default(), &self.record);
+        let value = encode_logged(self.incarnation, &self.record);
         let record = LogRecord { id: record_id(self.id), value: Some(value.into()) };
         OwnedRecord { owner: Arc::clone(owner), record }
-    }
-
-    /// The message as a row of the durable table.
-    pub(super) fn to_change(&self) -> DurableChange {
-        let key = key_of(self.owner.as_str(), &self.id.key());
-        DurableChange::put(Table::Archive, key, self.record.encode())
     }
 }
 
@@ -109,7 +95,7 @@ impl ArchiveWriteQueue {
     /// # Errors
     /// Returns the message if the queue is full.
     pub(super) fn enqueue(&self, write: ArchiveWrite) -> Result<u64, Box<ArchiveWrite>> {
-        let mut waiting = self.lock();
+        let mut waiting = self.waiting.lock();
         if waiting.bytes > 0 && waiting.bytes + write.bytes() > WAITING_BYTES_MAX {
             return Err(Box::new(write));
         }
@@ -134,7 +120,7 @@ impl ArchiveWriteQueue {
     }
 
     fn take_waiting(&self, bytes_max: usize) -> Vec<ArchiveWrite> {
-        let (mut waiting, mut bytes) = (self.lock(), 0);
+        let (mut waiting, mut bytes) = (self.waiting.lock(), 0);
         let first = waiting.writes.pop_front();
         bytes += first.as_ref().map_or(0, ArchiveWrite::bytes);
         let mut fits = |write: &mut ArchiveWrite| {
@@ -148,7 +134,7 @@ impl ArchiveWriteQueue {
     /// Marks a batch as stored on disk, and frees its space in the queue. The batch has `count`
     /// messages with a total size of `bytes`. Finish batches in the order in which they were taken.
     pub(super) fn finish(&self, count: usize, bytes: usize) {
-        let mut waiting = self.lock();
+        let mut waiting = self.waiting.lock();
         waiting.bytes = waiting.bytes.saturating_sub(bytes);
         drop(waiting);
         self.stored_count.send_modify(|stored| *stored += count as u64);
@@ -172,10 +158,6 @@ impl ArchiveWriteQueue {
         // cannot fail: `self` holds the sender
         let _ = self.stored_count.subscribe().wait_for(|stored| *stored >= count).await;
     }
-
-    fn lock(&self) -> MutexGuard<'_, WaitingWrites> {
-        self.waiting.lock()
-    }
 }
 
 /// A queued message of this size.
@@ -186,7 +168,7 @@ pub(super) fn test_write(owner: &str, bytes: usize) -> ArchiveWrite {
         owner: BareJid::parse(owner).expect("an address"),
         id: ArchiveId { micros: 1, dedup_id: 7 },
         record: ArchiveRecord::new(300, 2, with, message),
-        incarnation: Some(5),
+        incarnation: 5,
         token: DeliveryToken::default(),
     }
 }
@@ -196,6 +178,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::archive::store::storage::message_row;
 
     #[test]
     fn archive_write_is_refused_if_the_queue_is_full() {
@@ -244,7 +227,8 @@ mod tests {
         for bytes in [0, 1, 100_000] {
             let write = test_write("juliet@example.org", bytes);
             assert!(write.to_logged(&write.owner.as_str().into()).encoded_bytes() <= write.bytes());
-            assert!(write.to_change().size_bytes() <= write.bytes());
+            let row = message_row(write.owner.as_str(), write.id, &write.record);
+            assert!(row.size_bytes() <= write.bytes());
         }
     }
 }

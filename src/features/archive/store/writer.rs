@@ -1,18 +1,11 @@
-//! Writes queued archive messages in batches to the log, the append-only files that are replicated
-//! between nodes. A batch starts without waiting for the previous batch to reach the disks, because
-//! that takes a long time if the nodes are far apart.
-//!
-//! The fallback is the durable table, whose rows every node has on disk. It is used if no node can
-//! write to its log, or while the cluster includes a node of an older version, which has no log.
+//! Writes queued messages in batches. A batch starts without waiting for the previous batch to
+//! reach the disks, because that takes a long time if the nodes are far apart.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use hashbrown::HashMap;
-use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_store::DurableTables;
-use jabiru_store::change::DurableChange;
-use jabiru_store::log::driver::ReplicatedLog;
 use jabiru_store::log::requests::APPEND_BYTES_MAX;
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, warn};
@@ -23,6 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::archive::metrics;
 use crate::archive::store::ArchiveStore;
+use crate::archive::store::storage::message_row;
 use crate::archive::store::write_queue::ArchiveWrite;
 
 /// Maximum number of batches that are being written at the same time. At this limit, new messages
@@ -39,12 +33,6 @@ const RUNNING_MAX: usize = 10;
 /// This is an unmeasured default.
 const BATCH_INTERVAL: Duration = Duration::from_millis(8);
 
-/// Maximum total size of the messages in one write to the durable table, in bytes. A message that
-/// exceeds the limit is written alone.
-const BATCH_BYTES: usize = 128 << 10;
-/// Maximum number of messages in one write to the durable table.
-const BATCH_MAX: usize = 256;
-
 /// The pause before a failed write is repeated.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -59,17 +47,11 @@ const COMPLETION_TIME_MAX: Duration = Duration::from_secs(2);
 /// A map from an archive's owner (an account or a room) to the messages to write, oldest first.
 type WritesByOwner = HashMap<BareJid, Vec<ArchiveWrite>>;
 
-/// The rows of one write to the durable table, and the delivery tokens of their messages. The
-/// tokens end as `stored` when the write is confirmed.
-type RowBatch = (Vec<DurableChange>, Vec<DeliveryToken>);
-
 /// Messages that are being written.
 #[derive(Debug)]
 struct RunningBatch {
-    /// The task that writes the messages to the log. It returns the messages that the log did not
-    /// accept, grouped by archive. The field is `None` if the whole batch was already written to
-    /// the durable table.
-    logging: Option<JoinHandle<Vec<Vec<ArchiveWrite>>>>,
+    /// The task that waits for the disks. It returns the messages if no log has accepted them.
+    logging: JoinHandle<Vec<ArchiveWrite>>,
     /// The number of messages in the batch.
     count: usize,
     bytes: usize,
@@ -84,7 +66,6 @@ impl ArchiveStore {
     }
 
     async fn begin_batches(self: &Arc<Self>, begun: mpsc::Sender<RunningBatch>) {
-        let mut begun_count = 0;
         // fails only if the other task has panicked, which ends the process
         while let Ok(place) = begun.reserve().await {
             let writes = self.write_queue.take(APPEND_BYTES_MAX).await;
@@ -92,54 +73,48 @@ impl ArchiveStore {
             metrics::ARCHIVE_STORED.add(count);
             let mut owners = by_owner(writes);
             self.number_messages(&mut owners).await;
-            let log = self.log.as_ref().filter(|log| log.is_in_use());
-            let is_for_table = |_: &BareJid, writes: &mut Vec<ArchiveWrite>| {
-                log.is_none() || writes.iter().any(|write| write.incarnation.is_none())
-            };
-            let rows: Vec<Vec<ArchiveWrite>> =
-                owners.extract_if(is_for_table).map(|(_, writes)| writes).collect();
-            if !rows.is_empty() {
-                self.write_queue.wait_until_stored(begun_count).await;
-                self.write_all_rows(rows).await;
-            }
-            let log = log.filter(|_| !owners.is_empty());
-            let logging = log.map(|log| spawn(write_to_log(log, owners)));
-            begun_count += count as u64;
+            let logging = spawn(self.append(owners));
             place.send(RunningBatch { logging, count, bytes });
             sleep(BATCH_INTERVAL).await;
         }
     }
 
+    /// Starts to append messages. The future returns all of them if that has failed.
+    fn append(&self, owners: WritesByOwner) -> impl Future<Output = Vec<ArchiveWrite>> + use<> {
+        let mut records = Vec::with_capacity(owners.values().map(Vec::len).sum());
+        for (owner, writes) in &owners {
+            let owner = Arc::from(owner.as_str());
+            records.extend(writes.iter().map(|write| write.to_logged(&owner)));
+        }
+        let stored = self.storage.append(records);
+        async move {
+            let writes = owners.into_values().flatten();
+            if let Err(error) = stored.await {
+                debug!(
+                    %error,
+                    "the archive log did not accept messages: writing them to the durable table"
+                );
+                return writes.collect();
+            }
+            writes.for_each(|write| write.token.stored());
+            Vec::new()
+        }
+    }
+
     /// Completes the running batches one by one, oldest first.
-    ///
-    /// For each batch, waits for its write to the log. Messages that the log did not accept are
-    /// then written to the durable table.
     ///
     /// Batches must complete in order, because clients fetch everything after the last message they
     /// have seen. If a later message became readable first, they would never ask for the earlier
     /// one.
     async fn end_batches(&self, mut running: mpsc::Receiver<RunningBatch>) {
         while let Some(RunningBatch { logging, count, bytes }) = running.recv().await {
-            if let Some(logging) = logging {
-                // a panic has been logged
-                self.write_all_rows(logging.await.unwrap_or_default()).await;
-            }
+            // a panic has been logged
+            let refused = logging.await.unwrap_or_default().into_iter();
+            let mut rows: JoinSet<()> =
+                refused.map(|write| write_row(Arc::clone(&self.durable), write)).collect();
+            while rows.join_next().await.is_some() {}
             self.write_queue.finish(count, bytes);
         }
-    }
-
-    /// Writes messages to the durable table. Different archives are written concurrently.
-    ///
-    /// Call this only after all earlier batches are on disk, because the log and the table are
-    /// replicated separately. Otherwise another node could receive a new message from the table
-    /// before an older message from the log. That node would move the older message to the end of
-    /// the archive (see `late_messages`).
-    async fn write_all_rows(&self, owners: Vec<Vec<ArchiveWrite>>) {
-        let mut tasks = JoinSet::new();
-        for writes in owners {
-            tasks.spawn(write_rows(Arc::clone(&self.durable), writes));
-        }
-        while tasks.join_next().await.is_some() {}
     }
 
     /// Assigns sequence numbers to messages, and notes which archives have too many messages or
@@ -154,7 +129,7 @@ impl ArchiveStore {
         if unnumbered.is_empty() {
             return;
         }
-        self.read_log_ends(unnumbered.clone()).await;
+        self.read_ends(unnumbered.clone()).await;
         for owner in unnumbered {
             if let Some(writes) = owners.get_mut(&owner) {
                 self.assign_numbers(&owner, writes, true);
@@ -201,8 +176,8 @@ impl ArchiveStore {
     /// Reads the last message of each archive of `owners`, and records its sequence number in
     /// memory. Sequence numbers count the messages of one archive, and new messages continue the
     /// count.
-    async fn read_log_ends(self: &Arc<Self>, owners: Vec<BareJid>) {
-        if let Some(log) = self.log.as_ref().filter(|log| !log.was_caught_up()) {
+    async fn read_ends(self: &Arc<Self>, owners: Vec<BareJid>) {
+        if let Some(log) = self.storage.log().filter(|log| !log.was_caught_up()) {
             let mut completions = JoinSet::new();
             for owner in &owners {
                 let (log, owner) = (Arc::clone(log), owner.clone());
@@ -218,7 +193,7 @@ impl ArchiveStore {
         let store = Arc::clone(self);
         let read = move || {
             for owner in owners {
-                if let Err(error) = store.read_log_end(&owner) {
+                if let Err(error) = store.read_end(&owner) {
                     warn!(%owner, %error, "cannot read the end of an archive: counts may be wrong");
                 }
             }
@@ -240,71 +215,15 @@ fn by_owner(writes: Vec<ArchiveWrite>) -> WritesByOwner {
     owners
 }
 
-/// Starts to write messages to the log, and returns a future that waits for the outcome.
-///
-/// The future yields the messages that were not written, grouped by archive. The list is empty on
-/// success. After any failure, it contains all the messages.
-fn write_to_log(
-    log: &ReplicatedLog,
-    owners: WritesByOwner,
-) -> impl Future<Output = Vec<Vec<ArchiveWrite>>> + use<> {
-    let mut records = Vec::with_capacity(owners.values().map(Vec::len).sum());
-    for (owner, writes) in &owners {
-        let owner = Arc::from(owner.as_str());
-        records.extend(writes.iter().map(|write| write.to_logged(&owner)));
+/// Writes a message that no log has accepted as a row, which is moved into the log later.
+async fn write_row(durable: Arc<DurableTables>, write: ArchiveWrite) {
+    let row = message_row(write.owner.as_str(), write.id, &write.record);
+    while let Err(error) = durable.change([row.clone()]).await {
+        // the store has logged its failure, and a batch may have thousands of messages
+        debug!(%error, "cannot write to an archive, trying again");
+        sleep(RETRY_PAUSE).await;
     }
-    let stored = log.append(records);
-    async move {
-        match stored.await {
-            Ok(_) => {
-                owners.into_values().flatten().for_each(|write| write.token.stored());
-                Vec::new()
-            }
-            Err(error) => {
-                debug!(
-                    %error,
-                    "the archive log did not accept messages: writing them to the durable table"
-                );
-                owners.into_values().collect()
-            }
-        }
-    }
-}
-
-/// Writes the messages of one archive to the durable table, one batch after the other. A failed
-/// batch is retried until it succeeds. Retrying is safe, because storing a batch twice creates no
-/// duplicates.
-async fn write_rows(durable: Arc<DurableTables>, writes: Vec<ArchiveWrite>) {
-    for (changes, tokens) in row_batches(writes) {
-        while let Err(error) = durable.change(changes.clone()).await {
-            warn!(%error, "cannot write to an archive, trying again");
-            sleep(RETRY_PAUSE).await;
-        }
-        tokens.into_iter().for_each(DeliveryToken::stored);
-    }
-}
-
-/// Divides messages into batches, each for one write to the durable table.
-fn row_batches(writes: Vec<ArchiveWrite>) -> Vec<RowBatch> {
-    let (mut batches, mut bytes): (Vec<RowBatch>, usize) = (Vec::new(), 0);
-    for write in writes {
-        let is_full = |(changes, _): &&mut RowBatch| {
-            changes.len() >= BATCH_MAX || bytes + write.bytes() > BATCH_BYTES
-        };
-        let change = write.to_change();
-        match batches.last_mut().filter(|batch| !is_full(batch)) {
-            Some((changes, tokens)) => {
-                bytes += write.bytes();
-                changes.push(change);
-                tokens.push(write.token);
-            }
-            None => {
-                bytes = write.bytes();
-                batches.push((vec![change], vec![write.token]));
-            }
-        }
-    }
-    batches
+    write.token.stored();
 }
 
 #[cfg(test)]
@@ -313,12 +232,7 @@ mod tests {
     use crate::archive::store::write_queue::test_write;
 
     #[test]
-    fn archive_writes_are_batched_up_to_a_size() {
-        let half_batch = BATCH_BYTES / 2;
-        let sizes = [1, half_batch, half_batch, 3 * half_batch, 1, 1];
-        let writes = sizes.map(|bytes| test_write("a@b", bytes)).into();
-        let counts: Vec<usize> = row_batches(writes).iter().map(|(all, _)| all.len()).collect();
-        assert_eq!(counts, [2, 1, 1, 2]);
+    fn archive_writes_are_grouped_by_owner() {
         let writes = ["a@b", "c@b", "a@b"].map(|owner| test_write(owner, 1)).into();
         let mut counts: Vec<usize> = by_owner(writes).values().map(Vec::len).collect();
         counts.sort_unstable();

@@ -1,10 +1,21 @@
-//! The archiving preferences of an account (XEP-0441).
+//! The archiving preferences of an account (XEP-0441), or the choice of a room's owner. Imports and
+//! exports need them also in a build without archives.
 
-use jabiru_router::archive::config::ArchivePolicy;
-use jabiru_store::Table;
-use jabiru_store::change::DurableChange;
-use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_store::schema::BackupPolicy;
+use jabiru_store::table::{OwnerTable, PostcardValue};
+use jabiru_xml::element::Element;
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::namespaces::MAM;
 use serde::{Deserialize, Serialize};
+
+use crate::archive::config::ArchivePolicy;
+
+/// What a restore does with the rows of all tables of archives.
+pub const BACKUP: BackupPolicy = BackupPolicy::RestoredAfterLoss("archive entries");
+
+/// The preferences of accounts and rooms that have chosen any.
+pub const PREFERENCES: OwnerTable<(), ArchivePreferences> =
+    OwnerTable::of_accounts(12, "archive preferences").with_backup(BACKUP);
 
 /// The preferences of one account. New fields are only added at the end, because the stored form
 /// has no field names.
@@ -18,6 +29,8 @@ pub struct ArchivePreferences {
     pub never: Vec<Box<str>>,
 }
 
+impl PostcardValue for ArchivePreferences {}
+
 impl ArchivePreferences {
     /// Creates preferences in which `default` applies to all addresses: `always` and `never` are
     /// empty.
@@ -25,10 +38,15 @@ impl ArchivePreferences {
         Self { default, always: Vec::new(), never: Vec::new() }
     }
 
-    /// Returns the database change that stores these preferences for `owner`, an account or a room.
-    pub fn to_change(&self, owner: &BareJid) -> DurableChange {
-        let value = postcard::to_stdvec(self).expect("it has only fields that postcard knows");
-        DurableChange::put(Table::Archive, owner.as_str(), value)
+    /// The element `<prefs/>`.
+    pub fn to_element(&self) -> Element {
+        let list = |name: &str, addresses: &[Box<str>]| {
+            addresses.iter().fold(Element::new(name, MAM), |list, jid| {
+                list.child(Element::new("jid", MAM).text(&**jid))
+            })
+        };
+        let prefs = Element::new("prefs", MAM).attr("default", self.default.word());
+        prefs.child(list("always", &self.always)).child(list("never", &self.never))
     }
 
     /// Whether messages exchanged with `other` are archived. `is_contact` tells whether `other` is

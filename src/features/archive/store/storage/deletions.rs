@@ -1,0 +1,229 @@
+//! Decides which records of the log are messages of their owner's archive.
+//!
+//! A **deletion mark** deletes the old messages of one archive before they expire: when it has too
+//! many, when an operator purges it, or when its chat room is closed. It holds the id of the first
+//! message to keep, and hides earlier ones at once. Their disk space is freed later. The id is in
+//! the key of the mark's row, so the two sides of a network split cannot overwrite each other's
+//! marks. The greatest applies.
+//!
+//! A restore or an import may bring messages that are older than the mark. Their records name the
+//! mark, and are visible while it applies ([`RESTORED_MARKS`]).
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use jabiru_router::archive::id::ArchiveId;
+use jabiru_router::archive::preferences::BACKUP;
+use jabiru_session_manager::accounts::ACCOUNTS;
+use jabiru_store::DurableTables;
+use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::engine::StoreError;
+use jabiru_store::log::driver::RetentionPolicy;
+use jabiru_store::log::record::{LogRecord, RecordId};
+use jabiru_store::log::store::LogSize;
+use jabiru_store::row_owners::AccountIncarnation;
+use jabiru_store::schema::Place;
+use jabiru_store::table::OwnerTable;
+use parking_lot::RwLock;
+
+use crate::archive::metrics;
+use crate::archive::store::record::{
+    ArchiveEntry, ArchiveRecord, LoggedMessage, archive_id, record_id,
+};
+
+/// The deletion marks, with the values of [`mark_value`].
+pub(crate) const MARKS: OwnerTable<ArchiveId, Bytes> =
+    OwnerTable::of_accounts(24, "deletion marks")
+        .stored_at(Place::shared(12, &[0xff; 8]))
+        .with_backup(BACKUP);
+
+/// The marks below which the log has restored messages, so that it must keep the records there.
+pub(crate) const RESTORED_MARKS: OwnerTable<ArchiveId, ()> =
+    OwnerTable::of_accounts(45, "marks with restored messages")
+        .stored_at(Place::shared(12, b"\xff\xff\xff\xff\xff\xff\xff\xfe"))
+        .with_backup(BACKUP);
+
+/// Number of rows that are read at a time to find the latest mark, which is usually the last row.
+const READ_ROWS: usize = 2;
+
+/// The deletion marks of all archives.
+#[derive(Debug)]
+pub(super) struct DeletionMarks {
+    durable: Arc<DurableTables>,
+    /// How long messages are kept, in microseconds.
+    kept: u64,
+    /// For each owner, the first id to keep, as far as this node knows. There are two kinds of
+    /// entries:
+    /// - The id in a mark. The last periodic scan of the table found the mark, or this node has
+    ///   written it since.
+    /// - For a removed account, the lowest possible id for the time of the removal. The entry is
+    ///   added once the account's messages are deleted from the log. A later scan that finds the
+    ///   entry does not delete them again.
+    pub(super) known: RwLock<HashMap<Box<str>, RecordId>>,
+}
+
+/// What decides which records of one owner are visible.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct ArchiveView {
+    /// `None` for a room, for a removed account, and for an account without an incarnation.
+    pub(super) account: Option<AccountIncarnation>,
+    /// If the owner is a removed account, the first id after its removal.
+    pub(super) removed_at: Option<RecordId>,
+    /// The id in the owner's mark, or [`RecordId::MIN`] if it has none.
+    pub(super) mark: RecordId,
+    /// Whether the mark was written because a chat room was closed.
+    pub(super) is_room_closed: bool,
+    /// Whether the mark is in [`RESTORED_MARKS`].
+    pub(super) has_restored: bool,
+}
+
+/// The value of a mark's row. It has the form of a message, and released versions compare it whole.
+fn mark_value(is_room_closed: bool) -> Bytes {
+    let with = if is_room_closed { "closed" } else { "" }.into();
+    ArchiveRecord::new(0, 0, with, Bytes::new()).encode().into()
+}
+
+impl ArchiveView {
+    /// No record before this id is visible.
+    pub(super) fn first_id(&self) -> RecordId {
+        self.first_unmarked().max(self.removed_at.unwrap_or_default())
+    }
+
+    fn first_unmarked(&self) -> RecordId {
+        if self.has_restored { RecordId::MIN } else { self.mark }
+    }
+
+    pub(super) fn incarnation_tag(&self) -> u32 {
+        self.account.map_or(0, AccountIncarnation::tag)
+    }
+
+    /// The message in a record, unless it was deleted or belongs to a former account.
+    pub(super) fn entry(&self, record: &LogRecord) -> Option<ArchiveEntry> {
+        let (id, message) = (record.id, LoggedMessage::decode(record.value.as_ref()?)?);
+        let is_visible = id >= self.first_id()
+            && (id >= self.mark || message.restored_below == Some(self.mark))
+            && message.belongs_to(self.account, id);
+        is_visible.then(|| ArchiveEntry { id: archive_id(id), record: message.record })
+    }
+}
+
+impl DeletionMarks {
+    pub(super) fn new(durable: Arc<DurableTables>, kept: u64) -> Self {
+        Self { durable, kept, known: RwLock::default() }
+    }
+
+    pub(super) fn view(&self, owner: &str) -> Result<ArchiveView, StoreError> {
+        let rows = self.durable.loaded(owner)?;
+        let removed_millis = rows.removed_millis(&ACCOUNTS, &())?;
+        let mut view = ArchiveView {
+            account: rows.incarnation()?,
+            removed_at: removed_millis.map(|at| RecordId::first_at(at.saturating_mul(1_000))),
+            ..ArchiveView::default()
+        };
+        let mut page = rows.page_back(&MARKS, None, READ_ROWS)?;
+        // removed marks, or those of a former account
+        while let Some(next) = page.next.take().filter(|_| page.rows.is_empty()) {
+            page = rows.page_back(&MARKS, Some(&next), READ_ROWS)?;
+        }
+        if let Some((mark, value)) = page.rows.first() {
+            view.mark = record_id(*mark);
+            view.is_room_closed = *value == mark_value(true);
+            view.has_restored = rows.get(&RESTORED_MARKS, mark)?.is_some();
+        }
+        Ok(view)
+    }
+
+    /// Replaces the mark of `view` by a greater one. Must be called on the owner's home node.
+    pub(super) async fn raise(
+        &self,
+        owner: &str,
+        view: &ArchiveView,
+        mark: RecordId,
+        is_room_closed: bool,
+    ) -> Result<(), ChangeError> {
+        let mut changes = vec![MARKS.put(owner, &archive_id(mark), &mark_value(is_room_closed))];
+        changes.extend(mark_removals(owner, view));
+        self.durable.change(changes).await?;
+        self.known.write().insert(owner.into(), mark);
+        Ok(())
+    }
+
+    /// Removes the mark of `view` if all messages that it hides have expired.
+    pub(super) async fn remove_expired(
+        &self,
+        owner: &str,
+        view: &ArchiveView,
+    ) -> Result<(), ChangeError> {
+        if view.mark > RecordId::MIN && view.mark < self.first_unexpired() {
+            self.durable.change(mark_removals(owner, view)).await?;
+        }
+        Ok(())
+    }
+
+    /// Messages before this id have expired.
+    pub(super) fn first_unexpired(&self) -> RecordId {
+        RecordId::first_at(self.now().saturating_sub(self.kept))
+    }
+
+    pub(super) fn last_known(&self, owner: &str) -> RecordId {
+        self.known.read().get(owner).copied().unwrap_or(RecordId::MIN)
+    }
+}
+
+fn mark_removals(owner: &str, view: &ArchiveView) -> Vec<DurableChange> {
+    let key = archive_id(view.mark);
+    let mark = (view.mark > RecordId::MIN).then(|| MARKS.remove(owner, &key));
+    mark.into_iter().chain(view.has_restored.then(|| RESTORED_MARKS.remove(owner, &key))).collect()
+}
+
+impl RetentionPolicy for DeletionMarks {
+    fn now(&self) -> u64 {
+        self.durable.cluster_time_millis().saturating_mul(1_000)
+    }
+
+    fn kept(&self) -> u64 {
+        self.kept
+    }
+
+    fn first_kept(&self, owner: &str) -> RecordId {
+        // without the mark, nodes compare records that are not needed
+        self.view(owner).map_or(RecordId::MIN, |view| view.first_id())
+    }
+
+    fn first_stored(&self, owner: &str) -> RecordId {
+        let known = self.last_known(owner);
+        if known == RecordId::MIN {
+            return known;
+        }
+        // The account may have been created again since then, and old messages may have been
+        // imported, so the mark is read again. The time of the account's removal is ignored,
+        // because the records that remove its messages must stay as long as those messages do.
+        known.min(self.view(owner).map_or(RecordId::MIN, |view| view.first_unmarked()))
+    }
+
+    fn report_size(&self, size: LogSize) {
+        metrics::ARCHIVE_BYTES.set_bytes(size.bytes);
+        metrics::ARCHIVE_FILES.set(size.files);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
+    use super::*;
+
+    #[test]
+    fn archive_marks_keep_their_wire_format() {
+        let mut wire_format = WireFormatTest::load("archive", "deletion marks");
+        let (owner, id) =
+            ("romeo@example.org", ArchiveId { micros: 1_790_000_000_000_000, dedup_id: 300 });
+        wire_format.check_encoding("a deletion mark", &MARKS.remove(owner, &id).stored_key()[1..]);
+        wire_format.check_encoding("the value of a deletion mark", &mark_value(false));
+        wire_format.check_encoding("the value of the mark of a closed room", &mark_value(true));
+        let restored = RESTORED_MARKS.remove(owner, &id);
+        wire_format.check_encoding("a mark with restored messages", &restored.stored_key()[1..]);
+        wire_format.finish();
+    }
+}

@@ -1,0 +1,180 @@
+//! Where archived messages are stored: the replicated log (`jabiru_store::log`), in which each
+//! account or room is the owner of its records. The rest of the feature knows only
+//! [`ArchiveStorage`] and its four operations:
+//!
+//! - **append** stores messages ([`ArchiveStorage::append`], [`ArchiveStorage::import`]);
+//! - **page** reads them on the owner's home node, after [`ArchiveStorage::complete`] (`reader`);
+//! - **remove** deletes single messages, or all before an id (`removal`);
+//! - **export** reads them from any node (`export`).
+
+mod deletions;
+mod export;
+mod message_rows;
+mod reader;
+mod removal;
+
+use std::sync::Arc;
+
+use jabiru_router::extension::Modules;
+use jabiru_session_manager::offline::OfflineStore;
+use jabiru_store::DurableTables;
+use jabiru_store::change::DurableChange;
+use jabiru_store::engine::StoreError;
+use jabiru_store::log::driver::{ReceivedRecords, ReplicatedLog, STORE_NAME, refuse_requests};
+use jabiru_store::log::record::OwnedRecord;
+use jabiru_util::{debug, error};
+use tokio::sync::mpsc;
+
+use self::deletions::DeletionMarks;
+pub(crate) use self::deletions::{MARKS, RESTORED_MARKS};
+use self::message_rows::RowMover;
+pub(crate) use self::message_rows::{MESSAGE_ROWS, message_row};
+pub(crate) use self::reader::ArchiveReader;
+use crate::archive::store::record::{ArchiveEntry, LoggedMessage, record_id};
+
+/// Name of the log's folder, inside the data directory.
+const LOG_FOLDER: &str = "archives";
+
+/// The stored messages of all archives.
+#[derive(Debug)]
+pub(crate) struct ArchiveStorage {
+    durable: Arc<DurableTables>,
+    offline: Arc<OfflineStore>,
+    /// The log. `None` if archives are turned off or the log could not be opened.
+    log: Option<Arc<ReplicatedLog>>,
+    /// The error from opening the log. `None` if the log is open or archives are turned off.
+    log_error: Option<StoreError>,
+    /// Whether this node has log files on its disk but does not use them. They may hold messages of
+    /// any chat room, which must not reappear when the log is next opened if the room was closed.
+    has_closed_log: bool,
+    deletions: Arc<DeletionMarks>,
+    mover: RowMover,
+}
+
+fn storage_error(reason: impl ToString) -> StoreError {
+    StoreError { place: STORE_NAME.into(), reason: reason.to_string().into() }
+}
+
+impl ArchiveStorage {
+    /// Opens the storage, with its log if `is_on`. `kept` is how long messages are kept, in
+    /// microseconds. The channel reports the messages that arrive from other nodes.
+    pub(crate) fn open(
+        modules: &Modules,
+        is_on: bool,
+        kept: u64,
+    ) -> (Arc<Self>, Option<mpsc::Receiver<ReceivedRecords>>) {
+        let deletions = Arc::new(DeletionMarks::new(Arc::clone(&modules.durable), kept));
+        let folder = modules.data_dir.join(LOG_FOLDER);
+        let opened = is_on.then(|| {
+            let policy = Arc::<DeletionMarks>::clone(&deletions);
+            ReplicatedLog::open(Arc::clone(&modules.cluster), &folder, policy)
+        });
+        let log_error = opened.as_ref().and_then(|opened| opened.as_ref().err().cloned());
+        if let Some(error) = &log_error {
+            error!(
+                %error,
+                "cannot open the archive log: messages in it are missing on this node until it is \
+                 restarted and can open the log; new ones go to the durable table"
+            );
+            modules.cluster.set_store_writable(STORE_NAME, false);
+        }
+        let (log, received) = opened.and_then(Result::ok).unzip();
+        let storage = Arc::new(Self {
+            durable: Arc::clone(&modules.durable),
+            offline: Arc::clone(&modules.offline),
+            has_closed_log: log.is_none() && folder.exists(),
+            log,
+            log_error,
+            deletions,
+            mover: RowMover::default(),
+        });
+        if storage.log.is_none() {
+            refuse_requests(&modules.cluster, &storage);
+        }
+        (storage, received)
+    }
+
+    /// The log, for questions about its replication. `None` if it is not open.
+    pub(crate) fn log(&self) -> Option<&Arc<ReplicatedLog>> {
+        self.log.as_ref()
+    }
+
+    fn open_log(&self) -> Result<&Arc<ReplicatedLog>, StoreError> {
+        let closed = || self.log_error.clone().unwrap_or_else(|| storage_error("they are off"));
+        self.log.as_ref().ok_or_else(closed)
+    }
+
+    /// The error that prevents this node from opening or writing the log, if there is one.
+    pub(crate) fn error(&self) -> Option<StoreError> {
+        self.log_error.clone().or_else(|| self.log.as_ref()?.store_error())
+    }
+
+    /// Stores new messages: see [`ReplicatedLog::append`]. They are sent during the call.
+    pub(crate) fn append(
+        &self,
+        records: Vec<OwnedRecord>,
+    ) -> impl Future<Output = Result<u32, StoreError>> + use<> {
+        let stored = self.open_log().map(|log| log.append(records));
+        async move { stored?.await }
+    }
+
+    /// Stores imported messages. Repeating an import changes nothing, and does not bring back
+    /// messages that were deleted since. Works on any node.
+    ///
+    /// The exceptions are messages whose ids a former account or room of the same name may have
+    /// used. They are returned as rows for the caller to write, and `message_rows` finds ids for
+    /// them.
+    pub(crate) async fn import(
+        &self,
+        owner: &str,
+        messages: Vec<ArchiveEntry>,
+    ) -> Result<Vec<DurableChange>, StoreError> {
+        let recreated = self.durable.recreated_accounts(owner.as_bytes(), 1)?.rows;
+        let is_recreated = recreated.first().is_some_and(|first| first == owner);
+        let view = self.deletions.view(owner)?;
+        let (mut records, mut rows) = (Vec::new(), Vec::new());
+        for entry in messages {
+            let is_hidden = view.is_room_closed && record_id(entry.id) < view.mark;
+            if is_recreated || is_hidden || self.log.is_none() {
+                rows.push(message_row(owner, entry.id, &entry.record));
+                continue;
+            }
+            let message = LoggedMessage::keeping_place(view.incarnation_tag(), entry.record);
+            records
+                .push(OwnedRecord { owner: owner.into(), record: message.at(record_id(entry.id)) });
+        }
+        if !records.is_empty() {
+            self.open_log()?.append_all(records).await?;
+        }
+        Ok(rows)
+    }
+
+    /// Brings all stored messages of `owner` into this node's log: those that only other nodes
+    /// have, as far as these answer, and those in rows.
+    ///
+    /// # Errors
+    /// [`StoreError`] if there are rows that cannot be moved, so that a read would have a gap.
+    pub(crate) async fn complete(self: &Arc<Self>, owner: &str) -> Result<(), StoreError> {
+        if let Some(log) = &self.log
+            && !log.complete(owner).await
+        {
+            debug!(%owner, "another node has not sent its part of an archive");
+        }
+        self.move_rows(owner).await.map(drop)
+    }
+
+    /// Runs `read`, which reads from the disk, on a thread that may block.
+    async fn blocking<T: Send + 'static>(
+        self: &Arc<Self>,
+        owner: &str,
+        read: impl FnOnce(&Self, &str) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let (storage, owner) = (Arc::clone(self), owner.to_owned());
+        tokio::task::spawn_blocking(move || read(&storage, &owner)).await.map_err(storage_error)?
+    }
+
+    pub(crate) fn is_home(&self, owner: &str) -> bool {
+        let members = self.durable.cluster().members();
+        members.home_node(owner.as_bytes()) == members.me()
+    }
+}

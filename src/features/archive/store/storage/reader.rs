@@ -1,0 +1,122 @@
+//! Reads the messages of one archive from this node's log.
+
+use std::sync::Arc;
+
+use jabiru_router::archive::ArchivePosition;
+use jabiru_router::archive::id::ArchiveId;
+use jabiru_store::engine::StoreError;
+use jabiru_store::log::record::RecordId;
+use jabiru_store::log::store::ArchiveLog;
+
+use crate::archive::store::paging::ArchiveEntries;
+use crate::archive::store::record::{ArchiveEntry, LoggedMessage, record_id};
+use crate::archive::store::storage::ArchiveStorage;
+use crate::archive::store::storage::deletions::ArchiveView;
+
+/// Number of records per read while hidden ones are skipped.
+const SKIPPED_RECORDS: usize = 256;
+
+/// Reads the messages of one account or room, without those that have expired.
+pub(crate) struct ArchiveReader<'a> {
+    log: &'a ArchiveLog,
+    owner: &'a str,
+    view: ArchiveView,
+    /// Earlier messages were deleted or have expired.
+    first_id: RecordId,
+}
+
+impl ArchiveStorage {
+    /// Returns a reader, whose methods may block.
+    pub(crate) fn reader<'a>(&'a self, owner: &'a str) -> Result<ArchiveReader<'a>, StoreError> {
+        let (log, view) = (self.open_log()?.log(), self.deletions.view(owner)?);
+        let first_id = view.first_id().max(self.deletions.first_unexpired());
+        Ok(ArchiveReader { log, owner, view, first_id })
+    }
+
+    /// Runs `read` with a reader, on a thread that may block.
+    pub(crate) async fn page<T: Send + 'static>(
+        self: &Arc<Self>,
+        owner: &str,
+        read: impl FnOnce(&ArchiveReader<'_>) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        self.blocking(owner, |storage, owner| read(&storage.reader(owner)?)).await
+    }
+
+    /// The position that new messages must follow. It needs no [`Self::complete`], for which a new
+    /// message cannot wait.
+    pub(crate) fn end(&self, owner: &str) -> Result<ArchivePosition, StoreError> {
+        // the rows first: one that is moved meanwhile is then in the log
+        let mut last = self.last_row(owner)?;
+        let mut first_kept = 0;
+        if self.log.is_some() {
+            let reader = self.reader(owner)?;
+            let logged = reader.before(None, 1)?.into_iter().next();
+            last = last.into_iter().chain(logged).max_by_key(|entry| entry.id);
+            first_kept = reader.first_id.max(reader.view.mark).micros();
+        }
+        let (micros, number) = last.map_or((0, 0), |last| (last.id.micros, last.record.number));
+        Ok(ArchivePosition { micros: micros.max(first_kept), number })
+    }
+}
+
+impl ArchiveReader<'_> {
+    /// The size of the messages from `first` on, without reading them. It may be too large.
+    pub(crate) fn bytes_from(&self, first: ArchiveId) -> Result<u64, StoreError> {
+        self.log.bytes_from(self.owner, record_id(first))
+    }
+
+    /// Whether a message keeps its place even if it arrives late: see
+    /// [`LoggedMessage::keeps_place`].
+    pub(crate) fn keeps_place(&self, id: ArchiveId) -> Result<bool, StoreError> {
+        let found = self.log.records_from(self.owner, record_id(id), 1)?.pop();
+        let value = found.filter(|record| record.id == record_id(id)).and_then(|found| found.value);
+        let message = value.and_then(|value| LoggedMessage::decode(&value));
+        Ok(message.is_some_and(|message| message.keeps_place))
+    }
+
+    /// Reads the next batch of messages, starting at the id `from`. It is empty only at the end.
+    fn read(
+        &self,
+        mut from: Option<RecordId>,
+        is_forward: bool,
+        mut limit: usize,
+    ) -> Result<Vec<ArchiveEntry>, StoreError> {
+        while let Some(start) = from.filter(|from| *from >= self.first_id) {
+            let records = match is_forward {
+                true => self.log.records_from(self.owner, start, limit)?,
+                false => self.log.records_back_from(self.owner, start, limit)?,
+            };
+            let unexpired = records.iter().filter(|record| record.id >= self.first_id);
+            let entries: Vec<_> = unexpired.filter_map(|record| self.view.entry(record)).collect();
+            if !entries.is_empty() {
+                return Ok(entries);
+            }
+            let last = records.last().filter(|_| records.len() >= limit);
+            from =
+                last.and_then(|last| if is_forward { last.id.next() } else { last.id.previous() });
+            // messages of a former account may be many
+            limit = SKIPPED_RECORDS;
+        }
+        Ok(Vec::new())
+    }
+}
+
+impl ArchiveEntries for ArchiveReader<'_> {
+    fn after(
+        &self,
+        after: Option<ArchiveId>,
+        limit: usize,
+    ) -> Result<Vec<ArchiveEntry>, StoreError> {
+        let from = after.map_or(Some(RecordId::MIN), |after| record_id(after).next());
+        self.read(from.map(|from| from.max(self.first_id)), true, limit)
+    }
+
+    fn before(
+        &self,
+        before: Option<ArchiveId>,
+        limit: usize,
+    ) -> Result<Vec<ArchiveEntry>, StoreError> {
+        let from = before.map_or(Some(RecordId::MAX), |before| record_id(before).previous());
+        self.read(from, false, limit)
+    }
+}

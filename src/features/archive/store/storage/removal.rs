@@ -1,0 +1,190 @@
+//! Deletes messages before they expire. All of it runs on the owner's home node.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use jabiru_router::archive::id::ArchiveId;
+use jabiru_session_manager::accounts::ACCOUNTS;
+use jabiru_store::change::ChangeError;
+use jabiru_store::engine::StoreError;
+use jabiru_store::log::driver::RetentionPolicy;
+use jabiru_store::log::record::{LogRecord, OwnedRecord, RecordId};
+use jabiru_store::log::record_store::{OwnerPage, RecordStore};
+use jabiru_util::warn;
+
+use crate::archive::store::paging::ArchiveEntries;
+use crate::archive::store::record::{archive_id, record_id};
+use crate::archive::store::storage::ArchiveStorage;
+use crate::archive::store::storage::deletions::MARKS;
+use crate::archive::store::storage::message_rows::OWNERS_PAGE;
+
+/// Number of messages that are read at a time.
+const READ_MAX: usize = 256;
+
+impl ArchiveStorage {
+    /// Removes single messages.
+    pub(crate) async fn remove(&self, owner: &str, ids: &[ArchiveId]) -> Result<(), StoreError> {
+        let owner = Arc::<str>::from(owner);
+        let removal = |id: &ArchiveId| {
+            let record = LogRecord { id: record_id(*id), value: None };
+            OwnedRecord { owner: Arc::clone(&owner), record }
+        };
+        self.open_log()?.append_all(ids.iter().map(removal).collect()).await.map(drop)
+    }
+
+    /// Removes the messages that were archived before `micros`. Returns how many were in rows.
+    pub(crate) async fn remove_before(
+        self: &Arc<Self>,
+        owner: &str,
+        micros: u64,
+    ) -> Result<usize, ChangeError> {
+        let end = RecordId::first_at(micros);
+        let rows = self.remove_rows(owner, end).await?;
+        if self.log.is_some() {
+            self.hide_before(owner, end, false).await?;
+        }
+        Ok(rows)
+    }
+
+    /// Removes all messages of a closed room, even while archives are turned off.
+    pub(crate) async fn clear(self: &Arc<Self>, room: &str) -> Result<(), ChangeError> {
+        self.remove_rows(room, RecordId::MAX).await?;
+        if self.log.is_some() {
+            self.complete(room).await?;
+            return self.hide_before(room, RecordId::MAX, true).await;
+        }
+        let (view, now) = (self.deletions.view(room)?, RecordId::first_at(self.deletions.now()));
+        match self.has_closed_log && now > view.mark {
+            true => self.deletions.raise(room, &view, now, true).await,
+            false => Ok(()),
+        }
+    }
+
+    /// Hides the records before the id `end`, by a deletion mark if that is possible.
+    async fn hide_before(
+        self: &Arc<Self>,
+        owner: &str,
+        end: RecordId,
+        is_room_closed: bool,
+    ) -> Result<(), ChangeError> {
+        // a mark at `end` would also hide new messages if that is in the future
+        let find_last = move |storage: &Self, owner: &str| match end.previous() {
+            Some(last) => storage.open_log()?.log().records_back_from(owner, last, 1),
+            None => Ok(Vec::new()),
+        };
+        let last = self.blocking(owner, find_last).await?.pop();
+        let Some(first_kept) = last.and_then(|last| last.id.next()) else { return Ok(()) };
+        let view = self.deletions.view(owner)?;
+        if first_kept > view.mark {
+            return self.deletions.raise(owner, &view, first_kept, is_room_closed).await;
+        }
+        if !view.has_restored {
+            return Ok(());
+        }
+        // any other mark hides all restored messages
+        let mut restored = self.ids_before(owner, view.mark).await?;
+        let removed = restored.partition_point(|id| record_id(*id) < first_kept);
+        match view.mark.next().filter(|_| removed == restored.len()) {
+            Some(mark) => self.deletions.raise(owner, &view, mark, is_room_closed).await,
+            None => {
+                restored.truncate(removed);
+                Ok(self.remove(owner, &restored).await?)
+            }
+        }
+    }
+
+    /// The ids of the visible messages before the id `end`, in their order.
+    pub(crate) async fn ids_before(
+        self: &Arc<Self>,
+        owner: &str,
+        end: RecordId,
+    ) -> Result<Vec<ArchiveId>, StoreError> {
+        self.page(owner, move |reader| {
+            let mut ids: Vec<ArchiveId> = Vec::new();
+            loop {
+                let entries = reader.after(ids.last().copied(), READ_MAX)?;
+                let count = ids.len();
+                ids.extend(entries.iter().map(|entry| entry.id).filter(|id| record_id(*id) < end));
+                if ids.len() == count {
+                    return Ok(ids);
+                }
+            }
+        })
+        .await
+    }
+
+    /// A page of the owners that have records on this node, after the name `after`.
+    pub(crate) async fn owners(self: &Arc<Self>, after: &str) -> Result<OwnerPage, StoreError> {
+        let list = |storage: &Self, after: &str| {
+            storage.open_log()?.log().changed_owners(None, after, OWNERS_PAGE)
+        };
+        self.blocking(after, list).await
+    }
+
+    /// Deletes the messages of removed accounts and expired marks, and tells the log which records
+    /// it may discard. Must be called regularly on each node.
+    pub(crate) async fn tidy(self: &Arc<Self>) -> Result<(), ChangeError> {
+        let (mut known, mut from) = (HashMap::new(), Some(Vec::new()));
+        while let Some(start) = from {
+            let accounts = self.durable.scan_removed(&ACCOUNTS, &start, OWNERS_PAGE).await?;
+            for name in accounts.rows {
+                match self.delete_removed_account(&name).await {
+                    Ok(removed_at) => known.extend(removed_at.map(|at| (name.into(), at))),
+                    Err(error) => {
+                        warn!(account = %name, %error, "cannot delete the messages of a removed account");
+                    }
+                }
+            }
+            from = accounts.next;
+        }
+        from = Some(Vec::new());
+        while let Some(start) = from {
+            let owners = self.durable.scan_owners(&MARKS, &start, OWNERS_PAGE).await?;
+            for owner in owners.rows {
+                let view = self.deletions.view(&owner)?;
+                if self.is_home(&owner) {
+                    self.deletions.remove_expired(&owner, &view).await?;
+                }
+                known.extend((view.mark > RecordId::MIN).then(|| (owner.into(), view.mark)));
+            }
+            from = owners.next;
+        }
+        *self.deletions.known.write() = known;
+        Ok(())
+    }
+
+    /// Deletes a removed account's messages from the log. The account's tombstone hides them only
+    /// for a limited time. After that, they would reappear in backups. If accounts come from an
+    /// external service such as LDAP, a new user with the same name could also get the messages.
+    ///
+    /// Returns the time of the removal when that is done. Only the account's home node deletes. Any
+    /// other node returns `None` and must try again later: it may become the home node before the
+    /// messages are deleted.
+    async fn delete_removed_account(
+        self: &Arc<Self>,
+        name: &str,
+    ) -> Result<Option<RecordId>, StoreError> {
+        let Some(removed_at) = self.deletions.view(name)?.removed_at else { return Ok(None) };
+        if self.deletions.last_known(name) >= removed_at {
+            return Ok(Some(removed_at));
+        }
+        if !self.is_home(name) {
+            return Ok(None);
+        }
+        let mut from = RecordId::MIN;
+        loop {
+            let read = move |storage: &Self, name: &str| {
+                storage.open_log()?.log().records_from(name, from, READ_MAX)
+            };
+            let ids = self.blocking(name, read).await?.into_iter().map(|record| record.id);
+            let ids: Vec<ArchiveId> = ids.filter(|id| *id < removed_at).map(archive_id).collect();
+            // by now there may be a new account, with old messages that were imported
+            let is_removed = self.deletions.view(name)?.removed_at.is_some();
+            match ids.last().and_then(|last| last.next()).filter(|_| is_removed) {
+                Some(next) => from = record_id(next),
+                None => return Ok(Some(removed_at)),
+            }
+            self.remove(name, &ids).await?;
+        }
+    }
+}
