@@ -29,11 +29,11 @@ use crate::log::record::{OwnedRecord, RecordId};
 use crate::log::record_store::RecordStore;
 use crate::log::replication::{ReplicationCore, is_settled};
 use crate::log::requests::{
-    self, APPEND_BYTES_MAX, ArchiveShare, CountRequest, ExportRequest, ExportedRecords,
-    FetchedRecords, ListedOwners, LogRequest, NO_ANSWER, NOT_STORED, OldRecordCounts,
-    describe_archive, find_missing,
+    self, APPEND_BYTES_MAX, CountRequest, ExportRequest, ExportedRecords, FetchedRecords,
+    ListedOwners, LogRequest, NO_ANSWER, NOT_STORED, OldRecordCounts, OwnerShare, describe_records,
+    find_missing,
 };
-use crate::log::store::{ArchiveLog, LogSize, Retention};
+use crate::log::store::{LocalLog, LogSize, Retention};
 use crate::requests::{decode, encode};
 use crate::store_health::StoreHealth;
 
@@ -186,11 +186,11 @@ struct ExpiryClock {
     trusted_time: u64,
 }
 
-/// This node's archive log, together with its replication to and from other nodes.
+/// This node's log, together with its replication to and from other nodes.
 pub struct ReplicatedLog {
     weak_self: Weak<Self>,
     cluster: Arc<Cluster>,
-    log: ArchiveLog,
+    log: LocalLog,
     core: Mutex<ReplicationCore>,
     writes: SyncSender<QueuedWrite>,
     /// The size of the records that wait for the disk.
@@ -288,7 +288,7 @@ impl ReplicatedLog {
             place: folder.display().to_string().into(),
             reason: error.to_string().into(),
         };
-        let log = ArchiveLog::open(folder)?;
+        let log = LocalLog::open(folder)?;
         // marks are the results of earlier comparisons with other nodes; without them, all records
         // are compared again
         let marks = log.read_marks()?;
@@ -336,7 +336,7 @@ impl ReplicatedLog {
     }
 
     /// The log on this node's disk.
-    pub fn log(&self) -> &ArchiveLog {
+    pub fn log(&self) -> &LocalLog {
         &self.log
     }
 
@@ -519,7 +519,7 @@ impl ReplicatedLog {
     ///
     /// A caller that exports or counts all archives asks each of these nodes for that node's share.
     /// Exactly one node then answers for each archive.
-    pub fn shares(&self) -> Vec<(NodeId, ArchiveShare)> {
+    pub fn shares(&self) -> Vec<(NodeId, OwnerShare)> {
         let members = self.cluster.members();
         let mut homes: Vec<&ClusterMember> =
             members.iter().filter(|member| is_settled(member)).collect();
@@ -529,7 +529,7 @@ impl ReplicatedLog {
         let names: Vec<NodeName> = homes.iter().map(|member| member.node.name.clone()).collect();
         let share = |member: &&ClusterMember| {
             let home = member.node.name.clone();
-            (member.node.id, ArchiveShare { home, names: names.clone() })
+            (member.node.id, OwnerShare { home, names: names.clone() })
         };
         homes.iter().map(share).collect()
     }
@@ -553,7 +553,7 @@ impl ReplicatedLog {
     ///
     /// # Errors
     /// [`StoreError`]: the node has not answered.
-    pub async fn export_archive(
+    pub async fn export_owner(
         &self,
         owner: &str,
         from: RecordId,
@@ -627,7 +627,7 @@ impl ReplicatedLog {
 
     async fn wait_until_caught_up(&self) -> bool {
         let begin = Instant::now();
-        let has_archives = || self.core.lock().has_home_archives();
+        let has_archives = || self.core.lock().has_own_share();
         while !has_archives() && begin.elapsed() < CATCH_UP_TIME_MAX {
             sleep(CATCH_UP_INTERVAL).await;
         }
@@ -738,8 +738,8 @@ impl ReplicatedLog {
         let first_compared = |owner: &str| first_compared(&*self.policy, owner);
         match what {
             ReadAction::FindMissing(owners) => find_missing(&self.log, &first_compared, &owners),
-            ReadAction::DescribeArchive(owner) => {
-                describe_archive(&self.log, &owner, first_compared(&owner)).map(|all| vec![all])
+            ReadAction::DescribeRecords(owner) => {
+                describe_records(&self.log, &owner, first_compared(&owner)).map(|all| vec![all])
             }
         }
     }

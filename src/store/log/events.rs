@@ -31,7 +31,7 @@ pub enum ReplicationEvent {
     Complete {
         /// Identifies the request in [`ReplicationAction::FinishCompletion`].
         number: u64,
-        /// The account or chat room whose records are fetched.
+        /// The owner whose records are fetched.
         owner: Box<str>,
     },
     /// Another node asks this node to store records ([`LogRequest::Store`]).
@@ -144,6 +144,6 @@ pub enum ReadAction {
     FindMissing(Vec<ListedOwner>),
     /// Compute checksums of the records that this node has for the named owner. The checksums go to
     /// other nodes, which answer with the records that this node lacks. See
-    /// [`describe_archive`](super::requests::describe_archive).
-    DescribeArchive(Box<str>),
+    /// [`describe_records`](super::requests::describe_records).
+    DescribeRecords(Box<str>),
 }

@@ -1,5 +1,5 @@
-//! The interface through which replication accesses a node's archive log.
-//! [`ArchiveLog`](super::store::ArchiveLog) implements it with files, and the simulation implements
+//! The interface through which replication accesses a node's log.
+//! [`LocalLog`](super::store::LocalLog) implements it with files, and the simulation implements
 //! it in memory.
 
 use std::ops::RangeInclusive;

@@ -312,7 +312,7 @@ impl ReplicationCore {
     ///
     /// A cluster of up to three nodes needs only the first condition, because every node there
     /// stores every archive.
-    pub fn has_home_archives(&self) -> bool {
+    pub fn has_own_share(&self) -> bool {
         let names = self.comparison.names();
         let is_missing = |name: &&NodeName| !self.members.named(name).is_some_and(is_settled);
         self.has_caught_up() && names.iter().filter(is_missing).count() < COPIES
@@ -527,7 +527,7 @@ impl ReplicationCore {
             let finished = ReplicationAction::FinishCompletion { number, is_complete: true };
             return out.push(finished);
         }
-        self.read(PendingRead::Completion(number), ReadAction::DescribeArchive(owner), out);
+        self.read(PendingRead::Completion(number), ReadAction::DescribeRecords(owner), out);
     }
 
     fn fetch_from_all(

@@ -100,7 +100,7 @@ pub enum LogRequest {
 
 /// One node's share of all archives: those for which it is the home node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ArchiveShare {
+pub struct OwnerShare {
     /// The home node of the selected archives.
     pub home: NodeName,
     /// The names of all nodes that can be home nodes. The answering node computes each archive's
@@ -122,7 +122,7 @@ pub struct ExportRequest {
     ///
     /// A share's archives are sent in the order of their owners' names. The archives before that of
     /// `owner` are skipped.
-    pub share: Option<ArchiveShare>,
+    pub share: Option<OwnerShare>,
 }
 
 /// Answer to [`LogRequest::Export`].
@@ -139,7 +139,7 @@ pub struct ExportedRecords {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CountRequest {
     /// The share whose archives are searched for old records.
-    pub share: ArchiveShare,
+    pub share: OwnerShare,
     /// The name of the owner at which counting starts. Owners are visited in the order of their
     /// names, so an empty name includes all owners.
     pub first: Box<str>,
@@ -180,7 +180,7 @@ pub struct ListRequest {
 /// check whether it has the same records.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedOwner {
-    /// The account or chat room that has the archive.
+    /// The owner of the records.
     pub owner: Box<str>,
     /// The first id that `digest` covers.
     pub first: RecordId,
@@ -211,7 +211,7 @@ pub struct MemberView(pub(super) u64);
 /// Asks for the records of one archive that the requesting node may lack.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WantedRecords {
-    /// The account or chat room that has the archive.
+    /// The owner of the records.
     pub owner: Box<str>,
     /// The smallest id that is requested.
     pub from: RecordId,
@@ -314,7 +314,7 @@ pub fn find_missing(
     for ListedOwner { owner, first, last, digest } in listed {
         let from = first_kept(owner).max(*first);
         if from <= *last && store.digest(owner, from..=*last)? != *digest {
-            wanted.push(describe_archive(store, owner, from)?);
+            wanted.push(describe_records(store, owner, from)?);
         }
     }
     Ok(wanted)
@@ -326,7 +326,7 @@ pub fn find_missing(
 ///
 /// # Errors
 /// [`StoreError`].
-pub fn describe_archive(
+pub fn describe_records(
     store: &dyn RecordStore,
     owner: &str,
     from: RecordId,
@@ -504,7 +504,7 @@ fn count_before(
     Ok(count)
 }
 
-impl ArchiveShare {
+impl OwnerShare {
     /// Whether the archive of `owner` belongs to this share, that is, whether `self.home` is the
     /// owner's home node.
     pub fn includes(&self, owner: &str) -> bool {
@@ -560,7 +560,7 @@ mod tests {
 
     use super::*;
     use crate::log::record::LogRecord;
-    use crate::log::store::ArchiveLog;
+    use crate::log::store::LocalLog;
     use crate::requests::decode;
 
     const OWNER: &str = "a@im";
@@ -573,7 +573,7 @@ mod tests {
 
     /// Fetches what `log` lacks of an archive of `other`, and returns the number of records that
     /// were sent.
-    fn fetch(log: &ArchiveLog, other: &ArchiveLog) -> usize {
+    fn fetch(log: &LocalLog, other: &LocalLog) -> usize {
         let first_kept = |_: &str| RecordId::MIN;
         let request = ListRequest {
             keeper: "n1".parse().expect("a name"),
@@ -602,7 +602,7 @@ mod tests {
     #[test]
     fn archive_log_requests_little_more_than_what_is_missing() {
         let folder = tempfile::tempdir().expect("a folder");
-        let open = |name: &str| ArchiveLog::open(&folder.path().join(name)).expect("a log");
+        let open = |name: &str| LocalLog::open(&folder.path().join(name)).expect("a log");
         let all: Vec<OwnedRecord> = (0..2_000).map(record).collect();
         let other = open("other");
         other.append(&all).expect("stored");
@@ -619,7 +619,7 @@ mod tests {
                 .expect("stored");
             let sent = fetch(&log, &other);
             assert!((missing.len()..=sent_max).contains(&sent), "{name}: {sent} were sent");
-            let digest = |log: &ArchiveLog| log.digest(OWNER, RecordId::MIN..=RecordId::MAX);
+            let digest = |log: &LocalLog| log.digest(OWNER, RecordId::MIN..=RecordId::MAX);
             assert_eq!(
                 digest(&log).expect("readable"),
                 digest(&other).expect("readable"),
@@ -632,7 +632,7 @@ mod tests {
     #[test]
     fn archive_log_is_exported_and_counted_in_shares() {
         let folder = tempfile::tempdir().expect("a folder");
-        let log = ArchiveLog::open(folder.path()).expect("a log");
+        let log = LocalLog::open(folder.path()).expect("a log");
         let of_owner = |owner: u64| {
             let owner: std::sync::Arc<str> = format!("u{owner}@im").into();
             (0..40).map(move |micros| OwnedRecord { owner: owner.clone(), ..record(micros) })
@@ -644,7 +644,7 @@ mod tests {
         let first_kept = |_: &str| RecordId::first_at(5);
         let (mut exported, mut counted, mut answers) = (Vec::new(), Vec::new(), 0);
         for home in &names {
-            let share = ArchiveShare { home: home.clone(), names: names.clone() };
+            let share = OwnerShare { home: home.clone(), names: names.clone() };
             let mut next = Some((Box::<str>::default(), RecordId::MIN));
             while let Some((owner, from)) = next {
                 let request = ExportRequest { owner, from, share: Some(share.clone()) };
@@ -694,7 +694,7 @@ mod tests {
         let records = Bytes::from(encode_records(&all));
         let names: Vec<NodeName> = ["n1", "n2"].map(|name| name.parse().expect("a name")).into();
         let position = StorePosition { epoch: 7, journal: 2, bytes: 300 };
-        let share = ArchiveShare { home: names[0].clone(), names: names.clone() };
+        let share = OwnerShare { home: names[0].clone(), names: names.clone() };
         let list = ListRequest {
             keeper: names[0].clone(),
             names,

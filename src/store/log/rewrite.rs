@@ -1,4 +1,4 @@
-//! Merges the records of several files of the archive log, so that they can be written to new
+//! Merges the records of several files of the log, so that they can be written to new
 //! segments. Duplicates of a record are dropped, and a removal replaces the record that it removes.
 
 use std::collections::VecDeque;

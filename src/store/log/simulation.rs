@@ -43,7 +43,7 @@ const OWNERS: u64 = 12;
 
 type Archives = BTreeMap<Arc<str>, BTreeMap<RecordId, (Option<Bytes>, u64)>>;
 
-/// An in-memory archive log. Changes are numbered, and each record is stored with the number of the
+/// An in-memory log. Changes are numbered, and each record is stored with the number of the
 /// change that wrote it.
 #[derive(Debug, Default)]
 struct MemoryLog(RefCell<MemoryLogState>);
@@ -569,8 +569,8 @@ impl ArchiveRun {
                     ReadAction::FindMissing(owners) => {
                         requests::find_missing(log, &|_| RecordId::MIN, &owners)
                     }
-                    ReadAction::DescribeArchive(owner) => {
-                        requests::describe_archive(log, &owner, RecordId::MIN).map(|all| vec![all])
+                    ReadAction::DescribeRecords(owner) => {
+                        requests::describe_records(log, &owner, RecordId::MIN).map(|all| vec![all])
                     }
                 };
                 self.handle(machine, ReplicationEvent::Read { read, result });

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use crate::log::record::{LogRecord, OwnedRecord, RecordId};
 use crate::log::record_store::RecordStore;
-use crate::log::store::{ArchiveLog, Retention};
+use crate::log::store::{LocalLog, Retention};
 
 /// Time of the first record, in microseconds since 1970.
 const START: u64 = 1_790_000_000_000_000;
@@ -65,7 +65,7 @@ fn retention() -> Retention<'static> {
 
 /// Runs `work` while a second thread maintains the log, as in a running server. Maintenance
 /// rewrites and merges the log's files, and deletes expired ones.
-fn with_maintenance(log: &ArchiveLog, work: impl FnOnce()) {
+fn with_maintenance(log: &LocalLog, work: impl FnOnce()) {
     let is_done = AtomicBool::new(false);
     thread::scope(|scope| {
         scope.spawn(|| {
@@ -97,7 +97,7 @@ fn tell(what: &str, mut times: Vec<Duration>) {
 
 /// Stores `rate` records per second for ten seconds, and measures how long the writes take.
 fn store(folder: &Path, rate: u64) {
-    let log = ArchiveLog::open(folder).expect("a log");
+    let log = LocalLog::open(folder).expect("a log");
     let (mut records, mut times) = (Records::new(RECORD_BYTES), Vec::new());
     let (begin, cpu_begin) = (Instant::now(), cpu_time());
     with_maintenance(&log, || {
@@ -121,7 +121,7 @@ fn store(folder: &Path, rate: u64) {
 /// Measures how long it takes to read a page of an archive with 100,000 messages, in a log that has
 /// other archives as well.
 fn pages(folder: &Path) {
-    let log = ArchiveLog::open(folder).expect("a log");
+    let log = LocalLog::open(folder).expect("a log");
     let mut records = Records::new(RECORD_BYTES);
     with_maintenance(&log, || {
         for _ in 0..1_000 {
@@ -153,7 +153,7 @@ fn pages(folder: &Path) {
 /// Measures how long it takes to open a log with ten million short messages.
 fn open(folder: &Path) {
     const COUNT: u64 = 10_000_000;
-    let log = ArchiveLog::open(folder).expect("a log");
+    let log = LocalLog::open(folder).expect("a log");
     let mut records = Records::new(32);
     with_maintenance(&log, || {
         while records.number < COUNT {
@@ -165,7 +165,7 @@ fn open(folder: &Path) {
     // a machine that has just started has nothing in its page cache
     let _ = std::fs::write("/proc/sys/vm/drop_caches", "1");
     let begin = Instant::now();
-    let log = ArchiveLog::open(folder).expect("a log");
+    let log = LocalLog::open(folder).expect("a log");
     println!("{COUNT} records open in {:.2?}", begin.elapsed());
     assert_eq!(log.size().records, COUNT);
 }

@@ -1,4 +1,4 @@
-//! Small state files in the folder of the archive log. One has an entry for each time that the log
+//! Small state files in the folder of the log. One has an entry for each time that the log
 //! was opened. Another holds the results of comparing archives with other nodes. Each file is a
 //! single frame, a block whose checksums reveal damage, and is always replaced as a whole.
 

@@ -9,8 +9,8 @@
 //! closing.
 //!
 //! A crash may leave obsolete files behind, or two files with the same records. Both are harmless,
-//! because reads merge duplicate records, and [`ArchiveLog::open`] removes such files. If a file is
-//! damaged, its intact records are kept, and [`ArchiveLog::take_loss`] reports that the lost
+//! because reads merge duplicate records, and [`LocalLog::open`] removes such files. If a file is
+//! damaged, its intact records are kept, and [`LocalLog::take_loss`] reports that the lost
 //! records must be fetched from other nodes. A file that the disk could not read is set aside
 //! instead of deleted, and is read again after the next start.
 
@@ -138,7 +138,7 @@ const PROBE_BYTES: usize = 512 << 10;
 
 /// The log on the disk of this node.
 #[derive(Debug)]
-pub struct ArchiveLog {
+pub struct LocalLog {
     folder: PathBuf,
     place: Arc<str>,
     /// Locked as long as the log is open, so that no other process opens it.
@@ -172,7 +172,7 @@ struct JournalMemory {
 #[derive(Debug, Default)]
 struct MarksState {
     /// The number of the oldest version of the marks that may still be saved. The caller of
-    /// `ArchiveLog::save_marks` numbers the versions in ascending order. That method ignores a
+    /// `LocalLog::save_marks` numbers the versions in ascending order. That method ignores a
     /// version whose number is below this field.
     first_number: u64,
     loss: LossState,
@@ -393,7 +393,7 @@ fn parse_journal_name(file_name: &str) -> Option<(u64, u32)> {
     Some((u64::from_str_radix(number, 16).ok()?, u32::from_str_radix(salt, 16).ok()?))
 }
 
-impl ArchiveLog {
+impl LocalLog {
     /// Opens the log in this folder, or creates it.
     ///
     /// # Errors
@@ -975,7 +975,7 @@ impl ArchiveLog {
     }
 }
 
-impl RecordStore for ArchiveLog {
+impl RecordStore for LocalLog {
     fn append(&self, records: &[OwnedRecord]) -> Result<(), StoreError> {
         if records.is_empty() {
             return Ok(());
@@ -1265,18 +1265,18 @@ mod tests {
         }
     }
 
-    fn open(folder: &Path) -> ArchiveLog {
-        ArchiveLog::open_with(folder, 3_000).expect("a log")
+    fn open(folder: &Path) -> LocalLog {
+        LocalLog::open_with(folder, 3_000).expect("a log")
     }
 
     /// The texts of an owner's records.
-    fn texts(log: &ArchiveLog, owner: &str) -> Vec<String> {
+    fn texts(log: &LocalLog, owner: &str) -> Vec<String> {
         let records = log.records_from(owner, RecordId::MIN, usize::MAX).expect("readable");
         let values = records.into_iter().filter_map(|record| record.value);
         values.map(|value| String::from_utf8(value.to_vec()).expect("text")).collect()
     }
 
-    fn maintain(log: &ArchiveLog, now: u64) {
+    fn maintain(log: &LocalLog, now: u64) {
         while log.maintain(&retention(now)).expect("maintained") {}
     }
 
@@ -1301,7 +1301,7 @@ mod tests {
         (0..count).map(|_| new(random)).collect()
     }
 
-    fn check(log: &ArchiveLog, model: &Model, random: &mut StdRng) {
+    fn check(log: &LocalLog, model: &Model, random: &mut StdRng) {
         for owner in (0..7).map(|number| format!("u{number}@im")) {
             let of_owner = model.iter().filter(|((name, _), _)| **name == *owner);
             let all: Vec<LogRecord> = of_owner
@@ -1414,7 +1414,7 @@ mod tests {
     fn archive_log_mends_a_damaged_journal() {
         use std::os::unix::fs::FileExt;
         let folder = tempfile::tempdir().expect("a folder");
-        let log = ArchiveLog::open(folder.path()).expect("a log");
+        let log = LocalLog::open(folder.path()).expect("a log");
         log.append(&[record("a", NOW, "one"), record("a", NOW + 1, "two")]).expect("stored");
         let file = fs::OpenOptions::new().write(true).open(file_with(folder.path(), ".journal"));
         let file = file.expect("a journal");
@@ -1504,7 +1504,7 @@ mod tests {
     fn archive_log_lists_owners_with_newer_records() {
         let folder = tempfile::tempdir().expect("a folder");
         let mut log = open(folder.path());
-        let owners = |log: &ArchiveLog, since, limit| {
+        let owners = |log: &LocalLog, since, limit| {
             let (mut all, mut after) = (Vec::new(), String::new());
             loop {
                 let page = log.changed_owners(since, &after, limit).expect("readable");
@@ -1558,7 +1558,7 @@ mod tests {
     fn archive_log_is_opened_by_one_process() {
         let folder = tempfile::tempdir().expect("a folder");
         let log = open(folder.path());
-        let error = ArchiveLog::open(folder.path()).expect_err("it is in use");
+        let error = LocalLog::open(folder.path()).expect_err("it is in use");
         assert!(error.to_string().contains("in use"), "{error}");
         drop(log);
         open(folder.path());
@@ -1577,7 +1577,7 @@ mod tests {
     #[test]
     fn archive_log_has_all_confirmed_records_after_a_power_failure() {
         let folder = tempfile::tempdir().expect("a folder");
-        let log = ArchiveLog::open(folder.path()).expect("a log");
+        let log = LocalLog::open(folder.path()).expect("a log");
         let path = file_with(folder.path(), ".journal");
         // where the records end, and the whole file, after each number of batches
         let (mut ends, mut states) = (vec![0], vec![Vec::new()]);

@@ -36,7 +36,7 @@ impl ArchiveStorage {
         let view = self.deletions.view(owner)?;
         let mut from = after.map_or(Some(RecordId::MIN), |after| record_id(after).next());
         while let Some(start) = from {
-            let (records, next) = log.export_archive(owner, start).await?;
+            let (records, next) = log.export_owner(owner, start).await?;
             let entries: Vec<_> =
                 records.iter().filter_map(|owned| view.entry(&owned.record)).collect();
             if !entries.is_empty() {

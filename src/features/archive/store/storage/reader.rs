@@ -6,7 +6,7 @@ use jabiru_router::archive::ArchivePosition;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_store::engine::StoreError;
 use jabiru_store::log::record::RecordId;
-use jabiru_store::log::store::ArchiveLog;
+use jabiru_store::log::store::LocalLog;
 
 use crate::archive::store::paging::ArchiveEntries;
 use crate::archive::store::record::{ArchiveEntry, LoggedMessage, record_id};
@@ -18,7 +18,7 @@ const SKIPPED_RECORDS: usize = 256;
 
 /// Reads the messages of one account or room, without those that have expired.
 pub(crate) struct ArchiveReader<'a> {
-    log: &'a ArchiveLog,
+    log: &'a LocalLog,
     owner: &'a str,
     view: ArchiveView,
     /// Earlier messages were deleted or have expired.
