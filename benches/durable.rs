@@ -20,7 +20,6 @@ use std::time::{Duration, Instant};
 use jabiru::cluster::config::Config;
 use jabiru::cluster::cookie::Cookie;
 use jabiru::cluster::driver::{self, ClusterThread};
-use jabiru::cluster::events::ClusterEvent;
 use jabiru::cluster::keyring::Keyring;
 use jabiru::cluster::node::{ClusterNode, NodeId};
 use jabiru::store::change::{ChangeConfirmation, DurableChange};
@@ -29,8 +28,9 @@ use jabiru::store::engine::Store as _;
 use jabiru::store::engine::embedded::EmbeddedStore;
 use jabiru::store::events::DurableSettings;
 use jabiru::store::intent::Intent;
+use jabiru::store::layout::KeySpace;
 use jabiru::store::row::hlc_from_millis;
-use jabiru::store::{DurableTables, Table, key_of};
+use jabiru::store::{DurableTables, key_of};
 use support::Nodes;
 
 /// Number of accounts in the store of the part `open`.
@@ -157,18 +157,11 @@ fn start_member(name: &str, seeds: Vec<String>, cookie: &Arc<Keyring>, folder: &
     let id = NodeId::new(generation, rand::random());
     let node = ClusterNode { id, name: name.parse().expect("a name") };
     let store = EmbeddedStore::open(&folder.join(name)).expect("a store");
-    let (cluster, mut events, cluster_thread) =
+    let (cluster, events, cluster_thread) =
         driver::start(config, cookie, node).expect("the node starts");
     let durable =
         DurableTables::new(cluster, Arc::new(store), DurableSettings::default()).expect("tables");
-    let tables = Arc::clone(&durable);
-    tokio::spawn(async move {
-        while let Some(event) = events.next().await {
-            if let ClusterEvent::NodeRequest(request) = event {
-                tables.handle_request(request);
-            }
-        }
-    });
+    tokio::spawn(events.run_jobs());
     tokio::spawn(Arc::clone(&durable).keep_in_sync());
     Member { durable, cluster_thread }
 }
@@ -223,7 +216,7 @@ async fn make_change(nodes: &[Arc<DurableTables>]) -> (Duration, ChangeConfirmat
     let durable = &nodes[(number % nodes.len() as u64) as usize];
     let begin = Instant::now();
     let confirmation =
-        durable.change([DurableChange::put(Table::Offline, key, vec![b'x'; 200])]).await;
+        durable.change([DurableChange::put(KeySpace(4), key, vec![b'x'; 200])]).await;
     (begin.elapsed(), confirmation.expect("the change succeeds"))
 }
 
@@ -333,7 +326,7 @@ fn fill_store(path: &Path) {
             // spread over the table, like real names
             let name = number.wrapping_mul(0x9E37_79B9_7F4A_7C15);
             let key = format!("user{name:020}@localhost");
-            let changes = vec![DurableChange::put(Table::Accounts, key, vec![7; ACCOUNT_BYTES])];
+            let changes = vec![DurableChange::put(KeySpace::ACCOUNTS, key, vec![7; ACCOUNT_BYTES])];
             Intent::Change {
                 change_id: number,
                 time_min: hlc_from_millis(1_700_000_000_000),

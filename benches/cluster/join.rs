@@ -12,12 +12,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use jabiru::cluster::node::NodeId;
-use jabiru::store::Table;
 use jabiru::store::commit_planner::CommitPlanner;
 use jabiru::store::engine::embedded::EmbeddedStore;
 use jabiru::store::engine::{Store as _, StoreReader as _, StoredRows};
 use jabiru::store::intent::{IncomingRows, Intent};
-use jabiru::store::layout::row_key;
+use jabiru::store::layout::{KeySpace, row_key};
 
 use crate::cpu_time::cpu_time;
 use crate::quantile;
@@ -263,17 +262,17 @@ fn fill_store(path: &Path, rows: usize) {
         let stored = store.get(&row_key(table, key.as_bytes())).expect("readable");
         stored.unwrap_or_else(|| panic!("{key:?} is in {table:?}"))
     };
-    let account = stored(Table::Accounts, &template);
-    let contact = stored(Table::Roster, &contact_of(&template, TEMPLATE_CONTACT));
+    let account = stored(KeySpace::ACCOUNTS, &template);
+    let contact = stored(KeySpace(2), &contact_of(&template, TEMPLATE_CONTACT));
     let accounts = rows / (CONTACTS + 1);
     let account_rows = (0..accounts).map(|number| {
         let key = format!("{}@{DOMAIN}", user(number));
-        (row_key(Table::Accounts, key.as_bytes()), account.clone())
+        (row_key(KeySpace::ACCOUNTS, key.as_bytes()), account.clone())
     });
     let contact_rows = (0..accounts * CONTACTS).map(|at| {
         let owner = format!("{}@{DOMAIN}", user(at / CONTACTS));
         let key = contact_of(&owner, &user(at / CONTACTS + at % CONTACTS + 1));
-        (row_key(Table::Roster, key.as_bytes()), contact.clone())
+        (row_key(KeySpace(2), key.as_bytes()), contact.clone())
     });
     let mut all = account_rows.chain(contact_rows);
     let (mut planner, mut checksums) =

@@ -1,15 +1,11 @@
-//! `jabiru restore`: what a restore has to know about the rows of accounts, rooms and invitations,
-//! and the text of its result. `store::restore` does the rest.
+//! `jabiru restore`: the text of its result. `store::restore` does the rest.
 
 use std::fs::File;
 use std::path::PathBuf;
 
-use jabiru_features::invitations::Invites;
-use jabiru_features::muc::affiliation::Affiliation;
-use jabiru_features::muc::closed_room::persistent_room;
 use jabiru_session_manager::accounts;
 use jabiru_store::backup::BackupError;
-use jabiru_store::restore::{RestoreOptions, RestoreSummary, RowFormats};
+use jabiru_store::restore::{RestoreOptions, RestoreSummary};
 use jabiru_util::shell::shell_word;
 
 use crate::Admin;
@@ -17,13 +13,6 @@ use crate::Admin;
 /// Maximum number of accounts that the result names. Further ones are counted, and named in the
 /// log.
 const NAMED_MAX: usize = 100;
-
-const FORMATS: RowFormats = RowFormats {
-    compare_accounts: accounts::compare_rows,
-    setting_names: Invites::row_names,
-    room_without,
-    room_with,
-};
 
 /// Restores a backup, and returns the text for the operator.
 ///
@@ -34,30 +23,7 @@ pub(super) async fn restore(
     (path, file): (PathBuf, Option<File>),
     options: RestoreOptions,
 ) -> Result<String, BackupError> {
-    Ok(restored_text(&admin.durable.restore(path, file, options, FORMATS).await?))
-}
-
-fn room_without(row: &[u8], is_left_out: &dyn Fn(&str) -> bool) -> Option<Vec<u8>> {
-    let mut room = persistent_room(row)?;
-    let count = room.affiliations.len();
-    room.affiliations.retain(|account, entry| {
-        entry.affiliation == Affiliation::Outcast || !is_left_out(account.as_str())
-    });
-    (room.affiliations.len() < count).then(|| room.encode())
-}
-
-fn room_with(current: &[u8], backup: &[u8], is_back: &dyn Fn(&str) -> bool) -> Option<Vec<u8>> {
-    let mut room = persistent_room(current)?;
-    let count = room.affiliations.len();
-    for (account, mut entry) in persistent_room(backup)?.affiliations {
-        if is_back(account.as_str()) && !room.affiliations.contains_key(&account) {
-            if room.affiliations.values().any(|other| other.nick == entry.nick) {
-                entry.nick = Box::default();
-            }
-            room.affiliations.insert(account, entry);
-        }
-    }
-    (room.affiliations.len() > count).then(|| room.encode())
+    Ok(restored_text(&admin.durable.restore(path, file, options, accounts::compare_rows).await?))
 }
 
 fn restored_text(summary: &RestoreSummary) -> String {

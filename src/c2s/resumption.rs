@@ -168,7 +168,7 @@ impl C2sListener {
             // must happen before the node that hands over the state redirects requests to this node
             self.moved_streams.remove(&claim.id);
             if !self.request_handover(owner, &claim, session_ref).await
-                || !self.accounts.may_be_used(&claim.account).unwrap_or(true)
+                || self.accounts.may_be_used(&claim.account) != Ok(true)
             {
                 self.sessions.release(&session);
                 self.router.reroute_unwritten(session.take_waiting());

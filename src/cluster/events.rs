@@ -55,8 +55,6 @@ pub enum ClusterEvent {
     /// Rows have changed in the ephemeral tables, which say who is connected to which node. Only
     /// rows that belong to current cluster members are reported.
     Rows(Vec<RowChange>),
-    /// Offline messages for these accounts (bare JIDs) were copied from other nodes to this one.
-    OfflineMessages(Vec<Box<str>>),
     /// The set of cluster members, or the state of a member, has changed.
     Members(Arc<ClusterMembers>),
     /// Work that must run in order with the other events, such as the handler of a request.
@@ -80,7 +78,8 @@ pub enum ClusterEvent {
 pub struct ClusterJob(Box<dyn FnOnce() + Send>);
 
 impl ClusterJob {
-    pub(super) fn new(work: impl FnOnce() + Send + 'static) -> Self {
+    /// Wraps work that does not block.
+    pub fn new(work: impl FnOnce() + Send + 'static) -> Self {
         Self(Box::new(work))
     }
 

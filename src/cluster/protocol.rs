@@ -72,6 +72,8 @@ pub enum Capability {
     StepPipeline,
     /// A node keeps records of the log that were stored below a deletion mark.
     RecordsBelowMarks,
+    /// Durable rows in other key spaces than the first 14.
+    FurtherTables,
 }
 
 impl Capability {
@@ -83,6 +85,7 @@ impl Capability {
             Self::Refusals => Protocol::V4,
             Self::StepPipeline => Protocol::V4,
             Self::RecordsBelowMarks => Protocol::V4,
+            Self::FurtherTables => Protocol::V4,
         }
     }
 }

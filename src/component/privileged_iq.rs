@@ -34,9 +34,11 @@ impl ComponentService {
     /// cannot be answered, for example because it has no `from`.
     pub async fn answer_privileged_iq(&self, request: Stanza) -> Option<Stanza> {
         let account = request.from.as_ref().map(|from| from.bare())?;
-        if !self.modules.serves(account.domain())
-            || !self.router.account_exists(&account.clone().into())
-        {
+        let exists = match self.modules.accounts.exists(&account) {
+            Ok(exists) => exists,
+            Err(error) => return request.error(error.into()),
+        };
+        if !self.modules.serves(account.domain()) || !exists {
             return request.error(StanzaCondition::ServiceUnavailable.into());
         }
         if request.to.as_ref() != Some(&account.clone().into()) {

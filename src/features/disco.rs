@@ -43,7 +43,7 @@ impl Extension for Disco {
                 return answers.next().unwrap_or(Err(StanzaCondition::ItemNotFound.into()));
             }
             // Only users who may see an account's presence get information about the account (§8).
-            if cx.addressee == IqAddressee::Account && !may_see_presence(cx, request) {
+            if cx.addressee == IqAddressee::Account && !may_see_presence(cx, request)? {
                 return Err(StanzaCondition::ServiceUnavailable.into());
             }
             let answer = match (&*child.ns, cx.addressee) {
@@ -73,9 +73,9 @@ impl Extension for Disco {
     }
 }
 
-fn may_see_presence(cx: &IqContext<'_>, request: &Stanza) -> bool {
-    let (Some(from), Some(to)) = (&request.from, &request.to) else { return false };
-    cx.modules.may_see(&to.bare(), from)
+fn may_see_presence(cx: &IqContext<'_>, request: &Stanza) -> Result<bool, StanzaError> {
+    let (Some(from), Some(to)) = (&request.from, &request.to) else { return Ok(false) };
+    Ok(cx.modules.may_see(&to.bare(), from)?)
 }
 
 /// Service discovery information of the server.

@@ -47,7 +47,7 @@ fn account_activity(cx: &IqContext<'_>, request: &Stanza) -> Result<Element, Sta
         return Err(StanzaCondition::BadRequest.into());
     };
     let account = to.bare();
-    if !cx.modules.may_see(&account, from) {
+    if !cx.modules.may_see(&account, from)? {
         return Err(StanzaCondition::Forbidden.into());
     }
     let sessions = cx.modules.sessions.of(account.as_str());

@@ -92,7 +92,7 @@ async fn get(cx: &IqContext<'_>, request: &Stanza) -> IqResult {
     let vcard = cx.modules.durable.load(account.as_str()).await?.get(&VCARDS, &())?;
     match avatar::vcard_with_avatar(cx.modules, &account, from, vcard)? {
         Some(vcard) => Ok(vcard.into()),
-        None if cx.modules.may_see(&account, from) => {
+        None if cx.modules.may_see(&account, from)? => {
             Ok(format!("<vCard xmlns='{VCARD}'/>").into())
         }
         None => Err(StanzaCondition::ServiceUnavailable.into()),

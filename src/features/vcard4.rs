@@ -97,7 +97,7 @@ fn get(cx: &IqContext<'_>, request: &Stanza) -> IqResult {
     };
     match items.take(1).find(is_vcard) {
         Some(vcard) => Ok(vcard.into()),
-        None if cx.modules.may_see(&account, from) => {
+        None if cx.modules.may_see(&account, from)? => {
             Ok(format!("<vcard xmlns='{VCARD4}'/>").into())
         }
         None => Err(StanzaCondition::ServiceUnavailable.into()),

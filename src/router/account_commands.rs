@@ -9,8 +9,8 @@ use jabiru_session_manager::account_commands::{
     self, AccountCommand, AccountCommandDone, AccountCommandError, AccountCommandResult,
 };
 use jabiru_session_manager::accounts::AccountBan;
-use jabiru_store::Table;
-use jabiru_store::change::{ChangeConfirmation, ChangeError, DurableChange};
+use jabiru_session_manager::vcards::VCARDS;
+use jabiru_store::change::{ChangeConfirmation, ChangeError};
 use jabiru_util::{info, warn};
 use jabiru_xmpp::jid::BareJid;
 
@@ -91,8 +91,8 @@ impl AccountCommands {
             }
             AccountCommand::Vcard(vcard) => {
                 let change = match vcard.is_empty() {
-                    true => DurableChange::remove(Table::Vcard, account.as_str()),
-                    false => DurableChange::put(Table::Vcard, account.as_str(), vcard),
+                    true => VCARDS.remove(account.as_str(), &()),
+                    false => VCARDS.put(account.as_str(), &(), &vcard),
                 };
                 Ok(self.modules.durable.change([change]).await?.into())
             }

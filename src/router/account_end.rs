@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
-use jabiru_store::{Table, key_of};
+use jabiru_store::table::{OwnerTable, RowValue};
 use jabiru_xmpp::jid::BareJid;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -43,29 +43,24 @@ impl EndedAccounts {
         Ok(unused)
     }
 
-    /// The ended accounts for which `owner` has a row in `table`, whose keys must consist of the
-    /// owner and an address.
+    /// The ended accounts for which `owner` has a row in `table`.
     ///
     /// # Errors
     /// [`StoreError`].
-    pub fn named_in(
+    pub fn named_in<V: RowValue>(
         &self,
         modules: &Modules,
-        table: Table,
+        table: &OwnerTable<BareJid, V>,
         owner: &BareJid,
     ) -> Result<Vec<BareJid>, StoreError> {
-        let mut named = Vec::new();
+        let (stored, mut named) = (modules.durable.loaded(owner.as_str())?, Vec::new());
         if self.0.len() <= LOOKUPS_MAX {
             for account in self.accounts() {
-                let key = key_of(owner.as_str(), account.as_str().as_bytes());
-                named.extend(modules.durable.get(table, &key)?.map(|_| account.clone()));
+                named.extend(stored.get(table, account)?.map(|_| account.clone()));
             }
         } else {
-            let rows = modules.durable.rows_of_owner(table, owner.as_str())?;
-            let has_row = |account: &&BareJid| {
-                rows.binary_search_by(|(key, _)| key[..].cmp(account.as_str().as_bytes())).is_ok()
-            };
-            named.extend(self.accounts().filter(has_row).cloned());
+            let keys = stored.all(table)?.into_iter().map(|(account, _)| account);
+            named.extend(keys.filter(|account| self.contains(account)));
         }
         Ok(named)
     }

@@ -65,7 +65,7 @@ impl Router {
     /// The error that such a client would get, for example because the recipient is blocked.
     pub fn send_for_account(&self, message: Stanza) -> Result<(), StanzaError> {
         // an address without an account has no archive and no other sessions
-        if !message.from.as_ref().is_some_and(|from| self.account_exists(from)) {
+        if !message.from.as_ref().map_or(Ok(false), |from| self.account_exists(from))? {
             self.route(message);
             return Ok(());
         }

@@ -28,6 +28,7 @@ use jabiru_session_manager::session::{BoundSession, SessionRef};
 use jabiru_session_manager::sessions::SessionRegistry;
 use jabiru_store::DurableTables;
 use jabiru_store::change::ChangeError;
+use jabiru_store::engine::StoreError;
 use jabiru_util::metrics::Metric;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
@@ -331,9 +332,12 @@ impl Modules {
     }
 
     /// Whether `viewer` may see the presence of an account.
-    pub fn may_see(&self, account: &BareJid, viewer: &Jid) -> bool {
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn may_see(&self, account: &BareJid, viewer: &Jid) -> Result<bool, StoreError> {
         let viewer = viewer.bare();
-        *account == viewer || self.contacts.shows_presence(account, &viewer).unwrap_or(false)
+        Ok(*account == viewer || self.contacts.shows_presence(account, &viewer)?)
     }
 }
 

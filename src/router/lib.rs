@@ -48,6 +48,7 @@ use jabiru_session_manager::delivery::{self, DeliveryCandidate, DeliveryPlan};
 use jabiru_session_manager::delivery_token::Transit;
 use jabiru_session_manager::recovery::RecoverySender;
 use jabiru_session_manager::session::{DISCONNECTED, SessionRef};
+use jabiru_store::engine::StoreError;
 use jabiru_util::account_queues::AccountQueues;
 use jabiru_util::{trace, warn};
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
@@ -346,9 +347,19 @@ impl Router {
         if !context.tried.is_empty() {
             entries.retain(|entry| !context.tried.contains(&session_ref(entry)));
         }
-        if entries.is_empty() && !self.account_exists(to) {
-            self.handle_missing_account(&stanza);
-            return context.token.returned();
+        if entries.is_empty() {
+            match self.account_exists(to) {
+                Ok(true) => {}
+                Ok(false) => {
+                    self.handle_missing_account(&stanza);
+                    return context.token.returned();
+                }
+                // without a session, presence would go nowhere
+                Err(_) if matches!(stanza.kind, Kind::Presence(_)) => {
+                    return context.token.returned();
+                }
+                Err(error) => return self.return_to_sender(&stanza, context, error.into()),
+            }
         }
         let is_message = matches!(stanza.kind, Kind::Message(_));
         let candidates: SmallVec<[DeliveryCandidate<'_>; 4]> = entries
@@ -454,9 +465,12 @@ impl Router {
             && stanza.from.as_ref().is_some_and(is_of_account)
     }
 
-    /// Whether an account exists; `true` if the account cannot be read.
-    pub fn account_exists(&self, jid: &Jid) -> bool {
-        self.modules.accounts.exists(&jid.bare()).unwrap_or(true)
+    /// Whether the account of `jid` exists.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn account_exists(&self, jid: &Jid) -> Result<bool, StoreError> {
+        self.modules.accounts.exists(&jid.bare())
     }
 
     /// The id of this node.

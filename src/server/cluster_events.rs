@@ -11,6 +11,7 @@ use jabiru_cluster::node::NodeId;
 use jabiru_cluster::node_request::NodeRequest;
 use jabiru_router::Router;
 use jabiru_router::envelope_flow::flow_of;
+use jabiru_session_manager::offline::OFFLINE;
 use jabiru_session_manager::sessions::SessionRegistry;
 use jabiru_store::DurableTables;
 use jabiru_util::supervision::{catch_panic, fault};
@@ -46,7 +47,7 @@ pub struct ClusterEventModules {
     pub router: Arc<Router>,
     /// Handles changes of the session table, which lists the sessions of all nodes.
     pub sessions: Arc<SessionRegistry>,
-    /// Handles requests about durable tables, which every node has on its disk.
+    /// Reports the rows that arrive from other nodes.
     pub durable: Arc<DurableTables>,
 }
 
@@ -72,6 +73,11 @@ pub async fn dispatch_events(
     let mut lanes = EnvelopeLanes::new(events, threads, flow_of, move |body, ack_duty| {
         router.receive_envelope(ack_duty.from(), &body, ack_duty);
     });
+    modules.durable.on_arrival(OFFLINE.schema(), &modules.router, |router, accounts| {
+        let accounts: Vec<Box<str>> =
+            accounts.iter().map(|name| String::from_utf8_lossy(name).into()).collect();
+        router.offline.handle_stored_messages(&accounts);
+    });
     while let Some(event) = lanes.next_other_event().await {
         match event {
             ClusterEvent::Delivery { .. } => unreachable!("the lanes handle envelopes"),
@@ -84,18 +90,13 @@ pub async fn dispatch_events(
                 modules.sessions.check_changes(&changes);
                 modules.router.node_changes.handle_row_changes(&changes);
             }
-            ClusterEvent::OfflineMessages(accounts) => {
-                modules.router.offline.handle_stored_messages(&accounts)
-            }
             ClusterEvent::Members(members) => {
                 modules.router.node_changes.handle_membership_change(&members);
                 modules.sessions.close_all_conflicting();
             }
             ClusterEvent::Job(job) => job.run(),
             ClusterEvent::NodeRequest(request) => {
-                let request = modules.durable.handle_request(request);
-                let request =
-                    request.and_then(|request| modules.router.answer_node_request(request));
+                let request = modules.router.answer_node_request(request);
                 if let Some(request) = request {
                     handle_other_request(request);
                 }

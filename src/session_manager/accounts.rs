@@ -20,15 +20,15 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use jabiru_sasl::credentials::{Credentials, InvalidPassword, Iterations, SALT_BYTES};
+use jabiru_store::DurableTables;
 use jabiru_store::change::{ChangeConfirmation, ChangeError, DurableChange, Precondition};
 use jabiru_store::engine::StoreError;
-use jabiru_store::fields::{FieldCodec, FieldValues, without_field_times};
+use jabiru_store::fields::{FieldValues, without_field_times};
 use jabiru_store::owner_rows::{OwnerRows, Page};
 use jabiru_store::restore::AccountLikeness;
 use jabiru_store::row_owners::AccountIncarnation;
 use jabiru_store::schema::TableSchema;
 use jabiru_store::table::OwnerTable;
-use jabiru_store::{DurableTables, Table};
 use jabiru_util::unix_time::{now_seconds, system_time};
 use jabiru_xmpp::jid::BareJid;
 use rand::TryRngCore;
@@ -50,9 +50,6 @@ pub(super) const TABLES: &[TableSchema] = &[
     sha512_keys::SHA512_KEYS.schema(),
     token_identities::IDENTITIES.schema(),
 ];
-
-/// How a row of the table `accounts` is split into the fields that are merged independently.
-pub const FIELDS: FieldCodec = FieldCodec { table: Table::Accounts, split, join };
 
 const PASSWORD: &[u8] = b"password";
 const BAN: &[u8] = b"ban";

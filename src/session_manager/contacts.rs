@@ -12,17 +12,18 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use jabiru_store::DurableTables;
 use jabiru_store::change::{ChangeConfirmation, ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
 use jabiru_store::schema::key_names_account;
 use jabiru_store::table::{OwnerTable, PostcardValue};
-use jabiru_store::{DurableTables, Table};
+use jabiru_util::warn;
 use jabiru_xmpp::jid::BareJid;
 
 use crate::contact::{Contact, ContactSubscription, RosterItem};
 use crate::groups::SharedGroups;
 use crate::groups::snapshot::{GroupView, WriteRosterItem};
-use crate::roster_summary::{RosterChangeCounters, RosterSummaries, RosterSummary};
+use crate::roster_summary::RosterSummary;
 use crate::row_cache::AccountRowCache;
 
 /// The name and the groups of each contact.
@@ -44,7 +45,8 @@ pub struct ContactStore {
     groups: Arc<SharedGroups>,
     /// Cache of the accounts' own contacts, for [`ContactStore::presence_contacts`].
     presence_contacts: AccountRowCache<Contact>,
-    summaries: RosterSummaries,
+    /// Cache of [`ContactStore::roster_summary`], as lists of one summary.
+    summaries: AccountRowCache<RosterSummary>,
 }
 
 /// Capacity of the cache of [`ContactStore::presence_contacts`]. Each account and each of its
@@ -122,7 +124,7 @@ impl ContactStore {
             durable,
             groups,
             presence_contacts: AccountRowCache::new(CACHED_ROWS_MAX),
-            summaries: RosterSummaries::default(),
+            summaries: AccountRowCache::new(CACHED_ROWS_MAX),
         }
     }
 
@@ -203,33 +205,44 @@ impl ContactStore {
     /// # Errors
     /// [`StoreError`] if the store cannot be read.
     pub fn roster_summary(&self, account: &BareJid) -> Result<RosterSummary, StoreError> {
-        let counters = self.change_counters(account)?;
-        if let Some(summary) = self.summaries.get(account.as_str(), counters) {
-            return Ok(summary);
-        }
-        let summary = RosterSummary::of(&self.all_own(account)?);
-        self.summaries.insert(account.as_str(), counters, summary);
-        Ok(summary)
+        let (items, subscriptions) = self.change_counters(account)?;
+        let read = || Ok(vec![RosterSummary::of(&self.all_own(account)?)]);
+        let summary = self.summaries.get(account.as_str(), items + subscriptions, read)?;
+        Ok(summary.first().copied().unwrap_or_default())
     }
 
-    fn change_counters(&self, account: &BareJid) -> Result<RosterChangeCounters, StoreError> {
+    fn change_counters(&self, account: &BareJid) -> Result<(u64, u64), StoreError> {
         let rows = self.durable.loaded(account.as_str())?;
         Ok((rows.write_count(&ROSTER), rows.write_count(&SUBSCRIPTIONS)))
     }
 
     /// Returns the account's contacts that have a subscription or a pending request. They are
     /// cached, because every change of presence needs them.
-    pub fn presence_contacts(&self, account: &BareJid) -> PresenceContacts {
-        let changes = self.durable.write_count_of_owner(Table::Subscriptions, account.as_str());
-        let own = self
-            .presence_contacts
-            .get_or_read(account.as_str(), changes, || self.read_presence_contacts(account));
-        PresenceContacts { own, shared: self.groups.view(account) }
+    ///
+    /// # Errors
+    /// [`StoreError`] if the store cannot be read.
+    pub fn try_presence_contacts(&self, account: &BareJid) -> Result<PresenceContacts, StoreError> {
+        let rows = self.durable.loaded(account.as_str())?;
+        let own = self.presence_contacts.get(
+            account.as_str(),
+            rows.write_count(&SUBSCRIPTIONS),
+            || {
+                let all = rows.all(&SUBSCRIPTIONS)?.into_iter();
+                Ok(all
+                    .map(|(jid, subscription)| Contact { jid, item: None, subscription })
+                    .collect())
+            },
+        )?;
+        Ok(PresenceContacts { own, shared: self.groups.view(account) })
     }
 
-    fn read_presence_contacts(&self, account: &BareJid) -> Result<Vec<Contact>, StoreError> {
-        let rows = self.durable.loaded(account.as_str())?.all(&SUBSCRIPTIONS)?.into_iter();
-        Ok(rows.map(|(jid, subscription)| Contact { jid, item: None, subscription }).collect())
+    /// Like [`Self::try_presence_contacts`], for stanzas that the server sends by itself, so that
+    /// no sender can get an error. Contacts that cannot be read get nothing, which is logged.
+    pub fn presence_contacts(&self, account: &BareJid) -> PresenceContacts {
+        self.try_presence_contacts(account).unwrap_or_else(|error| {
+            warn!(%account, %error, "cannot read the contacts of an account: they are not notified");
+            PresenceContacts { own: Arc::from([]), shared: self.groups.view(account) }
+        })
     }
 
     /// One contact of an account. If the account has no such contact, the result has neither a
@@ -328,7 +341,9 @@ impl ContactStore {
         let has_changed = (before.item != after.item, before.subscription != after.subscription);
         let to = (from.0 + u64::from(has_changed.0), from.1 + u64::from(has_changed.1));
         let confirmation = self.durable.change(rows).await?;
-        self.summaries.change(account.as_str(), (from, to), (before, after));
+        self.summaries.change(account.as_str(), (from.0 + from.1, to.0 + to.1), |summaries| {
+            summaries.iter().map(|summary| summary.without(before).with(after)).collect()
+        });
         if from.1 != to.1 {
             let change = |rows: &[Contact]| replace_contact(rows, after);
             self.presence_contacts.change(account.as_str(), (from.1, to.1), change);

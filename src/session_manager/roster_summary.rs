@@ -4,19 +4,9 @@
 
 use std::hash::Hasher;
 
-use dashmap::DashMap;
-use hashbrown::DefaultHashBuilder;
 use jabiru_cluster::hash::SipHasher;
 
 use crate::contact::Contact;
-
-/// Maximum number of rosters in the cache. At this limit, the cache is cleared. A full cache takes
-/// about 10 MB (not measured).
-const SUMMARIES_MAX: usize = 100_000;
-
-/// The change counters of an account: one for the table of rosters, and one for the table of
-/// subscriptions. A counter increases whenever the account's rows in its table change.
-pub(super) type RosterChangeCounters = (u64, u64);
 
 /// The size and version of one roster, and its number of unanswered subscription requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -31,14 +21,6 @@ pub struct RosterSummary {
     sum: u64,
 }
 
-/// Cache of the roster summaries, by account. Each account has two change counters, for its roster
-/// and for its subscriptions. A summary is cached with the counters' values, and is valid until
-/// either counter increases.
-#[derive(Debug, Default)]
-pub(super) struct RosterSummaries(
-    DashMap<Box<str>, (RosterChangeCounters, RosterSummary), DefaultHashBuilder>,
-);
-
 impl RosterSummary {
     /// The summary of these contacts.
     pub fn of(contacts: &[Contact]) -> Self {
@@ -51,7 +33,7 @@ impl RosterSummary {
         version(self.sum)
     }
 
-    fn with(self, contact: &Contact) -> Self {
+    pub(super) fn with(self, contact: &Contact) -> Self {
         Self {
             items: self.items + usize::from(contact.item.is_some()),
             requests: self.requests + usize::from(contact.subscription.state.is_pending_in()),
@@ -60,7 +42,7 @@ impl RosterSummary {
         }
     }
 
-    fn without(self, contact: &Contact) -> Self {
+    pub(super) fn without(self, contact: &Contact) -> Self {
         let less = |count: usize, is_one| count.saturating_sub(usize::from(is_one));
         Self {
             items: less(self.items, contact.item.is_some()),
@@ -99,49 +81,6 @@ pub(super) fn hash(contact: &Contact) -> u64 {
     item.groups.iter().for_each(|group| write(group));
     sip.write(&[u8::from(subscription.state.is_pending_out()), u8::from(subscription.is_approved)]);
     sip.finish()
-}
-
-impl RosterSummaries {
-    /// Returns the account's cached summary, or `None` if the summary is missing or outdated.
-    ///
-    /// `counters` holds the current values of the account's change counters. The summary is
-    /// outdated if it was cached with different values.
-    pub(super) fn get(
-        &self,
-        account: &str,
-        counters: RosterChangeCounters,
-    ) -> Option<RosterSummary> {
-        self.0.get(account).filter(|cached| cached.0 == counters).map(|cached| cached.1)
-    }
-
-    pub(super) fn insert(
-        &self,
-        account: &str,
-        counters: RosterChangeCounters,
-        summary: RosterSummary,
-    ) {
-        if self.0.len() >= SUMMARIES_MAX {
-            self.0.clear();
-        }
-        self.0.insert(account.into(), (counters, summary));
-    }
-
-    /// Updates the account's cached summary after a change to one contact. `before` and `after` are
-    /// the contact's old and new state. `from` and `to` are the old and new values of the account's
-    /// change counters.
-    ///
-    /// Does nothing if the summary was cached with other values than `from`. In that case, another
-    /// task or node has changed the roster too.
-    pub(super) fn change(
-        &self,
-        account: &str,
-        (from, to): (RosterChangeCounters, RosterChangeCounters),
-        (before, after): (&Contact, &Contact),
-    ) {
-        if let Some(mut cached) = self.0.get_mut(account).filter(|cached| cached.0 == from) {
-            *cached = (to, cached.1.without(before).with(after));
-        }
-    }
 }
 
 #[cfg(test)]
@@ -190,19 +129,10 @@ mod tests {
         );
         let requester =
             Contact { item: None, ..contact("a@b", "", &[], SubscriptionState::NonePendingIn) };
-        let summaries = RosterSummaries::default();
-        summaries.insert(
-            "x@y",
-            (1, 1),
-            RosterSummary::of(&[friend.clone(), other_contact.clone()]),
-        );
-        summaries.change("x@y", ((1, 1), (2, 2)), (&friend, &requester));
+        let summary = RosterSummary::of(&[friend.clone(), other_contact.clone()]);
         assert_eq!(
-            summaries.get("x@y", (2, 2)),
-            Some(RosterSummary::of(&[requester.clone(), other_contact]))
+            summary.without(&friend).with(&requester),
+            RosterSummary::of(&[requester, other_contact])
         );
-        // another writer has changed the roster
-        summaries.change("x@y", ((3, 2), (4, 3)), (&requester, &friend));
-        assert_eq!(summaries.get("x@y", (4, 3)), None);
     }
 }

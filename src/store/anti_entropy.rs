@@ -238,7 +238,7 @@ impl DurableCore {
         comparison.fetched_rows += outcome.stored_rows;
         // a node that joins has no clients and is the home node of no account
         if !self.is_joining() {
-            comparison.announcement.add(outcome.new_value_keys);
+            comparison.announcement.add(&self.settings.tables, outcome.new_value_keys);
         }
         if comparison.announcement.is_full() {
             announce_new_rows(&mut comparison, out);

@@ -2,15 +2,13 @@
 //! The module `restore` restores backups. The file states its format version and ends with a
 //! checksum, so a truncated or modified file is refused before anything is restored.
 //!
-//! The list of nodes is left out, because an old list could exclude current nodes from the cluster.
-//! The login tokens of devices (XEP-0484) and the stored answers of authentication services are
-//! also left out, because revoked tokens and old passwords must not become valid again.
+//! The declaration of a table says whether its rows are left out ([`BackupPolicy`]).
 //!
 //! Format, version 1:
 //!
 //! - a line of text,
 //! - any number of **parts**. A part is a list of rows in postcard encoding, preceded by its length
-//!   in bytes (u32, little endian). A row consists of table, key, value and time.
+//!   in bytes (u32, little endian). A row consists of key space, key, value and time.
 //! - the end: a length of 0, the number of rows (u64), and the SHA-256 of all bytes before it.
 
 use std::fs::{self, File};
@@ -25,11 +23,13 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tokio::sync::mpsc;
 
+use crate::DurableTables;
 use crate::change::{ChangeError, DurableChange};
 use crate::engine::{StoreError, StoreReader};
+use crate::layout::{KeySpace, owner_in, row_key, split_key};
 use crate::row::{DurableRow, millis_from_hlc};
 use crate::row_owners::RowOwnerCache;
-use crate::{DurableTables, Table, owner_of};
+use crate::schema::{BackupPolicy, TableRegistry};
 
 /// The first line of a backup.
 const HEADER: &[u8] = b"jabiru backup 1\n";
@@ -47,24 +47,6 @@ const PART_BYTES_MAX: u32 = 512 << 20;
 /// Target size of a part, in bytes. The writer starts a new part as soon as the rows of the current
 /// one reach this size.
 const PART_BYTES: usize = 1 << 20;
-
-/// Key part that marks a row as the record of a recipient: an address that an account has sent
-/// messages to (`features::abuse::contacted`).
-///
-/// These rows are kept in the last-activity table (`Table::Last`). The full key consists of the
-/// account, a NUL, these bytes and the recipient's address.
-pub const CONTACTED_PREFIX: &[u8] = b"wrote ";
-
-/// Marker in the key of a row that holds an account's credentials for SCRAM-SHA-512
-/// (`session_manager::accounts::sha512_keys`).
-///
-/// These rows are kept in the last-activity table (`Table::Last`). A row's key begins with the
-/// account, a NUL and this marker.
-pub const SHA512_KEYS: &[u8] = b"scram-sha-512";
-
-/// Label in the key of the row with the issuer and subject of an account's signed tokens, in the
-/// table `last`. Without this row, the first person with a token for the name would get the account.
-pub const TOKEN_IDENTITY: &[u8] = b"identity";
 
 /// How many rows a backup contains, and how many it lacks because they are damaged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -143,8 +125,8 @@ impl FurtherBackupRows {
 /// of archived messages.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct BackupRow {
-    pub(super) table: Table,
-    pub(super) key: Vec<u8>,
+    #[serde(with = "split_key")]
+    pub(super) stored_key: Vec<u8>,
     pub(super) value: Bytes,
     /// When the row was written, in milliseconds since 1970.
     ///
@@ -160,14 +142,17 @@ impl BackupRow {
     /// For a row of an account, the caller must raise `time` to at least the account's creation
     /// time. With an earlier time, a restore would take the row for a leftover of a removed account
     /// with the same name.
-    pub fn new(table: Table, key: Vec<u8>, value: Bytes, time: u64) -> Self {
-        Self { table, key, value, time }
+    pub fn new(space: KeySpace, key: Vec<u8>, value: Bytes, time: u64) -> Self {
+        Self { stored_key: row_key(space, &key), value, time }
     }
 
     /// Like [`Self::new`], for the row that `change` would write.
     pub fn of(change: &DurableChange, time: u64) -> Self {
-        let (table, key, _) = change.summary();
-        Self::new(table, key.to_vec(), change.value.clone().unwrap_or_default(), time)
+        Self {
+            stored_key: change.stored_key.clone(),
+            value: change.value.clone().unwrap_or_default(),
+            time,
+        }
     }
 }
 
@@ -192,7 +177,7 @@ impl DurableTables {
             let failed = |source| BackupError::File { path: path.clone(), source };
             let mut write = |file: &File| {
                 let next_page = || further_rows.0.blocking_recv();
-                write_backup(&*snapshot, next_page, BufWriter::new(file), &failed)
+                write_backup(&*snapshot, &durable.tables, next_page, BufWriter::new(file), &failed)
             };
             let summary = match file {
                 Some(file) => write(&file)?,
@@ -270,6 +255,7 @@ impl<W: Write> ChecksumWriter<W> {
 
 fn write_backup(
     reader: &dyn StoreReader,
+    tables: &TableRegistry,
     mut next_further_page: impl FnMut() -> Option<Result<Vec<BackupRow>, StoreError>>,
     file: impl Write,
     failed: &impl Fn(io::Error) -> BackupError,
@@ -277,9 +263,8 @@ fn write_backup(
     let mut out = ChecksumWriter { inner: file, hasher: Sha256::new() };
     let mut summary = BackupSummary { rows: 0, damaged: 0 };
     out.put(HEADER).map_err(failed)?;
-    // the list of nodes is left out, because an old list could exclude present nodes
-    for table in Table::ALL.iter().filter(|table| **table != Table::Nodes) {
-        let (prefix, mut from) = ([table.prefix()], Vec::new());
+    for space in KeySpace::in_use(reader)? {
+        let (prefix, mut from) = ([space.0], Vec::new());
         let mut owners = RowOwnerCache::default();
         loop {
             let rows = reader.scan(&prefix, &from, PART_ROWS)?;
@@ -288,21 +273,22 @@ fn write_backup(
             let mut bytes = 0;
             for (key, stored) in rows {
                 from = [&key, &[0][..]].concat();
+                if tables.backup_policy(&key) == BackupPolicy::Excluded {
+                    continue;
+                }
                 let Some(row) = DurableRow::decode(&stored) else {
                     summary.damaged += 1;
                     continue;
                 };
-                let is_login = is_login_row(*table, &key[prefix.len()..]);
                 // rows left by a former account of this name are not needed
-                if row.value.is_none() || is_login || !owners.is_owned(reader, &key, &row)? {
+                if row.value.is_none() || !owners.is_owned(reader, &key, &row)? {
                     continue;
                 }
                 let Some(value) = row.value else { continue };
                 bytes += stored.len();
-                let key = key.get(1..).unwrap_or_default().to_vec();
                 let mut time = millis_from_hlc(row.stamp.time);
-                if table.belongs_to_accounts()
-                    && let Some(account) = owners.account_times(reader, owner_of(&key))?
+                if space.belongs_to_accounts()
+                    && let Some(account) = owners.account_times(reader, owner_in(&key))?
                     && account.incarnation > 0
                 {
                     // The clock may have been ahead when the account was created. Then the row has
@@ -310,7 +296,7 @@ fn write_backup(
                     // account.
                     time = time.max(millis_from_hlc(account.incarnation) + 1);
                 }
-                part.push(BackupRow { table: *table, key, value, time });
+                part.push(BackupRow { stored_key: key, value, time });
                 if bytes >= PART_BYTES {
                     out.write_part(&part).map_err(failed)?;
                     summary.rows += part.len() as u64;
@@ -335,25 +321,6 @@ fn write_backup(
     }
     out.write_end(summary.rows).map_err(failed)?;
     Ok(summary)
-}
-
-/// Whether a row is a login token or the stored answer of an authentication service. Backups leave
-/// these login rows out.
-///
-/// Every row of `Table::Last` counts as a login row, with these exceptions that backups keep:
-///
-/// - an account's last activity,
-/// - the addresses that an account has written to,
-/// - an account's credentials for SCRAM-SHA-512,
-/// - the issuer and subject of an account's signed tokens.
-fn is_login_row(table: Table, key: &[u8]) -> bool {
-    let rest = key.get(owner_of(key).len() + 1..);
-    let is_kept = |rest: &[u8]| {
-        rest.starts_with(CONTACTED_PREFIX)
-            || rest.starts_with(SHA512_KEYS)
-            || rest == TOKEN_IDENTITY
-    };
-    table == Table::Last && rest.is_some_and(|rest| !is_kept(rest))
 }
 
 /// Reads a backup from its start to its end, and calls `on_part` with the rows of each part. If
@@ -445,8 +412,10 @@ mod tests {
     use crate::engine::{Store, StoreWrite};
     use crate::fields::FieldTimes;
     use crate::incarnation::change_id;
-    use crate::layout::row_key;
     use crate::row::{RowTimestamp, hlc_from_millis};
+    use crate::schema::Place;
+    use crate::table::OwnerTable;
+    use crate::wire_format::SPACE_NAMES;
 
     fn backup(rows: u32) -> (Vec<u8>, BackupSummary) {
         let store = MemoryStore::default();
@@ -454,13 +423,14 @@ mod tests {
             let stamp = RowTimestamp::after(None, hlc_from_millis(5), NodeId::new(1, 1));
             // every tenth row was removed
             let value = (row % 10 != 0).then(|| Bytes::from(vec![7; 3_000]));
-            let key = row_key(Table::Vcard, format!("u{row}@im").as_bytes());
+            let key = row_key(KeySpace(6), format!("u{row}@im").as_bytes());
             let stored = DurableRow { stamp, change_id: 1, value }.encode();
             store.write(&[StoreWrite::Put(key, stored)]).expect("written");
         }
         let mut file = Vec::new();
         let failed = |source| BackupError::File { path: "x".into(), source };
-        let summary = write_backup(&store, || None, &mut file, &failed).expect("written");
+        let summary = write_backup(&store, &TableRegistry::default(), || None, &mut file, &failed)
+            .expect("written");
         (file, summary)
     }
 
@@ -475,8 +445,8 @@ mod tests {
         });
         assert!(read.is_ok());
         assert_eq!(rows.len(), 1_350);
-        assert!(rows.iter().all(|row| row.table == Table::Vcard && row.value.len() == 3_000));
-        assert!(rows.iter().any(|row| row.key == b"u11@im" && row.time == 5));
+        assert!(rows.iter().all(|row| row.stored_key[0] == 6 && row.value.len() == 3_000));
+        assert!(rows.iter().any(|row| row.stored_key == b"\x06u11@im" && row.time == 5));
     }
 
     #[test]
@@ -493,17 +463,18 @@ mod tests {
         let [first, second] = [hlc_from_millis(10), hlc_from_millis(900)];
         let mut times = FieldTimes { incarnation: second, ..FieldTimes::default() };
         times.add_former_incarnation(first);
-        put(Table::Accounts, "romeo@im", 20, 1, times.append_to(b"keys".to_vec()));
-        put(Table::Roster, "romeo@im\0own", 25, change_id(second, 7), "x".into());
-        put(Table::Roster, "romeo@im\0former", 30, change_id(first, 7), "x".into());
+        put(KeySpace::ACCOUNTS, "romeo@im", 20, 1, times.append_to(b"keys".to_vec()));
+        put(KeySpace(2), "romeo@im\0own", 25, change_id(second, 7), "x".into());
+        put(KeySpace(2), "romeo@im\0former", 30, change_id(first, 7), "x".into());
         let mut file = Vec::new();
         let failed = |source| BackupError::File { path: "x".into(), source };
         let further = || {
             let (key, value) = (b"romeo@im\0message".to_vec(), "x".into());
-            vec![BackupRow::new(Table::Archive, key, value, 950)]
+            vec![BackupRow::new(KeySpace(12), key, value, 950)]
         };
         let mut pages = [Vec::new(), further()].into_iter().map(Ok);
-        write_backup(&store, || pages.next(), &mut file, &failed).expect("written");
+        write_backup(&store, &TableRegistry::default(), || pages.next(), &mut file, &failed)
+            .expect("written");
         let mut rows = Vec::new();
         let read = read_backup(&*file, |part| {
             rows.extend(part);
@@ -511,9 +482,9 @@ mod tests {
         });
         assert!(read.is_ok());
         let [account, own, further] = &rows[..] else { panic!("{rows:?}") };
-        assert_eq!((further.table, further.time), (Table::Archive, 950));
-        assert_eq!((account.table, account.time), (Table::Accounts, 20));
-        assert_eq!(own.key, b"romeo@im\0own");
+        assert_eq!((further.stored_key[0], further.time), (12, 950));
+        assert_eq!((account.stored_key[0], account.time), (1, 20));
+        assert_eq!(own.stored_key, b"\x02romeo@im\0own");
         assert!(
             hlc_from_millis(own.time) > second,
             "otherwise it would count as a row of the former account"
@@ -521,35 +492,37 @@ mod tests {
     }
 
     #[test]
-    fn backup_leaves_out_login_rows() {
-        for (key, is_left_out) in [
-            ("romeo@im", false),
-            ("romeo@im\0wrote nurse@example.net", false),
-            ("romeo@im\0scram-sha-512", false),
-            ("romeo@im\0scram-sha-512 1", false),
-            ("romeo@im\0token 1", true),
-            ("romeo@im\0directory", true),
-        ] {
-            assert_eq!(is_login_row(Table::Last, key.as_bytes()), is_left_out, "{key:?}");
-        }
-        assert!(!is_login_row(Table::Roster, b"romeo@im\0token 1"));
+    fn backup_leaves_out_excluded_tables_and_keeps_unknown_ones() {
+        const KEPT: OwnerTable<str, ()> = OwnerTable::of_accounts(8, "kept");
+        const EXCLUDED: OwnerTable<str, ()> = OwnerTable::of_accounts(15, "excluded")
+            .stored_at(Place::shared(8, b"token "))
+            .with_backup(BackupPolicy::Excluded);
+        const UNKNOWN: OwnerTable<str, ()> = OwnerTable::of_names(130, "unknown");
+        let store = MemoryStore::default();
+        let keys = [&KEPT, &EXCLUDED, &UNKNOWN].map(|table| table.stored_key("romeo@im", "1"));
+        let stamp = RowTimestamp::after(None, 5, NodeId::new(1, 1));
+        let row = DurableRow { stamp, change_id: 1, value: Some(Bytes::new()) }.encode();
+        store.write(&keys.clone().map(|key| StoreWrite::Put(key, row.clone()))).expect("written");
+        let tables = TableRegistry::new([KEPT.schema(), EXCLUDED.schema()]).expect("valid");
+        let (mut file, mut read) = (Vec::new(), Vec::new());
+        let failed = |source| BackupError::File { path: "x".into(), source };
+        write_backup(&store, &tables, || None, &mut file, &failed).expect("written");
+        let result = read_backup(&*file, |part| {
+            read.extend(part.into_iter().map(|row| row.stored_key));
+            true
+        });
+        assert!(result.is_ok());
+        assert_eq!(read, [keys[0].clone(), keys[2].clone()]);
     }
 
     #[test]
     fn backup_wire_format() {
         let mut wire_format = jabiru_util::wire_format::WireFormatTest::load("durable", "backup");
         let value = Bytes::from_static(b"value");
-        let row_of = |table: &Table| {
-            vec![BackupRow {
-                table: *table,
-                key: b"romeo@im".to_vec(),
-                value: value.clone(),
-                time: 300,
-            }]
-        };
-        // one file with the first tables, and one for each table that was added later
-        let (first, later) = Table::ALL.split_at(10);
-        let parts: Vec<_> = first.iter().map(row_of).collect();
+        let row_of =
+            |space| vec![BackupRow::new(KeySpace(space), b"romeo@im".to_vec(), value.clone(), 300)];
+        // one file with the first key spaces, and one for each that was added later
+        let parts: Vec<_> = (1..=10).map(row_of).collect();
         let encode = |parts: &Vec<Vec<BackupRow>>| {
             let mut out = ChecksumWriter { inner: Vec::new(), hasher: Sha256::new() };
             out.put(HEADER).expect("written");
@@ -567,10 +540,10 @@ mod tests {
             read.is_ok().then_some(parts)
         };
         wire_format.check_codec("a row of each table", &parts, encode, read);
-        for table in later {
+        for (space, name) in (1..).zip(SPACE_NAMES).skip(10) {
             wire_format.check_codec(
-                &format!("a row of {table:?}"),
-                &vec![row_of(table)],
+                &format!("a row of {name}"),
+                &vec![row_of(space)],
                 encode,
                 read,
             );

@@ -7,11 +7,11 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::Table;
 use crate::engine::StoreError;
-use crate::fields::{FieldCodec, without_field_times};
+use crate::fields::without_field_times;
 use crate::layout::{KeySpace, owner_in, row_key, split_key};
 use crate::merge::encode_edit;
+use crate::schema::TableRegistry;
 
 /// Maximum total size of the rows in one change, in bytes, not counting their field times. A larger
 /// change is refused, because its rows might not fit into one request to another node.
@@ -90,19 +90,18 @@ impl DurableChange {
     }
 
     /// A change that writes a row or replaces it.
-    pub fn put(table: Table, key: impl Into<Vec<u8>>, value: impl Into<Bytes>) -> Self {
-        Self::of(row_key(table, &key.into()), Some(value.into()))
+    pub fn put(space: KeySpace, key: impl Into<Vec<u8>>, value: impl Into<Bytes>) -> Self {
+        Self::of(row_key(space, &key.into()), Some(value.into()))
     }
 
     /// A change that removes a row.
-    pub fn remove(table: Table, key: impl Into<Vec<u8>>) -> Self {
-        Self::of(row_key(table, &key.into()), None)
+    pub fn remove(space: KeySpace, key: impl Into<Vec<u8>>) -> Self {
+        Self::of(row_key(space, &key.into()), None)
     }
 
     /// Returns the table and the key of the changed row, and `true` if the change removes the row.
-    pub fn summary(&self) -> (Table, &[u8], bool) {
-        let table = Table::of_prefix(self.space().0).unwrap_or(Table::Settings);
-        (table, &self.stored_key[1..], self.value.is_none())
+    pub fn summary(&self) -> (KeySpace, &[u8], bool) {
+        (self.space(), &self.stored_key[1..], self.value.is_none())
     }
 
     /// The key of the changed row in the store. It is unique among the rows of all tables.
@@ -148,7 +147,7 @@ impl DurableChange {
 
     /// Restricts this change to the fields in which the new value differs from `base_value`, the
     /// value that the caller has read. Concurrent changes to other fields are preserved. This works
-    /// only for tables with a [`FieldCodec`]. If the row has been removed in the meantime, the
+    /// only for tables that are merged by fields. If the row has been removed in the meantime, the
     /// change fails with [`ChangeError::Missing`].
     #[must_use]
     pub fn based_on(self, base_value: Bytes) -> Self {
@@ -171,8 +170,8 @@ impl DurableChange {
     /// `now` is the time of the change, in the format of
     /// [`RowTimestamp::time`](super::row::RowTimestamp::time).
     /// [`DurableTables::change`](super::DurableTables::change) calls this method.
-    pub fn record_changed_fields(&mut self, field_codecs: &[FieldCodec], now: u64) {
-        let codec = field_codecs.iter().find(|codec| codec.table.prefix() == self.space().0);
+    pub fn record_changed_fields(&mut self, tables: &TableRegistry, now: u64) {
+        let codec = tables.field_codec(&self.stored_key);
         let (Some(base_value), Some(codec)) = (self.base_value.take(), codec) else { return };
         let edit = self.value.as_ref().and_then(|new| encode_edit(codec, &base_value, new, now));
         self.value = edit.or(self.value.take());

@@ -7,17 +7,17 @@
 //! **journal** records how each commit has changed them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use jabiru_cluster::node::NodeId;
 
-use crate::Table;
 use crate::change::{ChangeError, DurableChange, Precondition};
 use crate::checksums::{BucketChecksums, ChecksumDelta, JournalExtent};
 use crate::commit_overlay::CommitOverlay;
 use crate::engine::{StoreError, StoreReader, StoreWrite, StoredRows};
 use crate::expiry::{discard_stale_rows, expire_tombstones};
-use crate::fields::{FIELD_TIMES_KEPT_MIN, FieldCodec};
+use crate::fields::FIELD_TIMES_KEPT_MIN;
 use crate::incarnation::change_id_tag;
 use crate::intent::{IncomingRows, Intent, IntentOutcome, MergeOutcome};
 use crate::layout::{
@@ -27,6 +27,7 @@ use crate::layout::{
 use crate::merge::{merge, merge_owned, updated_value};
 use crate::row::{DurableRow, RowTimestamp};
 use crate::row_owners::account_times;
+use crate::schema::TableRegistry;
 
 /// Number of commits between two saves of checksums. This is an unmeasured default.
 ///
@@ -52,7 +53,7 @@ const RANGE_ROWS_MIN: usize = 16;
 #[derive(Debug)]
 pub struct CommitPlanner {
     me: NodeId,
-    field_codecs: &'static [FieldCodec],
+    tables: Arc<TableRegistry>,
     /// How long a row keeps the time of the last write to each field (`fields`).
     field_times_kept: Duration,
     journal_extent: JournalExtent,
@@ -130,7 +131,7 @@ impl CommitPlanner {
         Ok((
             Self {
                 me,
-                field_codecs: &[],
+                tables: Arc::default(),
                 field_times_kept: FIELD_TIMES_KEPT_MIN,
                 journal_extent,
                 has_old_layout: version != Some(FORMAT),
@@ -141,10 +142,10 @@ impl CommitPlanner {
         ))
     }
 
-    /// Sets the tables whose rows are merged field by field.
+    /// Sets the declared tables, which say whose rows are merged field by field.
     #[must_use]
-    pub fn with_field_codecs(self, field_codecs: &'static [FieldCodec]) -> Self {
-        Self { field_codecs, ..self }
+    pub fn with_tables(self, tables: Arc<TableRegistry>) -> Self {
+        Self { tables, ..self }
     }
 
     /// Sets how long rows keep the timestamps of their individual fields. After a network split,
@@ -155,10 +156,6 @@ impl CommitPlanner {
     #[must_use]
     pub fn with_tombstones_kept(self, tombstones_kept: Duration) -> Self {
         Self { field_times_kept: tombstones_kept.max(FIELD_TIMES_KEPT_MIN), ..self }
-    }
-
-    fn field_codec(&self, key: &[u8]) -> Option<&'static FieldCodec> {
-        self.field_codecs.iter().find(|codec| key.first() == Some(&codec.table.prefix()))
     }
 
     /// Reads the planner's state and the checksums again after a failed write, because it is
@@ -172,7 +169,7 @@ impl CommitPlanner {
         self.record_unwritten();
         *self = Self {
             time_min: self.time_min,
-            field_codecs: self.field_codecs,
+            tables: Arc::clone(&self.tables),
             field_times_kept: self.field_times_kept,
             ..planner
         };
@@ -309,7 +306,7 @@ impl CommitPlanner {
             let stamp = RowTimestamp::after(old.as_ref().map(|row| row.stamp), time_min, self.me);
             let encode_value = |new| {
                 updated_value(
-                    self.field_codec(&key),
+                    self.tables.field_codec(&key),
                     old.as_ref(),
                     new,
                     stamp.time,
@@ -419,12 +416,12 @@ impl CommitPlanner {
     ) -> Result<DurableRow, StoreError> {
         let has_account = KeySpace::of(key).belongs_to_accounts();
         if has_account && change_id_tag(old.change_id) != change_id_tag(new.change_id) {
-            let account_key = row_key(Table::Accounts, owner_in(key));
+            let account_key = row_key(KeySpace::ACCOUNTS, owner_in(key));
             if let Some(account) = account_times(overlay.stored(&account_key)?) {
                 return Ok(merge_owned(&account, old, new));
             }
         }
-        Ok(merge(self.field_codec(key), old, new))
+        Ok(merge(self.tables.field_codec(key), old, new))
     }
 
     fn restamp(
@@ -455,7 +452,7 @@ fn belongs_to_current_account(
     if !KeySpace::of(key).belongs_to_accounts() {
         return Ok(true);
     }
-    let account = account_times(overlay.stored(&row_key(Table::Accounts, owner_in(key)))?);
+    let account = account_times(overlay.stored(&row_key(KeySpace::ACCOUNTS, owner_in(key)))?);
     Ok(account.is_none_or(|account| account.owns(row)))
 }
 
@@ -511,7 +508,7 @@ mod tests {
     }
 
     fn put(key: &str, value: &str) -> DurableChange {
-        DurableChange::put(Table::Vcard, key, value.to_owned().into_bytes())
+        DurableChange::put(KeySpace(6), key, value.to_owned().into_bytes())
     }
 
     #[test]
@@ -648,14 +645,15 @@ mod tests {
     #[test]
     fn concurrent_changes_of_a_row_are_merged_by_field() {
         // each letter is a field
-        const LETTERS: &[FieldCodec] = &[FieldCodec {
-            table: Table::Vcard,
-            split: |value| Some(value.iter().map(|letter| (vec![*letter], vec![])).collect()),
-            join: |parts| Some(parts.keys().flatten().copied().collect()),
-        }];
+        const LETTERS: crate::table::OwnerTable<(), ()> =
+            crate::table::OwnerTable::of_accounts(6, "letters").merged_by_fields(
+                |value| Some(value.iter().map(|letter| (vec![*letter], vec![])).collect()),
+                |parts| Some(parts.keys().flatten().copied().collect()),
+            );
+        let tables = Arc::new(TableRegistry::new([LETTERS.schema()]).expect("valid"));
         let writer = |node| {
             let writer = TestWriter::new(node);
-            TestWriter { planner: writer.planner.with_field_codecs(LETTERS), ..writer }
+            TestWriter { planner: writer.planner.with_tables(Arc::clone(&tables)), ..writer }
         };
         let (mut one, mut two) = (writer(1), writer(2));
         let changed_rows = |outcome| match outcome {
@@ -676,7 +674,7 @@ mod tests {
         two.write(merge_intent(outcome.later_rows));
         for writer in [&one, &two] {
             writer.check_checksums();
-            let stored = writer.store.get(&row_key(Table::Vcard, b"u")).expect("readable");
+            let stored = writer.store.get(&row_key(KeySpace(6), b"u")).expect("readable");
             let value = DurableRow::decode(&stored.expect("there"))
                 .expect("intact")
                 .value
@@ -696,7 +694,7 @@ mod tests {
         let refused = writer.write(intent(10, both(Precondition::Absent)));
         assert_eq!(refused, IntentOutcome::Refused(ChangeError::Exists));
         assert_eq!(writer.checksums.row_count(), 1);
-        writer.change(2, DurableChange::remove(Table::Vcard, "b"));
+        writer.change(2, DurableChange::remove(KeySpace(6), "b"));
         let IntentOutcome::Changed(first) = writer.write(intent(10, both(Precondition::Absent)))
         else {
             panic!()
@@ -732,7 +730,7 @@ mod tests {
         assert_eq!(outcome.later_rows, []);
         for writer in [&local, &remote] {
             let value = |key: &str| {
-                let row = writer.store.get(&row_key(Table::Vcard, key.as_bytes()));
+                let row = writer.store.get(&row_key(KeySpace(6), key.as_bytes()));
                 DurableRow::decode(&row.expect("readable")?)?.value
             };
             assert_eq!((value("a"), value("b")), (Some("ours".into()), Some("ours".into())));
@@ -769,8 +767,8 @@ mod tests {
             StoreWrite::Put(row_key(table, b"u"), row.encode())
         };
         let rows = [
-            write(Table::Accounts, 1, times.append_to(Vec::new())),
-            write(Table::Vcard, change_id(first, 7), "of the former one".into()),
+            write(KeySpace::ACCOUNTS, 1, times.append_to(Vec::new())),
+            write(KeySpace(6), change_id(first, 7), "of the former one".into()),
         ];
         writer.store.write(&rows).expect("written");
         let mut change = |random, precondition| {

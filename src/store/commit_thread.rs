@@ -404,11 +404,11 @@ mod tests {
     use jabiru_cluster::node::NodeId;
 
     use super::*;
-    use crate::Table;
     use crate::change::DurableChange;
     use crate::engine::memory::MemoryStore;
     use crate::engine::{StoreReader, StoredRows};
     use crate::intent::IncomingRows;
+    use crate::layout::KeySpace;
 
     /// A store whose disk refuses writes for a while.
     struct FaultyStore {
@@ -469,7 +469,7 @@ mod tests {
     }
 
     fn submit_change(handle: &CommitHandle, events: &Receiver<DurableEvent>, number: u64) -> bool {
-        let changes = vec![DurableChange::put(Table::Vcard, "u", "x")];
+        let changes = vec![DurableChange::put(KeySpace(6), "u", "x")];
         handle
             .submit(number, Intent::Change { change_id: number, time_min: 1, changes })
             .expect("there is room");

@@ -44,8 +44,7 @@ pub(super) struct Comparison {
     pub(super) peer_freshness: Option<NodeFreshness>,
     pub(super) stale_node: StaleNode,
     pub(super) horizon: u64,
-    /// The size of the other node's store. `None` if that node runs an older version, which does
-    /// not report the size.
+    /// The size of the other node's store. `None` until that node has answered.
     pub(super) peer_summary: Option<StoreSummary>,
     pub(super) has_found_difference: bool,
     /// The differing buckets whose rows are to be fetched.

@@ -2,29 +2,27 @@
 //! does no I/O. This module passes events from the clock, the cluster and the store to it, and
 //! executes the actions that it returns.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use jabiru_cluster::events::ClusterEvent;
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::node_request::NodeRequest;
+use jabiru_cluster::services::Reply;
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::unix_time::now_millis;
 use jabiru_util::{info, warn};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
+use crate::DurableTables;
 use crate::change::{ChangeConfirmation, ChangeError};
 use crate::clock::ClockReading;
 use crate::core::PAGE_TIME_MAX;
 use crate::events::{DurableAction, DurableEvent, DurableLogMessage};
 use crate::maintenance::TICK_INTERVAL_MAX;
 use crate::read_requests;
-use crate::requests::topic;
-use crate::{DurableTables, Table, owner_of};
+use crate::requests::{SERVICES, topic};
 
 /// Shortest pause before a regular [`DurableEvent::Tick`].
 const TICK_INTERVAL_MIN: Duration = Duration::from_millis(10);
@@ -69,31 +67,29 @@ impl DurableTables {
         }
     }
 
-    /// Handles a request of another node if it is about durable tables; otherwise returns the
-    /// request.
-    pub fn handle_request(self: &Arc<Self>, mut request: NodeRequest) -> Option<NodeRequest> {
-        let (from, topic) = (request.from, request.topic);
-        if read_requests::is_read_request(topic) {
-            self.runtime.spawn(Arc::clone(self).answer_read_request(request));
-            return None;
+    /// Registers the handlers of the other nodes' requests.
+    pub(super) fn serve(self: &Arc<Self>) {
+        for service in SERVICES {
+            let topic = service.topic();
+            self.cluster.serve(service, self, move |durable, body, reply| {
+                if read_requests::is_read_request(topic) {
+                    let runtime = durable.runtime.clone();
+                    runtime.spawn(durable.answer_read_request(topic, body, reply));
+                    return;
+                }
+                let (number, from) = (durable.next_number(), reply.from());
+                durable.replies.lock().insert(number, reply);
+                durable.handle_event(DurableEvent::Request { number, from, topic, body });
+            });
         }
-        if !(topic::CHANGE..=topic::COMPARE).contains(&topic) {
-            return Some(request);
-        }
-        // the request waits for its answer without its body, which may be long
-        let body = std::mem::take(&mut request.body);
-        let number = self.next_number();
-        self.node_requests.lock().insert(number, request);
-        self.handle_event(DurableEvent::Request { number, from, topic, body });
-        None
     }
 
     /// Answers another node's request for data on this node's disk. Pages of rows are read one at a
     /// time, with a pause after each. So this node spends at most about half a CPU core on these
     /// reads, even if other nodes fetch many rows.
-    async fn answer_read_request(self: Arc<Self>, request: NodeRequest) {
+    async fn answer_read_request(self: Arc<Self>, topic: u8, body: Bytes, reply: Reply<Bytes>) {
         let received = Instant::now();
-        let permit = match request.topic {
+        let permit = match topic {
             topic::DAMAGED_ROW => None,
             _ => self.page_permit.acquire().await.ok(),
         };
@@ -106,7 +102,7 @@ impl DurableTables {
         // reading from the disk would block the async runtime
         let reading = tokio::task::spawn_blocking(move || {
             let begin = Instant::now();
-            durable.read_for_node(request);
+            durable.read_for_node(topic, &body, reply);
             begin.elapsed()
         });
         let took = reading.await.unwrap_or_default();
@@ -115,14 +111,14 @@ impl DurableTables {
         }
     }
 
-    fn read_for_node(&self, request: NodeRequest) {
+    fn read_for_node(&self, topic: u8, body: &[u8], reply: Reply<Bytes>) {
         let read = || {
             let snapshot = self.store.snapshot()?;
-            read_requests::answer(&*snapshot, request.topic, &request.body)
+            read_requests::answer(&*snapshot, topic, body)
         };
         match read() {
-            Ok(Some(body)) => request.answer(body),
-            Ok(None) => warn!(topic = request.topic, "malformed request from another node"),
+            Ok(Some(answer)) => reply.send(&answer),
+            Ok(None) => warn!(topic, "malformed request from another node"),
             Err(error) => warn!(%error, "cannot read the rows that another node requested"),
         }
     }
@@ -168,12 +164,14 @@ impl DurableTables {
                 }
             }
             DurableAction::Reply { number, body } => {
-                if let Some(request) = self.node_requests.lock().remove(&number) {
-                    request.answer(body);
+                let reply = self.replies.lock().remove(&number);
+                if let Some(reply) = reply {
+                    reply.send(&body);
                 }
             }
             DurableAction::DropRequest { number } => {
-                drop(self.node_requests.lock().remove(&number))
+                let reply = self.replies.lock().remove(&number);
+                drop(reply);
             }
             DurableAction::Write { intent_number, intent } => {
                 if let Err(error) = self.commit_handle.submit(intent_number, intent) {
@@ -186,7 +184,7 @@ impl DurableTables {
                     let _ = caller.send(answer);
                 }
             }
-            DurableAction::AnnounceNewRows(keys) => self.announce_new_rows(&keys),
+            DurableAction::AnnounceNewRows(keys) => self.announce_arrivals(&keys),
             DurableAction::Log(message) => self.log_message(message),
         }
     }
@@ -199,29 +197,10 @@ impl DurableTables {
         body: Bytes,
         timeout: Duration,
     ) {
-        let answer = match topic {
-            // a change must not be made twice
-            topic::CHANGE => self.cluster.request(to, topic, body, timeout).await,
-            topic::ROWS | topic::KEY_RANGES | topic::DAMAGED_ROW => {
-                self.cluster.request_long_answer(to, topic, body, timeout).await
-            }
-            _ => self.cluster.request_repeatable(to, topic, body, timeout).await,
-        };
+        let service = SERVICES.into_iter().find(|service| service.topic() == topic);
+        let service = service.expect("the core uses only these topics");
+        let answer = self.cluster.call(service.deadline(timeout), to, &body).await;
         self.handle_event(DurableEvent::Answer { request, answer });
-    }
-
-    /// Sends events about the offline messages among rows that have arrived from other
-    /// nodes, so that clients receive those messages. `keys` are the store keys of all new rows.
-    fn announce_new_rows(&self, keys: &[Vec<u8>]) {
-        let keys_of = |table: Table| {
-            let keys = keys.iter().filter_map(|key| key.split_first());
-            keys.filter(move |(prefix, _)| **prefix == table.prefix()).map(|(_, key)| key)
-        };
-        let owner = |key| String::from_utf8_lossy(owner_of(key)).into();
-        let owners: BTreeSet<Box<str>> = keys_of(Table::Offline).map(owner).collect();
-        if !owners.is_empty() {
-            self.cluster.events.send(ClusterEvent::OfflineMessages(owners.into_iter().collect()));
-        }
     }
 
     fn log_message(&self, message: DurableLogMessage) {

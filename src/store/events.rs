@@ -11,12 +11,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::node_request::NodeRequestError;
+use jabiru_cluster::services::CallError;
 
-use crate::Table;
 use crate::change::{ChangeConfirmation, ChangeError, DurableChange};
 use crate::engine::{StoreError, StoredRows};
-use crate::fields::FieldCodec;
 use crate::intent::{Intent, IntentOutcome};
 use crate::schema::TableRegistry;
 
@@ -27,10 +25,6 @@ pub struct DurableSettings {
     pub tombstones_kept: Duration,
     /// The interval at which this node compares its rows with those of each other node.
     pub comparison_interval: Duration,
-    /// The codecs that split row values into fields. There is one for each table whose rows are
-    /// merged field by field. Operators cannot configure this list: it is defined in
-    /// `server/durable_settings.rs`.
-    pub field_codecs: &'static [FieldCodec],
     /// The tables that this program knows.
     pub tables: Arc<TableRegistry>,
 }
@@ -41,7 +35,7 @@ impl Default for DurableSettings {
         Self {
             tombstones_kept,
             comparison_interval: Duration::from_secs(60),
-            field_codecs: &[],
+
             tables: Arc::default(),
         }
     }
@@ -88,7 +82,7 @@ pub enum DurableEvent {
         /// The number of the request in [`DurableAction::SendRequest`].
         request: u64,
         /// The encoded answer, or why there is none.
-        answer: Result<Bytes, NodeRequestError>,
+        answer: Result<Bytes, CallError>,
     },
     /// The commit thread is about to write rows for changes made at this node. Each entry has the
     /// `intent_number` of a [`DurableAction::Write`] and the rows of that intent.
@@ -104,16 +98,6 @@ pub enum DurableEvent {
         /// The key of the row in the store.
         key: Vec<u8>,
     },
-}
-
-/// Whether the rest of the server is notified when the row with the key `stored_key` arrives from
-/// another node ([`DurableAction::AnnounceNewRows`]). That is the case for two kinds of rows:
-///
-/// - Offline messages, which the server then delivers to clients.
-/// - Archived messages. If one arrives late, the server moves it to the end of its archive.
-pub(super) fn is_announced(stored_key: &[u8]) -> bool {
-    let table = stored_key.first().and_then(|prefix| Table::of_prefix(*prefix));
-    matches!(table, Some(Table::Offline | Table::Archive))
 }
 
 /// An action that the state machine requests from `driver`.
@@ -158,10 +142,10 @@ pub enum DurableAction {
         /// The result of the change.
         answer: Result<ChangeConfirmation, ChangeError>,
     },
-    /// Tell other modules about new offline messages and archived messages.
+    /// Tell other modules about new rows.
     ///
     /// Contains the store keys of rows that have arrived from other nodes and are now on the disk.
-    /// The list may include rows that are not messages; `driver` skips those.
+    /// The list may include rows of tables that announce nothing; `arrivals` skips those.
     AnnounceNewRows(Vec<Vec<u8>>),
     /// Write this message to the log.
     Log(DurableLogMessage),

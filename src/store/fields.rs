@@ -3,17 +3,17 @@
 //! only for tables in which the fields of a row are changed independently. In such a table, each
 //! row's value is followed by its **field times**, which say when each field was last written.
 //!
-//! **How to use this for a table.** Describe its values by a [`FieldCodec`] constant and add it to
-//! the list in `server/durable_settings.rs`. Then
+//! **How to use this for a table.** Declare it with the functions of a [`FieldCodec`]
+//! ([`merged_by_fields`](crate::table::DeclaredTable::merged_by_fields)). Then
 //!
-//! - to change an existing row, use `DurableChange::put(..).based_on(base_value)`. `base_value` is
-//!   the value that [`DurableTables::get`](super::DurableTables::get) returned. Only fields that
+//! - to change an existing row, use `TABLE.put(..).based_on(base_value)`. `base_value` is
+//!   the value as it was read. Only fields that
 //!   differ from `base_value` are changed, so concurrent changes to other fields are kept. Omit
 //!   `based_on` only for a new row: without it, the change sets all fields.
 //! - read values with a parser that ignores what follows the value (as `postcard::take_from_bytes`
 //!   does), or extract them with [`without_field_times`].
 //! - if a writer keeps a copy in memory, it must read the row again when
-//!   `DurableTables::write_count_of_owner` has grown: a merge may have changed the row.
+//!   `OwnerRows::write_count` has grown: a merge may have changed the row.
 //!
 //! Older server versions do not know field times. They treat them as a part of the value, and keep
 //! them. When such a version writes a new value, every field gets the row's timestamp as its time.
@@ -34,7 +34,6 @@ use bytes::Bytes;
 use jabiru_cluster::hash::stable_hash;
 use serde::{Deserialize, Serialize};
 
-use crate::Table;
 use crate::clock::hlc_after;
 use crate::incarnation::{change_id_tag, incarnation_tag};
 use crate::row::DurableRow;
@@ -72,8 +71,6 @@ pub type FieldValues = BTreeMap<Vec<u8>, Vec<u8>>;
 /// How the values of a table are split into fields.
 #[derive(Debug, Clone, Copy)]
 pub struct FieldCodec {
-    /// The table whose values are split.
-    pub table: Table,
     /// Splits a value into its fields. If a newer server release has appended unknown bytes to the
     /// value, they must be kept in one of the fields.
     ///

@@ -10,7 +10,7 @@
 
 use jabiru_cluster::hash::stable_hash;
 
-use crate::Table;
+use crate::engine::{StoreError, StoreReader};
 
 /// Number of buckets into which the rows of all tables are divided by a hash of their keys. With a
 /// million rows, each bucket has about 15.
@@ -84,6 +84,18 @@ impl KeySpace {
         (0..=u8::MAX).map(Self).filter(|space| space.has_rows())
     }
 
+    /// The key spaces in which a store has rows, in ascending order.
+    pub(super) fn in_use(reader: &dyn StoreReader) -> Result<Vec<Self>, StoreError> {
+        let (mut spaces, mut from) = (Vec::new(), 0);
+        while let Some((key, _)) = reader.scan(b"", &[from], 1)?.pop()
+            && Self::of(&key).has_rows()
+        {
+            spaces.push(Self::of(&key));
+            from = Self::of(&key).0 + 1;
+        }
+        Ok(spaces)
+    }
+
     /// The key space of a key in the store.
     pub fn of(stored_key: &[u8]) -> Self {
         Self(stored_key.first().copied().unwrap_or(0))
@@ -92,6 +104,11 @@ impl KeySpace {
     /// Whether the keys are those of rows, and not of indexes or other data of the store.
     pub fn has_rows(self) -> bool {
         matches!(self.0, 1..=14 | 64..=191)
+    }
+
+    /// Whether nodes of protocol 3 would drop the rows.
+    pub(super) fn is_further(self) -> bool {
+        self.0 > 14
     }
 
     /// Whether the rows are removed with the account that owns them.
@@ -126,9 +143,9 @@ pub(super) mod split_key {
     }
 }
 
-/// A row's key in the store: the table's prefix, and the row's key in the table.
-pub fn row_key(table: Table, key: &[u8]) -> Vec<u8> {
-    [&[table.prefix()], key].concat()
+/// A row's key in the store: its key space, and the rest.
+pub fn row_key(space: KeySpace, key: &[u8]) -> Vec<u8> {
+    [&[space.0], key].concat()
 }
 
 /// Whether `stored_key` is the key of a row. Its table may be unknown to this program.
@@ -197,7 +214,7 @@ mod tests {
 
     #[test]
     fn keys_are_parsed_as_they_were_built() {
-        let key = row_key(Table::Roster, b"romeo@im\0juliet@im");
+        let key = row_key(KeySpace(2), b"romeo@im\0juliet@im");
         assert!(is_row(&key));
         assert_eq!(parse_index_key(&index_key(&key)), Some(&key[..]));
         assert_eq!(parse_tombstone_key(&tombstone_key(7, &key)), Some((7, &key[..])));

@@ -12,7 +12,10 @@
 //!
 //! `core` and `commit_planner` hold the logic and do no I/O. `driver` and `commit_thread` connect
 //! them to the clock, the cluster and the **store**, which is the key-value database on the local
-//! disk (`engine`). The modules that use a table define the format of its values.
+//! disk (`engine`).
+//!
+//! The modules that use a table declare it (`table`). They read the rows of one owner through a
+//! handle (`owner_rows`), and those of all owners in pages (`table_scan`).
 
 pub mod engine;
 pub mod log;
@@ -39,6 +42,7 @@ pub mod commit_overlay;
 pub mod commit_planner;
 
 mod anti_entropy;
+mod arrivals;
 mod catch_up;
 mod change_replication;
 mod comparison;
@@ -62,6 +66,7 @@ mod table_copy;
 pub mod value_cache;
 mod write_counters;
 
+mod account_rows;
 pub mod backup;
 mod commit_thread;
 mod driver;
@@ -79,14 +84,17 @@ use std::time::Instant;
 use bytes::Bytes;
 use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::node_request::NodeRequest;
+use jabiru_cluster::protocol::{Capability, UpgradePending};
+use jabiru_cluster::services::Reply;
 use jabiru_util::info;
 use jabiru_util::log_rate_limiter::LogRateLimiter;
+use jabiru_util::supervision::is_fault_wanted;
 use jabiru_util::unix_time::now_millis;
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 
+use crate::arrivals::ArrivalListeners;
 use crate::change::{CHANGE_BYTES_MAX, ChangeConfirmation, ChangeError, DurableChange};
 use crate::checksums::BucketChecksums;
 use crate::clock::ClockReading;
@@ -96,110 +104,38 @@ use crate::commit_thread::CommitHandle;
 use crate::core::DurableCore;
 use crate::engine::{KEY_BYTES_MAX, Store, StoreError};
 use crate::events::{DurableEvent, DurableSettings};
-use crate::fields::FieldCodec;
 use crate::layout::{HISTORY_KEY, KeySpace, row_key};
 use crate::row::{DurableRow, RowTimestamp, hlc_from_millis};
 use crate::row_owners::RowOwnerCache;
+use crate::schema::TableRegistry;
 use crate::store_health::StoreHealth;
 
-/// Declares the enum `Table`, and gives each table a prefix: the first byte of its keys in the
-/// store. The prefixes are stored on disk and sent between nodes, so they must never change.
-macro_rules! tables {
-    ($($(#[$doc:meta])* $name:ident = $prefix:literal,)*) => {
-        /// A durable table. Each key in a table begins with the row's owner. If the key has a
-        /// second part, a NUL separates that part from the owner.
-        ///
-        /// The owner is the bare JID of an account or a chat room. In `Nodes` and `Settings`, the
-        /// owner is a name instead, such as the name of a node.
-        #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
-        pub enum Table { $($(#[$doc])* $name,)* }
+/// The key spaces by their former names, for code that does not declare its tables yet.
+pub type Table = KeySpace;
 
-        impl Table {
-            /// All tables.
-            pub const ALL: &'static [Self] = &[$(Self::$name,)*];
-
-            /// The first byte of the table's keys in the store.
-            fn prefix(self) -> u8 {
-                match self { $(Self::$name => $prefix,)* }
-            }
-        }
-    };
+#[expect(non_upper_case_globals, missing_docs, reason = "former variants of an enum")]
+impl KeySpace {
+    pub const Accounts: Self = Self(1);
+    pub const Roster: Self = Self(2);
+    pub const Subscriptions: Self = Self(3);
+    pub const Offline: Self = Self(4);
+    pub const Private: Self = Self(5);
+    pub const Vcard: Self = Self(6);
+    pub const Blocked: Self = Self(7);
+    pub const Last: Self = Self(8);
+    pub const Nodes: Self = Self(9);
+    pub const Settings: Self = Self(10);
+    pub const Pubsub: Self = Self(11);
+    pub const Archive: Self = Self(12);
+    pub const Rooms: Self = Self(13);
+    pub const Push: Self = Self(14);
 }
 
-tables! {
-    /// Local accounts with their credentials.
-    Accounts = 1,
-    /// Roster entries: name and groups of a contact. Key: account, contact's bare JID.
-    Roster = 2,
-    /// Presence subscriptions. Key: account, contact's bare JID.
-    Subscriptions = 3,
-    /// Offline messages. Key: account, time and a random number.
-    Offline = 4,
-    /// Private XML storage (XEP-0049). Key: account, namespace and name of the XML element.
-    Private = 5,
-    /// vCards (XEP-0054). Key: the bare JID of the owner.
-    Vcard = 6,
-    /// Blocked addresses (XEP-0191). Key: account, address.
-    Blocked = 7,
-    /// The last activity and other small data of each account.
-    ///
-    /// The last activity is stored under the account's name. The following data is stored under the
-    /// name plus a suffix:
-    /// - the account's login tokens (XEP-0484),
-    /// - the addresses that the account has written to,
-    /// - the stored answer of an authentication service,
-    /// - the account's credentials for SCRAM-SHA-512.
-    Last = 8,
-    /// The nodes of this cluster by name: members, and nodes that were removed.
-    Nodes = 9,
-    /// Cluster-wide settings, and data of features that have no table of their own, such as API
-    /// tokens and issued certificates. Key: a name that the feature chooses, and for some rows a
-    /// further part.
-    Settings = 10,
-    /// PEP nodes, their items and their subscribers.
-    /// - Key of a PEP node: (account, kind of row, node name).
-    /// - Key of an item: (account, kind of row, node name, item id).
-    /// - Key of a subscriber: (account, kind of row, node name, subscriber's address).
-    Pubsub = 11,
-    /// Data of message archives. The owner of an archive is an account or a chat room.
-    ///
-    /// Most messages are not in this table, but in a separate log (`features::archive::store`). The
-    /// table has three kinds of rows:
-    /// - Archiving preferences. Key: owner.
-    /// - Messages that are not in the log, such as those from backups or from older versions of the
-    ///   server. Key: (owner, position in the archive, random number).
-    /// - Deletion marks, which say that all messages before a given one are deleted. Key: (owner,
-    ///   id of the first message to keep).
-    Archive = 12,
-    /// Persistent chat rooms. Key: the room's address.
-    Rooms = 13,
-    /// Push registrations (XEP-0357). Key: account, address of the push service, and the service's
-    /// pubsub node.
-    Push = 14,
-}
-
-impl Table {
-    fn of_prefix(prefix: u8) -> Option<Self> {
-        Self::ALL.iter().copied().find(|table| table.prefix() == prefix)
-    }
-
-    /// Whether the table's rows belong to accounts, and so are removed when their account is
-    /// removed. Such a table may also have rows of chat rooms. The match has no wildcard arm, so
-    /// that this question must be answered for each new table.
-    pub fn belongs_to_accounts(self) -> bool {
-        match self {
-            Self::Roster
-            | Self::Subscriptions
-            | Self::Offline
-            | Self::Private
-            | Self::Vcard
-            | Self::Blocked
-            | Self::Last
-            | Self::Pubsub
-            | Self::Archive
-            | Self::Push => true,
-            Self::Accounts | Self::Nodes | Self::Settings | Self::Rooms => false,
-        }
+/// Fails if a test wants the reads of this key to fail.
+fn injected_fault(stored_key: &[u8]) -> Result<(), StoreError> {
+    match is_fault_wanted("read", stored_key) {
+        true => Err(StoreError { place: "read".into(), reason: "a test wants it".into() }),
+        false => Ok(()),
     }
 }
 
@@ -233,7 +169,8 @@ pub struct DurableTables {
     weak_self: Weak<Self>,
     cluster: Arc<Cluster>,
     store: Arc<dyn Store>,
-    field_codecs: &'static [FieldCodec],
+    tables: Arc<TableRegistry>,
+    arrival_listeners: ArrivalListeners,
     core: Mutex<DurableCore>,
     checksums: Arc<RwLock<BucketChecksums>>,
     commit_handle: CommitHandle,
@@ -247,7 +184,7 @@ pub struct DurableTables {
     /// Has a single permit, so that only one page of rows is read for other nodes at a time.
     page_permit: Semaphore,
     change_waiters: Mutex<ChangeWaiters>,
-    node_requests: Mutex<HashMap<u64, NodeRequest>>,
+    replies: Mutex<HashMap<u64, Reply<Bytes>>>,
     /// Rate-limits the warning about rows with timestamps in the future: every change from a node
     /// whose clock is wrong contains such rows.
     future_rows_warning: Mutex<LogRateLimiter>,
@@ -286,9 +223,9 @@ impl DurableTables {
     ) -> Result<Arc<Self>, DurableError> {
         let me = cluster.me().clone();
         let (planner, checksums) = CommitPlanner::read(me.id, &*store.snapshot()?)?;
-        let field_codecs = settings.field_codecs;
+        let tables = Arc::clone(&settings.tables);
         let planner =
-            planner.with_field_codecs(field_codecs).with_tombstones_kept(settings.tombstones_kept);
+            planner.with_tables(Arc::clone(&tables)).with_tombstones_kept(settings.tombstones_kept);
         info!(rows = checksums.row_count(), "durable tables are open");
         let history = store.get(HISTORY_KEY)?;
         let at = ClockReading { steady: 0, wall: now_millis() };
@@ -304,7 +241,8 @@ impl DurableTables {
             weak_self: Weak::clone(weak_self),
             cluster,
             store,
-            field_codecs,
+            tables,
+            arrival_listeners: ArrivalListeners::default(),
             core: Mutex::new(core),
             checksums,
             commit_handle,
@@ -315,9 +253,10 @@ impl DurableTables {
             change_permits: Semaphore::new(CHANGES_MAX),
             page_permit: Semaphore::new(1),
             change_waiters: Mutex::default(),
-            node_requests: Mutex::default(),
+            replies: Mutex::default(),
             future_rows_warning: Mutex::default(),
         });
+        durable.serve();
         let weak = Arc::downgrade(&durable);
         commit_thread.start(move |event| {
             weak.upgrade().inspect(|durable| durable.handle_event(event)).is_some()
@@ -366,8 +305,13 @@ impl DurableTables {
         changes: impl Into<Vec<DurableChange>>,
     ) -> Result<ChangeConfirmation, ChangeError> {
         let mut changes = changes.into();
+        if changes.iter().any(|change| change.space().is_further()) {
+            let members = self.cluster.members();
+            let pending = |pending: UpgradePending| ChangeError::Store(pending.to_string());
+            members.require(Capability::FurtherTables).map_err(pending)?;
+        }
         let now = hlc_from_millis(self.cluster_time_millis());
-        changes.iter_mut().for_each(|change| change.record_changed_fields(self.field_codecs, now));
+        changes.iter_mut().for_each(|change| change.record_changed_fields(&self.tables, now));
         let is_key_long = changes.iter().any(|change| change.key_bytes() >= KEY_BYTES_MAX);
         let bytes = |size: fn(&DurableChange) -> usize| changes.iter().map(size).sum::<usize>();
         // field times do not count against the limit, but excluding them is only worth the effort
@@ -385,6 +329,11 @@ impl DurableTables {
         let change_id = self.new_change_id(&changes);
         self.handle_event(DurableEvent::Change { number, change_id, changes });
         receiver.await.unwrap_or_else(|_| Err(stopping()))
+    }
+
+    /// The declarations of all tables that this program knows.
+    pub fn tables(&self) -> &[schema::TableSchema] {
+        self.tables.tables()
     }
 
     /// The cluster that these tables belong to.
@@ -405,7 +354,7 @@ impl DurableTables {
     /// The number of writes to a table on the local disk since this process started. Data read from
     /// the table is current as long as this number stays the same.
     pub fn write_count(&self, table: Table) -> u64 {
-        self.commit_handle.write_counters().of_space(KeySpace(table.prefix()))
+        self.commit_handle.write_counters().of_space(table)
     }
 
     /// Returns a channel that is notified after each commit to the local disk. By then,
@@ -423,9 +372,7 @@ impl DurableTables {
     /// share one counter, so it may also increase when the rows of `owner` have not changed.
     pub fn write_count_of_owner(&self, table: Table, owner: &str) -> u64 {
         let counters = self.commit_handle.write_counters();
-        let count_of = |table: Table, has_key| {
-            counters.of_owner(KeySpace(table.prefix()), owner.as_bytes(), has_key)
-        };
+        let count_of = |table: Table, has_key| counters.of_owner(table, owner.as_bytes(), has_key);
         // the account's own row decides which rows belong to it
         count_of(table, false)
             + if table == Table::Archive { 0 } else { count_of(table, true) }
@@ -459,7 +406,12 @@ impl DurableTables {
         self.row_at(&row_key(table, key))
     }
 
+    fn value_at(&self, stored_key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        Ok(self.row_at(stored_key)?.and_then(|row| row.value))
+    }
+
     fn row_at(&self, key: &[u8]) -> Result<Option<DurableRow>, StoreError> {
+        injected_fault(key)?;
         let Some(stored) = self.store.get(key)? else { return Ok(None) };
         let Some(row) = DurableRow::decode(&stored) else {
             // request an intact copy from the other nodes

@@ -281,13 +281,12 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::Table;
     use crate::fields::{FIELD_TIMES_KEPT_MIN, TIMES_MAX};
     use crate::incarnation::{change_id, removal_change_id};
 
     /// Codec for the values in the tests of this file, which are maps from a name to a text. Each
     /// name, mostly a letter, is a field.
-    const LETTERS: FieldCodec = FieldCodec { table: Table::Rooms, split, join };
+    const LETTERS: FieldCodec = FieldCodec { split, join };
 
     fn split(value: &[u8]) -> Option<FieldValues> {
         postcard::take_from_bytes(value).ok().map(|(parts, _)| parts)

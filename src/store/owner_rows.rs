@@ -31,7 +31,7 @@ pub type Rows<K, V> = Vec<(<K as RowKey>::Parsed, V)>;
 /// All reads fail with a [`StoreError`] if the store cannot be read or a row cannot be decoded.
 #[derive(Debug, Clone)]
 pub struct OwnerRows<'a, O = Owned> {
-    durable: &'a DurableTables,
+    pub(super) durable: &'a DurableTables,
     owner: &'a str,
     kind: PhantomData<O>,
 }

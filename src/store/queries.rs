@@ -10,7 +10,6 @@ use jabiru_cluster::node::NodeId;
 use crate::commit_overlay::damaged_row_error;
 use crate::engine::{StoreError, StoredRows};
 use crate::events::DurableEvent;
-use crate::fields::split_field_times;
 use crate::layout::row_key;
 use crate::owner_rows::Page;
 use crate::row::{DurableRow, millis_from_hlc};
@@ -140,58 +139,6 @@ impl DurableTables {
         }
     }
 
-    /// Returns the keys of the rows in a table that were left behind by a removed account with the
-    /// name `owner`. The current account of that name does not see these rows, so they can be
-    /// deleted.
-    ///
-    /// # Errors
-    /// [`StoreError`].
-    pub fn keys_of_former_account(
-        &self,
-        table: Table,
-        owner: &str,
-    ) -> Result<Vec<Vec<u8>>, StoreError> {
-        let mut owners = RowOwnerCache::default();
-        let mut keys = self.keys_of(table, owner)?;
-        let mut failed = Ok(());
-        keys.retain(|key| {
-            let key = row_key(table, key);
-            let is_former = self.store.get(&key).and_then(|stored| {
-                let Some(row) = stored.and_then(|stored| DurableRow::decode(&stored)) else {
-                    return Ok(false);
-                };
-                Ok(!owners.is_owned(&*self.store, &key, &row)?)
-            });
-            is_former.unwrap_or_else(|error| {
-                failed = Err(error);
-                false
-            })
-        });
-        failed.map(|()| keys)
-    }
-
-    /// Finds accounts that have replaced a removed account of the same name. Examines at most
-    /// `limit` accounts, starting at the key `from`. Returns the keys of the accounts found, and
-    /// the key at which to continue. That key is `None` if there are no more accounts.
-    ///
-    /// # Errors
-    /// [`StoreError`].
-    pub fn recreated_accounts(
-        &self,
-        from: &[u8],
-        limit: usize,
-    ) -> Result<Page<String>, StoreError> {
-        let (rows, next) = self.scan(Table::Accounts, from, limit)?;
-        let is_recreated = |value: &[u8]| {
-            split_field_times(value).1.is_some_and(|times| !times.former_tags.is_empty())
-        };
-        let recreated = rows.into_iter().filter(|(_, value)| is_recreated(value));
-        Ok(Page {
-            rows: recreated.filter_map(|(key, _)| String::from_utf8(key).ok()).collect(),
-            next,
-        })
-    }
-
     /// Finds the tombstones in a table. Examines at most `limit` rows, starting at the key `from`.
     /// Returns the keys of the tombstones, and the key at which to continue. That key is `None` if
     /// there are no more rows.
@@ -241,6 +188,7 @@ impl DurableTables {
         from: &[u8],
         limit: usize,
     ) -> Result<LiveRows, StoreError> {
+        crate::injected_fault(prefix)?;
         let rows = self.store.scan(prefix, from, limit)?;
         let last = rows.last().filter(|_| rows.len() == limit);
         let next = last.map(|(key, _)| [key, &[0][..]].concat());
@@ -266,6 +214,7 @@ impl DurableTables {
         from: &[u8],
         limit: usize,
     ) -> Result<KeyValuePage, StoreError> {
+        crate::injected_fault(&row_key(table, prefix))?;
         let rows = self.store.scan(&row_key(table, prefix), &row_key(table, from), limit)?;
         let next = rows.last().filter(|_| rows.len() == limit);
         let next = next.map(|(key, _)| [key.get(1..).unwrap_or_default(), &[0]].concat());

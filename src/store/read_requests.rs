@@ -23,7 +23,7 @@ const RANGES_PART_BYTES: usize = 512 << 10;
 
 /// Size limit in bytes for the rows of an answer that has more than one row. A row that does not
 /// fit is left for the next answer. An answer at this limit fits into
-/// [`NODE_REQUEST_BYTES_MAX`](jabiru_cluster::node_request::NODE_REQUEST_BYTES_MAX).
+/// [`MESSAGE_BYTES_MAX`](jabiru_cluster::services::MESSAGE_BYTES_MAX).
 const ANSWER_BYTES_MAX: usize = 896 << 10;
 
 /// Number of rows that are read from the store at a time.
@@ -162,12 +162,12 @@ fn rows_in_ranges(
 #[cfg(test)]
 mod tests {
     use jabiru_cluster::node::NodeId;
-    use jabiru_cluster::node_request::NODE_REQUEST_BYTES_MAX;
+    use jabiru_cluster::services::MESSAGE_BYTES_MAX;
 
     use super::*;
-    use crate::Table;
     use crate::engine::memory::MemoryStore;
     use crate::engine::{Store, StoreWrite};
+    use crate::layout::KeySpace;
     use crate::layout::{bucket_of, index_key, row_key};
     use crate::requests::decode;
     use crate::row::{RowTimestamp, hlc_from_millis};
@@ -178,7 +178,7 @@ mod tests {
         let stamp = RowTimestamp::after(None, hlc_from_millis(1), NodeId::new(1, 1));
         let mut buckets: Vec<u16> = Vec::new();
         for user in 0..20 {
-            let key = row_key(Table::Vcard, format!("u{user}@im").as_bytes());
+            let key = row_key(KeySpace(6), format!("u{user}@im").as_bytes());
             let row = DurableRow { stamp, change_id: 1, value: Some(vec![7; 40_000].into()) };
             let puts = [
                 StoreWrite::Put(index_key(&key), vec![]),
@@ -213,7 +213,7 @@ mod tests {
         let store = MemoryStore::default();
         let stamp = RowTimestamp::after(None, hlc_from_millis(1), NodeId::new(1, 1));
         let mut keys: Vec<Vec<u8>> =
-            (0..9).map(|user| row_key(Table::Vcard, format!("u{user}@im").as_bytes())).collect();
+            (0..9).map(|user| row_key(KeySpace(6), format!("u{user}@im").as_bytes())).collect();
         keys.sort_by_key(|key| bucket_of(key));
         for (at, key) in keys.iter().enumerate() {
             let bytes = if at == 4 { 1_000_000 } else { 40_000 };
@@ -251,7 +251,7 @@ mod tests {
             while !ranges.is_empty() {
                 let answer = encode(&KeyRangesRequest { ranges });
                 let answer = answer_of(&store, &answer);
-                assert!(answer.len() <= NODE_REQUEST_BYTES_MAX);
+                assert!(answer.len() <= MESSAGE_BYTES_MAX);
                 let answer: KeyRangesAnswer = decode(&answer).expect("an answer");
                 found.extend(answer.rows.into_iter().map(|(key, _)| key));
                 parts += 1;
@@ -261,15 +261,15 @@ mod tests {
         };
         // a row of the maximum size, among many small ones
         let mut cards: Vec<Vec<u8>> =
-            (0..200).map(|at| put(Table::Vcard, &format!("u{at:03}@im"), 4_000)).collect();
-        cards.push(put(Table::Vcard, "u100@im.org", 700_000));
+            (0..200).map(|at| put(KeySpace(6), &format!("u{at:03}@im"), 4_000)).collect();
+        cards.push(put(KeySpace(6), "u100@im.org", 700_000));
         cards.sort();
-        let contacts = ["a@im\0b@im", "a@im\0c@im"].map(|key| put(Table::Roster, key, 9));
-        put(Table::Roster, "a@im.org\0b@im", 9);
+        let contacts = ["a@im\0b@im", "a@im\0c@im"].map(|key| put(KeySpace(2), key, 9));
+        put(KeySpace(2), "a@im.org\0b@im", 9);
         let (parts, found) = fetch(vec![
-            KeyRange::of_owner(Table::Roster, "a@im"),
-            KeyRange::of_table(Table::Vcard),
-            KeyRange::of_table(Table::Push),
+            KeyRange { from: b"\x02a@im".to_vec(), until: b"\x02a@im\x01".to_vec() },
+            KeyRange::of_space(KeySpace(6)),
+            KeyRange::of_space(KeySpace(14)),
         ]);
         assert_eq!(found, [&contacts[..], &cards].concat());
         assert!(parts >= 3, "{parts}");
@@ -282,11 +282,11 @@ mod tests {
         let store = MemoryStore::default();
         let stamp = RowTimestamp::after(None, hlc_from_millis(1), NodeId::new(1, 1));
         for user in 0..20 {
-            let key = row_key(Table::Vcard, format!("u{user}@im").as_bytes());
+            let key = row_key(KeySpace(6), format!("u{user}@im").as_bytes());
             let row = DurableRow { stamp, change_id: 1, value: Some(vec![7; 1_000].into()) };
             store.write(&[StoreWrite::Put(key, row.encode())]).expect("written");
         }
-        let ranges = vec![KeyRange::of_table(Table::Vcard)];
+        let ranges = vec![KeyRange::of_space(KeySpace(6))];
         let count = |request: &[u8]| {
             let answer: KeyRangesAnswer = decode(&answer_of(&store, request)).expect("an answer");
             answer.rows.len()

@@ -400,14 +400,14 @@ impl DurableCore {
 mod tests {
     use jabiru_cluster::members::{ClusterMember, ClusterMembers};
     use jabiru_cluster::node::{ClusterNode, NodeState};
-    use jabiru_cluster::node_request::NodeRequestError;
+    use jabiru_cluster::services::CallError;
 
     use super::*;
-    use crate::Table;
     use crate::change::DurableChange;
     use crate::checksums::BucketChecksums;
     use crate::events::{DurableEvent, DurableSettings};
     use crate::intent::IntentOutcome;
+    use crate::layout::KeySpace;
     use crate::pending::CallerChange;
     use crate::row::{RowTimestamp, hlc_from_millis};
 
@@ -437,7 +437,7 @@ mod tests {
                 == NodeId::new(1, 0)
         };
         let owner = owner.into_iter().find(is_home).expect("half of them");
-        let changes = vec![DurableChange::put(Table::Vcard, owner.as_bytes(), &b"me"[..])];
+        let changes = vec![DurableChange::put(KeySpace(6), owner.as_bytes(), &b"me"[..])];
         let actions =
             handle_event(&mut core, DurableEvent::Change { number: 7, change_id: 1, changes });
         let [DurableAction::Write { intent_number, .. }] = actions[..] else {
@@ -467,7 +467,7 @@ mod tests {
         let (mut core, request, intent_number) = core_with_replication();
         let full = StoreError { place: "disk".into(), reason: "full".into() };
         let written = if is_written { Ok(IntentOutcome::Changed(vec![])) } else { Err(full) };
-        let answer = if is_answered { Ok(merge_answer()) } else { Err(NodeRequestError::TimedOut) };
+        let answer = if is_answered { Ok(merge_answer()) } else { Err(CallError::TimedOut) };
         let mut events = vec![
             DurableEvent::Answer { request, answer },
             DurableEvent::Written(vec![(intent_number, written)]),
@@ -561,7 +561,7 @@ mod tests {
                     None if *timeout == time => {
                         events.push(DurableEvent::Answer {
                             request: *request,
-                            answer: Err(NodeRequestError::TimedOut),
+                            answer: Err(CallError::TimedOut),
                         });
                     }
                     _ => {}
@@ -636,7 +636,7 @@ mod tests {
         let owner = owner
             .into_iter()
             .find(|owner| core.members.home_node(owner.as_bytes()) == NodeId::new(1, 0));
-        let put = DurableChange::put(Table::Vcard, owner.expect("half of them"), &b"me"[..]);
+        let put = DurableChange::put(KeySpace(6), owner.expect("half of them"), &b"me"[..]);
         let actions = handle_event(
             &mut core,
             DurableEvent::Change { number: 7, change_id: 1, changes: vec![put] },
@@ -661,8 +661,7 @@ mod tests {
             let owner = owners
                 .into_iter()
                 .find(|owner| core.members.home_node(owner.as_bytes()) == core.me);
-            let put =
-                DurableChange::put(Table::Subscriptions, owner.expect("half of them"), &b"to"[..]);
+            let put = DurableChange::put(KeySpace(3), owner.expect("half of them"), &b"to"[..]);
             let put = if is_computed { put.fail_on_conflict() } else { put };
             let actions = handle_event(
                 &mut core,
@@ -690,7 +689,7 @@ mod tests {
     fn ticks_are_frequent_only_while_something_waits() {
         let mut core = core_with([]);
         assert_eq!(core.next_tick(AT), Duration::from_secs(1));
-        let changes = vec![DurableChange::put(Table::Vcard, &b"a@im"[..], &b"me"[..])];
+        let changes = vec![DurableChange::put(KeySpace(6), &b"a@im"[..], &b"me"[..])];
         handle_event(&mut core, DurableEvent::Change { number: 7, change_id: 1, changes });
         assert_eq!(core.next_tick(AT), Duration::from_millis(100), "the disk may not answer");
     }

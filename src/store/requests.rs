@@ -7,14 +7,14 @@
 //! row leaves a marker, called a tombstone.
 
 use bytes::Bytes;
+use jabiru_cluster::services::{Codec, Service};
 use serde::{Deserialize, Serialize};
 
-use crate::Table;
 use crate::change::{ChangeConfirmation, ChangeError, DurableChange};
 use crate::encoded_rows;
 use crate::engine::StoredRows;
 use crate::intent::BucketCursor;
-use crate::layout::row_key;
+use crate::layout::KeySpace;
 use crate::row::RowTimestamp;
 use crate::sync_history::NodeFreshness;
 
@@ -40,10 +40,26 @@ pub mod topic {
     /// some rows. The receiver may be unaware of that, for example if its process was suspended for
     /// a while.
     pub const COMPARE: u8 = 8;
-    /// Request the rows whose keys lie in the given ranges. Older versions of the server do not
-    /// support this request. A node signals its support by including a
-    /// [`StoreSummary`](super::StoreSummary) in its answer to [`GROUP_CHECKSUMS`].
+    /// Request the rows whose keys lie in the given ranges.
     pub const KEY_RANGES: u8 = 9;
+}
+
+/// The service of each [`topic`]. `core` encodes the requests and chooses their deadlines.
+pub(super) const SERVICES: [Service<Bytes, Bytes>; 9] = [
+    // a change must not be made twice
+    service(topic::CHANGE, "change rows"),
+    service(topic::MERGE, "store rows").repeatable(),
+    service(topic::GROUP_CHECKSUMS, "checksums of groups").repeatable(),
+    service(topic::BUCKET_CHECKSUMS, "checksums of buckets").repeatable(),
+    service(topic::ROWS, "rows of buckets").long_answer(),
+    service(topic::FUTURE_ROWS, "rows from the future").repeatable(),
+    service(topic::DAMAGED_ROW, "copy of a damaged row").long_answer(),
+    service(topic::COMPARE, "compare rows").repeatable(),
+    service(topic::KEY_RANGES, "rows of key ranges").long_answer(),
+];
+
+const fn service(topic: u8, name: &'static str) -> Service<Bytes, Bytes> {
+    Service::new(topic, name, Codec::BYTES, Codec::BYTES)
 }
 
 /// Request to change rows of one owner, mostly an account or a chat room ([`topic::CHANGE`]). It is
@@ -128,8 +144,7 @@ pub struct GroupChecksumsAnswer {
     pub groups: Vec<u64>,
 }
 
-/// The size of the answering node's store, appended to the [`GroupChecksumsAnswer`]. Older versions
-/// of the server do not send it, and ignore it if they receive it.
+/// The size of the answering node's store, appended to the [`GroupChecksumsAnswer`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreSummary {
     /// The number of rows of the answering node, including tombstones.
@@ -137,8 +152,7 @@ pub struct StoreSummary {
 }
 
 /// The size of the page of rows that a node requests, appended to a [`BucketRowsRequest`] or a
-/// [`KeyRangesRequest`]. Older versions of the server do not send it, and ignore it if they receive
-/// it.
+/// [`KeyRangesRequest`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PageLimit {
     /// Requested size in bytes. The answer ends as soon as its rows have at least this size.
@@ -220,16 +234,9 @@ pub struct FutureRowsReport {
 }
 
 impl KeyRange {
-    /// All rows of a table.
-    pub fn of_table(table: Table) -> Self {
-        Self { from: vec![table.prefix()], until: vec![table.prefix() + 1] }
-    }
-
-    /// The rows of `owner` in a table.
-    pub fn of_owner(table: Table, owner: &str) -> Self {
-        // in a key, a NUL follows the owner's name
-        let until = [owner.as_bytes(), &[1]].concat();
-        Self { from: row_key(table, owner.as_bytes()), until: row_key(table, &until) }
+    /// All rows of a key space.
+    pub fn of_space(space: KeySpace) -> Self {
+        Self { from: vec![space.0], until: vec![space.0 + 1] }
     }
 }
 
@@ -245,8 +252,7 @@ pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
     postcard::from_bytes(bytes).ok()
 }
 
-/// Decodes a request or an answer, and the optional value that follows it. Older versions of the
-/// server do not append that value; the second part of the result is then `None`.
+/// Decodes a request or an answer, and the optional value that follows it.
 ///
 /// Returns `None` if the request or answer is malformed.
 pub fn decode_with_addition<'a, T: Deserialize<'a>, A: Deserialize<'a>>(

@@ -17,15 +17,17 @@ use bytes::Bytes;
 use jabiru_util::info;
 use tokio::task::JoinSet;
 
-use crate::backup::{BackupError, BackupRow, SHA512_KEYS, TOKEN_IDENTITY, read_backup_file};
+use crate::DurableTables;
+use crate::backup::{BackupError, BackupRow, read_backup_file};
 use crate::change::{ChangeConfirmation, ChangeError, DurableChange, Precondition};
 use crate::engine::StoreError;
 use crate::fields::without_field_times;
+use crate::layout::{KeySpace, owner_in, row_key};
 use crate::merge::restored_value;
-pub use crate::restored_accounts::{AccountLikeness, RowFormats};
+pub use crate::restored_accounts::{AccountLikeness, CompareAccounts};
 use crate::restored_accounts::{RestoredAccounts, is_created_again};
 use crate::row::{DurableRow, hlc_from_millis, millis_from_hlc};
-use crate::{DurableTables, Table, owner_of};
+use crate::schema::{AccountEntries, BackupPolicy};
 
 /// Maximum number of rows that are restored at the same time.
 const PARALLEL_ROWS_MAX: usize = 1_024;
@@ -59,34 +61,14 @@ pub struct RestoreSummary {
     pub other_holders: BTreeSet<String>,
 }
 
-/// If a restore skips `table` by default, returns the label under which
-/// [`RestoreSummary::left_out`] counts the skipped rows. Returns `None` for other tables.
-///
-/// Offline messages are skipped because they may have been delivered since the backup. Some other
-/// tables, such as blocked addresses, are skipped because their rows could bring back what users
-/// have since deleted.
-///
-/// `missing_were_removed` is false if the cluster has lost its data. Outdated rows are then better
-/// than none, so only offline messages are skipped.
-fn skipped_rows_name(table: Table, missing_were_removed: bool) -> Option<&'static str> {
-    match table {
-        Table::Accounts
-        | Table::Roster
-        | Table::Subscriptions
-        | Table::Private
-        | Table::Vcard
-        | Table::Nodes
-        | Table::Settings
-        | Table::Pubsub
-        | Table::Rooms => None,
-        Table::Offline => Some("waiting messages"),
-        Table::Last | Table::Blocked | Table::Archive | Table::Push if !missing_were_removed => {
-            None
-        }
-        Table::Last => Some("last activities"),
-        Table::Blocked => Some("blocked addresses"),
-        Table::Archive => Some("archive entries"),
-        Table::Push => Some("push registrations"),
+/// If a restore skips rows with this policy by default, returns the label under which
+/// [`RestoreSummary::left_out`] counts them. `missing_were_removed` is false if the cluster has lost
+/// its data.
+fn skipped_rows_name(policy: BackupPolicy, missing_were_removed: bool) -> Option<&'static str> {
+    match policy {
+        BackupPolicy::Excluded | BackupPolicy::Restored => None,
+        BackupPolicy::RestoredAfterLoss(name) => missing_were_removed.then_some(name),
+        BackupPolicy::RestoredOnRequest(name) => Some(name),
     }
 }
 
@@ -106,7 +88,7 @@ enum RestoreDecision {
 #[derive(Clone, Copy)]
 struct RestoreContext<'a> {
     options: &'a RestoreOptions,
-    formats: RowFormats,
+    compare_accounts: CompareAccounts,
     /// `false` if the cluster has lost its data since the backup.
     is_same_store: bool,
 }
@@ -125,12 +107,12 @@ impl DurableTables {
         path: PathBuf,
         file: Option<File>,
         mut options: RestoreOptions,
-        formats: RowFormats,
+        compare_accounts: CompareAccounts,
     ) -> Result<RestoreSummary, BackupError> {
         options.everything |= !options.accounts.is_empty();
         for account in &options.accounts {
-            let current = self.get(Table::Accounts, account.as_bytes())?;
-            let likeness = current.map(|row| (formats.compare_accounts)(&row, &row));
+            let current = self.value_at(&row_key(KeySpace::ACCOUNTS, account.as_bytes()))?;
+            let likeness = current.map(|row| compare_accounts(&row, &row));
             if likeness == Some(AccountLikeness::BeingRemoved) {
                 return Err(BackupError::BeingRemoved(account.clone()));
             }
@@ -145,7 +127,7 @@ impl DurableTables {
             let mut is_same_store = Ok(false);
             read_backup_file(&file, &path, |part| {
                 for backup_row in part {
-                    if backup_row.table == Table::Accounts {
+                    if backup_row.space() == KeySpace::ACCOUNTS {
                         unseen.remove(backup_row.owner());
                     }
                     if matches!(is_same_store, Ok(false)) {
@@ -164,28 +146,32 @@ impl DurableTables {
         });
         let mut summary = RestoreSummary::default();
         let mut changes = JoinSet::new();
-        let mut table = Table::Accounts;
+        let mut space = KeySpace::ACCOUNTS;
         let mut accounts = RestoredAccounts::default();
         while let Some((part, is_same_store)) = part_receiver.recv().await {
             for mut backup_row in part {
                 // Before the next table begins, all rows of this one must be on the local disk,
                 // which may get them later than other disks. Otherwise an account's rows could be
                 // restored before the account itself.
-                let is_next = backup_row.table != std::mem::replace(&mut table, backup_row.table);
+                let is_next =
+                    backup_row.space() != std::mem::replace(&mut space, backup_row.space());
                 while changes.len() >= if is_next { 1 } else { PARALLEL_ROWS_MAX } {
                     count_result(changes.join_next().await, &mut summary)?;
                 }
                 if is_next {
                     self.flush().await;
                 }
-                if backup_row.table == Table::Rooms {
-                    backup_row.value = accounts.clean_room(formats, backup_row.value.clone());
-                }
-                let context = RestoreContext { options: &options, formats, is_same_store };
-                let decision = match backup_row.table {
-                    Table::Accounts => self.decide_account(&backup_row, context, &mut accounts)?,
-                    Table::Rooms => self.decide_room(&backup_row, context, &accounts)?,
-                    _ => self.decide_other_row(&backup_row, context, &accounts)?,
+                let table = self.tables.table_of(&backup_row.stored_key);
+                let context = RestoreContext { options: &options, compare_accounts, is_same_store };
+                let decision = match table.and_then(|table| table.account_entries) {
+                    _ if space == KeySpace::ACCOUNTS => {
+                        self.decide_account(&backup_row, context, &mut accounts)?
+                    }
+                    Some(entries) => {
+                        backup_row.value = accounts.clean(entries, backup_row.value.clone());
+                        self.decide_entries(&backup_row, entries, context, &accounts)?
+                    }
+                    None => self.decide_other_row(&backup_row, context, &accounts)?,
                 };
                 match decision {
                     RestoreDecision::Write => {}
@@ -210,13 +196,11 @@ impl DurableTables {
                 }
                 let precondition =
                     if options.overwrite { Precondition::Any } else { Precondition::Absent };
-                let has_fields =
-                    self.field_codecs.iter().any(|codec| codec.table == backup_row.table);
-                let value = match has_fields {
+                let value = match table.is_some_and(|table| table.fields.is_some()) {
                     true => restored_value(backup_row.value, hlc_from_millis(backup_row.time)),
                     false => backup_row.value,
                 };
-                let change = DurableChange::put(backup_row.table, backup_row.key, value)
+                let change = DurableChange::of(backup_row.stored_key, Some(value))
                     .with_precondition(precondition);
                 let durable = Arc::clone(self);
                 changes.spawn(async move { durable.change([change]).await });
@@ -236,7 +220,7 @@ impl DurableTables {
     /// A row that was lost and written again would have a new timestamp. So one match proves that
     /// the cluster has not lost its data, and that missing rows were removed on purpose.
     fn is_same_as_backup(&self, backup_row: &BackupRow) -> Result<bool, StoreError> {
-        let row = self.row(backup_row.table, &backup_row.key)?;
+        let row = self.row_at(&backup_row.stored_key)?;
         Ok(row.is_some_and(|row| {
             row.value.is_some() && millis_from_hlc(row.stamp.time) == backup_row.time
         }))
@@ -247,12 +231,12 @@ impl DurableTables {
     fn decide_account(
         &self,
         backup_row: &BackupRow,
-        RestoreContext { options, formats, is_same_store }: RestoreContext<'_>,
+        RestoreContext { options, compare_accounts, is_same_store }: RestoreContext<'_>,
         accounts: &mut RestoredAccounts,
     ) -> Result<RestoreDecision, StoreError> {
         let name = backup_row.owner();
         let is_named = options.accounts.contains(name);
-        if !is_named && self.has_other_holder(backup_row, formats, is_same_store)? {
+        if !is_named && self.has_other_holder(backup_row, compare_accounts, is_same_store)? {
             accounts.other_holders.insert(name.to_owned());
             return Ok(RestoreDecision::Ignore);
         }
@@ -260,7 +244,7 @@ impl DurableTables {
             true => self.decide_restore(backup_row, options, is_same_store)?,
             false => RestoreDecision::Ignore,
         };
-        let is_missing = self.get(Table::Accounts, &backup_row.key)?.is_none();
+        let is_missing = self.value_at(&backup_row.stored_key)?.is_none();
         if is_named || is_missing && matches!(decision, RestoreDecision::Write) {
             accounts.revived.insert(name.to_owned());
         } else if is_missing {
@@ -269,12 +253,13 @@ impl DurableTables {
         Ok(decision)
     }
 
-    /// A room that stays as it is gets back the affiliations of revived accounts, which their
-    /// removal has taken.
-    fn decide_room(
+    /// A row that stays as it is gets back the entries of revived accounts, which their removal has
+    /// taken.
+    fn decide_entries(
         &self,
         backup_row: &BackupRow,
-        RestoreContext { options, formats, is_same_store }: RestoreContext<'_>,
+        entries: AccountEntries,
+        RestoreContext { options, is_same_store, .. }: RestoreContext<'_>,
         accounts: &RestoredAccounts,
     ) -> Result<RestoreDecision, StoreError> {
         let decision = match options.accounts.is_empty() {
@@ -284,13 +269,16 @@ impl DurableTables {
         if accounts.revived.is_empty() || matches!(decision, RestoreDecision::Write) {
             return Ok(decision);
         }
-        let current = self.get(Table::Rooms, &backup_row.key)?;
+        let current = self.value_at(&backup_row.stored_key)?;
         let current = current.filter(|current| !is_created_again(&backup_row.value, current));
         let edit = current.and_then(|current| {
             let backup = without_field_times(&backup_row.value);
             let is_revived = |account: &str| accounts.revived.contains(account);
-            let room = (formats.room_with)(without_field_times(&current), backup, &is_revived)?;
-            Some(DurableChange::put(Table::Rooms, backup_row.key.clone(), room).based_on(current))
+            let value = (entries.with)(without_field_times(&current), backup, &is_revived)?;
+            Some(
+                DurableChange::of(backup_row.stored_key.clone(), Some(value.into()))
+                    .based_on(current),
+            )
         });
         Ok(edit.map_or(decision, RestoreDecision::Edit))
     }
@@ -298,13 +286,13 @@ impl DurableTables {
     fn decide_other_row(
         &self,
         backup_row: &BackupRow,
-        RestoreContext { options, formats, is_same_store }: RestoreContext<'_>,
+        RestoreContext { options, is_same_store, .. }: RestoreContext<'_>,
         accounts: &RestoredAccounts,
     ) -> Result<RestoreDecision, StoreError> {
         let concerns = |names: &BTreeSet<String>| {
             let is_in = |account: &str| names.contains(account);
             !names.is_empty()
-                && (is_in(backup_row.owner()) || backup_row.grants_to(formats, &is_in))
+                && (is_in(backup_row.owner()) || backup_row.grants_to(&self.tables, &is_in))
         };
         let is_asked_for = options.accounts.is_empty() || concerns(&options.accounts);
         if !is_asked_for || concerns(&accounts.other_holders) {
@@ -329,16 +317,13 @@ impl DurableTables {
         options: &RestoreOptions,
         missing_were_removed: bool,
     ) -> Result<RestoreDecision, StoreError> {
-        // keys for SCRAM-SHA-512 and the subject of tokens belong to the password, which is restored
-        let rest = backup_row.key.get(owner_of(&backup_row.key).len() + 1..);
-        let is_credential = backup_row.table == Table::Last
-            && rest.is_some_and(|rest| rest.starts_with(SHA512_KEYS) || rest == TOKEN_IDENTITY);
-        if let Some(name) = skipped_rows_name(backup_row.table, missing_were_removed)
-            .filter(|_| !options.everything && !is_credential)
+        let policy = self.tables.backup_policy(&backup_row.stored_key);
+        if let Some(name) =
+            skipped_rows_name(policy, missing_were_removed).filter(|_| !options.everything)
         {
             return Ok(RestoreDecision::Skip(name));
         }
-        let row = self.row(backup_row.table, &backup_row.key)?;
+        let row = self.row_at(&backup_row.stored_key)?;
         let is_known = row.is_some();
         if let Some(DurableRow { value: Some(current), .. }) = row {
             let is_same = |current: &Bytes| {
@@ -359,11 +344,11 @@ impl DurableTables {
     /// Whether the row's account has been removed since the backup, even if a new account now has
     /// the same name.
     fn belonged_to_former_account(&self, backup_row: &BackupRow) -> Result<bool, StoreError> {
-        if !backup_row.table.belongs_to_accounts() {
+        if !backup_row.space().belongs_to_accounts() {
             return Ok(false);
         }
-        let owner = owner_of(&backup_row.key);
-        match self.row(Table::Accounts, owner)? {
+        let owner = owner_in(&backup_row.stored_key);
+        match self.row_at(&row_key(KeySpace::ACCOUNTS, owner))? {
             // there never was such an account: the owner is a chat room
             None => return Ok(false),
             Some(row) if row.value.is_none() => return Ok(true),

@@ -5,32 +5,15 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
+use crate::DurableTables;
 use crate::backup::BackupRow;
 use crate::engine::StoreError;
 use crate::fields::{split_field_times, with_field_times_of, without_field_times};
-use crate::{DurableTables, Table, owner_of};
+use crate::layout::{KeySpace, owner_in};
+use crate::schema::{AccountEntries, AccountTest, TableRegistry};
 
-/// A test for the name of an account.
-type AccountTest<'a> = &'a dyn Fn(&str) -> bool;
-
-/// What a restore has to know about values, whose formats other modules define. The functions get
-/// and return values without field times.
-#[derive(Debug, Clone, Copy)]
-pub struct RowFormats {
-    /// Compares the row of an account in the backup with the current one.
-    pub compare_accounts: fn(&[u8], &[u8]) -> AccountLikeness,
-    /// Whether the value of the setting with this key names one of the accounts.
-    pub setting_names: fn(&[u8], &[u8], AccountTest<'_>) -> bool,
-    /// Returns a room without the affiliations of the accounts, or `None` if it has none of them.
-    /// Bans stay.
-    pub room_without: fn(&[u8], AccountTest<'_>) -> Option<Vec<u8>>,
-    /// Returns the current room, which is the first argument, with the affiliations that the
-    /// accounts have in the room of the backup. `None` if it lacks none.
-    pub room_with: RoomMerge,
-}
-
-/// The type of the function that gives accounts their affiliations in a room back.
-type RoomMerge = fn(&[u8], &[u8], AccountTest<'_>) -> Option<Vec<u8>>;
+/// Compares the row of an account in a backup with the current one. Both are without field times.
+pub type CompareAccounts = fn(&[u8], &[u8]) -> AccountLikeness;
 
 /// How the current row of an account compares with that in a backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,13 +44,13 @@ impl RestoredAccounts {
         self.other_holders.contains(account) || self.absent.contains(account)
     }
 
-    /// Takes from a room of the backup the affiliations of accounts that are left out.
-    pub(super) fn clean_room(&self, formats: RowFormats, value: Bytes) -> Bytes {
+    /// Takes from a value of the backup the entries of accounts that are left out.
+    pub(super) fn clean(&self, entries: AccountEntries, value: Bytes) -> Bytes {
         if self.other_holders.is_empty() && self.absent.is_empty() {
             return value;
         }
         let is_left_out = |account: &str| self.is_left_out(account);
-        match (formats.room_without)(without_field_times(&value), &is_left_out) {
+        match (entries.without)(without_field_times(&value), &is_left_out) {
             Some(cleaned) => with_field_times_of(&value, &cleaned),
             None => value,
         }
@@ -77,31 +60,19 @@ impl RestoredAccounts {
 impl BackupRow {
     /// The first part of the key: for most rows an account or a room.
     pub(super) fn owner(&self) -> &str {
-        str::from_utf8(owner_of(&self.key)).unwrap_or_default()
+        str::from_utf8(owner_in(&self.stored_key)).unwrap_or_default()
     }
 
     /// Whether a row of another owner grants something to one of the accounts. Blocks do not.
-    pub(super) fn grants_to(&self, formats: RowFormats, is_account: AccountTest<'_>) -> bool {
-        let mut parts = self.key.split(|byte| *byte == 0).skip(1);
-        let is_named = |part: &[u8]| str::from_utf8(part).is_ok_and(is_account);
-        match self.table {
-            Table::Roster | Table::Subscriptions => parts.any(is_named),
-            // a subscriber
-            Table::Pubsub => parts.next() == Some(&b"s"[..]) && parts.last().is_some_and(is_named),
-            Table::Settings => {
-                parts.any(is_named) || (formats.setting_names)(&self.key, &self.value, is_account)
-            }
-            Table::Accounts
-            | Table::Offline
-            | Table::Private
-            | Table::Vcard
-            | Table::Blocked
-            | Table::Last
-            | Table::Nodes
-            | Table::Archive
-            | Table::Rooms
-            | Table::Push => false,
-        }
+    pub(super) fn grants_to(&self, tables: &TableRegistry, is_account: AccountTest<'_>) -> bool {
+        tables.table_of(&self.stored_key).is_some_and(|table| {
+            let test = table.grants_to.zip(table.split(&self.stored_key));
+            test.is_some_and(|(grants_to, (_, key))| grants_to(key, &self.value, is_account))
+        })
+    }
+
+    pub(super) fn space(&self) -> KeySpace {
+        KeySpace::of(&self.stored_key)
     }
 }
 
@@ -112,13 +83,12 @@ impl DurableTables {
     pub(super) fn has_other_holder(
         &self,
         backup_row: &BackupRow,
-        formats: RowFormats,
+        compare_accounts: CompareAccounts,
         is_same_store: bool,
     ) -> Result<bool, StoreError> {
-        let Some(current) = self.get(Table::Accounts, &backup_row.key)? else { return Ok(false) };
+        let Some(current) = self.value_at(&backup_row.stored_key)? else { return Ok(false) };
         let backup = &backup_row.value;
-        let likeness =
-            (formats.compare_accounts)(without_field_times(backup), without_field_times(&current));
+        let likeness = compare_accounts(without_field_times(backup), without_field_times(&current));
         Ok(match likeness {
             AccountLikeness::BeingRemoved => true,
             // an earlier restore has brought the account back, as a new incarnation

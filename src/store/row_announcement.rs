@@ -1,41 +1,44 @@
-//! Collects the keys of the offline messages and archived messages that this node fetches while it
-//! synchronises its rows with another node (a comparison). When the comparison has ended, the keys
-//! are reported to the rest of the server, which then delivers the messages to clients. If the keys
-//! were reported earlier, clients could get some messages out of order.
+//! Collects the keys of the rows that this node fetches while it synchronises its rows with another
+//! node (a comparison), if their tables announce them (`arrivals`). The keys are reported when the
+//! comparison has ended. If they were reported earlier, clients could get messages out of order.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
-use crate::events::is_announced;
-use crate::{Table, owner_of};
+use crate::schema::{Arrivals, TableRegistry};
 
 /// Approximate maximum memory for the collected keys, in bytes. When it is reached, the keys are
 /// reported without waiting for the end of the comparison. This is an unmeasured default, enough
-/// for the keys of 200,000 archived messages.
+/// for the keys of 100,000 messages.
 const BYTES_MAX: usize = 16 << 20;
 
 /// Approximate number of bytes that a collected key takes in memory in addition to its own length.
-const KEY_OVERHEAD_BYTES: usize = 48;
+const KEY_OVERHEAD_BYTES: usize = 80;
 
-/// The keys of the offline messages and archived messages that have been fetched but not reported
-/// yet.
+/// The rows that have been fetched but not reported yet.
 #[derive(Debug, Default)]
 pub(super) struct RowAnnouncement {
-    keys: BTreeSet<Vec<u8>>,
+    /// One key in the store for each [`announced_key`].
+    keys: BTreeMap<(u8, Vec<u8>), Vec<u8>>,
     bytes: usize,
 }
 
+/// The id of a row's table and what is announced of the row, or `None` if nothing is.
+pub(super) fn announced_key(tables: &TableRegistry, stored_key: &[u8]) -> Option<(u8, Vec<u8>)> {
+    let table = tables.table_of(stored_key)?;
+    let (owner, key) = table.split(stored_key)?;
+    match table.arrivals? {
+        Arrivals::Owners => Some((table.id, owner.to_vec())),
+        Arrivals::Rows => Some((table.id, [owner, &[0], key].concat())),
+    }
+}
+
 impl RowAnnouncement {
-    /// Adds those of `stored_keys` that belong to offline messages or archived messages. Other keys
-    /// are ignored.
-    pub(super) fn add(&mut self, stored_keys: Vec<Vec<u8>>) {
-        for mut key in stored_keys.into_iter().filter(|key| is_announced(key)) {
-            // one key for each account is enough, because a client fetches all of its messages
-            if key.first() == Some(&Table::Offline.prefix()) {
-                let owner_bytes = owner_of(key.get(1..).unwrap_or_default()).len();
-                key.truncate(1 + owner_bytes);
-            }
-            let bytes = key.len() + KEY_OVERHEAD_BYTES;
-            if self.keys.insert(key) {
+    /// Adds those of `stored_keys` whose tables announce them.
+    pub(super) fn add(&mut self, tables: &TableRegistry, stored_keys: Vec<Vec<u8>>) {
+        for key in stored_keys {
+            let Some(announced) = announced_key(tables, &key) else { continue };
+            let bytes = announced.1.len() + key.len() + KEY_OVERHEAD_BYTES;
+            if self.keys.insert(announced, key).is_none() {
                 self.bytes += bytes;
             }
         }
@@ -46,45 +49,57 @@ impl RowAnnouncement {
         self.bytes >= BYTES_MAX
     }
 
-    /// Removes and returns all keys. All offline messages of an account are represented by a single
-    /// key, which consists of the table's prefix and the account's name.
+    /// Removes and returns all keys. If a table announces only owners, each owner has one key.
     pub(super) fn take(&mut self) -> Vec<Vec<u8>> {
-        std::mem::take(self).keys.into_iter().collect()
+        std::mem::take(self).keys.into_values().collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::key_of;
-    use crate::layout::row_key;
+    use crate::table::OwnerTable;
+
+    const SILENT: OwnerTable<str, ()> = OwnerTable::of_accounts(2, "silent");
+    const OWNERS: OwnerTable<str, ()> =
+        OwnerTable::of_accounts(4, "owners").announcing(Arrivals::Owners);
+    const ROWS: OwnerTable<str, ()> =
+        OwnerTable::of_accounts(12, "rows").announcing(Arrivals::Rows);
+
+    fn tables() -> TableRegistry {
+        TableRegistry::new([SILENT.schema(), OWNERS.schema(), ROWS.schema()]).expect("valid")
+    }
 
     #[test]
-    fn announcement_has_one_key_for_the_offline_messages_of_an_account() {
-        let mut announcement = RowAnnouncement::default();
-        let key = |table, owner, rest: &[u8]| row_key(table, &key_of(owner, rest));
-        announcement.add(vec![
-            key(Table::Archive, "a@im", b"2"),
-            key(Table::Offline, "a@im", b"1"),
-            key(Table::Offline, "a@im", b"2"),
-            key(Table::Offline, "b@im", b"1"),
-            key(Table::Roster, "a@im", b"1"),
-        ]);
-        let offline = ["a@im", "b@im"].map(|owner| row_key(Table::Offline, owner.as_bytes()));
-        let archived = [key(Table::Archive, "a@im", b"2")];
-        assert_eq!(announcement.take(), [&offline[..], &archived].concat());
+    fn announcement_has_one_key_for_an_owner_if_rows_are_not_wanted() {
+        let (mut announcement, tables) = (RowAnnouncement::default(), tables());
+        let keys = vec![
+            ROWS.stored_key("a@im", "2"),
+            OWNERS.stored_key("a@im", "1"),
+            OWNERS.stored_key("a@im", "2"),
+            OWNERS.stored_key("b@im", "1"),
+            SILENT.stored_key("a@im", "1"),
+        ];
+        announcement.add(&tables, keys);
+        let taken = announcement.take();
+        let announced: Vec<_> =
+            taken.iter().filter_map(|key| announced_key(&tables, key)).collect();
+        let expected = [(4, &b"a@im"[..]), (4, b"b@im"), (12, b"a@im\x002")];
+        assert_eq!(
+            (taken.len(), announced),
+            (3, expected.map(|(id, key)| (id, key.to_vec())).to_vec())
+        );
         assert!(announcement.take().is_empty());
     }
 
     #[test]
     fn announcement_does_not_grow_without_limit() {
-        let mut announcement = RowAnnouncement::default();
+        let (mut announcement, tables) = (RowAnnouncement::default(), tables());
         let mut count = 0_u64;
         while !announcement.is_full() {
-            let keys = (count..count + 1_000).map(|number| {
-                row_key(Table::Archive, &key_of("romeo@example.org", &number.to_be_bytes()))
-            });
-            announcement.add(keys.collect());
+            let keys = (count..count + 1_000)
+                .map(|number| ROWS.stored_key("romeo@example.org", &number.to_string()));
+            announcement.add(&tables, keys.collect());
             count += 1_000;
         }
         assert!((100_000..1_000_000).contains(&count), "{count}");

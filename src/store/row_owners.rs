@@ -2,13 +2,13 @@
 //! If an account is removed and created again, a node that missed the removal may still have rows
 //! of the former account. The new account must not see these rows.
 
+use crate::DurableTables;
 use crate::change::DurableChange;
 use crate::engine::{StoreError, StoreReader};
 use crate::fields::{FieldTimes, split_field_times};
 use crate::incarnation::{change_id, incarnation_tag, removal_change_id};
 use crate::layout::{KeySpace, owner_in, row_key};
 use crate::row::{DurableRow, hlc_from_millis, millis_from_hlc};
-use crate::{DurableTables, Table};
 
 /// Distinguishes an account from former and later accounts of the same name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,7 +80,7 @@ impl RowOwnerCache {
         owner: &[u8],
     ) -> Result<Option<&FieldTimes>, StoreError> {
         if self.last_account.as_ref().is_none_or(|(name, _)| name != owner) {
-            let times = account_times(reader.get(&row_key(Table::Accounts, owner))?);
+            let times = account_times(reader.get(&row_key(KeySpace::ACCOUNTS, owner))?);
             self.last_account = Some((owner.to_vec(), times));
         }
         Ok(self.last_account.as_ref().and_then(|(_, account)| account.as_ref()))
@@ -102,7 +102,7 @@ impl DurableTables {
     }
 
     pub(super) fn account_times(&self, owner: &[u8]) -> Result<Option<FieldTimes>, StoreError> {
-        Ok(account_times(self.store.get(&row_key(Table::Accounts, owner))?))
+        Ok(account_times(self.store.get(&row_key(KeySpace::ACCOUNTS, owner))?))
     }
 
     /// Chooses the id of a change. The id is stored in every row that the change writes.
@@ -121,10 +121,10 @@ impl DurableTables {
         let random = rand::random();
         let Some(first) = changes.first() else { return random };
         let space = first.space();
-        let has_fields = self.field_codecs.iter().any(|codec| codec.table.prefix() == space.0);
+        let has_fields = self.tables.field_codec(&first.stored_key).is_some();
         let key = match has_fields {
             true => first.stored_key.clone(),
-            false if space.belongs_to_accounts() => row_key(Table::Accounts, first.owner()),
+            false if space.belongs_to_accounts() => row_key(KeySpace::ACCOUNTS, first.owner()),
             false => return random,
         };
         // an account that cannot be read has no known incarnation

@@ -1,6 +1,6 @@
 //! What the store knows about a declared table (`table`), and the registry of all of them.
 
-use crate::fields::FieldValues;
+use crate::fields::FieldCodec;
 use crate::layout::KeySpace;
 use crate::owner_of;
 
@@ -12,8 +12,6 @@ pub type AccountTest<'a> = &'a dyn Fn(&str) -> bool;
 
 /// Whether the row with this key and this value grants something to one of the accounts.
 pub type GrantTest = fn(&[u8], &[u8], AccountTest<'_>) -> bool;
-
-type FieldFunctions = (fn(&[u8]) -> Option<FieldValues>, fn(&FieldValues) -> Option<Vec<u8>>);
 
 /// The declaration of a table, without the types of its keys and values.
 #[derive(Debug, Clone, Copy)]
@@ -31,7 +29,7 @@ pub struct TableSchema {
     /// How a restore changes a value that has entries of several accounts.
     pub account_entries: Option<AccountEntries>,
     /// How a value is split into fields and joined again, if versions are merged field by field.
-    pub fields: Option<FieldFunctions>,
+    pub fields: Option<FieldCodec>,
     /// What is reported of the rows that arrive from other nodes.
     pub arrivals: Option<Arrivals>,
     pub(super) place: Place,
@@ -211,6 +209,16 @@ impl TableRegistry {
     /// All tables.
     pub fn tables(&self) -> &[TableSchema] {
         &self.tables
+    }
+
+    /// How the row with this key in the store is split into fields, if it is merged by them.
+    pub(super) fn field_codec(&self, stored_key: &[u8]) -> Option<&FieldCodec> {
+        self.table_of(stored_key)?.fields.as_ref()
+    }
+
+    /// What backups do with the row with this key in the store. Rows of unknown tables are kept.
+    pub(super) fn backup_policy(&self, stored_key: &[u8]) -> BackupPolicy {
+        self.table_of(stored_key).map_or(BackupPolicy::Restored, |table| table.backup)
     }
 
     /// The table of the row with this key in the store, or `None` if this program does not know

@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 
 use crate::change::DurableChange;
 use crate::engine::StoreError;
-use crate::fields::FieldValues;
+use crate::fields::{FieldCodec, FieldValues};
 use crate::schema::{
     AccountEntries, Arrivals, BackupPolicy, GrantTest, OwnerKind, Place, TableSchema,
     key_names_account,
@@ -145,15 +145,14 @@ impl<O, K: RowKey + ?Sized, V: RowValue> DeclaredTable<O, K, V> {
         Self::of(TableSchema { account_entries: Some(entries), ..self.schema })
     }
 
-    /// Makes nodes merge two versions of a row field by field: see
-    /// [`FieldCodec`](crate::fields::FieldCodec).
+    /// Makes nodes merge two versions of a row field by field: see [`FieldCodec`].
     #[must_use]
     pub const fn merged_by_fields(
         self,
         split: fn(&[u8]) -> Option<FieldValues>,
         join: fn(&FieldValues) -> Option<Vec<u8>>,
     ) -> Self {
-        Self::of(TableSchema { fields: Some((split, join)), ..self.schema })
+        Self::of(TableSchema { fields: Some(FieldCodec { split, join }), ..self.schema })
     }
 
     /// Makes the store report the rows that arrive from other nodes.

@@ -7,8 +7,7 @@
 //! changed in the meantime. That comparison finds every row that the copy has missed, so an
 //! interrupted copy can safely continue from a different node.
 
-use crate::Table;
-use crate::layout::BUCKETS;
+use crate::layout::{BUCKETS, KeySpace};
 use crate::requests::{KeyRange, StoreSummary};
 
 /// Threshold for copying whole tables from another node. With the value 4, tables are copied only
@@ -29,9 +28,9 @@ pub(super) struct TableCopy {
 impl Default for TableCopy {
     fn default() -> Self {
         // first the tables that are needed to serve any account
-        let (of_accounts, others): (Vec<Table>, Vec<Table>) =
-            Table::ALL.iter().partition(|table| table.belongs_to_accounts());
-        Self { rest: others.into_iter().chain(of_accounts).map(KeyRange::of_table).collect() }
+        let (of_accounts, others): (Vec<KeySpace>, Vec<KeySpace>) =
+            KeySpace::all().partition(|space| space.belongs_to_accounts());
+        Self { rest: others.into_iter().chain(of_accounts).map(KeyRange::of_space).collect() }
     }
 }
 
@@ -40,7 +39,6 @@ impl TableCopy {
     /// Returns `None` in these cases:
     /// - Everything has been copied already.
     /// - Fetching only the differing buckets is faster.
-    /// - The other node's version does not support copying (`peer` is `None`).
     ///
     /// `own_rows` is the number of rows on this node. `peer` is the size of the other node's store.
     /// `differing_buckets` is the number of buckets that differ between the two nodes.
@@ -78,9 +76,8 @@ mod tests {
         assert!(is_copied(&copy, 1, peer(3), 2));
         assert!(!is_copied(&copy, 900_000, peer(1_000_000), 5_000), "few rows differ");
         assert!(!is_copied(&copy, 1_000_000, peer(3), BUCKETS), "the other node lacks rows");
-        assert!(!is_copied(&copy, 0, None, BUCKETS), "an older version");
         let ranges = copy.ranges_to_copy(0, peer(9), 9).expect("all tables");
-        assert_eq!(ranges.len(), Table::ALL.len());
+        assert_eq!(ranges.len(), KeySpace::all().count());
         copy.record_copied(ranges[5..].to_vec());
         assert_eq!(copy.ranges_to_copy(5, peer(9), 9).as_deref(), Some(&ranges[5..]), "continued");
         copy.record_copied(Vec::new());

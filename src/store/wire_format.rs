@@ -9,10 +9,9 @@ use jabiru_cluster::node::NodeId;
 use jabiru_util::wire_format::WireFormatTest;
 use serde::{Deserialize, Serialize};
 
-use crate::Table;
 use crate::change::{ChangeConfirmation, ChangeError, DurableChange, Precondition};
 use crate::checksums::{ChecksumDelta, row_hash};
-use crate::layout;
+use crate::layout::{self, KeySpace};
 use crate::node_registry::{NodeRow, Removal};
 use crate::requests::{
     BucketChecksumsAnswer, BucketChecksumsRequest, BucketRowsAnswer, BucketRowsRequest,
@@ -24,6 +23,24 @@ use crate::row::{DurableRow, RowTimestamp};
 use crate::sync_history::{Downtime, FreshnessRank, NodeFreshness, SyncHistory};
 
 const FILE: &str = "durable";
+
+/// The names that the first 14 key spaces have in that file.
+pub(super) const SPACE_NAMES: [&str; 14] = [
+    "Accounts",
+    "Roster",
+    "Subscriptions",
+    "Offline",
+    "Private",
+    "Vcard",
+    "Blocked",
+    "Last",
+    "Nodes",
+    "Settings",
+    "Pubsub",
+    "Archive",
+    "Rooms",
+    "Push",
+];
 
 const NODE: NodeId = NodeId { generation: 0x0102_0304_0506_0708, random: 0x1112_1314_1516_1718 };
 const STAMP: RowTimestamp = RowTimestamp { time: 1_790_000_000_000 << 16, node: NODE };
@@ -50,11 +67,12 @@ fn stored_rows_keep_their_format() {
     let removed = DurableRow { value: None, ..row.clone() };
     format_test.check_codec("a row", &row, DurableRow::encode, DurableRow::decode);
     format_test.check_codec("a removed row", &removed, DurableRow::encode, DurableRow::decode);
-    for table in Table::ALL {
-        format_test.check_encoding(&format!("key in {table:?}"), &layout::row_key(*table, KEY));
-        let written = |table: &Table| postcard::to_stdvec(table).expect("plain");
-        format_test
-            .check_codec(&format!("{table:?} in a change"), table, written, |bytes| decode(bytes));
+    for (space, name) in (1..).map(KeySpace).zip(SPACE_NAMES) {
+        let change = DurableChange::remove(space, KEY);
+        format_test.check_encoding(&format!("key in {name}"), change.stored_key());
+        let written = encode(&change);
+        format_test.check_encoding(&format!("{name} in a change"), &written[..1]);
+        assert_eq!(decode(&written), Some(change));
     }
     format_test.finish();
 }
@@ -62,7 +80,7 @@ fn stored_rows_keep_their_format() {
 #[test]
 fn store_layout_stays_the_same() {
     let mut format_test = WireFormatTest::load(FILE, "layout");
-    let key = layout::row_key(Table::Vcard, KEY);
+    let key = layout::row_key(KeySpace(6), KEY);
     format_test.check_encoding("index", &layout::index_key(&key));
     format_test.check_encoding("tombstone", &layout::tombstone_key(STAMP.time, &key));
     format_test.check_encoding("sums", &layout::checksums_key(200));
@@ -102,9 +120,9 @@ fn messages_about_rows_keep_their_format() {
     let rows = vec![(KEY.to_vec(), b"stored".to_vec())];
     let future_rows = vec![(KEY.to_vec(), STAMP)];
     let changes = vec![
-        DurableChange::put(Table::Accounts, KEY, "value"),
-        DurableChange::put(Table::Roster, KEY, "value").with_precondition(Precondition::Absent),
-        DurableChange::remove(Table::Offline, KEY).with_precondition(Precondition::Present),
+        DurableChange::put(KeySpace::ACCOUNTS, KEY, "value"),
+        DurableChange::put(KeySpace(2), KEY, "value").with_precondition(Precondition::Absent),
+        DurableChange::remove(KeySpace(4), KEY).with_precondition(Precondition::Present),
     ];
     check_message(
         &mut format_test,

@@ -116,8 +116,14 @@ fn message(payload: &(dyn Any + Send)) -> &str {
 /// environment variable `JABIRU_FAULT` to `PLACE:WORD:COUNT`. A call matches if `place` is `PLACE`
 /// and `bytes` contains `WORD`. The first `COUNT` matching calls panic. All other calls, and all
 /// calls in release builds, do nothing.
-#[cfg(debug_assertions)]
+#[inline]
 pub fn fault(place: &str, bytes: &[u8]) {
+    assert!(!is_fault_wanted(place, bytes), "a test wants it at {place}");
+}
+
+/// Whether [`fault`] would panic, for a caller that injects an error instead.
+#[cfg(debug_assertions)]
+pub fn is_fault_wanted(place: &str, bytes: &[u8]) -> bool {
     use std::sync::atomic::{AtomicU32, Ordering};
     static WANTED: LazyLock<Option<(String, String, AtomicU32)>> = LazyLock::new(|| {
         let text = std::env::var("JABIRU_FAULT").ok()?;
@@ -125,20 +131,19 @@ pub fn fault(place: &str, bytes: &[u8]) {
         let (place, word) = (fields.next()?, fields.next()?);
         Some((place, word, AtomicU32::new(fields.next()?.parse().ok()?)))
     });
-    let Some((wanted, word, count)) = &*WANTED else { return };
+    let Some((wanted, word, count)) = &*WANTED else { return false };
     let less = |count: u32| count.checked_sub(1);
-    if wanted == place
+    wanted == place
         && memchr::memmem::find(bytes, word.as_bytes()).is_some()
         && count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok()
-    {
-        panic!("a test wants it at {place}");
-    }
 }
 
-/// Does nothing: only debug builds can panic on purpose.
+/// Only debug builds can fail on purpose.
 #[cfg(not(debug_assertions))]
 #[inline(always)]
-pub fn fault(_: &str, _: &[u8]) {}
+pub fn is_fault_wanted(_: &str, _: &[u8]) -> bool {
+    false
+}
 
 #[cfg(test)]
 mod tests {

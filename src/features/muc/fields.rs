@@ -3,7 +3,6 @@
 
 use bytes::Bytes;
 use jabiru_cluster::hash::stable_hash;
-use jabiru_store::Table;
 use jabiru_store::fields::{FieldCodec, FieldValues};
 use jabiru_store::table::OwnerTable;
 use serde::{Deserialize, Serialize};
@@ -19,7 +18,7 @@ pub const ROOMS: OwnerTable<(), Bytes> =
     OwnerTable::of_names(13, "rooms").merged_by_fields(split, join);
 
 /// How a row of the table of rooms is split into fields, and joined again.
-pub const FIELDS: FieldCodec = FieldCodec { table: Table::Rooms, split, join };
+pub const FIELDS: FieldCodec = FieldCodec { split, join };
 
 const SUBJECT: &[u8] = b"subject";
 

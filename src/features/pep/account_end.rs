@@ -10,7 +10,7 @@ use jabiru_router::extension::{Modules, RouterHandle};
 use jabiru_router::im::roster_admin;
 use jabiru_session_manager::access_model::AccessModel;
 use jabiru_session_manager::contact::RosterItem;
-use jabiru_store::Table;
+use jabiru_session_manager::contacts::ROSTER;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_xmpp::jid::BareJid;
@@ -93,7 +93,7 @@ fn find_access(
             found.push((subscriber.bare(), Access::Subscription(node)));
         }
     }
-    for reader in ended.named_in(modules, Table::Roster, account)? {
+    for reader in ended.named_in(modules, &ROSTER, account)? {
         let item = modules.contacts.own_contact(account, &reader)?.item;
         let Some(mut item) = item.filter(|item| !item.groups.is_empty()) else { continue };
         let count = item.groups.len();

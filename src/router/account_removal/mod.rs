@@ -18,7 +18,6 @@ use jabiru_session_manager::account_commands::AccountCommandError;
 use jabiru_session_manager::accounts::removed_names::RemovedName;
 use jabiru_session_manager::accounts::{AccountPage, AccountStore};
 use jabiru_session_manager::sessions::bound_at;
-use jabiru_store::Table;
 use jabiru_store::change::{
     CHANGE_BYTES_MAX, ChangeConfirmation, ChangeError, DurableChange, Precondition,
 };
@@ -377,16 +376,13 @@ impl AccountRemoval {
         // offline messages are removed separately, because some may be on their way to a session
         self.modules.offline.clear(account).await?;
         let (mut batches, mut bytes) = (Vec::<Vec<DurableChange>>::new(), 0);
-        for table in Table::ALL.iter().copied().filter(|table| table.belongs_to_accounts()) {
-            for key in self.modules.durable.keys_of(table, account.as_str())? {
-                bytes += key.len();
-                let change = DurableChange::remove(table, key);
-                match batches.last_mut().filter(|_| bytes <= REMOVED_BYTES_MAX) {
-                    Some(batch) => batch.push(change),
-                    None => {
-                        batches.push(vec![change]);
-                        bytes = 0;
-                    }
+        for change in self.modules.durable.load(account.as_str()).await?.removals()? {
+            bytes += change.key_bytes();
+            match batches.last_mut().filter(|_| bytes <= REMOVED_BYTES_MAX) {
+                Some(batch) => batch.push(change),
+                None => {
+                    batches.push(vec![change]);
+                    bytes = 0;
                 }
             }
         }
@@ -493,8 +489,10 @@ impl AccountRemoval {
                 for_each_caught(&sessions, |session| {
                     let (account, bound_millis) =
                         (session.jid.bare(), bound_at(session.row().bound));
-                    let incarnation =
-                        this.modules.accounts.incarnation(&account).unwrap_or_default();
+                    // the next round checks a session whose account cannot be read
+                    let Ok(incarnation) = this.modules.accounts.incarnation(&account) else {
+                        return;
+                    };
                     if belongs_to_former_account(session.incarnation, bound_millis, incarnation) {
                         info!(%account, "closing a session: its account was deleted and created again");
                         let reason = "the account was removed";
@@ -612,37 +610,29 @@ impl AccountRemoval {
 
     async fn delete_former_data(&self, account: &BareJid) -> Result<usize, ChangeError> {
         let mut count = 0;
-        for table in Table::ALL.iter().copied().filter(|table| table.belongs_to_accounts()) {
-            for key in self.modules.durable.keys_of_former_account(table, account.as_str())? {
-                // the change is refused if the current account has a row with this key by now
-                let change =
-                    DurableChange::remove(table, key).with_precondition(Precondition::Absent);
-                match self.modules.durable.change([change]).await {
-                    Ok(_) => count += 1,
-                    Err(ChangeError::Exists) => {}
-                    Err(error) => return Err(error),
-                }
+        let durable = &self.modules.durable;
+        for change in durable.load(account.as_str()).await?.removals_of_former_accounts()? {
+            // the change is refused if the current account has a row with this key by now
+            match durable.change([change.with_precondition(Precondition::Absent)]).await {
+                Ok(_) => count += 1,
+                Err(ChangeError::Exists) => {}
+                Err(error) => return Err(error),
             }
         }
         Ok(count)
     }
 
     fn has_former_rows(&self, account: &BareJid) -> Result<bool, StoreError> {
-        for table in Table::ALL.iter().copied().filter(|table| table.belongs_to_accounts()) {
-            if !self.modules.durable.keys_of_former_account(table, account.as_str())?.is_empty() {
-                return Ok(true);
-            }
-        }
-        Ok(false)
+        Ok(!self
+            .modules
+            .durable
+            .loaded(account.as_str())?
+            .removals_of_former_accounts()?
+            .is_empty())
     }
 
     fn has_account_rows(&self, account: &BareJid) -> Result<bool, StoreError> {
-        for table in Table::ALL.iter().copied().filter(|table| table.belongs_to_accounts()) {
-            if !self.modules.durable.keys_of(table, account.as_str())?.is_empty() {
-                return Ok(true);
-            }
-        }
-        Ok(false)
+        Ok(!self.modules.durable.loaded(account.as_str())?.removals()?.is_empty())
     }
 }
 

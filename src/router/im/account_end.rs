@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use jabiru_session_manager::contact::ContactSubscription;
-use jabiru_store::Table;
+use jabiru_session_manager::contacts::SUBSCRIPTIONS;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_xmpp::jid::BareJid;
@@ -109,7 +109,7 @@ fn ended_contacts(
     account: &BareJid,
 ) -> Result<Vec<BareJid>, StoreError> {
     let mut contacts = Vec::new();
-    for contact in ended.named_in(modules, Table::Subscriptions, account)? {
+    for contact in ended.named_in(modules, &SUBSCRIPTIONS, account)? {
         let subscription = modules.contacts.own_contact(account, &contact)?.subscription;
         if subscription != ContactSubscription::default() {
             contacts.push(contact);

@@ -29,7 +29,7 @@ impl Presence {
         let (last_activity, account) =
             (LastActivity::now(stanza.and_then(status)), account.clone());
         spawn(async move {
-            if !this.router.account_exists(&account.clone().into()) {
+            if this.modules.accounts.exists(&account) != Ok(true) {
                 return;
             }
             if let Err(error) = this.modules.last_activity.note(&account, &last_activity).await {

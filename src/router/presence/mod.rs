@@ -73,7 +73,10 @@ impl Presence {
         let account = session.jid.bare();
         let completed = self.router.local_router.complete_presence(&account, stanza);
         let stanza = &*completed;
-        let contacts = self.contacts(&account);
+        let contacts = match self.modules.contacts.try_presence_contacts(&account) {
+            Ok(contacts) => contacts,
+            Err(error) => return self.router.bounce(stanza, error.into()),
+        };
         let before = session.row().priority;
         let starts_receiving = priority >= 0 && before.is_none_or(|before| before < 0);
         // new messages wait until the stored ones are fetched; the hold begins before other users
@@ -169,7 +172,7 @@ impl Presence {
     /// in its roster are left out, because they have been informed already (see `account_removal`).
     fn unavailable_recipients(&self, session: &BoundSession, account: &BareJid) -> Vec<BareJid> {
         let mut contacts = self.contacts(account);
-        if !self.router.account_exists(&account.clone().into()) {
+        if self.modules.accounts.exists(account) == Ok(false) {
             contacts.own = Arc::from([]);
         }
         let mut recipients = self.watchers(account, &contacts);

@@ -78,7 +78,12 @@ impl Presence {
     pub(crate) fn answer_probe(&self, stanza: &Stanza) {
         let (Some(viewer), Some(to)) = (&stanza.from, &stanza.to) else { return };
         let account = to.bare();
-        if !self.modules.may_see(&account, viewer) {
+        let may_see = match self.modules.may_see(&account, viewer) {
+            Ok(may_see) => may_see,
+            // a refusal would end the subscription
+            Err(error) => return self.router.bounce(stanza, error.into()),
+        };
+        if !may_see {
             let (from, to) = (account.into(), viewer.bare().into());
             let refusal = presence::empty_presence(PresenceType::Unsubscribed, from, Some(to));
             return self.router.route_with(refusal, RouteContext::default());
@@ -155,7 +160,7 @@ impl Presence {
     pub(crate) fn answer_probe_here(&self, viewer: &Jid, addresses: &[Jid]) {
         for address in addresses {
             let account = address.bare();
-            if !self.modules.may_see(&account, viewer) {
+            if self.modules.may_see(&account, viewer) != Ok(true) {
                 continue;
             }
             for session in self.modules.sessions.local_sessions(&account) {

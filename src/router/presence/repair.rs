@@ -204,7 +204,7 @@ impl Presence {
             let to = Jid::from(viewer.bare());
             let copy = Stanza { to: Some(to.clone()), ..last.clone() };
             // the account may no longer be a contact
-            if !self.modules.may_see(&own_account, &to)
+            if self.modules.may_see(&own_account, &to) != Ok(true)
                 || self.router.local_router.filter_sent(&copy) != HookVerdict::Pass
             {
                 continue;

@@ -17,12 +17,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use jabiru::store::Table;
 use jabiru::store::change::{ChangeConfirmation, ChangeError, DurableChange};
 use jabiru::store::checksums::{BucketChecksums, ChecksumDelta, row_hash};
 use jabiru::store::engine::StoreWrite;
 use jabiru::store::layout::bucket_of;
-use jabiru::store::layout::{TOMBSTONES_PREFIX, is_row, parse_tombstone_key, row_key};
+use jabiru::store::layout::{TOMBSTONES_PREFIX, is_row, parse_tombstone_key};
 use jabiru::store::row::{DurableRow, RowTimestamp, millis_from_hlc};
 
 use super::disk::Disk;
@@ -79,9 +78,7 @@ impl Record {
     ) {
         self.log(now, format!("change {number} at n{slot}: {changes:?}"));
         let rows = changes.iter().zip(0..).map(|(change, at)| {
-            let (table, key, is_removal) = change.summary();
-            assert_eq!(table, Table::Roster);
-            (row_key(table, key), change_id.wrapping_add(at), is_removal)
+            (change.stored_key().to_vec(), change_id.wrapping_add(at), change.value().is_none())
         });
         let change = ChangeRecord { begun: now, rows: rows.collect(), done: None };
         self.numbers.extend(change.rows.iter().map(|(_, change_id, _)| (*change_id, number)));

@@ -7,19 +7,23 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use jabiru::cluster::node::NodeId;
-use jabiru::store::Table;
 use jabiru::store::change::{DurableChange, Precondition};
 use jabiru::store::commit_planner::CommitPlanner;
-use jabiru::store::fields::{FieldCodec, FieldValues, without_field_times};
+use jabiru::store::fields::{FieldValues, without_field_times};
 use jabiru::store::intent::{Intent, IntentOutcome};
-use jabiru::store::layout::row_key;
+use jabiru::store::layout::{KeySpace, row_key};
 use jabiru::store::row::{DurableRow, hlc_from_millis};
+use jabiru::store::schema::TableRegistry;
+use jabiru::store::table::OwnerTable;
 
 use super::disk::Disk;
 use super::world::{Slot, Time};
 
 /// The value of a row is a map, and each of its entries is a field.
-pub const FIELDS: &[FieldCodec] = &[FieldCodec { table: Table::Rooms, split, join }];
+pub fn tables() -> std::sync::Arc<TableRegistry> {
+    let table = OwnerTable::<(), ()>::of_names(13, "edited").merged_by_fields(split, join);
+    TableRegistry::new([table.schema()]).expect("valid").into()
+}
 
 /// Number of rows. All nodes have them from the beginning.
 const ROWS: u64 = 2;
@@ -44,11 +48,11 @@ pub fn disk(begin: Time) -> Disk {
     let mut disk = Disk::default();
     let (planner, checksums) = CommitPlanner::read(NodeId::new(0, 0), &disk).expect("empty");
     let value = join(&FieldValues::new()).expect("encodable");
-    let put = |row| DurableChange::put(Table::Rooms, key(row), value.clone());
+    let put = |row| DurableChange::put(KeySpace(13), key(row), value.clone());
     let changes = (0..ROWS).map(put).collect();
     let intent = Intent::Change { change_id: 1, time_min: hlc_from_millis(begin), changes };
     let plan =
-        planner.with_field_codecs(FIELDS).plan(&disk, &checksums, vec![intent]).expect("planned");
+        planner.with_tables(tables()).plan(&disk, &checksums, vec![intent]).expect("planned");
     assert!(matches!(plan.outcomes[..], [IntentOutcome::Changed(_)]));
     disk.write(&plan.writes);
     disk
@@ -56,7 +60,7 @@ pub fn disk(begin: Time) -> Disk {
 
 /// The value of a row on a disk, and its fields.
 fn parts(disk: &Disk, row: u64) -> Option<(Bytes, FieldValues)> {
-    let stored = disk.rows.get(&row_key(Table::Rooms, key(row).as_bytes()))?;
+    let stored = disk.rows.get(&row_key(KeySpace(13), key(row).as_bytes()))?;
     let value = DurableRow::decode(stored)?.value?;
     let parts = split(without_field_times(&value))?;
     Some((value, parts))
@@ -89,8 +93,8 @@ impl Edits {
         let (read, mut new) = parts(disk, row).expect("every disk has the row");
         new.insert(name.into(), number.to_string().into_bytes());
         let new = join(&new).expect("encodable");
-        let mut change = DurableChange::put(Table::Rooms, key(row), new).based_on(read);
-        change.record_changed_fields(FIELDS, hlc_from_millis(wall));
+        let mut change = DurableChange::put(KeySpace(13), key(row), new).based_on(read);
+        change.record_changed_fields(&tables(), hlc_from_millis(wall));
         self.0.insert(number, Edit { begun: now, row, name, done: None });
         change.with_precondition(Precondition::Present)
     }

@@ -9,8 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use jabiru::cluster::members::{ClusterMember, ClusterMembers};
 use jabiru::cluster::node::{ClusterNode, NodeId, NodeState};
-use jabiru::cluster::node_request::NodeRequestError;
-use jabiru::store::Table;
+use jabiru::cluster::services::CallError;
 use jabiru::store::change::{DurableChange, Precondition};
 use jabiru::store::checksums::BucketChecksums;
 use jabiru::store::clock::ClockReading;
@@ -20,6 +19,7 @@ use jabiru::store::engine::{StoreError, StoreReader};
 use jabiru::store::events::{DurableAction, DurableEvent, DurableLogMessage, DurableSettings};
 use jabiru::store::intent::Intent;
 use jabiru::store::layout::HISTORY_KEY;
+use jabiru::store::layout::KeySpace;
 use jabiru::store::read_requests;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -28,6 +28,9 @@ use rand::{Rng, SeedableRng};
 use super::checks::Record;
 use super::disk::Disk;
 use super::edits::{self, Edits};
+
+/// The key space of the changed rows. No node has a table for it, so they only keep and pass them on.
+const UNKNOWN_TABLE: KeySpace = KeySpace(64);
 
 /// Milliseconds since the beginning of the run.
 pub type Time = u64;
@@ -59,7 +62,7 @@ enum Event {
     Response {
         to: (NodeId, Slot),
         request: u64,
-        answer: Result<Bytes, NodeRequestError>,
+        answer: Result<Bytes, CallError>,
     },
     /// The disk has written and synced a commit.
     Committed(NodeId, Slot),
@@ -285,7 +288,8 @@ impl World {
         let core = DurableCore::new(name, Arc::clone(&members), settings, history.as_deref(), at);
         let (planner, checksums) = CommitPlanner::read(id, &host.disk).expect("readable");
         let knows_fields = self.old_nodes.is_some_and(|old| slot >= old);
-        let planner = planner.with_field_codecs(if knows_fields { edits::FIELDS } else { &[] });
+        let planner =
+            planner.with_tables(if knows_fields { edits::tables() } else { Arc::default() });
         host.incarnation = Some(Incarnation {
             id,
             started: self.now,
@@ -427,7 +431,7 @@ impl World {
         for request in gone {
             self.schedule(
                 0,
-                Event::Response { to: me, request, answer: Err(NodeRequestError::Unreachable) },
+                Event::Response { to: me, request, answer: Err(CallError::Unreachable) },
             );
         }
     }
@@ -491,8 +495,8 @@ impl World {
                 let key = format!("{owner}\0{row}");
                 let value = format!("{number}").into_bytes();
                 let change = match self.random.random_range(0..10) {
-                    0..6 => DurableChange::put(Table::Roster, key, value),
-                    _ => DurableChange::remove(Table::Roster, key),
+                    0..6 => DurableChange::put(UNKNOWN_TABLE, key, value),
+                    _ => DurableChange::remove(UNKNOWN_TABLE, key),
                 };
                 let expect = [
                     Precondition::Any,
@@ -523,7 +527,7 @@ impl World {
         }
         let (change_id, number) = (self.random.random(), self.record.next_change());
         let changes =
-            vec![DurableChange::put(Table::Roster, key, format!("{number}").into_bytes())];
+            vec![DurableChange::put(UNKNOWN_TABLE, key, format!("{number}").into_bytes())];
         self.record.begun(self.now, number, change_id, slot, &changes);
         self.step_core(slot, DurableEvent::Change { number, change_id, changes });
     }
@@ -564,13 +568,13 @@ impl World {
             DurableAction::SendRequest { request, to, topic, body, timeout } => {
                 incarnation.waiting.insert(request, to);
                 let Some((other, _)) = incarnation.view.get(&to).copied() else {
-                    let answer = Err(NodeRequestError::Unreachable);
+                    let answer = Err(CallError::Unreachable);
                     return self.schedule(0, Event::Response { to: me, request, answer });
                 };
                 let timeout = timeout.as_millis() as Time;
                 self.schedule(
                     timeout,
-                    Event::Response { to: me, request, answer: Err(NodeRequestError::TimedOut) },
+                    Event::Response { to: me, request, answer: Err(CallError::TimedOut) },
                 );
                 if self.reaches(slot, other) {
                     let after = self.random.random_range(0..20);

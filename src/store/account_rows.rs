@@ -1,0 +1,87 @@
+//! Finds what has to be deleted of a removed account: its rows in all tables of accounts, also in
+//! those that this program does not know, and the rows of former accounts of the same name.
+
+use crate::DurableTables;
+use crate::change::DurableChange;
+use crate::engine::StoreError;
+use crate::fields::split_field_times;
+use crate::layout::{KeySpace, owner_in, row_key};
+use crate::owner_rows::{OwnerRows, Page};
+use crate::queries::PAGE_ROWS;
+use crate::row::DurableRow;
+use crate::row_owners::RowOwnerCache;
+
+impl OwnerRows<'_> {
+    /// The changes that remove all rows of this account, including those of former accounts of the
+    /// same name, but not the account's own row.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn removals(&self) -> Result<Vec<DurableChange>, StoreError> {
+        self.removals_of(|_, _| Ok(true))
+    }
+
+    /// The changes that remove the rows which former accounts of this name have left behind. The
+    /// current account does not see these rows.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn removals_of_former_accounts(&self) -> Result<Vec<DurableChange>, StoreError> {
+        let mut owners = RowOwnerCache::default();
+        self.removals_of(|key, row| match row {
+            Some(row) => Ok(!owners.is_owned(&*self.durable.store, key, row)?),
+            None => Ok(false),
+        })
+    }
+
+    /// `is_selected` gets each row that is no tombstone, or `None` for a damaged one.
+    fn removals_of(
+        &self,
+        mut is_selected: impl FnMut(&[u8], Option<&DurableRow>) -> Result<bool, StoreError>,
+    ) -> Result<Vec<DurableChange>, StoreError> {
+        let (store, owner) = (&*self.durable.store, self.owner().as_bytes());
+        let mut removals = Vec::new();
+        for space in
+            KeySpace::in_use(store)?.into_iter().filter(|space| space.belongs_to_accounts())
+        {
+            let keyless = row_key(space, owner);
+            let prefix = [&keyless, &[0][..]].concat();
+            let mut rows = Vec::from_iter(store.get(&keyless)?.map(|stored| (keyless, stored)));
+            let mut from = Some(Vec::new());
+            while let Some(start) = from {
+                let page = store.scan(&prefix, &start, PAGE_ROWS)?;
+                let last = page.last().filter(|_| page.len() == PAGE_ROWS);
+                from = last.map(|(key, _)| [key, &[0][..]].concat());
+                for (key, stored) in rows.drain(..).chain(page) {
+                    let row = DurableRow::decode(&stored);
+                    let is_live = row.as_ref().is_none_or(|row| row.value.is_some());
+                    if is_live && is_selected(&key, row.as_ref())? {
+                        removals.push(DurableChange::of(key, None));
+                    }
+                }
+            }
+        }
+        Ok(removals)
+    }
+}
+
+impl DurableTables {
+    /// Lists accounts that have replaced a removed account of the same name. Examines at most
+    /// `limit` accounts, starting at the position `from` (`table_scan`). May block.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn recreated_accounts(
+        &self,
+        from: &[u8],
+        limit: usize,
+    ) -> Result<Page<String>, StoreError> {
+        let space = KeySpace::ACCOUNTS;
+        let found = self.live_rows(&[space.0], &row_key(space, from), limit)?;
+        let recreated = found.rows.iter().filter(|(_, value)| {
+            split_field_times(value).1.is_some_and(|times| !times.former_tags.is_empty())
+        });
+        let names = recreated.filter_map(|(key, _)| String::from_utf8(owner_in(key).to_vec()).ok());
+        Ok(Page { rows: names.collect(), next: found.next.map(|next| next[1..].to_vec()) })
+    }
+}
