@@ -93,7 +93,8 @@ pub fn all(config: &Config, archive_config: &ArchiveConfig) -> Vec<Box<dyn Exten
 /// The durable tables of all features, also of those that are turned off.
 pub fn tables() -> Vec<jabiru_store::schema::TableSchema> {
     let tables: &[&[jabiru_store::schema::TableSchema]] = &[
-        // abuse and invitations
+        abuse::TABLES,
+        invitations::TABLES,
         // archives
         &[jabiru_router::archive::preferences::PREFERENCES.schema()],
         archive::TABLES,

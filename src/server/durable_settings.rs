@@ -52,9 +52,6 @@ fn undeclared_tables() -> Vec<TableSchema> {
     vec![
         owned(7, "blocked addresses", 7, b"").with_backup(loss("blocked addresses")).schema(),
         owned(14, "push registrations", 14, b"").with_backup(loss("push registrations")).schema(),
-        owned(16, "contacted addresses", 8, b"wrote ")
-            .with_backup(loss("last activities"))
-            .schema(),
         owned(20, "imported bans", 8, b"imported ban ")
             .with_backup(BackupPolicy::Excluded)
             .schema(),
@@ -75,17 +72,6 @@ fn undeclared_tables() -> Vec<TableSchema> {
             .merged_by_fields(muc::fields::FIELDS.split, muc::fields::FIELDS.join)
             .with_account_entries(muc::restored_affiliations::AFFILIATIONS)
             .schema(),
-        global(29, "shared groups").schema(),
-        global(30, "groups of the directory").schema(),
-        global(32, "invitations")
-            .granting(|_, value, is_account| {
-                jabiru_features::invitations::Invites::row_names(b"invitations", value, is_account)
-            })
-            .schema(),
-        global(33, "uses of invitations").schema(),
-        global(34, "registrations").schema(),
-        global(35, "blocked servers").schema(),
-        global(36, "blocked addresses").schema(),
         global(42, "archive quota").schema(),
     ]
 }

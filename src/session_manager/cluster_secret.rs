@@ -63,7 +63,7 @@ impl ClusterSecret {
     }
 
     fn stored_secret(&self) -> Option<ClusterSecretBytes> {
-        self.cache.get_or_read(self.durable.global().write_count(&SECRETS), || {
+        self.cache.get_or_last(self.durable.global().write_count(&SECRETS), || {
             Ok(first_secret(&self.durable.global().all(&SECRETS)?))
         })
     }

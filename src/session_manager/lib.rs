@@ -54,9 +54,9 @@ pub fn tables() -> Vec<jabiru_store::schema::TableSchema> {
         accounts::TABLES,
         &[cluster_secret::SECRETS.schema(), sha1_accounts::MARKS.schema()],
         // contacts and messages
+        groups::TABLES,
         &[contacts::ROSTER.schema(), contacts::SUBSCRIPTIONS.schema(), offline::OFFLINE.schema()],
         &[last_activity::LAST_ACTIVITY.schema(), vcards::VCARDS.schema()],
-        // shared groups
     ];
     tables.concat()
 }

@@ -65,7 +65,7 @@ impl Sha1Accounts {
     /// read, the result of the last successful reading is returned.
     pub fn domains(&self) -> Arc<[Domain]> {
         let changes = self.durable.global().write_count(&MARKS);
-        self.cache.get_or_read(changes, || self.find_domains())
+        self.cache.get_or_last(changes, || self.find_domains())
     }
 
     fn find_domains(&self) -> Result<Arc<[Domain]>, StoreError> {

@@ -167,7 +167,7 @@ impl NodeRegistry {
     }
 
     fn cached_rows(&self) -> Arc<BTreeMap<String, NodeRow>> {
-        self.cache.get_or_read(self.durable.table_write_count(&NODES), || self.read_all())
+        self.cache.get_or_last(self.durable.table_write_count(&NODES), || self.read_all())
     }
 
     fn read_all(&self) -> Result<Arc<BTreeMap<String, NodeRow>>, StoreError> {

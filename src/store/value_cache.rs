@@ -33,25 +33,13 @@ impl<T: Clone + Default> ValueCache<T> {
         Ok(value)
     }
 
-    /// Returns the cached value if it is still valid. `changes` is the current change counter. If
-    /// the counter has changed or nothing is cached, calls `read` to compute the value. If `read`
-    /// fails, returns the outdated value, or `T::default()` if nothing is cached.
-    pub fn get_or_read(&self, changes: u64, read: impl FnOnce() -> Result<T, StoreError>) -> T {
-        // no lock is held during `read`, because it reads the disk
-        let cached = self.0.lock().clone();
-        match cached {
-            Some((old_changes, value)) if old_changes == changes => value,
-            cached => match read() {
-                Ok(value) => {
-                    *self.0.lock() = Some((changes, value.clone()));
-                    value
-                }
-                Err(error) => {
-                    warn!(%error, "cannot read rows; those that were read last are used, if there are any");
-                    cached.map(|(_, value)| value).unwrap_or_default()
-                }
-            },
-        }
+    /// Like [`Self::get`], for a value that every node keeps in memory, such as a list of the whole
+    /// cluster. If `read` fails, the last value stays in force; before the first, `T::default()`.
+    pub fn get_or_last(&self, changes: u64, read: impl FnOnce() -> Result<T, StoreError>) -> T {
+        self.get(changes, read).unwrap_or_else(|error| {
+            warn!(%error, "cannot read rows; those that were read last are used, if there are any");
+            self.0.lock().clone().map(|(_, value)| value).unwrap_or_default()
+        })
     }
 }
 
@@ -63,10 +51,10 @@ mod tests {
     fn value_is_read_again_after_changes_and_kept_if_that_fails() {
         let cache = ValueCache::default();
         let broken = || Err(StoreError { place: "a test".into(), reason: "broken".into() });
-        assert_eq!(cache.get_or_read(1, broken), 0);
-        assert_eq!(cache.get_or_read(1, || Ok(7)), 7);
-        assert_eq!(cache.get_or_read(1, || Ok(8)), 7);
-        assert_eq!(cache.get_or_read(2, broken), 7);
-        assert_eq!(cache.get_or_read(2, || Ok(8)), 8);
+        assert_eq!(cache.get_or_last(1, broken), 0);
+        assert_eq!(cache.get_or_last(1, || Ok(7)), 7);
+        assert_eq!(cache.get_or_last(1, || Ok(8)), 7);
+        assert_eq!(cache.get_or_last(2, broken), 7);
+        assert_eq!(cache.get_or_last(2, || Ok(8)), 8);
     }
 }

@@ -7,12 +7,12 @@ use jabiru_router::account_end::{
     AccountEndFuture, AccountEndListener, EndedAccounts, change_holders, find_accounts,
 };
 use jabiru_router::extension::{Modules, RouterHandle};
-use jabiru_store::Table;
 use jabiru_store::change::DurableChange;
 use jabiru_store::engine::StoreError;
 use jabiru_xmpp::jid::BareJid;
 
-use crate::abuse::{AbuseFilter, contacted};
+use crate::abuse::AbuseFilter;
+use crate::abuse::contacted::CONTACTED;
 
 /// The listener for the rules for strangers.
 #[derive(Debug)]
@@ -70,11 +70,10 @@ fn removals(
 ) -> Result<Vec<DurableChange>, StoreError> {
     let mut removals = Vec::new();
     for other in ended.accounts() {
-        let key = contacted::key(account, other);
-        if modules.durable.get(Table::Last, &key)?.is_some()
+        if modules.durable.loaded(account.as_str())?.get(&CONTACTED, other)?.is_some()
             && !ended.unused(modules, [other])?.is_empty()
         {
-            removals.push(DurableChange::remove(Table::Last, key));
+            removals.push(CONTACTED.remove(account.as_str(), other));
         }
     }
     Ok(removals)

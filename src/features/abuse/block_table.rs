@@ -12,17 +12,23 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
+use jabiru_store::DurableTables;
 use jabiru_store::change::{ChangeConfirmation, ChangeError, DurableChange};
+use jabiru_store::schema::Place;
+use jabiru_store::table::GlobalTable;
 use jabiru_store::value_cache::ValueCache;
-use jabiru_store::{DurableTables, Table, key_of};
 use jabiru_util::unix_time::now_seconds;
 use serde::{Deserialize, Serialize};
 
-/// Key prefix of the rows that store blocked servers. The rest of the key is the domain.
-const SERVERS: &str = "blocked servers";
-/// Key prefix of the rows that store blocked accounts and networks. The rest of the key is the
-/// address.
-const ADDRESSES: &str = "blocked addresses";
+/// The blocked servers, by domain.
+pub(super) const SERVERS: GlobalTable<str, Bytes> =
+    GlobalTable::global(35, "blocked servers").stored_at(Place::settings("blocked servers"));
+
+/// The blocked accounts and networks, by address.
+pub(super) const ADDRESSES: GlobalTable<str, Bytes> =
+    GlobalTable::global(36, "blocked accounts and networks")
+        .stored_at(Place::settings("blocked addresses"));
 
 /// The stored row for one blocked server, account or network. New fields may only be added at the
 /// end.
@@ -45,7 +51,7 @@ pub struct BlockRow {
 #[derive(Debug)]
 pub struct BlockTable {
     durable: Arc<DurableTables>,
-    name: &'static str,
+    table: &'static GlobalTable<str, Bytes>,
     cache: ValueCache<Arc<BlockRows>>,
 }
 
@@ -57,13 +63,13 @@ impl BlockTable {
     /// Creates a handle to the stored blocks of servers. Each block is identified by the server's
     /// domain.
     pub fn servers(durable: Arc<DurableTables>) -> Self {
-        Self { durable, name: SERVERS, cache: ValueCache::default() }
+        Self { durable, table: &SERVERS, cache: ValueCache::default() }
     }
 
     /// Creates a handle to the stored blocks of accounts and networks. Each block is identified by
     /// the account's JID or by the network's IP address range.
     pub fn addresses(durable: Arc<DurableTables>) -> Self {
-        Self { durable, name: ADDRESSES, cache: ValueCache::default() }
+        Self { durable, table: &ADDRESSES, cache: ValueCache::default() }
     }
 
     /// Whether the server, account or network that `address` names is blocked.
@@ -74,12 +80,12 @@ impl BlockTable {
     /// Returns all blocks, including expired ones. If the table cannot be read, returns the result
     /// of the last successful read.
     pub fn all(&self) -> Arc<BlockRows> {
-        let changes = self.durable.write_count_of_owner(Table::Settings, self.name);
-        self.cache.get_or_read(changes, || {
-            let rows = self.durable.rows_of_owner(Table::Settings, self.name)?;
-            let rows = rows.into_iter().filter_map(|(address, row)| {
-                Some((String::from_utf8(address).ok()?, BlockRow::decode(&row)?))
-            });
+        let changes = self.durable.global().write_count(self.table);
+        self.cache.get_or_last(changes, || {
+            let rows = self.durable.global().all(self.table)?;
+            let rows = rows
+                .into_iter()
+                .filter_map(|(address, row)| Some((address, BlockRow::decode(&row)?)));
             Ok(Arc::new(rows.collect()))
         })
     }
@@ -99,7 +105,7 @@ impl BlockTable {
         let since = now_seconds();
         let until = duration.map(|duration| since.saturating_add(duration.as_secs()));
         let row = BlockRow { reason, since, until }.encode();
-        self.durable.change([DurableChange::put(Table::Settings, self.key(address), row)]).await
+        self.durable.change([self.table.put(address, &row.into())]).await
     }
 
     /// Unblocks the server, account or network that `address` names.
@@ -111,7 +117,7 @@ impl BlockTable {
         if !self.is_blocked(address) {
             return Err(ChangeError::Missing);
         }
-        self.durable.change([DurableChange::remove(Table::Settings, self.key(address))]).await
+        self.durable.change([self.table.remove(address)]).await
     }
 
     /// Removes the blocks that have expired by `now`, which is in seconds since 1970. One call
@@ -126,9 +132,7 @@ impl BlockTable {
         let expired = blocks.iter().filter(|(_, block)| !block.is_in_force(now));
         // the change fails on a conflict, so that it cannot remove a block that an operator has
         // just renewed on another node
-        let remove = |address: &String| {
-            DurableChange::remove(Table::Settings, self.key(address)).fail_on_conflict()
-        };
+        let remove = |address: &String| self.table.remove(address).fail_on_conflict();
         let changes: Vec<DurableChange> =
             expired.take(EXPIRED_BATCH_MAX).map(|(address, _)| remove(address)).collect();
         match changes.is_empty() {
@@ -143,12 +147,7 @@ impl BlockTable {
     ///
     /// The home node removes a block as soon as it expires. Other nodes do so only some time later.
     pub fn is_home_node(&self) -> bool {
-        let members = self.durable.cluster().members();
-        members.home_node(self.name.as_bytes()) == members.me()
-    }
-
-    fn key(&self, address: &str) -> Vec<u8> {
-        key_of(self.name, address.as_bytes())
+        self.durable.global().is_home_node(self.table)
     }
 }
 
@@ -187,7 +186,7 @@ mod tests {
     #[test]
     fn block_row_wire_format() {
         let mut wire_format = WireFormatTest::load("s2s_manager", "blocked");
-        wire_format.check_encoding("a key", &key_of(SERVERS, b"spam.example"));
+        wire_format.check_encoding("a key", &SERVERS.remove("spam.example").stored_key()[1..]);
         let block = BlockRow { reason: "spam".into(), since: 1_790_000_000, until: None };
         wire_format.check_codec("a server", &block, BlockRow::encode, BlockRow::decode);
         let block = BlockRow { until: Some(1_790_007_200), ..block };
@@ -197,7 +196,10 @@ mod tests {
             BlockRow::encode,
             BlockRow::decode,
         );
-        wire_format.check_encoding("a key of an address", &key_of(ADDRESSES, b"192.0.2.0/24"));
+        wire_format.check_encoding(
+            "a key of an address",
+            &ADDRESSES.remove("192.0.2.0/24").stored_key()[1..],
+        );
         wire_format.finish();
     }
 

@@ -10,14 +10,21 @@ use std::sync::Arc;
 
 use dashmap::DashSet;
 use hashbrown::DefaultHashBuilder;
-use jabiru_store::backup::CONTACTED_PREFIX;
-use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::DurableTables;
+use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
-use jabiru_store::{DurableTables, Table, key_of};
+use jabiru_store::schema::{BackupPolicy, Place};
+use jabiru_store::table::OwnerTable;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_util::{debug, warn};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use tokio::sync::mpsc;
+
+/// When each account last wrote to an address, in seconds since 1970.
+pub(super) const CONTACTED: OwnerTable<BareJid, u64> =
+    OwnerTable::of_accounts(16, "contacted addresses")
+        .stored_at(Place::shared(8, b"wrote "))
+        .with_backup(BackupPolicy::RestoredAfterLoss("last activities"));
 
 /// Maximum number of addresses that are stored for one account. At the limit, a new address
 /// replaces the oldest one. This is an unmeasured default: a person rarely writes to so many
@@ -87,7 +94,7 @@ impl ContactedAddresses {
     /// # Errors
     /// [`StoreError`].
     pub(super) fn has_contacted(&self, account: &Jid, other: &Jid) -> Result<bool, StoreError> {
-        let stored = || self.durable.get(Table::Last, &key(&account.bare(), &other.bare()));
+        let stored = || self.durable.loaded(account.bare_str())?.get(&CONTACTED, &other.bare());
         Ok(self.is_cached(account, other) || stored()?.is_some())
     }
 
@@ -114,39 +121,23 @@ impl ContactedAddresses {
     }
 
     async fn try_store(&self, account: &BareJid, other: &BareJid) -> Result<(), ChangeError> {
-        let rows = self.durable.rows_of_owner(Table::Last, account.as_str())?.into_iter();
-        let rows = rows.filter(|(rest, _)| rest.starts_with(CONTACTED_PREFIX));
-        let mut rows: Vec<(u64, Vec<u8>)> =
-            rows.map(|(rest, row)| (row_time(&row), rest)).collect();
-        let (own_key, now) = (key(account, other), now_seconds());
-        let key_of = |rest: &[u8]| key_of(account.as_str(), rest);
-        let is_fresh = |(time, rest): &(u64, Vec<u8>)| {
-            now.saturating_sub(*time) < RENEWAL_SECONDS && key_of(rest) == own_key
-        };
-        if rows.iter().any(is_fresh) {
+        let (account, now) = (account.as_str(), now_seconds());
+        let mut rows = self.durable.load(account).await?.all(&CONTACTED)?;
+        if rows
+            .iter()
+            .any(|(jid, time)| jid == other && now.saturating_sub(*time) < RENEWAL_SECONDS)
+        {
             return Ok(());
         }
         // this row is written again below, so it must not be among the oldest rows, which are
         // removed
-        rows.retain(|(_, rest)| key_of(rest) != own_key);
-        let time = postcard::to_stdvec(&now).expect("a number can be written");
-        let mut changes = vec![DurableChange::put(Table::Last, own_key, time)];
-        rows.sort_unstable();
+        rows.retain(|(jid, _)| jid != other);
+        let mut changes = vec![CONTACTED.put(account, other, &now)];
+        rows.sort_by_key(|(_, time)| *time);
         let surplus = (rows.len() + 1).saturating_sub(ADDRESSES_PER_ACCOUNT_MAX);
-        let old = rows.iter().take(surplus);
-        changes.extend(old.map(|(_, rest)| DurableChange::remove(Table::Last, key_of(rest))));
+        changes.extend(rows.iter().take(surplus).map(|(jid, _)| CONTACTED.remove(account, jid)));
         self.durable.change(changes).await.map(drop)
     }
-}
-
-/// Returns the time in a stored row: when the account wrote to the address, in seconds since 1970.
-/// If the row cannot be decoded, returns 0, so that the row counts as the oldest.
-fn row_time(row: &[u8]) -> u64 {
-    postcard::take_from_bytes(row).map_or(0, |(time, _)| time)
-}
-
-pub(super) fn key(account: &BareJid, other: &BareJid) -> Vec<u8> {
-    key_of(account.as_str(), &[CONTACTED_PREFIX, other.as_str().as_bytes()].concat())
 }
 
 #[cfg(test)]
@@ -159,10 +150,13 @@ mod tests {
     fn contacted_address_row_format() {
         let mut wire_format = WireFormatTest::load("abuse", "answered");
         let jid = |text| BareJid::parse(text).expect("an address");
-        wire_format
-            .check_encoding("a key", &key(&jid("romeo@example.org"), &jid("nurse@example.net")));
+        wire_format.check_encoding(
+            "a key",
+            &CONTACTED.remove("romeo@example.org", &jid("nurse@example.net")).stored_key()[1..],
+        );
         let encode = |time: &u64| postcard::to_stdvec(time).expect("a number");
-        wire_format.check_codec("a time", &1_790_000_000, encode, |row| Some(row_time(row)));
+        wire_format
+            .check_codec("a time", &1_790_000_000, encode, |row| postcard::from_bytes(row).ok());
         wire_format.finish();
     }
 }

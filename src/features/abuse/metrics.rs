@@ -5,7 +5,16 @@ use jabiru_util::metrics::Metric;
 pub(super) const ABUSE_REFUSED: Metric = Metric {
     name: "jabiru_abuse_refused_total",
     description: "Stanzas that were refused to protect accounts from spam, by reason.",
-    reasons: &["blocked", "listed", "unanswered", "links", "files", "accounts", "strangers"],
+    reasons: &[
+        "blocked",
+        "listed",
+        "unanswered",
+        "links",
+        "files",
+        "accounts",
+        "strangers",
+        "unreadable",
+    ],
 };
 
 pub(super) const ABUSE_REPORTS: Metric = Metric {

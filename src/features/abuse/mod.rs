@@ -32,8 +32,9 @@ use jabiru_session_manager::contact::Contact;
 use jabiru_session_manager::contacts::ContactStore;
 use jabiru_session_manager::session::SessionNumber;
 use jabiru_session_manager::sessions::SessionRegistry;
+use jabiru_store::DurableTables;
 use jabiru_store::engine::StoreError;
-use jabiru_store::{DurableTables, Table};
+use jabiru_store::schema::TableSchema;
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::supervision::spawn_critical;
 use jabiru_util::{debug, info, warn};
@@ -135,6 +136,15 @@ pub enum AbuseVerdict {
     Drop,
 }
 
+/// The tables of blocks, reports, spammers and contacted addresses.
+pub const TABLES: &[TableSchema] = &[
+    block_table::SERVERS.schema(),
+    block_table::ADDRESSES.schema(),
+    contacted::CONTACTED.schema(),
+    reports::REPORTS.schema(),
+    spammers::SPAMMERS.schema(),
+];
+
 /// Why a stanza is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AbuseRefusal {
@@ -153,6 +163,8 @@ pub enum AbuseRefusal {
     Accounts,
     /// Too many strangers have written to the recipient.
     Strangers,
+    /// The store cannot say whether the recipient knows the sender.
+    Unreadable,
 }
 
 impl AbuseRefusal {
@@ -166,12 +178,17 @@ impl AbuseRefusal {
             Self::Files => "files",
             Self::Accounts => "accounts",
             Self::Strangers => "strangers",
+            Self::Unreadable => "unreadable",
         }
     }
 
     /// The error for the sender. Clients show its text.
     pub fn error(self) -> StanzaError {
         let (kind, text) = match self {
+            Self::Unreadable => {
+                return StanzaError::from(StanzaCondition::InternalServerError)
+                    .with_type(ErrorType::Wait);
+            }
             Self::Blocked => {
                 (ErrorType::Cancel, "the administrators of this server have blocked this address")
             }
@@ -309,8 +326,12 @@ impl AbuseFilter {
         if rules.exempts(from) || rules.exempts(to) {
             return AbuseVerdict::Pass;
         }
-        if self.spammers.has(from) && !(is_for_account && self.knows(to, from)) {
-            return self.refuse(stanza, to, AbuseRefusal::Listed);
+        if self.spammers.has(from) {
+            match if is_for_account { self.knows(to, from) } else { Ok(false) } {
+                Ok(true) => {}
+                Ok(false) => return self.refuse(stanza, to, AbuseRefusal::Listed),
+                Err(refusal) => return self.refuse(stanza, to, refusal),
+            }
         }
         if is_for_room {
             return self.check_invitations(stanza, from, to);
@@ -357,7 +378,8 @@ impl AbuseFilter {
             let knows = || match is_recipient_local {
                 true => self.knows(to, from),
                 // an answer is always allowed
-                false => self.strangers.has_written(to, from) || self.is_known_to_remote(from, to),
+                false if self.strangers.has_written(to, from) => Ok(true),
+                false => self.is_known_to_remote(from, to),
             };
             let checked = CheckedStanza { stanza, from, to, is_recipient_local };
             let is_exempt = rules.exempts(from) || rules.exempts(to);
@@ -444,11 +466,11 @@ impl AbuseFilter {
         to: &Jid,
     ) -> Option<AbuseRefusal> {
         let rules = self.rules();
-        let is_free = || {
-            let is_own = from.bare_str() == to.bare_str();
-            is_own || rules.exempts(from) || rules.exempts(to) || self.knows(to, from)
-        };
-        content::check(&rules.config, elements).err().filter(|_| !is_free())
+        let refusal = content::check(&rules.config, elements).err()?;
+        if from.bare_str() == to.bare_str() || rules.exempts(from) || rules.exempts(to) {
+            return None;
+        }
+        self.knows(to, from).map_or_else(Some, |knows| (!knows).then_some(refusal))
     }
 
     /// Whether this server uses `domain` for accounts, chat rooms or a component.
@@ -474,22 +496,21 @@ impl AbuseFilter {
     }
 
     /// Whether `account` knows `other`, either because `other` is a contact or because `account`
-    /// has written to `other`. If the store cannot be read, returns `true`, so that the stanza
-    /// passes.
-    fn knows(&self, account: &Jid, other: &Jid) -> bool {
+    /// has written to `other`.
+    fn knows(&self, account: &Jid, other: &Jid) -> Result<bool, AbuseRefusal> {
         let is_known = || -> Result<bool, StoreError> {
             Ok(self.has_contact(account, other, is_known_contact)?
                 || self.contacted.has_contacted(account, other)?)
         };
-        is_known().unwrap_or_else(pass_unreadable)
+        is_known().map_err(unreadable)
     }
 
     /// Whether the account `remote` on another server knows the local account `sender`.
     ///
     /// The roster of `remote` cannot be read here, so the roster of `sender` decides. It must show
     /// that `remote` has requested or approved a subscription.
-    fn is_known_to_remote(&self, sender: &Jid, remote: &Jid) -> bool {
-        self.has_contact(sender, remote, has_contact_agreed).unwrap_or_else(pass_unreadable)
+    fn is_known_to_remote(&self, sender: &Jid, remote: &Jid) -> Result<bool, AbuseRefusal> {
+        self.has_contact(sender, remote, has_contact_agreed).map_err(unreadable)
     }
 
     /// Whether `account` has a contact entry for `other` that satisfies `is_accepted`.
@@ -542,9 +563,12 @@ impl AbuseFilter {
                 known_version = version;
             }
             let write_count = |list| {
+                let owner = spammers::rows_owner(list);
+                // a list that cannot be read counts as changed
                 self.tables
                     .durable
-                    .write_count_of_owner(Table::Settings, &spammers::rows_owner(list))
+                    .loaded(&owner)
+                    .map_or(u64::MAX, |rows| rows.write_count(&spammers::SPAMMERS))
             };
             let changes: Vec<u64> = config.spammer_lists.iter().map(write_count).collect();
             if is_new || changes != known_changes {
@@ -582,9 +606,9 @@ impl AbuseFilter {
     }
 }
 
-fn pass_unreadable(error: StoreError) -> bool {
-    warn!(%error, "cannot read whether an account knows a sender: the stanza passes");
-    true
+fn unreadable(error: StoreError) -> AbuseRefusal {
+    warn!(%error, "cannot read whether an account knows a sender: the stanza is refused");
+    AbuseRefusal::Unreadable
 }
 
 /// Whether the owner of a roster knows `contact`. This is so if the owner has added the contact to

@@ -1,9 +1,6 @@
 //! Abuse reports (XEP-0377), which a user can attach to a request to block an address. The reports
 //! are kept for the administrators.
 //!
-//! The reports are stored in the replicated settings table, because nodes that run older versions
-//! of the server preserve unknown rows in that table.
-//!
 //! A new report is stored by the home node of the reporter's account. Each expired report is also
 //! removed by a single node, but not necessarily the same one. That node is computed from the part
 //! of the report's key that names the reporter.
@@ -12,17 +9,20 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use jabiru_store::change::{ChangeError, DurableChange};
+use bytes::Bytes;
+use jabiru_store::DurableTables;
+use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
-use jabiru_store::{DurableTables, Table, key_of, owner_of};
+use jabiru_store::schema::Place;
+use jabiru_store::table::OwnerTable;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// Key prefix of the stored reports. The rest of the key is the reporter's address and the report's
-/// id.
-const ROWS_OWNER_PREFIX: &str = "abuse reports of ";
+/// The reports of each reporter, by their ids. They outlast the reporter's account.
+pub(super) const REPORTS: OwnerTable<str, Bytes> =
+    OwnerTable::of_names(37, "abuse reports").stored_at(Place::settings("abuse reports of "));
 
 /// Maximum number of reports that are kept from one reporter. At the limit, a new report replaces
 /// the oldest one. This is an unmeasured default.
@@ -160,8 +160,8 @@ impl AbuseReports {
         reporter: &BareJid,
         report: &AbuseReport,
     ) -> Result<bool, ChangeError> {
-        let owner = format!("{ROWS_OWNER_PREFIX}{reporter}");
-        let rows = self.durable.rows_of_owner(Table::Settings, &owner)?;
+        let reporter = reporter.as_str();
+        let rows = self.durable.load(reporter).await?.all(&REPORTS)?;
         let times = rows.iter().filter_map(|(_, row)| Some(AbuseReport::decode(row)?.time));
         let hour_ago = report.time.saturating_sub(3_600);
         if times.filter(|time| *time > hour_ago).count() >= HOURLY_MAX {
@@ -169,12 +169,10 @@ impl AbuseReports {
         }
         // the id begins with the time, so that the rows are in the order of time
         let id = format!("{:010x}{:08x}", report.time, rand::random::<u32>());
-        let key = |id: &[u8]| key_of(&owner, id);
-        let mut changes =
-            vec![DurableChange::put(Table::Settings, key(id.as_bytes()), report.encode())];
+        let mut changes = vec![REPORTS.put(reporter, &id, &report.encode().into())];
         let surplus = (rows.len() + 1).saturating_sub(REPORTS_PER_ACCOUNT_MAX);
         let old = rows.iter().take(surplus);
-        changes.extend(old.map(|(id, _)| DurableChange::remove(Table::Settings, key(id))));
+        changes.extend(old.map(|(id, _)| REPORTS.remove(reporter, id)));
         self.durable.change(changes).await.map(|_| true)
     }
 
@@ -183,27 +181,15 @@ impl AbuseReports {
     /// # Errors
     /// [`StoreError`].
     pub fn all(&self) -> Result<Vec<StoredAbuseReport>, StoreError> {
-        let (mut all, mut from) = (Vec::new(), ROWS_OWNER_PREFIX.as_bytes().to_vec());
-        loop {
-            let (rows, next) = self.durable.scan(Table::Settings, &from, PAGE_ROWS)?;
-            for (key, row) in rows {
-                let Some(rest) = key.strip_prefix(ROWS_OWNER_PREFIX.as_bytes()) else {
-                    return Ok(sorted(all));
-                };
-                let reporter = String::from_utf8_lossy(owner_of(rest)).into_owned();
-                let id = rest.get(reporter.len() + 1..).unwrap_or_default();
-                let id = String::from_utf8_lossy(id).into_owned();
-                all.extend(AbuseReport::decode(&row).map(|report| StoredAbuseReport {
-                    id,
-                    reporter,
-                    report,
-                }));
-            }
-            match next {
-                Some(next) => from = next,
-                None => return Ok(sorted(all)),
-            }
+        let (mut all, mut from) = (Vec::new(), Some(Vec::new()));
+        while let Some(start) = from {
+            let page = self.durable.scan_table_blocking(&REPORTS, &start, PAGE_ROWS)?;
+            all.extend(page.rows.into_iter().filter_map(|(reporter, id, row)| {
+                Some(StoredAbuseReport { id, reporter, report: AbuseReport::decode(&row)? })
+            }));
+            from = page.next;
         }
+        Ok(sorted(all))
     }
 
     /// Returns a page of at most `limit` reports, oldest first. The page starts at the report whose
@@ -236,8 +222,7 @@ impl AbuseReports {
         &self,
         StoredAbuseReport { id, reporter, .. }: &StoredAbuseReport,
     ) -> Result<(), ChangeError> {
-        let key = key_of(&format!("{ROWS_OWNER_PREFIX}{reporter}"), id.as_bytes());
-        self.durable.change([DurableChange::remove(Table::Settings, key)]).await.map(drop)
+        self.durable.change([REPORTS.remove(reporter, id)]).await.map(drop)
     }
 
     /// Removes the expired reports for which this node is responsible. All reports of one reporter
@@ -246,12 +231,9 @@ impl AbuseReports {
     /// # Errors
     /// [`ChangeError`].
     pub(super) async fn remove_expired(&self) -> Result<(), ChangeError> {
-        let members = self.durable.cluster().members();
         for stored in self.all()? {
-            let home_node =
-                || members.home_node(format!("{ROWS_OWNER_PREFIX}{}", stored.reporter).as_bytes());
             if stored.report.time.saturating_add(RETENTION_SECONDS) < now_seconds()
-                && home_node() == members.me()
+                && self.durable.load(&stored.reporter).await?.is_home_node(&REPORTS)
             {
                 self.remove_row(&stored).await?;
             }
@@ -297,7 +279,7 @@ mod tests {
         let mut wire_format = WireFormatTest::load("abuse", "reports");
         wire_format.check_encoding(
             "a key",
-            &key_of(&format!("{ROWS_OWNER_PREFIX}romeo@example.org"), b"006ab14b0000000007"),
+            &REPORTS.remove("romeo@example.org", "006ab14b0000000007").stored_key()[1..],
         );
         let report = AbuseReport {
             time: 1_790_000_000,

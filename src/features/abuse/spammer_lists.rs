@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use jabiru_router::extension::{Effect, Modules, RouterHandle};
-use jabiru_store::Table;
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::{debug, info, warn};
 use jabiru_xml::element::Element;
@@ -21,7 +20,9 @@ use jabiru_xmpp::stanza::Stanza;
 
 use crate::abuse::AbuseFilter;
 use crate::abuse::config::SpammerList;
-use crate::abuse::spammers::{change_items, clear_items, replace_items, rows_owner, stored_items};
+use crate::abuse::spammers::{
+    SPAMMERS, change_items, clear_items, replace_items, rows_owner, stored_items,
+};
 
 /// Interval at which [`keep_up_to_date`] checks whether a configured list must be fetched.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -74,8 +75,9 @@ pub(super) async fn keep_up_to_date(router: Arc<dyn RouterHandle>) {
         let lists = AbuseFilter::of(modules).spammer_lists();
         next.retain(|list, _| lists.contains(list));
         for list in lists {
-            let home = modules.cluster.members().home_node(rows_owner(&list).as_bytes());
-            if home != modules.cluster.me().id {
+            let owner = rows_owner(&list);
+            let Ok(rows) = modules.durable.load(&owner).await else { continue };
+            if !rows.is_home_node(&SPAMMERS) {
                 next.remove(&list);
                 continue;
             }
@@ -115,13 +117,14 @@ async fn fetch_list(router: &dyn RouterHandle, list: &SpammerList) -> Result<usi
     // the server subscribes before it fetches the items, so that it misses no change in between
     query_list(router, list, &from, (IqType::Set, subscribe, None)).await?;
     let owner = rows_owner(list);
+    let rows = durable.load(&owner).await.map_err(|error| error.to_string())?;
     let mut fetches = 0;
     loop {
-        let changes = durable.write_count_of_owner(Table::Settings, &owner);
+        let changes = rows.write_count(&SPAMMERS);
         let stored = stored_items(durable, list).map_err(|error| error.to_string())?;
         let items = fetch_items(router, list, &from).await?;
         fetches += 1;
-        let has_changed = durable.write_count_of_owner(Table::Settings, &owner) != changes;
+        let has_changed = rows.write_count(&SPAMMERS) != changes;
         if !has_changed || fetches == FETCHES_MAX {
             let count = items.len();
             let replaced = replace_items(durable, list, stored, items).await;

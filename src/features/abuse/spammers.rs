@@ -3,8 +3,7 @@
 //! to the real-time lists.
 //!
 //! The items of a real-time list are stored in a replicated table on disk, so only one cluster node
-//! has to fetch them, and they survive a restart. The settings table is used, because cluster nodes
-//! that run older versions preserve unknown rows there.
+//! has to fetch them, and they survive a restart.
 
 use std::collections::{BTreeSet, HashSet};
 use std::path::Path;
@@ -13,9 +12,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
 
 use data_encoding::HEXLOWER_PERMISSIVE;
+use jabiru_store::DurableTables;
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
-use jabiru_store::{DurableTables, Table, key_of};
+use jabiru_store::schema::{Place, key_names_account};
+use jabiru_store::table::OwnerTable;
 use jabiru_util::units::utf8;
 use jabiru_util::{info, warn};
 use jabiru_xmpp::jid::{BareJid, Jid};
@@ -267,9 +268,14 @@ pub(super) fn file_version(path: &Path) -> Option<(SystemTime, u64)> {
     Some((metadata.modified().ok()?, metadata.len()))
 }
 
-/// The first part of the keys under which the items of a list are stored in the settings table.
-pub fn rows_owner(list: &SpammerList) -> String {
-    format!("spammers of {} {}", list.service, list.node)
+/// The ids of the items of each real-time list.
+pub(super) const SPAMMERS: OwnerTable<str, ()> = OwnerTable::of_names(38, "spammers")
+    .stored_at(Place::settings("spammers of "))
+    .granting(key_names_account);
+
+/// The owner of a list's rows in [`SPAMMERS`].
+pub(super) fn rows_owner(list: &SpammerList) -> String {
+    format!("{} {}", list.service, list.node)
 }
 
 /// Returns the ids of the stored items of a real-time list. A valid id names a spammer: it is an
@@ -281,8 +287,8 @@ pub fn stored_items(
     durable: &DurableTables,
     list: &SpammerList,
 ) -> Result<BTreeSet<String>, StoreError> {
-    let rows = durable.rows_of_owner(Table::Settings, &rows_owner(list))?;
-    Ok(rows.into_iter().filter_map(|(item, _)| String::from_utf8(item).ok()).collect())
+    let rows = durable.loaded(&rows_owner(list))?.all(&SPAMMERS)?;
+    Ok(rows.into_iter().map(|(item, ())| item).collect())
 }
 
 /// Updates the stored items of a list: removes those in `remove`, and adds those in `put`. Once the
@@ -297,16 +303,14 @@ pub async fn change_items(
     remove: impl IntoIterator<Item = String>,
 ) -> Result<(), ChangeError> {
     let owner = rows_owner(list);
-    let key = |item: &str| key_of(&owner, item.as_bytes());
     let stored = stored_items(durable, list)?;
     let remove: BTreeSet<String> = remove.into_iter().take(ENTRIES_MAX).collect();
     let kept_entries = stored.difference(&remove).count();
     let put = put.into_iter().filter(|item| is_item(item));
     let put = put.take(ENTRIES_MAX.saturating_sub(kept_entries));
-    let removals = remove.iter().map(|item| DurableChange::remove(Table::Settings, key(item)));
-    let changes: Vec<DurableChange> = removals
-        .chain(put.map(|item| DurableChange::put(Table::Settings, key(&item), "")))
-        .collect();
+    let removals = remove.iter().map(|item| SPAMMERS.remove(&owner, item));
+    let changes: Vec<DurableChange> =
+        removals.chain(put.map(|item| SPAMMERS.put(&owner, &item, &()))).collect();
     for chunk in changes.chunks(ROWS_PER_CHANGE_MAX) {
         durable.change(chunk.to_vec()).await?;
     }

@@ -104,7 +104,7 @@ impl StrangerLimits {
         &self,
         rules: &Config,
         checked: CheckedStanza<'_>,
-        knows: impl FnOnce() -> bool,
+        knows: impl FnOnce() -> Result<bool, AbuseRefusal>,
         now: Instant,
     ) -> Result<(), AbuseRefusal> {
         let CheckedStanza { stanza, from, to, is_recipient_local } = checked;
@@ -136,7 +136,7 @@ impl StrangerLimits {
             self.count(key, pair, is_message);
             return Ok(());
         }
-        if knows() {
+        if knows()? {
             let known_until = seconds + KNOWN_SECONDS;
             self.put(
                 key,
@@ -309,7 +309,7 @@ mod tests {
             let stanza = Stanza::new(kind, None, None, payload);
             let checked =
                 CheckedStanza { stanza: &stanza, from: &from, to: &to, is_recipient_local: true };
-            let knows = || from.local() == Some("friend");
+            let knows = || Ok(from.local() == Some("friend"));
             assert_eq!(self.strangers.check(&self.rules, checked, knows, self.now), expected);
         }
     }

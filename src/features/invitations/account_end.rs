@@ -7,13 +7,12 @@ use jabiru_router::account_end::{AccountEndFuture, AccountEndListener, EndedAcco
 use jabiru_router::extension::Modules;
 use jabiru_store::change::DurableChange;
 use jabiru_store::engine::StoreError;
-use jabiru_store::{Table, key_of};
 use jabiru_util::unix_time::now_seconds;
 use jabiru_xmpp::jid::BareJid;
 
 use crate::invitations::invitation::Invitation;
 use crate::invitations::uses::{self, InvitationUse, Progress};
-use crate::invitations::{Invites, NAME};
+use crate::invitations::{INVITATIONS, Invites};
 
 /// Maximum number of rows in one transaction. A row has at most 5 KiB, so they fit.
 const ROWS_PER_CHANGE_MAX: usize = 64;
@@ -47,7 +46,7 @@ impl Invites {
     /// The invitations stay as expired ones, so that their pages can say so.
     fn ended_invitations(&self, ended: &EndedAccounts) -> Result<Vec<DurableChange>, StoreError> {
         let mut changes = Vec::new();
-        for (id, row) in self.durable.rows_of_owner(Table::Settings, NAME)? {
+        for (id, row) in self.durable.global().all(&INVITATIONS)? {
             let Some(invitation) = Invitation::decode(&row) else { continue };
             let is_ended = |account: &str| has_ended_since(ended, account, invitation.created_at);
             let allows_anything = invitation.allows_registration || invitation.adds_contact;
@@ -58,8 +57,7 @@ impl Invites {
                     expires_at: invitation.expires_at.min(now_seconds()),
                     ..invitation
                 };
-                let key = key_of(NAME, &id);
-                changes.push(DurableChange::put(Table::Settings, key, expired.encode()));
+                changes.push(INVITATIONS.put(&id, &expired.encode().into()));
             }
         }
         Ok(changes)
@@ -67,15 +65,14 @@ impl Invites {
 
     fn ended_uses(&self, ended: &EndedAccounts) -> Result<Vec<DurableChange>, StoreError> {
         let mut changes = Vec::new();
-        for (rest, row) in self.durable.rows_of_owner(Table::Settings, uses::NAME)? {
+        for (key, row) in self.durable.global().all(&uses::USES)? {
             let unfinished = InvitationUse::decode(&row).filter(|used| {
                 matches!(used.progress, Progress::Begun | Progress::Created)
                     && has_ended_since(ended, &used.used_by, used.began_at)
             });
             if let Some(used) = unfinished {
                 let done = InvitationUse { progress: Progress::Done, credentials: None, ..used };
-                let key = key_of(uses::NAME, &rest);
-                changes.push(DurableChange::put(Table::Settings, key, done.encode()));
+                changes.push(uses::USES.put(&key, &done.encode().into()));
             }
         }
         Ok(changes)

@@ -4,10 +4,12 @@
 
 use std::time::{Duration, SystemTime};
 
+use bytes::Bytes;
 use jabiru_sasl::credentials::Credentials;
 use jabiru_store::change::{ChangeError, DurableChange, Precondition};
 use jabiru_store::engine::StoreError;
-use jabiru_store::{Table, key_of};
+use jabiru_store::schema::Place;
+use jabiru_store::table::GlobalTable;
 use jabiru_util::info;
 use jabiru_util::unix_time::{now_seconds, system_time};
 use jabiru_xmpp::jid::BareJid;
@@ -16,9 +18,9 @@ use serde::{Deserialize, Serialize};
 use crate::invitations::Invites;
 use crate::invitations::registration::{Applicant, RegisterError, RegistrationOutcome};
 
-/// Key prefix of the rows that store registrations; the account's bare JID follows. These rows are
-/// in the durable table `Settings`, because older server versions preserve unknown rows there.
-const NAME: &str = "registrations";
+/// The registrations that need approval, by account.
+pub(super) const REGISTRATIONS: GlobalTable<str, Bytes> =
+    GlobalTable::global(34, "registrations").stored_at(Place::settings("registrations"));
 
 /// Maximum number of registrations that wait for approval; further ones are refused. This is an
 /// unmeasured default, chosen to be more than an administrator would review.
@@ -146,7 +148,7 @@ impl Invites {
             address,
             requested_at: now_seconds(),
         };
-        let change = DurableChange::put(Table::Settings, key(applicant.account), row.encode());
+        let change = REGISTRATIONS.put(applicant.account.as_str(), &row.encode().into());
         match self.durable.change([change.with_precondition(precondition)]).await {
             Ok(_) => Ok(RegistrationOutcome::AwaitsApproval(true)),
             Err(ChangeError::Exists) => Err(RegisterError::Taken),
@@ -177,9 +179,8 @@ impl Invites {
     /// # Errors
     /// [`StoreError`].
     pub fn pending_registrations(&self) -> Result<Vec<UnapprovedRegistration>, StoreError> {
-        let registration = |(account, stored): (Vec<u8>, bytes::Bytes)| {
+        let registration = |(account, stored): (String, Bytes)| {
             let row = RegistrationRow::decode(&stored).filter(RegistrationRow::is_pending)?;
-            let account = String::from_utf8(account).ok()?;
             Some(UnapprovedRegistration {
                 account,
                 address: row.address,
@@ -188,7 +189,8 @@ impl Invites {
         };
         Ok(self
             .durable
-            .rows_of_owner(Table::Settings, NAME)?
+            .global()
+            .all(&REGISTRATIONS)?
             .into_iter()
             .filter_map(registration)
             .collect())
@@ -233,12 +235,12 @@ impl Invites {
         decision: Decision,
     ) -> Result<(), ChangeError> {
         let row = RegistrationRow { decision, ..row };
-        let change = DurableChange::put(Table::Settings, key(account), row.encode());
+        let change = REGISTRATIONS.put(account.as_str(), &row.encode().into());
         self.durable.change([change]).await.map(drop)
     }
 
     fn registration_row(&self, account: &BareJid) -> Result<Option<RegistrationRow>, StoreError> {
-        let stored = self.durable.get(Table::Settings, &key(account))?;
+        let stored = self.durable.global().get(&REGISTRATIONS, account.as_str())?;
         Ok(stored.and_then(|stored| RegistrationRow::decode(&stored)))
     }
 
@@ -250,25 +252,18 @@ impl Invites {
         until: u64,
     ) -> Result<Option<DurableChange>, StoreError> {
         let row = self.registration_row(account)?.filter(|row| row.requested_at <= until);
-        Ok(row.map(|_| DurableChange::remove(Table::Settings, key(account))))
+        Ok(row.map(|_| REGISTRATIONS.remove(account.as_str())))
     }
 
     /// Returns changes that remove all expired registrations, whether or not an administrator has
     /// decided about them.
     pub(super) fn expired_registrations(&self) -> Result<Vec<DurableChange>, StoreError> {
-        let rows = self.durable.rows_of_owner(Table::Settings, NAME)?.into_iter();
+        let rows = self.durable.global().all(&REGISTRATIONS)?.into_iter();
         let old = rows.filter(|(_, stored)| {
             RegistrationRow::decode(stored).is_some_and(|row| row.is_expired())
         });
-        let remove = |(account, _): (Vec<u8>, _)| {
-            DurableChange::remove(Table::Settings, key_of(NAME, &account))
-        };
-        Ok(old.map(remove).collect())
+        Ok(old.map(|(account, _)| REGISTRATIONS.remove(&account)).collect())
     }
-}
-
-fn key(account: &BareJid) -> Vec<u8> {
-    key_of(NAME, account.as_str().as_bytes())
 }
 
 #[cfg(test)]
@@ -281,8 +276,7 @@ mod tests {
     #[test]
     fn registration_row_format() {
         let mut wire_format = WireFormatTest::load("invites", "registrations");
-        wire_format
-            .check_encoding("a key", &key(&BareJid::parse("juliet@im").expect("an address")));
+        wire_format.check_encoding("a key", &REGISTRATIONS.remove("juliet@im").stored_key()[1..]);
         let few = Iterations::try_from(4096).expect("allowed");
         let credentials = Credentials::from_password("x", [7; 16], few).expect("a password");
         let (address, requested_at) = ("192.0.2.1".to_owned(), 1_790_000_000);

@@ -1,6 +1,5 @@
 //! Invitations of another server, whose links stay valid after an import.
 
-use jabiru_store::Table;
 use jabiru_store::change::DurableChange;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_xml::element::Element;
@@ -8,7 +7,7 @@ use jabiru_xmpp::jid::{BareJid, Domain};
 
 use crate::invitations::config::Inviters;
 use crate::invitations::invitation::{Invitation, InvitationToken, LinkPurpose};
-use crate::invitations::{Invites, LIFETIME_MAX, key};
+use crate::invitations::{INVITATIONS, Invites, LIFETIME_MAX};
 
 impl Invites {
     /// Returns the row for an `<invitation/>` of an import.
@@ -47,6 +46,6 @@ impl Invites {
             expires_at: expires_at.min(now + LIFETIME_MAX.as_secs()),
             ..Invitation::with_token(&token, purpose, domain.as_str())
         };
-        Ok(DurableChange::put(Table::Settings, key(&token.invitation_id()), invitation.encode()))
+        Ok(INVITATIONS.put(&token.invitation_id(), &invitation.encode().into()))
     }
 }

@@ -30,12 +30,15 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use bytes::Bytes;
 use jabiru_router::extension::{Modules, Preapprovals};
 use jabiru_session_manager::accounts::AccountStore;
-use jabiru_store::change::{ChangeError, DurableChange, Precondition};
+use jabiru_store::DurableTables;
+use jabiru_store::change::{ChangeError, Precondition};
 use jabiru_store::engine::StoreError;
+use jabiru_store::schema::{Place, TableSchema};
+use jabiru_store::table::GlobalTable;
 use jabiru_store::value_cache::ValueCache;
-use jabiru_store::{DurableTables, Table, key_of, owner_of};
 use jabiru_util::info;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_xmpp::jid::{BareJid, Domain};
@@ -44,8 +47,16 @@ use crate::invitations::config::{Config, Inviters};
 use crate::invitations::invitation::{Invitation, InvitationToken, LinkPurpose};
 use crate::register::request::{InvitationRequirement, RegistrationRules};
 
-/// First part of an invitation's key in the settings table; the invitation's id follows.
-const NAME: &str = "invitations";
+/// The invitations by their ids. Each grants something to the accounts that it names.
+const INVITATIONS: GlobalTable<str, Bytes> = GlobalTable::global(32, "invitations")
+    .stored_at(Place::settings("invitations"))
+    .granting(|_, row, is_account| {
+        Invitation::decode(row).is_some_and(|invitation| invitation.names(is_account))
+    });
+
+/// The tables of invitations and registrations.
+pub const TABLES: &[TableSchema] =
+    &[INVITATIONS.schema(), uses::USES.schema(), approval::REGISTRATIONS.schema()];
 
 /// Limit for the number of invitations in the cluster. Once it is reached, users cannot create
 /// more. For operators, the limit is twice as high.
@@ -315,12 +326,10 @@ impl Invites {
     }
 
     fn cached(&self) -> InvitationCache {
-        let changes = self.durable.write_count_of_owner(Table::Settings, NAME);
-        self.cache.get_or_read(changes, || {
-            let rows = self.durable.rows_of_owner(Table::Settings, NAME)?.into_iter();
-            let rows = rows.filter_map(|(id, row)| {
-                Some((String::from_utf8(id).ok()?, Invitation::decode(&row)?))
-            });
+        let changes = self.durable.global().write_count(&INVITATIONS);
+        self.cache.get_or_last(changes, || {
+            let rows = self.durable.global().all(&INVITATIONS)?.into_iter();
+            let rows = rows.filter_map(|(id, row)| Some((id, Invitation::decode(&row)?)));
             let all: InvitationsById = rows.collect();
             let registering = all.values().filter(|invitation| invitation.allows_registration);
             let registers_until =
@@ -401,7 +410,7 @@ impl Invites {
             ..Invitation::with_token(&token, purpose, domain.as_str())
         };
         let id = token.invitation_id();
-        let change = DurableChange::put(Table::Settings, key(&id), invitation.encode());
+        let change = INVITATIONS.put(&id, &invitation.encode().into());
         self.durable.change([change.with_precondition(Precondition::Absent)]).await?;
         info!(%id, inviter, "invitation created");
         let (uri, page) = (invitation.uri(&token), self.page_url(&invitation, &token));
@@ -472,7 +481,7 @@ impl Invites {
         if !self.all().contains_key(id) {
             return Err(InviteError::Missing(id.to_owned()));
         }
-        self.durable.change([DurableChange::remove(Table::Settings, key(id))]).await?;
+        self.durable.change([INVITATIONS.remove(id)]).await?;
         info!(%id, "invitation revoked");
         Ok(())
     }
@@ -499,20 +508,13 @@ impl Invites {
     /// The stored invitation with this token; `None`: there is none. It allows registration only
     /// if the configuration still does.
     fn stored_invitation(&self, token: &InvitationToken) -> Result<Option<Invitation>, StoreError> {
-        let stored = self.durable.get(Table::Settings, &key(&token.invitation_id()))?;
+        let stored = self.durable.global().get(&INVITATIONS, &token.invitation_id())?;
         let invitation = stored.and_then(|stored| Invitation::decode(&stored));
         let mut invitation = invitation.filter(|invitation| invitation.matches(token));
         if let Some(invitation) = &mut invitation {
             invitation.allows_registration &= self.policy.config.accounts != Inviters::Nobody;
         }
         Ok(invitation)
-    }
-
-    /// Whether a row of the settings table is an invitation by or for an account of which
-    /// `is_account` is true.
-    pub fn row_names(key: &[u8], value: &[u8], is_account: &dyn Fn(&str) -> bool) -> bool {
-        owner_of(key) == NAME.as_bytes()
-            && Invitation::decode(value).is_some_and(|invitation| invitation.names(is_account))
     }
 
     /// Whether the inviter's account still exists and is not banned. Always `true` for an
@@ -545,8 +547,4 @@ impl Invites {
         }
         Ok(false)
     }
-}
-
-fn key(id: &str) -> Vec<u8> {
-    key_of(NAME, id.as_bytes())
 }

@@ -13,8 +13,7 @@ use jabiru_session_manager::accounts::HashError;
 use jabiru_session_manager::accounts::external_accounts::ForwardError;
 use jabiru_session_manager::auth::AuthOperation;
 use jabiru_session_manager::subscription::SubscriptionState;
-use jabiru_store::Table;
-use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_util::{debug, info, warn};
@@ -23,7 +22,9 @@ use jabiru_xmpp::jid::BareJid;
 
 use crate::invitations::invitation::{Invitation, InvitationToken, LinkPurpose};
 use crate::invitations::uses::{self, InvitationClaim, InvitationUse, Progress, StoredUse};
-use crate::invitations::{EXPIRED_RETENTION_SECONDS, InvitationLookup, Invites, LIFETIME_MAX, key};
+use crate::invitations::{
+    EXPIRED_RETENTION_SECONDS, INVITATIONS, InvitationLookup, Invites, LIFETIME_MAX,
+};
 use crate::register::request::{
     INVITATION_NEEDED, PresentedInvitation, USERNAME_RESERVED, invitation_needed, too_many_accounts,
 };
@@ -501,8 +502,7 @@ impl Invites {
     pub async fn run_maintenance(self: Arc<Self>) {
         loop {
             tokio::time::sleep(MAINTENANCE_INTERVAL).await;
-            let cluster = self.durable.cluster();
-            if cluster.members().home_node(uses::NAME.as_bytes()) != cluster.me().id {
+            if !self.durable.global().is_home_node(&uses::USES) {
                 continue;
             }
             if let Err(error) = self.remove_expired().await {
@@ -520,17 +520,16 @@ impl Invites {
             None => used.began_at + LIFETIME_MAX.as_secs() + EXPIRED_RETENTION_SECONDS < now,
         };
         let mut removals = Vec::new();
-        for (rest, stored) in self.durable.rows_of_owner(Table::Settings, uses::NAME)? {
+        for (key, stored) in self.durable.global().all(&uses::USES)? {
             let Some(used) = InvitationUse::decode(&stored) else { continue };
-            let id = String::from_utf8_lossy(uses::invitation_id(&rest)).into_owned();
-            let key = jabiru_store::key_of(uses::NAME, &rest);
+            let id = String::from_utf8_lossy(uses::invitation_id(&key)).into_owned();
             let is_old = used.began_at + ABANDONED_SECONDS < now;
             match (used.progress, all.get(&id)) {
                 (Progress::Begun | Progress::Created, Some(invitation)) if is_old => {
                     self.resume_registration(invitation, &StoredUse { key, content: used }).await;
                 }
                 _ if is_old && is_obsolete(&id, &used) => {
-                    removals.push(DurableChange::remove(Table::Settings, key));
+                    removals.push(uses::USES.remove(&key));
                 }
                 _ => {}
             }
@@ -538,7 +537,7 @@ impl Invites {
         let old = all
             .iter()
             .filter(|(_, invitation)| invitation.expires_at + EXPIRED_RETENTION_SECONDS < now);
-        let old = old.map(|(id, _)| DurableChange::remove(Table::Settings, key(id)));
+        let old = old.map(|(id, _)| INVITATIONS.remove(id));
         for changes in [removals, old.collect(), self.expired_registrations()?] {
             for chunk in changes.chunks(REMOVALS_PER_CHANGE_MAX) {
                 self.durable.change(chunk).await?;

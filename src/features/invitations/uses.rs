@@ -14,10 +14,13 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use jabiru_sasl::credentials::Credentials;
-use jabiru_store::change::{ChangeError, DurableChange, Precondition};
+use jabiru_session_manager::accounts::ACCOUNTS;
+use jabiru_store::change::{ChangeError, Precondition};
 use jabiru_store::engine::StoreError;
-use jabiru_store::{Table, key_of};
+use jabiru_store::schema::Place;
+use jabiru_store::table::GlobalTable;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
@@ -25,9 +28,9 @@ use serde::{Deserialize, Serialize};
 use crate::invitations::invitation::{Invitation, InvitationToken};
 use crate::invitations::{Invites, REPEATABLE_SECONDS};
 
-/// First part of the key under which the use of an invitation is stored in the settings table. The
-/// function `key` adds the other parts.
-pub(super) const NAME: &str = "uses of invitations";
+/// The uses of invitations, by their [`key`].
+pub(super) const USES: GlobalTable<[u8], Bytes> = GlobalTable::global(33, "uses of invitations")
+    .stored_at(Place::settings("uses of invitations"));
 
 /// Maximum number of void uses ([`Progress::Void`]) of an invitation. At this limit, the invitation
 /// is refused. For a reusable invitation, the uses are counted separately for each requested
@@ -138,7 +141,7 @@ impl Invites {
             let key = key(&token.invitation_id(), slot, number);
             let mut used = self.stored_use(&key)?;
             if used.is_none() {
-                let change = DurableChange::put(Table::Settings, key.clone(), new.encode());
+                let change = USES.put(&key[..], &new.encode().into());
                 match self.durable.change([change.with_precondition(Precondition::Absent)]).await {
                     Ok(_) => return Ok(InvitationClaim::New(StoredUse { key, content: new })),
                     Err(ChangeError::Exists) => {
@@ -173,7 +176,7 @@ impl Invites {
         progress: Progress,
     ) -> Result<(), ChangeError> {
         let used = InvitationUse { progress, credentials: None, ..used.clone() };
-        let change = DurableChange::put(Table::Settings, key.clone(), used.encode());
+        let change = USES.put(&key[..], &used.encode().into());
         self.durable.change([change]).await.map(drop)
     }
 
@@ -227,7 +230,7 @@ impl Invites {
         // an account that does not exist here may be a new one whose row has not reached this node
         // yet
         let was_removed = !stored_use.content.may_be_repeated()
-            || self.durable.has_row_or_tombstone(Table::Accounts, account.as_str().as_bytes())?;
+            || self.durable.load(account.as_str()).await?.stored_row(&ACCOUNTS, &())?.is_some();
         if was_removed {
             self.store_progress(&stored_use, Progress::Void).await?;
             // `claim` reads the row from this node's disk: wait until it is there
@@ -242,7 +245,7 @@ impl Invites {
     /// [`StoreError`].
     pub(super) fn users_by_invitation(&self) -> Result<BTreeMap<String, Vec<String>>, StoreError> {
         let mut all = BTreeMap::<String, Vec<String>>::new();
-        for (rest, stored) in self.durable.rows_of_owner(Table::Settings, NAME)? {
+        for (rest, stored) in self.durable.global().all(&USES)? {
             let used =
                 InvitationUse::decode(&stored).filter(|used| used.progress != Progress::Void);
             let Some(used) = used else { continue };
@@ -254,7 +257,7 @@ impl Invites {
     }
 
     fn stored_use(&self, key: &[u8]) -> Result<Option<InvitationUse>, StoreError> {
-        let stored = self.durable.get(Table::Settings, key)?;
+        let stored = self.durable.global().get(&USES, key)?;
         Ok(stored.and_then(|stored| InvitationUse::decode(&stored)))
     }
 }
@@ -265,7 +268,7 @@ impl Invites {
 /// account that uses it, so that each account can use the invitation once. `number` counts the
 /// earlier uses with the same `id` and `slot`, all of which are void ([`Progress::Void`]).
 fn key(id: &str, slot: &str, number: u8) -> Vec<u8> {
-    key_of(NAME, &[id.as_bytes(), &[0], slot.as_bytes(), &[0, number]].concat())
+    [id.as_bytes(), &[0], slot.as_bytes(), &[0, number]].concat()
 }
 
 /// Extracts the invitation's id from the key of a stored use. `rest` is the key without the prefix
@@ -284,8 +287,12 @@ mod tests {
     #[test]
     fn invitation_use_row_format() {
         let mut wire_format = WireFormatTest::load("invites", "uses");
-        wire_format.check_encoding("a key", &key("0123456789ab", "", 1));
-        wire_format.check_encoding("a key of one account", &key("0123456789ab", "juliet@im", 0));
+        wire_format
+            .check_encoding("a key", &USES.remove(&key("0123456789ab", "", 1)).stored_key()[1..]);
+        wire_format.check_encoding(
+            "a key of one account",
+            &USES.remove(&key("0123456789ab", "juliet@im", 0)).stored_key()[1..],
+        );
         assert_eq!(invitation_id(b"0123456789ab\0\0\x01"), b"0123456789ab");
         let few = Iterations::try_from(4096).expect("allowed");
         let credentials = Credentials::from_password("x", [7; 16], few).expect("a password");

@@ -137,7 +137,7 @@ impl SharedGroups {
         let (me, members) = (cluster.me().id, cluster.members());
         let state = members.get(me).map(|member| member.state);
         matches!(state, Some(NodeState::Serving | NodeState::Draining))
-            && members.home_node(DIRECTORY.as_bytes()) == me
+            && self.durable.global().is_home_node(&DIRECTORY)
     }
 
     /// How long ago a node last read the directory. `None` if no node has, or if the time cannot be

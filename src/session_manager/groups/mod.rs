@@ -25,22 +25,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use jabiru_store::DurableTables;
 use jabiru_store::change::{ChangeConfirmation, ChangeError};
 use jabiru_store::engine::StoreError;
-use jabiru_store::{DurableTables, Table};
 use jabiru_util::{error, warn};
 use jabiru_xmpp::jid::BareJid;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
-use crate::accounts::AccountStore;
+use crate::accounts::{ACCOUNTS, AccountStore};
 use crate::groups::announced::AnnouncedGroups;
 use crate::groups::config::DirectoryGroupsConfig;
 use crate::groups::definition::{GroupDefinitions, GroupMember, MEMBERS_MAX};
 use crate::groups::directory::DirectoryFault;
 use crate::groups::snapshot::{DomainAccounts, GroupSnapshot, GroupView};
-pub use crate::groups::stored::import_changes;
 use crate::groups::stored::{COMMANDS, DIRECTORY, DirectoryWriteCounts, RowsInUse, StoredGroups};
+pub use crate::groups::stored::{TABLES, import_changes};
 
 /// The pause after an account search is this many times as long as the search itself. So searches
 /// take only 2 % of the time, even while an import keeps creating accounts.
@@ -139,11 +139,11 @@ impl SharedGroups {
         accounts: Arc<AccountStore>,
         configured: GroupDefinitions,
     ) -> Self {
-        let stored = |owner| StoredGroups::new(Arc::clone(&durable), owner);
+        let stored = |table| StoredGroups::new(Arc::clone(&durable), table);
         Self {
             accounts,
-            command_groups: stored(COMMANDS),
-            directory_groups: stored(DIRECTORY),
+            command_groups: stored(&COMMANDS),
+            directory_groups: stored(&DIRECTORY),
             directory: DirectoryGroupsConfig::default(),
             directory_fault: Mutex::default(),
             directory_rows: Mutex::default(),
@@ -280,7 +280,7 @@ impl SharedGroups {
             // the accounts that the last search has found are used again
             return self.compute(&mut search);
         }
-        search.account_changes = self.durable.write_count(Table::Accounts);
+        search.account_changes = self.durable.table_write_count(&ACCOUNTS);
         search.domain_accounts.clear();
         let snapshot = self.compute(&mut search);
         let pause = begun.elapsed().saturating_mul(SEARCH_PAUSE_FACTOR).max(SEARCH_PAUSE_MIN);
@@ -335,7 +335,7 @@ impl SharedGroups {
     }
 
     fn is_due(&self, search: &DomainMemberSearch, now: Instant) -> bool {
-        search.account_changes != self.durable.write_count(Table::Accounts)
+        search.account_changes != self.durable.table_write_count(&ACCOUNTS)
             && search.next_search.is_none_or(|time| time <= now)
     }
 

@@ -1,17 +1,17 @@
 //! Stores shared groups in the replicated database. These are the groups that operators define with
 //! commands, and those that a node has read from an LDAP directory. Each member has a row of its
 //! own, so that both sides of a network split can add members to the same group.
-//!
-//! The rows are in the settings table. Nodes of older versions, which do not know groups, keep
-//! these rows and show their clients no shared contacts.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
+use jabiru_store::DurableTables;
 use jabiru_store::change::{ChangeConfirmation, ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
-use jabiru_store::{DurableTables, Table, key_of};
+use jabiru_store::schema::{Place, TableSchema};
+use jabiru_store::table::GlobalTable;
 use jabiru_util::warn;
 use jabiru_xmpp::jid::{BareJid, Domain};
 use serde::{Deserialize, Serialize};
@@ -23,16 +23,25 @@ use crate::groups::definition::{GroupDefinition, GroupDefinitions, GroupMember};
 /// (`CHANGE_BYTES_MAX`).
 const BATCH_ROWS_MAX: usize = 128;
 
-/// Key prefix for groups that operators define with commands. A key consists of the prefix, the
-/// group's name and, in a member's row, the member's address.
-pub(super) const COMMANDS: &str = "shared groups";
+/// A table of groups. A key consists of the group's name and, in a member's row, a NUL and the
+/// member's address.
+type GroupTable = GlobalTable<[u8], Bytes>;
 
-/// Key prefix for groups from the LDAP directory. A key consists of the prefix, the group's name
-/// and, in a member's row, the member's address.
-pub(super) const DIRECTORY: &str = "groups of the directory";
+/// The groups that operators define with commands.
+pub(super) const COMMANDS: GroupTable =
+    GlobalTable::global(29, "shared groups").stored_at(Place::settings("shared groups"));
 
-/// Key of the row that contains the time at which a node last read the LDAP directory.
-const DIRECTORY_READ: &str = "reading of the directory";
+/// The groups from the LDAP directory.
+pub(super) const DIRECTORY: GroupTable = GlobalTable::global(30, "groups of the directory")
+    .stored_at(Place::settings("groups of the directory"));
+
+/// The time at which a node last read the LDAP directory.
+const DIRECTORY_READ: GlobalTable<(), Bytes> = GlobalTable::global(31, "reading of the directory")
+    .stored_at(Place::settings("reading of the directory"));
+
+/// The tables of shared groups.
+pub const TABLES: &[TableSchema] =
+    &[COMMANDS.schema(), DIRECTORY.schema(), DIRECTORY_READ.schema()];
 
 /// How long this node waits for the rest of an incomplete update of the LDAP groups. After that,
 /// this node uses the rows that have arrived. This is an unmeasured default, chosen to be longer
@@ -70,7 +79,7 @@ struct DirectoryReadRow {
 /// # Errors
 /// [`StoreError`] if the store cannot be read.
 pub(super) fn directory_read_at(durable: &DurableTables) -> Result<Option<u64>, StoreError> {
-    let row = durable.get(Table::Settings, DIRECTORY_READ.as_bytes())?;
+    let row = durable.global().get(&DIRECTORY_READ, &())?;
     // a row that cannot be decoded counts as missing
     let decode = |row: &[u8]| postcard::take_from_bytes(row).ok().map(|(row, _)| row);
     let row: Option<DirectoryReadRow> = row.and_then(|row| decode(&row));
@@ -80,12 +89,9 @@ pub(super) fn directory_read_at(durable: &DurableTables) -> Result<Option<u64>, 
 /// A change that stores the time at which a node has read the LDAP directory. If `read_at` is
 /// `None`, it removes the stored time, because the directory is no longer read.
 pub(super) fn directory_read_change(read_at: Option<u64>) -> DurableChange {
-    let key = DIRECTORY_READ.as_bytes();
     match read_at {
-        Some(read_at) => {
-            DurableChange::put(Table::Settings, key, encode(&DirectoryReadRow { read_at }))
-        }
-        None => DurableChange::remove(Table::Settings, key),
+        Some(read_at) => DIRECTORY_READ.put(&(), &encode(&DirectoryReadRow { read_at }).into()),
+        None => DIRECTORY_READ.remove(&()),
     }
 }
 
@@ -104,8 +110,8 @@ impl DirectoryWriteCounts {
     pub(super) fn of(durable: &DurableTables) -> Self {
         // the order matters: if `readings` includes an update from the directory, `groups` must
         // include all rows of that update
-        let readings = durable.write_count_of_owner(Table::Settings, DIRECTORY_READ);
-        let groups = durable.write_count_of_owner(Table::Settings, DIRECTORY);
+        let readings = durable.global().write_count(&DIRECTORY_READ);
+        let groups = durable.global().write_count(&DIRECTORY);
         Self { readings, groups }
     }
 }
@@ -158,17 +164,17 @@ impl RowsInUse {
 #[derive(Debug)]
 pub(super) struct StoredGroups {
     durable: Arc<DurableTables>,
-    owner: &'static str,
+    table: &'static GroupTable,
 }
 
 impl StoredGroups {
-    pub(super) fn new(durable: Arc<DurableTables>, owner: &'static str) -> Self {
-        Self { durable, owner }
+    pub(super) fn new(durable: Arc<DurableTables>, table: &'static GroupTable) -> Self {
+        Self { durable, table }
     }
 
     /// A number that increases with each change of the groups' rows.
     pub(super) fn changes(&self) -> u64 {
-        self.durable.write_count_of_owner(Table::Settings, self.owner)
+        self.durable.global().write_count(self.table)
     }
 
     /// Reads the groups from the store: either those that commands define, or those of the LDAP
@@ -178,7 +184,7 @@ impl StoredGroups {
     /// [`StoreError`] if the store cannot be read.
     pub(super) fn read(&self) -> Result<GroupDefinitions, StoreError> {
         let mut groups = GroupDefinitions::new();
-        for (key, row) in self.durable.rows_of_owner(Table::Settings, self.owner)? {
+        for (key, row) in self.durable.global().all(self.table)? {
             if decode_row(&mut groups, &key, &row).is_none() {
                 warn!("cannot decode a row of a shared group");
             }
@@ -198,7 +204,7 @@ impl StoredGroups {
         let names: BTreeSet<&String> = before.keys().chain(after.keys()).collect();
         let changes = names
             .into_iter()
-            .flat_map(|name| row_changes(self.owner, name, before.get(name), after.get(name)));
+            .flat_map(|name| row_changes(self.table, name, before.get(name), after.get(name)));
         let changes: Vec<DurableChange> = changes.collect();
         let nodes = self.durable.cluster().members().count();
         let mut confirmation =
@@ -213,7 +219,7 @@ impl StoredGroups {
 /// Returns the rows of an imported group, as if commands had defined it: first the row of the
 /// group, then those of its members.
 pub fn import_changes(name: &str, group: &GroupDefinition) -> Vec<DurableChange> {
-    row_changes(COMMANDS, name, None, Some(group))
+    row_changes(&COMMANDS, name, None, Some(group))
 }
 
 /// Returns the row changes that turn the group `before` into `after`. `None` stands for a group
@@ -221,7 +227,7 @@ pub fn import_changes(name: &str, group: &GroupDefinition) -> Vec<DurableChange>
 /// removed, the rows of its members are removed before the group's own row, so that an interrupted
 /// removal can be repeated.
 fn row_changes(
-    owner: &str,
+    table: &GroupTable,
     name: &str,
     before: Option<&GroupDefinition>,
     after: Option<&GroupDefinition>,
@@ -231,31 +237,31 @@ fn row_changes(
         definition.into_iter().flat_map(GroupDefinition::members).collect()
     };
     let (old, new) = (members(before), members(after));
-    let group_key = key_of(owner, name.as_bytes());
+    let group_key = name.as_bytes();
     let group_row = |definition: &GroupDefinition| {
         encode(&GroupRow { label: definition.label.clone(), sees: definition.sees.clone() })
     };
     let (old_row, new_row) = (before.map(group_row), after.map(group_row));
     if let Some(row) = new_row.clone().filter(|_| old_row != new_row) {
-        changes.push(DurableChange::put(Table::Settings, group_key.clone(), row));
+        changes.push(table.put(group_key, &row.into()));
     }
     let addresses = |members: &BTreeSet<GroupMember>| -> BTreeSet<String> {
         members.iter().map(address).collect()
     };
     let (old_addresses, new_addresses) = (addresses(&old), addresses(&new));
     for removed in old_addresses.difference(&new_addresses) {
-        changes.push(DurableChange::remove(Table::Settings, member_key(owner, name, removed)));
+        changes.push(table.remove(&member_key(name, removed)));
     }
     for member in new.difference(&old) {
         let row = match member {
             GroupMember::Account(_, name) => GroupMemberRow { name: name.clone() },
             GroupMember::Domain(_) => GroupMemberRow { name: String::new() },
         };
-        let key = member_key(owner, name, &address(member));
-        changes.push(DurableChange::put(Table::Settings, key, encode(&row)));
+        let key = member_key(name, &address(member));
+        changes.push(table.put(&key, &encode(&row).into()));
     }
     if old_row.is_some() && new_row.is_none() {
-        changes.push(DurableChange::remove(Table::Settings, group_key));
+        changes.push(table.remove(group_key));
     }
     changes
 }
@@ -267,8 +273,8 @@ fn address(member: &GroupMember) -> String {
     }
 }
 
-fn member_key(owner: &str, group: &str, member: &str) -> Vec<u8> {
-    key_of(owner, format!("{group}\0{member}").as_bytes())
+fn member_key(group: &str, member: &str) -> Vec<u8> {
+    format!("{group}\0{member}").into_bytes()
 }
 
 /// Decodes the row of a group or of a member, and adds its content to `groups`. Returns `None` if
@@ -303,7 +309,6 @@ fn encode(row: &impl Serialize) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use jabiru_store::owner_of;
     use jabiru_util::wire_format::WireFormatTest;
 
     use super::*;
@@ -319,10 +324,15 @@ mod tests {
     #[test]
     fn group_rows_keep_their_wire_format() {
         let mut wire_format = WireFormatTest::load("session_manager", "groups");
-        wire_format.check_encoding("a group's key", &key_of(COMMANDS, b"Staff"));
-        wire_format
-            .check_encoding("a member's key", &member_key(COMMANDS, "Staff", "romeo@example.org"));
-        wire_format.check_encoding("a key of the directory", &key_of(DIRECTORY, b"Staff"));
+        wire_format.check_encoding("a group's key", &COMMANDS.remove(b"Staff").stored_key()[1..]);
+        wire_format.check_encoding(
+            "a member's key",
+            &COMMANDS.remove(&member_key("Staff", "romeo@example.org")).stored_key()[1..],
+        );
+        wire_format.check_encoding(
+            "a key of the directory",
+            &DIRECTORY.remove(b"Staff").stored_key()[1..],
+        );
         let group_row =
             GroupRow { label: "Our staff".into(), sees: Some(["Bots".to_owned()].into()) };
         let decode = |bytes: &[u8]| postcard::take_from_bytes(bytes).ok().map(|(row, _)| row);
@@ -334,7 +344,10 @@ mod tests {
             encode,
             decode,
         );
-        wire_format.check_encoding("the key of the last reading", DIRECTORY_READ.as_bytes());
+        wire_format.check_encoding(
+            "the key of the last reading",
+            &DIRECTORY_READ.remove(&()).stored_key()[1..],
+        );
         let decode = |bytes: &[u8]| postcard::take_from_bytes(bytes).ok().map(|(row, _)| row);
         let read_row = DirectoryReadRow { read_at: 1_790_000_000 };
         wire_format.check_codec("the last reading", &read_row, encode, decode);
@@ -368,11 +381,10 @@ mod tests {
     /// Applies changes to `rows`, the stored rows as keys and values.
     fn apply(rows: &mut std::collections::BTreeMap<Vec<u8>, Vec<u8>>, changes: &[DurableChange]) {
         for change in changes {
-            let (_, key, _) = change.summary();
-            assert_eq!(owner_of(key), COMMANDS.as_bytes());
+            let (_, key) = COMMANDS.row_of(change).expect("a row of this table");
             match change.value() {
-                None => assert!(rows.remove(key).is_some(), "a missing row is removed"),
-                Some(row) => drop(rows.insert(key.to_vec(), row.to_vec())),
+                None => assert!(rows.remove(&key).is_some(), "a missing row is removed"),
+                Some(row) => drop(rows.insert(key, row.to_vec())),
             }
         }
     }
@@ -389,13 +401,12 @@ mod tests {
         ];
         let mut before = None;
         for (after, count) in steps {
-            let changes = row_changes(COMMANDS, "Staff", before.as_ref(), after.as_ref());
+            let changes = row_changes(&COMMANDS, "Staff", before.as_ref(), after.as_ref());
             assert_eq!(changes.len(), count, "{changes:?}");
             apply(&mut rows, &changes);
             let mut groups = GroupDefinitions::new();
             for (key, row) in &rows {
-                let rest = &key[COMMANDS.len() + 1..];
-                decode_row(&mut groups, rest, row).expect("it was written here");
+                decode_row(&mut groups, key, row).expect("it was written here");
             }
             assert_eq!(groups.remove("Staff"), after);
             before = after;
