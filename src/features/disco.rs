@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jabiru_router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
 use jabiru_xml::element::Element;
-use jabiru_xmpp::error::StanzaCondition;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::kind::{IqType, Kind};
 use jabiru_xmpp::namespaces::{CLIENT, DISCO_INFO, DISCO_ITEMS};
 use jabiru_xmpp::stanza::{ChildName, Stanza};

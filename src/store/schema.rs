@@ -228,3 +228,56 @@ impl TableRegistry {
         matching.max_by_key(|table| (table.place.owner_prefix.len(), table.place.key_prefix.len()))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::table::{GlobalTable, OwnerTable};
+
+    const SINGLE: OwnerTable<(), ()> = OwnerTable::of_accounts(8, "single");
+    const KEYED: OwnerTable<str, ()> =
+        OwnerTable::of_accounts(15, "keyed").stored_at(Place::shared(8, b""));
+    const LABELLED: OwnerTable<str, ()> =
+        OwnerTable::of_accounts(16, "labelled").stored_at(Place::shared(8, b"a "));
+    const GLOBAL: GlobalTable<str, ()> =
+        GlobalTable::global(17, "global").stored_at(Place::settings("of"));
+    const NAMED: OwnerTable<str, ()> =
+        OwnerTable::of_names(18, "named").stored_at(Place::settings("of "));
+
+    #[test]
+    fn each_row_has_the_table_that_wrote_it() {
+        let tables =
+            [SINGLE.schema(), KEYED.schema(), LABELLED.schema(), GLOBAL.schema(), NAMED.schema()];
+        let tables = TableRegistry::new(tables).expect("valid");
+        for (change, stored_key, name) in [
+            (SINGLE.remove("x@y", &()), &b"\x08x@y"[..], Some("single")),
+            (KEYED.remove("x@y", "k"), b"\x08x@y\0k", Some("keyed")),
+            (LABELLED.remove("x@y", "k"), b"\x08x@y\0a k", Some("labelled")),
+            (GLOBAL.remove("k"), b"\x0aof\0k", Some("global")),
+            (NAMED.remove("x@y", "k"), b"\x0aof x@y\0k", Some("named")),
+            (OwnerTable::<(), ()>::of_accounts(64, "new").remove("x@y", &()), b"\x40x@y", None),
+        ] {
+            assert_eq!(change.stored_key(), stored_key);
+            assert_eq!(tables.table_of(stored_key).map(|table| table.name), name);
+        }
+        assert_eq!(NAMED.row_of(&NAMED.remove("x@y", "k")), Some(("x@y", "k".into())));
+        assert_eq!(GLOBAL.row_of(&NAMED.remove("x@y", "k")), None);
+    }
+
+    #[test]
+    fn contradicting_tables_are_refused() {
+        let error = |table: TableSchema| TableRegistry::new([SINGLE.schema(), table]).err();
+        let of_accounts = |id| OwnerTable::<(), ()>::of_accounts(id, "new");
+        assert_eq!(error(of_accounts(8).schema()), Some(SchemaError::SameId("single", "new")));
+        let same_place = of_accounts(20).stored_at(Place::shared(8, b""));
+        assert_eq!(error(same_place.schema()), Some(SchemaError::SamePlace("single", "new")));
+        for id in [0, 10, 20, 128, 0xf0] {
+            assert_eq!(
+                error(of_accounts(id).schema()),
+                Some(SchemaError::WrongSpace("new")),
+                "{id}"
+            );
+        }
+        assert_eq!(error(of_accounts(64).schema()), None);
+    }
+}

@@ -1,0 +1,76 @@
+//! A read that fails is an error: never an empty list, a refusal that lasts, or a permission.
+
+use crate::support::Nodes;
+use crate::support::raw::{HEADER, Raw};
+
+/// The key spaces of accounts, subscriptions and block lists.
+const ACCOUNTS: char = '\x01';
+const SUBSCRIPTIONS: char = '\x03';
+const BLOCKED: char = '\x07';
+
+const MESSAGE: &[u8] =
+    b"<message to='romeo@localhost' type='chat' id='m'><body>hi</body></message>";
+
+fn log_in(nodes: &Nodes, user: &str) -> Raw {
+    let mut raw = Raw::direct(&nodes.list[0]);
+    raw.bind(user, "secret", "r");
+    raw
+}
+
+/// Starts a node on which Romeo has blocked Juliet, and cannot read his rows in a key space.
+fn start(unreadable: char) -> Nodes {
+    let mut nodes = Nodes::start(1);
+    nodes.account("romeo", "secret");
+    nodes.account("juliet", "secret");
+    if unreadable == BLOCKED {
+        let mut romeo = log_in(&nodes, "romeo");
+        romeo.send(b"<iq type='set' id='b'><block xmlns='urn:xmpp:blocking'><item jid='juliet@localhost'/></block></iq>");
+        romeo.read_until("type='result'");
+    }
+    let node = &mut nodes.list[0];
+    node.kill();
+    node.placement.set("JABIRU_FAULT", &format!("read:{unreadable}romeo@:1000000"));
+    node.start();
+    nodes
+}
+
+#[track_caller]
+fn expect_wait(raw: &mut Raw) {
+    let error = raw.read_until("</error>");
+    assert!(error.contains("type='wait'") && error.contains("<internal-server-error"), "{error}");
+}
+
+#[test]
+fn unreadable_block_list_lets_nothing_pass() {
+    let nodes = start(BLOCKED);
+    let mut juliet = log_in(&nodes, "juliet");
+    juliet.send(MESSAGE);
+    expect_wait(&mut juliet);
+}
+
+#[test]
+fn unreadable_account_cannot_log_in_and_gets_no_message() {
+    let nodes = start(ACCOUNTS);
+    let mut romeo = Raw::direct(&nodes.list[0]);
+    romeo.send(HEADER.as_bytes());
+    // "romeo" and "secret"
+    romeo.send(b"<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl' mechanism='PLAIN'>AHJvbWVvAHNlY3JldA==</auth>");
+    let failure = romeo.read_until("</failure>");
+    assert!(failure.contains("<temporary-auth-failure"), "{failure}");
+    let mut juliet = log_in(&nodes, "juliet");
+    juliet.send(MESSAGE);
+    expect_wait(&mut juliet);
+    juliet.send(b"<iq type='get' id='p' to='romeo@localhost/r'><ping xmlns='urn:xmpp:ping'/></iq>");
+    expect_wait(&mut juliet);
+}
+
+#[test]
+fn unreadable_subscriptions_are_not_taken_for_none() {
+    let nodes = start(SUBSCRIPTIONS);
+    let mut romeo = log_in(&nodes, "romeo");
+    romeo.send(b"<presence/>");
+    expect_wait(&mut romeo);
+    let mut juliet = log_in(&nodes, "juliet");
+    juliet.send(b"<iq type='get' id='l' to='romeo@localhost'><query xmlns='jabber:iq:last'/></iq>");
+    expect_wait(&mut juliet);
+}

@@ -1,0 +1,215 @@
+//! What released versions have stored opens whole: their data folders, and their backups. The
+//! samples are in `../shared/released`, beside the project. Without them, nothing is tested.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use jabiru::sasl::hash::HashFunction;
+
+use crate::support::files::get;
+use crate::support::raw::{HEADER, Raw};
+use crate::support::wire::element_end;
+use crate::support::{Node, Nodes};
+
+const DOMAIN: &str = "sut.lab";
+
+const HALL: &str = "keephall@conference.sut.lab";
+
+/// The samples must not expire.
+const CONFIG: &str = "[archive]\nkeep = \"3650d\"\n[upload]\nkeep = \"3650d\"";
+
+/// A released commit, with the last byte of its first node's address and the port of its nodes.
+type Release = (&'static str, u8, u16);
+
+const FIRST: Release = ("4ab93df", 191, 39_300);
+const SECOND: Release = ("f6f866b", 196, 24_300);
+
+fn samples((commit, ..): Release) -> Option<PathBuf> {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../shared/released").join(commit);
+    let folder = folder.canonicalize().ok();
+    if folder.is_none() {
+        eprintln!("not tested: there are no samples of {commit}");
+    }
+    folder
+}
+
+fn prepare(count: usize) -> Nodes {
+    let nodes = Nodes::prepare(count, CONFIG);
+    nodes.list.iter().for_each(|node| node.configure("other.localhost", DOMAIN));
+    nodes
+}
+
+/// Starts three nodes on the sample's data, with the names and addresses that they had.
+fn open_data(release: Release) -> Option<Nodes> {
+    let (archive, (_, first_host, port)) = (samples(release)?.join("data.tar.zst"), release);
+    let mut nodes = prepare(3);
+    let sample = nodes.folder.path().join("sample");
+    std::fs::create_dir(&sample).expect("writable");
+    let tar = sample.join("data.tar");
+    let unpacked = zstd::decode_all(std::fs::File::open(archive).expect("readable"));
+    std::fs::write(&tar, unpacked.expect("compressed by zstd")).expect("writable");
+    let status = Command::new("tar")
+        .args(["--no-same-owner", "-xf"])
+        .arg(&tar)
+        .arg("-C")
+        .arg(&sample)
+        .status();
+    assert!(status.expect("tar runs").success());
+    std::fs::rename(sample.join("cookie"), nodes.folder.path().join("cookie")).expect("a cookie");
+    let mesh_ports: Vec<u16> = nodes.list.iter().map(|node| node.ports.mesh).collect();
+    for (node, number) in nodes.list.iter_mut().zip(1..) {
+        let name = format!("n{number}");
+        std::fs::rename(sample.join(&name).join("data"), node.folder.join("data")).expect("data");
+        node.configure(&format!("name = \"{}\"", node.name), &format!("name = \"{name}\""));
+        node.name = name;
+        for (mesh, host) in mesh_ports.iter().zip(first_host..) {
+            node.configure(&format!("\"127.0.0.1:{mesh}\""), &format!("\"127.0.0.{host}:{port}\""));
+        }
+    }
+    nodes.list.iter_mut().for_each(Node::spawn);
+    nodes.list.iter_mut().for_each(Node::wait_until_serving);
+    nodes.wait_until_all_agree();
+    Some(nodes)
+}
+
+fn restore_backup(release: Release) -> Option<Nodes> {
+    let backup = samples(release)?.join("backup");
+    let mut nodes = prepare(1);
+    nodes.list[0].start();
+    nodes.list[0].jabiru(&["restore", "--all", backup.to_str().expect("text")], "");
+    Some(nodes)
+}
+
+fn log_in(node: &Node, user: &str) -> Raw {
+    let mut raw = Raw::direct(node);
+    raw.scram_at(DOMAIN, user, "pw", "test");
+    raw
+}
+
+/// Sends a request, and returns all that has arrived until its answer is complete.
+fn ask(raw: &mut Raw, attributes: &str, request: &str) -> String {
+    raw.send(format!("<iq {attributes} id='asked'>{request}</iq>").as_bytes());
+    let mut received = raw.read_until("id='asked'");
+    let at = received.find("id='asked'").and_then(|at| received[..at].rfind("<iq")).expect("an IQ");
+    while element_end(&received.as_bytes()[at..]).is_none() {
+        assert!(raw.read_more(&mut received), "{received}");
+    }
+    received
+}
+
+#[track_caller]
+fn assert_has(text: &str, parts: &[&str]) {
+    assert!(parts.iter().all(|part| text.contains(part)), "not all of {parts:?} in {text}");
+}
+
+/// Checks what the samples of all releases have.
+fn check_common_data(node: &Node) {
+    let accounts = ["keep-a", "keep-b", "keep-c", "pest"].map(|user| format!("{user}@{DOMAIN}"));
+    assert_eq!(node.accounts(), accounts);
+    let mut anna = log_in(node, "keep-a");
+    let items = |node| {
+        format!("<pubsub xmlns='http://jabber.org/protocol/pubsub'><items node='{node}'/></pubsub>")
+    };
+    let requests: [(&str, &[&str]); 6] = [
+        ("<query xmlns='jabber:iq:roster'/>", &["Bea &amp; Co", "<group>", "subscription='both'"]),
+        ("<vCard xmlns='vcard-temp'/>", &["<FN>Anna"]),
+        ("<query xmlns='jabber:iq:private'><notes xmlns='urn:lab:notes'/></query>", &["remember"]),
+        ("<blocklist xmlns='urn:xmpp:blocking'/>", &["<item jid='"]),
+        (&items("urn:xmpp:bookmarks:1"), &["name='Hall'"]),
+        (&items("eu.siacs.conversations.axolotl.devicelist"), &["<device id='7'/>"]),
+    ];
+    for (request, parts) in requests {
+        assert_has(&ask(&mut anna, "type='get'", request), parts);
+    }
+    let archive = "<query xmlns='urn:xmpp:mam:2'/>";
+    assert_has(&ask(&mut anna, "type='set'", archive), &["archived line"]);
+    let members =
+        "<query xmlns='http://jabber.org/protocol/muc#admin'><item affiliation='member'/></query>";
+    assert_has(&ask(&mut anna, &format!("type='get' to='{HALL}'"), members), &["jid='keep-"]);
+    assert_has(&ask(&mut anna, &format!("type='set' to='{HALL}'"), archive), &["said in the hall"]);
+    let mut carl = log_in(node, "keep-c");
+    carl.send(b"<presence/>");
+    carl.read_until("kept for c");
+}
+
+/// Checks what the backup and the data of the second release have besides.
+fn check_further_data(node: &Node) {
+    let lists: [(&[&str], &str); 5] = [
+        (&["group", "list"], "Keepers"),
+        (&["invite", "list"], "keep-invited"),
+        (&["block"], "spam.example"),
+        (&["user", "show", "pest@sut.lab"], "kept ban"),
+        (&["api", "token", "list"], "keep-api"),
+    ];
+    for (command, part) in lists {
+        assert_has(&node.jabiru(command, ""), &[part]);
+    }
+    let own = "<x xmlns='jabber:x:data' type='submit'>\
+        <field var='FORM_TYPE'><value>urn:xmpp:mam:2</value></field>\
+        <field var='with'><value>keep-b@sut.lab</value></field></x>";
+    let (mut bea, mut notes, mut after) = (log_in(node, "keep-b"), 0, String::new());
+    loop {
+        let page =
+            format!("<set xmlns='http://jabber.org/protocol/rsm'><max>50</max>{after}</set>");
+        let answer = ask(
+            &mut bea,
+            "type='set'",
+            &format!("<query xmlns='urn:xmpp:mam:2'>{own}{page}</query>"),
+        );
+        notes += answer.matches("<forwarded").count();
+        let last = answer.split("<last>").nth(1).and_then(|rest| rest.split('<').next());
+        let Some(last) = last else { break };
+        after = format!("<after>{last}</after>");
+    }
+    assert_eq!(notes, 300);
+}
+
+#[test]
+fn data_of_the_first_release_opens() {
+    let Some(nodes) = open_data(FIRST) else { return };
+    check_common_data(&nodes.list[1]);
+}
+
+#[test]
+fn data_of_the_second_release_opens() {
+    let Some(nodes) = open_data(SECOND) else { return };
+    let node = &nodes.list[1];
+    check_common_data(node);
+    check_further_data(node);
+    let kept = std::fs::read(nodes.folder.path().join("sample/kept.json")).expect("readable");
+    let kept: serde_json::Value = serde_json::from_slice(&kept).expect("JSON");
+    let text = |name: &str| kept[name].as_str().expect("text");
+    let file = get(node, &format!("https://localhost{}", text("file")));
+    assert_eq!(file.body, Vec::from_iter(0..=255).repeat(8));
+
+    use base64::Engine as _;
+    let proof = HashFunction::Sha256.hmac(text("fast").as_bytes(), b"Initiator");
+    let proof =
+        base64::engine::general_purpose::STANDARD.encode([b"keep-b\0", &proof[..]].concat());
+    let mut phone = Raw::direct(node);
+    phone.send(HEADER.replace("'localhost'", &format!("'{DOMAIN}'")).as_bytes());
+    let login = format!(
+        "<authenticate xmlns='urn:xmpp:sasl:2' mechanism='HT-SHA-256-NONE'>\
+         <initial-response>{proof}</initial-response>\
+         <user-agent id='d4565fa7-4d72-4749-b3d3-740edbf87770'/>\
+         <fast xmlns='urn:xmpp:fast:0'/></authenticate>"
+    );
+    phone.send(login.as_bytes());
+    assert_has(
+        &phone.read_more_until_any(String::new(), &["<success", "</failure>"]),
+        &["<success"],
+    );
+}
+
+#[test]
+fn backup_of_the_first_release_is_restored() {
+    let Some(nodes) = restore_backup(FIRST) else { return };
+    check_common_data(&nodes.list[0]);
+}
+
+#[test]
+fn backup_of_the_second_release_is_restored() {
+    let Some(nodes) = restore_backup(SECOND) else { return };
+    check_common_data(&nodes.list[0]);
+    check_further_data(&nodes.list[0]);
+}
