@@ -17,6 +17,7 @@ use base64::engine::general_purpose::STANDARD;
 use jabiru_cluster::hash::stable_hash;
 use jabiru_cluster::node::ClusterNode;
 use jabiru_features::muc::closed_room;
+use jabiru_features::muc::fields::ROOMS;
 use jabiru_features::muc::room_parts::StoredRoom;
 use jabiru_sasl::credentials::{Credentials, Iterations, ScramKeys, check_password};
 use jabiru_sasl::hash::HashFunction;
@@ -27,7 +28,8 @@ use jabiru_session_manager::sha1_accounts::Sha1Accounts;
 use jabiru_store::change::{CHANGE_BYTES_MAX, DurableChange};
 use jabiru_store::engine::StoreError;
 use jabiru_store::fields::without_field_times;
-use jabiru_store::{Table, key_of};
+use jabiru_store::schema::{BackupPolicy, Place};
+use jabiru_store::table::OwnerTable;
 use jabiru_util::unix_time::micros;
 use jabiru_xml::element::Element;
 use jabiru_xml::framer::{Frame, Framer};
@@ -61,9 +63,11 @@ const BATCH_ROWS_MAX: usize = 256;
 /// size is written alone.
 const BATCH_BYTES_MAX: usize = CHANGE_BYTES_MAX / 2;
 
-/// The second part of the key of a row in the table `Last` that marks a ban as imported. A hash of
-/// the ban follows. With this mark, a repeated import does not renew a ban that was lifted here.
-const IMPORTED_BAN: &str = "imported ban ";
+/// The bans that imports have brought, by a hash of their time and reason. A repeated import does
+/// not ban an account again that an operator has unbanned.
+pub(crate) const IMPORTED_BANS: OwnerTable<str, ()> = OwnerTable::of_accounts(20, "imported bans")
+    .stored_at(Place::shared(8, b"imported ban "))
+    .with_backup(BackupPolicy::Excluded);
 
 /// Number of levels that XEP-0227 puts around a stanza or the payload of an item.
 const WRAPPER_DEPTH: u16 = 4;
@@ -344,34 +348,37 @@ async fn import_domain_data(
     }
     found.remarks = converter.remarks;
     if !settings.is_dry {
-        write_changes(admin, new_rows(admin, changes)?).await?;
+        write_changes(admin, new_rows(admin, changes).await?).await?;
     }
     Ok(ImportOutcome::Continued)
 }
 
 /// The first change for each key, if this cluster has never had a row with that key.
-fn new_rows(admin: &Admin, changes: Vec<DurableChange>) -> Result<Vec<DurableChange>, String> {
+async fn new_rows(
+    admin: &Admin,
+    changes: Vec<DurableChange>,
+) -> Result<Vec<DurableChange>, String> {
     let (mut seen, mut new) = (HashSet::new(), Vec::new());
     for change in changes {
-        let (table, key, _) = change.summary();
-        let has_had = admin.durable.has_row_or_tombstone(table, key);
-        if !has_had.map_err(|error| error.to_string())? && seen.insert((table, key.to_vec())) {
+        let replaced =
+            admin.durable.load_replaced(&change).await.map_err(|error| error.to_string())?;
+        if replaced.is_none() && seen.insert(change.stored_key().to_vec()) {
             new.push(change);
         }
     }
     Ok(new)
 }
 
-/// The key of the row that marks a ban as imported: see [`IMPORTED_BAN`].
-fn imported_ban_key(account: &str, since: SystemTime, reason: &str) -> Vec<u8> {
+/// The change that marks a ban as imported.
+fn imported_ban_mark(account: &str, since: SystemTime, reason: &str) -> DurableChange {
     let hash = stable_hash(format!("{} {reason}", micros(since)).as_bytes());
-    key_of(account, format!("{IMPORTED_BAN}{hash:x}").as_bytes())
+    IMPORTED_BANS.put(account, &format!("{hash:x}"), &())
 }
 
 /// Bans an account that is not banned yet, unless an earlier import has brought this ban.
 async fn import_ban(admin: &Admin, jid: &BareJid, ban: AccountBan) -> Result<(), String> {
-    let key = imported_ban_key(jid.as_str(), ban.since(), &ban.reason);
-    let mark = new_rows(admin, vec![DurableChange::put(Table::Last, key, "")])?;
+    let mark = imported_ban_mark(jid.as_str(), ban.since(), &ban.reason);
+    let mark = new_rows(admin, vec![mark]).await?;
     let is_banned = admin.modules.accounts.ban(jid).map_err(|error| error.to_string())?.is_some();
     if !mark.is_empty() && !is_banned {
         let banned =
@@ -458,7 +465,7 @@ async fn try_import_part(
     };
     // rows that refer to a new account are written after the row of the account
     let (mut missing, first): (Vec<_>, Vec<_>) =
-        first.into_iter().partition(|change| change.summary().0.belongs_to_accounts());
+        first.into_iter().partition(|change| change.space().belongs_to_accounts());
     let changes = converter.into_changes();
     barrier.wait().await;
     if !settings.is_dry && !first.is_empty() {
@@ -470,10 +477,10 @@ async fn try_import_part(
         if let Some(ban) = ban {
             import_ban(admin, &jid, ban).await?;
         }
-        missing.extend(new_rows(admin, changes)?);
+        missing.extend(new_rows(admin, changes).await?);
         // a client that enters a room without a row creates a new one, whose archive is emptied
         let (rooms, others) =
-            missing.into_iter().partition(|change| change.summary().0 == Table::Rooms);
+            missing.into_iter().partition(|change| ROOMS.row_of(change).is_some());
         write_changes(admin, rooms).await?;
         let others = admin.router.archive().store_imported(&jid, others).await;
         write_changes(admin, others.map_err(|error| error.to_string())?).await?;
@@ -499,13 +506,13 @@ fn room_outcome(admin: &Admin, jid: &BareJid, room: &StoredRoom) -> Result<Impor
 
 /// Reads the persistent room with this address, if there is one.
 fn stored_room(admin: &Admin, jid: &BareJid) -> Result<Option<StoredRoom>, StoreError> {
-    let row = admin.durable.get(Table::Rooms, jid.as_str().as_bytes())?;
+    let row = admin.durable.loaded(jid.as_str())?.get(&ROOMS, &())?;
     Ok(row.and_then(|row| closed_room::persistent_room(without_field_times(&row))))
 }
 
 /// Whether a persistent room with this address was closed (destroyed) on this server.
 fn is_closed_room(admin: &Admin, jid: &BareJid) -> Result<bool, StoreError> {
-    let had_room = admin.durable.has_row_or_tombstone(Table::Rooms, jid.as_str().as_bytes())?;
+    let had_room = admin.durable.loaded(jid.as_str())?.stored_row(&ROOMS, &())?.is_some();
     Ok(had_room && stored_room(admin, jid)?.is_none())
 }
 
@@ -666,13 +673,14 @@ mod tests {
 
     use jabiru_util::wire_format::WireFormatTest;
 
-    use super::imported_ban_key;
+    use super::imported_ban_mark;
 
     /// With another key, a repeated import would renew the bans that were lifted here.
     #[test]
     fn marks_of_imported_bans_keep_their_wire_format() {
         let key = |seconds, reason| {
-            imported_ban_key("romeo@example.org", UNIX_EPOCH + Duration::from_secs(seconds), reason)
+            let since = UNIX_EPOCH + Duration::from_secs(seconds);
+            imported_ban_mark("romeo@example.org", since, reason).stored_key()[1..].to_vec()
         };
         let mut wire_format = WireFormatTest::load("admin", "imported bans");
         wire_format.check_encoding("a key", &key(300, "spam"));

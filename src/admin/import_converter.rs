@@ -13,6 +13,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use jabiru_features::account_tables::BLOCKED;
+use jabiru_features::muc::fields::ROOMS;
 use jabiru_features::muc::room_parts::StoredRoom;
 use jabiru_features::pep::options::PepNodeOptions;
 use jabiru_features::private;
@@ -23,9 +25,9 @@ use jabiru_session_manager::contacts::ContactStore;
 use jabiru_session_manager::last_activity::LastActivity;
 use jabiru_session_manager::offline::OfflineStore;
 use jabiru_session_manager::subscription::{SubscriptionStanza, SubscriptionState};
+use jabiru_session_manager::vcards::VCARDS;
 use jabiru_store::change::{CHANGE_BYTES_MAX, DurableChange};
 use jabiru_store::engine::KEY_BYTES_MAX;
-use jabiru_store::{Table, key_of};
 use jabiru_util::unix_time::{micros, now_seconds};
 use jabiru_xml::element::Element;
 use jabiru_xmpp::date;
@@ -82,7 +84,7 @@ pub(super) struct ImportConverter<'a> {
     pub(super) remarks: Remarks,
     changes: Vec<DurableChange>,
     /// The values of `changes` by their keys, to find two entries for one row.
-    values: HashMap<(Table, Vec<u8>), Option<Bytes>>,
+    values: HashMap<Vec<u8>, Option<Bytes>>,
     /// Rows that were made from the formats of older clients. A row with the same key that the
     /// files contain goes before them.
     derived_changes: Vec<DurableChange>,
@@ -174,8 +176,7 @@ impl<'a> ImportConverter<'a> {
             changes.extend(ContactStore::rows(self.account, &stranger, contact));
         }
         let room = self.room.as_ref().map(StoredRoom::encode);
-        changes
-            .extend(room.map(|row| DurableChange::put(Table::Rooms, self.account.as_str(), row)));
+        changes.extend(room.map(|row| ROOMS.put(self.account.as_str(), &(), &row.into())));
         changes.append(&mut self.changes);
         changes.append(&mut self.derived_changes);
         changes
@@ -187,7 +188,7 @@ impl<'a> ImportConverter<'a> {
 
     /// A row that the store refuses would fail the write of all the account's rows.
     fn check_size(&self, row: &DurableChange) -> ConversionResult {
-        match row.summary().1.len() < KEY_BYTES_MAX && row.size_bytes() <= CHANGE_BYTES_MAX {
+        match row.key_bytes() < KEY_BYTES_MAX && row.size_bytes() <= CHANGE_BYTES_MAX {
             true => Ok(()),
             false => left_out("it is too large, or its name is too long"),
         }
@@ -195,8 +196,7 @@ impl<'a> ImportConverter<'a> {
 
     fn put(&mut self, row: DurableChange) -> ConversionResult {
         self.check_size(&row)?;
-        let (table, key, _) = row.summary();
-        let value = self.values.entry((table, key.to_vec())).or_insert(row.value().cloned());
+        let value = self.values.entry(row.stored_key().to_vec()).or_insert(row.value().cloned());
         if value.as_ref() != row.value() {
             return left_out("an earlier entry has the same name");
         }
@@ -217,11 +217,7 @@ impl<'a> ImportConverter<'a> {
         };
         match (element.name.as_str(), element.ns.as_str()) {
             ("vCard", VCARD) => {
-                self.put(DurableChange::put(
-                    Table::Vcard,
-                    self.account.as_str(),
-                    element.to_bytes(""),
-                ))?;
+                self.put(VCARDS.put(self.account.as_str(), &(), &element.to_bytes("")))?;
                 if self.is_room() { Ok(()) } else { self.publish_vcard_picture(element) }
             }
             ("prefs", MAM) => self.convert_archive_preferences(element),
@@ -394,8 +390,7 @@ impl<'a> ImportConverter<'a> {
 
     fn add_block(&mut self, address: &str) -> ConversionResult {
         let Ok(jid) = Jid::parse(address) else { return left_out("a blocked address is invalid") };
-        let key = key_of(self.account.as_str(), jid.as_str().as_bytes());
-        self.put(DurableChange::put(Table::Blocked, key, ""))
+        self.put(BLOCKED.put(self.account.as_str(), jid.as_str(), &()))
     }
 
     /// Converts the archive preferences of an account or chat room. For a chat room, they only

@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 
 use jabiru_features::invitations::Invites;
 use jabiru_features::muc::closed_room::{self, ClosedRoom};
+use jabiru_features::muc::fields::ROOMS;
 use jabiru_session_manager::accounts::AccountStore;
 use jabiru_session_manager::accounts::removed_names::RemovedName;
 use jabiru_session_manager::groups::definition::{
     GROUPS_MAX, GroupDefinition, GroupDefinitions, GroupMember, MEMBERS_MAX, check_name,
 };
 use jabiru_session_manager::groups::import_changes;
-use jabiru_store::Table;
 use jabiru_store::change::DurableChange;
 use jabiru_store::engine::StoreError;
 use jabiru_store::fields::without_field_times;
@@ -178,7 +178,7 @@ impl<'a> DomainConverter<'a> {
         jid: &BareJid,
         tombstone: &Element,
     ) -> Result<Vec<DurableChange>, String> {
-        let stored = self.admin.durable.get(Table::Rooms, jid.as_str().as_bytes());
+        let stored = self.admin.durable.loaded(jid.as_str()).and_then(|rows| rows.get(&ROOMS, &()));
         let stored = stored.map_err(|error| error.to_string())?;
         if stored
             .is_some_and(|row| closed_room::persistent_room(without_field_times(&row)).is_some())
@@ -191,7 +191,7 @@ impl<'a> DomainConverter<'a> {
         let row = ClosedRoom::new(removal_time(tombstone), Some(reason), successor).encode();
         match ClosedRoom::is_expired_row(&row, now_seconds()) {
             true => Err("it has expired".into()),
-            false => Ok(vec![DurableChange::put(Table::Rooms, jid.as_str(), row)]),
+            false => Ok(vec![ROOMS.put(jid.as_str(), &(), &row.into())]),
         }
     }
 

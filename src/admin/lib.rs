@@ -215,6 +215,7 @@ pub fn tables() -> Vec<jabiru_store::schema::TableSchema> {
         acme::TABLES,
         // the API
         // imports
+        &[import::IMPORTED_BANS.schema()],
     ];
     tables.concat()
 }

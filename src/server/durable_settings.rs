@@ -3,11 +3,10 @@
 
 use std::sync::Arc;
 
-use jabiru_features::muc;
 use jabiru_store::events::DurableSettings;
 use jabiru_store::node_registry::NODES;
 use jabiru_store::schema::{
-    Arrivals, BackupPolicy, Place, SchemaError, TableRegistry, TableSchema, key_names_account,
+    Arrivals, BackupPolicy, Place, SchemaError, TableRegistry, TableSchema,
 };
 use jabiru_store::table::{GlobalTable, OwnerTable};
 
@@ -32,46 +31,22 @@ fn registry() -> Result<TableRegistry, SchemaError> {
         jabiru_admin::tables(),
     ]
     .concat();
-    for table in undeclared_tables() {
-        match tables.iter_mut().find(|declared| declared.id == table.id) {
-            Some(declared) => declared.account_entries = table.account_entries,
-            None => tables.push(table),
-        }
-    }
+    let mut undeclared = undeclared_tables().to_vec();
+    undeclared.retain(|table| tables.iter().all(|declared| declared.id != table.id));
+    tables.extend(undeclared);
     TableRegistry::new(tables)
 }
 
 /// The policies of the tables whose modules do not declare them.
-fn undeclared_tables() -> Vec<TableSchema> {
-    let owned = |id, name, space, prefix| {
-        OwnerTable::<str, ()>::of_accounts(id, name).stored_at(Place::shared(space, prefix))
-    };
-    let global =
-        |id, name| GlobalTable::<str, ()>::global(id, name).stored_at(Place::settings(name));
-    let loss = BackupPolicy::RestoredAfterLoss;
-    vec![
-        owned(7, "blocked addresses", 7, b"").with_backup(loss("blocked addresses")).schema(),
-        owned(14, "push registrations", 14, b"").with_backup(loss("push registrations")).schema(),
-        owned(20, "imported bans", 8, b"imported ban ")
-            .with_backup(BackupPolicy::Excluded)
+fn undeclared_tables() -> [TableSchema; 3] {
+    let backup = BackupPolicy::RestoredAfterLoss("archive entries");
+    let messages = OwnerTable::<str, ()>::of_accounts(23, "archived messages")
+        .stored_at(Place::shared(12, b""));
+    [
+        OwnerTable::<(), ()>::of_accounts(12, "archive preferences").with_backup(backup).schema(),
+        messages.with_backup(backup).announcing(Arrivals::Rows).schema(),
+        GlobalTable::<str, ()>::global(42, "archive quota")
+            .stored_at(Place::settings("archive quota"))
             .schema(),
-        owned(22, "PEP subscribers", 11, b"s\0")
-            .granting(|key, value, is_account| {
-                let last = key.rsplit(|byte| *byte == 0).next().unwrap_or_default();
-                key_names_account(last, value, is_account)
-            })
-            .schema(),
-        OwnerTable::<(), ()>::of_accounts(12, "archive preferences")
-            .with_backup(loss("archive entries"))
-            .schema(),
-        owned(23, "archived messages", 12, b"")
-            .with_backup(loss("archive entries"))
-            .announcing(Arrivals::Rows)
-            .schema(),
-        OwnerTable::<(), ()>::of_names(13, "rooms")
-            .merged_by_fields(muc::fields::FIELDS.split, muc::fields::FIELDS.join)
-            .with_account_entries(muc::restored_affiliations::AFFILIATIONS)
-            .schema(),
-        global(42, "archive quota").schema(),
     ]
 }

@@ -234,7 +234,8 @@ impl<'a> ImportConverter<'a> {
         let plan =
             bookmarks::plan_changes(&self.pep_store(), &valid.to_bytes(""), SystemTime::now());
         let plan = plan.map_err(|_| "its bookmarks cannot be read".to_owned())?;
-        self.derived_changes.extend(plan.changes.into_iter().filter(|change| !change.summary().2));
+        self.derived_changes
+            .extend(plan.changes.into_iter().filter(|change| change.value().is_some()));
         if plan.other_elements.elements().next().is_none() {
             return Ok(());
         }

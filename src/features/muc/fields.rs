@@ -3,22 +3,21 @@
 
 use bytes::Bytes;
 use jabiru_cluster::hash::stable_hash;
-use jabiru_store::fields::{FieldCodec, FieldValues};
+use jabiru_store::fields::FieldValues;
 use jabiru_store::table::OwnerTable;
 use serde::{Deserialize, Serialize};
 
 use crate::muc::affiliation::Affiliation;
 use crate::muc::limits::MERGED_ROW_BYTES_MAX;
+use crate::muc::restored_affiliations::AFFILIATIONS;
 use crate::muc::room_parts::StoredRoom;
 use crate::muc::settings::RoomSettings;
 
 /// The persistent rooms ([`StoredRoom`]) and the records of closed ones, with the times of their
 /// fields.
-pub const ROOMS: OwnerTable<(), Bytes> =
-    OwnerTable::of_names(13, "rooms").merged_by_fields(split, join);
-
-/// How a row of the table of rooms is split into fields, and joined again.
-pub const FIELDS: FieldCodec = FieldCodec { split, join };
+pub const ROOMS: OwnerTable<(), Bytes> = OwnerTable::of_names(13, "rooms")
+    .merged_by_fields(split, join)
+    .with_account_entries(AFFILIATIONS);
 
 const SUBJECT: &[u8] = b"subject";
 

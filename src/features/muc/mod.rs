@@ -31,7 +31,7 @@ pub mod merge;
 mod nickname;
 pub mod operator;
 pub mod operator_message;
-pub mod restored_affiliations;
+mod restored_affiliations;
 
 pub mod handler;
 

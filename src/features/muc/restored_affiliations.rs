@@ -8,7 +8,8 @@ use crate::muc::affiliation::Affiliation;
 use crate::muc::closed_room::persistent_room;
 
 /// The affiliations of a room.
-pub const AFFILIATIONS: AccountEntries = AccountEntries { without: room_without, with: room_with };
+pub(super) const AFFILIATIONS: AccountEntries =
+    AccountEntries { without: room_without, with: room_with };
 
 fn room_without(row: &[u8], is_left_out: &dyn Fn(&str) -> bool) -> Option<Vec<u8>> {
     let mut room = persistent_room(row)?;

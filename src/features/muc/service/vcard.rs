@@ -1,8 +1,8 @@
 //! The stored vCards of rooms. `features::muc::vcard` decides who may change them.
 
 use bytes::Bytes;
-use jabiru_store::Table;
-use jabiru_store::change::{ChangeError, DurableChange};
+use jabiru_session_manager::vcards::VCARDS;
+use jabiru_store::change::ChangeError;
 use jabiru_util::warn;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::BareJid;
@@ -24,7 +24,8 @@ impl MucService {
     }
 
     fn read_vcard(&self, name: &BareJid) -> Option<Bytes> {
-        let stored = self.modules.durable.get(Table::Vcard, name.as_str().as_bytes());
+        let stored =
+            self.modules.durable.loaded(name.as_str()).and_then(|rows| rows.get(&VCARDS, &()));
         stored.unwrap_or_else(|error| {
             warn!(%error, room = %name, "cannot read the vCard of a room");
             None
@@ -50,8 +51,8 @@ impl MucService {
 
     async fn store_vcard(&self, name: &BareJid, vcard: &Bytes) -> Result<(), ChangeError> {
         let change = match vcard.is_empty() {
-            true => DurableChange::remove(Table::Vcard, name.as_str()),
-            false => DurableChange::put(Table::Vcard, name.as_str(), vcard.clone()),
+            true => VCARDS.remove(name.as_str(), &()),
+            false => VCARDS.put(name.as_str(), &(), vcard),
         };
         let result = self.modules.durable.change([change]).await;
         result

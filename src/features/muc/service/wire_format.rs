@@ -16,7 +16,7 @@ use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
 use serde::{Deserialize, Serialize};
 
 use crate::muc::affiliation::{Affiliation, Role};
-use crate::muc::fields::FIELDS;
+use crate::muc::fields::ROOMS;
 use crate::muc::fork::Fork;
 use crate::muc::room_parts::{
     AffiliationEntry, HistoryMessage, Occupant, OccupantSession, StoredRoom,
@@ -195,7 +195,8 @@ fn apply_all_changes(state: &mut RoomState) {
 fn format_of_room_rows_is_stable() {
     let mut wire_format = WireFormatTest::load("router", "rooms on disk");
     wire_format.check_codec("a room", &stored_room(), StoredRoom::encode, StoredRoom::decode);
-    let parts = (FIELDS.split)(&stored_room().encode()).expect("it can be read");
+    let parts = (ROOMS.schema().fields.expect("merged by fields").split)(&stored_room().encode())
+        .expect("it can be read");
     wire_format.check_encoding("its parts", &postcard::to_stdvec(&parts).expect("plain"));
     wire_format.finish();
     let more = [stored_room().encode(), vec![1, 2, 3]].concat();
