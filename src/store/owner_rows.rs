@@ -7,20 +7,11 @@ use std::marker::PhantomData;
 use crate::DurableTables;
 use crate::change::DurableChange;
 use crate::engine::StoreError;
+pub use crate::queries::Page;
 use crate::queries::{LiveRows, PAGE_ROWS};
 use crate::row::{DurableRow, millis_from_hlc};
 use crate::row_owners::AccountIncarnation;
 use crate::table::{DeclaredTable, Global, Owned, RowKey, RowValue};
-
-/// Some rows, and where the next ones are. A page may be empty although more rows follow, because
-/// removed rows count towards its limit.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Page<T> {
-    /// The rows.
-    pub rows: Vec<T>,
-    /// The position to pass for the next page. `None` on the last page.
-    pub next: Option<Vec<u8>>,
-}
 
 /// Keys with their values.
 pub type Rows<K, V> = Vec<(<K as RowKey>::Parsed, V)>;

@@ -11,13 +11,22 @@ use crate::commit_overlay::damaged_row_error;
 use crate::engine::{StoreError, StoredRows};
 use crate::events::DurableEvent;
 use crate::layout::row_key;
-use crate::owner_rows::Page;
 use crate::row::{DurableRow, millis_from_hlc};
 use crate::row_owners::RowOwnerCache;
 use crate::{DurableTables, KeyPage, KeyValuePage, Table, key_of};
 
 /// Number of rows that are read from the store at a time.
 pub(super) const PAGE_ROWS: usize = 256;
+
+/// Some rows, and where the next ones are. A page may be empty although more rows follow, because
+/// removed rows count towards its limit.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Page<T> {
+    /// The rows.
+    pub rows: Vec<T>,
+    /// The position to pass for the next page. `None` on the last page.
+    pub next: Option<Vec<u8>>,
+}
 
 /// Values by their keys in the store, and the key in the store at which the next page begins.
 pub(super) type LiveRows = Page<(Vec<u8>, Bytes)>;
