@@ -5,10 +5,7 @@ use std::sync::Arc;
 
 use jabiru_store::events::DurableSettings;
 use jabiru_store::node_registry::NODES;
-use jabiru_store::schema::{
-    Arrivals, BackupPolicy, Place, SchemaError, TableRegistry, TableSchema,
-};
-use jabiru_store::table::{GlobalTable, OwnerTable};
+use jabiru_store::schema::{SchemaError, TableRegistry};
 
 use crate::config::Config;
 
@@ -24,29 +21,7 @@ pub(super) fn durable_settings(config: &Config) -> Result<DurableSettings, Schem
 }
 
 fn registry() -> Result<TableRegistry, SchemaError> {
-    let mut tables = [
-        vec![NODES.schema()],
-        jabiru_session_manager::tables(),
-        jabiru_features::tables(),
-        jabiru_admin::tables(),
-    ]
-    .concat();
-    let mut undeclared = undeclared_tables().to_vec();
-    undeclared.retain(|table| tables.iter().all(|declared| declared.id != table.id));
-    tables.extend(undeclared);
-    TableRegistry::new(tables)
-}
-
-/// The policies of the tables whose modules do not declare them.
-fn undeclared_tables() -> [TableSchema; 3] {
-    let backup = BackupPolicy::RestoredAfterLoss("archive entries");
-    let messages = OwnerTable::<str, ()>::of_accounts(23, "archived messages")
-        .stored_at(Place::shared(12, b""));
-    [
-        OwnerTable::<(), ()>::of_accounts(12, "archive preferences").with_backup(backup).schema(),
-        messages.with_backup(backup).announcing(Arrivals::Rows).schema(),
-        GlobalTable::<str, ()>::global(42, "archive quota")
-            .stored_at(Place::settings("archive quota"))
-            .schema(),
-    ]
+    let layers =
+        [jabiru_session_manager::tables(), jabiru_features::tables(), jabiru_admin::tables()];
+    TableRegistry::new(layers.into_iter().flatten().chain([NODES.schema()]))
 }

@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use dashmap::DashMap;
 use hashbrown::DefaultHashBuilder;
 use jabiru_store::engine::StoreError;
-use jabiru_util::warn;
 use parking_lot::Mutex;
 
 /// Cached rows of one table, by account. For each account, the caller supplies a change counter,
@@ -69,39 +68,6 @@ impl<T> AccountRowCache<T> {
         let rows = Arc::from(read()?);
         self.insert(account, changes, &rows);
         Ok(rows)
-    }
-
-    /// Returns the rows of an account. `changes` is the account's current change counter. If no
-    /// rows are cached for that counter value, calls `read` and caches the result.
-    ///
-    /// If `read` fails, returns the outdated rows from the cache, or an empty list if the account
-    /// is not cached.
-    pub fn get_or_read(
-        &self,
-        account: &str,
-        changes: u64,
-        read: impl FnOnce() -> Result<Vec<T>, StoreError>,
-    ) -> Arc<[T]> {
-        let cached = self.accounts.get(account).map(|cached| {
-            if !cached.was_used.load(Ordering::Relaxed) {
-                cached.was_used.store(true, Ordering::Relaxed);
-            }
-            (cached.changes, Arc::clone(&cached.rows))
-        });
-        match cached {
-            Some((old_changes, rows)) if old_changes == changes => rows,
-            cached => match read() {
-                Ok(rows) => {
-                    let rows = Arc::from(rows);
-                    self.insert(account, changes, &rows);
-                    rows
-                }
-                Err(error) => {
-                    warn!(%error, "cannot read rows; those that were read last are used, if there are any");
-                    cached.map_or_else(|| Arc::from([]), |(_, rows)| rows)
-                }
-            },
-        }
     }
 
     /// Applies one change to the account's cached rows, so that they need not be read again. The
