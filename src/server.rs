@@ -271,11 +271,8 @@ pub async fn serve(
     ]);
     let component = components::new_handler(&config, secrets, &component_service, &certificates)?;
     let s2s = federation.start(&config, &certificates, (&router, remote_servers))?;
-    let draining = Arc::new(NodeDrain::new(
-        Arc::clone(&cluster),
-        Arc::clone(&sessions),
-        client_endpoint(&config),
-    ));
+    let draining =
+        NodeDrain::new(Arc::clone(&cluster), Arc::clone(&sessions), client_endpoint(&config));
     let acme = Acme::new(
         &config.acme,
         &acme_certificates::acme_domains(&config),
@@ -364,10 +361,7 @@ pub async fn serve(
     let mesh = spawn_critical(
         "traffic of other nodes",
         cluster_events::dispatch_events(modules, events, move |request| {
-            let request = handler_admin.draining.answer(request);
-            if let Some(request) =
-                request.and_then(|request| handler_admin.answer_node_request(request))
-            {
+            if let Some(request) = handler_admin.answer_node_request(request) {
                 warn!(
                     topic = request.topic,
                     "unknown request from another node; it may run a newer version"

@@ -3,15 +3,14 @@
 
 use std::sync::Arc;
 
-use jabiru_cluster::node_request::NodeRequest;
 use jabiru_sasl::credentials::Credentials;
 use jabiru_session_manager::account_commands::{
-    self, AccountCommand, AccountCommandDone, AccountCommandError, AccountCommandResult,
+    AccountCommand, AccountCommandDone, AccountCommandError, AccountCommandResult, COMMAND,
 };
 use jabiru_session_manager::accounts::AccountBan;
 use jabiru_session_manager::vcards::VCARDS;
 use jabiru_store::change::{ChangeConfirmation, ChangeError};
-use jabiru_util::{info, warn};
+use jabiru_util::info;
 use jabiru_xmpp::jid::BareJid;
 
 use crate::RouterRef;
@@ -30,21 +29,14 @@ impl AccountCommands {
         Arc::new(Self { router: router.clone(), modules: Arc::clone(modules) })
     }
 
-    pub(super) fn queue_account_command(&self, request: NodeRequest) {
-        let Some((account, command)) = account_commands::decode(&request.body) else {
-            return warn!("unknown command from another node; does it run a newer version?");
-        };
-        let this = Arc::clone(&self.router.commands);
-        let name = account.clone();
-        let queued = self.router.account_queues.push(name.as_str(), async move {
-            let answer = this.execute(&account, command).await;
-            let answer = postcard::to_stdvec(&answer).expect("an answer can be written");
-            request.answer(answer.into());
-        });
-        if queued.is_err() {
-            // the request is dropped, and the other node runs into its timeout
-            warn!(account = %name, "account queue is full");
-        }
+    /// Takes the commands of all nodes.
+    pub(super) fn serve(self: &Arc<Self>) {
+        self.modules.cluster.serve_in_queue(
+            COMMAND,
+            (self, &self.router.account_queues),
+            |(account, _)| account.as_str(),
+            |this, (account, command)| async move { this.execute(&account, command).await },
+        );
     }
 
     async fn execute(&self, account: &BareJid, command: AccountCommand) -> AccountCommandResult {

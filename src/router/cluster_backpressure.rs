@@ -3,9 +3,9 @@
 //! could fill queues on other nodes before this node learns that they are full.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use jabiru_cluster::handle::Cluster;
-use jabiru_session_manager::all_nodes;
 use jabiru_util::supervision::spawn;
 
 /// Number of bytes after which this node asks the other nodes to confirm that they have processed a
@@ -13,6 +13,10 @@ use jabiru_util::supervision::spawn;
 ///
 /// This is an unmeasured default, much less than another node can queue for one recipient.
 const UNCONFIRMED_BYTES_MAX: usize = 128 << 10;
+
+/// Upper bound of one pause, so that a node that stalls does not stop all streams. This is an
+/// unmeasured default.
+const PAUSE_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Counts the bytes from one stream that the other nodes may not have processed yet.
 #[derive(Debug, Default)]
@@ -38,7 +42,7 @@ impl ClusterBackpressure {
             self.pending_confirmation = Some(Arc::clone(&pending));
             let cluster = Arc::clone(cluster);
             spawn(async move {
-                all_nodes::wait_until_caught_up(&cluster).await;
+                let _ = tokio::time::timeout(PAUSE_TIME_MAX, cluster.barrier()).await;
                 drop(pending);
             });
         }

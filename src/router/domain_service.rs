@@ -15,7 +15,6 @@ use jabiru_cluster::envelope_token::EnvelopeToken;
 use jabiru_cluster::ephemeral_rows::RowChange;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::node_request::NodeRequest;
 use jabiru_session_manager::session::BoundSession;
 use jabiru_xmpp::jid::{FullJid, Jid};
 use jabiru_xmpp::stanza::Stanza;
@@ -59,12 +58,6 @@ pub trait DomainService: fmt::Debug + Send + Sync {
 
     /// Handles an envelope of this service that another node has not acknowledged.
     fn handle_returned_envelope(&self, returned: ReturnedEnvelope);
-
-    /// Answers a request from another node. Returns the request if its topic belongs to another
-    /// module.
-    fn answer_node_request(&self, request: NodeRequest) -> Option<NodeRequest> {
-        Some(request)
-    }
 
     /// Called when rows of the ephemeral tables have changed on any node. These replicated tables
     /// hold state that disappears with its node, such as sessions.

@@ -25,7 +25,6 @@ pub mod im;
 pub mod inbound_envelopes;
 pub mod local_router;
 pub mod node_changes;
-pub mod node_requests;
 pub mod offline;
 pub mod operator_stanzas;
 pub mod ordered_routing;
@@ -34,6 +33,7 @@ pub mod pair_order;
 pub mod presence;
 pub mod recent_subscriptions;
 pub mod resumption;
+mod session_commands;
 
 use std::fmt;
 use std::ops::Deref;
@@ -154,7 +154,7 @@ impl fmt::Debug for Router {
 }
 
 impl Router {
-    /// Creates the router from the modules that it calls.
+    /// Creates the router from the modules that it calls, and registers its services.
     pub fn new(
         modules: Arc<Modules>,
         local_router: LocalRouter,
@@ -179,7 +179,12 @@ impl Router {
             config,
             account_queues: Arc::default(),
         });
-        Arc::clone(this.0.get_or_init(|| router))
+        this.0.get_or_init(|| Arc::clone(&router));
+        router.serve_session_commands();
+        router.commands.serve();
+        router.offline.serve();
+        router.operator_stanzas.serve();
+        router
     }
 
     /// Sets the services that handle stanzas for domains in which this server hosts no accounts. A

@@ -5,22 +5,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dashmap::DashMap;
-use jabiru_cluster::node_request::NodeRequest;
-use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_cluster::services::{Codec, Service};
+use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
 use jabiru_util::supervision::spawn;
 use jabiru_xmpp::error::StanzaError;
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::kind::Kind;
 use jabiru_xmpp::stanza::Stanza;
-use tokio::time::{Instant, sleep};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
 
 use crate::RouterRef;
 use crate::dispatch::RouteContext;
 use crate::extension::{Modules, decode_request_id, encode_request_id};
 
-/// Topic of the request that reports a refusal to the node of the command. Its body is the stanza's
-/// id, a space and the reason.
-pub(super) const TOPIC: u8 = 93;
+/// Reports a refusal to the node of the command: the stanza's id, a space and the reason.
+const REFUSAL: Service<String, ()> =
+    Service::new(93, "refusals of operators' stanzas", Codec::TEXT, Codec::POSTCARD)
+        .deadline(STORE_TIME_MAX);
 
 /// Prefix of the ids of operators' messages. The rest names the node of the command.
 const ID_PREFIX: &str = "sent-";
@@ -28,9 +30,6 @@ const ID_PREFIX: &str = "sent-";
 /// How long a command waits until the offline store has taken or refused its message. After that,
 /// the message counts as sent. This is an unmeasured default, below the timeout of the command.
 const STORE_TIME_MAX: Duration = Duration::from_secs(5);
-
-/// How often the command checks whether the message's delivery token has ended.
-const CHECK_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Sends stanzas for operators, and tells their commands of refusals.
 #[derive(Debug)]
@@ -72,14 +71,13 @@ impl OperatorStanzas {
         };
         if is_message && stanza.to.as_ref().is_some_and(is_offline) {
             let token = DeliveryToken::default().with_queue_duty(self.router.recovery(), &stanza);
-            let (watch, deadline) = (token.watch(), Instant::now() + STORE_TIME_MAX);
+            let (guard, ended) = oneshot::channel::<()>();
+            let token = token.with_transit(Transit::of(guard));
             self.router.route_with(
                 stanza,
                 RouteContext { is_first: true, token, ..RouteContext::default() },
             );
-            while !watch.has_ended() && Instant::now() < deadline {
-                sleep(CHECK_INTERVAL).await;
-            }
+            let _ = timeout(STORE_TIME_MAX, ended).await;
         } else {
             self.router.inject(stanza);
         }
@@ -108,23 +106,24 @@ impl OperatorStanzas {
         let Some(member) = members.others().find(|member| member.node.id.random == node) else {
             return;
         };
-        let (cluster, node, token) =
-            (Arc::clone(&self.modules.cluster), member.node.id, token.share());
-        let report = format!("{id} {}", reason());
+        let report =
+            self.modules.cluster.call(REFUSAL, member.node.id, &format!("{id} {}", reason()));
+        let token = token.share();
         spawn(async move {
             // if the report is lost, the command says "sent", as it does for any later error
-            let _ = cluster.request(node, TOPIC, report.into(), STORE_TIME_MAX).await;
+            let _ = report.await;
             token.returned();
         });
     }
 
-    /// Takes another node's report that it has refused an operator's message.
-    pub(super) fn answer_refusal_report(&self, request: NodeRequest) {
-        if let Some((id, reason)) = String::from_utf8_lossy(&request.body).split_once(' ')
-            && let Some(mut refusal) = self.waiting.get_mut(id)
-        {
-            *refusal = Some(reason.to_owned());
-        }
-        request.answer(bytes::Bytes::new());
+    /// Takes the reports of other nodes that they have refused an operator's message.
+    pub(super) fn serve(self: &Arc<Self>) {
+        self.modules.cluster.serve_now(REFUSAL, self, |this, report| {
+            if let Some((id, reason)) = report.split_once(' ')
+                && let Some(mut refusal) = this.waiting.get_mut(id)
+            {
+                *refusal = Some(reason.to_owned());
+            }
+        });
     }
 }

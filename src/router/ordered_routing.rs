@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use jabiru_session_manager::all_nodes;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
 use jabiru_util::debug;
 use jabiru_util::supervision::{catch_panic, spawn};
@@ -15,7 +14,7 @@ use jabiru_xmpp::stanza::Stanza;
 use crate::archive::content::is_conversation;
 use crate::dispatch::RouteContext;
 use crate::extension::Modules;
-use crate::pair_order::{Enqueued, Pair, PairOrder, PairWaiter, WAIT_TIME_MAX, Way, WayGuard};
+use crate::pair_order::{Enqueued, Pair, PairOrder, PairWaiter, Way, WayGuard};
 use crate::{Router, RouterRef};
 
 /// Routes a stanza further when it is its turn.
@@ -206,7 +205,7 @@ impl OrderedRouting {
             let cluster = Arc::clone(&self.modules.cluster);
             async move {
                 if let Some(home) = home {
-                    all_nodes::wait_for_node(&cluster, home, WAIT_TIME_MAX).await;
+                    cluster.barrier_with(home).await;
                 }
             }
         };

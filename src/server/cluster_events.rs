@@ -95,12 +95,7 @@ pub async fn dispatch_events(
                 modules.sessions.close_all_conflicting();
             }
             ClusterEvent::Job(job) => job.run(),
-            ClusterEvent::NodeRequest(request) => {
-                let request = modules.router.answer_node_request(request);
-                if let Some(request) = request {
-                    handle_other_request(request);
-                }
-            }
+            ClusterEvent::NodeRequest(request) => handle_other_request(request),
             ClusterEvent::Replaced { by } => return Some(ProcessExitReason::NameConflict(by)),
             ClusterEvent::Removed => return Some(ProcessExitReason::Removed),
             ClusterEvent::GossipEnded(reason) => {

@@ -1,14 +1,14 @@
 //! Administrative commands that change one account. Each command is sent to the account's home
 //! node, the only node that may change the account. The home node executes the account's commands
 //! one at a time. It answers once all reachable nodes have acknowledged the change, or after a time
-//! limit. The receiving side is `router::node_requests`.
+//! limit. The receiving side is `router::account_commands`.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use jabiru_cluster::handle::Cluster;
-use jabiru_cluster::node_request::NodeRequestError;
+use jabiru_cluster::services::{Codec, Service};
 use jabiru_sasl::credentials::Credentials;
 use jabiru_store::change::{ChangeConfirmation, ChangeError};
 use jabiru_xmpp::jid::BareJid;
@@ -17,20 +17,18 @@ use serde::{Deserialize, Serialize};
 use crate::contact::RosterItem;
 use crate::subscription::SubscriptionState;
 
-/// The request type that identifies account commands among the requests between nodes.
-pub const TOPIC: u8 = 12;
+/// Carries out a command at the account's home node.
+///
+/// The deadline must allow for the slowest command, removing an account, which needs several
+/// transactions that may each wait for slow nodes. It is shorter than the timeout of the `jabiru`
+/// command-line tool.
+pub const COMMAND: Service<(BareJid, AccountCommand), AccountCommandResult> =
+    Service::new(12, "account commands", REQUEST, Codec::POSTCARD)
+        .deadline(Duration::from_secs(12));
 
-/// How long the home node may take to answer. The limit must allow for the slowest command,
-/// removing an account, which needs several transactions that may each wait for slow nodes. The
-/// limit is shorter than the timeout of the `jabiru` command-line tool.
-const COMMAND_TIME_MAX: Duration = Duration::from_secs(12);
-
-/// Pause before an unreachable home node is asked again.
-const PAUSE: Duration = Duration::from_millis(500);
-
-/// Maximum number of attempts to reach the home node. The attempts, with their pauses, last long
-/// enough for the cluster to detect a failed home node. Each attempt looks up the home node again.
-const TRIES_MAX: u32 = 4;
+/// A command and its account. The encoding of `Credentials` leaves out the keys for SCRAM-SHA-512,
+/// so for a command that sets a password, these keys are appended.
+pub(super) const REQUEST: Codec<(BareJid, AccountCommand)> = Codec { encode, decode };
 
 /// A change of an account. New variants may only be appended, because other versions of this server
 /// identify a variant by its position.
@@ -138,45 +136,22 @@ pub async fn send(
     account: &BareJid,
     command: &AccountCommand,
 ) -> AccountCommandResult {
-    let body = Bytes::from(encode(account, command));
-    for _ in 0..TRIES_MAX {
-        let home = cluster.members().home_node(account.as_str().as_bytes());
-        if matches!(command, AccountCommand::DeleteOldMessages { .. })
-            && let Some(node) = cluster.first_release_nodes().iter().find(|node| node.id == home)
-        {
-            let reason =
-                format!("its home node {} runs an older version: upgrade it first", node.name);
-            return Err(ChangeError::Store(reason).into());
-        }
-        match cluster.request(home, TOPIC, body.clone(), COMMAND_TIME_MAX).await {
-            Ok(answer) => {
-                return postcard::from_bytes(&answer).unwrap_or(Err(AccountCommandError::NoAnswer));
-            }
-            Err(NodeRequestError::Unreachable) => tokio::time::sleep(PAUSE).await,
-            Err(NodeRequestError::TimedOut | NodeRequestError::TooLong) => break,
-        }
-    }
-    Err(AccountCommandError::NoAnswer)
+    let request = (account.clone(), command.clone());
+    let answer = cluster.call_home(COMMAND, account.as_str(), &request).await;
+    answer.unwrap_or(Err(AccountCommandError::NoAnswer))
 }
 
-/// Encodes a command and its account.
-///
-/// The encoding of `Credentials` leaves out the keys for SCRAM-SHA-512. So for a command that sets
-/// a password, these keys are appended at the end. Older versions of this server ignore trailing
-/// bytes, and can still decode the command.
-pub(super) fn encode(account: &BareJid, command: &AccountCommand) -> Vec<u8> {
-    let mut body = postcard::to_stdvec(&(account, command)).expect("a command can be encoded");
-    if let AccountCommand::Add(credentials) | AccountCommand::Password(credentials) = command {
+fn encode(request: &(BareJid, AccountCommand)) -> Bytes {
+    let mut body = postcard::to_stdvec(request).expect("a command can be encoded");
+    if let AccountCommand::Add(credentials) | AccountCommand::Password(credentials) = &request.1 {
         body.extend(credentials.encode_sha512());
     }
-    body
+    body.into()
 }
 
-/// Decodes a command and its account. Returns `None` if the command is unknown, because a newer
-/// version of this server has sent it.
-pub fn decode(body: &[u8]) -> Option<(BareJid, AccountCommand)> {
+fn decode(body: Bytes) -> Option<(BareJid, AccountCommand)> {
     let ((account, mut command), rest) =
-        postcard::take_from_bytes::<(BareJid, AccountCommand)>(body).ok()?;
+        postcard::take_from_bytes::<(BareJid, AccountCommand)>(&body).ok()?;
     if let AccountCommand::Add(credentials) | AccountCommand::Password(credentials) = &mut command {
         credentials.decode_sha512(rest);
     }

@@ -20,8 +20,7 @@ use dashmap::DashMap;
 use dashmap::mapref::entry::Entry;
 use hashbrown::DefaultHashBuilder;
 use jabiru_cluster::handle::Cluster;
-use jabiru_cluster::node::NodeId;
-use jabiru_cluster::node_request::NodeRequest;
+use jabiru_cluster::services::{Codec, Service};
 use jabiru_net::outbox::OutboxLevel;
 use jabiru_net::throttled_domains::ThrottledDomains;
 use jabiru_util::debug;
@@ -29,22 +28,21 @@ use jabiru_util::supervision::{spawn, spawn_critical};
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::kind::{IqType, Kind, MessageType};
 use jabiru_xmpp::stanza::Stanza;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use crate::csi::carbon_original;
 use crate::session::{SessionNumber, SessionRef};
 
-/// Type codes of the requests that tell another node to read slowly from a sender, or to return to
-/// full speed.
-pub mod topic {
-    /// Type code of the notice that tells a node to slow down or release one of its clients.
-    pub const SESSION: u8 = 17;
-    /// Type code of the notice that tells a node to slow down or release a remote server or a
-    /// component.
-    pub const DOMAIN: u8 = 50;
-}
+/// Tells a node to slow down or release one of its clients. A lost notice does no harm: the sender's
+/// wait expires, or the notice is repeated.
+const SESSION_NOTICE: Service<SessionThrottleNotice, ()> =
+    Service::new(17, "slowing of clients", Codec::POSTCARD, Codec::POSTCARD);
+
+/// Like [`SESSION_NOTICE`], for a remote server or a component.
+const DOMAIN_NOTICE: Service<DomainThrottleNotice, ()> =
+    Service::new(50, "slowing of domains", Codec::POSTCARD, Codec::POSTCARD);
 
 /// Interval between checks of whether an outbox is still crowded. This is an unmeasured default.
 ///
@@ -181,10 +179,6 @@ struct DomainThrottleNotice {
 }
 
 impl OutboxSenders {
-    fn lock(&self) -> MutexGuard<'_, HashMap<StanzaSource, SenderUsage>> {
-        self.senders.lock()
-    }
-
     /// Records that `sender` has added `bytes` to the outbox, in which `free_bytes` are still free.
     /// Returns `true` if the caller should now send a notice that the sender must wait.
     fn count_bytes(
@@ -194,7 +188,7 @@ impl OutboxSenders {
         free_bytes: usize,
         now: Instant,
     ) -> bool {
-        let mut senders = self.lock();
+        let mut senders = self.senders.lock();
         let is_one_too_many = senders.len() >= SENDERS_MAX && !senders.contains_key(&sender);
         if is_one_too_many || self.is_stalled.load(Ordering::Relaxed) {
             return false;
@@ -216,7 +210,7 @@ impl OutboxSenders {
     /// than [`NOTICE_INTERVAL`]. Records `now` as the time of their last notice, so the caller must
     /// send the notices.
     fn take_due(&self, now: Instant) -> Vec<StanzaSource> {
-        let mut senders = self.lock();
+        let mut senders = self.senders.lock();
         let is_due = |usage: &SenderUsage| {
             usage
                 .last_notice
@@ -233,12 +227,12 @@ impl OutboxSenders {
     /// Whether the sender must wait: [`Self::count_bytes`] has returned `true` for it, and it has
     /// not been released since.
     fn is_waiting(&self, sender: &StanzaSource) -> bool {
-        self.lock().get(sender).is_some_and(|usage| usage.last_notice.is_some())
+        self.senders.lock().get(sender).is_some_and(|usage| usage.last_notice.is_some())
     }
 
     /// Removes all senders, and returns those that were notified that they must wait.
     fn release(&self) -> Vec<StanzaSource> {
-        let senders = std::mem::take(&mut *self.lock());
+        let senders = std::mem::take(&mut *self.senders.lock());
         senders
             .into_iter()
             .filter(|(_, usage)| usage.last_notice.is_some())
@@ -261,6 +255,10 @@ impl Congestion {
             throttled_count: AtomicUsize::new(0),
             throttled_domains: slowed,
             notice_order: Mutex::default(),
+        });
+        congestion.cluster.serve_now(SESSION_NOTICE, &congestion, Self::apply_notice);
+        congestion.cluster.serve_now(DOMAIN_NOTICE, &congestion, |congestion, notice| {
+            congestion.apply_domain_notice(&notice);
         });
         spawn_critical("waits of clients", release_expired(Arc::downgrade(&congestion)));
         congestion
@@ -286,7 +284,7 @@ impl Congestion {
         let free_bytes = queue.bytes_max().saturating_sub(queue.counted_bytes());
         let senders = self.watch_outbox(number, queue);
         if senders.count_bytes(sender.clone(), stanza.len(), free_bytes, Instant::now()) {
-            let _order = self.lock_notices();
+            let _order = self.notice_order.lock();
             // the recipient may have read its queue in the meantime
             if senders.is_waiting(&sender) {
                 debug!(number, ?sender, "an outbox is congested; slowing down a sender");
@@ -369,7 +367,7 @@ impl Congestion {
     }
 
     fn release_senders(&self, senders: &OutboxSenders) {
-        let _order = self.lock_notices();
+        let _order = self.notice_order.lock();
         for sender in senders.release() {
             // another crowded queue may still require the sender to wait
             if !self.crowded_outboxes.iter().any(|other| other.is_waiting(&sender)) {
@@ -378,17 +376,13 @@ impl Congestion {
         }
     }
 
-    fn lock_notices(&self) -> MutexGuard<'_, ()> {
-        self.notice_order.lock()
-    }
-
     fn notify_sender(&self, sender: StanzaSource, waits: bool) {
         match sender {
             StanzaSource::Session(SessionRef { owner, number }) => {
                 let notice = SessionThrottleNotice { session: number, waits };
                 match owner == self.cluster.me().id {
                     true => self.apply_notice(notice),
-                    false => self.send(owner, topic::SESSION, &notice),
+                    false => self.cluster.send_notice(SESSION_NOTICE, owner, &notice),
                 }
             }
             StanzaSource::Domain(domain) => {
@@ -396,37 +390,11 @@ impl Congestion {
                 if self.apply_domain_notice(&notice) {
                     // the domain's streams may be on any node
                     for member in self.cluster.members().others() {
-                        self.send(member.node.id, topic::DOMAIN, &notice);
+                        self.cluster.send_notice(DOMAIN_NOTICE, member.node.id, &notice);
                     }
                 }
             }
         }
-    }
-
-    fn send(&self, node: NodeId, topic: u8, notice: &impl Serialize) {
-        let body = postcard::to_stdvec(notice).expect("it has only fields that postcard knows");
-        // a lost notice does no harm: the sender's wait expires, or the notice is repeated
-        self.cluster.notify(node, topic, body.into());
-    }
-
-    /// Handles a request from another node to slow down a sender or to release it. Returns
-    /// `request` if it is about something else.
-    pub fn answer(&self, request: NodeRequest) -> Option<NodeRequest> {
-        match request.topic {
-            topic::SESSION => {
-                if let Ok(notice) = postcard::from_bytes(&request.body) {
-                    self.apply_notice(notice);
-                }
-            }
-            topic::DOMAIN => {
-                if let Ok(notice) = postcard::from_bytes(&request.body) {
-                    self.apply_domain_notice(&notice);
-                }
-            }
-            _ => return Some(request),
-        }
-        request.answer(Bytes::new());
-        None
     }
 
     fn apply_notice(&self, SessionThrottleNotice { session, waits }: SessionThrottleNotice) {
@@ -528,6 +496,7 @@ fn original_sender(copy: &Stanza) -> Option<Jid> {
 mod tests {
     use std::collections::HashSet;
 
+    use jabiru_cluster::node::NodeId;
     use jabiru_util::wire_format::WireFormatTest;
 
     use super::*;
@@ -535,7 +504,7 @@ mod tests {
     #[test]
     fn throttle_notices_keep_their_wire_format() {
         let mut wire_format = WireFormatTest::load("session_manager", "congestion");
-        wire_format.check_encoding("topic", &[topic::SESSION]);
+        wire_format.check_encoding("topic", &[SESSION_NOTICE.topic()]);
         for (name, waits) in [("waits", true), ("goes on", false)] {
             let notice = SessionThrottleNotice { session: 300, waits };
             let encode =
@@ -543,7 +512,7 @@ mod tests {
             wire_format
                 .check_codec(name, &notice, encode, |bytes| postcard::from_bytes(bytes).ok());
         }
-        wire_format.check_encoding("topic of domains", &[topic::DOMAIN]);
+        wire_format.check_encoding("topic of domains", &[DOMAIN_NOTICE.topic()]);
         for (name, waits) in [("a domain waits", true), ("a domain goes on", false)] {
             let notice = DomainThrottleNotice { domain: "example.org".into(), waits };
             let encode =

@@ -13,25 +13,24 @@ use std::time::{Duration, SystemTime};
 use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::{NodeId, NodeState};
-use jabiru_cluster::node_request::NodeRequest;
+use jabiru_cluster::services::{Codec, Service};
 use jabiru_util::info;
 use jabiru_util::supervision::spawn;
 use jabiru_xmpp::error::{StreamCondition, StreamError};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::{OnceCell, oneshot, watch};
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::AbortHandle;
 use tokio::time::{Instant, interval, sleep, sleep_until, timeout};
 
 use crate::sessions::SessionRegistry;
 
-/// Type code of the request that asks another node for the address at which clients can reach it.
-pub const TOPIC: u8 = 15;
+/// Asks a node where clients reach it: for its URL with the request [`WEBSOCKET`], and for its address
+/// with an empty request.
+pub(super) const ENDPOINT: Service<String, String> =
+    Service::new(15, "address for clients", Codec::TEXT, Codec::TEXT)
+        .deadline(Duration::from_secs(1));
 
-/// The request body that asks another node for its WebSocket URL (request type [`TOPIC`]).
-///
-/// An empty body asks for the address for non-WebSocket clients instead. Older versions of the
-/// server ignore the body, and always answer with the non-WebSocket address.
-pub(super) const WEBSOCKET: &[u8] = b"websocket";
+pub(super) const WEBSOCKET: &str = "websocket";
 
 /// How long a node still accepts new clients after it has started to drain. This gives a load
 /// balancer time to stop sending clients here. The value is enough for a balancer that checks the
@@ -47,9 +46,6 @@ const JOIN_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// How often a draining node asks the other nodes for the addresses at which clients reach them.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
-
-/// How long another node may take to answer with its address.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// How long a draining node waits for another node to start serving, before it concludes that no
 /// other node serves. A node that starts to serve announces this within one heartbeat interval.
@@ -140,15 +136,20 @@ impl NodeDrain {
         cluster: Arc<Cluster>,
         sessions: Arc<SessionRegistry>,
         endpoint: ClientEndpoint,
-    ) -> Self {
-        Self {
+    ) -> Arc<Self> {
+        let drain = Arc::new(Self {
             cluster,
             sessions,
             endpoint,
             state: Mutex::default(),
             listeners_closed: watch::Sender::new(false),
             can_redirect: OnceCell::new(),
-        }
+        });
+        drain.cluster.serve_now(ENDPOINT, &drain, |drain, request| match request == WEBSOCKET {
+            true => drain.endpoint.url.clone(),
+            false => drain.endpoint.address.clone(),
+        });
+        drain
     }
 
     /// Starts to drain this node. If it is already draining, replaces the deadline.
@@ -165,7 +166,7 @@ impl NodeDrain {
     ) -> Result<DrainOutcome, DrainStateError> {
         let (done, outcome) = oneshot::channel();
         {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             self.may_change(&state)?;
             let now = Instant::now();
             let end = deadline.map(|deadline| now + deadline);
@@ -192,7 +193,7 @@ impl NodeDrain {
     /// # Errors
     /// [`DrainStateError`] if the node is joining or stopping.
     pub fn undrain(&self) -> Result<bool, DrainStateError> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         self.may_change(&state)?;
         let previous = std::mem::take(&mut *state);
         if let Some(task) = previous.task {
@@ -206,7 +207,7 @@ impl NodeDrain {
 
     /// Announces to the other nodes that this node is stopping.
     pub fn leave(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let previous =
             std::mem::replace(&mut *state, State { is_stopping: true, ..State::default() });
         if let Some(task) = previous.task {
@@ -217,7 +218,7 @@ impl NodeDrain {
 
     /// The deadline at which connected clients are asked to reconnect. `None` if there is none.
     pub fn deadline(&self) -> Option<SystemTime> {
-        self.state().deadline
+        self.state.lock().deadline
     }
 
     /// Waits until this node's time for joining the cluster is up. That time ends `JOIN_WAIT_MAX`
@@ -238,7 +239,7 @@ impl NodeDrain {
         sleep(JOIN_WAIT_MAX).await;
         self.refresh_endpoints().await;
         let is_known =
-            self.state().endpoints.iter().any(|(_, endpoint)| !endpoint.address.is_empty());
+            self.state.lock().endpoints.iter().any(|(_, endpoint)| !endpoint.address.is_empty());
         if is_known {
             spawn(Arc::clone(self).refresh_until_joined());
         }
@@ -266,7 +267,7 @@ impl NodeDrain {
         if self.is_joining() {
             return Some(self.redirect_error());
         }
-        let since = self.state().since?;
+        let since = self.state.lock().since?;
         (since.elapsed() >= GRACE && self.others_serve()).then(|| self.redirect_error())
     }
 
@@ -278,7 +279,7 @@ impl NodeDrain {
     }
 
     fn update_listeners(&self) {
-        let state = self.state();
+        let state = self.state.lock();
         let is_known = state.endpoints.iter().any(|(_, endpoint)| !endpoint.address.is_empty());
         let is_late = state.since.is_some_and(|since| since.elapsed() >= GRACE);
         self.listeners_closed.send_replace(is_late && !is_known && self.others_serve());
@@ -292,19 +293,6 @@ impl NodeDrain {
             true => StreamError::new(StreamCondition::Reset, "this node stops; connect again"),
             false => StreamError::new(StreamCondition::SystemShutdown, "this node stops"),
         }
-    }
-
-    /// Answers another node's request for the addresses at which clients reach this node. Returns
-    /// `request` unanswered if it is about something else.
-    pub fn answer(&self, request: NodeRequest) -> Option<NodeRequest> {
-        match request.topic {
-            TOPIC if *request.body == *WEBSOCKET => {
-                request.answer(self.endpoint.url.clone().into())
-            }
-            TOPIC => request.answer(self.endpoint.address.clone().into()),
-            _ => return Some(request),
-        }
-        None
     }
 
     /// Runs the background task of a drain. The task repeatedly asks the other nodes for the
@@ -360,7 +348,7 @@ impl NodeDrain {
         let members = self.cluster.members();
         let serves =
             |id: NodeId| members.get(id).is_some_and(|member| member.state == NodeState::Serving);
-        let mut state = self.state();
+        let mut state = self.state.lock();
         match state.endpoints.iter().position(|(id, _)| serves(*id)) {
             Some(index) => {
                 let entry = state.endpoints.remove(index);
@@ -374,31 +362,21 @@ impl NodeDrain {
 
     /// Asks all serving nodes for their addresses.
     async fn refresh_endpoints(&self) {
-        let mut requests = JoinSet::new();
         let members = self.cluster.members();
         let serving = members.others().filter(|member| member.state == NodeState::Serving);
-        for id in serving.map(|member| member.node.id) {
-            let cluster = Arc::clone(&self.cluster);
-            requests.spawn(async move {
-                let request = async |body: &'static [u8]| {
-                    let answer =
-                        cluster.request(id, TOPIC, body.into(), ANSWER_TIME_MAX).await.ok()?;
-                    String::from_utf8(answer.into()).ok()
-                };
-                let (address, url) = tokio::join!(request(b""), request(WEBSOCKET));
-                let url = url.filter(|url| url.contains("://"));
-                let endpoint = ClientEndpoint {
-                    address: address.unwrap_or_default(),
-                    url: url.unwrap_or_default(),
-                };
-                (!endpoint.address.is_empty() || !endpoint.url.is_empty()).then_some((id, endpoint))
-            });
-        }
+        let ask = |id, request: &str| self.cluster.call(ENDPOINT, id, &request.to_owned());
+        let calls: Vec<_> = serving
+            .map(|member| member.node.id)
+            .map(|id| (id, ask(id, ""), ask(id, WEBSOCKET)))
+            .collect();
         let mut endpoints = Vec::new();
-        while let Some(answer) = requests.join_next().await {
-            endpoints.extend(answer.ok().flatten());
+        for (id, address, url) in calls {
+            let (address, url) = (address.await.unwrap_or_default(), url.await.unwrap_or_default());
+            if !address.is_empty() || !url.is_empty() {
+                endpoints.push((id, ClientEndpoint { address, url }));
+            }
         }
-        self.state().endpoints = endpoints;
+        self.state.lock().endpoints = endpoints;
     }
 
     fn others_serve(&self) -> bool {
@@ -423,12 +401,6 @@ impl NodeDrain {
             Some(NodeState::Leaving) => Err(DrainStateError::Stopping),
             Some(NodeState::Joining) | None => Err(DrainStateError::Joining),
         }
-    }
-
-    /// Locks the state. Ignores poisoning of the lock, because no code can panic half-way through a
-    /// change of the state.
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
     }
 }
 

@@ -8,11 +8,13 @@
 //! out" stored messages (rows) to the nodes of the account's sessions for delivery.
 
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
 use dashmap::DashMap;
+use jabiru_cluster::services::{Codec, Service};
 use jabiru_xmpp::jid::{BareJid, FullJid};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::dedup::DedupId;
@@ -22,9 +24,11 @@ use crate::offline_delivery::OfflineDelivery;
 use crate::recovery::RecoveryItem;
 use crate::session_ref::SessionRef;
 
-/// Topic (type code) of the request that asks an account's home node to store copies of
-/// unacknowledged messages.
-pub const TOPIC: u8 = 19;
+/// Asks an account's home node to store copies of unacknowledged messages.
+pub const STORE_COPIES: Service<OfflineCopyRequest, OfflineCopyAnswer> =
+    Service::new(19, "offline copies", Codec::POSTCARD, Codec::POSTCARD)
+        .deadline(Duration::from_secs(3))
+        .repeatable();
 
 /// The copies of messages that were written to sessions of this node, by deduplication id. A
 /// message that went to several sessions has one copy for each.
@@ -134,12 +138,12 @@ impl OfflineCopies {
         };
         let copies: Vec<_> =
             copies.iter().filter(|copy| *copy.resource == *client.resource()).collect();
-        let own = copies.iter().find(|copy| copy.lock().time == delivery.time());
+        let own = copies.iter().find(|copy| copy.state.lock().time == delivery.time());
         // the home node may have stored the copy with another time, and may not have answered yet
         let copy = own.or_else(|| copies.iter().find(|copy| !copy.is_stored()));
         let Some(copy) = copy else { return Err(delivery) };
         let token = {
-            let mut state = copy.lock();
+            let mut state = copy.state.lock();
             if state.is_over {
                 return Err(delivery);
             }
@@ -185,33 +189,29 @@ impl OfflineCopy {
         copy
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     /// Whether the copy is on disk, so that the message outlives its session and this node.
     pub fn is_stored(&self) -> bool {
-        self.lock().stage == CopyStage::Stored
+        self.state.lock().stage == CopyStage::Stored
     }
 
     /// Makes the stored copy available to other sessions of the account. Called when the receiving
     /// client has lost its connection.
     pub fn release_rows(&self) {
-        let rows = std::mem::take(&mut self.lock().rows);
+        let rows = std::mem::take(&mut self.state.lock().rows);
         rows.into_iter().for_each(OfflineDelivery::keep);
     }
 
     /// Returns `true` if this node does not know whether the home node has stored the copy
     /// ([`CopyStage::Unknown`]).
     pub fn is_unknown(&self) -> bool {
-        self.lock().stage == CopyStage::Unknown
+        self.state.lock().stage == CopyStage::Unknown
     }
 
     /// Notes that the copy is on disk, and ends the message's delivery token. `time` is the
     /// timestamp under which the home node has stored the copy.
     pub fn note_stored(&self, time: u64) {
         let (token, is_acknowledged) = {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             (state.stage, state.time) = (CopyStage::Stored, time);
             let token = if state.is_over { None } else { state.token.take() };
             (token, state.is_acknowledged)
@@ -227,7 +227,7 @@ impl OfflineCopy {
     /// Records that the request to store the copy has failed. `stage` is `CopyStage::Refused` or
     /// `CopyStage::Unknown`. The message's delivery token is not ended.
     pub fn note_failed(&self, stage: CopyStage) {
-        self.lock().stage = stage;
+        self.state.lock().stage = stage;
     }
 
     /// Calls `check` on the message's delivery token, for example to find out whether the sender
@@ -237,7 +237,7 @@ impl OfflineCopy {
     /// if the first request had no clear outcome (`CopyStage::Unknown`). In any other stage, or if
     /// the token is gone, the function returns `false` without calling `check`.
     pub(super) fn check_token(&self, check: impl Fn(&DeliveryToken) -> bool) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         state.stage == CopyStage::Unknown && state.token.as_ref().is_some_and(check)
     }
 
@@ -263,7 +263,7 @@ impl OfflineCopy {
     /// lost if this node fails.
     pub fn acknowledge_sender(&self) {
         let token = {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             let needs_ack = state.token.as_ref().is_some_and(DeliveryToken::needs_ack);
             if needs_ack { state.token.take() } else { None }
         };
@@ -275,7 +275,7 @@ impl OfflineCopy {
     /// Takes the message's delivery token back from this copy. Used when the copy is not known to
     /// be stored. The caller must then route the message again, or store another copy.
     pub fn take_token(&self) -> DeliveryToken {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.is_over = true;
         state.token.take().unwrap_or_default()
     }
@@ -284,7 +284,7 @@ impl OfflineCopy {
     /// message. The copy is removed even if the home node has not finished writing it.
     pub(super) fn note_acknowledged(&self) {
         // set this first, so that a copy whose storing ends at the same time is removed too
-        self.lock().is_acknowledged = true;
+        self.state.lock().is_acknowledged = true;
         let (rows, token, key) = self.end();
         if let (Some(key), Some(offline)) = (key, self.offline.upgrade()) {
             offline.remove_later(key);
@@ -308,7 +308,7 @@ impl OfflineCopy {
     ///   has an entry, if the home node has refused the copy, or if this node does not know the
     ///   key.
     fn end(&self) -> (Vec<OfflineDelivery>, DeliveryToken, Option<Vec<u8>>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.is_over = true;
         let rows = std::mem::take(&mut state.rows);
         let has_key = rows.is_empty() && state.stage != CopyStage::Refused && state.time != 0;
@@ -345,7 +345,7 @@ mod tests {
     #[test]
     fn offline_copy_requests_keep_their_wire_format() {
         let mut wire_format = WireFormatTest::load("session_manager", "copies");
-        wire_format.check_encoding("topic", &[TOPIC]);
+        wire_format.check_encoding("topic", &[STORE_COPIES.topic()]);
         let holder = Some(SessionRef { owner: NodeId { generation: 300, random: 2 }, number: 7 });
         let message = Bytes::from_static(b"<message/>");
         let messages = vec![MessageToCopy { dedup_id: 300, time: 1_790_000_000_000_000, message }];

@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::node_request::NodeRequest;
+use jabiru_cluster::services::{Codec, Reply, Service};
 use jabiru_store::engine::StoreError;
 use jabiru_store::{key_of, owner_of};
 use jabiru_util::supervision::spawn;
@@ -30,18 +30,19 @@ use crate::recovery::{RecoveryItem, TRIES_MAX};
 use crate::session_ref::SessionRef;
 use crate::sync_wait::UnsyncedNodes;
 
-/// Type codes of the requests about stored messages that other nodes send to an account's home
-/// node.
-pub mod topic {
-    /// Type code of the request for an account's stored messages. The home node hands them out to
-    /// the session named in the request.
-    pub const HAND_OUT: u8 = 10;
-    /// Type code of the request to remove delivered messages from the store. The request contains
-    /// their keys.
-    pub const DELIVERED: u8 = 11;
-}
+/// Asks an account's home node to hand out stored messages to a session.
+pub const HAND_OUT: Service<OfflinePageRequest, OfflinePage> =
+    Service::new(10, "offline messages", Codec::POSTCARD, Codec::POSTCARD)
+        .deadline(ANSWER_TIME_MAX)
+        .repeatable();
 
-/// Maximum total size of the messages in one answer to a [`topic::HAND_OUT`] request. A larger
+/// Asks an account's home node to remove the delivered messages with these keys.
+pub const DELIVERED: Service<Vec<Vec<u8>>, ()> =
+    Service::new(11, "delivered offline messages", Codec::POSTCARD, Codec::POSTCARD)
+        .deadline(ANSWER_TIME_MAX)
+        .repeatable();
+
+/// Maximum total size of the messages in one answer to a [`HAND_OUT`] request. A larger
 /// message is sent alone.
 const PAGE_BYTES: usize = 256 << 10;
 
@@ -70,7 +71,7 @@ pub struct OfflineDelivery {
     page: Mutex<Option<mpsc::Sender<()>>>,
 }
 
-/// The answer to a [`topic::HAND_OUT`] request: stored messages, the oldest first. An empty page
+/// The answer to a [`HAND_OUT`] request: stored messages, the oldest first. An empty page
 /// with `has_more` set means that the home node is still synchronising its data with other nodes.
 /// The request must then be repeated.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -81,21 +82,15 @@ pub struct OfflinePage {
     pub has_more: bool,
 }
 
-#[derive(Serialize, Deserialize)]
-struct OfflinePageRequest {
-    account: Box<str>,
-    session_ref: SessionRef,
-    after: Vec<u8>,
-}
-
-/// Encodes a request for stored messages that come after the key `after`.
-pub(super) fn encode_page_request(
-    account: &BareJid,
-    session_ref: SessionRef,
-    after: Vec<u8>,
-) -> Vec<u8> {
-    let request = OfflinePageRequest { account: account.as_str().into(), session_ref, after };
-    postcard::to_stdvec(&request).expect("it has only fields that postcard knows")
+/// A [`HAND_OUT`] request.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct OfflinePageRequest {
+    /// The account that the messages are for.
+    pub account: Box<str>,
+    /// The session that gets them.
+    pub session_ref: SessionRef,
+    /// Only messages with greater keys are handed out.
+    pub after: Vec<u8>,
 }
 
 impl Drop for OfflineDelivery {
@@ -165,12 +160,11 @@ impl OfflineStore {
         session_ref: SessionRef,
         after: Vec<u8>,
     ) -> Option<OfflinePage> {
-        let current_home = || self.cluster.members().home_node(account.as_str().as_bytes());
-        let home = home.unwrap_or_else(current_home);
-        let body = encode_page_request(account, session_ref, after);
-        let (topic, body) = (topic::HAND_OUT, body.into());
-        let answer = self.cluster.request_repeatable(home, topic, body, ANSWER_TIME_MAX).await;
-        postcard::from_bytes(&answer.ok()?).ok()
+        let request = OfflinePageRequest { account: account.as_str().into(), session_ref, after };
+        match home {
+            Some(home) => self.cluster.call(HAND_OUT, home, &request).await.ok(),
+            None => self.cluster.call_home(HAND_OUT, account.as_str(), &request).await.ok(),
+        }
     }
 
     /// Counts a failed delivery of a message, and returns whether it has failed fewer than
@@ -199,81 +193,45 @@ impl OfflineStore {
         })
     }
 
-    /// If `request` asks for stored messages, returns the account and the session that it is for.
-    /// Otherwise returns `None`.
-    ///
-    /// The caller must answer such a request from the account's job queue
-    /// (`util::account_queues`). The request then waits for earlier jobs that store messages, so
-    /// the answer includes those messages.
-    pub fn requesting_session(request: &NodeRequest) -> Option<(BareJid, SessionRef)> {
-        let is_page_request = request.topic == topic::HAND_OUT;
-        let page_request = is_page_request
-            .then(|| postcard::from_bytes::<OfflinePageRequest>(&request.body).ok())?;
-        let OfflinePageRequest { account, session_ref, .. } = page_request?;
-        Some((BareJid::parse(&account).ok()?, session_ref))
-    }
-
-    /// Answers a request from another node about stored messages (see [`topic`]). Returns `request`
-    /// unanswered if it is about something else.
+    /// Answers a [`HAND_OUT`] request.
     ///
     /// A requested message may already have been handed out to another session. `is_connected` is
     /// then called with that session, and must return whether its client is still connected. If
     /// `is_connected` returns `false`, the message is handed out again.
-    pub fn answer(
-        self: &Arc<Self>,
-        request: NodeRequest,
+    pub async fn answer_page_request(
+        self: Arc<Self>,
+        request: OfflinePageRequest,
+        reply: Reply<OfflinePage>,
         is_connected: impl Fn(&str, SessionRef) -> bool + Send + 'static,
-    ) -> Option<NodeRequest> {
-        match request.topic {
-            topic::HAND_OUT => {
-                let Ok(page_request) = postcard::from_bytes::<OfflinePageRequest>(&request.body)
-                else {
-                    return None;
-                };
-                let offline = Arc::clone(self);
-                spawn(async move {
-                    if !offline.wait_for_sync().await {
-                        let later = OfflinePage { messages: Vec::new(), has_more: true };
-                        let later = postcard::to_stdvec(&later).expect("it can be written");
-                        return request.answer(later.into());
-                    }
-                    let hand_out = move || match offline.hand_out(&page_request, is_connected) {
-                        Ok(page) => {
-                            let page = postcard::to_stdvec(&page).expect("messages can be written");
-                            request.answer(page.into());
-                        }
-                        Err(error) => warn!(%error, "cannot read stored messages"),
-                    };
-                    // an error means a panic, which is logged, or the end of the process
-                    let _ = tokio::task::spawn_blocking(hand_out).await;
-                });
-            }
-            topic::DELIVERED => {
-                let offline = Arc::clone(self);
-                spawn(async move {
-                    let Ok(keys) = postcard::from_bytes::<Vec<Vec<u8>>>(&request.body) else {
-                        return;
-                    };
-                    // mark the rows before they are removed from disk, because the account's next
-                    // session may request them in the meantime
-                    for key in &keys {
-                        offline.removing.insert(key.clone());
-                    }
-                    let result = offline.remove(&keys).await;
-                    for key in &keys {
-                        offline.removing.remove(key);
-                    }
-                    match result {
-                        Ok(()) => request.answer(Bytes::new()),
-                        Err(error) => {
-                            warn!(%error, "cannot remove delivered messages from the offline store")
-                        }
-                    }
-                });
-            }
-            _ => return Some(request),
+    ) {
+        if !self.wait_for_sync().await {
+            return reply.send(&OfflinePage { messages: Vec::new(), has_more: true });
         }
-        None
+        tokio::task::spawn_blocking(move || match self.hand_out(&request, is_connected) {
+            Ok(page) => reply.send(&page),
+            Err(error) => warn!(%error, "cannot read stored messages"),
+        });
+    }
+
+    /// Answers a [`DELIVERED`] request.
+    pub fn answer_delivered(self: Arc<Self>, keys: Vec<Vec<u8>>, reply: Reply<()>) {
+        spawn(async move {
+            // mark the rows before they are removed from disk, because the account's next session
+            // may request them in the meantime
+            for key in &keys {
+                self.removing.insert(key.clone());
+            }
+            let result = self.remove(&keys).await;
+            for key in &keys {
+                self.removing.remove(key);
+            }
+            match result {
+                Ok(()) => reply.send(&()),
+                Err(error) => {
+                    warn!(%error, "cannot remove delivered messages from the offline store")
+                }
+            }
+        });
     }
 
     /// Waits until this node has received the durable rows of all live nodes. Returns `false` if
@@ -372,13 +330,10 @@ impl OfflineStore {
     /// Asks the home node to remove delivered messages of one account. If the home node does not
     /// answer, this node removes them.
     async fn report_delivered(&self, keys: Vec<Vec<u8>>) {
-        let Some(owner) = keys.first().map(|key| owner_of(key).to_vec()) else { return };
-        let home = self.cluster.members().home_node(&owner);
-        let body = postcard::to_stdvec(&keys).expect("keys can be written");
-        let (topic, body) = (topic::DELIVERED, body.into());
-        let answer = self.cluster.request_repeatable(home, topic, body, ANSWER_TIME_MAX).await;
-        if answer.is_err() {
-            debug!(node = %home, "the home node did not answer; removing messages from here");
+        let Some(first) = keys.first() else { return };
+        let account = String::from_utf8_lossy(owner_of(first)).into_owned();
+        if let Err(error) = self.cluster.call_home(DELIVERED, &account, &keys).await {
+            debug!(%error, "the home node did not answer; removing messages from here");
             if let Err(error) = self.remove(&keys).await {
                 warn!(%error, "cannot remove delivered messages from the offline store");
             }

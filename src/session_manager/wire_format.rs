@@ -20,7 +20,7 @@ use crate::contact::{ContactSubscription, RosterItem};
 use crate::last_activity::LastActivity;
 use crate::node_drain;
 use crate::offline;
-use crate::offline_delivery::{self, OfflinePage};
+use crate::offline_delivery::{self, OfflinePage, OfflinePageRequest};
 use crate::session::SessionRef;
 use crate::subscription::SubscriptionState;
 
@@ -103,17 +103,18 @@ fn table_rows_keep_their_wire_format() {
 fn node_requests_keep_their_wire_format() {
     let mut wire_format = WireFormatTest::load(FILE, "orders");
     let topics = [
-        offline_delivery::topic::HAND_OUT,
-        offline_delivery::topic::DELIVERED,
-        account_commands::TOPIC,
-        all_nodes::topic::KICK,
-        all_nodes::topic::ANNOUNCE,
-        all_nodes::topic::ADDRESSES,
+        offline_delivery::HAND_OUT.topic(),
+        offline_delivery::DELIVERED.topic(),
+        account_commands::COMMAND.topic(),
+        all_nodes::KICK.topic(),
+        all_nodes::ANNOUNCE.topic(),
+        all_nodes::ADDRESSES.topic(),
     ];
     wire_format
         .check_encoding("topics: hand out, taken, order, kick, announce, addresses", &topics);
-    wire_format.check_encoding("where clients come: topic", &[node_drain::TOPIC]);
-    wire_format.check_encoding("where clients come: by WebSocket", node_drain::WEBSOCKET);
+    wire_format.check_encoding("where clients come: topic", &[node_drain::ENDPOINT.topic()]);
+    wire_format
+        .check_encoding("where clients come: by WebSocket", node_drain::WEBSOCKET.as_bytes());
     let groups = ["Friends".to_owned()].into();
     let item = Some(RosterItem { name: "Juliet".into(), groups });
     let contact =
@@ -141,8 +142,8 @@ fn node_requests_keep_their_wire_format() {
     wire_format.check_codec(
         "password with keys for SCRAM-SHA-512",
         &(jid("romeo@example.org"), AccountCommand::Password(new_password)),
-        |(account, command)| account_commands::encode(account, command),
-        account_commands::decode,
+        |request| (account_commands::REQUEST.encode)(request).to_vec(),
+        |body| (account_commands::REQUEST.decode)(Bytes::copy_from_slice(body)),
     );
     let made = ChangeConfirmation { nodes: 3, late: 0 };
     let answers: [(&str, account_commands::AccountCommandResult); 7] = [
@@ -160,13 +161,11 @@ fn node_requests_keep_their_wire_format() {
     let (domain, subject, text) = ("example.org".into(), "Hear".into(), "All".into());
     check_postcard(&mut wire_format, "announcement", &Announcement { domain, subject, text });
     let session_ref = SessionRef { owner: NodeId::new(300, 7), number: 5 };
-    wire_format.check_encoding(
+    let (account, after) = ("romeo@example.org".into(), b"after".to_vec());
+    check_postcard(
+        &mut wire_format,
         "hand out",
-        &offline_delivery::encode_page_request(
-            &jid("romeo@example.org"),
-            session_ref,
-            b"after".to_vec(),
-        ),
+        &OfflinePageRequest { account, session_ref, after },
     );
     let messages = vec![(b"key".to_vec(), Bytes::from_static(b"<message/>"))];
     check_postcard(&mut wire_format, "handed out", &OfflinePage { messages, has_more: true });

@@ -79,7 +79,6 @@ pub(super) const FORMER_MODULES: &[(&str, &str)] = &[
     ("jabiru::router::offline_fetch", "jabiru::router::offline::fetch"),
     ("jabiru::router::offline_storage", "jabiru::router::offline::storage"),
     ("jabiru::router::orders", "jabiru::router::account_commands"),
-    ("jabiru::router::orders", "jabiru::router::node_requests"),
     ("jabiru::router::passing", "jabiru::component::delivery"),
     ("jabiru::router::removal", "jabiru::router::account_removal"),
     ("jabiru::router::requests", "jabiru::router::account_requests"),

@@ -7,12 +7,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::node_request::{NodeRequest, NodeRequestError};
-use jabiru_session_manager::all_nodes::{encode_count, topic};
+use jabiru_cluster::services::{CallError, Codec, Reply, Service};
+use jabiru_session_manager::all_nodes::{COUNT, KICK};
 use jabiru_store::change::ChangeError;
 use jabiru_store::node_registry::NodeRegistry;
 use jabiru_util::supervision::spawn;
-use jabiru_util::warn;
 use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
@@ -20,22 +19,40 @@ use tokio::task::JoinSet;
 use super::AccountRemoval;
 use crate::account_end::{AccountEndListener, EndedAccounts};
 
-/// The first byte of an [`AccountEndRequest`], which has the topic [`topic::KICK`]. No address
-/// begins with this byte. So a node of an older version answers at once that it has closed no
+/// The first byte of an [`AccountEndRequest`], which has the topic of [`KICK`]. No address
+/// begins with this byte. So a node of protocol 3 answers at once that it has closed no
 /// session, whereas it would not answer an unknown topic.
 const MARK: u8 = 0xFF;
 
 /// Maximum number of accounts in one event, and of holders in one request. An address has at most
-/// 2 KiB, so a request fits into `NODE_REQUEST_BYTES_MAX`.
+/// 2 KiB, so a request fits into one frame.
 pub(super) const ADDRESSES_MAX: usize = 250;
 
-/// How long the listeners of a node may take for one request. They go on after that, so a repeated
-/// request finds less to do. Shorter than the time limit of account commands.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(8);
+/// Calls the listeners of a node. They go on after the deadline, so a repeated request finds less to
+/// do. The deadline is shorter than that of account commands.
+const ACCOUNT_END: Service<AccountEndRequest, Result<NodeAnswer, ChangeError>> = Service::new(
+    KICK.topic(),
+    "end of accounts",
+    Codec {
+        encode: |request| AccountEndRequest::encode(request).into(),
+        decode: |body| AccountEndRequest::decode(&body),
+    },
+    ANSWER,
+)
+.deadline(Duration::from_secs(8));
+
+/// The result of the listeners, or the count 0 from a node that has none.
+const ANSWER: Codec<Result<NodeAnswer, ChangeError>> = Codec {
+    encode: |answer| (Codec::POSTCARD.encode)(&answer.clone().map(drop)),
+    decode: |body| match (COUNT.decode)(body.clone()) {
+        Some(0) => Some(Ok(NodeAnswer::OlderVersion)),
+        _ => Some(postcard::from_bytes::<Result<(), _>>(&body).ok()?.map(|()| NodeAnswer::Done)),
+    },
+};
 
 /// Asks a node to call [`AccountEndListener::on_each_node`]. Fields may be appended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct AccountEndRequest {
+pub(crate) struct AccountEndRequest {
     ended: EndedAccounts,
     holders: Vec<BareJid>,
 }
@@ -52,14 +69,9 @@ impl AccountEndRequest {
         postcard::to_extend(self, vec![MARK]).expect("it has only fields that postcard knows")
     }
 
-    fn decode(body: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(body: &[u8]) -> Option<Self> {
         postcard::from_bytes(body.strip_prefix(&[MARK])?).ok()
     }
-}
-
-/// Whether a request with the topic [`topic::KICK`] is about the end of accounts.
-pub(crate) fn is_account_end(request: &NodeRequest) -> bool {
-    request.body.first() == Some(&MARK)
 }
 
 impl AccountRemoval {
@@ -113,33 +125,29 @@ impl AccountRemoval {
         loop {
             let part = holders.split_off(holders.len().saturating_sub(ADDRESSES_MAX));
             let request = AccountEndRequest { ended: EndedAccounts::clone(&ended), holders: part };
-            let body = Bytes::from(request.encode());
-            let answer = self.modules.cluster.request(node, topic::KICK, body, ANSWER_TIME_MAX);
-            let silent = |error: NodeRequestError| ChangeError::Store(format!("{node}: {error}"));
-            let answer = answer.await.map_err(silent)?;
-            if answer == encode_count(0) {
+            let answer = self.modules.cluster.call(ACCOUNT_END, node, &request).await;
+            let silent = |error: CallError| ChangeError::Store(format!("{node}: {error}"));
+            if answer.map_err(silent)?? == NodeAnswer::OlderVersion {
                 holders.extend(request.holders);
                 self.call_listeners(ended, holders).await?;
                 return Ok(NodeAnswer::OlderVersion);
             }
-            let unreadable = |_| ChangeError::Store(format!("{node}: unreadable answer"));
-            postcard::from_bytes::<Result<(), ChangeError>>(&answer).map_err(unreadable)??;
             if holders.is_empty() {
                 return Ok(NodeAnswer::Done);
             }
         }
     }
 
-    /// Calls this node's listeners for a request of which [`is_account_end`] is true.
-    pub(crate) fn answer_account_end(&self, request: NodeRequest) {
-        let Some(AccountEndRequest { ended, holders }) = AccountEndRequest::decode(&request.body)
-        else {
-            return warn!("cannot decode the end of an account");
-        };
-        let this = Arc::clone(&self.router.removal);
+    /// Calls this node's listeners for another node.
+    pub(crate) fn answer_account_end(
+        self: &Arc<Self>,
+        request: AccountEndRequest,
+        reply: Reply<Bytes>,
+    ) {
+        let this = Arc::clone(self);
         spawn(async move {
-            let result = this.call_listeners(Arc::new(ended), holders).await;
-            request.answer(postcard::to_stdvec(&result).expect("an answer can be written").into());
+            let result = this.call_listeners(Arc::new(request.ended), request.holders).await;
+            reply.send(&(ANSWER.encode)(&result.map(|()| NodeAnswer::Done)));
         });
     }
 

@@ -24,6 +24,7 @@ use jabiru_store::change::{
 use jabiru_store::engine::StoreError;
 use jabiru_store::node_registry::NodeRegistry;
 use jabiru_store::row_owners::AccountIncarnation;
+use jabiru_util::backoff::Backoff;
 use jabiru_util::supervision::{for_each_caught, spawn};
 use jabiru_util::{info, warn};
 use jabiru_xmpp::error::{StreamCondition, StreamError};
@@ -66,12 +67,9 @@ const CLOCK_SKEW_MILLIS_MAX: u64 = 2_000;
 /// [`AccountRemoval::complete_removals`]. This is an unmeasured default.
 const SINGLE_ENDS_PER_MINUTE_MAX: u32 = 30;
 
-/// How long [`AccountRemoval::complete_removals`] collects removals, and waits after a failure. This is an
-/// unmeasured default.
-const BATCH_PAUSE: Duration = Duration::from_secs(1);
-
-/// The pause after a failure doubles up to this time.
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
+/// How long [`AccountRemoval::complete_removals`] collects removals. The pause grows with each
+/// failure. These are unmeasured defaults.
+const BATCH_PAUSES: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// How often the names of removed accounts are checked for expiry.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(3_600);
@@ -250,7 +248,7 @@ impl AccountRemoval {
     /// Completes the removals whose listeners have not been told, and tells them again if a node
     /// may have missed it. Also forgets removed names when they are not kept any more. Runs forever.
     pub async fn complete_removals(self: Arc<Self>) {
-        let mut pause = BATCH_PAUSE;
+        let mut failures = 0;
         let mut expiry = tokio::time::interval(EXPIRY_INTERVAL);
         loop {
             tokio::select! {
@@ -262,17 +260,17 @@ impl AccountRemoval {
                     continue;
                 }
             }
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(BATCH_PAUSES.pause_after(failures + 1)).await;
             let may_have_missed = self.schedule.may_have_missed.swap(false, Ordering::Relaxed);
             let mut result = self.complete_marked().await;
             if may_have_missed {
                 result = result.and(self.repeat_missed_ends().await);
             }
             match result {
-                Ok(()) => pause = BATCH_PAUSE,
+                Ok(()) => failures = 0,
                 Err(error) => {
                     warn!(%error, "cannot complete the removal of accounts yet: their names stay taken");
-                    pause = RETRY_PAUSE_MAX.min(2 * pause);
+                    failures += 1;
                     self.schedule.may_have_missed.fetch_or(may_have_missed, Ordering::Relaxed);
                     self.schedule.has_work.notify_one();
                 }

@@ -9,15 +9,15 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
-use jabiru_cluster::node_request::NodeRequest;
+use jabiru_cluster::services::Reply;
 use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::congestion::is_from_own_account;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
 use jabiru_session_manager::offline::{OfflineMessage, SenderQuotas};
 use jabiru_session_manager::offline_copies::{
-    CopyStage, MessageToCopy, OfflineCopy, OfflineCopyAnswer, OfflineCopyRequest, TOPIC,
+    CopyStage, MessageToCopy, OfflineCopy, OfflineCopyAnswer, OfflineCopyRequest, STORE_COPIES,
 };
 use jabiru_session_manager::offline_rules::{OfflineDecision, decide_offline};
 use jabiru_session_manager::session::{BoundSession, SessionRef};
@@ -41,9 +41,6 @@ const PENDING_ACKS_MAX: usize = 256;
 
 /// Approximate maximum size of the messages in one request to store copies.
 const REQUEST_BYTES_MAX: usize = 256 << 10;
-
-/// How long this node waits for the account's home node to answer a request to store copies.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// Offline copies that are not stored yet. Each pair holds this node's record of the copy's state,
 /// and the message to send to the account's home node.
@@ -143,16 +140,10 @@ impl OfflineMessages {
         holder: Option<SessionRef>,
         (copies, messages): (Vec<Arc<OfflineCopy>>, Vec<MessageToCopy>),
     ) {
-        let home = self.modules.cluster.members().home_node(account.as_str().as_bytes());
         let request = OfflineCopyRequest { account: account.as_str().into(), holder, messages };
-        let request =
-            postcard::to_stdvec(&request).expect("it has only fields that postcard knows");
-        let (cluster, request) = (&self.modules.cluster, request.into());
-        let answer = cluster.request_repeatable(home, TOPIC, request, ANSWER_TIME_MAX).await;
-        let times =
-            answer.ok().and_then(|answer| postcard::from_bytes::<OfflineCopyAnswer>(&answer).ok());
-        let Some(times) = times else {
-            debug!(%account, node = %home, "the home node does not answer a request to store copies");
+        let answer = self.modules.cluster.call_home(STORE_COPIES, account.as_str(), &request).await;
+        let Ok(times) = answer else {
+            debug!(%account, "the home node does not answer a request to store copies");
             return copies.iter().for_each(|copy| copy.note_failed(CopyStage::Unknown));
         };
         for (copy, time) in copies.iter().zip(times) {
@@ -170,22 +161,20 @@ impl OfflineMessages {
 
     /// Stores copies of messages in the offline store, at the request of another node. This node is
     /// the home node of the recipient's account.
-    pub(crate) fn answer_offline_copy_request(&self, node_request: NodeRequest) {
-        let Ok(request) = postcard::from_bytes::<OfflineCopyRequest>(&node_request.body) else {
-            return warn!("unknown request to store copies; does that node run a newer version?");
-        };
+    pub(super) fn answer_copy_request(
+        self: Arc<Self>,
+        request: OfflineCopyRequest,
+        reply: Reply<OfflineCopyAnswer>,
+    ) {
         let Ok(account) = BareJid::parse(&request.account) else { return };
-        let this = Arc::clone(&self.router.offline);
-        let name = account.clone();
+        let (this, name) = (Arc::clone(&self), account.clone());
         let queued = self.router.account_queues.push(name.as_str(), async move {
             this.router.wait_for_lost_node_changes().await;
             if let Some(times) = this.store_copies_here(&account, request).await {
-                let times = postcard::to_stdvec(&times).expect("numbers can be written");
-                node_request.answer(times.into());
+                reply.send(&times);
             }
         });
         if queued.is_err() {
-            // the request is dropped, and the other node runs into its timeout
             debug!(account = %name, "account queue is full: no copies are stored");
         }
     }

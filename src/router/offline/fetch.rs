@@ -8,17 +8,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jabiru_cluster::ephemeral_rows::{EphemeralRow, RowChange, SessionRow};
-use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::node_request::NodeRequest;
+use jabiru_cluster::services::Reply;
 use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
-use jabiru_session_manager::offline::OfflineStore;
-use jabiru_session_manager::offline_delivery::OfflinePage;
+use jabiru_session_manager::offline_delivery::{OfflinePage, OfflinePageRequest};
 use jabiru_session_manager::session::{
     BoundSession, DISCONNECTED, MessageHold, SessionNumber, SessionRef, SessionWriteError,
 };
-use jabiru_util::supervision::{catch_panic, fault};
+use jabiru_util::supervision::{catch_panic, fault, spawn};
 use jabiru_util::{debug, warn};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use tokio::sync::mpsc;
@@ -224,30 +222,30 @@ impl OfflineMessages {
         true
     }
 
-    /// Answers another node's request about stored messages. Any other request is returned to the
-    /// caller unanswered.
-    pub(crate) fn answer_offline_request(&self, request: NodeRequest) -> Option<NodeRequest> {
+    /// Hands out stored messages to a session. The request passes the account queue, so that the
+    /// answer includes the messages of earlier jobs.
+    pub(super) fn answer_page_request(
+        self: Arc<Self>,
+        request: OfflinePageRequest,
+        reply: Reply<OfflinePage>,
+    ) {
+        let Ok(account) = BareJid::parse(&request.account) else { return };
+        self.router.hooks.report_connected_session(&account, request.session_ref);
         let sessions = Arc::clone(&self.modules.sessions);
-        let is_connected = move |account: &str, session_ref: SessionRef| {
+        // another session gets what a disconnected client may have missed
+        let is_connected = move |account: &str, holder: SessionRef| {
             let entries = sessions.of(account);
-            let is_same_session = |entry: &TableEntry<SessionRow>| {
-                entry.owner == session_ref.owner && entry.number == session_ref.number
-            };
-            // another session gets what a disconnected client may have missed
             entries
                 .iter()
-                .any(|entry| is_same_session(entry) && entry.row.flags & DISCONNECTED == 0)
+                .any(|entry| session_ref(entry) == holder && entry.row.flags & DISCONNECTED == 0)
         };
-        let offline = Arc::clone(&self.modules.offline);
-        let Some((account, session_ref)) = OfflineStore::requesting_session(&request) else {
-            return offline.answer(request, is_connected);
-        };
-        self.router.hooks.report_connected_session(&account, session_ref);
-        let answer = async move { drop(offline.answer(request, is_connected)) };
-        if self.router.account_queues.push(account.as_str(), answer).is_err() {
+        let answer =
+            Arc::clone(&self.modules.offline).answer_page_request(request, reply, is_connected);
+        // the answer may wait for other nodes, and must not hold up the queue
+        if self.router.account_queues.push(account.as_str(), async { drop(spawn(answer)) }).is_err()
+        {
             debug!(%account, "account queue is full; the other node repeats its request");
         }
-        None
     }
 
     fn wants_messages(&self, number: SessionNumber) -> bool {

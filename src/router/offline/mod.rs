@@ -9,6 +9,9 @@ mod storage;
 use std::sync::Arc;
 
 use dashmap::DashMap;
+use jabiru_session_manager::offline::OfflineStore;
+use jabiru_session_manager::offline_copies::STORE_COPIES;
+use jabiru_session_manager::offline_delivery::{DELIVERED, HAND_OUT};
 
 pub(crate) use self::copies::{PendingOfflineCopies, is_worth_storing};
 use self::storage::UnstoredMessages;
@@ -32,5 +35,13 @@ impl OfflineMessages {
             modules: Arc::clone(modules),
             unstored_messages: DashMap::default(),
         })
+    }
+
+    /// Answers the requests of all nodes to this one as a home node.
+    pub(crate) fn serve(self: &Arc<Self>) {
+        let cluster = &self.modules.cluster;
+        cluster.serve(STORE_COPIES, self, Self::answer_copy_request);
+        cluster.serve(HAND_OUT, self, Self::answer_page_request);
+        cluster.serve(DELIVERED, &self.modules.offline, OfflineStore::answer_delivered);
     }
 }
