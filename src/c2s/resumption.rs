@@ -100,6 +100,7 @@ impl C2sStream<'_> {
             if timeout(resume_time.min(DISCONNECTED_AFTER), session_end.ended()).await.is_ok() {
                 return;
             }
+            router.resumption.wait_until_settled(session_end.number).await;
             let only_here = resumption_table.change_state(&id, |suspended| {
                 router.resumption.handle_lost_connection(&suspended.session, &mut suspended.window)
             });
@@ -163,7 +164,7 @@ impl C2sListener {
                 continue;
             };
             let session = self.sessions.resume(session_state, address, Arc::clone(outbox));
-            self.router.resumption.wait_for_predecessor(&session);
+            self.router.resumption.wait_for_predecessor(&session, owner);
             let session_ref = SessionRef { owner: me, number: session.number };
             // must happen before the node that hands over the state redirects requests to this node
             self.moved_streams.remove(&claim.id);
@@ -213,8 +214,13 @@ impl C2sListener {
     }
 
     async fn describe_stream(&self, claim: &StreamClaim) -> Option<StreamDescription> {
-        let description = self
-            .resumption_table
+        let table = &self.resumption_table;
+        let number =
+            table.read_state(&claim.id, &claim.account, |suspended| suspended.session.number);
+        if let Some(number) = number.await {
+            self.router.resumption.wait_until_settled(number).await;
+        }
+        let description = table
             .read_state(&claim.id, &claim.account, |suspended| suspended.describe(claim.h))
             .await;
         match (description, self.moved_streams.find(&claim.id)) {

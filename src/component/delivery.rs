@@ -20,7 +20,6 @@ use jabiru_router::Router;
 use jabiru_router::dispatch::RouteContext;
 use jabiru_router::envelope::{EnvelopeCommand, EnvelopeHeader};
 use jabiru_router::extension::Modules;
-use jabiru_router::external_stanzas::InboundOrder;
 use jabiru_router::im::presence;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
 use jabiru_session_manager::session::SessionRef;
@@ -280,7 +279,7 @@ impl ComponentService {
         for_each_caught(self.components.local_instances(), |instance| {
             for jid in lost {
                 let recipients = instance.forget_presence_sender(jid);
-                if self.router.presence.has_other_session(jid, 0) {
+                if self.router.presence.is_available(jid) {
                     continue;
                 }
                 for to in recipients {
@@ -334,12 +333,7 @@ impl ComponentService {
 
     /// Routes a stanza that an instance on this node has sent. The caller must have verified the
     /// stanza's `from`.
-    pub(super) fn route_from_component(
-        &self,
-        instance: &ComponentInstance,
-        mut stanza: Stanza,
-        order: InboundOrder,
-    ) {
+    pub(super) fn route_from_component(&self, instance: &ComponentInstance, mut stanza: Stanza) {
         if matches!(stanza.kind, Kind::Iq(IqType::Result | IqType::Error)) {
             // The node that has sent the request keeps it until the answer has arrived. If that
             // node sends the request again, because it cannot tell whether the request was
@@ -361,7 +355,7 @@ impl ComponentService {
                 stanza.id = stanza.id.map(|id| affinity::with_instance_suffix(&id, &instance.name));
             }
         }
-        self.router.route_external(stanza, order);
+        self.router.route_external(stanza);
     }
 
     /// Reroutes an instance's unanswered requests and unwritten stanzas after its stream has ended.

@@ -13,7 +13,6 @@ use jabiru_net::outbox::Outbox;
 use jabiru_net::rate_limit::{TrafficMeter, TrafficRateLimit};
 use jabiru_net::socket::Socket;
 use jabiru_router::domain_flow_control::DomainFlowControl;
-use jabiru_router::recent_subscriptions::RecentSubscriptions;
 use jabiru_util::debug;
 use jabiru_util::drain::ShutdownWatch;
 use jabiru_util::units::Span;
@@ -161,8 +160,7 @@ impl PendingComponent {
         };
         let rate_meter = (!rate.is_unlimited()).then(|| TrafficMeter::new(rate));
         let Self { listener, outbox, framer, .. } = self;
-        let (recent_subscriptions, flow_control) =
-            (RecentSubscriptions::default(), DomainFlowControl::default());
+        let flow_control = DomainFlowControl::default();
         ComponentStream {
             listener,
             instance,
@@ -170,7 +168,6 @@ impl PendingComponent {
             framer,
             checks_from,
             rate_meter,
-            recent_subscriptions,
             flow_control,
         }
     }

@@ -13,7 +13,6 @@ use jabiru_net::outbox::Outbox;
 use jabiru_net::rate_limit::TrafficMeter;
 use jabiru_net::read_pause::ReadPause;
 use jabiru_router::domain_flow_control::DomainFlowControl;
-use jabiru_router::recent_subscriptions::RecentSubscriptions;
 use jabiru_util::drain::ShutdownWatch;
 use jabiru_util::{debug, error};
 use jabiru_xml::framer::{Frame, Framer};
@@ -45,9 +44,6 @@ pub(super) struct ComponentStream {
     pub(super) checks_from: bool,
     /// Counts the component's stanzas for its rate limit. `None` if there is no limit.
     pub(super) rate_meter: Option<TrafficMeter>,
-    /// The most recent subscription stanzas from this stream. They are remembered so that later
-    /// presence between the same two addresses does not overtake them.
-    pub(super) recent_subscriptions: RecentSubscriptions,
     /// Flow control: slows the stream while its recipients' queues are full.
     pub(super) flow_control: DomainFlowControl,
 }
@@ -299,8 +295,7 @@ impl ComponentStream {
                 else {
                     return Ok(());
                 };
-                let order = self.recent_subscriptions.order(&stanza, Instant::now());
-                self.listener.service.route_from_component(&self.instance, stanza, order);
+                self.listener.service.route_from_component(&self.instance, stanza);
             }
         }
         Ok(())

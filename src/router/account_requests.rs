@@ -4,15 +4,19 @@
 //! node, which makes all changes to the account. A stanza's delivery token stands for the
 //! responsibility for the stanza, until a client, another node or a store takes it over.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
 use jabiru_session_manager::recovery::ReplyDuty;
-use jabiru_session_manager::session::{BoundSession, CHANGE_TIME_MAX, INTERESTED};
+use jabiru_session_manager::session::{BoundSession, INTERESTED};
+use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, warn};
 use jabiru_xmpp::error::{StanzaCondition, StanzaError, StreamCondition, StreamError};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{IqType, Kind, MessageType};
 use jabiru_xmpp::stanza::Stanza;
+use tokio::sync::oneshot;
 
 use crate::Router;
 use crate::dispatch::{HOPS_MAX, RouteContext};
@@ -204,14 +208,35 @@ impl Router {
             }
             self.modules.sessions.set_flag(session, flag_change.flag, flag_change.is_on);
         }
-        let mut context = RouteContext::default();
-        if stanza.kind == Kind::Iq(IqType::Set) {
-            session.note_account_change();
-        } else {
-            context.follows_account_change = session.account_changed_within(CHANGE_TIME_MAX);
+        let mut context = RouteContext {
+            follows_account_change: session.has_pending_change()
+                || self.modules.durable.store_error().is_some(),
+            ..RouteContext::default()
+        };
+        // a request that follows a change counts as one, so that the next does not overtake it
+        if stanza.kind == Kind::Iq(IqType::Set) || context.follows_account_change {
+            context.token = self.begin_account_change(session);
         }
         let pair = self.order.own_requests_of(&stanza);
         self.order.send_after_subscriptions(pair, stanza, context, Self::route_with);
+    }
+
+    /// Returns the token for a stanza with which a client changes its account. The client's queries
+    /// go to the account's home node until the token has ended and this node has written the rows
+    /// that the home node has sent before.
+    pub(super) fn begin_account_change(&self, session: &BoundSession) -> DeliveryToken {
+        let Some(session) = self.modules.sessions.local(session.number) else {
+            return DeliveryToken::default();
+        };
+        let ((guard, handled), durable) =
+            (oneshot::channel::<()>(), Arc::clone(&self.modules.durable));
+        session.begin_account_change();
+        spawn(async move {
+            let _ = handled.await;
+            durable.flush().await;
+            session.end_account_change();
+        });
+        DeliveryToken::default().with_transit(Transit::of(guard))
     }
 
     /// Queues `job`, which handles `stanza`, in the queue of `account`. The stanza counts as
@@ -225,7 +250,7 @@ impl Router {
         account: &str,
         stanza: Stanza,
         context: RouteContext,
-        job: impl FnOnce(std::sync::Arc<Self>, Stanza) -> F + Send + 'static,
+        job: impl FnOnce(Arc<Self>, Stanza) -> F + Send + 'static,
     ) where
         F: Future<Output = ()> + Send + 'static,
     {

@@ -37,10 +37,8 @@ impl Router {
             HookVerdict::Ignore => return token.returned(),
         }
         if let Kind::Message(_) = stanza.kind {
-            if self.send_message(stanza, RouteContext { token, ..RouteContext::default() }) {
-                session.note_account_change();
-            }
-            return;
+            let context = RouteContext { token, ..RouteContext::default() };
+            return self.send_message(stanza, context, Some(session));
         }
         token.delivered();
         match stanza.kind {
@@ -48,8 +46,7 @@ impl Router {
                 self.presence.handle_directed(session, stanza);
             }
             kind if kind.is_subscription() => {
-                session.note_account_change();
-                self.order.send_subscription_in_order(stanza);
+                self.order.send_subscription_in_order(stanza, self.begin_account_change(session));
             }
             kind if kind.is_request() && *to == Jid::from(session.jid.bare()) => {
                 self.handle_own_account_request(session, stanza);
@@ -75,7 +72,7 @@ impl Router {
             HookVerdict::Ignore => return Ok(()),
         }
         let token = self.recoverable_token(&message, DeliveryToken::default());
-        self.send_message(message, RouteContext { token, ..RouteContext::default() });
+        self.send_message(message, RouteContext { token, ..RouteContext::default() }, None);
         Ok(())
     }
 
@@ -92,21 +89,30 @@ impl Router {
     /// Sends a message from an account of this server to its recipient. Also sends copies to the
     /// sender's archive and to the sender's other sessions.
     ///
-    /// Returns `true` if the message contains a read marker (XEP-0490), and so changes the data of
-    /// the sender's account.
-    fn send_message(&self, mut stanza: Stanza, context: RouteContext) -> bool {
-        let marker = self.local_router.take_account_request(&mut stanza);
-        let account = marker.as_ref().and_then(|marker| marker.to.as_ref()).map(Jid::bare);
-        let changes_account = account.is_some();
-        if let (Some(marker), Some(account)) = (marker, account) {
-            self.answer_for_account(marker, &account, RouteContext::default());
+    /// The message may contain a read marker (XEP-0490), by which the client of `session` changes
+    /// its account.
+    fn send_message(
+        &self,
+        mut stanza: Stanza,
+        context: RouteContext,
+        session: Option<&BoundSession>,
+    ) {
+        if let Some(marker) = self.local_router.take_account_request(&mut stanza)
+            && let Some(account) = marker.to.as_ref().map(Jid::bare)
+        {
+            let token =
+                session.map(|session| self.begin_account_change(session)).unwrap_or_default();
+            self.answer_for_account(
+                marker,
+                &account,
+                RouteContext { token, ..RouteContext::default() },
+            );
         }
         let archive = self.archive_routing();
         if !archive.is_some_and(|archive| archive.archive_for_sender(self, &stanza, &context)) {
             self.copy_to_senders_sessions(&stanza, context.token.dedup_id());
         }
         self.route_with(stanza, RouteContext { is_first: true, ..context });
-        changes_account
     }
 
     /// Receives abandoned messages and routes them again. A message is abandoned if the task that
@@ -142,9 +148,7 @@ impl Router {
             stanza.from = Some(from.clone().into());
             let Some(context) = self.retry_or_return(&stanza, context, tries) else { return };
             match self.local_router.filter_sent(&stanza) {
-                HookVerdict::Pass => {
-                    self.send_message(stanza, context);
-                }
+                HookVerdict::Pass => self.send_message(stanza, context, None),
                 HookVerdict::Reject(error) => self.return_to_sender(&stanza, context, error),
                 HookVerdict::Ignore => context.token.returned(),
             }

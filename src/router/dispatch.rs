@@ -76,9 +76,8 @@ pub struct RouteContext {
     /// When the stanza was first sent to another node, in microseconds since 1970. It is 0 if the
     /// stanza has not been sent yet, or if the time is unknown.
     pub time: u64,
-    /// Whether the stanza is a client's request to its own account, sent shortly after the client
-    /// has changed that account. If so, the account's home node answers, because other nodes may
-    /// not have the change yet.
+    /// Whether the stanza is a client's request to its own account, and this node's disk may
+    /// lack a change that the client has made. If so, the account's home node answers.
     pub follows_account_change: bool,
     /// Whether the stanza has already waited for a connection to an external component. A stanza
     /// for a component waits only once.
@@ -231,15 +230,18 @@ impl Router {
     }
 
     /// Writes a stanza, such as presence, an event or a request, to one session of this node. If
-    /// the session has ended, the stanza is dropped, because it is meant for no other session.
+    /// the session has ended and was not resumed, the stanza is dropped, because it is meant for no
+    /// other session.
     pub(super) fn write_to_session(&self, session: &BoundSession, bytes: Bytes) {
         match self.modules.sessions.write_to(session, bytes, DeliveryToken::default(), 0) {
             Ok(SessionWriteOutcome::AwaitsResumption(message)) => {
                 self.hooks.report_messages_of_session(session, &[message])
             }
             Err(SessionWriteError::Overflow(items)) => self.reroute_in_task(items),
-            Ok(SessionWriteOutcome::Written | SessionWriteOutcome::Duplicate)
-            | Err(SessionWriteError::SessionEnded(_)) => {}
+            Err(SessionWriteError::SessionEnded(item)) => {
+                drop(self.resumption.forward_to_successor(session.number, item));
+            }
+            Ok(SessionWriteOutcome::Written | SessionWriteOutcome::Duplicate) => {}
         }
     }
 

@@ -15,6 +15,7 @@ use jabiru_cluster::envelope_token::EnvelopeToken;
 use jabiru_cluster::ephemeral_rows::RowChange;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
+use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::BoundSession;
 use jabiru_xmpp::jid::{FullJid, Jid};
 use jabiru_xmpp::stanza::Stanza;
@@ -72,8 +73,11 @@ pub trait DomainService: fmt::Debug + Send + Sync {
 
     /// Called when a client has resumed, on this node, a session that it had on another node.
     /// `session` is the new session.
-    fn session_resumed(&self, session: &BoundSession) {
-        let _ = session;
+    ///
+    /// A service that sends stanzas to sessions by their numbers keeps a share of `token` until it
+    /// has sent the last one to the former session. The new session holds back stanzas until then.
+    fn session_resumed(&self, session: &BoundSession, token: &DeliveryToken) {
+        let _ = (session, token);
     }
 
     /// Reports in `work` what this service must still finish before this node stops.

@@ -72,7 +72,7 @@ pub enum EnvelopeCommand {
     /// send the stanza to that server.
     RemoteServer,
     /// The receiving node is the recipient's home node: deliver the stanza in the account queue, so
-    /// that earlier changes of the account are made first.
+    /// that earlier changes of the account are made first. Only nodes of protocol 3 begin this.
     AccountQueue,
     /// Write the stanza to the given session, which has resumed a session of the sending node.
     ///

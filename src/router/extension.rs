@@ -231,8 +231,8 @@ pub trait RouterHandle: fmt::Debug + Send + Sync {
     /// recipient.
     fn is_allowed(&self, stanza: &Stanza) -> bool;
 
-    /// Writes an encoded stanza to a session of this node. If the session has ended, the stanza is
-    /// dropped, and no other session gets it. May be called while locks of the session are held.
+    /// Writes an encoded stanza to a session of this node. If the session has ended and was not
+    /// resumed, the stanza is dropped. May be called while locks of the session are held.
     fn write_to_session(&self, session: &BoundSession, bytes: Bytes);
 
     /// Sends one presence stanza to all sessions of these accounts.

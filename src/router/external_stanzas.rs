@@ -1,5 +1,4 @@
-//! Stanzas from other servers and components. Their order is kept even if one stanza changes an
-//! account and the next does not.
+//! Stanzas from other servers and components.
 //!
 //! Each account has a home node, which makes all changes of the account, one after the other in the
 //! account queue. The holder of a stanza's delivery token is responsible for the stanza, until a
@@ -13,37 +12,16 @@ use crate::Router;
 use crate::dispatch::{HOPS_MAX, RouteContext};
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
 use crate::extension::HookVerdict;
-use crate::pair_order::Way;
-
-/// Whether a stanza must wait because an earlier stanza may still be in an account queue.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum InboundOrder {
-    /// The stanza need not wait.
-    Independent,
-    /// The sender has just sent a subscription stanza to this stanza's recipient. The subscription
-    /// stanza must be handled first, because it decides who may see whose presence.
-    AfterSubscription,
-}
 
 impl Router {
     /// Routes a stanza from another server or a component, whose `from` has been verified.
-    pub fn route_external(&self, stanza: Stanza, order: InboundOrder) {
+    pub fn route_external(&self, stanza: Stanza) {
         let token = self.recoverable_token(&stanza, DeliveryToken::default());
         let context = RouteContext { is_first: true, token, ..RouteContext::default() };
         match self.local_router.filter_external(&stanza) {
-            HookVerdict::Pass => {}
-            HookVerdict::Reject(error) => return self.return_to_sender(&stanza, context, error),
-            HookVerdict::Ignore => return context.token.returned(),
-        }
-        let is_presence = matches!(stanza.kind, Kind::Presence(_));
-        match order {
-            InboundOrder::AfterSubscription if is_presence && !stanza.kind.is_subscription() => {
-                let (pair, next) = (self.order.pair_of(&stanza), Self::deliver_in_account_queue);
-                self.order.send_in_order(pair, Way::AccountQueues, stanza, context, next);
-            }
-            InboundOrder::Independent | InboundOrder::AfterSubscription => {
-                self.route_with(stanza, context)
-            }
+            HookVerdict::Pass => self.route_with(stanza, context),
+            HookVerdict::Reject(error) => self.return_to_sender(&stanza, context, error),
+            HookVerdict::Ignore => context.token.returned(),
         }
     }
 
@@ -59,7 +37,8 @@ impl Router {
         }
     }
 
-    /// Delivers a stanza at the recipient's home node, in the account queue.
+    /// Delivers a stanza at the recipient's home node, in the account queue. Nodes of protocol 3
+    /// send presence this way after a subscription stanza.
     pub(super) fn deliver_in_account_queue(&self, stanza: Stanza, context: RouteContext) {
         let Some(account) = stanza.to.as_ref().map(|to| to.bare()) else {
             return context.token.returned();

@@ -31,7 +31,6 @@ pub mod ordered_routing;
 pub mod outbound_iq;
 pub mod pair_order;
 pub mod presence;
-pub mod recent_subscriptions;
 pub mod resumption;
 mod session_commands;
 
@@ -183,6 +182,7 @@ impl Router {
         router.serve_session_commands();
         router.commands.serve();
         router.offline.serve();
+        router.resumption.serve();
         router.operator_stanzas.serve();
         router
     }

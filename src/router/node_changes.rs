@@ -2,26 +2,17 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use jabiru_cluster::ephemeral_rows::RowChange;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
+use jabiru_util::supervision::spawn;
 use parking_lot::Mutex;
 
 use crate::RouterRef;
 use crate::domain_service::PrivilegedHooks;
 use crate::extension::{Modules, PresenceHooks};
-
-/// How long after the loss of a node its last changes may still be on their way to this node's
-/// disk. If `wait_for_lost_node_changes` is called within this period, it waits until the pending
-/// disk writes are done.
-///
-/// This is an unmeasured default. Other nodes may have asked the lost node to make a change, and
-/// make the change themselves after a timeout. The value exceeds that timeout, so it covers those
-/// changes too.
-const SETTLE_TIME: Duration = Duration::from_secs(5);
 
 /// Follows the members of the cluster and their rows.
 #[derive(Debug)]
@@ -33,8 +24,8 @@ pub struct NodeChanges {
     /// Whether this node was eligible as a home node at the last change of membership. A node is
     /// eligible if it has finished joining, is not leaving, and can write to its disk.
     was_home_candidate: AtomicBool,
-    /// When this node last noticed the loss of another node, or `None` if it never has.
-    last_node_loss: Mutex<Option<Instant>>,
+    /// Number of losses of nodes whose last changes may not be on this node's disk yet.
+    unsettled_losses: AtomicUsize,
 }
 
 impl NodeChanges {
@@ -44,7 +35,7 @@ impl NodeChanges {
             modules: Arc::clone(modules),
             known_nodes: Mutex::default(),
             was_home_candidate: AtomicBool::default(),
-            last_node_loss: Mutex::default(),
+            unsettled_losses: AtomicUsize::default(),
         })
     }
 
@@ -63,7 +54,7 @@ impl NodeChanges {
             std::mem::replace(&mut *known, current.clone())
         };
         for node in previous.difference(&current) {
-            *self.last_node_loss.lock() = Some(Instant::now());
+            self.settle_loss();
             self.router.presence.handle_lost_node(*node);
         }
         if !previous.is_subset(&current) {
@@ -96,9 +87,20 @@ impl NodeChanges {
 
     /// See [`Router::wait_for_lost_node_changes`](crate::Router::wait_for_lost_node_changes).
     pub(super) async fn wait_for_lost_node(&self) {
-        let lost = *self.last_node_loss.lock();
-        if lost.is_some_and(|lost| lost.elapsed() < SETTLE_TIME) {
+        if self.unsettled_losses.load(Ordering::SeqCst) > 0 {
             self.modules.durable.flush().await;
         }
+    }
+
+    /// Counts a loss as unsettled until this node has written the rows that the lost node has sent,
+    /// and those that other nodes were writing in its place.
+    fn settle_loss(&self) {
+        let this = Arc::clone(&self.router.node_changes);
+        self.unsettled_losses.fetch_add(1, Ordering::SeqCst);
+        spawn(async move {
+            this.modules.cluster.barrier().await;
+            this.modules.durable.flush().await;
+            this.unsettled_losses.fetch_sub(1, Ordering::SeqCst);
+        });
     }
 }

@@ -90,13 +90,14 @@ impl OrderedRouting {
 
     /// Sends a subscription stanza of a client to the home node of its account, in the order of its
     /// pair.
-    pub(super) fn send_subscription_in_order(&self, stanza: Stanza) {
+    pub(super) fn send_subscription_in_order(&self, stanza: Stanza, token: DeliveryToken) {
         let (pair, way) = (self.pair_of(&stanza), Way::AccountQueues);
         let begun = match self.pairs.has_detour(pair) {
             true => Err(self.pairs.begin_waiting(pair, way)),
             false => self.pairs.begin(pair, way),
         };
-        let (context, next) = (RouteContext::default(), Router::send_subscription_stanza);
+        let context = RouteContext { token, ..RouteContext::default() };
+        let next = Router::send_subscription_stanza;
         let mut waiting = WaitingStanza { stanza, context, way, next, own_requests: None };
         match begun {
             Ok(guard) => self.send_on_way(waiting, guard),

@@ -22,9 +22,10 @@ use dashmap::DashMap;
 use hashbrown::DefaultHashBuilder;
 use jabiru_util::flow_order::{FlowGuard, FlowOrder, FlowWaiter};
 
-/// Maximum time that a stanza waits for the earlier stanzas of its pair. It is then sent anyway.
-/// This is an unmeasured default, far longer than it takes to detect a lost node.
-pub const WAIT_TIME_MAX: Duration = Duration::from_secs(5);
+/// Upper bound of the wait for the earlier stanzas of a pair, after which a stanza is sent anyway.
+/// The wait ends by an acknowledgement or the loss of a node, so only a member that neither fails
+/// nor works reaches the bound. It equals that of the barrier.
+pub const WAIT_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Maximum size of the waiting stanzas of one pair. Further ones are refused. This is an unmeasured
 /// default, more than a stream delivers while a subscription is stored.

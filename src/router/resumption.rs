@@ -3,6 +3,10 @@
 //! handover, the successor is sent the stanzas that the client may not have received. A predecessor
 //! that has been replaced is also called a former session.
 //!
+//! The successor holds back new stanzas until the predecessor's node ends the handover. That node
+//! does so when no stanza can be on its way to the predecessor any more: the client's rooms have
+//! answered that they know the successor, and after that all nodes have passed a barrier.
+//!
 //! Until the handover, the stanzas are kept in memory on the old session's node. Messages that
 //! qualify for offline storage are also copied to the account's home node (the node that makes all
 //! changes to the account), so that they survive the loss of the session's node.
@@ -15,21 +19,25 @@ use bytes::Bytes;
 use dashmap::DashMap;
 use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::ephemeral_table::TableEntry;
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::services::{Codec, Service};
 use jabiru_net::ack_window::AckWindow;
 use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::csi::CsiState;
-use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
+use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
 use jabiru_session_manager::offline_copies::{CopyStage, MessageToCopy, OfflineCopy};
 use jabiru_session_manager::offline_rules::{OfflineDecision, decide_offline};
 use jabiru_session_manager::session::{
-    BoundSession, CARBONS, DISCONNECTED, SessionNumber, SessionRef,
+    BoundSession, CARBONS, DISCONNECTED, SessionNumber, SessionRef, SessionWriteError,
 };
 use jabiru_session_manager::sessions::{SessionEntries, bound_at};
 use jabiru_util::supervision::spawn;
 use jabiru_util::unix_time::since_1970;
 use jabiru_xmpp::kind::Kind;
 use jabiru_xmpp::stanza::Stanza;
-use tokio::sync::watch;
+use smallvec::SmallVec;
+use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 
 use crate::RouterRef;
@@ -46,14 +54,13 @@ use crate::offline::{PendingOfflineCopies, is_worth_storing, with_delay};
 /// one second, because the server aims to acknowledge each message to its sender within a second.
 pub const DISCONNECTED_AFTER: Duration = Duration::from_millis(500);
 
-/// How long the predecessor's node waits for late stanzas before it ends the handover. New messages
-/// for the successor are held back until then.
-///
-/// A late stanza is one that another node sent to the predecessor before it learned of the
-/// successor. The news has to reach that node, and the stanza has to travel back, so the value must
-/// exceed twice the latency between nodes. This is an unmeasured default, sufficient for a latency
-/// of 40 ms.
-const LATE_TIME_MAX: Duration = Duration::from_millis(100);
+/// Asks the node of a successor to answer when the domain services, such as rooms, know the
+/// successor.
+const AWAIT_ANNOUNCEMENT: Service<SessionNumber, ()> =
+    Service::new(120, "announcement of a resumed session", Codec::POSTCARD, Codec::POSTCARD)
+        .deadline(HANDOVER_TIME_MAX)
+        .repeatable()
+        .since(Protocol::V4);
 
 /// Maximum length of each of the two queues in which a former session collects late stanzas for its
 /// successor. Late stanzas are those that arrive after the former session has ended.
@@ -89,12 +96,29 @@ struct FormerSession {
 /// forwarded immediately.
 type LateStanzas = Option<Vec<OutboxItem<DeliveryToken>>>;
 
-/// Timeout for each step of a handover. This is an unmeasured default, far longer than a step
-/// normally takes. It limits how long:
-/// - the successor waits for the stanzas of its predecessor,
+/// A session of this node that has resumed another one, and waits for its stanzas.
+#[derive(Debug)]
+struct Successor {
+    /// Dropped with this value, when all stanzas have arrived.
+    handover: watch::Sender<()>,
+    /// Taken to tell the domain services of the session, and dropped when they know it.
+    announcement: Option<watch::Sender<()>>,
+    announced: watch::Receiver<()>,
+}
+
+/// Upper bound for a step of a handover that fails although no node is lost. This is an unmeasured
+/// default. It limits how long:
 /// - the predecessor's node waits for the successor to appear in the session table,
-/// - a former session is remembered after the handover.
+/// - that node waits for the client's rooms,
+/// - a former session is remembered after the handover, for a stanza that a thread was just sending.
 const HANDOVER_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// Upper bound for the time that a successor holds back new stanzas: two steps.
+const HOLD_TIME_MAX: Duration = HANDOVER_TIME_MAX.saturating_mul(2);
+
+/// Upper bound of [`Resumption::wait_until_settled`], below the deadline of the node that asks for a
+/// stream.
+const SETTLE_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// Passes the stanzas of sessions on to the sessions that resume them.
 #[derive(Debug)]
@@ -102,7 +126,10 @@ pub struct Resumption {
     router: RouterRef,
     modules: Arc<Modules>,
     /// Sessions of this node that have resumed an earlier session, and still wait for its stanzas.
-    awaiting_predecessor: DashMap<SessionNumber, watch::Sender<()>>,
+    awaiting_predecessor: DashMap<SessionNumber, Successor>,
+    /// Successors whose queue still lacks earlier stanzas: those of the predecessor, or the messages
+    /// that were stored while it was disconnected. The sender is dropped when they are queued.
+    unsettled: DashMap<SessionNumber, watch::Sender<()>>,
     /// Sessions of this node whose clients have resumed their streams in new sessions. A new
     /// session can be on any node.
     former_sessions: DashMap<SessionNumber, FormerSession>,
@@ -114,8 +141,20 @@ impl Resumption {
             router: router.clone(),
             modules: Arc::clone(modules),
             awaiting_predecessor: DashMap::default(),
+            unsettled: DashMap::default(),
             former_sessions: DashMap::default(),
         })
+    }
+
+    /// Answers the nodes of predecessors.
+    pub(super) fn serve(self: &Arc<Self>) {
+        self.modules.cluster.serve_async(AWAIT_ANNOUNCEMENT, self, |this, number| async move {
+            let announced =
+                this.awaiting_predecessor.get(&number).map(|successor| successor.announced.clone());
+            if let Some(mut announced) = announced {
+                let _ = timeout(HANDOVER_TIME_MAX, announced.changed()).await;
+            }
+        });
     }
 
     /// Marks a session as disconnected. To be called when its client has been without a connection
@@ -207,7 +246,17 @@ impl Resumption {
         // This is checked before the waiting messages are taken. If all stanzas of this session's
         // own predecessor have arrived, no later stanza belongs before the waiting messages.
         let has_all = !self.awaits_predecessor(session.number);
+        session.begin_handover();
+        if to.owner != self.router.me() {
+            // a third node may learn of the row's removal before it learns of the successor
+            session.keep_row();
+        }
         let [first, mut waiting] = session.take_split();
+        // nothing may stay behind in the buffer for inactive clients, which has just been emptied
+        if let Err(SessionWriteError::Overflow(unwritten)) = session.set_csi_state(CsiState::Active)
+        {
+            waiting.extend(unwritten);
+        }
         items.extend(first);
         if has_all {
             items.append(&mut waiting);
@@ -230,6 +279,24 @@ impl Resumption {
         self.former_sessions.get(&number).map(|former| Arc::clone(&former.session))
     }
 
+    /// The sessions of an account that other nodes take to be on this node, the latest of each full
+    /// JID. Some may be former sessions.
+    pub(super) fn sessions_here(&self, account: &str) -> SmallVec<[Arc<BoundSession>; 2]> {
+        let table = &self.modules.cluster.tables().sessions;
+        let mut numbers = table.numbers_of(self.router.me(), account);
+        numbers.sort_unstable();
+        let mut sessions = SmallVec::<[Arc<BoundSession>; 2]>::new();
+        for number in numbers {
+            if let Some(session) =
+                self.modules.sessions.local(number).or_else(|| self.former_session(number))
+            {
+                sessions.retain(|earlier| earlier.jid != session.jid);
+                sessions.push(session);
+            }
+        }
+        sessions
+    }
+
     /// Whether the session `number` still waits for stanzas of its predecessor.
     pub(super) fn awaits_predecessor(&self, number: SessionNumber) -> bool {
         self.awaiting_predecessor.contains_key(&number)
@@ -239,7 +306,8 @@ impl Resumption {
     /// stanza is queued if earlier stanzas have yet to be forwarded.
     ///
     /// # Errors
-    /// Returns the stanza if `number` is not a former session, or if the queue is full.
+    /// Returns the stanza if `number` is not a former session, if the queue is full, or if the client
+    /// has no session any more.
     pub fn forward_to_successor(
         &self,
         number: SessionNumber,
@@ -254,18 +322,21 @@ impl Resumption {
         item: OutboxItem<DeliveryToken>,
         select_queue: impl Fn(&mut FormerSession) -> &mut LateStanzas,
     ) -> Result<(), OutboxItem<DeliveryToken>> {
-        let to = {
+        let (session, to) = {
             let Some(mut former) = self.former_sessions.get_mut(&number) else { return Err(item) };
-            let to = former.successor;
             match select_queue(&mut former) {
                 Some(late) if late.len() >= LATE_STANZAS_MAX => return Err(item),
                 Some(late) => {
                     late.push(item);
                     return Ok(());
                 }
-                None => to,
+                None => (Arc::clone(&former.session), former.successor),
             }
         };
+        // the successor's node would route the stanza back to this session's row
+        if self.modules.sessions.successor_of(&session).is_none() {
+            return Err(item);
+        }
         self.send_to_successor(vec![item], to);
         Ok(())
     }
@@ -363,34 +434,68 @@ impl Resumption {
         }
     }
 
-    /// Holds back new messages for `session`, a successor on this node, until it has received its
-    /// predecessor's stanzas. After that, the session fetches its offline messages.
-    pub fn wait_for_predecessor(&self, session: &BoundSession) {
-        let this = Arc::clone(&self.router.resumption);
+    /// Holds back new stanzas for `session`, a successor on this node, until it has received those
+    /// of its predecessor on `node`, or that node is lost. After that, the session fetches its
+    /// offline messages.
+    pub fn wait_for_predecessor(&self, session: &Arc<BoundSession>, node: NodeId) {
+        let (this, session) = (Arc::clone(&self.router.resumption), Arc::clone(session));
         let last = session.sent_presence().last.clone();
         if let Some(last) = last {
             // `false`: the client got the last PEP items in its previous session
-            self.router.hooks.report_sent_presence(session, &last, false);
+            self.router.hooks.report_sent_presence(&session, &last, false);
         }
         let (hold, number) = (session.hold_messages(), session.number);
-        let (sender, mut receiver) = watch::channel(());
-        self.awaiting_predecessor.insert(number, sender);
+        session.begin_handover();
+        let ((handover, mut ended), (announcement, announced)) =
+            (watch::channel(()), watch::channel(()));
+        self.awaiting_predecessor
+            .insert(number, Successor { handover, announcement: Some(announcement), announced });
+        self.unsettled.insert(number, watch::Sender::new(()));
         spawn(async move {
-            // after the time limit, further stanzas of the predecessor are written after new
-            // messages
-            let _ = timeout(HANDOVER_TIME_MAX, receiver.changed()).await;
+            this.wait_for_step(node, HOLD_TIME_MAX, ended.changed()).await;
             this.awaiting_predecessor.remove(&number);
-            if let Some(session) = this.modules.sessions.local(number) {
-                this.router.offline.fetch(&session, None);
+            let (guard, queued) = oneshot::channel::<()>();
+            let first_batch = Transit::of(guard);
+            match this.modules.sessions.local(number) {
+                Some(_) => this.router.offline.fetch(&session, None, first_batch),
+                None => drop(first_batch),
             }
+            session.end_handover();
             drop(hold);
+            let _ = queued.await;
+            this.unsettled.remove(&number);
         });
+    }
+
+    /// Waits until the session `number` has queued all stanzas that come before the new ones. A
+    /// session that was just resumed must do so before it is marked as disconnected or resumed again,
+    /// because the stanzas that it holds back would overtake them.
+    pub async fn wait_until_settled(&self, number: SessionNumber) {
+        let settled = self.unsettled.get(&number).map(|settled| settled.subscribe());
+        if let Some(mut settled) = settled {
+            let _ = timeout(SETTLE_TIME_MAX, settled.changed()).await;
+        }
+    }
+
+    /// Waits until `step` is done, or until `node`, which has to do it, is lost.
+    async fn wait_for_step(&self, node: NodeId, time_max: Duration, step: impl Future) {
+        let mut members = self.modules.cluster.watch_members();
+        tokio::select! {
+            _ = timeout(time_max, step) => {}
+            // a node that is no member yet can resume sessions too
+            _ = members.wait_for(|members| !members.contains(node)),
+                if self.modules.cluster.members().contains(node) => {}
+        }
     }
 
     /// Tells the domain services (chat rooms, components, other servers) that a client has resumed,
     /// on this node, a session that it had on another node. `session` is the new session.
     pub fn report_resumed_session(&self, session: &BoundSession) {
-        self.router.services().for_each(|service| service.session_resumed(session));
+        let successor = self.awaiting_predecessor.get_mut(&session.number);
+        let announcement = successor.and_then(|mut successor| successor.announcement.take());
+        let token = DeliveryToken::default().with_transit(Transit::of(announcement));
+        self.router.services().for_each(|service| service.session_resumed(session, &token));
+        token.forwarded();
     }
 
     fn end_predecessor_wait(&self, number: SessionNumber) {
@@ -405,14 +510,14 @@ impl Resumption {
     /// stanzas are routed again, and unavailable presence is sent for `session`.
     pub async fn finish_former_session(&self, session: &BoundSession, to: SessionRef) {
         self.router.hooks.report_connected_client(session);
-        let _ = timeout(HANDOVER_TIME_MAX, session.ended()).await;
+        self.wait_for_step(to.owner, HANDOVER_TIME_MAX, session.ended()).await;
         self.modules.sessions.release(session);
-        let entries = self.modules.sessions.of(session.jid.as_jid().bare_str());
         // whether a session with the same full JID exists: `to`, or a session that has resumed `to`
         // and gets the forwarded stanzas from it
-        let has_moved = entries.iter().any(|entry| *entry.row.jid == *session.jid.as_str());
+        let has_moved = self.modules.sessions.successor_of(session).is_some();
         let [mut last, mut behind] = session.close_split();
         if !has_moved {
+            self.modules.cluster.remove_row(session.number);
             if let Some((_, FormerSession { from_predecessor, waiting, late, .. })) =
                 self.former_sessions.remove(&session.number)
             {
@@ -426,21 +531,52 @@ impl Resumption {
         }
         self.send_to_successor(last, to);
         self.forward_late_stanzas(session.number, |former| &mut former.from_predecessor);
-        // this session may have ended before all stanzas from its own predecessor had arrived
-        let receiver =
-            self.awaiting_predecessor.get(&session.number).map(|sender| sender.subscribe());
-        if let Some(mut receiver) = receiver {
-            let _ = timeout(HANDOVER_TIME_MAX, receiver.changed()).await;
+        tokio::join!(
+            self.forward_held_stanzas(session, behind, to),
+            self.wait_for_senders(session, to)
+        );
+        self.end_handover(to);
+        sleep(HANDOVER_TIME_MAX).await;
+        self.former_sessions.remove(&session.number);
+    }
+
+    /// Forwards what a former session has held back, when all stanzas of its own predecessor have
+    /// arrived. `behind` is what it has held back since the handover began.
+    async fn forward_held_stanzas(
+        &self,
+        session: &BoundSession,
+        behind: Vec<OutboxItem<DeliveryToken>>,
+        to: SessionRef,
+    ) {
+        let ended =
+            self.awaiting_predecessor.get(&session.number).map(|own| own.handover.subscribe());
+        if let Some(mut ended) = ended {
+            let _ = ended.changed().await;
         }
         let former = self.former_sessions.get_mut(&session.number);
         let waiting = former.map(|mut former| std::mem::take(&mut former.waiting));
         self.send_to_successor(waiting.unwrap_or_default(), to);
         self.send_to_successor(behind, to);
         self.forward_late_stanzas(session.number, |former| &mut former.late);
-        sleep(LATE_TIME_MAX).await;
-        self.end_handover(to);
-        sleep(HANDOVER_TIME_MAX).await;
-        self.former_sessions.remove(&session.number);
+    }
+
+    /// Waits until no node sends stanzas to a former session any more, and all that were sent have
+    /// arrived. Then removes the session's row.
+    async fn wait_for_senders(&self, session: &BoundSession, to: SessionRef) {
+        let cluster = &self.modules.cluster;
+        let may_be_in_rooms = !session.sent_presence().directed_to.is_empty();
+        if may_be_in_rooms {
+            // without an answer, only the order of a room's stanzas is in doubt
+            let _ = cluster.call(AWAIT_ANNOUNCEMENT, to.owner, &to.number).await;
+        }
+        cluster.barrier().await;
+        cluster.remove_row(session.number);
+        // while this row was there, no node reported the client as lost with the successor's node
+        if !cluster.members().contains(to.owner)
+            && self.modules.sessions.successor_of(session).is_none()
+        {
+            self.router.presence.send_unavailable(session);
+        }
     }
 
     /// Handles a client that has not resumed its stream in time. The stanzas that it did not

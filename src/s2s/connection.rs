@@ -14,7 +14,6 @@ use jabiru_net::peer_tls::PeerTlsInfo;
 use jabiru_net::socket::Socket;
 use jabiru_net::traffic_meters::StreamRateLimiter;
 use jabiru_router::domain_flow_control::DomainFlowControl;
-use jabiru_router::recent_subscriptions::RecentSubscriptions;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_util::drain::ShutdownWatch;
 use jabiru_util::metrics;
@@ -56,7 +55,6 @@ pub struct S2sConnection<'a> {
     /// The stream's entry in the table of incoming streams. Set after the first successful
     /// authentication.
     pub(super) registry_entry: Option<IncomingStreamGuard>,
-    recent_subscriptions: RecentSubscriptions,
     /// The time at which the stream must end because the peer's certificate expires. It is `None`
     /// if the stream does not depend on the certificate's expiry.
     certificate_expiry: Option<std::time::Instant>,
@@ -125,7 +123,6 @@ impl<'a> S2sConnection<'a> {
             peer_trust: S2sPeerTrust::plain(Arc::clone(listener.modules.links.trust())),
             dialback_checks: JoinSet::new(),
             registry_entry: None,
-            recent_subscriptions: RecentSubscriptions::default(),
             certificate_expiry: None,
             rate_limiter: StreamRateLimiter::default(),
             flow_control: DomainFlowControl::default(),
@@ -427,8 +424,7 @@ impl<'a> S2sConnection<'a> {
     }
 
     pub(super) fn route(&mut self, stanza: Stanza) {
-        let order = self.recent_subscriptions.order(&stanza, std::time::Instant::now());
-        self.listener.modules.router.route_external(stanza, order);
+        self.listener.modules.router.route_external(stanza);
     }
 }
 

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use jabiru_net::throttled_domains::THROTTLE_CHECK_INTERVAL;
 use jabiru_router::Router;
 use jabiru_router::cluster_backpressure::ClusterBackpressure;
-use jabiru_router::recent_subscriptions::RecentSubscriptions;
 use jabiru_util::log::Instrument;
 use jabiru_util::metrics;
 use jabiru_util::supervision::{catch_panic, spawn};
@@ -36,8 +35,7 @@ pub async fn route_links(router: Arc<Router>, mut channels: mpsc::Receiver<Recei
 /// Routes the stanzas that arrive on one link, until the link ends.
 async fn route_link(router: Arc<Router>, mut channel: ReceivedS2sStanzas) {
     let stanzas = ::metrics::counter!(metrics::S2S_STANZAS_IN);
-    let (mut recent_subscriptions, mut backpressure) =
-        (RecentSubscriptions::default(), ClusterBackpressure::default());
+    let mut backpressure = ClusterBackpressure::default();
     while let Some(received) = channel.recv().await {
         if let ReceivedS2sStanza::Stanza(stanza) = &*received {
             backpressure.count(stanza.payload.len(), &router.congestion().cluster);
@@ -46,8 +44,7 @@ async fn route_link(router: Arc<Router>, mut channel: ReceivedS2sStanzas) {
         catch_panic(|| match *received {
             ReceivedS2sStanza::Stanza(stanza) => {
                 stanzas.increment(1);
-                let order = recent_subscriptions.order(&stanza, Instant::now());
-                router.route_external(stanza, order);
+                router.route_external(stanza);
             }
             ReceivedS2sStanza::ErrorReply(stanza) => router.route(stanza),
         });

@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -55,11 +55,6 @@ pub const DISCONNECTED: u8 = 8;
 /// This is an unmeasured default, chosen to be higher than the number of chat rooms that a user
 /// joins.
 pub const DIRECTED_MAX: usize = 1_000;
-
-/// How long a client's queries go to the account's home node after the client has changed the
-/// account's data. The home node makes all changes to the account, so it has the new data at once.
-/// The client's own node may get the data later.
-pub const CHANGE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The first bytes of the content of a `<message/>` that carries an archive result (XEP-0313).
 const ARCHIVE_RESULT_START: &[u8] = b"<result xmlns='urn:xmpp:mam:2'";
@@ -108,9 +103,12 @@ pub struct BoundSession {
     csi_buffer: Mutex<CsiBuffer>,
     unmanaged_tokens: OnceLock<Arc<ClientTokens>>,
     bound: Instant,
-    /// When the client last sent a stanza that changed its account's data. The value 0 means never.
-    /// A value `n` above 0 means `n - 1` milliseconds after the session was bound.
-    account_changed: AtomicU64,
+    /// Number of the client's changes of its account that this node's disk may not have yet.
+    pending_changes: AtomicU32,
+    /// Number of handovers that the session takes part in: from its predecessor, to its successor.
+    handovers: AtomicU8,
+    /// Whether the session's row stays in the session table when the session is released.
+    keeps_row: AtomicBool,
     is_moving: AtomicBool,
 }
 
@@ -151,7 +149,9 @@ impl BoundSession {
             csi_buffer: Mutex::default(),
             unmanaged_tokens: OnceLock::new(),
             bound: Instant::now(),
-            account_changed: AtomicU64::new(0),
+            pending_changes: AtomicU32::new(0),
+            handovers: AtomicU8::new(0),
+            keeps_row: AtomicBool::new(false),
             is_moving: AtomicBool::new(false),
         }
     }
@@ -217,19 +217,43 @@ impl BoundSession {
         self.bound.elapsed()
     }
 
-    /// Records that the client has just sent a stanza that changes its account's data.
-    pub fn note_account_change(&self) {
-        let millis = u64::try_from(self.bound.elapsed().as_millis()).unwrap_or(u64::MAX - 1);
-        self.account_changed.store(millis + 1, Ordering::Relaxed);
+    /// Records that the client has sent a stanza that changes its account's data. Each call must be
+    /// matched by one of [`Self::end_account_change`].
+    pub fn begin_account_change(&self) {
+        self.pending_changes.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Whether, within the last `span`, the client has sent a stanza that changes the account's
-    /// data.
-    pub fn account_changed_within(&self, span: Duration) -> bool {
-        let Some(changed) = self.account_changed.load(Ordering::Relaxed).checked_sub(1) else {
-            return false;
-        };
-        self.bound.elapsed() < Duration::from_millis(changed).saturating_add(span)
+    /// Records that a change of the client is on this node's disk, or has failed.
+    pub fn end_account_change(&self) {
+        self.pending_changes.fetch_sub(1, Ordering::Release);
+    }
+
+    /// Whether the client has changed its account, and this node's disk may not have the change yet.
+    pub fn has_pending_change(&self) -> bool {
+        self.pending_changes.load(Ordering::Acquire) > 0
+    }
+
+    /// Records that earlier stanzas for the client may be in another session, which this one resumes
+    /// or which resumes this one. Until [`Self::end_handover`], a [`MessageHold`] holds back
+    /// presence and IQs too.
+    pub fn begin_handover(&self) {
+        self.handovers.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// Ends one call of [`Self::begin_handover`].
+    pub fn end_handover(&self) {
+        self.handovers.fetch_sub(1, Ordering::SeqCst);
+    }
+
+    /// Leaves the session's row in the session table when the session is released. The caller must
+    /// remove the row.
+    pub fn keep_row(&self) {
+        self.keeps_row.store(true, Ordering::SeqCst);
+    }
+
+    /// Whether [`Self::keep_row`] was called.
+    pub(super) fn keeps_row(&self) -> bool {
+        self.keeps_row.load(Ordering::SeqCst)
     }
 
     /// Queues a stanza for the client. If the session has already received a message with the same
@@ -306,13 +330,20 @@ impl BoundSession {
 
     /// Whether a stanza waits during a [`MessageHold`]. A new message does. Another stanza waits
     /// only behind a message of the same sender, and never if it is from the account itself.
+    ///
+    /// During a handover, earlier stanzas of any sender may still come. Then only the server's own
+    /// answers do not wait.
     fn hold_rule(&self, stanza: &[u8]) -> HoldRule {
         let from = written_sender(stanza);
         let mut flow = DefaultHasher::new();
         from.split(|byte| *byte == b'/').next().hash(&mut flow);
-        if stanza.starts_with(b"<message") && !is_archive_result(stanza) {
+        let is_of_account = from.is_empty() || from == self.jid.as_jid().bare_str().as_bytes();
+        let is_of_server = is_of_account || from == self.jid.domain().as_bytes();
+        let may_overtake =
+            self.handovers.load(Ordering::SeqCst) > 0 && (!is_of_server || is_iq_set(stanza));
+        if may_overtake || (stanza.starts_with(b"<message") && !is_archive_result(stanza)) {
             HoldRule::Always(flow.finish())
-        } else if from.is_empty() || from == self.jid.as_jid().bare_str().as_bytes() {
+        } else if is_of_account {
             HoldRule::Never
         } else {
             HoldRule::BehindFlow(flow.finish())
@@ -443,6 +474,12 @@ fn written_sender(stanza: &[u8]) -> &[u8] {
     let tag = stanza.split(|byte| *byte == b'>').next().unwrap_or_default();
     let value = memchr::memmem::find(tag, START).and_then(|at| tag.get(at + START.len()..));
     value.and_then(|value| value.split(|byte| *byte == b'\'').next()).unwrap_or_default()
+}
+
+/// Whether a stanza that this server has written is an IQ of the type `set`, such as a roster push.
+fn is_iq_set(stanza: &[u8]) -> bool {
+    let tag = stanza.split(|byte| *byte == b'>').next().unwrap_or_default();
+    memchr::memmem::find(tag, b" type='set'").is_some()
 }
 
 /// Whether a message answers an archive query (XEP-0313 §4.2).

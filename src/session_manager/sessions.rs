@@ -151,7 +151,9 @@ impl SessionRegistry {
     pub fn release(&self, session: &BoundSession) {
         if self.local.remove(&session.number).is_some() {
             self.congestion.release_client(session.number);
-            self.cluster.remove_row(session.number);
+            if !session.keeps_row() {
+                self.cluster.remove_row(session.number);
+            }
             info!(jid = %session.jid, session = session.number, "session released");
         }
     }
@@ -203,6 +205,16 @@ impl SessionRegistry {
             is_first
         });
         entries
+    }
+
+    /// The row of the session that has taken over the full JID of `session`, on any node.
+    pub fn successor_of(&self, session: &BoundSession) -> Option<SessionRow> {
+        let own = session.row();
+        let is_later = |entry: &TableEntry<SessionRow>| {
+            (entry.row.bound, entry.owner, entry.number) > (own.bound, self.me(), session.number)
+        };
+        let mut entries = self.of(session.jid.as_jid().bare_str()).into_iter();
+        entries.find(|entry| entry.row.jid == own.jid && is_later(entry)).map(|entry| entry.row)
     }
 
     /// Whether the account of `jid` has a session with this flag on any node, apart from the

@@ -18,7 +18,8 @@ use crate::driver::start_at_free_port;
 use crate::support::raw::{Raw, open_and_close};
 use crate::support::{DOMAIN, Nodes, STEP_TIME_MAX, wait_for};
 
-/// The simulated node. It has no clients and no store, and does not answer requests.
+/// The simulated node. It has no clients and no store, and passes barriers only while it waits for
+/// presence.
 struct SimulatedPeer {
     cluster: Arc<Cluster>,
     events: ClusterEvents,
@@ -51,8 +52,13 @@ impl SimulatedPeer {
     async fn next_presence_from(&mut self, from: &str) -> Option<EnvelopeCommand> {
         let presence = async {
             while let Some(event) = self.events.next().await {
-                let ClusterEvent::Delivery { body, ack_duty, .. } = event else {
-                    continue;
+                let (body, ack_duty) = match event {
+                    ClusterEvent::Delivery { body, ack_duty, .. } => (body, ack_duty),
+                    ClusterEvent::Job(job) => {
+                        job.run();
+                        continue;
+                    }
+                    _ => continue,
                 };
                 ack_duty.acknowledge();
                 let (header, stanza) = EnvelopeHeader::unpack(&body).expect("an envelope");
@@ -109,13 +115,9 @@ async fn presence_reaches_a_session_whose_row_arrives_late() {
 #[tokio::test(flavor = "multi_thread")]
 async fn presence_is_sent_once_to_a_session_whose_probe_arrives_late() {
     let (_nodes, mut peer, _phone) = with_phone_online();
-    // The node looks for missing presence 0.5 s after the phone has come online, and again 0.5 s
-    // later (`router/presence/repair.rs`). Neither can be seen from outside, so there is no state
-    // to wait for. The other session appears shortly before the second check, because the first may
-    // be delayed. Its probe arrives 0.3 s later
-    tokio::time::sleep(Duration::from_millis(900)).await;
+    // the node has to wait for its barrier, however long the probe takes
     peer.publish_session();
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    tokio::time::sleep(Duration::from_millis(1_200)).await;
     let probe = format!("<presence from='juliet@{DOMAIN}/balcony' type='probe'/>");
     let account = Jid::parse(&format!("juliet@{DOMAIN}")).expect("an address");
     let header = EnvelopeHeader::new(EnvelopeCommand::AnswerProbe(vec![account]), 1);

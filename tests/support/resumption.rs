@@ -100,16 +100,16 @@ const MESSAGES_PER_NODE: usize = 6;
 const MOVES: usize = 12;
 
 /// A client that counts only complete stanzas, because it may lose its connection at any byte.
-struct MovingClient {
-    raw: Raw,
+pub struct MovingClient {
+    pub raw: Raw,
     id: String,
     /// Number of stanzas that it received before the first message.
     before: usize,
-    received: String,
+    pub received: String,
 }
 
 impl MovingClient {
-    fn online(nodes: &Nodes, at: usize) -> MovingClient {
+    pub fn online(nodes: &Nodes, at: usize) -> MovingClient {
         let ResumableClient { raw, id, handled, .. } = ResumableClient::online(nodes, at, "phone");
         MovingClient { raw, id, before: handled, received: String::new() }
     }
@@ -120,25 +120,25 @@ impl MovingClient {
 
     /// Reads until `count` messages have arrived.
     fn read_messages(&mut self, count: usize) {
+        self.read_while(|received| received.matches("</message>").count() < count);
+    }
+
+    /// Reads as long as `is_incomplete` is true for all that has arrived.
+    #[track_caller]
+    pub fn read_while(&mut self, is_incomplete: impl Fn(&str) -> bool) {
         let begin = Instant::now();
-        while self.received.matches("</message>").count() < count {
-            assert!(
-                begin.elapsed() < STEP_TIME_MAX,
-                "{count} messages: {:?}",
-                message_numbers(&self.received)
-            );
-            assert!(
-                self.raw.read_more(&mut self.received),
-                "the stream has ended: {}",
-                self.received
-            );
+        while is_incomplete(&self.received) {
+            let is_open = self.raw.read_more(&mut self.received);
+            let last = self.received.get(self.received.len().saturating_sub(2_000)..);
+            assert!(is_open, "the stream has ended: {last:?}");
+            assert!(begin.elapsed() < STEP_TIME_MAX, "still waiting after {last:?}");
         }
     }
 
     /// Loses its connection, and resumes its session at this node.
-    fn move_to(&mut self, nodes: &Nodes, at: usize) {
-        let complete_len =
-            self.received.rfind("</message>").map_or(0, |at| at + "</message>".len());
+    pub fn move_to(&mut self, nodes: &Nodes, at: usize) {
+        let end_of = |tag: &str| self.received.rfind(tag).map_or(0, |at| at + tag.len());
+        let complete_len = end_of("</message>").max(end_of("</presence>"));
         self.received.truncate(complete_len);
         self.raw = Raw::direct(&nodes.list[at]);
         self.raw.authenticate("romeo", "r0m30");

@@ -14,7 +14,7 @@ use jabiru_session_manager::contact::Contact;
 use jabiru_session_manager::groups::announced::GroupUpdate;
 use jabiru_session_manager::groups::snapshot::{ContactChange, GroupSnapshot};
 use jabiru_session_manager::roster_summary::RosterSummary;
-use jabiru_session_manager::session::{BoundSession, CHANGE_TIME_MAX, INTERESTED};
+use jabiru_session_manager::session::{BoundSession, INTERESTED};
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::supervision::for_each_caught;
 use jabiru_util::{debug, warn};
@@ -168,7 +168,7 @@ fn push_changed_contacts(
     };
     // if the account has just changed its roster itself, the push for that change may still be on
     // its way
-    let is_sure = !session.account_changed_within(CHANGE_TIME_MAX);
+    let is_sure = !session.has_pending_change();
     for (index, contact) in pushed.iter().enumerate() {
         // only the last push has the roster version, because the client knows the whole change only
         // then

@@ -11,7 +11,7 @@ use jabiru_cluster::ephemeral_rows::{EphemeralRow, RowChange, SessionRow};
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::services::Reply;
 use jabiru_net::outbox::OutboxItem;
-use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
+use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
 use jabiru_session_manager::offline_delivery::{OfflinePage, OfflinePageRequest};
 use jabiru_session_manager::session::{
     BoundSession, DISCONNECTED, MessageHold, SessionNumber, SessionRef, SessionWriteError,
@@ -118,14 +118,14 @@ impl OfflineMessages {
     /// even if this node does not yet count it as a member of the cluster.
     pub(crate) fn fetch_from(&self, session_ref: SessionRef, home: NodeId) {
         if let Some(session) = self.modules.sessions.local(session_ref.number) {
-            self.fetch(&session, Some(home));
+            self.fetch(&session, Some(home), Transit::default());
         }
     }
 
     /// Fetches stored messages for a session of this node. They are fetched from the node `home`,
     /// or from the account's home node if `home` is `None`. Fetches for the same session run one
-    /// after the other.
-    pub(crate) fn fetch(&self, session: &BoundSession, home: Option<NodeId>) {
+    /// after the other. `first_batch` is kept until the first messages are in the session's queue.
+    pub(crate) fn fetch(&self, session: &BoundSession, home: Option<NodeId>, first_batch: Transit) {
         let this = Arc::clone(&self.router.offline);
         let (account, number) = (session.jid.bare(), session.number);
         if self.router.resumption.awaits_predecessor(number) {
@@ -135,7 +135,8 @@ impl OfflineMessages {
         }
         let queue = format!("fetch {}", session.jid);
         let hold = session.hold_messages();
-        let job = async move { this.fetch_pages((&account, number), home, hold).await };
+        let job =
+            async move { this.fetch_pages((&account, number), home, hold, first_batch).await };
         let queued = self.router.account_queues.push(&queue, job);
         if queued.is_err() {
             debug!(jid = %session.jid, "fetch skipped: queued ones find the same messages");
@@ -147,6 +148,7 @@ impl OfflineMessages {
         (account, number): (&BareJid, SessionNumber),
         home: Option<NodeId>,
         hold: MessageHold,
+        mut first_batch: Transit,
     ) {
         let session_ref = SessionRef { owner: self.router.me(), number };
         let mut after = Vec::new();
@@ -158,6 +160,7 @@ impl OfflineMessages {
             else {
                 // new messages must not wait for a home node that is lost
                 hold = None;
+                first_batch = Transit::default();
                 tries += 1;
                 if tries == TRIES_MAX {
                     return warn!(%account, "stored messages not delivered: no answer from the home node");
@@ -169,7 +172,7 @@ impl OfflineMessages {
             if let Some((last, _)) = page.messages.last() {
                 after.clone_from(last);
             }
-            if !self.write_page(number, page).await || !has_more {
+            if !self.write_page(number, page, &mut first_batch).await || !has_more {
                 break;
             }
         }
@@ -178,7 +181,12 @@ impl OfflineMessages {
 
     /// Writes stored messages to a session as fast as its client reads them. Returns `false` if the
     /// session has ended or has lost its connection.
-    async fn write_page(&self, number: SessionNumber, page: OfflinePage) -> bool {
+    async fn write_page(
+        &self,
+        number: SessionNumber,
+        page: OfflinePage,
+        first_batch: &mut Transit,
+    ) -> bool {
         let mut messages = page.messages.into_iter().peekable();
         while messages.peek().is_some() {
             let session = self.modules.sessions.local(number);
@@ -215,7 +223,7 @@ impl OfflineMessages {
                 self.router.reroute_unwritten(returned);
                 return false;
             }
-            drop(unwritten);
+            drop((unwritten, std::mem::take(first_batch)));
             // this also ends if the client does not read, because it is disconnected then
             let _ = written.recv().await;
         }

@@ -105,7 +105,7 @@ impl Presence {
             self.router.hooks.report_visible_accounts(session, &VisibleAccounts::All);
         }
         if starts_receiving {
-            self.router.offline.fetch(session, None);
+            self.router.offline.fetch(session, None, Transit::default());
         }
         drop(hold);
     }
@@ -150,7 +150,8 @@ impl Presence {
             let mut sent_presence = session.sent_presence();
             let directed = std::mem::take(&mut sent_presence.directed_to);
             let was_available = sent_presence.last.take().is_some();
-            if was_available && !self.has_other_session(&session.jid, session.number) {
+            let successor = self.modules.sessions.successor_of(session);
+            if was_available && successor.is_none_or(|row| row.priority.is_none()) {
                 self.broadcast(stanza, self.unavailable_recipients(session, &account));
                 self.send_to_observers(stanza);
                 self.store_last_activity(&account, Some(stanza));
@@ -199,7 +200,7 @@ impl Presence {
     /// - the full JID of an available session,
     /// - any address on another server. That server is assumed to distribute the broadcast.
     fn was_reached_by_broadcast(&self, to: &Jid) -> bool {
-        let is_available = || to.to_full().is_some_and(|full| self.has_other_session(&full, 0));
+        let is_available = || to.to_full().is_some_and(|full| self.is_available(&full));
         to.resource().is_none() || !self.modules.serves(to.domain()) || is_available()
     }
 
@@ -301,7 +302,7 @@ impl Presence {
             if self.router.local_router.filter_arriving(&copy) != HookVerdict::Pass {
                 continue;
             }
-            for session in self.modules.sessions.local_sessions(&account.bare()) {
+            for session in self.router.resumption.sessions_here(account.bare_str()) {
                 if !session.is_available() {
                     continue;
                 }

@@ -113,7 +113,7 @@ impl Presence {
             directed_from.remove(&jid);
             // the loss of a session is reported only once, even if its node comes back and is lost
             // again before the session's presence arrives
-            if !self.has_other_session(&jid, 0) && session.lost_sessions().insert(jid.clone()) {
+            if !self.is_available(&jid) && session.lost_sessions().insert(jid.clone()) {
                 let from = jid.into();
                 let to = Some(account.clone().into());
                 let stanza = presence::empty_presence(PresenceType::Unavailable, from, to);
@@ -139,7 +139,7 @@ impl Presence {
             let remote_contacts = contacts.watchers(account, |_| false).into_iter();
             let remote_contacts: Vec<BareJid> =
                 remote_contacts.filter(|contact| !self.modules.serves(contact.domain())).collect();
-            for jid in sessions.iter().filter(|jid| !self.has_other_session(jid, 0)) {
+            for jid in sessions.iter().filter(|jid| !self.is_available(jid)) {
                 for contact in &remote_contacts {
                     let to = Some(contact.clone().into());
                     let from = jid.as_jid().clone();

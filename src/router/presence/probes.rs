@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use jabiru_cluster::node::NodeId;
+use jabiru_cluster::protocol::Capability;
 use jabiru_session_manager::contacts::PresenceContacts;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::{BoundSession, DIRECTED_MAX, SessionRef};
@@ -27,12 +28,8 @@ use crate::envelope::{EnvelopeCommand, EnvelopeHeader, address_batches};
 use crate::extension::{HookVerdict, VisibleAccounts};
 use crate::im::presence;
 
-/// How long this node waits after another node has reconnected, before it resends presence to
-/// members of shared groups.
-///
-/// Only members who are online on the other node get the presence, so this node must first learn of
-/// their sessions. That takes a while, because nodes compare their session tables only once a
-/// second.
+/// How long the rows of a node of protocol 3 may take after it has reconnected. Such a node cannot
+/// say when they have arrived, and compares session tables only once a second.
 const ROWS_ARRIVAL_TIME: Duration = Duration::from_secs(2);
 
 impl Presence {
@@ -215,7 +212,11 @@ impl Presence {
         if self.modules.contacts.groups().snapshot().is_empty() {
             return;
         }
-        tokio::time::sleep(ROWS_ARRIVAL_TIME).await;
+        // only members who are online on `to` get the presence, so this node needs its rows
+        match self.modules.cluster.members().node_supports(to, Capability::Barrier) {
+            true => self.modules.cluster.barrier_with(to).await,
+            false => tokio::time::sleep(ROWS_ARRIVAL_TIME).await,
+        }
         let send = move || {
             let is_connected = |jid: &BareJid| {
                 let entries = self.modules.sessions.of(jid.as_str());
@@ -279,14 +280,9 @@ impl Presence {
         owners
     }
 
-    /// Whether an available session on any node has this full JID. `except` is the number of a
-    /// session of this node that is not to be counted, or 0 to count all sessions.
-    pub fn has_other_session(&self, jid: &FullJid, except: u64) -> bool {
+    /// Whether an available session on any node has this full JID.
+    pub fn is_available(&self, jid: &FullJid) -> bool {
         let entries = self.modules.sessions.of(jid.as_jid().bare_str());
-        entries.iter().any(|entry| {
-            *entry.row.jid == *jid.as_str()
-                && entry.row.priority.is_some()
-                && (entry.owner != self.router.me() || entry.number != except)
-        })
+        entries.iter().any(|entry| *entry.row.jid == *jid.as_str() && entry.row.priority.is_some())
     }
 }

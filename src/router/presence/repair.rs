@@ -2,17 +2,14 @@
 //! §4.2.2, §4.3). Such sessions can miss each other's presence, because neither node knows the
 //! session on the other node yet.
 //!
-//! Therefore each node checks its new sessions again, at the times in `CHECK_DELAYS`. A check
-//! repairs both directions, because the contact's session may be too old to be checked by the other
-//! node:
+//! Therefore each node checks its new sessions after a barrier. It then knows every session that has
+//! logged in without knowing the new one, and has the answers to its probes. A check repairs both
+//! directions, because the contact's session may be too old to be checked by the other node:
 //! - This node probes available contacts whose presence the new session has not received.
 //! - This node sends the new session's presence to available contacts that have not received it.
 //!
 //! Contacts that are added after the login are not checked: they get presence as part of the roster
 //! change.
-//!
-//! Presence may still be on its way during a check. Therefore each check looks for missing presence
-//! twice, `ARRIVAL_TIME_MAX` apart, and repairs only what is missing both times.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,6 +18,7 @@ use std::time::Duration;
 use jabiru_cluster::node::NodeId;
 use jabiru_session_manager::contacts::PresenceContacts;
 use jabiru_session_manager::session::{BoundSession, SessionNumber};
+use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::supervision::spawn;
 use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
 use jabiru_xmpp::stanza::Stanza;
@@ -28,16 +26,14 @@ use jabiru_xmpp::stanza::Stanza;
 use super::Presence;
 use crate::extension::HookVerdict;
 
-/// The times at which a new session is checked for missing presence, measured from when it became
-/// available. These are unmeasured defaults. All nodes normally learn of a new session within
-/// milliseconds, but with packet loss this can take seconds.
-const CHECK_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(5)];
+/// Interval at which the checks of all new sessions share a barrier. It also lets a login that is
+/// under way on another node finish, so that its presence is not sent twice. This is an unmeasured
+/// default.
+const ROUND_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long this node waits for missing presence to arrive before repairing it.
-///
-/// This node may learn of a contact's new session before that session's presence and probe arrive.
-/// The value is an unmeasured default, much longer than that gap usually lasts on a busy machine.
-const ARRIVAL_TIME_MAX: Duration = Duration::from_millis(500);
+/// How long this node remembers with whom a new session has exchanged presence, so that a change of
+/// shared groups does not send it again. This is an unmeasured default.
+const RECORD_TIME: Duration = Duration::from_secs(5);
 
 /// The sessions with which a new session has exchanged presence.
 #[derive(Debug, Default)]
@@ -57,20 +53,9 @@ struct MissingPresence {
     not_sent: BTreeSet<(NodeId, FullJid)>,
 }
 
-impl MissingPresence {
-    /// Returns the presence that was missing both times that a check looked for it. `earlier` is
-    /// the first result, and `self` is the second.
-    fn missing_since(self, earlier: &Self) -> Self {
-        Self {
-            not_received: &self.not_received & &earlier.not_received,
-            not_sent: &self.not_sent & &earlier.not_sent,
-        }
-    }
-}
-
 impl Presence {
     /// Starts to record with whom a session exchanges presence, and schedules the repair of missing
-    /// presence after [`CHECK_DELAYS`]. Called when the session becomes available.
+    /// presence. Called when the session becomes available.
     pub(super) fn schedule_presence_repair(&self, session: &BoundSession) {
         let this = Arc::clone(&self.router.presence);
         let (number, account) = (session.number, session.jid.bare());
@@ -82,22 +67,15 @@ impl Presence {
             let read = move || reader.contacts(&name);
             // an error means a panic, which is logged, or the end of the process
             let Ok(mut contacts) = tokio::task::spawn_blocking(read).await else { return };
-            let mut waited = Duration::ZERO;
-            for delay in CHECK_DELAYS {
-                tokio::time::sleep(delay - waited).await;
-                waited = delay;
+            let mut checked_groups = None;
+            for pause in [Duration::ZERO, RECORD_TIME] {
+                tokio::time::sleep(pause).await;
                 // changes of groups may have reached the nodes at different times
-                let groups = this.modules.contacts.groups().announced();
-                contacts.shared = groups.known_to_all().view(&account);
-                let missing = || this.find_missing_presence(number, &account, &contacts);
-                let Some(first) = missing() else { break };
-                if first == MissingPresence::default() {
-                    continue;
+                let groups = this.modules.contacts.groups().announced().known_to_all();
+                if checked_groups.replace(groups.number()) != Some(groups.number()) {
+                    contacts.shared = groups.view(&account);
+                    this.repair(number, &account, &contacts).await;
                 }
-                tokio::time::sleep(ARRIVAL_TIME_MAX).await;
-                waited += ARRIVAL_TIME_MAX;
-                let Some(second) = missing() else { break };
-                this.repair_presence(number, second.missing_since(&first));
             }
             this.presence_exchanges.remove(&number);
         });
@@ -181,17 +159,34 @@ impl Presence {
         })
     }
 
-    /// Repairs the missing presence of the new session `number`. Probes the sessions in
-    /// `missing.not_received`, and sends the new session's presence to the sessions in
-    /// `missing.not_sent`.
-    fn repair_presence(&self, number: SessionNumber, missing: MissingPresence) {
-        let Some(session) = self.modules.sessions.local(number) else { return };
+    /// Finds and repairs the missing presence of the new session `number`. Returns `None` if there is
+    /// none, or if the session has ended.
+    async fn repair(
+        &self,
+        number: SessionNumber,
+        account: &BareJid,
+        contacts: &PresenceContacts,
+    ) -> Option<()> {
+        let find_missing = async || {
+            aligned_sleep(ROUND_INTERVAL).await;
+            self.modules.cluster.barrier().await;
+            let missing = self.find_missing_presence(number, account, contacts);
+            missing.filter(|missing| *missing != MissingPresence::default())
+        };
+        // a session that has appeared since a barrier may have sent what is missing: each step acts
+        // only on what was missing before the last one
+        let first = find_missing().await?;
+        let second = find_missing().await?;
+        let session = self.modules.sessions.local(number)?;
         let mut probed: BTreeMap<NodeId, Vec<Jid>> = BTreeMap::new();
-        for (owner, jid) in missing.not_received {
+        for (owner, jid) in &second.not_received & &first.not_received {
             probed.entry(owner).or_default().push(jid.into());
         }
         self.send_probes(session.jid.as_jid(), probed);
-        self.send_missed_presence(&session, missing.not_sent);
+        // a session that is new as well has probed this one meanwhile
+        let third = find_missing().await?;
+        self.send_missed_presence(&session, &third.not_sent & &first.not_sent);
+        Some(())
     }
 
     fn send_missed_presence(&self, session: &BoundSession, viewers: BTreeSet<(NodeId, FullJid)>) {

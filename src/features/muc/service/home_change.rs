@@ -115,15 +115,21 @@ impl MucService {
         let (Some(before), Some(service)) = (before, self.this.upgrade()) else { return };
         tokio::task::spawn_blocking(move || {
             for_each_caught(service.modules.sessions.all_local(), |session| {
-                service
-                    .probe_rooms(&session, |room| !now.contains(before.home_node(room.as_bytes())));
+                service.probe_rooms(&session, &DeliveryToken::default(), |room| {
+                    !now.contains(before.home_node(room.as_bytes()))
+                });
             });
         });
     }
 
     /// Sends a presence probe on behalf of `session` to the rooms that it has entered. Skips rooms
-    /// for whose address `is_selected` returns `false`.
-    pub(super) fn probe_rooms(&self, session: &BoundSession, is_selected: impl Fn(&str) -> bool) {
+    /// for whose address `is_selected` returns `false`. Each probe has a share of `token`.
+    pub(super) fn probe_rooms(
+        &self,
+        session: &BoundSession,
+        token: &DeliveryToken,
+        is_selected: impl Fn(&str) -> bool,
+    ) {
         let directed: Vec<Jid> = {
             let sent_presence = session.sent_presence();
             let rooms = sent_presence.directed_to.iter().filter(|to| self.serves(to.domain()));
@@ -134,6 +140,7 @@ impl MucService {
             self.route_session_presence(
                 session,
                 presence::empty_presence(PresenceType::Probe, from, Some(to)),
+                token.share(),
             );
         }
     }

@@ -9,6 +9,7 @@ use jabiru_router::UnfinishedWork;
 use jabiru_router::dispatch::RouteContext;
 use jabiru_router::domain_service::{DomainService, ReturnedEnvelope};
 use jabiru_router::envelope::EnvelopeCommand;
+use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::BoundSession;
 use jabiru_xmpp::stanza::Stanza;
 
@@ -33,7 +34,7 @@ impl DomainService for MucService {
         if !self.is_addressee_of(&presence) {
             return Some(presence);
         }
-        self.route_session_presence(session, presence);
+        self.route_session_presence(session, presence, DeliveryToken::default());
         None
     }
 
@@ -81,8 +82,8 @@ impl DomainService for MucService {
 
     /// Tells each of the client's rooms about the new session after a stream resumption. Until
     /// then, the rooms know only the previous session.
-    fn session_resumed(&self, session: &BoundSession) {
-        self.probe_rooms(session, |_| true);
+    fn session_resumed(&self, session: &BoundSession, token: &DeliveryToken) {
+        self.probe_rooms(session, token, |_| true);
     }
 
     fn add_unfinished_work(&self, work: &mut UnfinishedWork) {

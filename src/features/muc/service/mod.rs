@@ -186,9 +186,18 @@ impl MucService {
 
     /// Sends directed presence to a room, and tells the room which session of this node has sent
     /// it.
-    fn route_session_presence(&self, session: &BoundSession, presence: Stanza) {
+    fn route_session_presence(
+        &self,
+        session: &BoundSession,
+        presence: Stanza,
+        token: DeliveryToken,
+    ) {
         let session_ref = SessionRef { owner: self.router.me(), number: session.number };
-        self.route_to_muc(presence, Some(session_ref), RouteContext::default());
+        self.route_to_muc(
+            presence,
+            Some(session_ref),
+            RouteContext { token, ..RouteContext::default() },
+        );
     }
 
     /// Routes a stanza that is addressed to a room, an occupant or the service itself. If the
