@@ -1,7 +1,6 @@
 //! Starts and runs the server. This file creates all modules in dependency order and connects them.
 //! It is the only file that knows about all modules.
 
-mod abuse;
 pub mod acme_certificates;
 mod admission;
 pub mod cluster_events;
@@ -9,6 +8,7 @@ mod components;
 pub mod data_directory;
 mod durable_settings;
 pub mod errors;
+mod feature_state;
 mod federation;
 mod listeners;
 pub mod operator_settings;
@@ -41,13 +41,12 @@ use jabiru_cluster::history::ClusterHistoryEvent;
 use jabiru_cluster::node::ClusterNode;
 use jabiru_component::delivery::ComponentService;
 use jabiru_features as features;
-use jabiru_features::invitations::Invites;
 use jabiru_features::muc::service::MucService;
 use jabiru_net::connections::address_limiter::AddressLimiter;
 use jabiru_net::stanza_limit;
 use jabiru_net::tls::Certificates;
 use jabiru_router::Router;
-use jabiru_router::extension::{self, Extension, RouterHandle};
+use jabiru_router::extension::{self, AccountEndListener, Extension, RouterHandle};
 use jabiru_router::im;
 use jabiru_router::local_router::LocalRouter;
 use jabiru_s2s::routing::RemoteServers;
@@ -56,8 +55,6 @@ use jabiru_session_manager::accounts::external_accounts::ExternalAccounts;
 use jabiru_session_manager::auth::{Abilities, AuthServices};
 use jabiru_session_manager::cluster_secret::ClusterSecret;
 use jabiru_session_manager::congestion::Congestion;
-use jabiru_session_manager::contacts::ContactStore;
-use jabiru_session_manager::groups::{self, SharedGroups};
 use jabiru_session_manager::last_activity::LastSeen;
 use jabiru_session_manager::node_drain::NodeDrain;
 use jabiru_session_manager::offline::OfflineStore;
@@ -83,9 +80,10 @@ use crate::config::{Config, ConfigOrigin};
 use crate::server::admission::{AdmittedStartup, StartupContext};
 use crate::server::data_directory::{create_data_directory, next_node_id, open_uploads};
 use crate::server::errors::ServerStartError;
+use crate::server::feature_state::FeatureState;
 use crate::server::federation::Federation;
 use crate::server::operator_settings::{
-    admins, invitation_policy, operator_extensions, registration_rules, reserved_domains,
+    admins, operator_extensions, registration_rules, reserved_domains,
 };
 use crate::server::reload::SetLogLevel;
 use crate::server::startup_checks::{
@@ -204,22 +202,11 @@ pub async fn serve(
         config.session_manager.clone(),
     ));
     let (recovery, abandoned) = recovery_channel();
-    let groups = groups::config::definitions(&config.group);
-    let groups = SharedGroups::new(Arc::clone(&durable), Arc::clone(&accounts), groups);
-    let groups = Arc::new(groups.with_directory(config.directory_groups.clone()));
-    let contacts = Arc::new(ContactStore::new(Arc::clone(&durable), Arc::clone(&groups)));
+    let FeatureState { mut shared, contacts, preapprovals, blocked_addresses, remote_blocks } =
+        FeatureState::new(&config, &durable, &accounts, &sessions);
     let tables = (&cluster, &durable, &contacts);
     let offline = OfflineStore::new(tables, &config.session_manager, recovery);
-    let invites = Arc::new(Invites::new(
-        invitation_policy(&config),
-        Arc::clone(&durable),
-        Arc::clone(&accounts),
-    ));
-    let abuse = abuse::new_abuse(&config, (&durable, &contacts, &sessions));
-    let mut shared = hyper::http::Extensions::new();
     shared.insert(Arc::clone(&cluster_secret));
-    shared.insert(Arc::clone(&invites));
-    shared.insert(Arc::clone(&abuse));
     let modules = Arc::new(extension::Modules {
         domains,
         muc_domains,
@@ -234,7 +221,7 @@ pub async fn serve(
         contacts,
         offline,
         last_activity: Arc::new(LastSeen::new(Arc::clone(&durable))),
-        preapprovals: Arc::<Invites>::clone(&invites),
+        preapprovals,
         shared,
     });
     let extensions: Vec<Box<dyn Extension>> = im::all(&config.im)
@@ -245,7 +232,9 @@ pub async fn serve(
     let features = features::stream_features(&extensions);
     let local_router = LocalRouter::new(extensions, Arc::clone(&modules));
     let components = components::new_registry(&config, &cluster, &cluster_secret);
-    let federation = Federation::new(&config, &keyring, &certificates, &modules, &components)?;
+    let blocks = Arc::clone(&remote_blocks);
+    let federation =
+        Federation::new(&config, &keyring, &certificates, &modules, &components, blocks)?;
     let (s2s_links, incoming_s2s) =
         (Arc::clone(&federation.links), Arc::clone(&federation.incoming_streams));
     let router = Router::new(Arc::clone(&modules), local_router, config.im.clone());
@@ -257,18 +246,20 @@ pub async fn serve(
         Arc::clone(&cluster_secret),
     );
     let component_service = ComponentService::new(&router, Arc::clone(&components));
-    let remote_servers = RemoteServers::new(&router, Arc::clone(&s2s_links), Arc::clone(&abuse));
+    let remote_servers = RemoteServers::new(&router, Arc::clone(&s2s_links), remote_blocks);
     router.attach_services(vec![
         Arc::<MucService>::clone(&rooms),
         Arc::<ComponentService>::clone(&component_service),
         Arc::<RemoteServers>::clone(&remote_servers),
     ]);
-    router.removal.attach_listeners(vec![
+    let mut listeners_for_ends: Vec<Arc<dyn AccountEndListener>> = vec![
         Arc::new(im::account_end::ContactsListener(config.im.clone())),
         Arc::<MucService>::clone(&rooms),
-        Arc::<Invites>::clone(&invites),
         Arc::<features::upload::Uploads>::clone(&uploads),
-    ]);
+    ];
+    let registered = features::REGISTERED.iter();
+    listeners_for_ends.extend(registered.filter_map(|one| (one.account_end_listener)(&modules)));
+    router.removal.attach_listeners(listeners_for_ends);
     let component = components::new_handler(&config, secrets, &component_service, &certificates)?;
     let s2s = federation.start(&config, &certificates, (&router, remote_servers))?;
     let draining =
@@ -312,6 +303,7 @@ pub async fn serve(
         process_stop: ProcessStop::default(),
         reload_queue: ReloadQueue::default(),
     });
+    admin.serve_nodes();
     let c2s = Arc::new(C2sListener::new(
         config.c2s.clone(),
         client_stream_settings(&config, &cluster_secret, &accounts, features),
@@ -330,8 +322,7 @@ pub async fn serve(
                 &config.c2s.per_address,
                 (config.register.per_address_max, config.register.per_address_interval.get()),
             )
-            .with_blocks(abuse),
-            invites: Arc::clone(&invites),
+            .with_blocks(blocked_addresses),
             certificates: Arc::clone(&certificates),
             uploads: Arc::clone(&uploads),
         },
@@ -349,24 +340,20 @@ pub async fn serve(
     );
     router.hooks.start_extensions();
     let handle: Arc<dyn RouterHandle> = Arc::<Router>::clone(&router);
-    spawn_critical("shared groups", im::shared_groups::announce_changes(handle));
+    features::REGISTERED.iter().for_each(|feature| (feature.start)(&handle));
     spawn_critical("accounts of directories", Arc::clone(&router).watch_directories());
-    spawn_critical("groups of the directory", groups.follow_directory());
     let modules = cluster_events::ClusterEventModules {
         router,
         sessions: Arc::clone(&sessions),
         durable: Arc::clone(&durable),
     };
-    let handler_admin = Arc::clone(&admin);
     let mesh = spawn_critical(
         "traffic of other nodes",
         cluster_events::dispatch_events(modules, events, move |request| {
-            if let Some(request) = handler_admin.answer_node_request(request) {
-                warn!(
-                    topic = request.topic,
-                    "unknown request from another node; it may run a newer version"
-                );
-            }
+            warn!(
+                topic = request.topic,
+                "unknown request from another node; it may run a newer version"
+            );
         }),
     );
     spawn_critical("durable tables", Arc::clone(&durable).keep_in_sync());
@@ -378,7 +365,6 @@ pub async fn serve(
     spawn_critical("cluster secret", cluster_secret.create_if_missing());
     spawn_critical("accounts with old keys", sha1_accounts.run_cleanup());
     spawn_critical("uploads", uploads.remove_expired_files());
-    spawn_critical("invitations", invites.run_maintenance());
     spawn_critical(
         "addresses of nodes",
         saved_state::save_node_addresses(Arc::clone(&cluster), data_dir.clone()),

@@ -5,53 +5,151 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use clap::{Args, Subcommand};
+use jabiru_features::operator::catalog::Catalog;
+use jabiru_features::operator::command::{ActionName, CommandResult, Printed, Terminal};
+use jabiru_features::operator::text::{counted, counted_table, escape_xml, join_names};
+use jabiru_features::operator::{
+    ActionError, ActionResult, Done, OfAccount, check_text, done, parse_account, stored,
+};
+use jabiru_router::extension::Modules;
 use jabiru_router::im::config::Config;
 use jabiru_router::im::roster_admin::mirrored;
-use jabiru_session_manager::account_commands::{AccountCommand, AccountCommandError};
+use jabiru_session_manager::account_commands::AccountCommand;
 use jabiru_session_manager::contact::{Contact, RosterItem};
 use jabiru_session_manager::subscription::SubscriptionState;
 use jabiru_store::Table;
 use jabiru_util::unix_time::system_time;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::date::utc;
-use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::namespaces::VCARD;
 use jabiru_xmpp::stanza::Stanza;
+use serde::{Deserialize, Serialize};
 
 use crate::Admin;
-use crate::accounts::send_command;
-use crate::actions::messages::check_text;
-use crate::control_protocol::{
-    ContactSettings, ControlResponse, OfflineMessageInfo, RosterContact,
-};
-use crate::responses::{command_response, done, failed, parse_bare_jid, stored_on};
+use crate::actions::account_lookup::look_up;
+use crate::actions::accounts::{parse_existing, send_command};
 
 /// Maximum size of a vCard in bytes, including its photo. The limit ensures that the vCard fits
 /// into one request between nodes.
 const VCARD_BYTES_MAX: usize = 256 << 10;
 
-/// Parses `text` as the bare JID of an account, and checks that the account exists. If either step
-/// fails, returns the error response for the operator.
-fn existing_account(admin: &Admin, text: &str) -> Result<BareJid, ControlResponse> {
-    let jid = parse_bare_jid(text)?;
-    match admin.modules.accounts.exists(&jid) {
-        Ok(true) => Ok(jid),
-        Ok(false) => Err(failed(format!("{jid}: {}", AccountCommandError::NoAccount))),
-        Err(error) => Err(failed(format!("{jid}: {error}"))),
+const ROSTER: ActionName<OfAccount, Roster> = ActionName::new("roster");
+const ROSTER_ADD: ActionName<NewContact, Done> = ActionName::new("roster-add");
+const ROSTER_REMOVE: ActionName<OfContact, Done> = ActionName::new("roster-remove");
+/// Lists the offline messages of an account.
+pub const OFFLINE: ActionName<OfAccount, OfflineMessages> = ActionName::new("offline");
+/// Deletes the offline messages of an account.
+pub const OFFLINE_CLEAR: ActionName<OfAccount, Done> = ActionName::new("offline-clear");
+/// Returns the vCard of an account.
+pub const VCARD_GET: ActionName<OfAccount, Vcard> = ActionName::new("vcard");
+/// Sets the vCard of an account.
+pub const VCARD_SET: ActionName<NewVcard, Done> = ActionName::new("vcard-set");
+
+pub(super) fn declare(catalog: &mut Catalog) {
+    catalog.custom_command("roster", "Show and change the roster of an account.", roster_command);
+    catalog.action(list_roster).on_socket(ROSTER);
+    catalog.action(add_contact).on_socket(ROSTER_ADD);
+    catalog.action(remove_contact).on_socket(ROSTER_REMOVE);
+    catalog.action(list_offline).on_socket(OFFLINE);
+    catalog.action(clear_offline).on_socket(OFFLINE_CLEAR);
+    catalog.action(show_vcard).on_socket(VCARD_GET);
+    catalog.action(set_vcard).on_socket(VCARD_SET);
+}
+
+/// Arguments of `jabiru roster`.
+#[derive(Debug, Args)]
+struct RosterArgs {
+    /// The account, as user@domain.
+    account: String,
+    #[command(subcommand)]
+    command: Option<RosterCommand>,
+}
+
+#[derive(Debug, Subcommand)]
+enum RosterCommand {
+    /// List all contacts.
+    List {
+        /// Print the result as JSON.
+        #[arg(long)]
+        json: bool,
+    },
+    /// Add or change a contact.
+    Add {
+        /// The address of the contact, as user@domain.
+        contact: String,
+        #[command(flatten)]
+        place: ContactSettings,
+    },
+    /// Remove a contact. The contact is informed, as if the user had removed it with a client.
+    Remove {
+        /// The address of the contact, as user@domain.
+        contact: String,
+    },
+}
+
+fn roster_command(
+    terminal: &Terminal<'_>,
+    RosterArgs { account, command }: RosterArgs,
+) -> CommandResult {
+    match command.unwrap_or(RosterCommand::List { json: false }) {
+        RosterCommand::List { json } => terminal.show(ROSTER, &OfAccount { account }, json),
+        RosterCommand::Add { contact, place } => {
+            terminal.show(ROSTER_ADD, &NewContact { account, contact, place }, false)
+        }
+        RosterCommand::Remove { contact } => {
+            terminal.show(ROSTER_REMOVE, &OfContact { account, contact }, false)
+        }
     }
 }
 
-/// Lists the roster of an account, including pending subscription requests. `text` is the account's
-/// bare JID.
-pub fn list_roster(admin: &Admin, text: &str) -> ControlResponse {
-    let contacts = existing_account(admin, text).map(|jid| admin.modules.contacts.all(&jid));
-    match contacts {
-        Ok(Ok(contacts)) => {
-            ControlResponse::Roster { contacts: contacts.into_iter().map(roster_contact).collect() }
-        }
-        Ok(Err(error)) => failed(error),
-        Err(failed) => failed,
+/// A contact in a roster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct RosterContact {
+    /// The contact's bare JID.
+    jid: String,
+    /// The contact's name; may be empty.
+    name: String,
+    /// The roster groups that contain the contact.
+    groups: BTreeSet<String>,
+    /// State of the subscription: `none`, `to`, `from` or `both`.
+    subscription: String,
+    /// Pending subscription requests: empty, `out` (sent by the account), `in` (sent by the
+    /// contact) or `both`.
+    pending: String,
+    /// Whether the roster contains the contact. If it is `false`, the contact is listed only
+    /// because it has sent a subscription request.
+    is_in_roster: bool,
+}
+
+/// A roster, including pending subscription requests.
+#[derive(Serialize, Deserialize)]
+struct Roster {
+    contacts: Vec<RosterContact>,
+}
+
+impl Printed for Roster {
+    const TAG: &str = "roster";
+
+    fn text(&self) -> String {
+        let row = |contact: RosterContact| {
+            // a JID in parentheses is not in the roster, but has sent a subscription request
+            let jid = if contact.is_in_roster { contact.jid } else { format!("({})", contact.jid) };
+            [jid, contact.name, contact.subscription, contact.pending, join_names(&contact.groups)]
+        };
+        let head = ["JID", "NAME", "SUBSCRIPTION", "ASKED", "GROUPS"];
+        counted_table(head, self.contacts.iter().cloned().map(row), "contact")
     }
+
+    fn json(&self) -> impl Serialize {
+        &self.contacts
+    }
+}
+
+async fn list_roster(modules: &Modules, OfAccount { account }: OfAccount) -> ActionResult<Roster> {
+    look_up(modules, &account).await?;
+    let contacts = modules.contacts.all(&parse_existing(modules, &account)?)?;
+    Ok(Roster { contacts: contacts.into_iter().map(roster_contact).collect() })
 }
 
 fn roster_contact(contact: Contact) -> RosterContact {
@@ -74,32 +172,38 @@ fn roster_contact(contact: Contact) -> RosterContact {
     }
 }
 
-/// Adds `contact` to an account's roster. `text` is the account's bare JID. If the contact is
-/// already in the roster, only the properties given in `settings` are changed.
-///
-/// If `settings` sets a subscription and the contact is a local account, the contact's roster gets
-/// the matching subscription.
-pub async fn add_contact(
-    admin: &Admin,
-    text: &str,
-    contact: &str,
-    settings: ContactSettings,
-) -> ControlResponse {
-    match try_add_contact(admin, text, contact, settings).await {
-        Ok(response) | Err(response) => response,
-    }
+/// New properties of a contact. Those that are not given stay as they are.
+#[derive(Debug, Args, Serialize, Deserialize)]
+struct ContactSettings {
+    /// The contact's name in the roster. Without this option, the name stays as it is.
+    #[arg(long)]
+    name: Option<String>,
+    /// A roster group for the contact. Repeat the option for several groups. The given groups
+    /// replace the contact's current groups, and --group '' removes the contact from all
+    /// groups. Without this option, the groups stay as they are.
+    #[arg(long = "group", value_name = "GROUP")]
+    groups: Vec<String>,
+    /// The subscription state: none, to, from or both. If the contact has an account on this
+    /// service, the contact's roster is changed to match.
+    #[arg(long, value_name = "WHICH")]
+    subscription: Option<String>,
 }
 
-async fn try_add_contact(
-    admin: &Admin,
-    text: &str,
-    contact: &str,
-    settings: ContactSettings,
-) -> Result<ControlResponse, ControlResponse> {
-    let jid = existing_account(admin, text)?;
-    let contact = parse_bare_jid(contact)?;
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct NewContact {
+    account: String,
+    contact: String,
+    place: ContactSettings,
+}
+
+async fn add_contact(admin: &Admin, input: NewContact) -> ActionResult {
+    let NewContact { account, contact, place: settings } = input;
+    look_up(&admin.modules, &account).await?;
+    look_up(&admin.modules, &contact).await?;
+    let (jid, contact) = (parse_existing(&admin.modules, &account)?, parse_account(&contact)?);
     let is_silent = settings.name.is_none() && settings.groups.is_empty();
-    let known = admin.modules.contacts.own_contact(&jid, &contact).map_err(failed)?;
+    let known = admin.modules.contacts.own_contact(&jid, &contact)?;
     let known = known.item.unwrap_or_default();
     let item = RosterItem {
         name: settings.name.unwrap_or(known.name),
@@ -110,25 +214,24 @@ async fn try_add_contact(
         },
     };
     if !is_silent {
-        check_roster_item(&admin.roster_limits, &item).map_err(failed)?;
+        check_roster_item(&admin.roster_limits, &item).map_err(ActionError::Refused)?;
     }
     let state = settings.subscription.as_deref().map(parse_subscription).transpose()?;
     let is_local = admin.modules.serves(contact.domain());
     if is_local {
-        existing_account(admin, contact.as_str())?;
+        parse_existing(&admin.modules, contact.as_str())?;
     }
     let item = (!is_silent).then_some(item);
     let command = AccountCommand::Contact { jid: contact.clone(), item, state };
-    let result = send_command(admin, &jid, command).await;
-    let response = command_response(result.clone(), &jid, &format!("has {contact} in its roster"));
-    if let (Ok(_), Some(state), true) = (result, state, is_local) {
+    let outcome = send_command(&admin.modules, jid.clone(), command).await?;
+    if let Some(state) = state.filter(|_| is_local) {
         let other =
             AccountCommand::Contact { jid: jid.clone(), item: None, state: Some(mirrored(state)) };
-        if let Err(error) = send_command(admin, &contact, other).await {
-            return Err(failed(format!("{jid} was changed, but not {contact}: {error}")));
+        if let Err(error) = send_command(&admin.modules, contact.clone(), other).await {
+            return Err(ActionError::Unable(format!("{jid} was changed, but not {error}")));
         }
     }
-    Ok(response)
+    stored(format!("{jid} has {contact} in its roster"), outcome.confirmation)
 }
 
 /// Checks that a contact's name and groups are within the roster limits and contain only characters
@@ -148,40 +251,73 @@ pub(super) fn check_roster_item(limits: &Config, item: &RosterItem) -> Result<()
     texts.into_iter().try_for_each(|text| check_text(text)).map_err(|error| error.to_string())
 }
 
-fn parse_subscription(word: &str) -> Result<SubscriptionState, ControlResponse> {
+fn parse_subscription(word: &str) -> ActionResult<SubscriptionState> {
     match word {
         "none" => Ok(SubscriptionState::None),
         "to" => Ok(SubscriptionState::To),
         "from" => Ok(SubscriptionState::From),
         "both" => Ok(SubscriptionState::Both),
-        _ => Err(failed(format!(
+        _ => Err(ActionError::Refused(format!(
             "{word:?} is not a subscription state: expected none, to, from or both"
         ))),
     }
 }
 
-/// Removes `contact` from an account's roster. `text` is the account's bare JID.
-pub async fn remove_contact(admin: &Admin, text: &str, contact: &str) -> ControlResponse {
-    match (existing_account(admin, text), parse_bare_jid(contact)) {
-        (Ok(jid), Ok(contact)) => {
-            let command = AccountCommand::ContactRemove(contact.clone());
-            let what = format!("has {contact} no longer in its roster");
-            command_response(send_command(admin, &jid, command).await, &jid, &what)
-        }
-        (Err(failed), _) | (_, Err(failed)) => failed,
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct OfContact {
+    account: String,
+    contact: String,
+}
+
+async fn remove_contact(
+    modules: &Modules,
+    OfContact { account, contact }: OfContact,
+) -> ActionResult {
+    let (jid, contact) = (parse_existing(modules, &account)?, parse_account(&contact)?);
+    let message = format!("{jid} has {contact} no longer in its roster");
+    stored(
+        message,
+        send_command(modules, jid, AccountCommand::ContactRemove(contact)).await?.confirmation,
+    )
+}
+
+/// Metadata of one offline message.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OfflineMessageInfo {
+    /// The sender of the message.
+    pub from: String,
+    /// When the message was stored, as an XEP-0082 timestamp.
+    pub when: String,
+    /// The size of the message in bytes.
+    pub bytes: usize,
+}
+
+/// The offline messages of an account.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct OfflineMessages {
+    /// The oldest first.
+    pub messages: Vec<OfflineMessageInfo>,
+}
+
+impl Printed for OfflineMessages {
+    const TAG: &str = "offline";
+
+    fn text(&self) -> String {
+        let row =
+            |message: OfflineMessageInfo| [message.from, message.when, message.bytes.to_string()];
+        counted_table(["FROM", "WHEN", "BYTES"], self.messages.iter().cloned().map(row), "message")
+    }
+
+    fn json(&self) -> impl Serialize {
+        &self.messages
     }
 }
 
-/// Lists the metadata of an account's offline messages.
-pub fn list_offline(admin: &Admin, text: &str) -> ControlResponse {
-    let messages = existing_account(admin, text).map(|jid| admin.modules.offline.all(&jid));
-    match messages {
-        Ok(Ok(messages)) => ControlResponse::Offline {
-            messages: messages.into_iter().map(offline_message_info).collect(),
-        },
-        Ok(Err(error)) => failed(error),
-        Err(failed) => failed,
-    }
+async fn list_offline(modules: &Modules, input: OfAccount) -> ActionResult<OfflineMessages> {
+    look_up(modules, &input.account).await?;
+    let messages = modules.offline.all(&parse_existing(modules, &input.account)?)?;
+    Ok(OfflineMessages { messages: messages.into_iter().map(offline_message_info).collect() })
 }
 
 /// Summarises an offline message for operators: sender, time and size. The time is read from the
@@ -195,43 +331,53 @@ fn offline_message_info((key, message): (Vec<u8>, Bytes)) -> OfflineMessageInfo 
     OfflineMessageInfo { from, when: utc(when), bytes }
 }
 
-/// Deletes the offline messages of an account.
-pub async fn clear_offline(admin: &Admin, text: &str) -> ControlResponse {
-    let jid = match parse_bare_jid(text) {
-        Ok(jid) => jid,
-        Err(failed) => return failed,
-    };
-    match send_command(admin, &jid, AccountCommand::OfflineClear).await {
-        Ok(outcome) if outcome.count == 1 => done(format!("1 message to {jid} deleted")),
-        Ok(outcome) => done(format!("{} messages to {jid} deleted", outcome.count)),
-        Err(error) => failed(format!("{jid}: {error}")),
+async fn clear_offline(modules: &Modules, OfAccount { account }: OfAccount) -> ActionResult {
+    let jid = parse_account(&account)?;
+    let outcome = send_command(modules, jid.clone(), AccountCommand::OfflineClear).await?;
+    done(format!("{} to {jid} deleted", counted(outcome.count, "message")))
+}
+
+/// The vCard of an account.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Vcard {
+    vcard: String,
+}
+
+impl Printed for Vcard {
+    const TAG: &str = "vcard";
+
+    fn text(&self) -> String {
+        escape_xml(&self.vcard)
     }
 }
 
-/// Returns the vCard of an account.
-pub fn show_vcard(admin: &Admin, text: &str) -> ControlResponse {
-    let jid = match existing_account(admin, text) {
-        Ok(jid) => jid,
-        Err(failed) => return failed,
-    };
-    match admin.modules.durable.get(Table::Vcard, jid.as_str().as_bytes()) {
-        Ok(Some(vcard)) => {
-            ControlResponse::Vcard { vcard: String::from_utf8_lossy(&vcard).into_owned() }
-        }
-        Ok(None) => failed(format!("{jid} has no vCard")),
-        Err(error) => failed(error),
-    }
+async fn show_vcard(modules: &Modules, OfAccount { account }: OfAccount) -> ActionResult<Vcard> {
+    look_up(modules, &account).await?;
+    let jid = parse_existing(modules, &account)?;
+    let vcard = modules.durable.get(Table::Vcard, jid.as_str().as_bytes())?;
+    let vcard = vcard.ok_or_else(|| ActionError::Missing(format!("{jid} has no vCard")))?;
+    Ok(Vcard { vcard: String::from_utf8_lossy(&vcard).into_owned() })
 }
 
-/// Sets the vCard of an account. An empty `<vCard/>` element deletes it.
-pub async fn set_vcard(admin: &Admin, text: &str, vcard: &str) -> ControlResponse {
-    let jid = match parse_bare_jid(text) {
-        Ok(jid) => jid,
-        Err(failed) => return failed,
-    };
+/// A new vCard.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NewVcard {
+    /// The account's bare JID.
+    pub account: String,
+    /// The `<vCard/>` element. An empty one deletes the vCard.
+    pub vcard: String,
+}
+
+pub(super) async fn set_vcard(
+    modules: &Modules,
+    NewVcard { account, vcard }: NewVcard,
+) -> ActionResult {
+    look_up(modules, &account).await?;
+    let jid = parse_account(&account)?;
     let parsed = Element::parse(vcard.trim().as_bytes(), "").ok();
     let Some(element) = parsed.filter(|element| element.is("vCard", VCARD)) else {
-        return failed(format!("not a vCard: expected <vCard xmlns='{VCARD}'>"));
+        return Err(ActionError::Refused(format!("not a vCard: expected <vCard xmlns='{VCARD}'>")));
     };
     // Serialised again as one self-contained element. An empty vCard counts as none.
     let vcard_bytes = match element.elements().next() {
@@ -239,10 +385,8 @@ pub async fn set_vcard(admin: &Admin, text: &str, vcard: &str) -> ControlRespons
         None => Bytes::new(),
     };
     if vcard_bytes.len() > VCARD_BYTES_MAX {
-        return failed(format!("a vCard has at most {VCARD_BYTES_MAX} bytes"));
+        return Err(ActionError::Refused(format!("a vCard has at most {VCARD_BYTES_MAX} bytes")));
     }
-    match send_command(admin, &jid, AccountCommand::Vcard(vcard_bytes)).await {
-        Ok(outcome) => done(format!("{jid} has a new vCard ({})", stored_on(outcome.confirmation))),
-        Err(error) => failed(format!("{jid}: {error}")),
-    }
+    let outcome = send_command(modules, jid.clone(), AccountCommand::Vcard(vcard_bytes)).await?;
+    stored(format!("{jid} has a new vCard"), outcome.confirmation)
 }

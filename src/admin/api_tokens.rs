@@ -1,9 +1,6 @@
 //! Tokens of the HTTP API. A token grants a set of permissions (scopes) until it expires. The
 //! hashes of all tokens are stored in rows that are replicated to all nodes, so every node accepts
 //! every token.
-//!
-//! The rows are in the settings table, because nodes that run an older version without API tokens
-//! preserve unknown rows in that table.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -11,13 +8,19 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use clap::Args;
 use data_encoding::HEXLOWER;
+use jabiru_features::operator::catalog::Catalog;
+use jabiru_features::operator::command::Printed;
+use jabiru_features::operator::scope::Scope;
+use jabiru_features::operator::text::{format_timestamp, table};
+use jabiru_features::operator::{ActionError, ActionResult, NoInput, done};
 use jabiru_sasl::hash::HashFunction;
 use jabiru_store::change::{ChangeError, DurableChange, Precondition};
 use jabiru_store::engine::StoreError;
 use jabiru_store::{Table, key_of};
-use jabiru_util::unix_time::{now_seconds, system_time};
-use jabiru_xmpp::date::utc;
+use jabiru_util::units::Span;
+use jabiru_util::unix_time::now_seconds;
 use rand::TryRngCore;
 use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq;
@@ -49,77 +52,6 @@ const NAME_BYTES_MAX: usize = 255;
 
 /// Maximum lifetime of a token.
 const LIFETIME_MAX: Duration = Duration::from_secs(5 * 366 * 86_400);
-
-macro_rules! scopes {
-    ($($(#[doc = $doc:literal])* $name:ident = $word:literal,)*) => {
-        /// Permission that a token grants.
-        #[derive(
-            Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize,
-            clap::ValueEnum,
-        )]
-        pub enum Scope {
-            $(
-                $(#[doc = $doc])*
-                #[serde(rename = $word)]
-                #[value(name = $word)]
-                $name,
-            )*
-        }
-
-        impl Scope {
-            /// All scopes.
-            pub const ALL: &'static [Self] = &[$(Self::$name,)*];
-
-            /// Name of the scope, as in commands and in the API description.
-            pub fn word(self) -> &'static str {
-                match self { $(Self::$name => $word,)* }
-            }
-        }
-    };
-}
-
-scopes! {
-    /// List and show accounts.
-    AccountsRead = "accounts:read",
-    /// Create, change, ban and remove accounts.
-    AccountsWrite = "accounts:write",
-    /// Check passwords.
-    PasswordsCheck = "passwords:check",
-    /// List sessions.
-    SessionsRead = "sessions:read",
-    /// Close sessions.
-    SessionsWrite = "sessions:write",
-    /// List chat rooms.
-    RoomsRead = "rooms:read",
-    /// Create and close chat rooms, and change affiliations.
-    RoomsWrite = "rooms:write",
-    /// List shared groups and their members.
-    GroupsRead = "groups:read",
-    /// Create, change and remove shared groups.
-    GroupsWrite = "groups:write",
-    /// Delete old messages.
-    MessagesDelete = "messages:delete",
-    /// List blocked servers.
-    ServersRead = "servers:read",
-    /// Block and unblock servers.
-    ServersWrite = "servers:write",
-    /// List invitations, and registrations that wait for approval.
-    InvitationsRead = "invitations:read",
-    /// Invite people to create an account, and approve registrations.
-    InvitationsWrite = "invitations:write",
-    /// List blocked servers, accounts and addresses.
-    BlocksRead = "blocks:read",
-    /// Block and unblock servers, accounts and addresses.
-    BlocksWrite = "blocks:write",
-    /// List reports of abuse.
-    ReportsRead = "reports:read",
-    /// Remove reports of abuse.
-    ReportsWrite = "reports:write",
-    /// Show the state of the nodes, and count accounts and sessions.
-    ClusterRead = "cluster:read",
-    /// Drain nodes.
-    ClusterWrite = "cluster:write",
-}
 
 /// Stored form of a token. New fields are only ever added at the end.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -161,26 +93,6 @@ pub struct ValidApiToken {
     pub scopes: BTreeSet<Scope>,
 }
 
-/// Why a command for tokens failed.
-#[derive(Debug, thiserror::Error)]
-pub enum ApiTokenError {
-    /// The name is empty or too long.
-    #[error("a name has 1 to {NAME_BYTES_MAX} bytes")]
-    Name,
-    /// The lifetime is zero or too long.
-    #[error("the lifetime of a token is 1 second to 5 years")]
-    Lifetime,
-    /// `TOKENS_MAX` tokens exist, and none of them has expired.
-    #[error("there are {TOKENS_MAX} tokens: remove one")]
-    Full,
-    /// No token has this id.
-    #[error("there is no token {0}; `jabiru api token list` shows all")]
-    Missing(String),
-    /// The storage or the random generator failed.
-    #[error("{0}")]
-    Unable(String),
-}
-
 impl fmt::Debug for StoredApiToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("StoredApiToken").field("name", &self.name).finish_non_exhaustive()
@@ -197,43 +109,74 @@ impl StoredApiToken {
     }
 }
 
+pub(super) fn declare(catalog: &mut Catalog) {
+    catalog.command_group("api", "Create, list and remove tokens of the HTTP API.");
+    catalog.command_group(
+        "api token",
+        "Create, list and remove tokens. A token is valid on all nodes.",
+    );
+    catalog
+        .action(add)
+        .on_socket("token-add")
+        .command("api token add", "Create a token and print it. It cannot be shown again.");
+    catalog
+        .action(list)
+        .on_socket("tokens")
+        .command("api token list", "List all tokens, without their secrets.");
+    catalog
+        .action(remove)
+        .on_socket("token-remove")
+        .command("api token remove", "Remove a token. It stops working at once on all nodes.");
+}
+
+#[derive(Args, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct NewToken {
+    /// A name that says what the token is for.
+    name: String,
+    /// What the token allows; can be given several times.
+    #[arg(long = "scope", value_name = "SCOPE", required = true, value_enum)]
+    scopes: Vec<Scope>,
+    /// How long the token is valid.
+    #[arg(long, value_name = "TIME", default_value = "90d")]
+    life: Span,
+}
+
 /// Creates a token, and returns the string that clients must send with their requests. This string
 /// cannot be retrieved later, because only a hash of the token's secret is stored.
-///
-/// # Errors
-///
-/// [`ApiTokenError`].
-pub async fn add(
-    admin: &Admin,
-    name: &str,
-    scopes: &BTreeSet<Scope>,
-    lifetime: Duration,
-) -> Result<String, ApiTokenError> {
+async fn add(admin: &Admin, NewToken { name, scopes, life }: NewToken) -> ActionResult {
     if name.is_empty() || name.len() > NAME_BYTES_MAX {
-        return Err(ApiTokenError::Name);
+        return Err(ActionError::argument(
+            "name",
+            format!("a name has 1 to {NAME_BYTES_MAX} bytes"),
+        ));
     }
+    let lifetime = life.get();
     if lifetime.as_secs() == 0 || lifetime > LIFETIME_MAX {
-        return Err(ApiTokenError::Lifetime);
+        return Err(ActionError::argument(
+            "life",
+            "the lifetime of a token is 1 second to 5 years",
+        ));
     }
-    let known = list(admin).map_err(|error| ApiTokenError::Unable(error.to_string()))?;
+    let known = list(admin, NoInput {}).await?.tokens;
     let (expired, valid): (Vec<ApiTokenInfo>, Vec<ApiTokenInfo>) =
         known.into_iter().partition(|token| token.has_ended);
     if valid.len() >= TOKENS_MAX {
-        return Err(ApiTokenError::Full);
+        return Err(ActionError::Refused(format!("there are {TOKENS_MAX} tokens: remove one")));
     }
     // expired tokens stay in the list until new tokens need their space
     let is_full = valid.len() + expired.len() >= TOKENS_MAX;
     let mut random = [0; ID_BYTES + SECRET_BYTES];
     let drawn = rand::rngs::OsRng.try_fill_bytes(&mut random);
-    drawn.map_err(|error| ApiTokenError::Unable(format!("no random bytes: {error}")))?;
+    drawn.map_err(|error| ActionError::Unable(format!("no random bytes: {error}")))?;
     let (id, secret) = random.split_at(ID_BYTES);
     let id = HEXLOWER.encode(id);
     let secret = URL_SAFE_NO_PAD.encode(secret);
     let created = now_seconds();
     let row = StoredApiToken {
         secret_hash: HashFunction::Sha256.digest(secret.as_bytes()),
-        name: name.to_owned(),
-        scopes: scopes.iter().map(|scope| scope.word().to_owned()).collect(),
+        name,
+        scopes: BTreeSet::from_iter(scopes).iter().map(|scope| scope.word().to_owned()).collect(),
         created,
         expires: created.saturating_add(lifetime.as_secs()),
     };
@@ -243,17 +186,33 @@ pub async fn add(
         .iter()
         .filter(|_| is_full)
         .map(|token| DurableChange::remove(Table::Settings, row_key(&token.id)));
-    let result = admin.durable.change(removals.chain([new]).collect::<Vec<_>>()).await;
-    result.map_err(|error| ApiTokenError::Unable(error.to_string()))?;
-    Ok(format!("{PREFIX}{id}_{secret}"))
+    admin.durable.change(removals.chain([new]).collect::<Vec<_>>()).await?;
+    done(format!("{PREFIX}{id}_{secret}"))
 }
 
 /// All tokens, sorted by id.
-///
-/// # Errors
-///
-/// [`StoreError`].
-pub fn list(admin: &Admin) -> Result<Vec<ApiTokenInfo>, StoreError> {
+#[derive(Serialize, Deserialize)]
+struct TokenList {
+    tokens: Vec<ApiTokenInfo>,
+}
+
+impl Printed for TokenList {
+    const TAG: &str = "tokens";
+
+    fn text(&self) -> String {
+        let row = |token: ApiTokenInfo| {
+            let ends = if token.has_ended { "over".to_owned() } else { token.ends };
+            [token.id, token.name, ends, token.scopes.join(" ")]
+        };
+        table(["ID", "NAME", "ENDS", "SCOPES"], self.tokens.iter().cloned().map(row))
+    }
+
+    fn json(&self) -> impl Serialize {
+        &self.tokens
+    }
+}
+
+async fn list(admin: &Admin, _: NoInput) -> ActionResult<TokenList> {
     let (rows, now) = (admin.durable.rows_of_owner(Table::Settings, SETTING_NAME)?, now_seconds());
     let info = |(id, row): (Vec<u8>, bytes::Bytes)| {
         let row = StoredApiToken::decode(&row)?;
@@ -266,23 +225,27 @@ pub fn list(admin: &Admin) -> Result<Vec<ApiTokenInfo>, StoreError> {
             has_ended: row.expires <= now,
         })
     };
-    Ok(rows.into_iter().filter_map(info).collect())
+    Ok(TokenList { tokens: rows.into_iter().filter_map(info).collect() })
 }
 
-/// Revokes a token.
-///
-/// # Errors
-///
-/// [`ApiTokenError`].
-pub async fn remove(admin: &Admin, id: &str) -> Result<(), ApiTokenError> {
+#[derive(Args, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct OfToken {
+    /// The id of the token, as in `jabiru api token list`.
+    id: String,
+}
+
+async fn remove(admin: &Admin, OfToken { id }: OfToken) -> ActionResult {
     // the home node decides whether the token exists, because this node may not have received the
     // row yet
-    let change = DurableChange::remove(Table::Settings, row_key(id))
+    let change = DurableChange::remove(Table::Settings, row_key(&id))
         .with_precondition(Precondition::Present);
     match admin.durable.change([change]).await {
-        Ok(_) => Ok(()),
-        Err(ChangeError::Missing) => Err(ApiTokenError::Missing(id.to_owned())),
-        Err(error) => Err(ApiTokenError::Unable(error.to_string())),
+        Ok(_) => done(format!("the token {id} is removed")),
+        Err(ChangeError::Missing) => Err(ActionError::Missing(format!(
+            "there is no token {id}; `jabiru api token list` shows all"
+        ))),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -321,11 +284,6 @@ fn split_token(token: &str) -> Option<(&str, &str)> {
 
 fn row_key(id: &str) -> Vec<u8> {
     key_of(SETTING_NAME, id.as_bytes())
-}
-
-/// Formats a time, in seconds since 1970, as an XEP-0082 timestamp.
-pub(super) fn format_timestamp(seconds: u64) -> String {
-    utc(system_time(Duration::from_secs(seconds)))
 }
 
 #[cfg(test)]

@@ -1,23 +1,30 @@
-//! Commands that list and drain the external components of all nodes. An instance is one connection
+//! Actions that list and drain the external components of all nodes. An instance is one connection
 //! of a component, and several instances can serve the same domain. While an instance is being
 //! drained, new traffic goes to the other instances.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use bytes::Bytes;
+use clap::Args;
 use jabiru_cluster::ephemeral_rows::ComponentRow;
 use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::node_request::NodeRequest;
+use jabiru_cluster::services::{Codec, Service};
 use jabiru_component::instance::InstanceNumber;
+use jabiru_features::operator::catalog::Catalog;
+use jabiru_features::operator::command::{ActionName, CommandResult, Printed, Terminal};
+use jabiru_features::operator::text::{counted_table, format_age, or_dash};
+use jabiru_features::operator::{ActionError, ActionResult, Done, NoInput, done};
 use jabiru_session_manager::session::SessionRef;
 use serde::{Deserialize, Serialize};
-use tokio::task::JoinSet;
 
-use crate::control_protocol::{ComponentInstanceDetails, ComponentInstanceInfo, ControlResponse};
-use crate::responses::{done, failed};
-use crate::{ANSWER_TIME_MAX, Admin, topic};
+use crate::Admin;
+
+const DRAIN: ActionName<InstanceDrain, Done> = ActionName::new("component-drain");
+
+/// Lists or drains the instances that are connected to a node.
+const INSTANCES: Service<ComponentNodeRequest, ComponentNodeAnswer> =
+    Service::new(24, "instances of components", Codec::JSON, Codec::JSON);
 
 /// Request to another node about the component instances that are connected there. Encoded as JSON,
 /// so that later versions can add variants.
@@ -32,29 +39,145 @@ enum ComponentNodeRequest {
     Drain { number: InstanceNumber, drains: bool },
 }
 
-/// Lists the component instances of all nodes. An instance with several domains is listed once for
-/// each domain.
-pub async fn list(admin: &Arc<Admin>) -> ControlResponse {
-    let request = encode_request(&ComponentNodeRequest::List);
-    let mut requests = JoinSet::new();
-    let members = admin.cluster.members();
-    for member in members.others() {
-        let (cluster, node, request) =
-            (Arc::clone(&admin.cluster), member.node.clone(), request.clone());
-        requests.spawn(async move {
-            let answer =
-                cluster.request(node.id, topic::COMPONENTS, request, ANSWER_TIME_MAX).await;
-            let details = answer.ok().and_then(|answer| serde_json::from_slice(&answer).ok());
-            (node, details)
-        });
+/// The answer to the variant of [`ComponentNodeRequest`] with the same name.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(untagged)]
+enum ComponentNodeAnswer {
+    List(Vec<ComponentInstanceDetails>),
+    Drain(bool),
+}
+
+pub(super) fn serve(admin: &Arc<Admin>) {
+    admin.cluster.serve_now(INSTANCES, admin, |admin, request| match request {
+        ComponentNodeRequest::List => ComponentNodeAnswer::List(admin.local_instance_details()),
+        ComponentNodeRequest::Drain { number, drains } => {
+            ComponentNodeAnswer::Drain(admin.set_draining(number, drains))
+        }
+    });
+}
+
+pub(super) fn declare(catalog: &mut Catalog) {
+    catalog.action(list).command("components", "Show the connected components, on all nodes.");
+    catalog.action(drain).on_socket(DRAIN);
+    catalog.command_group(
+        "component",
+        "Drain one instance of a component (send its traffic to the other instances), or cancel \
+         the drain.",
+    );
+    catalog.custom_command(
+        "component drain",
+        "Send new traffic to other instances only. The drained instance stays connected and can \
+         finish its work.",
+        |terminal, instance| drain_command(terminal, instance, true),
+    );
+    catalog.custom_command(
+        "component undrain",
+        "Cancel the drain: the instance gets new traffic again.",
+        |terminal, instance| drain_command(terminal, instance, false),
+    );
+}
+
+/// An instance of an external component: one of the component's connections to the cluster. An
+/// instance is listed once for each of its domains.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ComponentInstanceInfo {
+    /// The domain for which the instance gets stanzas.
+    pub domain: String,
+    /// Name of the instance.
+    pub instance: String,
+    /// The name of the node to which the instance is connected.
+    pub node: String,
+    /// Title of the instance in service discovery; may be empty.
+    pub title: String,
+    /// The state of the instance:
+    /// - `serving`: it gets its share of the domain's stanzas.
+    /// - `draining`: it gets only stanzas that no other instance can take.
+    /// - `standing by`: it gets stanzas only if other instances fail, because all buckets (groups
+    ///   of addresses) are assigned to them.
+    pub state: String,
+    /// When the instance connected, in milliseconds since 1970.
+    pub since: u64,
+    /// How much of the domain's traffic the instance gets, relative to the weights of the other
+    /// instances.
+    pub weight: u8,
+    /// Number of buckets that the instance owns. A bucket is a group of senders or recipients whose
+    /// stanzas all go to the same instance. `None` if the domain uses no buckets, or if each node
+    /// prefers its own instances, so that buckets have no fixed owner.
+    pub buckets: Option<usize>,
+    /// Details from the instance's node; `None` if that node did not answer.
+    pub busy: Option<ComponentInstanceDetails>,
+}
+
+/// Details of one connection of an external component (an "instance"). Only the node that has the
+/// connection knows them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ComponentInstanceDetails {
+    /// Number that identifies the pair of instance and domain on the instance's node. An instance
+    /// with several domains is listed once for each, with different numbers.
+    pub number: InstanceNumber,
+    /// Address from which the instance has connected.
+    pub address: String,
+    /// Total number of stanzas that this server has routed to the instance since the instance
+    /// connected.
+    pub got: u64,
+    /// Total number of stanzas that the instance has sent to this server since connecting.
+    pub sent: u64,
+    /// Bytes queued for the instance.
+    pub waiting_bytes: usize,
+    /// Features of the instance (XEP-0030).
+    pub features: Vec<String>,
+}
+
+/// The component instances of all nodes, once for each of their domains.
+#[derive(Serialize, Deserialize)]
+struct ComponentList {
+    components: Vec<ComponentInstanceInfo>,
+    /// Names of the nodes that did not answer. Their components are listed without details.
+    silent: Vec<String>,
+}
+
+impl Printed for ComponentList {
+    const TAG: &str = "components";
+
+    fn text(&self) -> String {
+        let row = |instance: ComponentInstanceInfo| {
+            let details = instance.busy.as_ref();
+            [
+                instance.domain,
+                instance.instance,
+                instance.node,
+                instance.state,
+                format_age(instance.since),
+                or_dash(details.map(|details| details.got)),
+                or_dash(details.map(|details| details.sent)),
+                or_dash(details.map(|details| details.waiting_bytes)),
+                or_dash(instance.buckets),
+                instance.title,
+            ]
+        };
+        let head = [
+            "DOMAIN", "INSTANCE", "NODE", "STATE", "SINCE", "GOT", "SENT", "WAITING", "BUCKETS",
+            "NAME",
+        ];
+        let text = counted_table(head, self.components.iter().cloned().map(row), "component");
+        match self.silent.is_empty() {
+            true => text,
+            false => format!("{text}\n{} did not answer", self.silent.join(", ")),
+        }
     }
-    let (mut details, mut silent) =
-        (vec![(admin.cluster.me().id, admin.local_instance_details())], Vec::new());
-    while let Some(answer) = requests.join_next().await {
+
+    fn json(&self) -> impl Serialize {
+        &self.components
+    }
+}
+
+async fn list(admin: &Admin, _: NoInput) -> ActionResult<ComponentList> {
+    let (mut details, mut silent) = (Vec::new(), Vec::new());
+    for (node, answer) in admin.cluster.call_all(INSTANCES, &ComponentNodeRequest::List).await {
         match answer {
-            Ok((node, Some(answer))) => details.push((node.id, answer)),
-            Ok((node, None)) => silent.push(node.name.to_string()),
-            Err(_) => {}
+            Ok(ComponentNodeAnswer::List(answer)) => details.push((node.id, answer)),
+            _ => silent.push(node.name.to_string()),
         }
     }
     let mut components = Vec::new();
@@ -65,39 +188,45 @@ pub async fn list(admin: &Arc<Admin>) -> ControlResponse {
         .for_each(|entry| components.push(admin.instance_info(entry, &details)));
     components
         .sort_by(|one, other| (&one.domain, &one.instance).cmp(&(&other.domain, &other.instance)));
-    ControlResponse::Components { components, silent }
+    Ok(ComponentList { components, silent })
 }
 
-/// Starts draining an instance, or stops if `drains` is `false`. While an instance drains, new
-/// traffic goes to the other instances of its domains.
-pub async fn drain(
-    admin: &Arc<Admin>,
-    domain: &str,
-    instance: &str,
+#[derive(Args, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct InstanceDrain {
+    /// A domain of the component.
+    domain: String,
+    /// The name of the instance, as in `jabiru components`.
+    instance: String,
+    /// `true` starts draining the instance, and `false` stops draining it.
+    #[arg(skip)]
     drains: bool,
-) -> ControlResponse {
-    let entries = admin.cluster.tables().components.find(domain);
-    let Some(entry) = entries.iter().find(|entry| &*entry.row.instance == instance) else {
-        return failed(format!(
-            "{domain} has no instance {instance}; `jabiru components` lists all"
-        ));
+}
+
+fn drain_command(terminal: &Terminal<'_>, instance: InstanceDrain, drains: bool) -> CommandResult {
+    terminal.show(DRAIN, &InstanceDrain { drains, ..instance }, false)
+}
+
+async fn drain(
+    admin: &Admin,
+    InstanceDrain { domain, instance, drains }: InstanceDrain,
+) -> ActionResult {
+    let entries = admin.cluster.tables().components.find(&domain);
+    let Some(entry) = entries.iter().find(|entry| *entry.row.instance == instance) else {
+        let message = format!("{domain} has no instance {instance}; `jabiru components` lists all");
+        return Err(ActionError::Missing(message));
     };
-    let is_done = if entry.owner == admin.cluster.me().id {
-        admin.set_draining(entry.number, drains)
-    } else {
-        let request = encode_request(&ComponentNodeRequest::Drain { number: entry.number, drains });
-        let answer =
-            admin.cluster.request(entry.owner, topic::COMPONENTS, request, ANSWER_TIME_MAX).await;
-        match answer.map(|answer| serde_json::from_slice(&answer).unwrap_or(false)) {
-            Ok(is_done) => is_done,
-            Err(error) => return failed(error),
-        }
-    };
+    let request = ComponentNodeRequest::Drain { number: entry.number, drains };
+    let answer = admin.cluster.call(INSTANCES, entry.owner, &request).await;
+    let answer = answer.map_err(|error| ActionError::Unable(error.to_string()))?;
+    let is_done = matches!(answer, ComponentNodeAnswer::Drain(true));
     // two nodes may use the same number, because each node numbers its own instances
     let key = |entry: &TableEntry<ComponentRow>| (entry.owner, entry.number);
     let others = entries.iter().any(|other| !other.row.is_draining && key(other) != key(entry));
     match (is_done, drains) {
-        (false, _) => failed(format!("{instance} of {domain} has just disconnected")),
+        (false, _) => {
+            Err(ActionError::Missing(format!("{instance} of {domain} has just disconnected")))
+        }
         (true, false) => done(format!("{instance} of {domain} serves again")),
         (true, true) if others => {
             done(format!("{instance} of {domain} drains: the others get new traffic"))
@@ -109,21 +238,6 @@ pub async fn drain(
 }
 
 impl Admin {
-    /// Handles another node's request about the component instances on this node. The request
-    /// either asks for a list of the instances, or starts or ends the drain of one instance.
-    pub(super) fn answer_component_request(&self, request: NodeRequest) {
-        let answer = match serde_json::from_slice(&request.body) {
-            Ok(ComponentNodeRequest::List) => serde_json::to_vec(&self.local_instance_details()),
-            Ok(ComponentNodeRequest::Drain { number, drains }) => {
-                serde_json::to_vec(&self.set_draining(number, drains))
-            }
-            // The request comes from a newer version. It gets no answer, so the other node reports
-            // this node as not answering.
-            Err(_) => return,
-        };
-        request.answer(answer.unwrap_or_default().into());
-    }
-
     fn set_draining(&self, number: InstanceNumber, drains: bool) -> bool {
         let Some(instance) = self.components.local_instance(number) else { return false };
         if instance.update_properties(|properties| properties.is_draining = drains) {
@@ -179,8 +293,4 @@ impl Admin {
             busy: known.find(|details| details.number == number).cloned(),
         }
     }
-}
-
-fn encode_request(request: &ComponentNodeRequest) -> Bytes {
-    serde_json::to_vec(request).unwrap_or_default().into()
 }

@@ -3,10 +3,14 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
+use jabiru_features::invitations::Invites;
+use jabiru_features::invitations::actions::{self as invitations, OperatorInvitation};
 use jabiru_features::muc::actions::{self as rooms, RoomAffiliation, RoomError};
 use jabiru_features::muc::service::admin::PAGE_MAX;
+use jabiru_features::operator::{ActionError, check_text, parse_account};
+use jabiru_features::shared_groups::operations::{self as groups, GroupSettings};
 use jabiru_session_manager::account_commands::{self, AccountCommand, AccountCommandError};
 use jabiru_session_manager::contact::RosterItem;
 use jabiru_session_manager::subscription::SubscriptionState;
@@ -19,19 +23,16 @@ use jabiru_xmpp::date::{utc, utc_millis};
 use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::namespaces::VCARD;
 
-use crate::account_data::{self, check_roster_item};
+use crate::account_data::{self, NewVcard, check_roster_item};
 use crate::actions::account_lookup::look_up;
 use crate::actions::accounts::{self, AccountFilter};
-use crate::actions::groups::{self, GroupSettings};
-use crate::actions::invitations::{self, OperatorInvitation};
-use crate::actions::messages::check_text;
-use crate::actions::purge::{self, PurgeOptions, StoredMessageKind};
-use crate::actions::{ActionError, sessions};
-use crate::control_protocol::{
-    ControlResponse, NEEDS_RESTART, PurgeRequest, SessionInfo, TextMessageType,
-};
-use crate::sessions::SessionListFilter;
-use crate::{Admin, messages, sessions as listed};
+use crate::actions::purge::StoredMessageKind;
+use crate::actions::sessions;
+use crate::control_protocol::{ControlResponse, NEEDS_RESTART};
+use crate::messages::TextMessageType;
+use crate::purge::PurgeRequest;
+use crate::sessions::{SessionInfo, SessionListFilter};
+use crate::{Admin, messages, purge, sessions as listed};
 
 /// Page size for reading the list of accounts. Also the maximum number of sessions that are listed
 /// for one account.
@@ -161,7 +162,8 @@ pub async fn run(admin: &Admin, words: &[String]) -> ControlResponse {
                 warning = message.contains(NEEDS_RESTART).then_some(message);
                 Ok(String::new())
             }
-            response => empty_result(response),
+            ControlResponse::Failed { message } => Err(error_text(message)),
+            _ => Ok(String::new()),
         },
         // the form of ejabberd 24.12 and later
         [name, room, service, user, host, affiliation] if name == "set_room_affiliation" => {
@@ -300,7 +302,7 @@ async fn run_command(admin: &Admin, name: &str, arguments: &[String]) -> CtlResu
                 "groupchat" => TextMessageType::Groupchat,
                 other => return Err(format!("Error: unknown type of message '{other}'\n")),
             };
-            empty_result(messages::send(admin, (from, to), kind, subject, body).await)
+            without_output(messages::send(admin, (from, to), kind, subject, body).await)
         }
         ("generate_invite", [host]) => invite(admin, None, host).await,
         ("generate_invite_with_username", [user, host]) => invite(admin, Some(user), host).await,
@@ -396,7 +398,7 @@ async fn run_command(admin: &Admin, name: &str, arguments: &[String]) -> CtlResu
             let affiliation = RoomAffiliation::read(affiliation);
             let affiliation = affiliation.ok_or("{error,\"Invalid affiliation\"}\n")?;
             let room = parse_room(admin, name, service)?;
-            let account = accounts::parse_account(account).map_err(error_text)?;
+            let account = parse_account(account).map_err(error_text)?;
             let changed = rooms::set_affiliation(&admin.modules, &room, account, affiliation);
             room_result(changed.await)
         }
@@ -433,7 +435,8 @@ async fn invite(admin: &Admin, user: Option<&str>, host: &str) -> CtlResult {
     check_served(admin, host)?;
     let (domain, account) = (Some(host.to_owned()), user.map(str::to_owned));
     let invitation = OperatorInvitation { domain, account, ..OperatorInvitation::default() };
-    let created = invitations::create(&admin.modules, invitation).await.map_err(error_text)?;
+    let invited = invitations::invite(Invites::of(&admin.modules), invitation).await;
+    let created = invited.map_err(error_text)?.invitation;
     Ok(format!("{}\t{}\n", created.uri, created.page.unwrap_or_default()))
 }
 
@@ -468,20 +471,6 @@ async fn last_activity(admin: &Admin, account: &str) -> CtlResult {
     })
 }
 
-async fn delete_messages(admin: &Admin, kind: StoredMessageKind, days: &str) -> CtlResult {
-    let mut options = purge_options(days)?;
-    loop {
-        let archive = &**admin.router.archive();
-        let purged = purge::purge_messages(&admin.modules, archive, kind, options.clone())
-            .await
-            .map_err(error_text)?;
-        match purged.next {
-            Some(next) => options.from = next,
-            None => return Ok(String::new()),
-        }
-    }
-}
-
 fn archive_kind(word: &str) -> Result<StoredMessageKind, String> {
     match word {
         "all" => Ok(StoredMessageKind::Archives),
@@ -497,30 +486,34 @@ fn parse_days(days: &str) -> Result<Duration, String> {
     Ok(Duration::from_secs(u64::from(days) * 86_400))
 }
 
-fn purge_options(days: &str) -> Result<PurgeOptions, String> {
-    let age = parse_days(days)?;
-    // no account or message is older than 1970
-    let before = SystemTime::now().checked_sub(age).unwrap_or(UNIX_EPOCH);
-    Ok(PurgeOptions { before, domain: None, is_dry_run: false, from: String::new() })
+/// Repeats a purge until it is complete. Returns the accounts and rooms that it has changed.
+async fn purge_all(
+    admin: &Admin,
+    messages: Option<StoredMessageKind>,
+    host: Option<&str>,
+    days: &str,
+) -> Result<Vec<String>, String> {
+    let (age, domain) = (Span::seconds(parse_days(days)?.as_secs()), host.map(str::to_owned));
+    let (mut owners, mut next) = (Vec::new(), Some(String::new()));
+    while let Some(from) = next {
+        let request = PurgeRequest { messages, age, domain: domain.clone(), is_dry: false, from };
+        let purged = purge::run(admin, request).await.map_err(error_text)?;
+        owners.extend(purged.owners);
+        next = purged.next;
+    }
+    Ok(owners)
+}
+
+async fn delete_messages(admin: &Admin, kind: StoredMessageKind, days: &str) -> CtlResult {
+    purge_all(admin, Some(kind), None, days).await.map(|_| String::new())
 }
 
 async fn delete_old_accounts(admin: &Admin, host: Option<&str>, days: &str) -> CtlResult {
-    let mut options = purge_options(days)?;
-    options.domain = host.map(str::to_owned);
-    let mut deleted = Vec::new();
-    loop {
-        let purged =
-            purge::purge_accounts(&admin.modules, options.clone(), &admin.administrators).await;
-        let purged = purged.map_err(error_text)?;
-        deleted.extend(purged.owners.iter().map(|account| {
-            let (user, host) = account.split_once('@').unwrap_or_default();
-            format!("{{<<\"{user}\">>,<<\"{host}\">>}}")
-        }));
-        match purged.next {
-            Some(next) => options.from = next,
-            None => break,
-        }
-    }
+    let term = |account: &String| {
+        let (user, host) = account.split_once('@').unwrap_or_default();
+        format!("{{<<\"{user}\">>,<<\"{host}\">>}}")
+    };
+    let deleted: Vec<String> = purge_all(admin, None, host, days).await?.iter().map(term).collect();
     let head = format!("Deleted {} users: [", deleted.len());
     let is_short = deleted.iter().map(|account| account.len() + 1).sum::<usize>() < LIST_COLUMNS;
     let separator =
@@ -555,7 +548,7 @@ fn roster(admin: &Admin, account: &str) -> CtlResult {
 
 /// Reads the vCard of an account. Returns `None` if the account has no vCard or does not exist.
 fn vcard(admin: &Admin, account: &str) -> Result<Option<Element>, String> {
-    let account = accounts::parse_account(account).map_err(error_text)?;
+    let account = parse_account(account).map_err(error_text)?;
     let stored = admin.modules.durable.get(Table::Vcard, account.as_str().as_bytes());
     Ok(stored.map_err(error_text)?.and_then(|vcard| Element::parse(&vcard, "").ok()))
 }
@@ -571,7 +564,8 @@ async fn set_vcard_field(admin: &Admin, account: &str, field: &str, content: &st
     let others = present.filter(|element| element.name != field);
     let vcard = others.fold(Element::new("vCard", VCARD), Element::child);
     let vcard = vcard.child(Element::new(field, VCARD).text(content)).to_bytes("");
-    empty_result(account_data::set_vcard(admin, account, &String::from_utf8_lossy(&vcard)).await)
+    let new = NewVcard { account: account.into(), vcard: String::from_utf8_lossy(&vcard).into() };
+    without_output(account_data::set_vcard(&admin.modules, new).await)
 }
 
 /// Reads a list of names. ejabberd 24.02 and later separate them by commas. A list that has `;`,
@@ -590,7 +584,7 @@ fn parse_list(list: &str) -> BTreeSet<String> {
 ///   is empty, none do. Older versions of ejabberd separate the names by `\n`.
 async fn set_group(admin: &Admin, group: &str, label: &str, display: &str) -> CtlResult {
     let sees = parse_list(&display.replace("\\n", ";").replace('\n', ";"));
-    let sees = Some(sees).filter(|sees| !sees.is_empty());
+    let sees = Some(Vec::from_iter(sees)).filter(|sees| !sees.is_empty());
     let settings = GroupSettings { label: Some(label.to_owned()), sees };
     let stored = match groups::set(&admin.modules, group, settings.clone()).await {
         Err(ActionError::Missing(_)) => {
@@ -680,15 +674,6 @@ async fn sessions_of(admin: &Admin, user: &str, host: &str) -> Vec<SessionInfo> 
     listed::list(admin, &filter, PAGE_ACCOUNTS_MAX).await.map(|listed| listed.0).unwrap_or_default()
 }
 
-/// Converts the response of a `jabiru` command to an empty output or an error. It is used for those
-/// `ejabberdctl` commands that print nothing on success.
-fn empty_result(response: ControlResponse) -> CtlResult {
-    match response {
-        ControlResponse::Failed { message } => Err(error_text(message)),
-        _ => Ok(String::new()),
-    }
-}
-
 /// Converts the result of an action into the output of a command that prints nothing on success.
 fn without_output<T>(outcome: Result<T, ActionError>) -> CtlResult {
     outcome.map(|_| String::new()).map_err(error_text)
@@ -740,7 +725,7 @@ fn account_address(user: &str, host: &str) -> String {
 
 /// Builds a bare JID from `user` and `host`. Does not check that the account exists.
 fn parse_address(user: &str, host: &str) -> Result<BareJid, String> {
-    accounts::parse_account(&account_address(user, host)).map_err(error_text)
+    parse_account(&account_address(user, host)).map_err(error_text)
 }
 
 fn username(account: &str) -> &str {

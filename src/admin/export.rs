@@ -4,6 +4,9 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use jabiru_features::muc::closed_room;
+use jabiru_features::operator::catalog::Catalog;
+use jabiru_features::operator::command::ActionName;
+use jabiru_features::operator::{ActionResult, FromStart, parse_account};
 use jabiru_features::pep::bookmarks;
 use jabiru_features::pep::store::PepStore;
 use jabiru_router::archive::preferences::PREFERENCES;
@@ -20,11 +23,11 @@ use jabiru_xmpp::namespaces::{
 };
 
 use crate::Admin;
-use crate::control_protocol::{ControlResponse, ExportCursor};
+use crate::accounts::AccountList;
+use crate::control_protocol::{ControlResponse, ExportCursor, failed};
 use crate::import::{PIE, PIE_MAM, PIE_SCRAM};
 use crate::import_converter::push_registrations;
 use crate::import_elements;
-use crate::responses::{failed, parse_bare_jid};
 
 /// Maximum number of offline messages on one page of an export. Also the page size of the list of
 /// chat rooms.
@@ -36,9 +39,9 @@ const BLOCKED_LIST: &str = "Blocked contacts";
 /// Returns one page of the exported data of an account or chat room. `from` is the position at
 /// which the page begins. If it is `None`, the first page is returned.
 pub async fn export(admin: &Admin, account: &str, from: Option<ExportCursor>) -> ControlResponse {
-    let jid = match parse_bare_jid(account) {
+    let jid = match parse_account(account) {
         Ok(jid) => jid,
-        Err(failed) => return failed,
+        Err(error) => return failed(error),
     };
     match export_page(admin, &jid, from).await {
         Ok(Some((elements, next))) => {
@@ -51,20 +54,22 @@ pub async fn export(admin: &Admin, account: &str, from: Option<ExportCursor>) ->
     }
 }
 
-/// Lists one page of the persistent chat rooms, sorted by address. The page begins at the address
-/// `from`, which is empty for the first page. Destroyed rooms are left out.
-pub fn list_rooms(admin: &Admin, from: &str) -> ControlResponse {
-    match admin.durable.scan(Table::Rooms, from.as_bytes(), PAGE_MESSAGES_MAX) {
-        Ok((rows, next)) => {
-            let text = |bytes: Vec<u8>| String::from_utf8(bytes).ok();
-            let rooms = rows.into_iter().filter(|(_, row)| {
-                closed_room::persistent_room(without_field_times(row)).is_some()
-            });
-            let accounts = rooms.filter_map(|(key, _)| text(key)).collect();
-            ControlResponse::Users { accounts, next: next.and_then(text) }
-        }
-        Err(error) => failed(error),
-    }
+/// Lists the persistent chat rooms.
+pub const ROOMS: ActionName<FromStart, AccountList> = ActionName::new("room-list");
+
+pub(super) fn declare(catalog: &mut Catalog) {
+    catalog.action(list_rooms).on_socket(ROOMS);
+}
+
+/// Lists one page of the persistent chat rooms, sorted by address. Destroyed rooms are left out.
+async fn list_rooms(admin: &Admin, FromStart { from }: FromStart) -> ActionResult<AccountList> {
+    let (rows, next) = admin.durable.scan(Table::Rooms, from.as_bytes(), PAGE_MESSAGES_MAX)?;
+    let text = |bytes: Vec<u8>| String::from_utf8(bytes).ok();
+    let rooms = rows
+        .into_iter()
+        .filter(|(_, row)| closed_room::persistent_room(without_field_times(row)).is_some());
+    let accounts = rooms.filter_map(|(key, _)| text(key)).collect();
+    Ok(AccountList { accounts, next: next.and_then(text) })
 }
 
 type ExportPage = (Vec<Element>, Option<ExportCursor>);

@@ -15,10 +15,11 @@ use std::time::SystemTime;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use jabiru_cluster::hash::stable_hash;
-use jabiru_cluster::node::ClusterNode;
 use jabiru_features::muc::closed_room;
 use jabiru_features::muc::fields::ROOMS;
 use jabiru_features::muc::room_parts::StoredRoom;
+pub use jabiru_features::operator::import::ImportRemark;
+use jabiru_features::operator::import::Remarks;
 use jabiru_sasl::credentials::{Credentials, Iterations, ScramKeys, check_password};
 use jabiru_sasl::hash::HashFunction;
 use jabiru_session_manager::account_commands::{self, AccountCommand};
@@ -43,8 +44,6 @@ use zeroize::Zeroizing;
 use crate::import_converter::ImportConverter;
 pub use crate::import_converter::LastTimes;
 pub use crate::import_converter::archive_preferences::preferences_element;
-pub use crate::import_converter::remarks::ImportRemark;
-use crate::import_converter::remarks::Remarks;
 use crate::import_domain::DomainConverter;
 pub use crate::import_elements::PIE_JABIRU;
 use crate::{Admin, hashing_queue};
@@ -85,10 +84,6 @@ static TICKET_HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 struct ImportSettings {
     /// Whether this is a dry run, which writes nothing and only reports what would be done.
     is_dry: bool,
-    /// A node that runs the first version of the server, if the cluster has one. Most logins at
-    /// that node need SCRAM-SHA-256 keys. If this field is `Some`, the import therefore refuses new
-    /// accounts that have only SCRAM-SHA-1 keys.
-    older_node: Option<ClusterNode>,
 }
 
 /// One account's handle to a barrier that all accounts of an import request share. The barrier
@@ -238,8 +233,7 @@ pub async fn import(
     for (at, part) in parts.into_iter().enumerate() {
         accounts.entry(part.account.clone()).or_default().push((at, part));
     }
-    let older_node = admin.cluster.first_release_nodes().into_iter().next();
-    let settings = Arc::new(ImportSettings { is_dry, older_node });
+    let settings = Arc::new(ImportSettings { is_dry });
     let mut running = JoinSet::new();
     let (accounts_sender, unstarted) = watch::channel(());
     let accounts_sender = Arc::new(accounts_sender);
@@ -340,13 +334,13 @@ async fn import_domain_data(
     let mut converter = converter.map_err(|error| error.to_string())?;
     let mut changes = Vec::new();
     for (at, text) in part.elements.iter().enumerate() {
-        converter.remarks.element = at;
+        converter.import.remarks.element = at;
         match parse_element(text).and_then(|element| converter.convert(&element)) {
             Ok(rows) => changes.extend(rows),
             Err(why) => found.left.push((at, why)),
         }
     }
-    found.remarks = converter.remarks;
+    found.remarks = converter.import.remarks;
     if !settings.is_dry {
         write_changes(admin, new_rows(admin, changes).await?).await?;
     }
@@ -565,12 +559,6 @@ async fn account_outcome(
         (Some(_), ..) => Err("there is such an account with another password".into()),
         (None, Some(imported), _) => {
             let has_only_sha1 = imported.keys(HashFunction::Sha256).is_none();
-            if let Some(node) = settings.older_node.as_ref().filter(|_| has_only_sha1) {
-                return Err(format!(
-                    "it has keys for SCRAM-SHA-1 only, with which it could not log in at {}, which runs an older version: upgrade that node, and import again",
-                    node.name
-                ));
-            }
             let sha1_mark = has_only_sha1.then(|| Sha1Accounts::mark_change(jid));
             let sha512_keys = sha512_keys_change(jid, &imported);
             let account = creation(imported);

@@ -5,7 +5,6 @@
 pub(super) mod archive_preferences;
 mod pep;
 pub(super) mod push_registrations;
-pub(super) mod remarks;
 mod room;
 mod room_message;
 
@@ -16,6 +15,7 @@ use bytes::Bytes;
 use jabiru_features::account_tables::BLOCKED;
 use jabiru_features::muc::fields::ROOMS;
 use jabiru_features::muc::room_parts::StoredRoom;
+use jabiru_features::operator::import::Remarks;
 use jabiru_features::pep::options::PepNodeOptions;
 use jabiru_features::private;
 use jabiru_router::archive::ArchivePosition;
@@ -40,7 +40,6 @@ use jabiru_xmpp::stanza::Stanza;
 use serde::{Deserialize, Serialize};
 
 use crate::Admin;
-use crate::import_converter::remarks::Remarks;
 use crate::import_elements::PIE_JABIRU;
 
 /// Maximum size in bytes of the reason for a ban, as for `jabiru ban`. A longer one is cut.

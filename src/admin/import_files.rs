@@ -6,8 +6,7 @@ use jabiru_features::upload::imported_files::ImportedFile;
 use jabiru_util::error_chain::error_chain;
 
 use crate::Admin;
-use crate::control_protocol::ControlResponse;
-use crate::responses::failed;
+use crate::control_protocol::{ControlResponse, failed};
 
 /// Imports one file. `content` is the open file that came with the command. `dry_run` is passed to
 /// [`Uploads::import_file`](jabiru_features::upload::Uploads::import_file).

@@ -1,8 +1,7 @@
 //! Interfaces for operators and applications: a Unix socket for commands, an HTTP API, ad-hoc
-//! commands, and an HTTP server for monitoring. The module `actions` implements the operations that
-//! these interfaces share, and `acme` orders certificates.
+//! commands, and an HTTP server for monitoring. The first three are derived from the actions in the
+//! [`catalog`]. The module `acme` orders certificates.
 
-pub mod abuse;
 pub mod account_data;
 pub mod accounts;
 pub mod acme;
@@ -14,6 +13,7 @@ pub mod alarms;
 pub mod api;
 pub mod api_tokens;
 pub mod certificates;
+mod cluster_actions;
 mod cluster_faults;
 pub mod components;
 pub mod config;
@@ -21,15 +21,12 @@ pub mod control_protocol;
 pub mod ctl;
 pub mod export;
 pub mod gone_nodes;
-pub mod groups;
 mod hashing_queue;
 pub mod http;
 pub mod import;
 mod import_converter;
 mod import_domain;
-pub mod import_elements;
 mod import_files;
-pub mod invitations;
 pub mod lifecycle;
 pub mod logins;
 pub mod machine;
@@ -42,7 +39,6 @@ pub mod purge;
 pub mod reload;
 pub mod report;
 mod request_origin;
-pub mod responses;
 mod restore;
 pub mod servers;
 pub mod session_history;
@@ -50,16 +46,19 @@ pub mod sessions;
 pub mod socket;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::sync::{Arc, LazyLock};
+use std::time::Instant;
 
 use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::keyring::Keyring;
-use jabiru_cluster::node_request::NodeRequest;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_component::delivery::ComponentService;
 use jabiru_component::registry::Components;
+use jabiru_features::REGISTERED;
 use jabiru_features::muc::service::MucService;
+use jabiru_features::operator::catalog::Catalog;
+use jabiru_features::operator::function::NodeParts;
+pub use jabiru_features::operator::import_elements;
 use jabiru_features::upload::Uploads;
 use jabiru_router::Router;
 use jabiru_router::extension::Modules;
@@ -80,35 +79,44 @@ use crate::activity::ActivityHistory;
 use crate::certificates::CertificateWatch;
 use crate::lifecycle::ProcessStop;
 use crate::machine::MachineMonitor;
-use crate::node_report::NodeReport;
 use crate::reload::ReloadQueue;
 
-/// Topic numbers of requests between nodes. The topic tells the receiving node what to do.
-pub mod topic {
-    /// Asks the receiving node for its state.
-    pub const REPORT: u8 = 20;
-    /// Asks the receiving node to leave the cluster.
-    pub const LEAVE: u8 = 21;
-    /// Sent by a node that wants to leave the cluster. The receiving node answers once it has
-    /// copies of all the sender's replicated data (durable rows) and archived messages.
-    pub const CATCH_UP: u8 = 22;
-    /// Asks the receiving node for the cluster events that it remembers.
-    pub const EVENTS: u8 = 23;
-    /// Asks the receiving node to list the component instances that are connected to it, or to
-    /// drain one of them.
-    pub const COMPONENTS: u8 = 24;
-    /// Asks the receiving node to list its streams from and to other servers.
-    pub const SERVERS: u8 = 25;
-    /// Asks the receiving node to close its streams from and to another server.
-    pub const CLOSE_SERVER: u8 = 26;
-    /// Asks the receiving node to start or end its drain, during which it sends new clients to
-    /// other nodes.
-    pub const DRAIN: u8 = 27;
+/// The durable tables of this layer.
+pub fn tables() -> Vec<jabiru_store::schema::TableSchema> {
+    let tables: &[&[jabiru_store::schema::TableSchema]] = &[
+        // certificates
+        acme::TABLES,
+        // the API
+        // imports
+        &[import::IMPORTED_BANS.schema()],
+    ];
+    tables.concat()
 }
 
-/// Time limit for another node's answer to a request. A node that takes longer is treated as not
-/// answering.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(2);
+/// All declared actions: those of this crate, and those that features register.
+pub fn catalog() -> &'static Catalog {
+    static CATALOG: LazyLock<Catalog> = LazyLock::new(|| {
+        let own = [
+            accounts::declare,
+            account_data::declare,
+            sessions::declare,
+            messages::declare,
+            purge::declare,
+            export::declare,
+            servers::declare,
+            components::declare,
+            api_tokens::declare,
+            cluster_actions::declare,
+            ad_hoc_commands::declare,
+        ];
+        let mut catalog = Catalog::default();
+        for declare in own.into_iter().chain(REGISTERED.iter().map(|feature| feature.declare)) {
+            declare(&mut catalog);
+        }
+        catalog
+    });
+    &CATALOG
+}
 
 /// The modules of this node that operators' commands and the HTTP API use.
 #[derive(Debug)]
@@ -187,35 +195,58 @@ impl Admin {
         self.durable.store_error().or_else(|| self.router.archive().store_error())
     }
 
-    /// Handles a request from another node. If the request's topic belongs to this module, answers
-    /// it and returns `None`. Otherwise returns the request unanswered.
-    pub fn answer_node_request(self: &Arc<Self>, request: NodeRequest) -> Option<NodeRequest> {
-        match request.topic {
-            topic::REPORT => {
-                let report = NodeReport::with_details(self, &request.body).to_json();
-                request.answer(report);
-            }
-            topic::LEAVE => self.answer_leave_request(request),
-            topic::CATCH_UP => self.answer_catch_up_request(request),
-            topic::EVENTS => self.answer_events_request(request),
-            topic::COMPONENTS => self.answer_component_request(request),
-            topic::SERVERS => request.answer(servers::encode_streams(self)),
-            topic::CLOSE_SERVER => servers::answer_close_request(self, request),
-            topic::DRAIN => self.answer_drain_request(request),
-            _ => return Some(request),
-        }
-        None
+    /// Begins to answer the requests of other nodes.
+    pub fn serve_nodes(self: &Arc<Self>) {
+        node_report::serve(self);
+        membership::serve(self);
+        lifecycle::serve(self);
+        components::serve(self);
+        servers::serve(self);
+    }
+
+    /// The parts of this node that the functions of actions can ask for.
+    fn parts(self: &Arc<Self>) -> NodeParts {
+        NodeParts::new(&self.modules).with(self).with(&self.router).with(&self.rooms)
     }
 }
 
-/// The durable tables of this layer.
-pub fn tables() -> Vec<jabiru_store::schema::TableSchema> {
-    let tables: &[&[jabiru_store::schema::TableSchema]] = &[
-        // certificates
-        acme::TABLES,
-        // the API
-        // imports
-        &[import::IMPORTED_BANS.schema()],
-    ];
-    tables.concat()
+#[cfg(test)]
+mod tests {
+    use serde::Serialize;
+    use serde::de::DeserializeOwned;
+    use serde_json::Value;
+
+    use crate::components::{ComponentInstanceDetails, ComponentInstanceInfo};
+    use crate::servers::S2sStreamInfo;
+
+    /// Checks that the fields of `released`, the output of a released version, are still read and
+    /// written. There may be further fields.
+    #[track_caller]
+    fn check_fields<T: Serialize + DeserializeOwned>(released: &str) {
+        let released: Value = serde_json::from_str(released).expect("JSON");
+        let read: T = serde_json::from_value(released.clone()).expect("the names and types remain");
+        let written = serde_json::to_value(&read).expect("JSON");
+        for (name, value) in released.as_object().expect("an object") {
+            assert_eq!(written.get(name), Some(value), "{name}");
+        }
+    }
+
+    // `tests/operator/released_json.rs` checks the output of the other commands with `--json`
+    #[test]
+    fn released_json_fields_of_servers_and_components_remain() {
+        check_fields::<S2sStreamInfo>(
+            r#"{"theirs": ["b.example"], "ours": "a.example", "node": "n0", "direction": "to",
+                "state": "open", "proof": "certificate", "is_certain": true, "tls": "TLSv1.3",
+                "address": "192.0.2.1:5269", "since": 1, "stanzas": 2, "queue": 3,
+                "is_held": true, "error": "closed", "next_try": 4}"#,
+        );
+        check_fields::<ComponentInstanceInfo>(
+            r#"{"domain": "gw.example", "instance": "a#1", "node": "n0", "title": "Gateway",
+                "state": "serving", "since": 1, "weight": 2, "buckets": 3, "busy": null}"#,
+        );
+        check_fields::<ComponentInstanceDetails>(
+            r#"{"number": 1, "address": "192.0.2.1:4000", "got": 2, "sent": 3,
+                "waiting_bytes": 4, "features": ["urn:xmpp:ping"]}"#,
+        );
+    }
 }

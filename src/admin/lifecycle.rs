@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jabiru_cluster::node::{NodeName, NodeState};
-use jabiru_cluster::node_request::NodeRequest;
+use jabiru_cluster::services::{Codec, Service};
+use jabiru_features::operator::{ActionError, ActionResult};
 use jabiru_session_manager::node_drain::DrainOutcome;
 use jabiru_util::info;
 use jabiru_util::supervision::spawn;
@@ -17,9 +18,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::timeout;
 
-use crate::control_protocol::ControlResponse;
-use crate::responses::{done, failed};
-use crate::{Admin, topic};
+use crate::Admin;
+use crate::control_protocol::{ControlResponse, done, failed};
 
 /// Maximum number of commands on the control socket that are handled at the same time; further ones
 /// wait.
@@ -29,8 +29,9 @@ pub const COMMANDS_MAX: u32 = 64;
 /// This is an unmeasured default.
 const LAST_ANSWERS_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// How long another node may take to answer a request to start or end its drain.
-const DRAIN_ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
+/// Starts or ends the drain of a node. The answer is a message for the operator.
+const DRAIN: Service<DrainCommand, Result<String, String>> =
+    Service::new(27, "drain", Codec::JSON, Codec::JSON).deadline(Duration::from_secs(5));
 
 /// How long `answer_drain_request` waits for the result of a drain that has a deadline. If the
 /// drain finishes or fails within this time, the answer reports the result. Otherwise the answer
@@ -48,20 +49,6 @@ pub(super) struct DrainCommand {
     /// Seconds until the remaining clients are told to reconnect. If it is `None`, they stay
     /// connected.
     pub(super) deadline: Option<u64>,
-}
-
-/// Why a request to start or end a node's drain has failed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(super) enum DrainError {
-    /// No node of this name runs.
-    #[error("no node named {0:?} runs")]
-    Unknown(String),
-    /// The named node did not answer.
-    #[error("{0} does not answer; if it runs an older version, use `jabiru drain` on its machine")]
-    Silent(String),
-    /// The node refuses; the text says why.
-    #[error("{0}")]
-    Unable(String),
 }
 
 /// Handle with which a command can ask this process to stop, and can wait for the result.
@@ -152,62 +139,52 @@ pub(super) fn undrain(admin: &Admin) -> ControlResponse {
 
 /// Asks the node `name` to start or end its drain. Returns that node's message for the operator.
 /// The function does not wait for the deadline of the drain.
-///
-/// # Errors
-///
-/// [`DrainError`].
 pub(super) async fn drain_node(
     admin: &Admin,
     name: &str,
     command: DrainCommand,
-) -> Result<String, DrainError> {
+) -> ActionResult<String> {
     let members = admin.cluster.members();
     let node = name.parse::<NodeName>().ok().and_then(|name| members.named(&name));
-    let node = node.ok_or_else(|| DrainError::Unknown(name.to_owned()))?.node.id;
-    let body = serde_json::to_vec(&command).unwrap_or_default().into();
-    let answer = admin.cluster.request(node, topic::DRAIN, body, DRAIN_ANSWER_TIME_MAX).await;
-    let answer = answer.ok().and_then(|answer| serde_json::from_slice(&answer).ok());
-    let answer: Result<String, String> = answer.ok_or(DrainError::Silent(name.to_owned()))?;
-    answer.map_err(DrainError::Unable)
+    let node = node.ok_or_else(|| ActionError::Missing(format!("no node named {name:?} runs")))?;
+    let answer = admin.cluster.call(DRAIN, node.node.id, &command).await;
+    let silent = |_| ActionError::Unable(format!("{name} does not answer"));
+    answer.map_err(silent)?.map_err(ActionError::Refused)
 }
 
-impl Admin {
-    /// Starts or ends the drain of this node, as `request` asks. The request may come from any
-    /// node, including this one.
-    pub(super) fn answer_drain_request(self: &Arc<Self>, request: NodeRequest) {
-        let Ok(DrainCommand { drains, deadline }) = serde_json::from_slice(&request.body) else {
-            return;
-        };
-        let deadline = deadline.map(|seconds| Span::seconds(seconds.min(DEADLINE_SECONDS_MAX)));
-        let admin = Arc::clone(self);
-        spawn(async move {
-            let name = admin.cluster.me().name.clone();
-            let response = match deadline {
-                _ if !drains => undrain(&admin),
-                None => drain(&admin, None).await,
-                Some(deadline) => {
-                    let members = admin.cluster.members();
-                    let is_alone =
-                        !members.others().any(|member| member.state == NodeState::Serving);
-                    let work = spawn(async move { drain(&admin, Some(deadline)).await });
-                    match timeout(DRAIN_BEGUN_AFTER, work).await {
-                        Ok(response) => response.unwrap_or_else(failed),
-                        Err(_) if is_alone => done(format!(
-                            "{name} drains, but no other node serves: its clients stay, and new ones are accepted, until one does"
-                        )),
-                        Err(_) => done(format!(
-                            "{name} drains: new clients go to other nodes, the others are told to reconnect after {deadline}"
-                        )),
-                    }
-                }
-            };
-            let answer = match response {
-                ControlResponse::Done { message } => Ok(message),
-                ControlResponse::Failed { message } => Err(message),
-                other => Err(format!("unexpected response: {other:?}")),
-            };
-            request.answer(serde_json::to_vec(&answer).unwrap_or_default().into());
-        });
+pub(super) fn serve(admin: &Arc<Admin>) {
+    admin.cluster.serve_async(DRAIN, admin, answer_drain_request);
+}
+
+/// Starts or ends the drain of this node. The request may come from any node, including this one.
+async fn answer_drain_request(
+    admin: Arc<Admin>,
+    DrainCommand { drains, deadline }: DrainCommand,
+) -> Result<String, String> {
+    let deadline = deadline.map(|seconds| Span::seconds(seconds.min(DEADLINE_SECONDS_MAX)));
+    let name = admin.cluster.me().name.clone();
+    let response = match deadline {
+        _ if !drains => undrain(&admin),
+        None => drain(&admin, None).await,
+        Some(deadline) => {
+            let members = admin.cluster.members();
+            let is_alone = !members.others().any(|member| member.state == NodeState::Serving);
+            let work = spawn(async move { drain(&admin, Some(deadline)).await });
+            match timeout(DRAIN_BEGUN_AFTER, work).await {
+                Ok(response) => response.unwrap_or_else(failed),
+                Err(_) if is_alone => done(format!(
+                    "{name} drains, but no other node serves: its clients stay, and new ones are accepted, until one does"
+                )),
+                Err(_) => done(format!(
+                    "{name} drains: new clients go to other nodes, the others are told to reconnect after {deadline}"
+                )),
+            }
+        }
+    };
+    match response {
+        ControlResponse::Done { message } => Ok(message),
+        ControlResponse::Failed { message } => Err(message),
+        other => Err(format!("unexpected response: {other:?}")),
     }
 }
 

@@ -2,7 +2,10 @@
 //! with its recent failed logins on all nodes.
 
 use jabiru_cluster::node::NodeState;
-use jabiru_features::invitations::Invites;
+use jabiru_features::REGISTERED;
+use jabiru_features::operator::command::Printed;
+use jabiru_features::operator::text::{format_time, join_lines};
+use jabiru_features::operator::{ActionError, OfAccount, parse_account};
 use jabiru_session_manager::failed_logins::{self, FailedLogins};
 use jabiru_util::shell::shell_operand;
 use jabiru_util::unix_time::since_1970;
@@ -10,8 +13,6 @@ use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 
 use crate::Admin;
-use crate::actions::ActionError;
-use crate::actions::accounts::parse_account;
 use crate::alarms::{self, Alarm};
 use crate::report::ClusterStatus;
 
@@ -51,13 +52,47 @@ pub struct FailedLoginSummary {
     pub last: u64,
 }
 
+impl Printed for LoginReport {
+    const TAG: &str = "user-status";
+
+    fn text(&self) -> String {
+        let can = if self.obstacles.is_empty() { "can" } else { "cannot" };
+        let mut lines = vec![format!("{} {can} log in", self.account)];
+        for obstacle in &self.obstacles {
+            let since = obstacle
+                .since
+                .map_or(String::new(), |since| format!(", since {}", format_time(since)));
+            lines.push(format!("{}{since}: {}", obstacle.words, obstacle.cure));
+        }
+        for failed in &self.failed {
+            let count = match failed.count {
+                1 => String::new(),
+                count => format!(" ({count} times since {})", format_time(failed.first)),
+            };
+            lines.push(format!(
+                "{} failed login from {} at {}{count}: {}; {}",
+                format_time(failed.last),
+                failed.address,
+                failed.node,
+                failed.words,
+                failed.cure
+            ));
+        }
+        join_lines(lines)
+    }
+
+    fn is_success(&self) -> bool {
+        self.obstacles.is_empty()
+    }
+}
+
 /// Explains why an account can or cannot log in.
 ///
 /// # Errors
 ///
 /// [`ActionError`].
-pub async fn report(admin: &Admin, account: &str) -> Result<LoginReport, ActionError> {
-    let account = parse_account(account)?;
+pub async fn report(admin: &Admin, input: OfAccount) -> Result<LoginReport, ActionError> {
+    let account = parse_account(&input.account)?;
     let (exists, mut obstacles) = account_obstacles(admin, &account)?;
     let search = failed_logins::find_on_all_nodes(&admin.cluster, &account);
     let (status, failed) = tokio::join!(ClusterStatus::collect(admin), search);
@@ -94,10 +129,10 @@ fn account_obstacles(admin: &Admin, account: &BareJid) -> Result<(bool, Vec<Alar
         );
         return Ok((false, obstacle(words, cure)));
     }
-    if Invites::of(modules).pending_credentials(account)?.is_some() {
-        let words = format!("{account} has registered, and waits for approval");
-        let cure = format!("`jabiru user accept {operand}` accepts it");
-        return Ok((false, obstacle(words, cure)));
+    for feature in REGISTERED {
+        if let Some(found) = (feature.login_obstacle)(modules, account)? {
+            return Ok((false, obstacle(found.words, found.cure)));
+        }
     }
     if !accounts.exists(account)? {
         let cure = format!(

@@ -9,24 +9,21 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use jabiru_cluster::admission::{self, Admission};
 use jabiru_cluster::history::{ClusterHistoryEntry, ClusterHistoryEvent};
 use jabiru_cluster::node::{NodeId, NodeName, NodeState};
-use jabiru_cluster::node_request::NodeRequest;
 use jabiru_cluster::peer::DepartureCause;
 use jabiru_cluster::seeds;
+use jabiru_cluster::services::{Codec, MESSAGE_BYTES_MAX, Service};
 use jabiru_util::supervision::spawn;
 use jabiru_util::{info, warn};
 use serde::Serialize;
 use tokio::net::TcpStream;
-use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::control_protocol::{ControlResponse, NodeEvent, NodeInfo};
+use crate::control_protocol::{ControlResponse, NodeEvent, NodeInfo, done, failed};
 use crate::report::ClusterStatus;
-use crate::responses::{done, failed};
-use crate::{ANSWER_TIME_MAX, Admin, lifecycle, topic};
+use crate::{Admin, lifecycle};
 
 /// Time limit for replicating all durable rows when a node joins or leaves the cluster. This is an
 /// unmeasured default, chosen because a million rows take only seconds.
@@ -175,16 +172,11 @@ async fn leave_local(admin: &Arc<Admin>) -> Result<String, String> {
     info!("this node leaves the cluster");
     // from here on, other nodes are the home nodes of this node's accounts
     cluster.set_state(NodeState::Leaving);
-    let mut requests = JoinSet::new();
-    for other in others {
-        let cluster = Arc::clone(cluster);
-        requests.spawn(async move {
-            let answer =
-                cluster.request(other.node.id, topic::CATCH_UP, Bytes::new(), ROWS_TIME_MAX).await;
-            (other.node.name, answer.is_ok())
-        });
-    }
-    let results = requests.join_all().await;
+    let results = cluster
+        .call_each(CATCH_UP, others.into_iter().map(|other| other.node).collect(), &())
+        .await;
+    let results: Vec<_> =
+        results.into_iter().map(|(node, answer)| (node.name, answer.is_ok())).collect();
     let names_where = |wanted: bool| {
         let names = results.iter().filter(move |(_, has_rows)| *has_rows == wanted);
         names.map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", ")
@@ -224,10 +216,8 @@ async fn leave_remote(admin: &Arc<Admin>, name: &NodeName) -> Result<String, Str
         let peers = cluster.peers().into_iter();
         let address =
             peers.filter(|peer| peer.node.id == member.node.id).find_map(|peer| peer.address);
-        let time_max = ROWS_TIME_MAX + ANSWER_TIME_MAX;
-        let answer = cluster.request(member.node.id, topic::LEAVE, Bytes::new(), time_max).await;
-        match answer.ok().and_then(|answer| serde_json::from_slice(&answer).ok()) {
-            Some(Ok::<String, String>(left)) => {
+        match cluster.call(LEAVE, member.node.id, &()).await.ok() {
+            Some(Ok(left)) => {
                 while current_member().is_some() && begin.elapsed() < ROWS_TIME_MAX + STOP_TIME_MAX
                 {
                     sleep(POLL_INTERVAL).await;
@@ -302,24 +292,13 @@ pub async fn events(admin: &Arc<Admin>, limit: usize) -> ControlResponse {
 ///
 /// Each other node is asked for its newest `limit` events, and all events of this node are added.
 /// The result can therefore have more than `limit` events.
-pub(super) async fn newest_events(
-    admin: &Arc<Admin>,
-    limit: usize,
-) -> (Vec<NodeEvent>, Vec<String>) {
+pub(super) async fn newest_events(admin: &Admin, limit: usize) -> (Vec<NodeEvent>, Vec<String>) {
     let cluster = &admin.cluster;
-    let mut requests = JoinSet::new();
-    // older versions ignore the limit
-    let newest = Bytes::from(limit.to_string());
-    for member in cluster.members().others() {
-        let (cluster, node, newest) = (Arc::clone(cluster), member.node.clone(), newest.clone());
-        requests.spawn(async move {
-            let answer = cluster.request(node.id, topic::EVENTS, newest, ANSWER_TIME_MAX).await;
-            let entries = answer.ok().and_then(|answer| serde_json::from_slice(&answer).ok());
-            (node.name.to_string(), entries)
-        });
-    }
+    let members = cluster.members();
+    let others = members.others().map(|member| member.node.clone());
+    let answers = cluster.call_each(EVENTS, others.collect(), &limit).await.into_iter();
     let mut histories = vec![(cluster.me().name.to_string(), Some(cluster.history.entries()))];
-    histories.extend(requests.join_all().await);
+    histories.extend(answers.map(|(node, entries)| (node.name.to_string(), entries.ok())));
     let silent = histories.iter().filter(|(_, entries)| entries.is_none());
     let silent = silent.map(|(node, _)| node.clone()).collect();
     let event = |node: &str, entry: ClusterHistoryEntry| NodeEvent {
@@ -431,43 +410,6 @@ impl Admin {
         has_ephemeral_rows && self.durable.has_caught_up_with(peer.node.id)
     }
 
-    /// Handles another node's request that this node leave the cluster. If that succeeds, this
-    /// process stops.
-    pub(super) fn answer_leave_request(self: &Arc<Self>, request: NodeRequest) {
-        let admin = Arc::clone(self);
-        spawn(async move {
-            let result = leave_local(&admin).await;
-            if let Err(error) = &result {
-                warn!(%error, "cannot leave the cluster as requested by another node");
-            }
-            let is_over = result.is_ok();
-            request.answer(serde_json::to_vec(&result).unwrap_or_default().into());
-            if is_over {
-                admin.process_stop.request();
-            }
-        });
-    }
-
-    /// Fetches the data of a leaving node, which has asked for that with `request`. Answers once
-    /// this node has all of the leaving node's durable rows, and its share of the archives. Gives
-    /// no answer if fetching takes longer than `ROWS_TIME_MAX`.
-    pub(super) fn answer_catch_up_request(self: &Arc<Self>, request: NodeRequest) {
-        let (admin, node, begin) = (Arc::clone(self), request.from, Instant::now());
-        spawn(async move {
-            let log = admin.router.archive().log();
-            admin.durable.start_catch_up(node);
-            log.inspect(|log| log.start_catch_up(node));
-            while begin.elapsed() < ROWS_TIME_MAX && admin.is_member(node) {
-                if admin.durable.has_caught_up_with(node)
-                    && log.is_none_or(|log| log.has_caught_up_with(node))
-                {
-                    return request.answer(Bytes::from_static(b"met"));
-                }
-                sleep(POLL_INTERVAL).await;
-            }
-        });
-    }
-
     fn serves(&self) -> bool {
         let members = self.cluster.members();
         members.get(members.me()).is_some_and(|me| me.state != NodeState::Joining)
@@ -476,23 +418,60 @@ impl Admin {
     fn is_member(&self, node: NodeId) -> bool {
         self.cluster.members().contains(node)
     }
+}
 
-    /// Answers a request for this node's event history. The answer has the newest entries, up to
-    /// the requested number. Older entries are dropped if the answer would be too large.
-    pub(super) fn answer_events_request(&self, request: NodeRequest) {
-        let mut entries = self.cluster.history.entries();
-        let newest = std::str::from_utf8(&request.body).ok().and_then(|text| text.parse().ok());
-        entries.drain(..entries.len().saturating_sub(newest.unwrap_or(usize::MAX)));
-        loop {
-            let text = serde_json::to_vec(&entries).unwrap_or_default();
-            if text.len() <= jabiru_cluster::node_request::NODE_REQUEST_BYTES_MAX
-                || entries.is_empty()
-            {
-                return request.answer(text.into());
+/// Asks a node to leave the cluster. If that succeeds, its process stops.
+const LEAVE: Service<(), Result<String, String>> =
+    Service::new(21, "leave", Codec::POSTCARD, Codec::JSON)
+        .deadline(ROWS_TIME_MAX.saturating_add(Duration::from_secs(2)));
+
+/// Called by a node that leaves. A node answers once it has all of the caller's durable rows, and
+/// its share of the archives. It gives no answer if fetching takes longer than `ROWS_TIME_MAX`.
+const CATCH_UP: Service<(), String> =
+    Service::new(22, "catching up", Codec::POSTCARD, Codec::TEXT).deadline(ROWS_TIME_MAX);
+
+/// Returns at most this many of the newest entries of a node's event history.
+const EVENTS: Service<usize, Vec<ClusterHistoryEntry>> =
+    Service::new(23, "events", Codec::JSON, Codec::JSON);
+
+pub(super) fn serve(admin: &Arc<Admin>) {
+    admin.cluster.serve(LEAVE, admin, |admin, (), reply| {
+        spawn(async move {
+            let result = leave_local(&admin).await;
+            if let Err(error) = &result {
+                warn!(%error, "cannot leave the cluster as requested by another node");
             }
+            reply.send(&result);
+            if result.is_ok() {
+                admin.process_stop.request();
+            }
+        });
+    });
+    admin.cluster.serve(CATCH_UP, admin, |admin, (), reply| {
+        let (node, begin) = (reply.from(), Instant::now());
+        spawn(async move {
+            let log = admin.router.archive().log();
+            admin.durable.start_catch_up(node);
+            log.inspect(|log| log.start_catch_up(node));
+            while begin.elapsed() < ROWS_TIME_MAX && admin.is_member(node) {
+                if admin.durable.has_caught_up_with(node)
+                    && log.is_none_or(|log| log.has_caught_up_with(node))
+                {
+                    return reply.send(&"met".into());
+                }
+                sleep(POLL_INTERVAL).await;
+            }
+        });
+    });
+    admin.cluster.serve_now(EVENTS, admin, |admin, newest| {
+        let mut entries = admin.cluster.history.entries();
+        entries.drain(..entries.len().saturating_sub(newest));
+        // older entries are dropped until the answer fits
+        while serde_json::to_vec(&entries).is_ok_and(|text| text.len() > MESSAGE_BYTES_MAX) {
             entries.drain(..entries.len().div_ceil(2));
         }
-    }
+        entries
+    });
 }
 
 #[cfg(test)]

@@ -1,37 +1,89 @@
-//! Commands that send messages: in the name of an account, or to all online users.
+//! Actions that send messages: in the name of an account, or to all online users.
 
 use bytes::Bytes;
 use jabiru_features::muc::actions::RoomError;
 use jabiru_features::muc::operator_message;
+use jabiru_features::operator::catalog::Catalog;
+use jabiru_features::operator::command::ActionName;
+use jabiru_features::operator::text::counted;
+use jabiru_features::operator::{ActionError, ActionResult, Done, check_text, done};
+use jabiru_router::extension::Modules;
 use jabiru_session_manager::all_nodes::AllNodesResult;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::jid::{Domain, Jid};
 use jabiru_xmpp::kind::{Kind, MessageType};
 use jabiru_xmpp::namespaces::CLIENT;
 use jabiru_xmpp::stanza::Stanza;
+use serde::{Deserialize, Serialize};
 
 use crate::Admin;
 use crate::actions::account_lookup::look_up;
+use crate::actions::accounts::parse_existing;
 use crate::actions::messages;
-use crate::control_protocol::{ControlResponse, TextMessageType};
-use crate::responses::{done, failed, parse_jid};
+
+/// Sends a message in the name of a local account or domain.
+pub const SEND: ActionName<TextMessage, Done> = ActionName::new("send");
+/// Sends a stanza.
+pub const SEND_STANZA: ActionName<WholeStanza, Done> = ActionName::new("send-stanza");
+
+pub(super) fn declare(catalog: &mut Catalog) {
+    catalog.action(send_text).on_socket(SEND);
+    catalog.action(send_stanza).on_socket(SEND_STANZA);
+    catalog.action(announce).command("announce", "Send a message to all users who are online.");
+}
+
+/// Type of a message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum TextMessageType {
+    /// Message of a conversation.
+    Chat,
+    /// Single message outside a conversation.
+    Normal,
+    /// Notification such as an alert, to which no answer is expected. It is not stored for offline
+    /// accounts.
+    Headline,
+    /// Message to all occupants of a chat room.
+    Groupchat,
+}
+
+/// A message with a text.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TextMessage {
+    /// JID of the sender.
+    pub from: String,
+    /// JID of the recipient.
+    pub to: String,
+    /// Type of the message.
+    pub kind: TextMessageType,
+    /// Text of the message.
+    pub text: String,
+}
+
+async fn send_text(admin: &Admin, message: TextMessage) -> ActionResult {
+    send(admin, (&message.from, &message.to), message.kind, "", &message.text).await
+}
+
+fn parse_jid(name: &'static str, text: &str) -> ActionResult<Jid> {
+    Jid::parse(text).map_err(|_| ActionError::argument(name, format!("{text:?} is not an address")))
+}
+
+fn refused<T>(message: impl ToString) -> ActionResult<T> {
+    Err(ActionError::Refused(message.to_string()))
+}
 
 /// Sends a message as if the client `from` had sent it. If `to` is a chat room of this server, the
 /// room says it. If `subject` is empty, the message has no subject.
-pub async fn send(
+pub(super) async fn send(
     admin: &Admin,
     (from, to): (&str, &str),
     kind: TextMessageType,
     subject: &str,
     text: &str,
-) -> ControlResponse {
-    let (from, to) = match (parse_jid(from), parse_jid(to)) {
-        (Ok(from), Ok(to)) => (from, to),
-        (Err(failed), _) | (_, Err(failed)) => return failed,
-    };
-    if let Err(error) = messages::check_text(text) {
-        return failed(error);
-    }
+) -> ActionResult {
+    let (from, to) = (parse_jid("from", from)?, parse_jid("to", to)?);
+    check_text(text)?;
     let kind = match kind {
         TextMessageType::Chat => MessageType::Chat,
         TextMessageType::Normal => MessageType::Normal,
@@ -40,9 +92,7 @@ pub async fn send(
     };
     let mut payload = Vec::new();
     if !subject.is_empty() {
-        if let Err(error) = messages::check_text(subject) {
-            return failed(error);
-        }
+        check_text(subject)?;
         Element::new("subject", CLIENT).text(subject).write(CLIENT, &mut payload);
     }
     Element::new("body", CLIENT).text(text).write(CLIENT, &mut payload);
@@ -51,118 +101,109 @@ pub async fn send(
     if !admin.modules.muc_domains.contains(to.domain()) {
         return route(admin, message).await;
     }
-    if let Err(failed) = check_local(admin, &from).await {
-        return failed;
-    }
+    check_local(admin, &from).await?;
     match (from.resource(), to.resource()) {
         (_, None) => match operator_message::send(&admin.modules, &to.bare(), &message).await {
             Ok(()) => done(format!("message sent: {to} has said it")),
-            Err(RoomError::Silent) => failed(format!(
-                "{to}: the room's node did not answer, or runs an older version; the message may not have been sent"
+            Err(RoomError::Silent) => refused(format!(
+                "{to}: the room's node did not answer; the message may not have been sent"
             )),
-            Err(error) => failed(format!("{to}: {error}")),
+            Err(error) => refused(format!("{to}: {error}")),
         },
-        (None, Some(_)) => failed(format!(
+        (None, Some(_)) => refused(format!(
             "{to}: only a session that is in the room can write to an occupant; name the room alone"
         )),
         (Some(_), Some(_)) => route(admin, message).await,
     }
 }
 
-/// Sends a stanza as if a client had sent it. `text` is the stanza's XML, which must have the
-/// attributes `from` and `to`.
-pub async fn send_stanza(admin: &Admin, text: String) -> ControlResponse {
+/// A stanza to send as if a client had sent it.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct WholeStanza {
+    /// The stanza as XML, with the attributes `from` and `to`.
+    pub stanza: String,
+}
+
+async fn send_stanza(admin: &Admin, WholeStanza { stanza: text }: WholeStanza) -> ActionResult {
     match Stanza::parse_bytes(Bytes::from(text.trim().to_owned())) {
         Ok(stanza) => route(admin, stanza).await,
-        Err(_) => failed("not one stanza: expected a <message/>, <presence/> or <iq/>"),
+        Err(_) => refused("not one stanza: expected a <message/>, <presence/> or <iq/>"),
     }
 }
 
-async fn route(admin: &Admin, stanza: Stanza) -> ControlResponse {
+async fn route(admin: &Admin, stanza: Stanza) -> ActionResult {
     let (Some(from), Some(to)) = (stanza.from.clone(), stanza.to.clone()) else {
-        return failed("a stanza needs the attributes `from` and `to`");
+        return refused("a stanza needs the attributes `from` and `to`");
     };
-    if let Err(failed) = check_local(admin, &from).await {
-        return failed;
-    }
+    check_local(admin, &from).await?;
     // accounts are checked only on domains of this server: it does not know those of components and
     // other servers
-    let recipient = match to.domain() {
+    match to.domain() {
         domain if admin.modules.serves(domain) => check_local(admin, &to).await,
         domain if admin.modules.muc_domains.contains(domain) => {
             let is_groupchat = stanza.kind == Kind::Message(MessageType::Groupchat);
             match is_groupchat && from.resource().is_none() {
-                true => {
-                    Err(failed(format!("{from} is not in {to}: only a session can be in a room")))
-                }
+                true => refused(format!("{from} is not in {to}: only a session can be in a room")),
                 false => Ok(()),
             }
         }
         domain if admin.components.serves(domain) => Ok(()),
         _ if admin.router.serves_subdomain(&to) => Ok(()),
         _ => check_remote(admin, &to),
-    };
-    if let Err(failed) = recipient {
-        return failed;
-    }
+    }?;
     let what = format!("{} from {from} to {to}", stanza.kind.name());
     match admin.router.operator_stanzas.send(stanza).await {
         Ok(()) => done(format!("{what} sent")),
-        Err(reason) => failed(format!("{what} was refused: {reason}")),
+        Err(reason) => refused(format!("{what} was refused: {reason}")),
     }
 }
 
-/// Checks that this server may exchange stanzas with the remote domain of `jid`. If not, the error
-/// is the response to give to the operator.
-fn check_remote(admin: &Admin, jid: &Jid) -> Result<(), ControlResponse> {
+/// Checks that this server may exchange stanzas with the remote domain of `jid`.
+fn check_remote(admin: &Admin, jid: &Jid) -> ActionResult<()> {
     let domain = Domain::parse(jid.domain()).ok();
     let policy = domain.and_then(|domain| admin.s2s_links.trust().policy(&domain));
     match policy {
         Some(_) => Ok(()),
-        None => {
-            Err(failed(format!("{jid}: its domain is neither served here nor an allowed server")))
-        }
+        None => refused(format!("{jid}: its domain is neither served here nor an allowed server")),
     }
 }
 
-/// Checks that `jid` is a local domain or an existing local account. The error is the response for
-/// the operator.
-async fn check_local(admin: &Admin, jid: &Jid) -> Result<(), ControlResponse> {
+/// Checks that `jid` is a local domain or an existing local account.
+async fn check_local(admin: &Admin, jid: &Jid) -> ActionResult<()> {
     if !admin.modules.serves(jid.domain()) {
-        return Err(failed(format!("{jid}: its domain is not served here")));
+        return refused(format!("{jid}: its domain is not served here"));
     }
     if jid.local().is_none() {
         return Ok(());
     }
-    look_up(&admin.modules, jid.as_str()).await.map_err(failed)?;
-    match admin.modules.accounts.exists(&jid.bare()) {
-        Ok(true) => Ok(()),
-        Ok(false) => Err(failed(format!("{}: there is no such account", jid.bare()))),
-        Err(error) => Err(failed(error)),
-    }
+    look_up(&admin.modules, jid.as_str()).await?;
+    parse_existing(&admin.modules, jid.bare_str()).map(drop)
 }
 
-/// Sends a message to all available sessions of the local domain `domain`. If `domain` is `None`,
-/// the message goes to the sessions of all local domains.
-pub async fn announce(
-    admin: &Admin,
+#[derive(clap::Args, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Announcement {
+    /// Send only to the users of this domain.
+    #[arg(long)]
     domain: Option<String>,
+    /// The subject of the message.
+    #[arg(long, value_name = "TEXT")]
     subject: Option<String>,
+    /// The text of the message.
     text: String,
-) -> ControlResponse {
-    let subject = subject.unwrap_or_default();
-    let result = messages::announce(&admin.modules, domain.as_deref(), &subject, &text).await;
-    let AllNodesResult { sessions, silent_nodes: silent } = match result {
-        Ok(result) => result,
-        Err(error) => return failed(error),
-    };
-    let text_sent = match sessions {
-        1 => "said to 1 session".to_owned(),
-        count => format!("said to {count} sessions"),
-    };
-    match silent {
-        0 => done(text_sent),
-        1 => failed(format!("{text_sent}, but 1 node did not answer")),
-        silent => failed(format!("{text_sent}, but {silent} nodes did not answer")),
+}
+
+async fn announce(modules: &Modules, input: Announcement) -> ActionResult {
+    let (domain, subject) = (input.domain.as_deref(), input.subject.unwrap_or_default());
+    let AllNodesResult { sessions, silent_nodes } =
+        messages::announce(modules, domain, &subject, &input.text).await?;
+    let sent = format!("said to {}", counted(sessions, "session"));
+    match silent_nodes as u64 {
+        0 => done(sent),
+        silent => Err(ActionError::Unable(format!(
+            "{sent}, but {} did not answer",
+            counted(silent, "node")
+        ))),
     }
 }

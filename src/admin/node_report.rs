@@ -11,16 +11,17 @@ use std::time::{Duration, Instant, SystemTime};
 use bytes::Bytes;
 use jabiru_cluster::node::{NodeId, NodeState};
 use jabiru_cluster::peer_view::{PeerPath, PeerView};
+use jabiru_cluster::services::{Codec, Service};
 use jabiru_session_manager::auth::ServiceFault;
-use jabiru_session_manager::groups::directory::DirectoryFault;
+use jabiru_session_manager::shared_contacts::DirectoryFault;
 use jabiru_util::unix_time::{now_millis, since_1970};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
+use crate::Admin;
 use crate::certificates::CertificateFault;
 use crate::machine::MachineResources;
 use crate::session_history::SessionHistory;
-use crate::{ANSWER_TIME_MAX, Admin, topic};
 
 /// Request body that asks a node to include the history of session counts in its report. Nodes that
 /// run older versions ignore the body.
@@ -171,24 +172,22 @@ impl NodeReport {
             certificates: admin.certificates.faults(SystemTime::now()),
             silent_seeds: cluster.silent_seeds(),
             too_old_nodes: cluster.too_old.names(),
-            directory_fault: admin.modules.contacts.groups().directory_fault(),
+            directory_fault: admin.modules.contacts.shared().directory_fault(),
             service_faults: admin.modules.accounts.auth_services().faults(),
             activity: Some(admin.current_activity()),
             history: None,
         }
     }
+}
 
-    /// Builds this node's report in answer to another node's request. `details` is the body of that
-    /// request. If it is [`WITH_HISTORY`], the report includes the history of session counts.
-    pub(super) fn with_details(admin: &Admin, details: &[u8]) -> Self {
+/// Returns the report of a node. JSON, because nodes of other versions have fewer or more fields.
+const REPORT: Service<Bytes, NodeReport> = Service::new(20, "reports", Codec::BYTES, Codec::JSON);
+
+pub(super) fn serve(admin: &Arc<Admin>) {
+    admin.cluster.serve_now(REPORT, admin, |admin, details| {
         let history = (details == WITH_HISTORY).then(|| admin.activity.session_history());
-        Self { history, ..Self::of(admin) }
-    }
-
-    pub(super) fn to_json(&self) -> Bytes {
-        // JSON, because nodes of other versions have fewer or more fields
-        serde_json::to_vec(self).unwrap_or_default().into()
-    }
+        NodeReport { history, ..NodeReport::of(admin) }
+    });
 }
 
 /// Report of another node, and how long its answer took.
@@ -205,12 +204,10 @@ pub(super) struct ReceivedReport {
 pub(super) async fn request_reports(admin: &Admin, details: &'static [u8]) -> Vec<ReceivedReport> {
     let mut requests = JoinSet::new();
     for member in admin.cluster.members().others() {
-        let (cluster, id) = (Arc::clone(&admin.cluster), member.node.id);
+        let begin = Instant::now();
+        let answer = admin.cluster.call(REPORT, member.node.id, &Bytes::from_static(details));
         requests.spawn(async move {
-            let begin = Instant::now();
-            let details = Bytes::from_static(details);
-            let answer = cluster.request(id, topic::REPORT, details, ANSWER_TIME_MAX).await;
-            let report: NodeReport = serde_json::from_slice(&answer.ok()?).ok()?;
+            let report = answer.await.ok()?;
             let round_trip = begin.elapsed();
             let half_way = since_1970(SystemTime::now()).saturating_sub(round_trip / 2).as_millis();
             let off = i128::from(report.clock) - i128::try_from(half_way).unwrap_or(0);

@@ -4,8 +4,7 @@
 
 use tokio::sync::{Mutex, mpsc, oneshot};
 
-use crate::control_protocol::ControlResponse;
-use crate::responses::failed;
+use crate::control_protocol::{ControlResponse, failed};
 
 /// Maximum number of queued requests; further commands wait.
 const RELOADS_MAX: usize = 8;

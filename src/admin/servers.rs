@@ -1,32 +1,36 @@
-//! Operators' commands for federation with other XMPP servers. They list and close server-to-server
-//! streams, and block and unblock servers.
+//! Actions for federation with other XMPP servers. They list and close server-to-server streams,
+//! and block and unblock servers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use jabiru_cluster::node_request::NodeRequest;
+use clap::Args;
+use jabiru_cluster::services::{Codec, Service};
+use jabiru_features::abuse::AbuseFilter;
+use jabiru_features::abuse::actions::{self as blocks, REASON_BYTES_MAX, duration_text};
 use jabiru_features::abuse::block_table::BlockRow;
 use jabiru_features::abuse::blocks::BlockTarget;
+use jabiru_features::operator::catalog::Catalog;
+use jabiru_features::operator::command::Printed;
+use jabiru_features::operator::scope::Scope;
+use jabiru_features::operator::text::{counted, format_duration, format_timestamp, or_dash, table};
+use jabiru_features::operator::{ActionError, ActionResult, NoInput, done};
 use jabiru_s2s::manager::incoming_streams::IncomingStreamEntry;
 use jabiru_s2s::manager::link::{S2sLink, StreamInitiator};
 use jabiru_s2s::manager::links::FailedS2sLink;
 use jabiru_store::change::ChangeError;
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::error_chain::error_chain;
+use jabiru_util::terminal::single_line;
 use jabiru_util::units::Span;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_xmpp::domain_pair::DomainPair;
 use jabiru_xmpp::jid::Domain;
-use tokio::task::JoinSet;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
-use crate::abuse::duration_text;
-use crate::actions::{ActionError, blocks};
-use crate::api_tokens::format_timestamp;
-use crate::control_protocol::{ControlResponse, S2sStreamInfo, ServerBlockInfo, ServersRequest};
-use crate::responses::{done, failed, name_older_nodes};
-use crate::{ANSWER_TIME_MAX, Admin, topic};
+use crate::Admin;
 
 /// Maximum number of streams that a node reports, because answers between nodes have a size limit.
 /// Further streams are left out.
@@ -35,93 +39,304 @@ const STREAMS_MAX: usize = 2_000;
 /// Interval at which a node checks for newly blocked servers. This is an unmeasured default.
 const BLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum length, in bytes, of the reason for blocking a server; the same as for banning an
-/// account.
-const REASON_BYTES_MAX: usize = 1_023;
+/// Lists a node's streams from and to other servers.
+const STREAMS: Service<(), Vec<S2sStreamInfo>> =
+    Service::new(25, "streams of other servers", Codec::POSTCARD, Codec::JSON);
 
-/// Why a server cannot be blocked or unblocked.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ServersError {
-    /// The text is not a domain.
-    #[error("{0:?} is not a domain")]
-    Domain(String),
-    /// The domain belongs to this cluster. Only other servers can be blocked.
-    #[error("{0} is served by this cluster itself")]
-    Ours(Domain),
-    /// The reason that the operator gives for the block is too long.
-    #[error("the reason may have at most {REASON_BYTES_MAX} bytes")]
-    Reason,
-    /// There is no block to remove: no command has blocked this server. The configuration may block
-    /// it nevertheless.
-    #[error("{0} was not blocked by a command; the configuration may block it")]
-    NotBlocked(Domain),
-    /// The cluster could not store the removal of the block.
-    #[error(transparent)]
-    Change(#[from] ChangeError),
-    /// The block could not be set.
-    #[error(transparent)]
-    Action(#[from] ActionError),
+/// Closes a node's streams from and to the server with a domain, and counts them.
+const CLOSE: Service<String, usize> =
+    Service::new(26, "closing of streams", Codec::TEXT, Codec::JSON);
+
+pub(super) fn serve(admin: &Arc<Admin>) {
+    admin.cluster.serve_now(STREAMS, admin, |admin, ()| local_streams(admin));
+    admin.cluster.serve_now(CLOSE, admin, |admin, domain| close_local(admin, &domain));
 }
 
-/// Runs an operator's command about other servers, and returns the response for the operator.
-pub async fn run(admin: &Admin, request: ServersRequest) -> ControlResponse {
-    match request {
-        ServersRequest::List => list(admin).await,
-        ServersRequest::Close { domain } => match Domain::parse(&domain) {
-            Ok(domain) => close(admin, &domain).await,
-            Err(_) => failed(format!("{domain:?} is not a domain")),
-        },
-        ServersRequest::Block { domain, reason, life } => {
-            let time = duration_text(life);
-            let response = match block(admin, &domain, reason, life).await {
-                Ok(0) => done(format!("{domain} is blocked{time}")),
-                Ok(count) => done(format!("{domain} is blocked{time}; closed streams: {count}")),
-                Err(error) => failed(error),
-            };
-            name_older_nodes(&admin.cluster, response)
+pub(super) fn declare(catalog: &mut Catalog) {
+    catalog.subject("servers");
+    catalog
+        .action(list)
+        .on_socket("servers list")
+        .command("s2s", "Show the connections with other servers, on all nodes, or close some.");
+    catalog.action(close).on_socket("servers close").command(
+        "s2s close",
+        "Close the connections from and to a domain, on all nodes, and forget earlier failures to \
+         reach it. The next stanza opens a new connection.",
+    );
+    catalog.action(block).on_socket("servers block").command(
+        "s2s block",
+        "Block a domain on all nodes: close its connections and refuse new ones. The block \
+         survives restarts; `unblock` lifts it.",
+    );
+    catalog
+        .action(put_block)
+        .http("block_server", "PUT /servers/blocked/{domain}", Scope::ServersWrite)
+        .summary("Blocks a server on all nodes, and closes all streams from and to it.")
+        .status(204, "blocked");
+    catalog
+        .action(unblock)
+        .on_socket("servers unblock")
+        .command("s2s unblock", "Lift a block that was set with the `block` command.")
+        .http("unblock_server", "DELETE /servers/blocked/{domain}", Scope::ServersWrite)
+        .summary("Unblocks a server.")
+        .status(204, "unblocked")
+        .status(404, "it was not blocked");
+    catalog
+        .action(list_blocked)
+        .on_socket("servers blocked")
+        .command("s2s blocked", "List the domains that were blocked with the `block` command.")
+        .http("list_blocked_servers", "GET /servers/blocked", Scope::ServersRead)
+        .summary(
+            "Lists the servers that were blocked by a command or through this API. Servers blocked \
+             in the configuration are not listed.",
+        )
+        .status(200, "the blocked servers");
+}
+
+/// A stream from or to another server, or a failed attempt to open one. Optional fields are `None`
+/// if they do not apply, or are not known while the stream is opening.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct S2sStreamInfo {
+    /// Remote domains; only an incoming stream can have more than one.
+    pub theirs: Vec<String>,
+    /// Local domain; `None` for an incoming stream, which may be for all local domains.
+    pub ours: Option<String>,
+    /// Name of the node that has the stream.
+    pub node: String,
+    /// The direction of the stream: `to` (outgoing) or `from` (incoming). A bidirectional stream is
+    /// `to+from` if this server opened it, and `from+to` if the other server opened it.
+    pub direction: String,
+    /// `opening`, `open` or `failed`.
+    pub state: String,
+    /// How the server that opened the stream authenticated: `certificate` or `dialback`.
+    pub proof: Option<String>,
+    /// Whether the other server's certificate is valid for the remote domain. `None` if the stream
+    /// is not open, or if `direction` is `from`. In the second case, `proof` says how the other
+    /// server was authenticated.
+    pub is_certain: Option<bool>,
+    /// TLS version and cipher suite.
+    pub tls: Option<String>,
+    /// Remote address.
+    pub address: Option<String>,
+    /// Seconds for which the stream has been in its present state; 0 if it could not be opened.
+    pub since: u64,
+    /// Total number of stanzas on the stream so far, in both directions. An outgoing stanza counts
+    /// as soon as it is queued.
+    pub stanzas: u64,
+    /// Bytes that wait to be sent.
+    pub queue: usize,
+    /// Whether this server is throttling the stream, because the other server exceeds its rate
+    /// limit.
+    #[serde(default)]
+    pub is_held: bool,
+    /// Why the stream could not be opened.
+    pub error: Option<String>,
+    /// Seconds until this server tries again to open the stream.
+    pub next_try: Option<u64>,
+}
+
+/// The streams of all nodes.
+#[derive(Serialize, Deserialize)]
+struct StreamList {
+    servers: Vec<S2sStreamInfo>,
+}
+
+impl Printed for StreamList {
+    const TAG: &str = "servers";
+
+    fn text(&self) -> String {
+        let head = [
+            "",
+            "DOMAIN",
+            "NODE",
+            "STATE",
+            "PROVED BY",
+            "TLS",
+            "ADDRESS",
+            "SINCE",
+            "STANZAS",
+            "QUEUE",
+        ];
+        let mut text = table(head, self.servers.iter().map(stream_row));
+        for stream in &self.servers {
+            if let Some(error) = &stream.error {
+                let error = single_line(error);
+                text += &format!("\n{} on {}: {error}", stream.theirs.join(" "), stream.node);
+            }
         }
-        ServersRequest::Unblock { domain } => match unblock(admin, &domain).await {
-            Ok(()) => done(format!("{domain} is unblocked")),
-            Err(error) => failed(error),
-        },
-        ServersRequest::Blocked => ControlResponse::Blocked { servers: list_blocked(admin) },
+        format!("{text}\n{}", counted(self.servers.len() as u64, "stream"))
+    }
+
+    fn json(&self) -> impl Serialize {
+        &self.servers
     }
 }
 
-/// Returns the servers that are blocked by a command or through the API. Expired blocks are left
-/// out.
-pub fn list_blocked(admin: &Admin) -> Vec<ServerBlockInfo> {
-    let all = admin.s2s_links.trust().blocked_servers.as_ref().map(|blocked| blocked.all());
-    let all = all.iter().flat_map(|all| all.iter());
+fn stream_row(stream: &S2sStreamInfo) -> [String; 10] {
+    let state = match (&stream.error, stream.next_try) {
+        (Some(_), Some(0) | None) => "failed".to_owned(),
+        (Some(_), Some(next)) => {
+            format!("failed, next try in {}", format_duration(Duration::from_secs(next)))
+        }
+        (None, _) if stream.is_held => format!("{}, held back", stream.state),
+        (None, _) => stream.state.clone(),
+    };
+    let proof = match (&stream.proof, stream.is_certain) {
+        (Some(proof), Some(false)) => format!("{proof}, theirs not valid"),
+        (Some(proof), _) => proof.clone(),
+        (None, _) => "-".into(),
+    };
+    [
+        stream.direction.clone(),
+        stream.theirs.join(" "),
+        stream.node.clone(),
+        state,
+        proof,
+        or_dash(stream.tls.as_ref()),
+        or_dash(stream.address.as_ref()),
+        format_duration(Duration::from_secs(stream.since)),
+        stream.stanzas.to_string(),
+        stream.queue.to_string(),
+    ]
+}
+
+async fn list(admin: &Admin, _: NoInput) -> ActionResult<StreamList> {
+    let answers = admin.cluster.call_all(STREAMS, &()).await.into_iter();
+    let mut servers: Vec<_> =
+        answers.flat_map(|(_, streams)| streams.unwrap_or_default()).collect();
+    servers.sort_by(|a, b| {
+        (&a.theirs, &a.direction, &a.node).cmp(&(&b.theirs, &b.direction, &b.node))
+    });
+    Ok(StreamList { servers })
+}
+
+#[derive(Args, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct OfServer {
+    /// The domain of the other server.
+    domain: String,
+}
+
+async fn close(admin: &Admin, OfServer { domain }: OfServer) -> ActionResult {
+    let domain = parse_domain(&domain)?;
+    match close_everywhere(admin, &domain).await {
+        0 => Err(ActionError::Missing(format!("{domain}: there is no stream from or to it"))),
+        1 => done(format!("{domain}: 1 stream ends")),
+        count => done(format!("{domain}: {count} streams end")),
+    }
+}
+
+#[derive(Args, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct NewServerBlock {
+    /// The domain of the other server.
+    domain: String,
+    /// The reason, for the list of blocked domains.
+    #[arg(long, value_name = "TEXT", default_value = "")]
+    reason: String,
+    /// How long the block lasts, for example 2h or 7d. By default, it lasts until `unblock` is
+    /// run.
+    #[arg(long = "for", value_name = "TIME")]
+    life: Option<Span>,
+}
+
+async fn block(
+    admin: &Admin,
+    NewServerBlock { domain, reason, life }: NewServerBlock,
+) -> ActionResult {
+    if reason.len() > REASON_BYTES_MAX {
+        let message = format!("the reason may have at most {REASON_BYTES_MAX} bytes");
+        return Err(ActionError::argument("reason", message));
+    }
+    let server = check_remote(admin, parse_domain(&domain)?)?;
+    let target = BlockTarget::Server(server.clone());
+    blocks::block(&admin.modules, &target, reason, life.map(Span::get)).await?;
+    let time = duration_text(life);
+    match close_everywhere(admin, &server).await {
+        0 => done(format!("{domain} is blocked{time}")),
+        count => done(format!("{domain} is blocked{time}; closed streams: {count}")),
+    }
+}
+
+/// Why a block is set, and how long it lasts.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct BlockTerms {
+    /// The domain of the other server.
+    domain: String,
+    /// Reason; may be empty.
+    #[serde(default)]
+    reason: String,
+    /// How long the block lasts: a whole number followed by `s`, `m`, `h` or `d`. If this field is
+    /// omitted, the block lasts until it is removed.
+    #[serde(default, rename = "for")]
+    #[schema(value_type = Option<String>, example = "2h")]
+    duration: Option<Span>,
+}
+
+async fn put_block(admin: &Admin, terms: BlockTerms) -> ActionResult {
+    let BlockTerms { domain, reason, duration: life } = terms;
+    block(admin, NewServerBlock { domain, reason, life }).await
+}
+
+async fn unblock(admin: &Admin, OfServer { domain }: OfServer) -> ActionResult {
+    // an invalid domain gets the same status as a domain that is not blocked
+    let server = parse_domain(&domain).map_err(|error| ActionError::Missing(error.to_string()))?;
+    let server = check_remote(admin, server)?;
+    match AbuseFilter::of(&admin.modules).blocks.servers.unblock(server.as_str()).await {
+        Ok(_) => done(format!("{domain} is unblocked")),
+        Err(ChangeError::Missing) => Err(ActionError::Missing(format!(
+            "{server} was not blocked by a command; the configuration may block it"
+        ))),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// A server that was blocked by a command or through the API.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+struct ServerBlockInfo {
+    /// Domain of the server.
+    domain: String,
+    /// When the server was blocked (XEP-0082).
+    since: String,
+    /// When the block ends. It is null if the block is permanent.
+    #[serde(default)]
+    until: Option<String>,
+    /// Reason; may be empty.
+    reason: String,
+}
+
+/// The blocked servers.
+#[derive(Serialize, Deserialize, ToSchema)]
+struct BlockedServerList {
+    servers: Vec<ServerBlockInfo>,
+}
+
+impl Printed for BlockedServerList {
+    const TAG: &str = "blocked";
+
+    fn text(&self) -> String {
+        let row = |server: ServerBlockInfo| {
+            [server.domain, server.since, or_dash(server.until), server.reason]
+        };
+        table(["DOMAIN", "SINCE", "UNTIL", "REASON"], self.servers.iter().cloned().map(row))
+    }
+
+    fn json(&self) -> impl Serialize {
+        &self.servers
+    }
+}
+
+async fn list_blocked(filter: &AbuseFilter, _: NoInput) -> ActionResult<BlockedServerList> {
     let info = |(domain, block): (&String, &BlockRow)| ServerBlockInfo {
         domain: domain.clone(),
         since: format_timestamp(block.since),
         until: block.until.map(format_timestamp),
         reason: block.reason.clone(),
     };
-    all.filter(|(_, block)| block.is_in_force(now_seconds())).map(info).collect()
-}
-
-/// Blocks a server on all nodes, and closes all streams from and to it. Returns the number of
-/// closed streams. The block lasts for `duration`. If that is `None`, it lasts until the server is
-/// unblocked.
-///
-/// # Errors
-///
-/// [`ServersError`].
-pub async fn block(
-    admin: &Admin,
-    domain: &str,
-    reason: String,
-    duration: Option<Span>,
-) -> Result<usize, ServersError> {
-    if reason.len() > REASON_BYTES_MAX {
-        return Err(ServersError::Reason);
-    }
-    let domain = parse_remote_domain(admin, domain)?;
-    let target = BlockTarget::Server(domain.clone());
-    blocks::block(&admin.modules, &target, reason, duration.map(Span::get)).await?;
-    Ok(close_everywhere(admin, &domain).await)
+    let all = filter.blocks.servers.all();
+    let in_force = all.iter().filter(|(_, block)| block.is_in_force(now_seconds()));
+    Ok(BlockedServerList { servers: in_force.map(info).collect() })
 }
 
 /// Closes this node's streams from and to newly blocked servers. This enforces blocks that an
@@ -131,96 +346,35 @@ pub async fn watch_blocked(admin: Arc<Admin>) {
     let mut known = Arc::default();
     loop {
         aligned_sleep(BLOCK_CHECK_INTERVAL).await;
-        let blocked = admin.s2s_links.trust().blocked_servers.as_ref().map(|blocked| blocked.all());
-        let Some(blocked) = blocked.filter(|blocked| *blocked != known) else { continue };
-        close_refused(&admin);
-        known = blocked;
+        let blocked = AbuseFilter::of(&admin.modules).blocks.servers.all();
+        if blocked != known {
+            close_refused(&admin);
+            known = blocked;
+        }
     }
 }
 
-/// Unblocks a server.
-///
-/// # Errors
-///
-/// [`ServersError`].
-pub async fn unblock(admin: &Admin, domain: &str) -> Result<(), ServersError> {
-    let domain = parse_remote_domain(admin, domain)?;
-    let Some(blocked) = &admin.s2s_links.trust().blocked_servers else { return Ok(()) };
-    match blocked.unblock(domain.as_str()).await {
-        Err(ChangeError::Missing) => Err(ServersError::NotBlocked(domain)),
-        unblocked => Ok(unblocked.map(drop)?),
-    }
+fn parse_domain(text: &str) -> ActionResult<Domain> {
+    Domain::parse(text)
+        .map_err(|_| ActionError::argument("domain", format!("{text:?} is not a domain")))
 }
 
-/// Parses the domain of another server. The domains of this cluster are refused.
-fn parse_remote_domain(admin: &Admin, text: &str) -> Result<Domain, ServersError> {
-    let domain = Domain::parse(text).map_err(|_| ServersError::Domain(text.to_owned()))?;
+/// Refuses the domains of this cluster: only other servers can be blocked.
+fn check_remote(admin: &Admin, domain: Domain) -> ActionResult<Domain> {
     match admin.s2s_links.trust().serves(domain.as_str()) {
-        true => Err(ServersError::Ours(domain)),
+        true => Err(ActionError::argument(
+            "domain",
+            format!("{domain} is served by this cluster itself"),
+        )),
         false => Ok(domain),
-    }
-}
-
-async fn list(admin: &Admin) -> ControlResponse {
-    let answers = ask_other_nodes(admin, topic::SERVERS, Bytes::new()).await;
-    let mut servers = local_streams(admin);
-    for answer in answers {
-        servers.extend(serde_json::from_slice::<Vec<S2sStreamInfo>>(&answer).unwrap_or_default());
-    }
-    servers.sort_by(|a, b| {
-        (&a.theirs, &a.direction, &a.node).cmp(&(&b.theirs, &b.direction, &b.node))
-    });
-    ControlResponse::Servers { servers }
-}
-
-async fn close(admin: &Admin, domain: &Domain) -> ControlResponse {
-    match close_everywhere(admin, domain).await {
-        0 => failed(format!("{domain}: there is no stream from or to it")),
-        1 => done(format!("{domain}: 1 stream ends")),
-        count => done(format!("{domain}: {count} streams end")),
     }
 }
 
 /// On all nodes, closes the streams from and to the server `domain`. Returns the number of closed
 /// streams.
 async fn close_everywhere(admin: &Admin, domain: &Domain) -> usize {
-    let body = Bytes::from(domain.as_str().to_owned());
-    let mut count = close_local(admin, domain.as_str());
-    for answer in ask_other_nodes(admin, topic::CLOSE_SERVER, body).await {
-        count += serde_json::from_slice::<usize>(&answer).unwrap_or_default();
-    }
-    count
-}
-
-/// Sends a request to all other nodes, and returns the answers that arrive within
-/// `ANSWER_TIME_MAX`.
-async fn ask_other_nodes(admin: &Admin, topic: u8, body: Bytes) -> Vec<Bytes> {
-    let mut requests = JoinSet::new();
-    for member in admin.cluster.members().others() {
-        let (cluster, node) = (Arc::clone(&admin.cluster), member.node.id);
-        let body = body.clone();
-        requests
-            .spawn(async move { cluster.request(node, topic, body, ANSWER_TIME_MAX).await.ok() });
-    }
-    let mut answers = Vec::new();
-    while let Some(answer) = requests.join_next().await {
-        answers.extend(answer.ok().flatten());
-    }
-    answers
-}
-
-/// Encodes the list of this node's server-to-server streams as JSON, in answer to another node's
-/// request.
-pub(super) fn encode_streams(admin: &Admin) -> Bytes {
-    serde_json::to_vec(&local_streams(admin)).unwrap_or_default().into()
-}
-
-/// Handles another node's request to close all streams from and to one remote server. The request
-/// body is that server's domain. The answer is the number of streams that this node closed.
-pub(super) fn answer_close_request(admin: &Admin, request: NodeRequest) {
-    let domain = String::from_utf8_lossy(&request.body).into_owned();
-    let count = close_local(admin, &domain);
-    request.answer(count.to_string().into());
+    let answers = admin.cluster.call_all(CLOSE, &domain.to_string()).await;
+    answers.into_iter().filter_map(|(_, count)| count.ok()).sum()
 }
 
 fn close_local(admin: &Admin, domain: &str) -> usize {

@@ -1,23 +1,199 @@
-//! Lists the client sessions of all nodes.
+//! Actions on the client sessions of all nodes.
 
 use std::collections::BTreeMap;
 
+use clap::Args;
 use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::node::NodeId;
-use jabiru_session_manager::all_nodes;
+use jabiru_features::operator::catalog::Catalog;
+use jabiru_features::operator::command::Printed;
+use jabiru_features::operator::scope::Scope;
+use jabiru_features::operator::text::{counted, format_age, or_dash, table};
+use jabiru_features::operator::{ActionError, ActionResult, done, parse_account, parse_limit};
+use jabiru_router::extension::Modules;
+use jabiru_session_manager::all_nodes::{self, AllNodesResult};
 use jabiru_session_manager::session::{DISCONNECTED, SessionNumber, SessionRef};
 use jabiru_session_manager::sessions::bound_at;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::Admin;
-use crate::actions::ActionError;
-use crate::actions::accounts::parse_account;
-use crate::actions::sessions::{bare_jid, is_in_domain};
-use crate::control_protocol::SessionInfo;
+use crate::actions::sessions::{self, bare_jid, is_in_domain};
+
+/// How many sessions `jabiru sessions` shows without `--limit`.
+const SESSIONS_SHOWN: usize = 1_000;
 
 /// Sort key of a listed session: its full JID, its node, and its session number on that node. The
 /// full JID alone is not unique, because two nodes may briefly have sessions with the same JID.
 type SessionSortKey = (Box<str>, NodeId, SessionNumber);
+
+pub(super) fn declare(catalog: &mut Catalog) {
+    catalog.subject("sessions");
+    catalog.action(show).command("sessions", "Show the sessions of clients, on all nodes.");
+    catalog
+        .action(list_page)
+        .http("list_sessions", "GET /sessions", Scope::SessionsRead)
+        .summary("Lists sessions.")
+        .status(200, "a page of sessions");
+    catalog.action(kick).command("kick", "End the sessions of an account, or of one full JID.");
+    catalog
+        .action(end)
+        .http("end_sessions", "DELETE /accounts/{account}/sessions", Scope::SessionsWrite)
+        .summary("Closes sessions of an account, on all nodes.")
+        .status(200, "closed")
+        .missing("there is no such session");
+}
+
+/// A client session.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SessionInfo {
+    /// The full JID of the session.
+    pub jid: String,
+    /// The name of the node to which the client is connected.
+    pub node: String,
+    /// The priority of the session; null until the client has sent available presence.
+    pub priority: Option<i8>,
+    /// When the resource was bound, in milliseconds since 1970.
+    pub bound: u64,
+    /// Remote address of the client; null if the node of the session did not report it.
+    #[serde(default)]
+    pub address: Option<String>,
+    /// Whether the client has lost its connection but can still resume the session.
+    #[serde(default)]
+    pub is_away: bool,
+}
+
+#[derive(Args, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct SessionSelection {
+    /// Show only the sessions of this account.
+    account: Option<String>,
+    /// Show at most this many sessions.
+    #[arg(long, default_value_t = SESSIONS_SHOWN, display_order = 3)]
+    limit: usize,
+}
+
+/// The first sessions by full JID, and the number of all that were selected.
+#[derive(Serialize, Deserialize)]
+struct FirstSessions {
+    sessions: Vec<SessionInfo>,
+    count: usize,
+}
+
+impl Printed for FirstSessions {
+    const TAG: &str = "sessions";
+
+    fn text(&self) -> String {
+        let row = |session: SessionInfo| {
+            let address = if session.is_away { "away".into() } else { or_dash(session.address) };
+            [
+                session.jid,
+                session.node,
+                address,
+                or_dash(session.priority),
+                format_age(session.bound),
+            ]
+        };
+        let head = ["JID", "NODE", "ADDRESS", "PRIORITY", "SINCE"];
+        let (text, count) = (table(head, self.sessions.iter().cloned().map(row)), self.count);
+        match self.sessions.len() {
+            shown if shown < count => format!("{text}\n{shown} of {count} sessions"),
+            _ => format!("{text}\n{}", counted(count as u64, "session")),
+        }
+    }
+
+    fn json(&self) -> impl Serialize {
+        &self.sessions
+    }
+}
+
+async fn show(admin: &Admin, selection: SessionSelection) -> ActionResult<FirstSessions> {
+    let filter = SessionListFilter { account: selection.account, ..SessionListFilter::default() };
+    let (sessions, _, count) = list(admin, &filter, selection.limit).await?;
+    Ok(FirstSessions { sessions, count })
+}
+
+/// Query parameters that select the sessions to list.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct SessionListQuery {
+    /// Only sessions of this account.
+    account: Option<String>,
+    /// Only sessions of this domain.
+    domain: Option<String>,
+    /// The full JID at which the page starts. Use the value of `next` from the previous page.
+    from: Option<String>,
+    /// Maximum number of sessions on the page.
+    #[schema(minimum = 1, maximum = 1000, default = 100)]
+    limit: Option<usize>,
+}
+
+/// A page of sessions, sorted by full JID.
+#[derive(Serialize, ToSchema)]
+struct SessionList {
+    sessions: Vec<SessionInfo>,
+    /// First full JID of the next page; null on the last page.
+    next: Option<String>,
+}
+
+async fn list_page(admin: &Admin, query: SessionListQuery) -> ActionResult<SessionList> {
+    let (from, limit) = (query.from.unwrap_or_default(), parse_limit(query.limit)?);
+    let filter = SessionListFilter { account: query.account, domain: query.domain, from };
+    let (sessions, next, _) = list(admin, &filter, limit).await?;
+    Ok(SessionList { sessions, next })
+}
+
+#[derive(Args, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct OfAddress {
+    /// A bare JID for all sessions of an account, a full JID for one session.
+    address: String,
+}
+
+async fn kick(modules: &Modules, OfAddress { address }: OfAddress) -> ActionResult {
+    let AllNodesResult { sessions, silent_nodes } = sessions::kick(modules, &address).await?;
+    match (silent_nodes, sessions) {
+        (1.., _) => Err(ActionError::Unable(format!(
+            "{sessions} sessions of {address} ended, but not every node answered"
+        ))),
+        (0, 0) => Err(ActionError::Missing(format!("{address} has no session"))),
+        (0, _) => done(format!("{} of {address} ended", counted(sessions, "session"))),
+    }
+}
+
+/// Query parameters that select the sessions to close.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct CloseSessionsQuery {
+    /// `user@domain`
+    account: String,
+    /// Close only the session with this resource. If this parameter is omitted, all sessions of the
+    /// account are closed.
+    resource: Option<String>,
+}
+
+/// Number of sessions that were closed.
+#[derive(Serialize, ToSchema)]
+struct ClosedSessions {
+    ended: u64,
+}
+
+async fn end(modules: &Modules, query: CloseSessionsQuery) -> ActionResult<ClosedSessions> {
+    let account = parse_account(&query.account)?;
+    let address =
+        query.resource.map_or(account.to_string(), |resource| format!("{account}/{resource}"));
+    // an invalid resource gets the same answer as a resource without a session
+    let result = sessions::kick(modules, &address).await;
+    let result = result.map_err(|error| ActionError::Missing(error.to_string()))?;
+    match (result.silent_nodes, result.sessions) {
+        (1.., _) => Err(ActionError::Unable(
+            "not all nodes answered: some sessions may still be open".into(),
+        )),
+        (0, 0) => Err(ActionError::Missing(format!("{address} has no session"))),
+        (0, ended) => Ok(ClosedSessions { ended }),
+    }
+}
 
 /// Which sessions [`list`] returns.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -1,6 +1,5 @@
 //! The control socket: a Unix socket on which the node receives the operator's commands.
 
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -9,35 +8,27 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use jabiru_session_manager::all_nodes::AllNodesResult;
+use jabiru_features::operator::ActionError;
 use jabiru_store::backup::BackupSummary;
 use jabiru_store::restore::RestoreOptions;
 use jabiru_util::supervision::spawn;
-use jabiru_util::units::Span;
 use jabiru_util::{debug, warn};
 use rustix::cmsg_space;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
+use serde_json::{Map, Value};
 use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, Interest};
 use tokio::net::unix::OwnedWriteHalf;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::timeout;
 
-use crate::actions::account_lookup::look_up;
-use crate::actions::{self, ActionError};
-use crate::api_tokens::Scope;
 use crate::control_protocol::{
-    ControlRequest, ControlResponse, LINE_BYTES_MAX, LINE_TOO_LONG, NO_SUCH_COMMAND,
+    ControlRequest, ControlResponse, LINE_BYTES_MAX, LINE_TOO_LONG, NO_SUCH_COMMAND, done, failed,
 };
 use crate::http::check_ready;
 use crate::report::ClusterStatus;
-use crate::responses::{done, failed};
 use crate::restore::{restore, row_count_text};
-use crate::sessions::SessionListFilter;
-use crate::{
-    Admin, abuse, account_data, accounts, api_tokens, components, ctl, export, groups, import,
-    import_files, invitations, lifecycle, logins, membership, messages, purge, servers, sessions,
-};
+use crate::{Admin, ctl, export, import, import_files, lifecycle, membership};
 
 /// Time limit for receiving a command, and for writing its response.
 const COMMAND_TIME_MAX: Duration = Duration::from_secs(10);
@@ -101,11 +92,10 @@ pub async fn serve(admin: Arc<Admin>, listener: UnixListener) {
 
 async fn handle_connection(admin: &Arc<Admin>, stream: UnixStream) -> io::Result<()> {
     let (request, file, mut writing) = receive(stream).await?;
-    let response = match request {
-        Ok(request) => run(admin, request, file).await,
-        Err(response) => response,
-    };
-    respond(&mut writing, &response).await
+    match request {
+        Ok(request) => write_line(&mut writing, run(admin, request, file).await).await,
+        Err(response) => respond(&mut writing, &response).await,
+    }
 }
 
 /// What [`receive`] returns:
@@ -132,10 +122,20 @@ pub async fn receive(stream: UnixStream) -> io::Result<ReceivedCommand> {
     }
     let request = match line.len() {
         LINE_BYTES_MAX.. if !line.ends_with(b"\n") => Err(failed(LINE_TOO_LONG)),
-        _ => serde_json::from_slice(&line)
-            .map_err(|error| failed(format!("{NO_SUCH_COMMAND}: {error}"))),
+        _ => parse_request(&line).map_err(|error| failed(format!("{NO_SUCH_COMMAND}: {error}"))),
     };
     Ok((request, file, writing))
+}
+
+fn parse_request(line: &[u8]) -> serde_json::Result<ControlRequest> {
+    let mut fields: Map<String, Value> = serde_json::from_slice(line)?;
+    let words = ["do", "what"].map(|key| fields.get(key).and_then(Value::as_str));
+    let name = words.into_iter().flatten().collect::<Vec<_>>().join(" ");
+    if !crate::catalog().on_socket.contains_key(name.as_str()) {
+        return serde_json::from_value(fields.into());
+    }
+    fields.retain(|key, _| key != "do" && key != "what");
+    Ok(ControlRequest::Action { name, input: fields.into() })
 }
 
 /// Reads the first bytes of a command, and the open file that may come with them. This process may
@@ -173,71 +173,21 @@ async fn receive_first_bytes(stream: &UnixStream) -> io::Result<(Vec<u8>, Option
 ///
 /// The error of the operating system, or a timeout.
 pub async fn respond(writing: &mut OwnedWriteHalf, response: &ControlResponse) -> io::Result<()> {
-    let mut text = serde_json::to_vec(response)?;
+    write_line(writing, serde_json::to_vec(response)?).await
+}
+
+async fn write_line(writing: &mut OwnedWriteHalf, mut text: Vec<u8>) -> io::Result<()> {
     text.push(b'\n');
     timeout(COMMAND_TIME_MAX, writing.write_all(&text)).await??;
     writing.shutdown().await
 }
 
-async fn run(admin: &Arc<Admin>, request: ControlRequest, file: Option<File>) -> ControlResponse {
-    if let Err(error) = look_up_accounts(admin, &request).await {
-        return failed(error);
-    }
-    match request {
+/// Carries out a command, and returns the response as JSON.
+async fn run(admin: &Arc<Admin>, request: ControlRequest, file: Option<File>) -> Vec<u8> {
+    let response = match request {
         ControlRequest::Status => {
             ControlResponse::Status(Box::new(ClusterStatus::collect(admin).await))
         }
-        ControlRequest::Sessions { account, limit } => list_sessions(admin, account, limit).await,
-        ControlRequest::UserAdd { account, password } => {
-            accounts::add(admin, &account, &password).await
-        }
-        ControlRequest::UserPassword { account, password } => {
-            accounts::set_password(admin, &account, &password).await
-        }
-        ControlRequest::UserRemove { account } => accounts::remove(admin, &account).await,
-        ControlRequest::UserStatus { account } => match logins::report(admin, &account).await {
-            Ok(report) => ControlResponse::UserStatus(Box::new(report)),
-            Err(error) => failed(error),
-        },
-        ControlRequest::UserList { from, domain, inactive, without_scram_sha_512 } => {
-            accounts::list(admin, from, domain, inactive, without_scram_sha_512).await
-        }
-        ControlRequest::UserCount { domain, inactive, without_scram_sha_512 } => {
-            accounts::count(admin, domain, inactive, without_scram_sha_512).await
-        }
-        ControlRequest::UserShow { account } => accounts::show(admin, &account),
-        ControlRequest::UserCheck { account, password } => {
-            accounts::check_password(admin, &account, &password).await
-        }
-        ControlRequest::UserResetIdentity { account } => {
-            accounts::reset_identity(admin, &account).await
-        }
-        ControlRequest::Ban { account, reason } => accounts::ban(admin, &account, reason).await,
-        ControlRequest::Unban { account } => accounts::unban(admin, &account).await,
-        ControlRequest::Bans { from } => accounts::list_banned(admin, &from),
-        ControlRequest::Roster { account } => account_data::list_roster(admin, &account),
-        ControlRequest::RosterAdd { account, contact, place } => {
-            account_data::add_contact(admin, &account, &contact, place).await
-        }
-        ControlRequest::RosterRemove { account, contact } => {
-            account_data::remove_contact(admin, &account, &contact).await
-        }
-        ControlRequest::Offline { account } => account_data::list_offline(admin, &account),
-        ControlRequest::OfflineClear { account } => {
-            account_data::clear_offline(admin, &account).await
-        }
-        ControlRequest::Vcard { account } => account_data::show_vcard(admin, &account),
-        ControlRequest::VcardSet { account, vcard } => {
-            account_data::set_vcard(admin, &account, &vcard).await
-        }
-        ControlRequest::Send { from, to, kind, text } => {
-            messages::send(admin, (&from, &to), kind, "", &text).await
-        }
-        ControlRequest::SendStanza { stanza } => messages::send_stanza(admin, stanza).await,
-        ControlRequest::Announce { domain, subject, text } => {
-            messages::announce(admin, domain, subject, text).await
-        }
-        ControlRequest::Kick { address } => kick(admin, &address).await,
         ControlRequest::Backup { file: path } => {
             let archived = Arc::clone(admin.router.archive()).backup_rows();
             match admin.durable.back_up(path, file, archived).await {
@@ -265,24 +215,14 @@ async fn run(admin: &Arc<Admin>, request: ControlRequest, file: Option<File>) ->
         ControlRequest::Leave { node } => membership::leave(admin, node.as_deref()).await,
         ControlRequest::Nodes => membership::nodes(admin).await,
         ControlRequest::Events { limit } => membership::events(admin, limit).await,
-        ControlRequest::Servers(request) => servers::run(admin, request).await,
-        ControlRequest::Invitations(request) => invitations::run(admin, request).await,
-        ControlRequest::Group(request) => groups::run(admin, request).await,
-        ControlRequest::Purge(request) => purge::run(admin, request).await,
-        ControlRequest::Abuse(request) => abuse::run(admin, request).await,
         ControlRequest::Drain { deadline } => lifecycle::drain(admin, deadline).await,
         ControlRequest::Undrain => lifecycle::undrain(admin),
-        ControlRequest::Components => components::list(admin).await,
-        ControlRequest::ComponentDrain { domain, instance, drains } => {
-            components::drain(admin, &domain, &instance, drains).await
-        }
         ControlRequest::Ready => {
             check_ready(admin).map_or_else(failed, |()| done("ready".to_owned()))
         }
         ControlRequest::Stop => lifecycle::stop(admin).await,
         ControlRequest::Reload => admin.reload_queue.request().await,
         ControlRequest::Export { account, from } => export::export(admin, &account, from).await,
-        ControlRequest::RoomList { from } => export::list_rooms(admin, &from),
         ControlRequest::Import { parts, is_dry } => {
             match import::import(admin, parts, is_dry).await {
                 Ok(taken) => ControlResponse::Imported { taken },
@@ -292,81 +232,20 @@ async fn run(admin: &Arc<Admin>, request: ControlRequest, file: Option<File>) ->
         ControlRequest::ImportFile { file: imported, is_dry, pending_bytes } => {
             import_files::import_file(admin, &imported, file, (is_dry, pending_bytes)).await
         }
-        ControlRequest::AcmeRenew { domain } => renew_certificates(admin, domain.as_deref()).await,
         ControlRequest::Ctl { words } => ctl::run(admin, &words).await,
-        ControlRequest::TokenAdd { name, scopes, life } => {
-            add_token(admin, &name, &scopes, life).await
-        }
-        ControlRequest::Tokens => match api_tokens::list(admin) {
-            Ok(tokens) => ControlResponse::Tokens { tokens },
-            Err(error) => failed(error),
+        ControlRequest::Action { name, input } => return run_action(admin, &name, input).await,
+    };
+    serde_json::to_vec(&response).unwrap_or_default()
+}
+
+async fn run_action(admin: &Arc<Admin>, name: &str, input: Value) -> Vec<u8> {
+    let refusal = match crate::catalog().on_socket.get(name) {
+        Some(run) => match run(&admin.parts(), input).await {
+            Ok(response) => return response,
+            Err(ActionError::Input { message, .. }) => format!("{NO_SUCH_COMMAND}: {message}"),
+            Err(error) => error.to_string(),
         },
-        ControlRequest::TokenRemove { id } => remove_token(admin, &id).await,
-    }
-}
-
-/// Looks up the accounts whose data a request reads or changes: see [`look_up`].
-async fn look_up_accounts(admin: &Admin, request: &ControlRequest) -> Result<(), ActionError> {
-    match request {
-        ControlRequest::RosterAdd { account, contact, .. } => {
-            look_up(&admin.modules, account).await?;
-            look_up(&admin.modules, contact).await
-        }
-        ControlRequest::Roster { account }
-        | ControlRequest::Offline { account }
-        | ControlRequest::UserShow { account }
-        | ControlRequest::Vcard { account }
-        | ControlRequest::VcardSet { account, .. } => look_up(&admin.modules, account).await,
-        _ => Ok(()),
-    }
-}
-
-async fn kick(admin: &Admin, address: &str) -> ControlResponse {
-    match actions::sessions::kick(&admin.modules, address).await {
-        Err(error) => failed(error),
-        Ok(AllNodesResult { silent_nodes: 1.., sessions }) => {
-            failed(format!("{sessions} sessions of {address} ended, but not every node answered"))
-        }
-        Ok(AllNodesResult { sessions: 0, .. }) => failed(format!("{address} has no session")),
-        Ok(AllNodesResult { sessions: 1, .. }) => done(format!("1 session of {address} ended")),
-        Ok(AllNodesResult { sessions, .. }) => {
-            done(format!("{sessions} sessions of {address} ended"))
-        }
-    }
-}
-
-async fn list_sessions(admin: &Admin, account: Option<String>, limit: usize) -> ControlResponse {
-    let filter = SessionListFilter { account, ..SessionListFilter::default() };
-    match sessions::list(admin, &filter, limit).await {
-        Ok((sessions, _, count)) => ControlResponse::Sessions { sessions, count },
-        Err(error) => failed(error),
-    }
-}
-
-/// Starts ordering a new certificate for `domain` by ACME. If `domain` is `None`, new certificates
-/// are ordered for all domains.
-async fn renew_certificates(admin: &Admin, domain: Option<&str>) -> ControlResponse {
-    match admin.acme.renew(domain).await {
-        Ok(domains) => done(format!(
-            "ordering certificates of {}; `jabiru status` shows the result",
-            domains.join(", ")
-        )),
-        Err(error) => failed(error),
-    }
-}
-
-async fn add_token(
-    admin: &Admin,
-    name: &str,
-    scopes: &BTreeSet<Scope>,
-    lifetime: Span,
-) -> ControlResponse {
-    api_tokens::add(admin, name, scopes, lifetime.get()).await.map_or_else(failed, done)
-}
-
-async fn remove_token(admin: &Admin, id: &str) -> ControlResponse {
-    match api_tokens::remove(admin, id).await {
-        Ok(()) => done(format!("the token {id} is removed")),
-        Err(error) => failed(error),
-    }
+        None => NO_SUCH_COMMAND.into(),
+    };
+    serde_json::to_vec(&failed(refusal)).unwrap_or_default()
 }

@@ -6,7 +6,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use jabiru_cluster::handle::Cluster;
-use jabiru_features::invitations::Invites;
 use jabiru_features::upload::Uploads;
 use jabiru_net::connections::address_limiter::AddressLimiter;
 use jabiru_net::connections::refused_connections::RefusedConnections;
@@ -71,7 +70,6 @@ pub struct C2sListener {
     pub(super) cluster: Arc<Cluster>,
     pub(super) draining: Arc<NodeDrain>,
     pub(super) addresses: Arc<AddressLimiter>,
-    pub(super) invites: Arc<Invites>,
     pub(super) uploads: Arc<Uploads>,
     /// Streams that can be resumed (XEP-0198). If a stream has lost its connection, the table also
     /// holds its saved state.
@@ -116,8 +114,6 @@ pub struct C2sModules {
     pub draining: Arc<NodeDrain>,
     /// Limits the connections, login attempts and registrations of each client address.
     pub addresses: AddressLimiter,
-    /// Decides who may register, and creates and checks invitations.
-    pub invites: Arc<Invites>,
     /// The TLS certificates of this node.
     pub certificates: Arc<Certificates>,
     /// Authorities that sign client certificates. If it is `None`, clients cannot log in with
@@ -146,7 +142,6 @@ impl C2sListener {
             cluster,
             draining,
             addresses,
-            invites,
             certificates,
             client_authorities,
             uploads,
@@ -184,7 +179,6 @@ impl C2sListener {
             cluster,
             draining,
             addresses: Arc::new(addresses),
-            invites,
             uploads,
             starttls,
             direct_tls,
@@ -201,7 +195,7 @@ impl C2sListener {
     pub(super) fn negotiation_settings(&self) -> Arc<ClientStreamSettings> {
         let secret = *self.cluster_secret.secret();
         let sha1_only_domains = self.sha1_accounts.domains();
-        let invitations = self.invites.registration_mode();
+        let invitations = self.registration_mode();
         let mut settings = self.negotiation_settings.lock();
         if settings.decoy_secret != secret || settings.sha1_only_domains != sha1_only_domains {
             *settings = Arc::new(ClientStreamSettings {
@@ -211,7 +205,7 @@ impl C2sListener {
             });
         }
         if settings.invitations != invitations {
-            let registration = self.invites.rules(invitations);
+            let registration = self.registration_rules(invitations);
             *settings = Arc::new(ClientStreamSettings {
                 registration,
                 invitations,

@@ -80,7 +80,7 @@ impl PendingClient<'_> {
     /// Such an account is returned as disabled. Only a client with the right password learns of
     /// that state: a wrong password gets the same answer as an unknown account.
     fn look_up_unapproved(&self, account: &BareJid) -> SaslAccountLookup {
-        match self.listener.invites.pending_credentials(account) {
+        match self.listener.pending_credentials(account) {
             Ok(Some(mut credentials)) => {
                 credentials.is_disabled = true;
                 SaslAccountLookup::Known(credentials)

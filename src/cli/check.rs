@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use jabiru_admin::acme;
+use jabiru_features::shared_groups::definition::MEMBERS_MAX;
+use jabiru_features::shared_groups::directory_reader::read_groups;
 use jabiru_net::ack::AckSupport;
 use jabiru_net::outbox::Outbox;
 use jabiru_net::peer_certificate::Roots;
@@ -23,8 +25,6 @@ use jabiru_s2s::manager::trust::Trust;
 use jabiru_s2s::negotiation::S2sProof;
 use jabiru_s2s::negotiation::outgoing::{S2sPurpose, S2sStreamError};
 use jabiru_session_manager::auth::{AuthAnswer, AuthOperation, AuthServices};
-use jabiru_session_manager::groups::definition::MEMBERS_MAX;
-use jabiru_session_manager::groups::directory_reader::read_groups;
 use jabiru_util::error_chain::error_chain;
 use jabiru_util::supervision::spawn;
 use jabiru_util::terminal::single_line;

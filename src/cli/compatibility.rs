@@ -4,12 +4,12 @@
 
 use std::collections::BTreeSet;
 
-use clap::{Command, CommandFactory};
+use clap::Command;
 use jabiru_cluster::cookie::COOKIE_VARIABLE;
 use jabiru_features as features;
 use jabiru_util::metrics;
 
-use super::Cli;
+use super::command_line;
 use crate::config::Config;
 
 const INTERFACE: &str = include_str!("../../tests/released/interface.txt");
@@ -37,7 +37,7 @@ fn describe(command: &mut Command, path: &str, out: &mut BTreeSet<String>) {
 #[test]
 fn every_released_command_argument_and_flag_is_there() {
     let mut current = BTreeSet::new();
-    describe(&mut Cli::command(), "", &mut current);
+    describe(&mut command_line(), "", &mut current);
     // `<OPTIONS>` and `<COMMAND>` are parts of usage lines, not arguments
     let released = INTERFACE.lines().map(str::trim).filter(|line| {
         !line.is_empty() && !line.ends_with("<OPTIONS>") && !line.ends_with("<COMMAND>")
@@ -48,7 +48,7 @@ fn every_released_command_argument_and_flag_is_there() {
 
 #[test]
 fn released_short_flags_and_environment_variables_are_there() {
-    let command = Cli::command();
+    let command = command_line();
     assert!(command.get_arguments().any(|argument| {
         argument.get_long() == Some("config") && argument.get_short() == Some('c')
     }));

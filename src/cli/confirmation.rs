@@ -35,8 +35,3 @@ pub(super) fn confirm_deletion(what: &str) -> Result<(), Exit> {
     eprintln!("jabiru: nothing was deleted");
     Err(Exit::Failed)
 }
-
-/// Formats a number with its noun: `1 account`, `2 accounts`.
-pub(super) fn counted(count: u64, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
-}

@@ -9,14 +9,17 @@ use std::time::Duration;
 
 use clap::Args;
 use jabiru_admin::control_protocol::{
-    ControlRequest, ControlResponse, LINE_BYTES_MAX, LINE_TOO_LONG,
+    ControlRequest, ControlResponse, LINE_BYTES_MAX, LINE_TOO_LONG, failed,
 };
-use jabiru_admin::responses::failed;
+use jabiru_features::operator::command::Terminal;
+use jabiru_features::operator::text::escape_json;
 use rustix::cmsg_space;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use crate::cli::Exit;
-use crate::cli::output::escape_json;
 use crate::config::Config;
 
 /// Time limit for a node's answer. It is long because a node that changes data waits for other
@@ -65,6 +68,26 @@ impl SocketArgs {
             None => Ok(load()?.admin.socket),
         }
     }
+
+    /// The terminal with which commands call declared actions at this node.
+    pub fn terminal<'a>(&'a self, load: LoadConfig<'a>) -> Terminal<'a> {
+        let send = move |request: &Value| {
+            let path = self.path(load)?;
+            let response: Value = exchange(&path, request, ANSWER_TIME_MAX, None)
+                .map_err(|error| report_no_answer(&path, ANSWER_TIME_MAX, &error))?;
+            match (response["is"].as_str(), response["message"].as_str()) {
+                (Some("failed"), message) => {
+                    Err(print_response(failed(message.unwrap_or_default())))
+                }
+                _ => Ok(response),
+            }
+        };
+        let fail = |message: &str, exit| {
+            eprintln!("jabiru: {message}");
+            exit
+        };
+        Terminal { send: Box::new(send), print: |text| println!("{text}"), fail }
+    }
 }
 
 /// Function that loads the configuration. Commands call it only if they need the configuration.
@@ -98,17 +121,20 @@ pub(super) fn send_request_with_file(
     file: Option<BorrowedFd<'_>>,
 ) -> Result<ControlResponse, Exit> {
     let path = socket.path(load)?;
-    send_request_to_socket(&path, request, time_max, file).map_err(|error| {
-        let path = path.display();
-        match error.kind() {
-            // errors of the operating system for a read timeout
-            io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => {
-                eprintln!("jabiru: no node answers at {path}: no answer within {time_max:?}");
-            }
-            kind => eprintln!("jabiru: no node answers at {path}: {error}{}", advice(kind)),
+    exchange(&path, request, time_max, file)
+        .map_err(|error| report_no_answer(&path, time_max, &error))
+}
+
+fn report_no_answer(path: &Path, time_max: Duration, error: &io::Error) -> Exit {
+    let path = path.display();
+    match error.kind() {
+        // errors of the operating system for a read timeout
+        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => {
+            eprintln!("jabiru: no node answers at {path}: no answer within {time_max:?}");
         }
-        Exit::NoNode
-    })
+        kind => eprintln!("jabiru: no node answers at {path}: {error}{}", advice(kind)),
+    }
+    Exit::NoNode
 }
 
 /// Returns a hint for the operator, to be appended to the error message when the control socket
@@ -139,17 +165,17 @@ fn send_with_file(stream: &UnixStream, line: &[u8], file: BorrowedFd<'_>) -> io:
 ///
 /// # Errors
 /// Fails on an I/O error, or if the answer cannot be parsed.
-pub(super) fn send_request_to_socket(
+pub(super) fn exchange<T: DeserializeOwned>(
     path: &Path,
-    request: &ControlRequest,
+    request: &impl Serialize,
     time_max: Duration,
     file: Option<BorrowedFd<'_>>,
-) -> io::Result<ControlResponse> {
+) -> io::Result<T> {
     let mut line = serde_json::to_vec(request)?;
     line.push(b'\n');
     // the node would close the connection before it has read the whole request
     if line.len() > LINE_BYTES_MAX {
-        return Ok(failed(LINE_TOO_LONG));
+        return Ok(serde_json::from_value(serde_json::to_value(failed(LINE_TOO_LONG))?)?);
     }
     let mut stream = UnixStream::connect(path)?;
     stream.set_read_timeout(Some(time_max))?;
@@ -161,30 +187,8 @@ pub(super) fn send_request_to_socket(
     Ok(serde_json::from_str(&answer)?)
 }
 
-/// Fetches all items of a paged list by calling `page` once for each page.
-///
-/// `page` takes the key at which a page starts, which is empty for the first page. It returns the
-/// page's items and the key of the next page, which is `None` for the last page.
-///
-/// # Errors
-/// The error of the first page that fails.
-pub fn fetch_all_pages<T>(
-    mut page: impl FnMut(String) -> Result<(Vec<T>, Option<String>), Exit>,
-) -> Result<Vec<T>, Exit> {
-    let mut from = String::new();
-    let mut all = Vec::new();
-    loop {
-        let (items, next) = page(from)?;
-        all.extend(items);
-        match next {
-            Some(next) => from = next,
-            None => return Ok(all),
-        }
-    }
-}
-
 /// Prints a value as JSON.
-pub fn print_json(value: &impl serde::Serialize) -> Exit {
+pub fn print_json(value: &impl Serialize) -> Exit {
     println!("{}", escape_json(&serde_json::to_string_pretty(value).unwrap_or_default()));
     Exit::Done
 }

@@ -4,10 +4,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use clap::Parser;
 use clap::error::ErrorKind;
 
-use super::Cli;
+use super::command_line;
 use crate::config::Config;
 
 const PROGRAM: &str = "jabiru";
@@ -73,7 +72,7 @@ fn every_command_in_a_text_exists() {
     for file in files {
         for command in commands(&fs::read_to_string(&file).expect("a text")) {
             count += 1;
-            if let Err(error) = Cli::try_parse_from(words(&command)) {
+            if let Err(error) = command_line().try_get_matches_from(words(&command)) {
                 assert!(is_shortened(&error), "{}: {command}: {error}", file.display());
             }
         }

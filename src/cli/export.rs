@@ -9,9 +9,12 @@ use std::path::{Path, PathBuf};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
-use jabiru_admin::control_protocol::{ControlRequest, ControlResponse, GroupRequest};
+use jabiru_admin::accounts::{AccountPageRequest, LIST};
+use jabiru_admin::control_protocol::{ControlRequest, ControlResponse};
+use jabiru_admin::export::ROOMS;
 use jabiru_admin::import::{PIE, PIE_JABIRU, PIE_MAM, PIE_SCRAM};
-use jabiru_admin::import_elements::shared_group;
+use jabiru_features::REGISTERED;
+use jabiru_features::operator::FromStart;
 use jabiru_xml::element::Element;
 use jabiru_xml::escape::escape_attribute;
 use jabiru_xmpp::namespaces::PUBSUB;
@@ -53,6 +56,12 @@ enum ExportError {
     Write(io::Error),
 }
 
+impl From<Exit> for ExportError {
+    fn from(exit: Exit) -> Self {
+        Self::Node(exit)
+    }
+}
+
 impl From<io::Error> for ExportError {
     fn from(error: io::Error) -> Self {
         Self::Write(error)
@@ -77,18 +86,14 @@ fn try_export(
     args: &ExportArgs,
     load: &dyn Fn() -> Result<Config, Exit>,
 ) -> Result<(), ExportError> {
-    let users = |from| ControlRequest::UserList {
-        from,
-        domain: None,
-        inactive: None,
-        without_scram_sha_512: false,
-    };
-    let all_rooms = fetch_names(args, load, |from| ControlRequest::RoomList { from })?;
+    let terminal = args.socket.terminal(load);
+    let all_rooms = terminal.call_for_all(ROOMS, &FromStart::default())?.accounts;
     let all_rooms: BTreeSet<String> = all_rooms.into_iter().collect();
-    let names = match args.accounts.is_empty() {
-        false => args.accounts.clone(),
-        true => fetch_names(args, load, users)?.into_iter().chain(all_rooms.clone()).collect(),
-    };
+    let mut names = args.accounts.clone();
+    if names.is_empty() {
+        names = terminal.call_for_all(LIST, &AccountPageRequest::default())?.accounts;
+        names.extend(all_rooms.iter().cloned());
+    }
     let (mut accounts, mut rooms) = (Hosts::new(), Hosts::new());
     for jid in names {
         let Some((name, domain)) = jid.split_once('@') else {
@@ -104,7 +109,10 @@ fn try_export(
         return write_folder(args, load, &accounts, folder);
     }
     let is_everything = args.accounts.is_empty() && args.domain.is_none();
-    let groups = if is_everything { fetch_groups(args, load)? } else { Vec::new() };
+    let mut groups = Vec::new();
+    for feature in REGISTERED.iter().filter(|_| is_everything) {
+        groups.extend((feature.export)(&terminal)?);
+    }
     let mut out: Box<dyn Write> = match &args.output {
         None => Box::new(BufWriter::new(io::stdout().lock())),
         Some(path) => Box::new(create_private(path)?),
@@ -189,59 +197,6 @@ fn write_hosts(
     Ok(())
 }
 
-/// Fetches the shared groups and members that commands have defined. Those of the configuration
-/// and of a directory come from there again.
-fn fetch_groups(
-    args: &ExportArgs,
-    load: &dyn Fn() -> Result<Config, Exit>,
-) -> Result<Vec<Element>, ExportError> {
-    let ask = |request| {
-        send_request(&args.socket, load, &ControlRequest::Group(request)).map_err(ExportError::Node)
-    };
-    let groups = match ask(GroupRequest::List)? {
-        ControlResponse::Groups { groups } => groups,
-        other => return Err(ExportError::Node(print_response(other))),
-    };
-    let mut elements = Vec::new();
-    for info in groups.into_iter().filter(|info| info.sources.iter().any(|by| by == "command")) {
-        let group = match ask(GroupRequest::Show { group: info.group })? {
-            ControlResponse::Group(group) => group,
-            other => return Err(ExportError::Node(print_response(other))),
-        };
-        let members = group.members.into_iter().filter(|member| member.by == "command");
-        let members = members.map(|member| {
-            Element::new("member", PIE_JABIRU).attr("jid", member.member).attr("name", member.name)
-        });
-        let empty = shared_group(&group.group, &group.label, group.sees, [""; 0]);
-        elements.push(members.fold(empty, Element::child));
-    }
-    Ok(elements)
-}
-
-/// Fetches the addresses of all accounts or chat rooms, page by page.
-///
-/// `request` builds the request for one page. Its argument is the address at which the page starts,
-/// or an empty string for the first page.
-fn fetch_names(
-    args: &ExportArgs,
-    load: &dyn Fn() -> Result<Config, Exit>,
-    request: impl Fn(String) -> ControlRequest,
-) -> Result<Vec<String>, ExportError> {
-    let (mut all, mut from) = (Vec::new(), String::new());
-    loop {
-        match send_request(&args.socket, load, &request(from)).map_err(ExportError::Node)? {
-            ControlResponse::Users { accounts, next } => {
-                all.extend(accounts);
-                match next {
-                    Some(next) => from = next,
-                    None => return Ok(all),
-                }
-            }
-            other => return Err(ExportError::Node(print_response(other))),
-        }
-    }
-}
-
 fn export_account(
     args: &ExportArgs,
     load: &dyn Fn() -> Result<Config, Exit>,
@@ -253,15 +208,14 @@ fn export_account(
     let mut lists = ListWriter::default();
     loop {
         let request = ControlRequest::Export { account: format!("{name}@{domain}"), from };
-        let (elements, next) =
-            match send_request(&args.socket, load, &request).map_err(ExportError::Node)? {
-                ControlResponse::Exported { elements, next } => (elements, next),
-                // the account was removed since the list was made
-                ControlResponse::Failed { .. } if !has_begun && args.accounts.is_empty() => {
-                    return Ok(());
-                }
-                other => return Err(ExportError::Node(print_response(other))),
-            };
+        let (elements, next) = match send_request(&args.socket, load, &request)? {
+            ControlResponse::Exported { elements, next } => (elements, next),
+            // the account was removed since the list was made
+            ControlResponse::Failed { .. } if !has_begun && args.accounts.is_empty() => {
+                return Ok(());
+            }
+            other => return Err(ExportError::Node(print_response(other))),
+        };
         if !has_begun {
             writeln!(out, "<user name='{}'>", escaped(name))?;
             has_begun = true;

@@ -6,24 +6,19 @@
 #[macro_use]
 mod output;
 
-pub mod abuse;
 pub mod account_data;
-pub mod acme;
-pub mod api;
 pub mod check;
 #[cfg(test)]
 mod compatibility;
-pub mod components;
 mod confirmation;
 pub mod control_socket;
 pub mod ctl;
+mod declared;
 #[cfg(test)]
 mod documentation;
 pub mod export;
-pub mod groups;
 pub mod import;
 pub mod init;
-pub mod invitations;
 pub mod keys;
 pub mod lifecycle;
 mod log_filter;
@@ -32,19 +27,18 @@ mod log_output;
 pub mod membership;
 pub mod node;
 pub mod purge;
-mod reset_identity;
-pub mod s2s;
 pub mod send;
 pub mod table;
 pub mod top;
-mod user_status;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use jabiru_admin::http;
+use jabiru_features::operator::command::CommandResult;
+pub use jabiru_features::operator::command::Exit;
 use jabiru_util::error_chain::error_chain;
 use jabiru_util::supervision::spawn_critical;
 use tracing::Level;
@@ -72,6 +66,12 @@ const THREADS_TIME_MAX: Duration = Duration::from_secs(1);
 struct Cli {
     #[command(subcommand)]
     command: CliCommand,
+    #[command(flatten)]
+    config: ConfigArgs,
+}
+
+#[derive(Debug, Args)]
+struct ConfigArgs {
     /// A configuration file. If several are given, later files override earlier ones. Default:
     /// jabiru.toml in the current directory, or /etc/jabiru/jabiru.toml.
     #[arg(short, long = "config", global = true, value_name = "FILE")]
@@ -82,6 +82,8 @@ struct Cli {
     set: Vec<String>,
 }
 
+// The commands that are no declared actions: they work without a node, are about its life, or read
+// files and the keyboard.
 #[derive(Debug, Subcommand)]
 enum CliCommand {
     /// Run a node with this configuration. The process ends when the node stops.
@@ -99,15 +101,8 @@ enum CliCommand {
     Status(node::StatusArgs),
     /// Show a live view of nodes, sessions, rates, queues, events and problems.
     Top(top::TopArgs),
-    /// Show the sessions of clients, on all nodes.
-    Sessions(node::SessionsArgs),
     /// Create, change, remove and list accounts.
     User(node::UserArgs),
-    /// Invite people to create an account: print a link to send them. Also list and revoke
-    /// invitations.
-    Invite(invitations::InviteArgs),
-    /// End the sessions of an account, or of one full JID.
-    Kick(node::KickArgs),
     /// Write a consistent snapshot of all accounts, rosters and other durable data into a file. The
     /// node keeps running.
     Backup(node::BackupArgs),
@@ -122,21 +117,6 @@ enum CliCommand {
     /// Export accounts with all their data, for another server (XEP-0227) or for people who ask
     /// for their data.
     Export(export::ExportArgs),
-    /// Ban an account: end its sessions and refuse its logins. Its data stays.
-    Ban(account_data::BanArgs),
-    /// Let a banned account log in again.
-    Unban(account_data::UnbanArgs),
-    /// Block another server, an account on another server, or a client IP address, either
-    /// temporarily or permanently.
-    Block(abuse::BlockArgs),
-    /// Lift a block.
-    Unblock(abuse::UnblockArgs),
-    /// Show the reports of abuse that users have made.
-    Reports(abuse::ReportsArgs),
-    /// Show and change the roster of an account.
-    Roster(account_data::RosterArgs),
-    /// Create, change and list shared groups: accounts that have each other in their rosters.
-    Group(groups::GroupArgs),
     /// Delete old data: accounts that are no longer used, offline messages, archives.
     Purge(purge::PurgeArgs),
     /// Show, count and delete the offline messages of an account.
@@ -145,17 +125,6 @@ enum CliCommand {
     Vcard(account_data::VcardArgs),
     /// Send a message, or any stanza, in the name of an account or domain.
     Send(send::SendArgs),
-    /// Send a message to all users who are online.
-    Announce(send::AnnounceArgs),
-    /// Show the connected components, on all nodes.
-    Components(components::ComponentsArgs),
-    /// Drain one instance of a component (send its traffic to the other instances), or cancel the
-    /// drain.
-    Component(components::ComponentArgs),
-    /// Show the connections with other servers, on all nodes, or close some.
-    S2s(s2s::S2sArgs),
-    /// Create, list and remove tokens of the HTTP API.
-    Api(api::ApiArgs),
     /// Carry out a command of `ejabberdctl`, with the same arguments, output and exit code.
     Ctl(ctl::CtlArgs),
     /// Show all nodes of the cluster: running, gone and removed.
@@ -184,8 +153,6 @@ enum CliCommand {
     /// Reload the configuration of the running node, and show what has changed and what needs a
     /// restart. If the configuration has a mistake, nothing changes.
     Reload(control_socket::SocketArgs),
-    /// Renew the certificates that the cluster orders by ACME.
-    Acme(acme::AcmeArgs),
     /// Print completions for a shell.
     Completions {
         /// The shell that the completions are for.
@@ -198,43 +165,32 @@ enum CliCommand {
     },
 }
 
-/// Result of a command: its exit code.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Exit {
-    /// The command succeeded.
-    Done,
-    /// The command failed.
-    Failed,
-    /// The arguments or the configuration are wrong.
-    Usage,
-    /// No node answers.
-    NoNode,
-}
-
-impl From<Exit> for ExitCode {
-    fn from(exit: Exit) -> Self {
-        Self::from(match exit {
-            Exit::Done => 0,
-            Exit::Failed => 1,
-            Exit::Usage => 2,
-            Exit::NoNode => 3,
-        })
-    }
+/// The whole command line: the commands of this module, and the declared ones.
+fn command_line() -> clap::Command {
+    declared::add_commands(Cli::command(), "")
 }
 
 /// Runs the command line of this process.
 pub fn run() -> ExitCode {
-    let cli = match Cli::try_parse() {
-        Ok(cli) => cli,
-        Err(error) => {
+    parse_and_run().map_or_else(
+        |error| {
             // clap also returns help and version as errors; those go to standard output
             let _ = error.print();
-            return if error.use_stderr() { Exit::Usage.into() } else { Exit::Done.into() };
-        }
-    };
-    let origin = config_origin(&cli);
+            if error.use_stderr() { Exit::Usage.into() } else { Exit::Done.into() }
+        },
+        ExitCode::from,
+    )
+}
+
+fn parse_and_run() -> Result<Exit, clap::Error> {
+    let matches = command_line().try_get_matches()?;
+    let origin = config_origin(&ConfigArgs::from_arg_matches(&matches)?);
     let load = || load_config(&origin);
-    let exit = match cli.command {
+    let exit = |result: CommandResult| result.err().unwrap_or(Exit::Done);
+    if let Some(result) = declared::run(&matches, &load) {
+        return Ok(exit(result));
+    }
+    Ok(match CliCommand::from_arg_matches(&matches)? {
         CliCommand::Serve => {
             load().map_or_else(|exit| exit, |config| serve(config, origin.clone()))
         }
@@ -250,31 +206,16 @@ pub fn run() -> ExitCode {
         CliCommand::Cert(args) => keys::cert(&args),
         CliCommand::Status(args) => node::status(&args, load),
         CliCommand::Top(args) => top::top(&args, load),
-        CliCommand::Sessions(args) => node::sessions(&args, load),
-        CliCommand::User(args) => node::user(&args, load),
-        CliCommand::Invite(args) => invitations::invite(&args, load),
-        CliCommand::Kick(args) => node::kick(&args, load),
+        CliCommand::User(args) => exit(node::user(&args, &load)),
         CliCommand::Backup(args) => node::backup(&args, load),
         CliCommand::Restore(args) => node::restore(&args, load),
         CliCommand::Export(args) => export::export(&args, load),
         CliCommand::Import(args) => import::import(&args, load),
         CliCommand::ImportFiles(args) => import::files::import_files(&args, load),
-        CliCommand::Ban(args) => account_data::ban(&args, load),
-        CliCommand::Unban(args) => account_data::unban(&args, load),
-        CliCommand::Block(args) => abuse::block(&args, load),
-        CliCommand::Unblock(args) => abuse::unblock(&args, load),
-        CliCommand::Reports(args) => abuse::reports(&args, load),
-        CliCommand::Roster(args) => account_data::roster(&args, load),
-        CliCommand::Group(args) => groups::groups(&args, load),
         CliCommand::Purge(args) => purge::purge(&args, load),
-        CliCommand::Offline(args) => account_data::offline(&args, load),
-        CliCommand::Vcard(args) => account_data::vcard(&args, load),
-        CliCommand::Send(args) => send::send(&args, load),
-        CliCommand::Announce(args) => send::announce(&args, load),
-        CliCommand::Components(args) => components::components(&args, load),
-        CliCommand::Component(args) => components::component(&args, load),
-        CliCommand::S2s(args) => s2s::s2s(&args, load),
-        CliCommand::Api(args) => api::api(&args, load),
+        CliCommand::Offline(args) => exit(account_data::offline(args, &load)),
+        CliCommand::Vcard(args) => exit(account_data::vcard(args, &load)),
+        CliCommand::Send(args) => exit(send::send(args, &load)),
         CliCommand::Ctl(args) => ctl::ctl(&args, load),
         CliCommand::Nodes(args) => membership::nodes(&args, load),
         CliCommand::Events(args) => membership::events(&args, load),
@@ -286,16 +227,15 @@ pub fn run() -> ExitCode {
         CliCommand::Undrain(args) => lifecycle::undrain(&args, load),
         CliCommand::Stop(args) => lifecycle::stop(&args, load),
         CliCommand::Reload(args) => lifecycle::reload(&args, load),
-        CliCommand::Acme(args) => acme::acme(&args, load),
         CliCommand::Completions { shell } => {
-            let (mut command, mut text) = (Cli::command(), Vec::new());
+            let (mut command, mut text) = (command_line(), Vec::new());
             clap_complete::generate(shell, &mut command, "jabiru", &mut text);
             print!("{}", String::from_utf8_lossy(&text));
             Exit::Done
         }
         CliCommand::Man { folder } => {
             let result = std::fs::create_dir_all(&folder);
-            match result.and_then(|()| clap_mangen::generate_to(Cli::command(), &folder)) {
+            match result.and_then(|()| clap_mangen::generate_to(command_line(), &folder)) {
                 Ok(()) => Exit::Done,
                 Err(error) => {
                     eprintln!("jabiru: {}: {error}", folder.display());
@@ -303,13 +243,12 @@ pub fn run() -> ExitCode {
                 }
             }
         }
-    };
-    exit.into()
+    })
 }
 
 /// Returns the configuration files and `--set` flags given on the command line. If there is no
 /// `--config`, the first existing file in [`CONFIG_FILES`] is used.
-fn config_origin(cli: &Cli) -> ConfigOrigin {
+fn config_origin(cli: &ConfigArgs) -> ConfigOrigin {
     let mut files = cli.config.clone();
     if files.is_empty() {
         files.extend(CONFIG_FILES.iter().map(PathBuf::from).find(|file| file.exists()));

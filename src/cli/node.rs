@@ -1,4 +1,4 @@
-//! The commands `jabiru status`, `sessions`, `user`, `kick`, `backup` and `restore`.
+//! The commands `jabiru status`, `backup` and `restore`, and those of `user` that read passwords.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
@@ -8,19 +8,20 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use jabiru_admin::control_protocol::{ControlRequest, ControlResponse, InvitationsRequest};
+use jabiru_admin::accounts::{
+    ADD, CHECK_PASSWORD, NewAccount, NewPassword, PasswordCheck, SET_PASSWORD,
+};
+use jabiru_admin::control_protocol::{ControlRequest, ControlResponse};
+use jabiru_features::operator::command::CommandResult;
 use jabiru_store::backup;
-use jabiru_util::units::Span;
 use jabiru_xmpp::jid::Domain;
 
 use crate::cli::control_socket::{
-    LONG_REQUEST_TIME_MAX, LoadConfig, SocketArgs, fetch_all_pages, print_json, print_response,
-    send_request, send_request_with_file,
+    LONG_REQUEST_TIME_MAX, LoadConfig, SocketArgs, print_json, print_response, send_request,
+    send_request_with_file,
 };
 use crate::cli::output::clear_screen;
-use crate::cli::reset_identity::{ResetIdentityArgs, reset_identity};
-use crate::cli::user_status::UserStatusArgs;
-use crate::cli::{Exit, import, invitations, table, user_status};
+use crate::cli::{Exit, import, table};
 use crate::config::Config;
 
 /// The path that `jabiru backup` sends to the node when the backup goes to standard output. The
@@ -30,9 +31,6 @@ use crate::config::Config;
 /// A node of an older version opens the path instead. The invalid path makes that node report an
 /// error, rather than write the backup to the wrong place.
 const STANDARD_OUTPUT: &str = "/dev/stdout/-";
-
-/// How many sessions `jabiru sessions` shows without `--limit`.
-const SESSIONS_SHOWN: usize = 1_000;
 
 /// Part of the help text of `jabiru status`: the meaning of its columns.
 const STATUS_COLUMNS: &str = "\
@@ -63,30 +61,6 @@ pub struct StatusArgs {
     /// Refresh every second.
     #[arg(long, conflicts_with = "json")]
     watch: bool,
-}
-
-/// Arguments of `jabiru sessions`.
-#[derive(Debug, Args)]
-pub struct SessionsArgs {
-    #[command(flatten)]
-    socket: SocketArgs,
-    /// Show only the sessions of this account.
-    account: Option<String>,
-    /// Print the result as JSON.
-    #[arg(long)]
-    json: bool,
-    /// Show at most this many sessions.
-    #[arg(long, default_value_t = SESSIONS_SHOWN)]
-    limit: usize,
-}
-
-/// Arguments of `jabiru kick`.
-#[derive(Debug, Args)]
-pub struct KickArgs {
-    #[command(flatten)]
-    socket: SocketArgs,
-    /// A bare JID for all sessions of an account, a full JID for one session.
-    address: String,
 }
 
 /// Arguments of `jabiru backup`.
@@ -132,71 +106,10 @@ pub struct UserArgs {
 enum UserCommand {
     /// Create an account, or all accounts that are listed in a file.
     Add(UserAddArgs),
-    /// Remove an account with all its data, and end its sessions.
-    Remove {
-        /// The account, as user@domain.
-        account: String,
-    },
     /// Change the password of an account.
     Password(PasswordArgs),
-    /// Show whether an account can log in, and if not, why. Also lists its recent failed logins.
-    Status(UserStatusArgs),
-    /// List all accounts, those of a domain, or those that are no longer used.
-    List {
-        #[command(flatten)]
-        filter: UserFilterArgs,
-        /// Print the result as JSON.
-        #[arg(long)]
-        json: bool,
-    },
-    /// List the registrations that wait for approval.
-    Requests {
-        /// Print the result as JSON.
-        #[arg(long)]
-        json: bool,
-    },
-    /// Count all accounts, those of a domain, or those that are no longer used.
-    Count {
-        #[command(flatten)]
-        filter: UserFilterArgs,
-    },
-    /// Show when an account was created and last online, and whether it is banned.
-    Show {
-        /// The account, as user@domain.
-        account: String,
-        /// Print the result as JSON.
-        #[arg(long)]
-        json: bool,
-    },
-    /// Accept a registration: the account can be used from now on.
-    Accept {
-        /// The account, as user@domain.
-        account: String,
-    },
-    /// Refuse a registration.
-    Refuse {
-        /// The account, as user@domain.
-        account: String,
-    },
     /// Check whether a given password is accepted for an account.
     Check(PasswordArgs),
-    /// Forget for whom the signed tokens (JWT) of an account are issued. The next person with a
-    /// valid token for the name gets the account, with all its data.
-    ResetIdentity(ResetIdentityArgs),
-}
-
-/// Which accounts `jabiru user list` and `jabiru user count` include.
-#[derive(Debug, Args)]
-struct UserFilterArgs {
-    /// Only accounts of this domain.
-    #[arg(long)]
-    domain: Option<String>,
-    /// Only accounts that have not been online for at least this long, for example 90d.
-    #[arg(long, value_name = "TIME")]
-    inactive: Option<Span>,
-    /// Only accounts that cannot log in with SCRAM-SHA-512 yet.
-    #[arg(long)]
-    without_scram_sha_512: bool,
 }
 
 #[derive(Debug, Args)]
@@ -258,97 +171,32 @@ pub fn status(args: &StatusArgs, load: impl Fn() -> Result<Config, Exit>) -> Exi
     }
 }
 
-/// Shows the sessions of clients.
-pub fn sessions(args: &SessionsArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
-    let request = ControlRequest::Sessions { account: args.account.clone(), limit: args.limit };
-    match send_request(&args.socket, &load, &request) {
-        Ok(ControlResponse::Sessions { sessions, .. }) if args.json => print_json(&sessions),
-        Ok(ControlResponse::Sessions { sessions, count }) => {
-            println!("{}", table::sessions(&sessions, count));
-            Exit::Done
-        }
-        Ok(other) => print_response(other),
-        Err(exit) => exit,
-    }
-}
-
-/// Creates, changes, removes and lists accounts.
-pub fn user(args: &UserArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
-    let request = match &args.command {
-        UserCommand::Remove { account } => ControlRequest::UserRemove { account: account.clone() },
-        UserCommand::Requests { json } => {
-            let request = InvitationsRequest::Registrations;
-            return invitations::request_and_show(&args.socket, load, request, *json);
-        }
-        UserCommand::Accept { account } => {
-            ControlRequest::Invitations(InvitationsRequest::Accept { account: account.clone() })
-        }
-        UserCommand::Refuse { account } => {
-            ControlRequest::Invitations(InvitationsRequest::Refuse { account: account.clone() })
-        }
-        UserCommand::ResetIdentity(reset) => {
-            return reset_identity(reset, &args.socket, &load).err().unwrap_or(Exit::Done);
-        }
-        UserCommand::Status(status) => {
-            return user_status::user_status(status, &args.socket, &load);
-        }
-        UserCommand::List { filter, json } => {
-            return list_accounts(&args.socket, &load, filter, *json);
-        }
-        UserCommand::Count { filter } => ControlRequest::UserCount {
-            domain: filter.domain.clone(),
-            inactive: filter.inactive,
-            without_scram_sha_512: filter.without_scram_sha_512,
-        },
-        UserCommand::Show { account, .. } => ControlRequest::UserShow { account: account.clone() },
-        UserCommand::Check(password_args) => match read_password(password_args, false) {
-            Ok(password) => {
-                ControlRequest::UserCheck { account: password_args.account.clone(), password }
-            }
-            Err(exit) => return exit,
-        },
+/// Runs the commands for accounts that read passwords.
+pub fn user(args: &UserArgs, load: LoadConfig<'_>) -> CommandResult {
+    let terminal = args.socket.terminal(load);
+    match &args.command {
         UserCommand::Add(UserAddArgs { list: Some(list), domain, dry_run, .. }) => {
-            let options = (domain.as_ref(), *dry_run);
-            return match args.socket.path(&load) {
-                Ok(path) => {
-                    import::import_list(SocketArgs::from_path(path), list.clone(), options, load)
-                }
-                Err(exit) => exit,
-            };
+            let socket = SocketArgs::from_path(args.socket.path(load)?);
+            match import::import_list(socket, list.clone(), (domain.as_ref(), *dry_run), load) {
+                Exit::Done => Ok(()),
+                exit => Err(exit),
+            }
         }
         UserCommand::Add(UserAddArgs { account, password_file, .. }) => {
             let account = account.clone().unwrap_or_default();
-            let password_file = password_file.clone();
-            match read_password(&PasswordArgs { account: account.clone(), password_file }, true) {
-                Ok(password) => ControlRequest::UserAdd { account, password },
-                Err(exit) => return exit,
-            }
+            let new = PasswordArgs { account, password_file: password_file.clone() };
+            let password = read_password(&new, true)?;
+            terminal.show(ADD, &NewAccount { account: new.account, password }, false)
         }
-        UserCommand::Password(new) => match read_password(new, true) {
-            Ok(password) => ControlRequest::UserPassword { account: new.account.clone(), password },
-            Err(exit) => return exit,
-        },
-    };
-    let as_json = matches!(args.command, UserCommand::Show { json: true, .. });
-    match send_request(&args.socket, &load, &request) {
-        Ok(ControlResponse::Count { count }) => {
-            println!("{count}");
-            Exit::Done
+        UserCommand::Password(new) => {
+            let (account, password) = (new.account.clone(), read_password(new, true)?);
+            terminal.show(SET_PASSWORD, &NewPassword { account, password }, false)
         }
-        Ok(ControlResponse::User(user)) if as_json => print_json(&user),
-        Ok(ControlResponse::User(user)) => {
-            println!("{}", table::user(&user));
-            Exit::Done
+        UserCommand::Check(known) => {
+            let (account, password) = (known.account.clone(), read_password(known, false)?);
+            terminal.show(CHECK_PASSWORD, &PasswordCheck { account, password }, false)
         }
-        Ok(other) => print_response(other),
-        Err(exit) => exit,
     }
-}
-
-/// Ends all sessions of an account, or one of them.
-pub fn kick(args: &KickArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
-    let request = ControlRequest::Kick { address: args.address.clone() };
-    send_request(&args.socket, &load, &request).map_or_else(|exit| exit, print_response)
 }
 
 /// Writes a backup of the cluster's data to a file or to standard output.
@@ -431,31 +279,6 @@ fn standard_input() -> io::Result<File> {
 fn report_file_error(path: &Path, error: &io::Error) -> Exit {
     eprintln!("jabiru: {}: {error}", path.display());
     Exit::Failed
-}
-
-fn list_accounts(
-    socket: &SocketArgs,
-    load: LoadConfig<'_>,
-    filter: &UserFilterArgs,
-    as_json: bool,
-) -> Exit {
-    let accounts = fetch_all_pages(|from| {
-        let (domain, inactive) = (filter.domain.clone(), filter.inactive);
-        let without_scram_sha_512 = filter.without_scram_sha_512;
-        let request = ControlRequest::UserList { from, domain, inactive, without_scram_sha_512 };
-        match send_request(socket, load, &request)? {
-            ControlResponse::Users { accounts, next } => Ok((accounts, next)),
-            other => Err(print_response(other)),
-        }
-    });
-    match accounts {
-        Ok(accounts) if as_json => print_json(&accounts),
-        Ok(accounts) => {
-            print!("{}", accounts.iter().map(|account| format!("{account}\n")).collect::<String>());
-            Exit::Done
-        }
-        Err(exit) => exit,
-    }
 }
 
 /// Reads the password from a file, a pipe or the keyboard. If `is_new` is true, a password entered

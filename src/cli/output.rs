@@ -5,13 +5,13 @@
 //!   a column passes it through [`single_line`].
 //! - They do not panic if the reader closes the pipe early, as in `jabiru user list | head`.
 //!
-//! JSON and XML keep their exact values: [`escape_json`] and [`escape_xml`] write the control
+//! JSON and XML keep their exact values: `escape_json` and `escape_xml` write the control
 //! characters as escapes, which leaves nothing to replace.
 
 use std::fmt;
 use std::io::{self, ErrorKind, Write};
 
-use jabiru_util::terminal::{is_terminal_control, multi_line, single_line};
+use jabiru_util::terminal::{multi_line, single_line};
 
 /// Writes to standard output, or ends the process if that is not possible.
 pub(super) fn write_stdout(text: fmt::Arguments<'_>) {
@@ -43,29 +43,6 @@ pub(super) fn write_stderr(text: fmt::Arguments<'_>) {
 /// Writes one line to standard error.
 pub(super) fn write_stderr_line(text: fmt::Arguments<'_>) {
     write_stderr(format_args!("{}\n", single_line(&text.to_string())));
-}
-
-/// Returns JSON with the same value, in which no string has a raw control character.
-pub(super) fn escape_json(json: &str) -> String {
-    escape_controls(json, |code| format!("\\u{code:04x}"))
-}
-
-/// Returns XML with the same content, in which control characters are character references.
-pub(super) fn escape_xml(xml: &str) -> String {
-    // a parser reads each raw line end as a line feed (XML 1.0 §2.11)
-    let xml = xml.replace("\r\n", "\n").replace('\r', "\n");
-    escape_controls(&xml, |code| format!("&#x{code:x};"))
-}
-
-fn escape_controls(text: &str, escape: fn(u32) -> String) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for character in text.chars() {
-        match is_terminal_control(character) && !matches!(character, '\n' | '\t') {
-            true => escaped += &escape(character.into()),
-            false => escaped.push(character),
-        }
-    }
-    escaped
 }
 
 /// Prints text to standard output.

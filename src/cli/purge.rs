@@ -4,14 +4,13 @@ use std::time::Instant;
 
 use clap::Args;
 use jabiru_admin::actions::purge::{PurgeResult, StoredMessageKind};
-use jabiru_admin::control_protocol::{ControlRequest, ControlResponse, PurgeRequest};
+use jabiru_admin::purge::{PURGE, PurgeRequest};
+use jabiru_features::operator::text::counted;
 use jabiru_util::units::Span;
 
 use crate::cli::Exit;
-use crate::cli::confirmation::{ConfirmationArgs, confirm_deletion, counted};
-use crate::cli::control_socket::{
-    LoadConfig, SocketArgs, print_json, print_response, send_request,
-};
+use crate::cli::confirmation::{ConfirmationArgs, confirm_deletion};
+use crate::cli::control_socket::{LoadConfig, SocketArgs, print_json};
 use crate::config::Config;
 
 /// Arguments of `jabiru purge`.
@@ -141,11 +140,8 @@ fn send_until_complete(
 ) -> Result<PurgeResult, Exit> {
     let (mut total, mut next) = (PurgeResult::default(), Some(String::new()));
     while let Some(from) = next {
-        let request = ControlRequest::Purge(PurgeRequest { from, ..request.clone() });
-        let mut purged = match send_request(socket, load, &request)? {
-            ControlResponse::Purged(purged) => purged,
-            other => return Err(print_response(other)),
-        };
+        let request = PurgeRequest { from, ..request.clone() };
+        let mut purged = socket.terminal(load).call(PURGE, &request)?;
         // an account with very many messages can be the last in one answer and the first in the
         // next
         if total.owners.last().is_some_and(|last| purged.owners.first() == Some(last)) {

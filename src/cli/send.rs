@@ -1,14 +1,15 @@
-//! Commands `send` and `announce`.
+//! The command `send`.
 
 use std::io::{self, Read};
 use std::path::PathBuf;
 
 use clap::Args;
-use jabiru_admin::control_protocol::{ControlRequest, LINE_BYTES_MAX, TextMessageType};
+use jabiru_admin::control_protocol::LINE_BYTES_MAX;
+use jabiru_admin::messages::{SEND, SEND_STANZA, TextMessage, TextMessageType, WholeStanza};
+use jabiru_features::operator::command::CommandResult;
 
 use crate::cli::Exit;
-use crate::cli::control_socket::{SocketArgs, print_response, send_request};
-use crate::config::Config;
+use crate::cli::control_socket::{LoadConfig, SocketArgs};
 
 /// Arguments of `jabiru send`.
 #[derive(Debug, Args)]
@@ -34,50 +35,21 @@ pub struct SendArgs {
     stanza: Option<PathBuf>,
 }
 
-/// Arguments of `jabiru announce`.
-#[derive(Debug, Args)]
-pub struct AnnounceArgs {
-    #[command(flatten)]
-    socket: SocketArgs,
-    /// Send only to the users of this domain.
-    #[arg(long)]
-    domain: Option<String>,
-    /// The subject of the message.
-    #[arg(long, value_name = "TEXT")]
-    subject: Option<String>,
-    /// The text of the message.
-    text: String,
-}
-
 /// Sends a message or a stanza.
-pub fn send(args: &SendArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
-    let request = match (&args.stanza, &args.from, &args.to, &args.text) {
-        (Some(file), ..) => match read_stanza(file) {
-            Ok(stanza) => ControlRequest::SendStanza { stanza },
-            Err(error) => {
-                eprintln!("jabiru: {}: {error}", file.display());
-                return Exit::Failed;
-            }
-        },
-        (None, Some(from), Some(to), Some(text)) => ControlRequest::Send {
-            from: from.clone(),
-            to: to.clone(),
-            kind: args.kind,
-            text: text.clone(),
-        },
-        _ => return Exit::Usage,
-    };
-    send_request(&args.socket, &load, &request).map_or_else(|exit| exit, print_response)
-}
-
-/// Sends a message to all users who are online.
-pub fn announce(args: &AnnounceArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
-    let request = ControlRequest::Announce {
-        domain: args.domain.clone(),
-        subject: args.subject.clone(),
-        text: args.text.clone(),
-    };
-    send_request(&args.socket, &load, &request).map_or_else(|exit| exit, print_response)
+pub fn send(args: SendArgs, load: LoadConfig<'_>) -> CommandResult {
+    let terminal = args.socket.terminal(load);
+    match (args.stanza, args.from, args.to, args.text) {
+        (Some(file), ..) => {
+            let fail =
+                |error| (terminal.fail)(&format!("{}: {error}", file.display()), Exit::Failed);
+            let stanza = read_stanza(&file).map_err(fail)?;
+            terminal.show(SEND_STANZA, &WholeStanza { stanza }, false)
+        }
+        (None, Some(from), Some(to), Some(text)) => {
+            terminal.show(SEND, &TextMessage { from, to, kind: args.kind, text }, false)
+        }
+        _ => Err(Exit::Usage),
+    }
 }
 
 fn read_stanza(file: &PathBuf) -> io::Result<String> {

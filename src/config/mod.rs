@@ -17,12 +17,12 @@ use std::path::{Path, PathBuf};
 use jabiru_cluster::hash::stable_hash;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::seeds;
+use jabiru_features::shared_groups;
 use jabiru_net::pem::CertificateConfig;
 use jabiru_sasl::credentials::Iterations;
 use jabiru_sasl::hash::HashFunction;
 use jabiru_sasl::mechanism::Mechanism;
 use jabiru_session_manager::auth::config as auth;
-use jabiru_session_manager::groups;
 use jabiru_util::child_process;
 use jabiru_util::units::Span;
 use jabiru_xmpp::jid::{BareJid, Domain};
@@ -70,9 +70,9 @@ pub struct Config {
     /// Rosters and subscriptions.
     pub im: jabiru_router::im::config::Config,
     /// Shared groups that the configuration defines.
-    pub group: Vec<jabiru_session_manager::groups::config::GroupConfig>,
+    pub group: Vec<jabiru_features::shared_groups::config::GroupConfig>,
     /// Shared groups that are read from an LDAP directory.
-    pub directory_groups: jabiru_session_manager::groups::config::DirectoryGroupsConfig,
+    pub directory_groups: jabiru_features::shared_groups::config::DirectoryGroupsConfig,
     /// Protection against spam: limits for senders outside the roster, and lists of spammers.
     pub abuse: jabiru_features::abuse::config::Config,
     /// Chat rooms.
@@ -403,7 +403,7 @@ impl Config {
         faults.extend(listeners::faults(self));
         faults.extend(components::faults(self));
         faults.extend(muc_domains::faults(self));
-        let groups = groups::config::faults(&self.group, &self.domains());
+        let groups = shared_groups::config::faults(&self.group, &self.domains());
         faults.extend(groups.into_iter().map(|fault| ("group", fault)));
         faults.extend(self.directory_groups.faults(&self.auth, &self.domains()));
         faults.extend(bounds::faults(self));

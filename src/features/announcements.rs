@@ -93,7 +93,7 @@ const PREAUTHENTICATED_SUBSCRIPTION: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0379: Pre-Authenticated Roster Subscription", ..EMPTY };
 
 /// Announces the ad-hoc commands with which users create invitations (XEP-0401).
-/// `admin/ad_hoc_commands/invitations` implements the commands, and `features/invitations` stores
+/// `features/invitations/ad_hoc` implements the commands, and `features/invitations` stores
 /// the invitations.
 const ACCOUNT_INVITATION: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0401: Ad-hoc Account Invitation Generation", ..EMPTY };

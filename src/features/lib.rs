@@ -12,10 +12,12 @@ pub mod config;
 pub mod contact_addresses;
 pub mod disco;
 pub mod external_services;
+pub mod feature;
 pub mod invitations;
 pub mod last_activity;
 pub mod muc;
 pub mod offline;
+pub mod operator;
 pub mod outage_status;
 pub mod pep;
 pub mod ping;
@@ -24,6 +26,7 @@ pub mod push;
 pub mod register;
 pub mod server_info;
 pub mod session_establishment;
+pub mod shared_groups;
 pub mod stream_management;
 pub mod time;
 pub mod upload;
@@ -37,6 +40,12 @@ use jabiru_xml::head::Raw;
 use jabiru_xml::pieces::pieces;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::stanza::Stanza;
+
+use crate::feature::Feature;
+
+/// The features that have more than protocol extensions.
+pub const REGISTERED: &[Feature] =
+    &[invitations::FEATURE, shared_groups::FEATURE, abuse::FEATURE, muc::operator_actions::FEATURE];
 
 // Nodes compare a hash of this section, which depends on the order of its keys.
 config::section! {
@@ -93,8 +102,6 @@ pub fn all(config: &Config, archive_config: &ArchiveConfig) -> Vec<Box<dyn Exten
 /// The durable tables of all features, also of those that are turned off.
 pub fn tables() -> Vec<jabiru_store::schema::TableSchema> {
     let tables: &[&[jabiru_store::schema::TableSchema]] = &[
-        abuse::TABLES,
-        invitations::TABLES,
         // archives
         &[jabiru_router::archive::preferences::PREFERENCES.schema()],
         archive::TABLES,
@@ -106,7 +113,8 @@ pub fn tables() -> Vec<jabiru_store::schema::TableSchema> {
         // uploads
         upload::TABLES,
     ];
-    tables.concat()
+    let registered = REGISTERED.iter().map(|feature| feature.tables);
+    tables.iter().copied().chain(registered).collect::<Vec<_>>().concat()
 }
 
 /// Stream features that these extensions announce to clients, as XML.

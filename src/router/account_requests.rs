@@ -204,7 +204,7 @@ impl Router {
     pub(super) fn handle_own_account_request(&self, session: &BoundSession, stanza: Stanza) {
         if let Some(flag_change) = self.local_router.session_flag_change(&stanza) {
             if flag_change.flag == INTERESTED {
-                self.modules.contacts.groups().note_roster_request(session.number);
+                self.modules.contacts.shared().note_roster_request(session.number);
             }
             self.modules.sessions.set_flag(session, flag_change.flag, flag_change.is_on);
         }

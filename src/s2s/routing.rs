@@ -9,7 +9,7 @@ use bytes::Bytes;
 use jabiru_cluster::envelope_token::EnvelopeToken;
 use jabiru_cluster::ephemeral_rows::RowChange;
 use jabiru_cluster::node::NodeId;
-use jabiru_features::abuse::{AbuseFilter, AbuseRefusal};
+use jabiru_features::feature::RemoteBlocks;
 use jabiru_net::outbox::{OutboxError, OutboxItem, OutboxLevel};
 use jabiru_router::dispatch::RouteContext;
 use jabiru_router::domain_service::{DomainService, ReturnedEnvelope};
@@ -37,7 +37,7 @@ use crate::manager::transit::{SourceFlow, TransitToken};
 pub struct RemoteServers {
     router: Arc<Router>,
     links: Arc<S2sLinks<DeliveryToken>>,
-    abuse: Arc<AbuseFilter>,
+    blocks: Arc<dyn RemoteBlocks>,
 }
 
 impl DomainService for RemoteServers {
@@ -77,14 +77,14 @@ impl DomainService for RemoteServers {
 }
 
 impl RemoteServers {
-    /// Creates the service. `abuse` knows the accounts on other servers that operators have
+    /// Creates the service. `blocks` knows the accounts on other servers that operators have
     /// blocked.
     pub fn new(
         router: &Arc<Router>,
         links: Arc<S2sLinks<DeliveryToken>>,
-        abuse: Arc<AbuseFilter>,
+        blocks: Arc<dyn RemoteBlocks>,
     ) -> Arc<Self> {
-        Arc::new(Self { router: Arc::clone(router), links, abuse })
+        Arc::new(Self { router: Arc::clone(router), links, blocks })
     }
 
     /// Sends a stanza to a domain that this cluster does not serve.
@@ -97,9 +97,9 @@ impl RemoteServers {
             );
         };
         // answers are sent even to a blocked account, to tell it why its stanzas are refused
-        let is_blocked = |to: &Jid| self.abuse.blocks.has_account(to);
-        if stanza.to.as_ref().is_some_and(is_blocked) && !stanza.kind.is_answer() {
-            return self.router.return_to_sender(&stanza, context, AbuseRefusal::Blocked.error());
+        let refusal = stanza.to.as_ref().and_then(|to| self.blocks.refusal(to));
+        if let Some(error) = refusal.filter(|_| !stanza.kind.is_answer()) {
+            return self.router.return_to_sender(&stanza, context, error);
         }
         stanza.payload = translated(&stanza.payload, CLIENT, SERVER, Depth::Content);
         let source = match context.token.duty() {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use jabiru_cluster::keyring::Keyring;
 use jabiru_component::registry::Components;
-use jabiru_features::abuse::AbuseFilter;
+use jabiru_features::feature::RemoteBlocks;
 use jabiru_net::peer_certificate::Roots;
 use jabiru_net::tls::Certificates;
 use jabiru_router::Router;
@@ -45,6 +45,7 @@ impl Federation {
         certificates: &Arc<Certificates>,
         modules: &Arc<Modules>,
         components: &Arc<Components>,
+        blocked: Arc<dyn RemoteBlocks>,
     ) -> Result<Self, ServerStartError> {
         let roots = match config.s2s_manager.enabled {
             true => Roots::read(&config.s2s_manager.roots)?,
@@ -60,7 +61,6 @@ impl Federation {
         });
         // cannot fail: invalid domains were refused when the configuration was read
         let rules = config.s2s_manager.clone().normalised().unwrap_or_default();
-        let blocked = Arc::clone(&AbuseFilter::of(modules).blocks.servers);
         let resolver = Arc::new(S2sResolver::new(&rules).map_err(ServerStartError::Resolver)?);
         let limits = config.s2s.limits();
         let bytes_max = limits.stanza_bytes_max;

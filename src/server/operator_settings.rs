@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use jabiru_admin::ad_hoc_commands::Commands;
 use jabiru_admin::{Admin, api, http};
-use jabiru_features::invitations::RegistrationPolicy;
 use jabiru_features::register::Register;
 use jabiru_features::register::request::RegistrationRules;
 use jabiru_features::server_info::ServerInfo;
@@ -74,7 +73,7 @@ fn upload_base_url(config: &Config) -> Option<DomainBaseUrl> {
 ///   443, where a reverse proxy is assumed to listen.
 ///
 /// Returns `None` if none of them is configured.
-fn web_base_url(config: &Config) -> Option<DomainBaseUrl> {
+pub(super) fn web_base_url(config: &Config) -> Option<DomainBaseUrl> {
     let web = &config.c2s.websocket;
     if let Some(url) = &web.service_url {
         let (_, rest) = url.as_str().split_once("://")?;
@@ -98,26 +97,6 @@ pub(super) fn registration_rules(config: &Config) -> RegistrationRules {
     let mut rules = config.register.rules();
     rules.reserved.extend(admins(config).filter_map(|admin| admin.local().map(str::to_owned)));
     rules
-}
-
-/// The policy for registration and invitations, with the URLs of the invitation pages.
-pub(super) fn invitation_policy(config: &Config) -> RegistrationPolicy {
-    let base_url =
-        config.invitations.url.clone().map(DomainBaseUrl::Fixed).or_else(|| web_base_url(config));
-    let domains = || config.domains().into_iter().map(|domain| domain.as_str().to_owned());
-    let page = |domain: String| {
-        let url = base_url.as_ref()?.url(&domain);
-        Some((domain, url))
-    };
-    RegistrationPolicy {
-        config: config.invitations.clone(),
-        is_open: config.register.enabled,
-        needs_approval: config.register.approval,
-        rules: registration_rules(config),
-        administrators: admins(config).collect(),
-        pages: domains().filter_map(page).collect(),
-        domains: domains().collect(),
-    }
 }
 
 /// Binds the ports of the HTTP API. Each listener is returned with a flag that is `true` if the

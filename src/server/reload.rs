@@ -1,25 +1,22 @@
 //! Reloads the configuration, certificates and the cluster's cookies (the secrets that all nodes
 //! share) while the server runs.
 
-use jabiru_admin::control_protocol::{ControlResponse, NEEDS_RESTART};
-use jabiru_admin::responses::{done, failed};
+use jabiru_admin::control_protocol::{ControlResponse, NEEDS_RESTART, done, failed};
 use jabiru_admin::servers::close_refused;
 use jabiru_cluster::cookie::COOKIE_VARIABLE;
 use jabiru_cluster::history::ClusterHistoryEvent;
-use jabiru_features::abuse::AbuseFilter;
-use jabiru_session_manager::groups;
 use jabiru_util::error_chain::error_chain;
 use tracing::{debug, error, info, warn};
 
 use crate::config::Config;
 use crate::config::difference::differing_keys;
-use crate::server::RunningServer;
 use crate::server::startup_checks::check;
+use crate::server::{RunningServer, feature_state};
 
-/// The configuration keys that a reload applies without a restart. A reload also applies the whole
-/// `[abuse]` section. All other keys need a restart.
-const RELOADABLE_KEYS: [&str; 6] =
-    ["group", "log.level", "s2s_manager.allow", "s2s_manager.block", "server.stop_time_max", "tls"];
+/// The configuration keys that a reload applies without a restart, besides those of
+/// `feature_state`. All other keys need a restart.
+const RELOADABLE_KEYS: [&str; 5] =
+    ["log.level", "s2s_manager.allow", "s2s_manager.block", "server.stop_time_max", "tls"];
 
 /// Sets the log level. The argument has the format of `[log] level`.
 pub type SetLogLevel = Box<dyn Fn(&str) -> Result<(), String> + Send + Sync>;
@@ -36,8 +33,9 @@ struct ReloadSummary {
 impl ReloadSummary {
     /// Finds the keys that differ between the configuration in effect and the new one.
     fn between(old: &Config, new: &Config) -> Self {
-        let is_reloadable =
-            |key: &String| RELOADABLE_KEYS.contains(&key.as_str()) || key.starts_with("abuse.");
+        let is_reloadable = |key: &String| {
+            RELOADABLE_KEYS.contains(&key.as_str()) || feature_state::is_reloadable(key)
+        };
         let (changed, needs_restart) =
             differing_keys(old, new).into_iter().partition(is_reloadable);
         Self { changed, needs_restart }
@@ -110,16 +108,12 @@ impl RunningServer {
             self.admin.s2s_links.trust().set_lists(rules.allow, rules.block);
             close_refused(&self.admin);
         }
-        let groups = groups::config::definitions(&new.group);
-        self.admin.modules.contacts.groups().configure(groups);
-        AbuseFilter::of(&self.admin.modules).set_config(new.abuse.clone());
+        feature_state::reload(&self.admin.modules, &mut self.configured, &new);
         // copy only the keys that took effect, so that the next reload reports the others again
-        self.configured.group = new.group;
         self.configured.log.level = new.log.level;
         self.configured.server.stop_time_max = new.server.stop_time_max;
         self.configured.s2s_manager.allow = new.s2s_manager.allow;
         self.configured.s2s_manager.block = new.s2s_manager.block;
-        self.configured.abuse = new.abuse;
         self.configured.tls = new.tls;
         self.admin.set_settings_hashes(self.configured.shared_hashes());
         Ok(reloaded)

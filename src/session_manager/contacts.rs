@@ -1,6 +1,6 @@
 //! The contacts of accounts. An account's "own" contacts are its roster items and presence
 //! subscriptions, which are stored in two durable tables. It may have further contacts through
-//! shared groups (module `groups`): server-defined groups whose members are contacts automatically.
+//! shared groups (module `shared_contacts`): groups whose members are contacts automatically.
 //! The module `subscription` defines how subscription requests change the state of a subscription.
 //!
 //! Functions that return contacts include those from shared groups, unless the function has `own`
@@ -21,10 +21,9 @@ use jabiru_util::warn;
 use jabiru_xmpp::jid::BareJid;
 
 use crate::contact::{Contact, ContactSubscription, RosterItem};
-use crate::groups::SharedGroups;
-use crate::groups::snapshot::{GroupView, WriteRosterItem};
 use crate::roster_summary::RosterSummary;
 use crate::row_cache::AccountRowCache;
+use crate::shared_contacts::{SharedContactView, SharedContacts, WriteRosterItem};
 
 /// The name and the groups of each contact.
 pub const ROSTER: OwnerTable<BareJid, RosterItem> =
@@ -42,7 +41,7 @@ impl PostcardValue for ContactSubscription {}
 #[derive(Debug)]
 pub struct ContactStore {
     durable: Arc<DurableTables>,
-    groups: Arc<SharedGroups>,
+    shared: Arc<dyn SharedContacts>,
     /// Cache of the accounts' own contacts, for [`ContactStore::presence_contacts`].
     presence_contacts: AccountRowCache<Contact>,
     /// Cache of [`ContactStore::roster_summary`], as lists of one summary.
@@ -60,7 +59,7 @@ pub struct PresenceContacts {
     /// The account's own contacts, which do not come from shared groups, ordered by address.
     pub own: Arc<[Contact]>,
     /// The contacts from the account's shared groups. `None` if the account is in no shared group.
-    pub shared: Option<GroupView>,
+    pub shared: Option<Arc<dyn SharedContactView>>,
 }
 
 impl PresenceContacts {
@@ -74,7 +73,7 @@ impl PresenceContacts {
         account: &BareJid,
         is_selected: impl Fn(&BareJid) -> bool,
     ) -> Vec<BareJid> {
-        let shared = self.shared.iter().flat_map(GroupView::watchers);
+        let shared = self.shared.iter().flat_map(|view| view.watchers());
         self.merge_shared_accounts(account, Contact::is_subscriber, shared, is_selected)
     }
 
@@ -88,7 +87,7 @@ impl PresenceContacts {
         account: &BareJid,
         is_selected: impl Fn(&BareJid) -> bool,
     ) -> Vec<BareJid> {
-        let shared = self.shared.iter().flat_map(GroupView::watched);
+        let shared = self.shared.iter().flat_map(|view| view.watched());
         self.merge_shared_accounts(account, Contact::is_subscribed_to, shared, is_selected)
     }
 
@@ -118,19 +117,19 @@ impl PresenceContacts {
 }
 
 impl ContactStore {
-    /// Creates the store for the contacts in `durable` and in `groups`.
-    pub fn new(durable: Arc<DurableTables>, groups: Arc<SharedGroups>) -> Self {
+    /// Creates the store for the contacts in `durable` and in `shared`.
+    pub fn new(durable: Arc<DurableTables>, shared: Arc<dyn SharedContacts>) -> Self {
         Self {
             durable,
-            groups,
+            shared,
             presence_contacts: AccountRowCache::new(CACHED_ROWS_MAX),
             summaries: AccountRowCache::new(CACHED_ROWS_MAX),
         }
     }
 
-    /// The shared groups, whose members are contacts of each other.
-    pub fn groups(&self) -> &Arc<SharedGroups> {
-        &self.groups
+    /// The source of the contacts that are not the accounts' own.
+    pub fn shared(&self) -> &dyn SharedContacts {
+        &*self.shared
     }
 
     /// All contacts of an account, ordered by address.
@@ -139,7 +138,7 @@ impl ContactStore {
     /// [`StoreError`] if the store cannot be read.
     pub fn all(&self, account: &BareJid) -> Result<Vec<Contact>, StoreError> {
         let own = self.all_own(account)?;
-        let Some(view) = self.groups.view(account) else { return Ok(own) };
+        let Some(view) = self.shared.of_account(account) else { return Ok(own) };
         let mut all: BTreeMap<BareJid, Contact> =
             view.contacts().map(|contact| (contact.jid.clone(), contact)).collect();
         for contact in own {
@@ -173,7 +172,7 @@ impl ContactStore {
     /// # Errors
     /// [`StoreError`] if the store cannot be read.
     pub fn version(&self, account: &BareJid) -> Result<String, StoreError> {
-        match self.groups.view(account) {
+        match self.shared.of_account(account) {
             None => Ok(self.roster_summary(account)?.version()),
             Some(view) => Ok(view.version(&self.all_own(account)?)),
         }
@@ -190,7 +189,7 @@ impl ContactStore {
         write: WriteRosterItem,
     ) -> Result<(Vec<u8>, String), StoreError> {
         let own = self.all_own(account)?;
-        if let Some(view) = self.groups.view(account) {
+        if let Some(view) = self.shared.of_account(account) {
             return Ok((view.items(&own, write), view.version(&own)));
         }
         let mut items = Vec::new();
@@ -233,7 +232,7 @@ impl ContactStore {
                     .collect())
             },
         )?;
-        Ok(PresenceContacts { own, shared: self.groups.view(account) })
+        Ok(PresenceContacts { own, shared: self.shared.of_account(account) })
     }
 
     /// Like [`Self::try_presence_contacts`], for stanzas that the server sends by itself, so that
@@ -241,7 +240,7 @@ impl ContactStore {
     pub fn presence_contacts(&self, account: &BareJid) -> PresenceContacts {
         self.try_presence_contacts(account).unwrap_or_else(|error| {
             warn!(%account, %error, "cannot read the contacts of an account: they are not notified");
-            PresenceContacts { own: Arc::from([]), shared: self.groups.view(account) }
+            PresenceContacts { own: Arc::from([]), shared: self.shared.of_account(account) }
         })
     }
 
@@ -266,7 +265,7 @@ impl ContactStore {
     /// Returns `contact` as the shared groups define it for `account`. Returns `None` if neither of
     /// the two receives the other's presence through a shared group.
     pub fn shared_contact(&self, account: &BareJid, contact: &BareJid) -> Option<Contact> {
-        self.groups.view(account)?.contact(contact)
+        self.shared.of_account(account)?.contact(contact)
     }
 
     /// Whether `contact` may see the presence of `account`, through a subscription or a shared
@@ -277,7 +276,8 @@ impl ContactStore {
     pub fn shows_presence(&self, account: &BareJid, contact: &BareJid) -> Result<bool, StoreError> {
         // check the shared groups first, because that needs no disk read. When a member of a group
         // comes online, this function is called for all other members.
-        let is_shared = self.groups.view(account).is_some_and(|view| view.is_seen_by(contact));
+        let is_shared =
+            self.shared.of_account(account).is_some_and(|view| view.is_seen_by(contact));
         Ok(is_shared || self.own_contact(account, contact)?.is_subscriber())
     }
 

@@ -22,7 +22,6 @@ pub mod dedup;
 pub mod delivery;
 pub mod delivery_token;
 pub mod failed_logins;
-pub mod groups;
 mod handed_out;
 pub mod last_activity;
 pub mod node_drain;
@@ -40,6 +39,7 @@ pub mod session_handover;
 mod session_ref;
 pub mod sessions;
 pub mod sha1_accounts;
+pub mod shared_contacts;
 pub mod subscription;
 mod sync_wait;
 pub mod vcards;
@@ -54,7 +54,6 @@ pub fn tables() -> Vec<jabiru_store::schema::TableSchema> {
         accounts::TABLES,
         &[cluster_secret::SECRETS.schema(), sha1_accounts::MARKS.schema()],
         // contacts and messages
-        groups::TABLES,
         &[contacts::ROSTER.schema(), contacts::SUBSCRIPTIONS.schema(), offline::OFFLINE.schema()],
         &[last_activity::LAST_ACTIVITY.schema(), vcards::VCARDS.schema()],
     ];

@@ -61,13 +61,13 @@ pub fn text_bytes(contact: &Contact) -> usize {
 }
 
 /// Computes a roster's version from the sum of the hashes of its items.
-pub(super) fn version(sum: u64) -> String {
+pub fn version(sum: u64) -> String {
     format!("{sum:016x}")
 }
 
 /// Hash of the data that clients see of a contact (RFC 6121 §2.1.2). 0 if the contact is not in the
 /// roster.
-pub(super) fn hash(contact: &Contact) -> u64 {
+pub fn hash(contact: &Contact) -> u64 {
     let Some(item) = &contact.item else { return 0 };
     let subscription = &contact.subscription;
     let mut sip = SipHasher::default();

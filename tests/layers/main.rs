@@ -58,6 +58,13 @@ const CYCLES: &[(&str, &[&str], &str)] = &[
     ),
 ];
 
+/// Features that are one folder in `features`, each with the type of its state.
+const FOLDERS: [(&str, &str); 3] =
+    [("abuse", "AbuseFilter"), ("invitations", "Invites"), ("shared_groups", "SharedGroups")];
+
+/// Maximum number of files outside its folder whose code names a feature of [`FOLDERS`].
+const NAMING_FILES_MAX: usize = 5;
+
 /// Modules that may import all others.
 const TOP: [&str; 3] = ["cli", "main", "lib"];
 
@@ -272,6 +279,34 @@ fn the_router_has_few_methods() {
         }
     }
     assert!((1..=ROUTER_METHODS_MAX).contains(&count), "`Router` has {count} methods");
+}
+
+#[test]
+fn few_files_name_a_feature() {
+    let sources = sources();
+    for (folder, state) in FOLDERS {
+        let names_feature = |path: &Path, text: &str| {
+            // names of modules in strings are those of log targets
+            let code: String = code(text).split('"').step_by(2).collect();
+            let is_listed = path == Path::new("features/lib.rs");
+            let root = if module(path) == "features" { "crate::" } else { "jabiru_features::" };
+            let mut paths = Vec::new();
+            for (at, _) in code.match_indices(root) {
+                read_path(&code[at + root.len()..], &[], &mut paths);
+            }
+            let mut words = code.split(|c: char| !c.is_ascii_alphanumeric());
+            is_listed
+                || paths.iter().any(|path| path[0] == folder)
+                || words.any(|word| word == state)
+        };
+        let own = Path::new("features").join(folder);
+        let outside = sources.iter().filter(|(path, _)| !path.starts_with(&own));
+        let naming: Vec<_> = outside
+            .filter(|(path, text)| names_feature(path, text))
+            .map(|(path, _)| path)
+            .collect();
+        assert!((2..=NAMING_FILES_MAX).contains(&naming.len()), "{folder}: {naming:#?}");
+    }
 }
 
 #[test]

@@ -306,7 +306,7 @@ fn reference_configuration_has_every_key_with_its_default() {
     expected.acme.external_account = Some("id".into());
     expected.acme.external_account_key_file = Some("acme.key".into());
     let members = ["Romeo Montague <romeo@example.org>", "juliet@example.org", "example.org"];
-    expected.group = vec![jabiru::session_manager::groups::config::GroupConfig {
+    expected.group = vec![jabiru::features::shared_groups::config::GroupConfig {
         name: "Staff".into(),
         label: "Our staff".into(),
         members: members.map(|one| one.parse().expect("a member")).to_vec(),

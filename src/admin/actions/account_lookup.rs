@@ -1,9 +1,8 @@
 //! Finds accounts of an external service that have not logged in yet, and so are not stored here.
 
+use jabiru_features::operator::ActionError;
 use jabiru_router::extension::Modules;
 use jabiru_xmpp::jid::Jid;
-
-use crate::actions::ActionError;
 
 /// Asks the external service about the account of `address`, if one manages it and it is not stored
 /// here. If the service has the account, it exists here afterwards. Any other address, also an

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use jabiru_features::operator::{ActionError, parse_account};
 use jabiru_router::extension::Modules;
 use jabiru_sasl::credentials::Credentials;
 use jabiru_sasl::failure::{SaslFailure, SaslRefusal};
@@ -17,8 +18,6 @@ use jabiru_session_manager::sessions::SessionRegistry;
 use jabiru_store::change::{ChangeConfirmation, ChangeError};
 use jabiru_store::engine::StoreError;
 use jabiru_xmpp::jid::BareJid;
-
-use crate::actions::ActionError;
 
 /// Maximum size in bytes of the reason for a ban. A longer reason is refused. This is an unmeasured
 /// default, chosen to fit a sentence and a link.
@@ -49,17 +48,6 @@ pub struct AccountFilter {
     pub inactive_since: Option<SystemTime>,
     /// Only accounts without keys for SCRAM-SHA-512.
     pub lacks_sha512_keys: bool,
-}
-
-/// Parses the address of an account.
-///
-/// # Errors
-///
-/// [`ActionError::Argument`].
-pub fn parse_account(text: &str) -> Result<BareJid, ActionError> {
-    let jid = BareJid::parse(text).ok().filter(|jid| jid.local().is_some());
-    let message = || format!("{text:?} is not an account: expected user@domain");
-    jid.ok_or_else(|| ActionError::argument("account", message()))
 }
 
 /// Parses the address of an existing account.
@@ -372,7 +360,8 @@ fn forwarded_result(
     Ok(ChangeConfirmation { nodes, late: 0 }.into())
 }
 
-async fn send_command(
+/// Sends `command` to the home node of `account`, and returns the result from that node.
+pub(crate) async fn send_command(
     modules: &Modules,
     account: BareJid,
     command: AccountCommand,

@@ -1,14 +1,9 @@
 //! Announcements: messages from operators to all users who are online.
 
+use jabiru_features::operator::{ActionError, check_text};
 use jabiru_router::extension::Modules;
 use jabiru_session_manager::all_nodes::{self, AllNodesResult, Announcement};
 use jabiru_xmpp::jid::Domain;
-
-use crate::actions::ActionError;
-
-/// Maximum size in bytes of the text or the subject of a message. A longer one is refused. This is
-/// an unmeasured default.
-const TEXT_BYTES_MAX: usize = 32 << 10;
 
 /// Sends a message to all available sessions of `domain`, or of all local domains if it is `None`.
 /// `subject` may be empty.
@@ -45,24 +40,4 @@ pub async fn announce(
         total.silent_nodes = total.silent_nodes.max(result.silent_nodes);
     }
     Ok(total)
-}
-
-/// Checks that a text is not empty, not too long, and allowed in XML.
-///
-/// # Errors
-///
-/// [`ActionError::Argument`].
-pub fn check_text(text: &str) -> Result<(), ActionError> {
-    let is_allowed = |c: char| {
-        c >= ' ' && !matches!(c, '\u{fffe}' | '\u{ffff}') || matches!(c, '\n' | '\t' | '\r')
-    };
-    let message = match text {
-        "" => "there is no text".to_owned(),
-        text if text.len() > TEXT_BYTES_MAX => {
-            format!("a text may have at most {TEXT_BYTES_MAX} bytes")
-        }
-        text if !text.chars().all(is_allowed) => "the text has control characters".to_owned(),
-        _ => return Ok(()),
-    };
-    Err(ActionError::argument("text", message))
 }

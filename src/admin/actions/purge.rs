@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime};
 
+use jabiru_features::operator::ActionError;
 use jabiru_router::archive::{MessageArchive, OldMessageCounts};
 use jabiru_router::extension::Modules;
 use jabiru_session_manager::account_commands::{self, AccountCommand, AccountCommandError};
@@ -18,7 +19,6 @@ use jabiru_util::unix_time::micros;
 use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 
-use crate::actions::ActionError;
 use crate::actions::accounts::{self, AccountFilter};
 
 /// How long one call deletes data before it returns the position at which to continue. This is

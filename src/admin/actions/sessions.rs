@@ -2,11 +2,10 @@
 
 use std::collections::HashSet;
 
+use jabiru_features::operator::ActionError;
 use jabiru_router::extension::Modules;
 use jabiru_session_manager::all_nodes::{self, AllNodesResult};
 use jabiru_xmpp::jid::Jid;
-
-use crate::actions::ActionError;
 
 /// Closes the sessions of a bare JID, or the session of a full JID.
 ///

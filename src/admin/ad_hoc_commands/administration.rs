@@ -1,359 +1,232 @@
-//! The list of ad-hoc commands with their forms: service administration (XEP-0133), invitations
-//! (XEP-0401), and further commands for administrators. `execution` runs a command, after the
-//! parent module has checked whether the user may use it.
+//! The ad-hoc commands for accounts and sessions: service administration (XEP-0133), and further
+//! ones.
 
+use std::collections::HashSet;
+use std::time::SystemTime;
+
+use jabiru_features::operator::ad_hoc::{
+    ACCOUNT, ACCOUNTS, AdHocError, AdHocOutcome, AdHocRequest, AdHocResult, LISTED_MAX, NoteType,
+    bad_payload,
+};
+use jabiru_features::operator::catalog::Catalog;
+use jabiru_features::operator::form::{FormField, FormFieldType};
+use jabiru_features::operator::{ActionError, ActionResult};
 use jabiru_router::extension::Modules;
+use jabiru_session_manager::all_nodes::AllNodesResult;
+use jabiru_xmpp::date::utc;
+use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::BareJid;
 
-use crate::ad_hoc_commands::AdHocUser;
-use crate::ad_hoc_commands::form::{DataForm, FormField, FormFieldType};
-use crate::ad_hoc_commands::invitations::{self, AdHocInvitation};
+use crate::actions::accounts::{self, AccountFilter};
+use crate::actions::{messages, sessions};
+use crate::ad_hoc_commands::purge::{DAYS, days};
 
-/// The `FORM_TYPE` that XEP-0133 defines. The forms of all administrator commands use it.
-pub const ADMIN: &str = "http://jabber.org/protocol/admin";
+const PASSWORD: FormField = FormField::required("password", FormFieldType::Secret, "The password");
+const REPEATED: FormField =
+    FormField::required("password-verify", FormFieldType::Secret, "The password again");
+const MAX_ITEMS: FormField = FormField::optional(
+    "max_items",
+    FormFieldType::Choice(&["25", "50", "75", "100", "150", "200", "none"]),
+    "Maximum number",
+);
+const SUBJECT: FormField = FormField::optional("subject", FormFieldType::Text, "Subject");
+const ANNOUNCEMENT: FormField =
+    FormField::required("announcement", FormFieldType::LongText, "Announcement");
 
-/// An ad-hoc command (XEP-0050).
-#[derive(Debug, Clone, Copy)]
-pub struct AdHocCommand {
-    /// The command's service discovery node.
-    pub node: &'static str,
-    /// The command's name for users.
-    pub name: &'static str,
-    /// The form that the user must fill in. A command without a form runs immediately.
-    pub form: Option<DataForm>,
-    /// What the command does.
-    pub(super) task: AdHocTask,
+/// The service discovery node of a command of XEP-0133.
+macro_rules! node {
+    ($name:literal) => {
+        concat!("http://jabber.org/protocol/admin#", $name)
+    };
 }
 
-/// What an ad-hoc command does.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum AdHocTask {
-    AddAccount,
-    ForEachAccount(AccountTask, &'static str),
-    ChangePassword,
-    RegisteredCount,
-    OnlineCount,
-    RegisteredList,
-    OnlineList,
-    Announce,
-    ListRegistrations,
-    Invite(AdHocInvitation),
-    LastLogin,
-    CheckPassword,
-    ListInactive,
-    PurgeAccounts,
-    PurgeMessages,
-    ListGroups,
-    AddGroupMembers,
-    RemoveGroupMembers,
-    Block,
-    Unblock,
-    ListBlocks,
-    SetRoomAffiliation,
+pub(super) fn declare(catalog: &mut Catalog) {
+    catalog
+        .ad_hoc(node!("add-user"), "Add User", |request| Box::pin(add(request)))
+        .form("Add a user", &[ACCOUNT, PASSWORD, REPEATED]);
+    catalog
+        .ad_hoc(node!("delete-user"), "Delete User", |request| {
+            Box::pin(request.for_each_account("deleted", accounts::remove))
+        })
+        .form("Delete users and all their data", &[ACCOUNTS]);
+    catalog
+        .ad_hoc(node!("disable-user"), "Disable User", |request| {
+            let ban = |modules, account| accounts::ban(modules, account, String::new());
+            Box::pin(request.for_each_account("disabled", ban))
+        })
+        .form("Disable users", &[ACCOUNTS]);
+    catalog
+        .ad_hoc(node!("reenable-user"), "Re-Enable User", |request| {
+            Box::pin(request.for_each_account("enabled", accounts::unban))
+        })
+        .form("Enable users again", &[ACCOUNTS]);
+    catalog
+        .ad_hoc(node!("end-user-session"), "End User Session", |request| {
+            Box::pin(request.for_each_account("sent away", end_sessions))
+        })
+        .form("End all sessions of users, or the sessions of full addresses", &[ACCOUNTS]);
+    catalog
+        .ad_hoc(node!("change-user-password"), "Change User Password", |request| {
+            Box::pin(set_password(request))
+        })
+        .form("Give a user another password", &[ACCOUNT, PASSWORD]);
+    catalog.ad_hoc(
+        node!("get-registered-users-num"),
+        "Get Number of Registered Users",
+        |request| Box::pin(registered_count(request)),
+    );
+    catalog.ad_hoc(node!("get-online-users-num"), "Get Number of Online Users", |request| {
+        Box::pin(online_count(request))
+    });
+    catalog
+        .ad_hoc(node!("get-registered-users-list"), "Get List of Registered Users", |request| {
+            Box::pin(list(request, "registereduserjids", AccountFilter::of_domain(request.domain)))
+        })
+        .form("List registered users", &[MAX_ITEMS]);
+    catalog
+        .ad_hoc(node!("get-online-users-list"), "Get List of Online Users", |request| {
+            Box::pin(online_list(request))
+        })
+        .form("List online users", &[MAX_ITEMS]);
+    catalog
+        .ad_hoc(node!("announce"), "Send Announcement to Online Users", |request| {
+            Box::pin(announce(request))
+        })
+        .form("Send a message to all online users", &[SUBJECT, ANNOUNCEMENT]);
+    catalog
+        .ad_hoc(node!("get-user-lastlogin"), "Get User Last Login Time", |request| {
+            Box::pin(last_login(request))
+        })
+        .form("Show when a user was last online", &[ACCOUNT]);
+    catalog
+        .ad_hoc("check-password", "Check Password", |request| Box::pin(check_password(request)))
+        .form("Check whether a user can log in with a password", &[ACCOUNT, PASSWORD]);
+    catalog
+        .ad_hoc("inactive-users", "Get List of Inactive Users", |request| {
+            Box::pin(inactive_list(request))
+        })
+        .form("List users who have not been online for long", &[DAYS, MAX_ITEMS]);
 }
 
-impl AdHocCommand {
-    /// Whether this user may use the command.
-    pub(super) fn is_for(&self, user: &AdHocUser, modules: &Modules) -> bool {
-        match self.task {
-            AdHocTask::Invite(AdHocInvitation::Contact) => true,
-            AdHocTask::Invite(AdHocInvitation::Account) => {
-                invitations::may_invite_to_register(modules, user)
-            }
-            _ => user.is_admin,
-        }
+async fn add(request: AdHocRequest<'_>) -> AdHocResult {
+    let (account, password) = (request.value(ACCOUNT.var), request.value(PASSWORD.var));
+    if password != request.value(REPEATED.var) {
+        return Err(AdHocError::Note("the passwords differ".into()));
+    }
+    accounts::add(request.modules, account, password).await.map_err(account_error)?;
+    Ok(AdHocOutcome::note(format!("{account} added")))
+}
+
+async fn set_password(request: AdHocRequest<'_>) -> AdHocResult {
+    let (account, password) = (request.value(ACCOUNT.var), request.value(PASSWORD.var));
+    accounts::set_password(request.modules, account, password).await.map_err(account_error)?;
+    Ok(AdHocOutcome::note(format!("{account} has a new password")))
+}
+
+/// Lets the user correct an address that is not that of an account.
+fn account_error(error: ActionError) -> AdHocError {
+    match error {
+        ActionError::Argument { name: "account", .. } => bad_payload().into(),
+        error => error.into(),
     }
 }
 
-/// What a command does with each account that the user has entered in the form.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum AccountTask {
-    Delete,
-    Disable,
-    Enable,
-    EndSessions,
-    AcceptRegistration,
-    RefuseRegistration,
+/// The error for a command that could not read stored data.
+fn read_error(_: ActionError) -> StanzaError {
+    StanzaError::from(StanzaCondition::InternalServerError).with_type(ErrorType::Wait)
 }
 
-const fn field(var: &'static str, kind: FormFieldType, label: &'static str) -> FormField {
-    FormField { var, kind, label, is_required: true }
+async fn end_sessions(modules: &Modules, text: &str) -> ActionResult<()> {
+    let result = sessions::kick(modules, text).await?;
+    match (result.sessions, result.silent_nodes) {
+        (_, 1..) => Err(ActionError::Unable(format!("{text}: not all nodes answered"))),
+        (0, _) => Err(ActionError::Unable(format!("{text}: it has no session"))),
+        _ => Ok(()),
+    }
 }
 
-const ACCOUNT: FormField = field("accountjid", FormFieldType::Jid, "The account");
-const ACCOUNTS: FormField = field("accountjids", FormFieldType::Jids, "The accounts");
-const PASSWORD: FormField = field("password", FormFieldType::Secret, "The password");
-const TARGET: FormField = field(
-    "target",
-    FormFieldType::Text,
-    "A domain, an account on another server, an IP address or a network",
-);
-const MAX_ITEMS: FormField = FormField {
-    is_required: false,
-    ..field(
-        "max_items",
-        FormFieldType::Choice(&["25", "50", "75", "100", "150", "200", "none"]),
-        "Maximum number",
-    )
-};
-
-const DAYS: FormField = field("days", FormFieldType::Text, "Number of days");
-const DRY_RUN: FormField = FormField {
-    is_required: false,
-    ..field("dry_run", FormFieldType::Choice(&["yes", "no"]), "Only show what would be deleted")
-};
-const GROUP: FormField = field("group", FormFieldType::Text, "The name of the group");
-const MEMBERS: FormField =
-    field("members", FormFieldType::Lines, "Accounts, or domains with all their accounts");
-
-const fn form(title: &'static str, fields: &'static [FormField]) -> Option<DataForm> {
-    Some(DataForm { form_type: ADMIN, title, fields })
+async fn check_password(request: AdHocRequest<'_>) -> AdHocResult {
+    let (account, password) = (request.value(ACCOUNT.var), request.value(PASSWORD.var));
+    match accounts::check_password(request.modules, account, password).await.map_err(read_error)? {
+        true => Ok(AdHocOutcome::note("the password is right")),
+        false => Err(AdHocError::Note("the user cannot log in with this password".into())),
+    }
 }
 
-/// All ad-hoc commands, in the order in which service discovery lists them.
-pub const ALL: &[AdHocCommand] = &[
-    AdHocCommand {
-        node: "http://jabber.org/protocol/admin#add-user",
-        name: "Add User",
-        form: form(
-            "Add a user",
-            &[
-                ACCOUNT,
-                PASSWORD,
-                field("password-verify", FormFieldType::Secret, "The password again"),
-            ],
-        ),
-        task: AdHocTask::AddAccount,
-    },
-    AdHocCommand {
-        node: "http://jabber.org/protocol/admin#delete-user",
-        name: "Delete User",
-        form: form("Delete users and all their data", &[ACCOUNTS]),
-        task: AdHocTask::ForEachAccount(AccountTask::Delete, "deleted"),
-    },
-    AdHocCommand {
-        node: "http://jabber.org/protocol/admin#disable-user",
-        name: "Disable User",
-        form: form("Disable users", &[ACCOUNTS]),
-        task: AdHocTask::ForEachAccount(AccountTask::Disable, "disabled"),
-    },
-    AdHocCommand {
-        node: "http://jabber.org/protocol/admin#reenable-user",
-        name: "Re-Enable User",
-        form: form("Enable users again", &[ACCOUNTS]),
-        task: AdHocTask::ForEachAccount(AccountTask::Enable, "enabled"),
-    },
-    AdHocCommand {
-        node: "http://jabber.org/protocol/admin#end-user-session",
-        name: "End User Session",
-        form: form("End all sessions of users, or the sessions of full addresses", &[ACCOUNTS]),
-        task: AdHocTask::ForEachAccount(AccountTask::EndSessions, "sent away"),
-    },
-    AdHocCommand {
-        node: "http://jabber.org/protocol/admin#change-user-password",
-        name: "Change User Password",
-        form: form("Give a user another password", &[ACCOUNT, PASSWORD]),
-        task: AdHocTask::ChangePassword,
-    },
-    AdHocCommand {
-        node: "http://jabber.org/protocol/admin#get-registered-users-num",
-        name: "Get Number of Registered Users",
-        form: None,
-        task: AdHocTask::RegisteredCount,
-    },
-    AdHocCommand {
-        node: "http://jabber.org/protocol/admin#get-online-users-num",
-        name: "Get Number of Online Users",
-        form: None,
-        task: AdHocTask::OnlineCount,
-    },
-    AdHocCommand {
-        node: "http://jabber.org/protocol/admin#get-registered-users-list",
-        name: "Get List of Registered Users",
-        form: form("List registered users", &[MAX_ITEMS]),
-        task: AdHocTask::RegisteredList,
-    },
-    AdHocCommand {
-        node: "http://jabber.org/protocol/admin#get-online-users-list",
-        name: "Get List of Online Users",
-        form: form("List online users", &[MAX_ITEMS]),
-        task: AdHocTask::OnlineList,
-    },
-    AdHocCommand {
-        node: "http://jabber.org/protocol/admin#announce",
-        name: "Send Announcement to Online Users",
-        form: form(
-            "Send a message to all online users",
-            &[
-                FormField {
-                    is_required: false,
-                    ..field("subject", FormFieldType::Text, "Subject")
-                },
-                field("announcement", FormFieldType::LongText, "Announcement"),
-            ],
-        ),
-        task: AdHocTask::Announce,
-    },
-    AdHocCommand {
-        node: "registrations",
-        name: "Get List of Registrations to Approve",
-        form: None,
-        task: AdHocTask::ListRegistrations,
-    },
-    AdHocCommand {
-        node: "accept-registrations",
-        name: "Accept Registrations",
-        form: form("Accept accounts that wait for approval", &[ACCOUNTS]),
-        task: AdHocTask::ForEachAccount(AccountTask::AcceptRegistration, "accepted"),
-    },
-    AdHocCommand {
-        node: "refuse-registrations",
-        name: "Refuse Registrations",
-        form: form("Refuse accounts that wait for approval", &[ACCOUNTS]),
-        task: AdHocTask::ForEachAccount(AccountTask::RefuseRegistration, "refused"),
-    },
-    AdHocCommand {
-        node: "urn:xmpp:invite#invite",
-        name: "Invite a Contact",
-        form: None,
-        task: AdHocTask::Invite(AdHocInvitation::Contact),
-    },
-    AdHocCommand {
-        node: "urn:xmpp:invite#create-account",
-        name: "Invite to Create an Account",
-        form: Some(DataForm {
-            form_type: "urn:xmpp:invite#create-account",
-            title: "Invite somebody to create an account",
-            fields: &[
-                FormField {
-                    is_required: false,
-                    ..field(invitations::USERNAME, FormFieldType::Text, "Username (empty: any)")
-                },
-                FormField {
-                    is_required: false,
-                    ..field(
-                        invitations::SUBSCRIPTION,
-                        FormFieldType::Flag,
-                        "Add each other as contacts",
-                    )
-                },
-            ],
-        }),
-        task: AdHocTask::Invite(AdHocInvitation::Account),
-    },
-    AdHocCommand {
-        node: "http://jabber.org/protocol/admin#get-user-lastlogin",
-        name: "Get User Last Login Time",
-        form: form("Show when a user was last online", &[ACCOUNT]),
-        task: AdHocTask::LastLogin,
-    },
-    AdHocCommand {
-        node: "check-password",
-        name: "Check Password",
-        form: form("Check whether a user can log in with a password", &[ACCOUNT, PASSWORD]),
-        task: AdHocTask::CheckPassword,
-    },
-    AdHocCommand {
-        node: "inactive-users",
-        name: "Get List of Inactive Users",
-        form: form("List users who have not been online for long", &[DAYS, MAX_ITEMS]),
-        task: AdHocTask::ListInactive,
-    },
-    AdHocCommand {
-        node: "purge-users",
-        name: "Delete Inactive Users",
-        form: form(
-            "Delete users who have not been online for long, with all their data",
-            &[DAYS, DRY_RUN],
-        ),
-        task: AdHocTask::PurgeAccounts,
-    },
-    AdHocCommand {
-        node: "purge-messages",
-        name: "Delete Old Messages",
-        form: form(
-            "Delete messages that were stored long ago",
-            &[
-                field(
-                    "messages",
-                    FormFieldType::Choice(&[
-                        "offline",
-                        "archives",
-                        "account-archives",
-                        "room-archives",
-                    ]),
-                    "Which messages",
-                ),
-                DAYS,
-                DRY_RUN,
-            ],
-        ),
-        task: AdHocTask::PurgeMessages,
-    },
-    AdHocCommand {
-        node: "groups",
-        name: "Get List of Shared Groups",
-        form: None,
-        task: AdHocTask::ListGroups,
-    },
-    AdHocCommand {
-        node: "add-group-members",
-        name: "Add Members to a Shared Group",
-        form: form("Add members to a shared group; a new one if there is none", &[GROUP, MEMBERS]),
-        task: AdHocTask::AddGroupMembers,
-    },
-    AdHocCommand {
-        node: "remove-group-members",
-        name: "Remove Members from a Shared Group",
-        form: form("Remove members from a shared group", &[GROUP, MEMBERS]),
-        task: AdHocTask::RemoveGroupMembers,
-    },
-    AdHocCommand {
-        node: "block",
-        name: "Block Server, Account or Address",
-        form: form(
-            "Block another server, an account on another server, or the address of clients",
-            &[
-                TARGET,
-                FormField {
-                    is_required: false,
-                    ..field(
-                        "for",
-                        FormFieldType::Text,
-                        "For how long (2h, 7d); empty: until unblocked",
-                    )
-                },
-                FormField { is_required: false, ..field("reason", FormFieldType::Text, "Reason") },
-            ],
-        ),
-        task: AdHocTask::Block,
-    },
-    AdHocCommand {
-        node: "unblock",
-        name: "Unblock Server, Account or Address",
-        form: form("Lift a block", &[TARGET]),
-        task: AdHocTask::Unblock,
-    },
-    AdHocCommand {
-        node: "blocks",
-        name: "Get List of Blocks",
-        form: None,
-        task: AdHocTask::ListBlocks,
-    },
-    AdHocCommand {
-        node: "set-room-affiliation",
-        name: "Change Affiliation with Chat Room",
-        form: form(
-            "Give another owner to a chat room, or change other affiliations",
-            &[
-                field("roomjid", FormFieldType::Jid, "The chat room"),
-                ACCOUNT,
-                field(
-                    "affiliation",
-                    FormFieldType::Choice(&["owner", "admin", "member", "none", "outcast"]),
-                    "The new affiliation",
-                ),
-            ],
-        ),
-        task: AdHocTask::SetRoomAffiliation,
-    },
-];
+async fn last_login(request: AdHocRequest<'_>) -> AdHocResult {
+    let account = request.value(ACCOUNT.var);
+    let details = accounts::details(request.modules, account)?;
+    let last = match (details.is_online, details.last_activity) {
+        (true, _) => utc(SystemTime::now()),
+        (false, Some(activity)) => utc(activity.when()),
+        (false, None) => return Err(AdHocError::Note(format!("{account} was never online"))),
+    };
+    Ok(AdHocOutcome::default().with_fields(&[
+        ("accountjid", FormFieldType::Jid, vec![account.to_owned()]),
+        ("lastlogin", FormFieldType::Text, vec![last]),
+    ]))
+}
+
+async fn registered_count(request: AdHocRequest<'_>) -> AdHocResult {
+    let filter = AccountFilter::of_domain(request.domain);
+    let count = accounts::count(request.modules, filter).await.map_err(read_error)?;
+    let field = ("registeredusersnum", FormFieldType::Text, vec![count.to_string()]);
+    Ok(AdHocOutcome::default().with_fields(&[field]))
+}
+
+async fn online_count(AdHocRequest { modules, domain, .. }: AdHocRequest<'_>) -> AdHocResult {
+    let local = modules.sessions.all_local();
+    let local: HashSet<BareJid> = local
+        .iter()
+        .filter(|session| session.jid.domain() == domain && session.row().priority.is_some())
+        .map(|session| session.jid.bare())
+        .collect();
+    let count = sessions::online_accounts(modules, domain).len();
+    Ok(AdHocOutcome::note(format!("{count}, {} of them on this node", local.len())).with_fields(&[
+        ("onlineusersnum", FormFieldType::Text, vec![count.to_string()]),
+        ("onlineusersnum-node", FormFieldType::Text, vec![local.len().to_string()]),
+    ]))
+}
+
+async fn list(request: AdHocRequest<'_>, var: &str, filter: AccountFilter) -> AdHocResult {
+    let names = accounts::list(request.modules, filter.clone(), String::new(), items_max(request));
+    let (names, _) = names.await.map_err(read_error)?;
+    let count = accounts::count(request.modules, filter).await.map_err(read_error)?;
+    Ok(AdHocOutcome::list(var, names, count))
+}
+
+async fn inactive_list(request: AdHocRequest<'_>) -> AdHocResult {
+    let (domain, inactive) = (request.domain.to_owned(), days(request.values)?);
+    list(request, "inactiveuserjids", AccountFilter::inactive(Some(domain), Some(inactive))).await
+}
+
+async fn online_list(request: AdHocRequest<'_>) -> AdHocResult {
+    let mut names = Vec::from_iter(sessions::online_accounts(request.modules, request.domain));
+    names.sort_unstable();
+    let count = names.len();
+    names.truncate(items_max(request));
+    Ok(AdHocOutcome::list("onlineuserjids", names, count))
+}
+
+fn items_max(request: AdHocRequest<'_>) -> usize {
+    match request.value(MAX_ITEMS.var) {
+        // default: the first option of the form
+        "" => 25,
+        text => text.parse().unwrap_or(LISTED_MAX).min(LISTED_MAX),
+    }
+}
+
+async fn announce(request: AdHocRequest<'_>) -> AdHocResult {
+    let text = request.all_values(ANNOUNCEMENT.var).join("\n");
+    let (domain, subject) = (Some(request.domain), request.value(SUBJECT.var));
+    let AllNodesResult { sessions, silent_nodes } =
+        messages::announce(request.modules, domain, subject, &text).await?;
+    let (note, note_type) = match silent_nodes {
+        0 => (format!("said to {sessions} sessions"), NoteType::Info),
+        silent_nodes => {
+            let note = format!("said to {sessions} sessions; {silent_nodes} nodes did not answer");
+            (note, NoteType::Warn)
+        }
+    };
+    Ok(AdHocOutcome { note, note_type, ..AdHocOutcome::default() })
+}

@@ -1,15 +1,17 @@
 //! Ad-hoc commands (XEP-0050) of the server, for administrators and users.
 
-pub mod administration;
-pub mod execution;
-pub mod form;
-pub mod invitations;
-mod outcome;
-pub mod sessions;
+mod administration;
+mod purge;
+mod sessions;
 
 use std::collections::BTreeSet;
 use std::time::Instant;
 
+use jabiru_features::operator::ad_hoc::{
+    ADMIN, AdHocCommand, AdHocError, AdHocOutcome, AdHocRequest, AdHocUser, NoteType, bad_payload,
+};
+use jabiru_features::operator::catalog::Catalog;
+use jabiru_features::operator::form::{self, FormValues};
 use jabiru_router::extension::{
     Answer, Extension, ExtensionInfo, IqAddressee, IqContext, IqResult,
 };
@@ -21,10 +23,6 @@ use jabiru_xmpp::kind::{IqType, Kind};
 use jabiru_xmpp::namespaces::{CLIENT, COMMANDS, DATA, DISCO_INFO, DISCO_ITEMS};
 use jabiru_xmpp::stanza::{ChildName, Stanza};
 
-use crate::ad_hoc_commands::administration::{ADMIN, ALL, AdHocCommand};
-use crate::ad_hoc_commands::execution::bad_payload;
-use crate::ad_hoc_commands::form::FormValues;
-use crate::ad_hoc_commands::outcome::AdHocOutcome;
 use crate::ad_hoc_commands::sessions::{AdHocSessionError, AdHocSessions};
 
 /// Answers ad-hoc commands.
@@ -32,16 +30,6 @@ use crate::ad_hoc_commands::sessions::{AdHocSessionError, AdHocSessions};
 pub struct Commands {
     admins: BTreeSet<BareJid>,
     sessions: AdHocSessions,
-}
-
-/// The user who runs a command: either an administrator, or an account of the domain to which the
-/// command was sent.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AdHocUser {
-    /// The user's account.
-    pub account: BareJid,
-    /// Whether the account administers the server.
-    pub is_admin: bool,
 }
 
 /// Action on a command (XEP-0050 §3.4).
@@ -52,6 +40,12 @@ enum Action {
     Cancel,
     /// `next` or `prev`: invalid, because no command has more than one form.
     Move,
+}
+
+/// Declares the ad-hoc commands that belong to no feature.
+pub(super) fn declare(catalog: &mut Catalog) {
+    administration::declare(catalog);
+    purge::declare(catalog);
 }
 
 impl Commands {
@@ -83,11 +77,17 @@ impl Commands {
         if user.is_admin {
             info!(jid = %from, command = command.node, "ad-hoc command of an administrator");
         }
-        let (data, user) = ((cx.modules, cx.archive), (domain, user, &self.admins));
-        let outcome = command.run(data, user, &values).await;
+        let (modules, archive, admins, values) = (cx.modules, cx.archive, &self.admins, &values);
+        let call = AdHocRequest { modules, archive, domain, user, admins, values };
+        let outcome = (command.run)(call).await.or_else(|error| match error {
+            AdHocError::Stanza(error) => Err(error),
+            AdHocError::Note(note) => {
+                Ok(AdHocOutcome { note_type: NoteType::Error, ..AdHocOutcome::note(note) })
+            }
+        });
         if let Ok(AdHocOutcome { next_values: Some(values), note, .. }) = &outcome {
             self.sessions.set_next_values(&id, values.clone(), Instant::now());
-            let title = command.form.map_or(command.name, |form| form.title);
+            let title = command.form.as_ref().map_or(command.name, |form| form.title);
             return Ok(executing(command.node, &id, form::notice(ADMIN, title, note)).into());
         }
         // after an error the session stays, so that the user can correct the form
@@ -136,9 +136,10 @@ impl Extension for Commands {
             let element = Element::parse(&request.payload, CLIENT).ok();
             let element = element.ok_or(StanzaCondition::BadRequest)?;
             let node = element.attribute("node").unwrap_or_default();
-            let command = ALL.iter().find(|command| command.node == node);
+            let command =
+                crate::catalog().ad_hoc_commands.iter().find(|command| command.node == node);
             let command = match command {
-                Some(command) if command.is_for(&user, cx.modules) => command,
+                Some(command) if (command.is_for)(&user, cx.modules) => command,
                 None if user.is_admin => return Err(StanzaCondition::ItemNotFound.into()),
                 _ => return Err(StanzaCondition::Forbidden.into()),
             };
@@ -148,7 +149,7 @@ impl Extension for Commands {
                     return Err(command_error("bad-action"));
                 }
                 let id = self.begin((request, &user), command)?;
-                return match command.form {
+                return match &command.form {
                     None => {
                         self.run_command(cx, (request, &user), (command, id), FormValues::new())
                             .await
@@ -158,7 +159,7 @@ impl Extension for Commands {
             };
             let from = request.from.as_ref().ok_or(StanzaCondition::Forbidden)?;
             self.sessions.check(id, from, command.node, Instant::now()).map_err(session_error)?;
-            match (action, command.form) {
+            match (action, &command.form) {
                 (Action::Cancel, _) => {
                     self.sessions.remove(id);
                     Ok(command_element(command.node, id, "canceled").to_bytes(CLIENT).into())
@@ -185,13 +186,13 @@ impl Extension for Commands {
         ns: &str,
         node: &str,
     ) -> Option<IqResult> {
-        let command = ALL.iter().find(|command| command.node == node);
+        let command = crate::catalog().ad_hoc_commands.iter().find(|command| command.node == node);
         if cx.addressee != IqAddressee::Host || (node != COMMANDS && command.is_none()) {
             return None;
         }
         let user = self.authorized_user(cx, request);
         let may_use = |command: &&AdHocCommand| {
-            user.as_ref().is_some_and(|user| command.is_for(user, cx.modules))
+            user.as_ref().is_some_and(|user| (command.is_for)(user, cx.modules))
         };
         if user.is_none() || command.is_some_and(|command| !may_use(&command)) {
             return Some(Err(StanzaCondition::Forbidden.into()));
@@ -206,7 +207,12 @@ impl Extension for Commands {
                         .attr("node", command.node)
                         .attr("name", command.name)
                 };
-                ALL.iter().filter(may_use).map(item).fold(query, Element::child)
+                crate::catalog()
+                    .ad_hoc_commands
+                    .iter()
+                    .filter(may_use)
+                    .map(item)
+                    .fold(query, Element::child)
             }
             (DISCO_ITEMS, Some(_)) => query,
             (_, command) => info_of(query, command),

@@ -4,10 +4,9 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
+use jabiru_features::operator::form::FormValues;
 use jabiru_xmpp::jid::Jid;
 use parking_lot::Mutex;
-
-use crate::ad_hoc_commands::form::FormValues;
 
 /// Maximum number of waiting commands on this node. Further commands are refused. This is an
 /// unmeasured default, chosen to be far higher than the number of forms that users normally have
@@ -31,7 +30,7 @@ const EXPIRED_TIME_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// The commands on this node that wait for a user to submit a form.
 #[derive(Debug, Default)]
-pub struct AdHocSessions {
+pub(super) struct AdHocSessions {
     waiting: Mutex<HashMap<String, AdHocSession>>,
 }
 
@@ -47,7 +46,7 @@ struct AdHocSession {
 
 /// Why a command cannot continue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AdHocSessionError {
+pub(super) enum AdHocSessionError {
     /// No waiting command matches the given session id, user and command name (the attribute `node`
     /// in XEP-0050).
     Unknown,
@@ -57,7 +56,7 @@ pub enum AdHocSessionError {
 
 /// Too many commands are waiting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TooManyAdHocSessions;
+pub(super) struct TooManyAdHocSessions;
 
 impl AdHocSessions {
     /// Stores a command until the user submits the form. Returns a random session id.
@@ -65,7 +64,7 @@ impl AdHocSessions {
     /// # Errors
     ///
     /// [`TooManyAdHocSessions`].
-    pub fn begin(
+    pub(super) fn begin(
         &self,
         user: &Jid,
         is_admin: bool,
@@ -101,7 +100,7 @@ impl AdHocSessions {
     /// # Errors
     ///
     /// [`AdHocSessionError`].
-    pub fn check(
+    pub(super) fn check(
         &self,
         id: &str,
         user: &Jid,
@@ -126,7 +125,7 @@ impl AdHocSessions {
     ///
     /// A long command, such as a purge, works in steps. After each step, it asks the user whether
     /// to continue.
-    pub fn set_next_values(&self, id: &str, values: FormValues, now: Instant) {
+    pub(super) fn set_next_values(&self, id: &str, values: FormValues, now: Instant) {
         let mut waiting = self.waiting.lock();
         if let Some(session) = waiting.get_mut(id) {
             session.started = now;
@@ -136,13 +135,13 @@ impl AdHocSessions {
 
     /// Returns the form values that were stored for the next run of the partly finished command
     /// `id`. Returns `None` if the command has not run yet and is still waiting for its form.
-    pub fn next_values(&self, id: &str) -> Option<FormValues> {
+    pub(super) fn next_values(&self, id: &str) -> Option<FormValues> {
         let waiting = self.waiting.lock();
         waiting.get(id)?.next_values.clone()
     }
 
     /// Removes a command that is completed or cancelled.
-    pub fn remove(&self, id: &str) {
+    pub(super) fn remove(&self, id: &str) {
         self.waiting.lock().remove(id);
     }
 }

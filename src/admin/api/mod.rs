@@ -4,43 +4,36 @@
 
 pub mod config;
 
-mod abuse;
-mod accounts;
-mod cluster;
-mod extractors;
-mod groups;
-mod invitations;
 mod openapi;
+mod operation;
 mod problem;
-mod purge;
 mod rate_limiter;
-mod rooms;
-mod servers;
-mod sessions;
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use axum::Router;
-use axum::extract::{MatchedPath, Request, State};
+use axum::extract::Request;
 use axum::http::header::{AUTHORIZATION, CONTENT_TYPE};
 use axum::http::{Method, StatusCode};
-use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
-use axum::routing::get;
+use axum::routing::{MethodFilter, get, on};
+use jabiru_features::operator::function::NodeParts;
+use jabiru_features::operator::scope::Scope;
 use jabiru_net::network;
 use jabiru_util::info;
-use utoipa_axum::router::OpenApiRouter;
 
 use crate::Admin;
 use crate::api::config::Config;
-use crate::api::openapi::RequiredScopes;
 use crate::api::problem::Problem;
 use crate::api::rate_limiter::{ApiClientKey, ApiRateLimiter};
-use crate::api_tokens::{self, Scope, ValidApiToken};
+use crate::api_tokens::{self, ValidApiToken};
 use crate::page_access::{self, PageAccess};
 use crate::request_origin::ClientIp;
+
+/// How all paths of the API begin.
+const PREFIX: &str = "/api/v1";
 
 /// URL path of the API description; needs no token.
 const OPENAPI_PATH: &str = "/api/v1/openapi.json";
@@ -48,15 +41,6 @@ const OPENAPI_PATH: &str = "/api/v1/openapi.json";
 /// Stands in for the token id when a user on this machine uses the status page without a token. All
 /// such requests share one rate limit under this id.
 const LOCAL_TOKEN_ID: &str = "none, from this machine";
-
-/// Number of entries in a list response if the request has no `limit`.
-const LIST_LIMIT_DEFAULT: usize = 100;
-
-/// Largest `limit` that a request for a list may have.
-const LIST_LIMIT_MAX: usize = 1_000;
-
-/// Maximum value of parameters that are a number of days: a hundred years.
-const DAYS_MAX: u32 = 36_500;
 
 /// The scopes of a user on this machine who uses the status page without a token.
 ///
@@ -81,12 +65,12 @@ const PAGE_SCOPES: [Scope; 5] = [
 /// This is an unmeasured default. A page normally sends one or two requests per second.
 const PAGE_REQUESTS_PER_SECOND_MAX: u32 = 100;
 
-/// State of the middleware that checks every request.
-struct ApiMiddlewareState {
+/// What all requests share.
+struct ApiState {
     admin: Arc<Admin>,
-    scopes: RequiredScopes,
+    node: NodeParts,
     rate_limiter: ApiRateLimiter,
-    /// The setting for who may use the status page. `None` if this middleware serves applications
+    /// The setting for who may use the status page. `None` if these routes serve applications
     /// rather than the status page; applications always need a token.
     page_access: Option<PageAccess>,
 }
@@ -114,31 +98,24 @@ fn build_router(
     rate_limiter: ApiRateLimiter,
     page_access: Option<PageAccess>,
 ) -> Router {
-    let routes = OpenApiRouter::with_openapi(openapi::base_document())
-        .merge(accounts::routes())
-        .merge(sessions::routes())
-        .merge(rooms::routes())
-        .merge(groups::routes())
-        .merge(purge::routes())
-        .merge(servers::routes())
-        .merge(invitations::routes())
-        .merge(abuse::routes())
-        .merge(cluster::routes());
-    let (routes, document) = routes.split_for_parts();
-    let (document, scopes) = openapi::complete(&document);
-    let text = serde_json::to_string_pretty(&document).unwrap_or_default();
+    let endpoints = &crate::catalog().endpoints;
+    let text = serde_json::to_string_pretty(&openapi::document(endpoints)).unwrap_or_default();
     let serve_document =
         move || std::future::ready(([(CONTENT_TYPE, "application/json")], text.clone()));
-    let state = Arc::new(ApiMiddlewareState {
-        admin: Arc::clone(admin),
-        scopes,
-        rate_limiter,
-        page_access,
-    });
+    let (node, admin) = (admin.parts(), Arc::clone(admin));
+    let state = Arc::new(ApiState { admin, node, rate_limiter, page_access });
+    let mut routes = Router::new();
+    for endpoint in endpoints {
+        let (state, has_fields) = (Arc::clone(&state), openapi::has_fields(endpoint));
+        let handler = move |request: Request| async move {
+            authorize(&state, endpoint.scope, &request)?;
+            operation::run(&state.node, endpoint, has_fields, request).await
+        };
+        let method = MethodFilter::try_from(endpoint.method.clone()).expect("a standard method");
+        routes = routes.route(&format!("{PREFIX}{}", endpoint.path), on(method, handler));
+    }
     routes
-        .route_layer(from_fn_with_state(state, authorize))
         .route(OPENAPI_PATH, get(serve_document))
-        .with_state(Arc::clone(admin))
         .fallback(async || {
             let message = format!("no such path; {OPENAPI_PATH} lists all");
             Problem::new(StatusCode::NOT_FOUND, message)
@@ -148,14 +125,9 @@ fn build_router(
         })
 }
 
-/// Middleware that refuses a request if its client exceeds the rate limit, or if its token is
-/// missing, invalid or lacks the scope that the request needs.
-async fn authorize(
-    State(state): State<Arc<ApiMiddlewareState>>,
-    path: MatchedPath,
-    request: Request,
-    next: Next,
-) -> Result<Response, Problem> {
+/// Refuses a request if its client exceeds the rate limit, or if its token is missing, invalid or
+/// lacks `scope`.
+fn authorize(state: &ApiState, scope: Scope, request: &Request) -> Result<(), Problem> {
     let token = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
     let token = token.and_then(|value| value.split_once(' '));
     let token = token.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
@@ -163,7 +135,7 @@ async fn authorize(
     let mut holder = match (token, state.page_access) {
         (Some((_, token)), _) => api_tokens::find_valid(&state.admin, token.trim())?,
         (None, None) => None,
-        (None, Some(access)) => match page_access::check_without_token(access, &request) {
+        (None, Some(access)) => match page_access::check_without_token(access, request) {
             Ok(()) => {
                 Some(ValidApiToken { id: LOCAL_TOKEN_ID.into(), scopes: LOCAL_SCOPES.into() })
             }
@@ -190,14 +162,8 @@ async fn authorize(
         });
     }
     let holder = holder.ok_or_else(|| Problem::new(StatusCode::UNAUTHORIZED, refusal))?;
-    let method = match request.method() {
-        &Method::HEAD => Method::GET,
-        method => method.clone(),
-    };
-    // a request to a path without a known scope is always refused
-    let scope = state.scopes.get(&(method, path.as_str().to_owned()));
-    if !scope.is_some_and(|scope| holder.scopes.contains(scope)) {
-        let scope = scope.map_or("?", |scope| scope.word());
+    if !holder.scopes.contains(&scope) {
+        let scope = scope.word();
         return Err(match holder.id == LOCAL_TOKEN_ID {
             true => Problem::new(
                 StatusCode::UNAUTHORIZED,
@@ -212,25 +178,5 @@ async fn authorize(
         let (method, path) = (request.method(), request.uri().path());
         info!(token = %holder.id, %method, %path, "API request that changes data");
     }
-    Ok(next.run(request).await)
-}
-
-/// Validates the page size `limit` of a request, and returns it. Returns the default page size if
-/// `limit` is `None`.
-fn parse_limit(limit: Option<usize>) -> Result<usize, Problem> {
-    match limit {
-        None => Ok(LIST_LIMIT_DEFAULT),
-        Some(limit @ 1..=LIST_LIMIT_MAX) => Ok(limit),
-        Some(_) => Err(Problem::invalid_field(
-            "limit",
-            format!("a list has 1 to {LIST_LIMIT_MAX} entries"),
-        )),
-    }
-}
-
-fn days_to_duration(days: u32) -> Result<Duration, Problem> {
-    match days {
-        0..=DAYS_MAX => Ok(Duration::from_secs(u64::from(days) * 86_400)),
-        _ => Err(Problem::invalid_field("inactive_days", format!("at most {DAYS_MAX} days"))),
-    }
+    Ok(())
 }

@@ -3,15 +3,12 @@
 use axum::http::header::{CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use jabiru_features::muc::actions::RoomError;
+use jabiru_features::operator::ActionError;
 use jabiru_session_manager::account_commands::AccountCommandError;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_util::warn;
 use serde::Serialize;
-
-use crate::actions::ActionError;
-use crate::servers::ServersError;
 
 /// Why a request failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
@@ -78,6 +75,8 @@ impl From<ActionError> for Problem {
     fn from(error: ActionError) -> Self {
         let status = match &error {
             ActionError::Argument { name, message } => return Self::invalid_field(name, message),
+            ActionError::Input { field, message } => return Self::invalid_field(field, message),
+            ActionError::Forbidden(_) => StatusCode::FORBIDDEN,
             ActionError::Missing(_) => StatusCode::NOT_FOUND,
             ActionError::Refused(_) => StatusCode::CONFLICT,
             ActionError::Unable(_) => StatusCode::SERVICE_UNAVAILABLE,
@@ -95,33 +94,6 @@ impl From<ActionError> for Problem {
                 AccountCommandError::Change(ChangeError::Store(_) | ChangeError::Conflict)
                 | AccountCommandError::NoAnswer => StatusCode::SERVICE_UNAVAILABLE,
             },
-        };
-        Self::new(status, error)
-    }
-}
-
-impl From<RoomError> for Problem {
-    fn from(error: RoomError) -> Self {
-        let status = match error {
-            RoomError::Exists | RoomError::Conflict(_) => StatusCode::CONFLICT,
-            RoomError::Missing => StatusCode::NOT_FOUND,
-            RoomError::Foreign => return Self::invalid_field("room", error),
-            RoomError::Silent | RoomError::Unable(_) => StatusCode::SERVICE_UNAVAILABLE,
-        };
-        Self::new(status, error)
-    }
-}
-
-impl From<ServersError> for Problem {
-    fn from(error: ServersError) -> Self {
-        let status = match &error {
-            ServersError::Domain(_) | ServersError::Ours(_) => {
-                return Self::invalid_field("domain", error);
-            }
-            ServersError::Reason => return Self::invalid_field("reason", error),
-            ServersError::NotBlocked(_) => StatusCode::NOT_FOUND,
-            ServersError::Change(_) => StatusCode::SERVICE_UNAVAILABLE,
-            ServersError::Action(error) => return error.clone().into(),
         };
         Self::new(status, error)
     }

@@ -6,6 +6,7 @@ use std::time::SystemTime;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use data_encoding::HEXLOWER;
+use jabiru_features::operator::import::fields;
 use jabiru_features::pep::bookmarks;
 use jabiru_features::pep::options::PepNodeOptions;
 use jabiru_features::pep::store::{PepItem, PepStore};
@@ -18,7 +19,6 @@ use jabiru_xmpp::namespaces::{
     AVATAR_DATA, AVATAR_METADATA, DATA, OLD_BOOKMARKS, PUBSUB, VCARD, VCARD4_NODE,
 };
 
-use crate::import_converter::remarks::fields;
 use crate::import_converter::{ConversionResult, ImportConverter, left_out};
 
 const ACCESS_MODEL: &str = "pubsub#access_model";

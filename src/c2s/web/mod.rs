@@ -1,10 +1,9 @@
 //! HTTP connections of web clients. The first request decides their use: an XMPP stream over
-//! WebSocket (RFC 7395), file transfer, BOSH (`bosh`), or the page of an invitation.
+//! WebSocket (RFC 7395), file transfer, BOSH (`bosh`), or a page of a feature.
 
 pub mod bosh;
 mod files;
 mod host_meta;
-mod invitations;
 mod progress;
 mod request;
 
@@ -205,10 +204,11 @@ impl C2sListener {
         if let Some(answer) = self.certificates.challenges().answer(path) {
             return request::with_connection_close(Response::new(answer)).map(Body::from);
         }
-        let (is_file, is_invitation) =
-            (files::is_file_path(&self.uploads, path), invitations::is_invitation_path(path));
+        let is_file = files::is_file_path(&self.uploads, path);
+        let mut pages = jabiru_features::REGISTERED.iter().filter_map(|feature| feature.web_pages);
+        let pages = pages.find(|pages| path.starts_with(pages.prefix));
         let answer = request::answer(&request, &self.config.websocket, &self.config.bosh);
-        if !is_file && !is_invitation && answer.status() != StatusCode::SWITCHING_PROTOCOLS {
+        if !is_file && pages.is_none() && answer.status() != StatusCode::SWITCHING_PROTOCOLS {
             return answer.map(Body::from);
         }
         // from here on, the connection counts for the client's address instead of the proxy's
@@ -232,8 +232,8 @@ impl C2sListener {
             usage.begin_transfer();
             return files::answer(self, client, request, &usage.progress).await;
         }
-        if is_invitation {
-            return invitations::answer(self, client, request).await;
+        if let Some(pages) = pages {
+            return (pages.answer)(self.client_context(client), request.map(Body::new)).await;
         }
         let _ = usage.websocket_client.set(client);
         answer.map(Body::from)

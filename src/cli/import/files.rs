@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use data_encoding::HEXLOWER;
+use jabiru_admin::accounts::{AccountPageRequest, LIST};
 use jabiru_admin::control_protocol::{ControlRequest, ControlResponse};
 use jabiru_features::upload::imported_files::{
     FileImportOutcome, ImportedFile, RANDOM_PART_BYTES_MIN,
@@ -27,8 +28,7 @@ use sha1::{Digest, Sha1};
 
 use crate::cli::Exit;
 use crate::cli::control_socket::{
-    LONG_REQUEST_TIME_MAX, LoadConfig, SocketArgs, fetch_all_pages, print_response, send_request,
-    send_request_with_file,
+    LONG_REQUEST_TIME_MAX, LoadConfig, SocketArgs, print_response, send_request_with_file,
 };
 use crate::cli::import::lua::{LuaEntry, LuaList, LuaTable, LuaValue};
 use crate::config::Config;
@@ -120,14 +120,7 @@ fn accounts_by_uploader(
     socket: &SocketArgs,
     load: LoadConfig<'_>,
 ) -> Result<HashMap<String, Option<String>>, Exit> {
-    let all = fetch_all_pages(|from| {
-        let (domain, inactive, without_scram_sha_512) = (None, None, false);
-        let request = ControlRequest::UserList { from, domain, inactive, without_scram_sha_512 };
-        match send_request(socket, load, &request)? {
-            ControlResponse::Users { accounts, next } => Ok((accounts, next)),
-            other => Err(print_response(other)),
-        }
-    })?;
+    let all = socket.terminal(load).call_for_all(LIST, &AccountPageRequest::default())?.accounts;
     let mut accounts = HashMap::new();
     for account in all {
         let local = account.split('@').next().unwrap_or_default().to_owned();

@@ -8,12 +8,12 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use jabiru_admin::import::{ImportOutcome, ImportResult};
+use jabiru_features::operator::text::format_columns;
 use jabiru_util::terminal::single_line;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::cli::import::entries::PASSWORD_KEYS;
 use crate::cli::import::source::ImportOrigin;
-use crate::cli::table::format_columns;
 
 /// Maximum number of lines about one kind of things that are printed on the terminal. The file
 /// given with `--report` receives all of them.

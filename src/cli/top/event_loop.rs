@@ -15,7 +15,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::cli::Exit;
-use crate::cli::control_socket::send_request_to_socket;
+use crate::cli::control_socket::exchange;
 use crate::cli::top::screen::{KeyAction, Screen, TopSnapshot};
 
 /// Pause between an answer of the node and the next request. The clock on the screen is also
@@ -170,18 +170,15 @@ impl EndSignals {
 }
 
 fn fetch_snapshot(socket: &Path) -> Result<TopSnapshot, String> {
-    let request_node =
-        |request| match send_request_to_socket(socket, &request, ANSWER_TIME_MAX, None) {
-            Ok(ControlResponse::Failed { message }) => Err(message),
-            Ok(response) => Ok(response),
-            Err(error) => Err(match error.kind() {
-                io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound => {
-                    "it does not run".into()
-                }
-                io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => "it hangs".into(),
-                _ => error.to_string(),
-            }),
-        };
+    let request_node = |request| match exchange(socket, &request, ANSWER_TIME_MAX, None) {
+        Ok(ControlResponse::Failed { message }) => Err(message),
+        Ok(response) => Ok(response),
+        Err(error) => Err(match error.kind() {
+            io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound => "it does not run".into(),
+            io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => "it hangs".into(),
+            _ => error.to_string(),
+        }),
+    };
     match (
         request_node(ControlRequest::Status)?,
         request_node(ControlRequest::Events { limit: NODE_EVENTS_MAX })?,

@@ -9,6 +9,7 @@ use std::time::Duration;
 use jabiru_admin::alarms::Alarm;
 use jabiru_admin::membership::MergedEvent;
 use jabiru_admin::report::{ClusterStatus, NodeStatus};
+use jabiru_features::operator::text::format_duration;
 use jabiru_util::terminal::single_line;
 use jabiru_util::unix_time::{now_millis, system_time};
 use jabiru_xmpp::date::utc;
@@ -17,8 +18,6 @@ use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::Paragraph;
-
-use crate::cli::table::format_duration;
 
 /// An alarm that may be transient is shown only after it has lasted for this many milliseconds.
 const TRANSIENT_ALARM_MILLIS_MIN: u64 = 5_000;

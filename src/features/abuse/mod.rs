@@ -5,6 +5,7 @@
 //! written to the sender. `features/abuse/reporting` applies the rules to stanzas.
 
 mod account_end;
+pub mod actions;
 pub mod block_table;
 pub mod blocks;
 pub mod config;
@@ -52,6 +53,10 @@ use crate::abuse::contacted::ContactedAddresses;
 use crate::abuse::reports::AbuseReports;
 use crate::abuse::spammers::{ProtectedAddresses, Spammers};
 use crate::abuse::strangers::{CheckedStanza, StrangerLimits, is_answer};
+use crate::feature::{Feature, RemoteBlocks};
+
+pub(crate) const FEATURE: Feature =
+    Feature { tables: TABLES, declare: actions::declare, ..Feature::NONE };
 
 /// How often a node checks for changes to the operators' blocks and to the lists of spammers. This
 /// is an unmeasured default.
@@ -236,6 +241,16 @@ impl AbuseRules {
 impl BlockedAddresses for AbuseFilter {
     fn is_blocked(&self, address: IpAddr) -> bool {
         self.blocks.has_address(address)
+    }
+}
+
+impl RemoteBlocks for AbuseFilter {
+    fn has_server(&self, domain: &str) -> bool {
+        self.blocks.servers.is_blocked(domain)
+    }
+
+    fn refusal(&self, to: &Jid) -> Option<StanzaError> {
+        self.blocks.has_account(to).then(|| AbuseRefusal::Blocked.error())
     }
 }
 

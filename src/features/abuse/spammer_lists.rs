@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use jabiru_router::extension::{Effect, Modules, RouterHandle};
 use jabiru_util::aligned_sleep::aligned_sleep;
+use jabiru_util::backoff::Backoff;
 use jabiru_util::{debug, info, warn};
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::StanzaCondition;
@@ -31,11 +32,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// unmeasured default.
 const REFETCH_INTERVAL: Duration = Duration::from_secs(6 * 3_600);
 
-/// The pause after the first failed attempt to fetch a list. It doubles with each further failure,
-/// up to `RETRY_MAX`. This is an unmeasured default.
-const RETRY_MIN: Duration = Duration::from_secs(2);
-/// The longest pause between attempts to fetch a list. This is an unmeasured default.
-const RETRY_MAX: Duration = Duration::from_secs(3_600);
+/// The pauses after failed attempts to fetch a list. These are unmeasured defaults.
+const RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(3_600));
 
 /// Number of items of a list that are requested at a time. They must fit into one stanza.
 const PAGE_ITEMS: usize = 500;
@@ -54,7 +52,7 @@ const FETCHES_MAX: usize = 5;
 #[derive(Debug, Clone, Copy)]
 struct NextListFetch {
     at: Instant,
-    retry_pause: Duration,
+    retry: Backoff,
 }
 
 /// A change of a list, as a notification reports it.
@@ -90,16 +88,14 @@ pub(super) async fn keep_up_to_date(router: Arc<dyn RouterHandle>) {
             let next_fetch = match fetch_list(&*router, &list).await {
                 Ok(items) => {
                     info!(%service, %node, items, "list of spammers fetched");
-                    NextListFetch { at: now + REFETCH_INTERVAL, retry_pause: RETRY_MIN }
+                    NextListFetch { at: now + REFETCH_INTERVAL, retry: RETRY }
                 }
                 Err(error) => {
-                    let retry = known.map_or(RETRY_MIN, |next| next.retry_pause);
-                    let retry_seconds = retry.as_secs();
+                    let mut retry = known.map_or(RETRY, |next| next.retry);
+                    let pause = retry.next_pause();
+                    let retry_seconds = pause.as_secs();
                     warn!(%service, %node, error, retry_seconds, "cannot fetch a list of spammers: the stored entries stay in use");
-                    NextListFetch {
-                        at: Instant::now() + retry,
-                        retry_pause: (retry * 2).min(RETRY_MAX),
-                    }
+                    NextListFetch { at: Instant::now() + pause, retry }
                 }
             };
             next.insert(list, next_fetch);

@@ -1,6 +1,7 @@
 //! Invitations of another server, whose links stay valid after an import.
 
 use jabiru_store::change::DurableChange;
+use jabiru_store::engine::StoreError;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::jid::{BareJid, Domain};
@@ -8,13 +9,23 @@ use jabiru_xmpp::jid::{BareJid, Domain};
 use crate::invitations::config::Inviters;
 use crate::invitations::invitation::{Invitation, InvitationToken, LinkPurpose};
 use crate::invitations::{INVITATIONS, Invites, LIFETIME_MAX};
+use crate::operator::import::{DomainImport, Importer};
+
+pub(super) fn importer(_: &DomainImport<'_>) -> Result<Importer, StoreError> {
+    Ok(Box::new(|import, element| {
+        let inviter = element.attribute("inviter").filter(|inviter| !inviter.is_empty());
+        let inviter = inviter.map(|inviter| import.existing_account(inviter)).transpose()?;
+        let row = Invites::of(import.modules).import_change(import.domain, inviter, element);
+        Ok(vec![row.map_err(|why| format!("an invitation: {why}"))?])
+    }))
+}
 
 impl Invites {
     /// Returns the row for an `<invitation/>` of an import.
     ///
     /// # Errors
     /// Why the invitation could not be used here.
-    pub fn import_change(
+    fn import_change(
         &self,
         domain: &str,
         inviter: Option<BareJid>,

@@ -9,13 +9,18 @@
 //! | `uses` | makes sure that an invitation is used once |
 //! | `approval` | registrations that wait for an administrator |
 //! | `account_end` | ends the invitations of a removed account |
-//! | `page`, `apps` | the page that the link leads to |
+//! | `actions`, `ad_hoc` | what operators, administrators and users can do |
+//! | `applicants` | limits registrations by address, and tells administrators |
+//! | `page`, `apps`, `web` | the page that the link leads to |
 //!
 //! This module stores all its rows in the settings table, for compatibility with older server
 //! versions: their nodes preserve unknown rows in that table, and can even coordinate the writes to
 //! them.
 
 mod account_end;
+pub mod actions;
+mod ad_hoc;
+mod applicants;
 pub mod approval;
 pub mod apps;
 pub mod config;
@@ -24,6 +29,7 @@ pub mod invitation;
 pub mod page;
 pub mod registration;
 mod uses;
+mod web;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
@@ -40,12 +46,34 @@ use jabiru_store::schema::{Place, TableSchema};
 use jabiru_store::table::GlobalTable;
 use jabiru_store::value_cache::ValueCache;
 use jabiru_util::info;
+use jabiru_util::shell::shell_operand;
+use jabiru_util::supervision::spawn_critical;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_xmpp::jid::{BareJid, Domain};
 
+use crate::feature::{Feature, LoginObstacle, WebPages};
 use crate::invitations::config::{Config, Inviters};
 use crate::invitations::invitation::{Invitation, InvitationToken, LinkPurpose};
 use crate::register::request::{InvitationRequirement, RegistrationRules};
+
+pub(crate) const FEATURE: Feature = Feature {
+    tables: TABLES,
+    declare: |catalog| {
+        actions::declare(catalog);
+        ad_hoc::declare(catalog);
+    },
+    start: |router| {
+        spawn_critical("invitations", Arc::clone(Invites::of(router.modules())).run_maintenance());
+    },
+    account_end_listener: |modules| Some(Arc::<Invites>::clone(Invites::of(modules))),
+    web_pages: Some(WebPages {
+        prefix: page::PATH,
+        answer: |client, request| Box::pin(web::answer(client, request)),
+    }),
+    importer: Some(("invitation", import::importer)),
+    login_obstacle,
+    ..Feature::NONE
+};
 
 /// The invitations by their ids. Each grants something to the accounts that it names.
 const INVITATIONS: GlobalTable<str, Bytes> = GlobalTable::global(32, "invitations")
@@ -547,4 +575,14 @@ impl Invites {
         }
         Ok(false)
     }
+}
+
+fn login_obstacle(
+    modules: &Modules,
+    account: &BareJid,
+) -> Result<Option<LoginObstacle>, StoreError> {
+    Ok(Invites::of(modules).pending_credentials(account)?.map(|_| LoginObstacle {
+        words: format!("{account} has registered, and waits for approval"),
+        cure: format!("`jabiru user accept {}` accepts it", shell_operand(account)),
+    }))
 }

@@ -30,6 +30,7 @@ pub mod fork;
 pub mod merge;
 mod nickname;
 pub mod operator;
+pub(crate) mod operator_actions;
 pub mod operator_message;
 mod restored_affiliations;
 

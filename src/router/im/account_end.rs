@@ -1,5 +1,5 @@
 //! Ends what other accounts have granted to an account that has ended: subscriptions, requests and
-//! approvals in advance, and its membership of shared groups. It stays in their rosters.
+//! approvals in advance. It stays in their rosters.
 //!
 //! The removal itself notifies the contacts in the account's roster, also on other servers. This
 //! listener finds the accounts that such a stanza does not reach, or that are not in that roster.
@@ -20,7 +20,7 @@ use crate::extension::{Effect, Modules, RouterHandle};
 use crate::im::config::Config;
 use crate::im::{presence, subscriptions};
 
-/// The listener for subscriptions and shared groups.
+/// The listener for subscriptions.
 #[derive(Debug)]
 pub struct ContactsListener(pub Config);
 
@@ -31,9 +31,6 @@ impl AccountEndListener for ContactsListener {
         ended: Arc<EndedAccounts>,
     ) -> AccountEndFuture<Vec<BareJid>> {
         Box::pin(async move {
-            for account in ended.unused(&modules, ended.accounts())? {
-                modules.contacts.groups().remove_account(&account).await?;
-            }
             let is_holder = move |modules: &Modules, account: &BareJid| {
                 Ok(!ended_contacts(modules, &ended, account)?.is_empty())
             };

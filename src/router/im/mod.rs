@@ -7,7 +7,6 @@ pub mod config;
 pub mod presence;
 pub mod roster;
 pub mod roster_admin;
-pub mod shared_groups;
 pub mod subscriptions;
 
 use crate::extension::Extension;

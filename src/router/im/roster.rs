@@ -252,9 +252,9 @@ pub fn push(
         return Ok(Vec::new());
     }
     // while a change of shared groups is announced, the client may know only a part of it. Its
-    // roster has no valid version then: see `shared_groups`
-    let groups = modules.contacts.groups();
-    let version = match groups.are_changing() && groups.view(account).is_some() {
+    // roster has no valid version then
+    let shared = modules.contacts.shared();
+    let version = match shared.are_changing() && shared.of_account(account).is_some() {
         true => None,
         false => Some(modules.contacts.version(account)?),
     };

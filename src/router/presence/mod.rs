@@ -91,7 +91,7 @@ impl Presence {
             }
             self.modules.sessions.set_priority(session, Some(priority));
             if is_first {
-                self.modules.contacts.groups().note_first_presence(session.number);
+                self.modules.contacts.shared().note_first_presence(session.number);
             }
             let watchers = self.watchers(&account, &contacts);
             self.note_presence_sent_to_accounts(session.number, &watchers);
@@ -177,8 +177,8 @@ impl Presence {
             contacts.own = Arc::from([]);
         }
         let mut recipients = self.watchers(account, &contacts);
-        let groups = self.modules.contacts.groups();
-        let former = groups.former_watchers(session.number, account, &recipients);
+        let shared = self.modules.contacts.shared();
+        let former = shared.former_watchers(session.number, account, &recipients);
         recipients.extend(former.into_iter().filter(|account| self.modules.is_online(account)));
         recipients
     }

@@ -209,7 +209,7 @@ impl Presence {
     async fn resend_presence_to_groups(self: Arc<Self>, to: NodeId) {
         let now = now_millis();
         let met_at = Instant::now();
-        if self.modules.contacts.groups().snapshot().is_empty() {
+        if self.modules.contacts.shared().is_empty() {
             return;
         }
         // only members who are online on `to` get the presence, so this node needs its rows

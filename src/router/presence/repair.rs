@@ -71,9 +71,9 @@ impl Presence {
             for pause in [Duration::ZERO, RECORD_TIME] {
                 tokio::time::sleep(pause).await;
                 // changes of groups may have reached the nodes at different times
-                let groups = this.modules.contacts.groups().announced().known_to_all();
-                if checked_groups.replace(groups.number()) != Some(groups.number()) {
-                    contacts.shared = groups.view(&account);
+                let (state, shared) = this.modules.contacts.shared().announced_of_account(&account);
+                if checked_groups.replace(state) != Some(state) {
+                    contacts.shared = shared;
                     this.repair(number, &account, &contacts).await;
                 }
             }

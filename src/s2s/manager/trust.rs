@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use jabiru_cluster::keyring::Keyring;
-use jabiru_features::abuse::block_table::BlockTable;
+use jabiru_features::feature::RemoteBlocks;
 use jabiru_net::peer_certificate::{self, Roots, S2sCertificateError};
 use jabiru_net::peer_tls::{self, PeerTlsInfo};
 use jabiru_net::tls::Certificates;
@@ -47,7 +47,7 @@ pub struct Trust {
     stanza_bytes_max: usize,
     /// Domains blocked by commands or through the API. `None` in `jabiru check`, which runs no
     /// node.
-    pub blocked_servers: Option<Arc<BlockTable>>,
+    blocked_servers: Option<Arc<dyn RemoteBlocks>>,
     /// Cached TLS configurations for outgoing connections, by local domain and TLS mode (STARTTLS
     /// or direct TLS). There are at most two for each local domain.
     client_configs: Mutex<HashMap<(Domain, S2sTlsMode), Arc<ClientConfig>>>,
@@ -72,7 +72,7 @@ impl Trust {
         roots: Roots,
         serves: ServesDomain,
         stanza_bytes_max: usize,
-        blocked_servers: Option<Arc<BlockTable>>,
+        blocked_servers: Option<Arc<dyn RemoteBlocks>>,
     ) -> Arc<Self> {
         let client_configs = Mutex::default();
         let current_config = RwLock::new(Arc::new(config.clone()));
@@ -95,7 +95,7 @@ impl Trust {
         let is_blocked = self
             .blocked_servers
             .as_ref()
-            .is_some_and(|blocked| blocked.is_blocked(theirs.as_str()));
+            .is_some_and(|blocked| blocked.has_server(theirs.as_str()));
         let config = self.current_config.read();
         config.policy(theirs).filter(|_| !is_blocked)
     }

@@ -1,0 +1,88 @@
+//! Carries out a request for a declared action: reads its input, and turns the output into the
+//! response.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::time::Duration;
+
+use axum::body::{Body, HttpBody as _};
+use axum::extract::{FromRequestParts, Path, Request};
+use axum::http::header::CONTENT_TYPE;
+use axum::http::{HeaderValue, StatusCode};
+use axum::response::{IntoResponse, Response};
+use jabiru_features::operator::ActionError;
+use jabiru_features::operator::endpoint::{Endpoint, HttpInput};
+use jabiru_features::operator::function::NodeParts;
+use tokio::time::timeout;
+
+use crate::api::problem::Problem;
+
+/// Maximum size of a request body in bytes. No field is longer than a few thousand bytes.
+const BODY_BYTES_MAX: usize = 64 << 10;
+
+/// Time limit for receiving the body of a request. This is an unmeasured default, equal to the time
+/// limit for the headers.
+const BODY_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// Runs the action of `endpoint`. `has_fields` says whether its input has fields outside the path.
+/// If not, query and body are not read.
+pub(super) async fn run(
+    node: &NodeParts,
+    endpoint: &Endpoint,
+    has_fields: bool,
+    request: Request,
+) -> Result<Response, Problem> {
+    let (mut head, body) = request.into_parts();
+    // a name that is not UTF-8 cannot be the name of anything that exists
+    let unreadable = |_| Problem::new(StatusCode::NOT_FOUND, "the path is not UTF-8");
+    let Path(path) = Path::from_request_parts(&mut head, &()).await.map_err(unreadable)?;
+    let mut input = HttpInput { path, ..HttpInput::default() };
+    if has_fields && endpoint.has_body {
+        if !head.headers.get(CONTENT_TYPE).is_some_and(is_json) {
+            let message = "the body must be JSON, with Content-Type: application/json";
+            return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, message));
+        }
+        let late = |_| Problem::new(StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time");
+        input.body = Some(timeout(BODY_TIME_MAX, read_body(body)).await.map_err(late)??);
+    } else if has_fields {
+        head.uri.query().unwrap_or_default().clone_into(&mut input.query);
+    }
+    let body = (endpoint.run)(node, input).await.map_err(|error| match error {
+        ActionError::Argument { name, message }
+            if endpoint.is_invalid_missing && endpoint.path_fields().next() == Some(name) =>
+        {
+            Problem::new(StatusCode::NOT_FOUND, message)
+        }
+        error => error.into(),
+    })?;
+    let status = endpoint.statuses.first().and_then(|(code, _)| StatusCode::from_u16(*code).ok());
+    let body = body.map(|body| ([(CONTENT_TYPE, "application/json")], body).into_response());
+    Ok((status.unwrap_or_default(), body.unwrap_or_default()).into_response())
+}
+
+fn is_json(kind: &HeaderValue) -> bool {
+    let kind = kind.to_str().unwrap_or_default().split(';').next().unwrap_or_default();
+    kind.trim().eq_ignore_ascii_case("application/json")
+}
+
+async fn read_body(mut body: Body) -> Result<Vec<u8>, Problem> {
+    let too_large = || {
+        let message = format!("a body has at most {BODY_BYTES_MAX} bytes");
+        Problem::new(StatusCode::PAYLOAD_TOO_LARGE, message)
+    };
+    if body.size_hint().lower() > BODY_BYTES_MAX as u64 {
+        return Err(too_large());
+    }
+    let mut bytes = Vec::new();
+    while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
+        let frame = frame.map_err(|_| {
+            Problem::new(StatusCode::BAD_REQUEST, "the connection ended within the body")
+        })?;
+        let more = frame.data_ref().map_or(&[][..], |more| more);
+        if bytes.len() + more.len() > BODY_BYTES_MAX {
+            return Err(too_large());
+        }
+        bytes.extend_from_slice(more);
+    }
+    Ok(bytes)
+}

@@ -1,0 +1,180 @@
+//! Declares the actions of operators on chat rooms.
+
+use jabiru_router::extension::Modules;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::feature::Feature;
+use crate::muc::actions::{self as rooms, REASON_BYTES_MAX, RoomAffiliation, RoomError};
+use crate::muc::service::MucService;
+use crate::muc::service::admin::RoomSummary;
+use crate::operator::ad_hoc::{ACCOUNT, AdHocOutcome, AdHocRequest, AdHocResult, bad_payload};
+use crate::operator::catalog::Catalog;
+use crate::operator::form::{FormField, FormFieldType};
+use crate::operator::scope::Scope;
+use crate::operator::{ActionError, ActionResult, Done, check_text, parse_account, parse_limit};
+
+pub(crate) const FEATURE: Feature = Feature { declare, ..Feature::NONE };
+
+const ROOM: FormField = FormField::required("roomjid", FormFieldType::Jid, "The chat room");
+const AFFILIATION: FormField = FormField::required(
+    "affiliation",
+    FormFieldType::Choice(&["owner", "admin", "member", "none", "outcast"]),
+    "The new affiliation",
+);
+
+fn declare(catalog: &mut Catalog) {
+    catalog.subject("rooms");
+    catalog
+        .action(list)
+        .http("list_rooms", "GET /rooms", Scope::RoomsRead)
+        .summary("Lists chat rooms, including hidden ones.")
+        .status(200, "a page of rooms");
+    catalog
+        .action(add)
+        .http("add_room", "POST /rooms", Scope::RoomsWrite)
+        .summary("Creates a persistent chat room.")
+        .status(201, "created; users can enter it")
+        .status(409, "the room exists already");
+    catalog
+        .action(close)
+        .http("remove_room", "DELETE /rooms/{room}", Scope::RoomsWrite)
+        .summary("Closes a chat room. For 30 days, users who try to enter it are shown the reason.")
+        .status(204, "closed; all occupants were removed")
+        .missing("there is no such room");
+    catalog
+        .action(set_affiliation)
+        .http("set_room_affiliation", "PUT /rooms/{room}/affiliations/{account}", Scope::RoomsWrite)
+        .summary(
+            "Changes the affiliation of an account with a chat room, for example to appoint a new \
+             owner for an abandoned room.",
+        )
+        .status(204, "changed")
+        .missing("there is no such room")
+        .status(409, "the room would have no owner");
+    catalog
+        .ad_hoc("set-room-affiliation", "Change Affiliation with Chat Room", |request| {
+            Box::pin(affiliation_form(request))
+        })
+        .form(
+            "Give another owner to a chat room, or change other affiliations",
+            &[ROOM, ACCOUNT, AFFILIATION],
+        );
+}
+
+impl From<RoomError> for ActionError {
+    fn from(error: RoomError) -> Self {
+        let message = error.to_string();
+        match error {
+            RoomError::Exists | RoomError::Conflict(_) => Self::Refused(message),
+            RoomError::Missing => Self::Missing(message),
+            RoomError::Foreign => Self::argument("room", message),
+            RoomError::Silent | RoomError::Unable(_) => Self::Unable(message),
+        }
+    }
+}
+
+/// Query parameters that select the chat rooms to list.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct RoomListQuery {
+    /// Only rooms of this domain.
+    domain: Option<String>,
+    /// The room at which the page starts. Use the value of `next` from the previous page.
+    from: Option<String>,
+    /// Maximum number of rooms on the page. A page may have fewer rooms even if it is not the last
+    /// page.
+    #[schema(minimum = 1, maximum = 1000, default = 100)]
+    limit: Option<usize>,
+}
+
+/// A page of chat rooms.
+#[derive(Serialize, ToSchema)]
+struct RoomList {
+    rooms: Vec<RoomSummary>,
+    /// First room of the next page; null on the last page.
+    next: Option<String>,
+    /// Nodes that did not answer. Temporary rooms on these nodes are missing from the list.
+    /// Persistent rooms on these nodes may be listed with outdated data.
+    silent: Vec<String>,
+}
+
+async fn list(service: &MucService, query: RoomListQuery) -> ActionResult<RoomList> {
+    let (limit, from) = (parse_limit(query.limit)?, query.from.unwrap_or_default());
+    let page = service.list_all_rooms(query.domain.as_deref(), &from, limit).await?;
+    Ok(RoomList { rooms: page.rooms, next: page.next, silent: page.silent })
+}
+
+/// A new chat room.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewRoom {
+    /// `room@domain`
+    #[schema(example = "hall@conference.example.org")]
+    room: String,
+    /// The account that owns the room. If it is null, the room has no owner.
+    #[schema(example = "romeo@example.org")]
+    owner: Option<String>,
+}
+
+async fn add(modules: &Modules, new: NewRoom) -> ActionResult {
+    let owner = new.owner.as_deref().map(parse_account).transpose();
+    let owner = owner.map_err(|error| ActionError::argument("owner", error))?;
+    rooms::create(modules, &new.room, owner.as_ref()).await?;
+    Ok(Done::default())
+}
+
+/// Query parameters for closing a chat room.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct CloseRoomQuery {
+    /// `room@domain`
+    room: String,
+    /// The reason for closing the room. It is shown to the occupants, and to users who try to enter
+    /// later.
+    #[schema(
+        max_length = 1024,
+        pattern = r"^[^\u0000-\u0008\u000b\u000c\u000e-\u001f\ufffe\uffff]*$"
+    )]
+    reason: Option<String>,
+}
+
+async fn close(modules: &Modules, CloseRoomQuery { room, reason }: CloseRoomQuery) -> ActionResult {
+    let reason = reason.unwrap_or_default();
+    if !reason.is_empty() {
+        check_text(&reason).map_err(|error| ActionError::argument("reason", error))?;
+    }
+    if reason.len() > REASON_BYTES_MAX {
+        let message = format!("the reason may have at most {REASON_BYTES_MAX} bytes");
+        return Err(ActionError::argument("reason", message));
+    }
+    rooms::close(modules, &room, &reason).await?;
+    Ok(Done::default())
+}
+
+/// New affiliation of an account.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewAffiliation {
+    /// `room@domain`
+    room: String,
+    /// `user@domain`, here or on another server
+    account: String,
+    affiliation: RoomAffiliation,
+}
+
+async fn set_affiliation(modules: &Modules, new: NewAffiliation) -> ActionResult {
+    let account = parse_account(&new.account)?;
+    rooms::set_affiliation(modules, &new.room, account, new.affiliation).await?;
+    Ok(Done::default())
+}
+
+async fn affiliation_form(request: AdHocRequest<'_>) -> AdHocResult {
+    let (room, account) = (request.value(ROOM.var), request.value(ACCOUNT.var));
+    let word = request.value(AFFILIATION.var);
+    let affiliation = RoomAffiliation::read(word).ok_or_else(bad_payload)?;
+    let jid = parse_account(account).map_err(|_| bad_payload())?;
+    let changed = rooms::set_affiliation(request.modules, room, jid, affiliation).await;
+    changed.map_err(ActionError::from)?;
+    Ok(AdHocOutcome::note(format!("{account} has the affiliation {word} with {room}")))
+}

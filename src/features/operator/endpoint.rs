@@ -1,0 +1,224 @@
+//! Actions in the HTTP API: method, path, scope and answers, and how the input is read from a
+//! request.
+//!
+//! The fields of the input that the path names come from there. The others are the JSON body of a
+//! `POST` or `PUT`, and else the query.
+
+use std::{fmt, vec};
+
+use axum::http::Method;
+use serde::de::{
+    DeserializeOwned, DeserializeSeed, Deserializer, IntoDeserializer, MapAccess, Visitor,
+};
+use serde::{Serialize, forward_to_deserialize_any};
+use utoipa::ToSchema;
+use utoipa::openapi::{RefOr, Schema};
+
+use crate::operator::function::{ActionFuture, NodeParts};
+use crate::operator::scope::Scope;
+use crate::operator::{ActionError, ActionResult, Done};
+
+/// The name and schema of a type, followed by those of the types to which it refers.
+pub type Schemas = Vec<(String, RefOr<Schema>)>;
+
+/// Reads the input, runs the action, and returns the body of the response, if it has one.
+pub type RunEndpoint = Box<
+    dyn for<'a> Fn(&'a NodeParts, HttpInput) -> ActionFuture<'a, Option<Vec<u8>>> + Send + Sync,
+>;
+
+/// An operation of the HTTP API.
+pub struct Endpoint {
+    /// The `operationId` in the OpenAPI description.
+    pub id: &'static str,
+    /// The heading under which the description lists the operation.
+    pub tag: &'static str,
+    /// The method.
+    pub method: Method,
+    /// The path below `/api/v1`, with fields of the input in braces.
+    pub path: &'static str,
+    /// What a token needs.
+    pub scope: Scope,
+    /// What the operation does.
+    pub summary: &'static str,
+    /// Status codes with their meanings. The first is that of success. Those that all operations
+    /// have are left out.
+    pub statuses: Vec<(u16, &'static str)>,
+    /// Whether the fields that are not in the path are in the body.
+    pub has_body: bool,
+    /// Whether an invalid value of the path's first field gets the status 404.
+    pub is_invalid_missing: bool,
+    /// Describes the input.
+    pub input: fn() -> Schemas,
+    /// Describes the output; empty if the response has no body.
+    pub output: fn() -> Schemas,
+    /// Carries out a request.
+    pub run: RunEndpoint,
+}
+
+impl Endpoint {
+    /// Says what the operation does, if the help of its command does not.
+    pub fn summary(&mut self, summary: &'static str) -> &mut Self {
+        self.summary = summary;
+        self
+    }
+
+    /// Adds a status code with its meaning. The first one is that of success.
+    pub fn status(&mut self, status: u16, meaning: &'static str) -> &mut Self {
+        self.statuses.push((status, meaning));
+        self
+    }
+
+    /// Adds the status 404 with its meaning. An [`ActionError::Argument`] for the path's first
+    /// field gets it too: nothing has an invalid name.
+    pub fn missing(&mut self, meaning: &'static str) -> &mut Self {
+        self.is_invalid_missing = true;
+        self.status(404, meaning)
+    }
+
+    /// Takes the input from the query, although the method has a body.
+    pub fn with_query(&mut self) -> &mut Self {
+        self.has_body = false;
+        self
+    }
+
+    /// The fields of the input that the path names, in its order.
+    pub fn path_fields(&self) -> impl Iterator<Item = &'static str> + use<> {
+        self.path.split('/').filter_map(|segment| segment.strip_prefix('{')?.strip_suffix('}'))
+    }
+}
+
+/// The output of an action, as the HTTP API returns it.
+pub trait HttpOutput {
+    /// Describes the body; empty if there is none.
+    fn describe() -> Schemas;
+
+    /// The body, if there is one.
+    fn body(&self) -> Option<Vec<u8>>;
+}
+
+impl<T: Serialize + ToSchema> HttpOutput for T {
+    fn describe() -> Schemas {
+        schemas_of::<T>()
+    }
+
+    fn body(&self) -> Option<Vec<u8>> {
+        serde_json::to_vec(self).ok()
+    }
+}
+
+impl HttpOutput for Done {
+    fn describe() -> Schemas {
+        Vec::new()
+    }
+
+    fn body(&self) -> Option<Vec<u8>> {
+        None
+    }
+}
+
+pub(super) fn schemas_of<T: ToSchema>() -> Schemas {
+    let mut schemas = vec![(T::name().into_owned(), T::schema())];
+    T::schemas(&mut schemas);
+    schemas
+}
+
+/// The parts of a request that hold the input of an action.
+#[derive(Debug, Default)]
+pub struct HttpInput {
+    /// The names and values of the fields in the path.
+    pub path: Vec<(String, String)>,
+    /// The query; empty if the action takes none.
+    pub query: String,
+    /// The body, if the action takes one.
+    pub body: Option<Vec<u8>>,
+}
+
+impl HttpInput {
+    pub(super) fn read<I: DeserializeOwned>(self) -> ActionResult<I> {
+        let path = self.path.into_iter();
+        let Some(body) = self.body else {
+            let pairs = form_urlencoded::parse(self.query.as_bytes());
+            return read_fields(path, serde_urlencoded::Deserializer::new(pairs));
+        };
+        if body.trim_ascii_start().starts_with(b"[") {
+            return Err(ActionError::argument("body", "expected an object"));
+        }
+        let mut json = serde_json::Deserializer::from_slice(&body);
+        let input = read_fields(path, &mut json)?;
+        json.end().map_err(|error| ActionError::argument("body", error))?;
+        Ok(input)
+    }
+}
+
+/// Reads the fields of the path and those of `inner`. An error names the invalid field. For one
+/// that is missing, unknown or repeated, only the text of serde's error has the name.
+fn read_fields<'de, I: DeserializeOwned>(
+    path: vec::IntoIter<(String, String)>,
+    inner: impl Deserializer<'de>,
+) -> ActionResult<I> {
+    serde_path_to_error::deserialize(WithPath { inner, path, value: None }).map_err(|error| {
+        let (path, message) = (error.path().to_string(), error.inner().to_string());
+        let kinds = ["missing field", "unknown field", "duplicate field"];
+        let is_named = kinds.iter().any(|kind| message.starts_with(kind));
+        let field = match (message.split('`').nth(1).filter(|_| is_named), path.as_str()) {
+            (Some(name), _) => name,
+            (None, "." | "?") => "body",
+            (None, path) => path,
+        };
+        ActionError::Input { field: field.to_owned(), message }
+    })
+}
+
+/// Puts the fields of the path before those of an object. `inner` is in turn the deserializer of
+/// that object, the visitor of the input, and the access to the object's fields.
+struct WithPath<T> {
+    inner: T,
+    path: vec::IntoIter<(String, String)>,
+    /// The value of the path's field whose name was just read.
+    value: Option<String>,
+}
+
+impl<'de, D: Deserializer<'de>> Deserializer<'de> for WithPath<D> {
+    type Error = D::Error;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
+        self.inner.deserialize_map(WithPath { inner: visitor, path: self.path, value: None })
+    }
+
+    forward_to_deserialize_any! {
+        bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf option unit
+        unit_struct newtype_struct seq tuple tuple_struct map struct enum identifier ignored_any
+    }
+}
+
+impl<'de, V: Visitor<'de>> Visitor<'de> for WithPath<V> {
+    type Value = V::Value;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.inner.expecting(f)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, fields: A) -> Result<V::Value, A::Error> {
+        self.inner.visit_map(WithPath { inner: fields, path: self.path, value: None })
+    }
+}
+
+impl<'de, A: MapAccess<'de>> MapAccess<'de> for WithPath<A> {
+    type Error = A::Error;
+
+    fn next_key_seed<K: DeserializeSeed<'de>>(
+        &mut self,
+        seed: K,
+    ) -> Result<Option<K::Value>, A::Error> {
+        let Some((name, value)) = self.path.next() else { return self.inner.next_key_seed(seed) };
+        self.value = Some(value);
+        seed.deserialize(name.into_deserializer()).map(Some)
+    }
+
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, A::Error> {
+        match self.value.take() {
+            Some(value) => seed.deserialize(value.into_deserializer()),
+            None => self.inner.next_value_seed(seed),
+        }
+    }
+}

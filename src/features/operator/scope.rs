@@ -1,0 +1,74 @@
+//! The permissions that tokens of the HTTP API grant.
+
+use serde::{Deserialize, Serialize};
+
+macro_rules! scopes {
+    ($($(#[doc = $doc:literal])* $name:ident = $word:literal,)*) => {
+        /// Permission that a token grants.
+        #[derive(
+            Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize,
+            clap::ValueEnum,
+        )]
+        pub enum Scope {
+            $(
+                $(#[doc = $doc])*
+                #[serde(rename = $word)]
+                #[value(name = $word)]
+                $name,
+            )*
+        }
+
+        impl Scope {
+            /// All scopes.
+            pub const ALL: &'static [Self] = &[$(Self::$name,)*];
+
+            /// Name of the scope, as in commands and in the API description.
+            pub fn word(self) -> &'static str {
+                match self { $(Self::$name => $word,)* }
+            }
+        }
+    };
+}
+
+scopes! {
+    /// List and show accounts.
+    AccountsRead = "accounts:read",
+    /// Create, change, ban and remove accounts.
+    AccountsWrite = "accounts:write",
+    /// Check passwords.
+    PasswordsCheck = "passwords:check",
+    /// List sessions.
+    SessionsRead = "sessions:read",
+    /// Close sessions.
+    SessionsWrite = "sessions:write",
+    /// List chat rooms.
+    RoomsRead = "rooms:read",
+    /// Create and close chat rooms, and change affiliations.
+    RoomsWrite = "rooms:write",
+    /// List shared groups and their members.
+    GroupsRead = "groups:read",
+    /// Create, change and remove shared groups.
+    GroupsWrite = "groups:write",
+    /// Delete old messages.
+    MessagesDelete = "messages:delete",
+    /// List blocked servers.
+    ServersRead = "servers:read",
+    /// Block and unblock servers.
+    ServersWrite = "servers:write",
+    /// List invitations, and registrations that wait for approval.
+    InvitationsRead = "invitations:read",
+    /// Invite people to create an account, and approve registrations.
+    InvitationsWrite = "invitations:write",
+    /// List blocked servers, accounts and addresses.
+    BlocksRead = "blocks:read",
+    /// Block and unblock servers, accounts and addresses.
+    BlocksWrite = "blocks:write",
+    /// List reports of abuse.
+    ReportsRead = "reports:read",
+    /// Remove reports of abuse.
+    ReportsWrite = "reports:write",
+    /// Show the state of the nodes, and count accounts and sessions.
+    ClusterRead = "cluster:read",
+    /// Drain nodes.
+    ClusterWrite = "cluster:write",
+}
