@@ -8,6 +8,7 @@
 /// targets by prefix. A module also needs no entry if that rule holds once its folder is renamed
 /// according to [`MOVED_FOLDERS`].
 pub(super) const FORMER_MODULES: &[(&str, &str)] = &[
+    ("jabiru::admin::ad_hoc_commands::invitations", "jabiru::features::invitations::ad_hoc"),
     ("jabiru::archive", "jabiru::features::archive::store"),
     ("jabiru::archive::aging", "jabiru::features::archive::store::retention"),
     ("jabiru::archive::late", "jabiru::features::archive::store::late_messages"),

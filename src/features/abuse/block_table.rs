@@ -145,7 +145,7 @@ impl BlockTable {
     /// the cluster. All blocks of servers share one home node, and all blocks of accounts and
     /// networks share one.
     ///
-    /// The home node removes a block as soon as it expires. Other nodes do so only some time later.
+    /// The home node removes a block as soon as it expires.
     pub fn is_home_node(&self) -> bool {
         self.durable.global().is_home_node(self.table)
     }

@@ -26,11 +26,6 @@ use crate::abuse::block_table::{BlockRow, BlockRows as Rows, BlockTable};
 /// each new connection is checked against every blocked network. This is an unmeasured default.
 const BLOCKS_MAX: usize = 10_000;
 
-/// Number of seconds that other nodes wait for the home node to remove an expired block. Afterwards
-/// any node removes the block. This fallback is needed because older versions of the server do not
-/// remove expired blocks, and the home node may run one of those versions.
-const FALLBACK_REMOVAL_SECONDS: u64 = 60;
-
 /// What an operator can block.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BlockTarget {
@@ -241,17 +236,11 @@ impl OperatorBlocks {
         Ok(confirmation)
     }
 
-    /// Removes the rows of expired blocks. If this node is not the home node of a row, it waits
-    /// until `FALLBACK_REMOVAL_SECONDS` after the expiry before it removes the row.
+    /// Removes the rows of expired blocks of which this node is the home node.
     pub(super) async fn remove_expired(&self) {
-        for table in [&*self.servers, &self.others] {
-            let expired_before = now_seconds().saturating_sub(if table.is_home_node() {
-                0
-            } else {
-                FALLBACK_REMOVAL_SECONDS
-            });
+        for table in [&*self.servers, &self.others].into_iter().filter(|one| one.is_home_node()) {
             // a failed removal is tried again a second later
-            let _ = table.remove_expired(expired_before).await;
+            let _ = table.remove_expired(now_seconds()).await;
         }
     }
 }

@@ -158,7 +158,7 @@ impl<'a, I: DeserializeOwned + Send + 'static, O: Send + 'static> Declaration<'a
         self
     }
 
-    /// Offers the action as the command `jabiru WORDS`, with the fields of the input as arguments.
+    /// Offers the action as the command with these words. Its arguments are the input's fields.
     pub fn command(self, words: &'static str, help: &'static str) -> Self
     where
         I: Args + Serialize,
