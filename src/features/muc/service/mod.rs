@@ -65,6 +65,7 @@ use crate::muc::service::stored_room_counts::{RoomCount, StoredRoomCounts};
 use crate::muc::state::RoomState;
 use crate::muc::step::RoomStep;
 use crate::muc::step_stanzas::StepStanzas;
+use crate::muc::vcard::needs_vcard;
 
 /// A room's new home node asks another node for its replica of the room.
 const REPLICA: Service<String, Bytes> =
@@ -358,9 +359,7 @@ impl MucService {
             return self.send_to_room_node(home, input, context, None);
         }
         if self.open_room(name).await.is_err() {
-            let error = StanzaError::from(StanzaCondition::InternalServerError);
-            self.router.bounce(&input.stanza, error.with_type(ErrorType::Wait));
-            return context.token.returned();
+            return self.refuse_unreadable(&input.stanza, context.token);
         }
         let is_entering = input.stanza.kind == Kind::Presence(PresenceType::Available);
         let mut creation_error = None;
@@ -374,7 +373,14 @@ impl MucService {
         let is_admin = is_entering && from.is_some_and(|from| self.admins.contains(&from));
         let archive = RoomArchiveState::Unavailable;
         let archived_message = self.find_retracted_message(name, &input.stanza).await;
-        let vcard = self.vcard_for(name, &input.stanza);
+        let vcard = match needs_vcard(&input.stanza) {
+            true => self.read_vcard(name).await,
+            false => Ok(None),
+        };
+        let Ok(vcard) = vcard else {
+            self.refuse_unreadable(&input.stanza, context.token);
+            return self.finish_changes(name).await;
+        };
         let room_context = RoomContext {
             config,
             secret: &secret,
@@ -410,6 +416,13 @@ impl MucService {
         if has_ended {
             self.clear_room_data(name).await;
         }
+    }
+
+    /// Refuses a stanza for which a row of its room cannot be read.
+    fn refuse_unreadable(&self, stanza: &Stanza, token: DeliveryToken) {
+        let error = StanzaError::from(StanzaCondition::InternalServerError);
+        self.router.bounce(stanza, error.with_type(ErrorType::Wait));
+        token.returned();
     }
 
     /// Makes this node run a room, with all changes that other nodes have made to its row. Must run

@@ -15,7 +15,7 @@ use jabiru_cluster::members::ClusterMembers;
 use jabiru_util::supervision::spawn;
 use jabiru_util::warn;
 use jabiru_xmpp::jid::BareJid;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::muc::closed_room::persistent_room;
 use crate::muc::room_parts::StoredRoom;
@@ -94,7 +94,7 @@ impl StoredRoomCounts {
     /// `account` owns.
     pub(super) fn count(&self, account: &BareJid) -> RoomCount {
         let account = self.hash(account.as_str().as_bytes());
-        let state = self.lock();
+        let state = self.state.lock();
         let owned = state.owners.room_counts.get(&account).copied().unwrap_or(0);
         RoomCount { total: state.owners.by_room.len(), owned }
     }
@@ -103,7 +103,7 @@ impl StoredRoomCounts {
     /// `stored` is the new content of the row, or `None` if the room is no longer persistent.
     pub(super) fn record(&self, room: &BareJid, stored: Option<&StoredRoom>) {
         let change = self.owners_change(room.as_str().as_bytes(), stored);
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if let Some(changes) = &mut state.changes {
             changes.push(change.clone());
         }
@@ -116,7 +116,7 @@ impl StoredRoomCounts {
     /// A scan is due if the last result has expired or the cluster members have changed. Only one
     /// scan runs at a time.
     fn begin_count(&self, members: &Arc<ClusterMembers>) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let is_valid = state.counted.as_ref().is_some_and(|(begin, counted)| {
             begin.elapsed() < COUNT_TIME_MAX && Arc::ptr_eq(counted, members)
         });
@@ -131,7 +131,7 @@ impl StoredRoomCounts {
     /// Records the end of a scan, and replaces the numbers of rooms with the scan's result,
     /// `counted`. If the scan has failed, `counted` is `None` and the old numbers are kept.
     fn finish_count(&self, counted: Option<RoomOwners>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let changes = state.changes.take().unwrap_or_default();
         if let Some(mut owners) = counted {
             changes.into_iter().for_each(|change| owners.apply(change));
@@ -148,10 +148,6 @@ impl StoredRoomCounts {
 
     fn hash(&self, address: &[u8]) -> u64 {
         self.hasher.hash_one(address)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, CountState> {
-        self.state.lock()
     }
 }
 

@@ -3,33 +3,21 @@
 use bytes::Bytes;
 use jabiru_session_manager::vcards::VCARDS;
 use jabiru_store::change::ChangeError;
+use jabiru_store::engine::StoreError;
 use jabiru_util::warn;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::BareJid;
-use jabiru_xmpp::stanza::Stanza;
 
 use crate::muc::handler::RoomInput;
 use crate::muc::service::MucService;
 use crate::muc::step::RoomStep;
-use crate::muc::vcard::{announce_vcard, needs_vcard};
+use crate::muc::vcard::announce_vcard;
 
 impl MucService {
-    /// Reads the room's vCard if it is needed to handle `stanza` (see `needs_vcard`). Returns
-    /// `None` if it is not needed, does not exist or cannot be read.
-    pub(super) fn vcard_for(&self, name: &BareJid, stanza: &Stanza) -> Option<Bytes> {
-        if !needs_vcard(stanza) {
-            return None;
-        }
-        self.read_vcard(name)
-    }
-
-    fn read_vcard(&self, name: &BareJid) -> Option<Bytes> {
-        let stored =
-            self.modules.durable.loaded(name.as_str()).and_then(|rows| rows.get(&VCARDS, &()));
-        stored.unwrap_or_else(|error| {
-            warn!(%error, room = %name, "cannot read the vCard of a room");
-            None
-        })
+    pub(super) async fn read_vcard(&self, name: &BareJid) -> Result<Option<Bytes>, StoreError> {
+        let rows = self.modules.durable.load(name.as_str()).await;
+        let vcard = rows.and_then(|rows| rows.get(&VCARDS, &()));
+        vcard.inspect_err(|error| warn!(%error, room = %name, "cannot read the vCard of a room"))
     }
 
     /// Stores the vCard that a room's owner has sent in `request`, or removes the old one if
@@ -66,7 +54,7 @@ impl MucService {
     /// with the same name may have left data behind.
     pub(super) async fn clear_room_data(&self, name: &BareJid) {
         self.clear_archive(name).await;
-        if self.read_vcard(name).is_some() {
+        if !matches!(self.read_vcard(name).await, Ok(None)) {
             // after a failure, the vCard is deleted when a new room gets this name
             let _ = self.store_vcard(name, &Bytes::new()).await;
         }
