@@ -13,7 +13,7 @@ impl RoomHandler<'_> {
     /// occupant.
     ///
     /// Also decides whether the sender may see the real addresses of the messages' authors, or only
-    /// their nicknames. This decision is stored in `self.archive_access`.
+    /// their nicknames. This decision is stored in `self.step.archive_access`.
     pub(super) fn handle_archive_query(&mut self) -> Result<(), StanzaError> {
         if !matches!(self.context.archive, RoomArchiveState::On(_)) {
             return Err(StanzaCondition::ServiceUnavailable.into());
@@ -28,7 +28,7 @@ impl RoomHandler<'_> {
         let role = Role::initial(affiliation, settings.is_moderated);
         let role = occupant.map_or(role, |occupant| occupant.role);
         let sees_all = settings.whois == Whois::Anyone || role == Role::Moderator;
-        self.archive_access =
+        self.step.archive_access =
             Some(if sees_all { SenderVisibility::Addresses } else { SenderVisibility::Nicknames });
         Ok(())
     }

@@ -44,9 +44,8 @@ impl ClosedRoom {
 
     /// Encodes the record as a row of the table of rooms.
     ///
-    /// Older server versions expect a room in every row. So the record is preceded by a
-    /// placeholder: an empty, non-persistent room. Those versions read only the placeholder, and
-    /// conclude that the room does not exist.
+    /// Every row begins with a room, so that it can be split into fields. The record is therefore
+    /// preceded by a placeholder: an empty, non-persistent room.
     pub fn encode(&self) -> Vec<u8> {
         let settings = RoomSettings { is_public: false, ..RoomSettings::default() };
         let empty_row = StoredRoom { settings, ..StoredRoom::default() }.encode();

@@ -10,7 +10,7 @@ use crate::muc::handler::{self, RoomHandler};
 use crate::muc::room_parts::{Occupant, OccupantSession};
 use crate::muc::stanzas::{self, PresenceDetails};
 use crate::muc::state::RoomState;
-use crate::muc::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
+use crate::muc::step::{RoomChange, RoomStep};
 
 /// The error conditions which mean that a client is reachable, but has refused one message from the
 /// room. Its session stays in the room.
@@ -108,15 +108,7 @@ impl RoomHandler<'_> {
         let conditions = elements.iter().flat_map(|element| element.elements());
         let mut conditions = conditions.filter(|condition| condition.ns == STANZA_ERRORS);
         if !conditions.any(|condition| MESSAGE_REFUSALS.contains(&condition.name.as_str())) {
-            let goodbye = Some(Bytes::new());
-            self.remove_session(
-                occupant,
-                PresenceDetails {
-                    leave_payload: goodbye,
-                    status_codes: vec![333],
-                    ..PresenceDetails::default()
-                },
-            );
+            self.remove_session(occupant, PresenceDetails::removal(333));
         }
     }
 }
@@ -134,29 +126,16 @@ pub fn remove_lost_sessions(
     let was_persistent = state.stored.settings.is_persistent;
     let mut step = RoomStep { dedup_id, ..RoomStep::default() };
     for occupant in lost {
-        let except: Box<str> = occupant.address.resource().into();
+        let nick = occupant.address.resource();
         let mut remaining = occupant.clone();
         remaining.sessions.retain(|session| !is_gone(session));
         let (shown, details, change) = match remaining.sessions.is_empty() {
-            true => {
-                let goodbye = Some(Bytes::new());
-                let details = PresenceDetails {
-                    leave_payload: goodbye,
-                    status_codes: vec![333],
-                    ..PresenceDetails::default()
-                };
-                (&occupant, details, RoomChange::Left(except.clone()))
-            }
+            true => (&occupant, PresenceDetails::removal(333), RoomChange::Left(nick.into())),
             false => {
                 (&remaining, PresenceDetails::default(), RoomChange::Occupant(remaining.clone()))
             }
         };
-        let output = |sees_addresses, recipients| {
-            let presence = stanzas::presence(state, shown, &details, (sees_addresses, false));
-            RoomOutput::Stanza(recipients, presence.write())
-        };
-        step.outputs.push(output(true, RoomRecipients::SeeingAddresses { except: except.clone() }));
-        step.outputs.push(output(false, RoomRecipients::NotSeeingAddresses { except }));
+        step.outputs.extend(stanzas::presence_to_others(state, shown, &details));
         state.apply(&change);
         step.changes.push(change);
     }

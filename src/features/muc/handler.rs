@@ -5,7 +5,7 @@
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use jabiru_router::archive::rooms::{RoomArchiveState, SenderVisibility};
+use jabiru_router::archive::rooms::RoomArchiveState;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::session::SessionRef;
 use jabiru_util::unix_time::since_1970;
@@ -16,7 +16,6 @@ use jabiru_xmpp::kind::{IqType, Kind, MessageType, PresenceType};
 use jabiru_xmpp::namespaces::{CLIENT, MUC};
 use jabiru_xmpp::stanza::Stanza;
 
-use crate::muc::closed_room::ClosedRoom;
 use crate::muc::config::Config;
 use crate::muc::limits::LIST_BYTES_MAX;
 use crate::muc::stanzas;
@@ -76,19 +75,10 @@ pub(super) struct RoomHandler<'a> {
     pub(super) input: &'a RoomInput,
     /// The sender's real address.
     pub(super) from: Jid,
-    changes: Vec<RoomChange>,
-    outputs: Vec<RoomOutput>,
-    /// Stanzas that are sent after those in `outputs`.
+    /// The result so far.
+    pub(super) step: RoomStep,
+    /// Stanzas that are sent after those in `step`.
     last_outputs: Vec<RoomOutput>,
-    /// The owner's request to turn the archive on (`true`) or off (`false`), if the stanza contains
-    /// one. See [`RoomStep::archive_choice`].
-    pub(super) archive_choice: Option<bool>,
-    // these fields become the fields of `RoomStep` with the same names
-    pub(super) archive_access: Option<SenderVisibility>,
-    pub(super) closed: Option<ClosedRoom>,
-    pub(super) private_message: Option<Stanza>,
-    pub(super) tombstone: Option<(String, Bytes)>,
-    pub(super) vcard_change: Option<Bytes>,
 }
 
 /// Handles a stanza and updates the room's state. Returns an empty step if the room has handled the
@@ -104,50 +94,13 @@ pub fn handle_stanza(
         return RoomStep::default();
     }
     let was_persistent = state.stored.settings.is_persistent;
-    let mut handler = RoomHandler {
-        state,
-        context,
-        input,
-        from,
-        changes: Vec::new(),
-        outputs: Vec::new(),
-        last_outputs: Vec::new(),
-        archive_choice: None,
-        archive_access: None,
-        closed: None,
-        private_message: None,
-        tombstone: None,
-        vcard_change: None,
-    };
+    let step = RoomStep { dedup_id: input.dedup_id, ..RoomStep::default() };
+    let mut handler = RoomHandler { state, context, input, from, step, last_outputs: Vec::new() };
     if let Err(error) = handler.dispatch() {
         handler.reply_error(error);
     }
-    let RoomHandler {
-        changes,
-        mut outputs,
-        last_outputs,
-        archive_choice,
-        archive_access,
-        closed,
-        private_message,
-        tombstone,
-        vcard_change,
-        ..
-    } = handler;
-    outputs.extend(last_outputs);
-    let dedup_id = input.dedup_id;
-    let step = RoomStep {
-        dedup_id,
-        changes,
-        outputs,
-        archive_choice,
-        archive_access,
-        closed,
-        private_message,
-        tombstone,
-        vcard_change,
-        ..RoomStep::default()
-    };
+    let RoomHandler { mut step, last_outputs, .. } = handler;
+    step.outputs.extend(last_outputs);
     finish_step(state, step, was_persistent)
 }
 
@@ -235,7 +188,7 @@ impl RoomHandler<'_> {
 
     /// Adds a change to the resulting [`RoomStep`]. The caller has already applied it to the state.
     pub(super) fn record_change(&mut self, change: RoomChange) {
-        self.changes.push(change);
+        self.step.changes.push(change);
     }
 
     /// Applies a change, or returns `resource-constraint` if the room would exceed its size limits.
@@ -248,7 +201,7 @@ impl RoomHandler<'_> {
     /// Sends a copy of `stanza` to each recipient, with that recipient's address in the `to`
     /// attribute.
     pub(super) fn send(&mut self, recipients: RoomRecipients, stanza: &Stanza) {
-        self.outputs.push(stanza_output(recipients, stanza));
+        self.step.outputs.push(stanza_output(recipients, stanza));
     }
 
     /// Queues a stanza to be sent at the end of the step, after the stanzas queued with `send`.
@@ -263,7 +216,7 @@ impl RoomHandler<'_> {
 
     /// Sends an output other than a plain stanza, such as [`RoomOutput::Welcome`].
     pub(super) fn push_output(&mut self, output: RoomOutput) {
-        self.outputs.push(output);
+        self.step.outputs.push(output);
     }
 
     /// Sends a stanza to the sender of the handled stanza.

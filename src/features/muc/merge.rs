@@ -7,7 +7,6 @@
 
 use std::collections::BTreeSet;
 
-use bytes::Bytes;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_util::warn;
 use jabiru_xmpp::jid::{BareJid, Jid};
@@ -256,13 +255,7 @@ pub(super) fn apply_merged_changes(
                     _ if became_members_only && affiliation == before => 322,
                     _ => 321,
                 };
-                let goodbye = Some(Bytes::new());
-                let details = PresenceDetails {
-                    leave_payload: goodbye,
-                    status_codes: vec![code],
-                    ..PresenceDetails::default()
-                };
-                (occupant, details, RoomChange::Left(nick.clone()))
+                (occupant, PresenceDetails::removal(code), RoomChange::Left(nick))
             }
             _ => {
                 let occupant = Occupant { role, ..occupant };
@@ -272,17 +265,7 @@ pub(super) fn apply_merged_changes(
         let own = stanzas::presence(state, &shown, &details, (true, true)).write();
         let jids: Vec<Jid> = shown.jids();
         step.outputs.push(RoomOutput::Stanza(RoomRecipients::Addresses(jids), own));
-        for sees_addresses in [true, false] {
-            let except = nick.clone();
-            let recipients = if sees_addresses {
-                RoomRecipients::SeeingAddresses { except }
-            } else {
-                RoomRecipients::NotSeeingAddresses { except }
-            };
-            let presence =
-                stanzas::presence(state, &shown, &details, (sees_addresses, false)).write();
-            step.outputs.push(RoomOutput::Stanza(recipients, presence));
-        }
+        step.outputs.extend(stanzas::presence_to_others(state, &shown, &details));
         state.apply(&change);
         step.changes.push(change);
     }

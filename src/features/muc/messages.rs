@@ -158,7 +158,7 @@ impl RoomHandler<'_> {
         let (jids, to) =
             (recipient.jids(), recipient.shown_session().map(|session| session.jid.clone()));
         self.send(RoomRecipients::Addresses(jids), &message);
-        self.private_message = to.map(|to| Stanza { to: Some(to), ..message });
+        self.step.private_message = to.map(|to| Stanza { to: Some(to), ..message });
         Ok(())
     }
 }

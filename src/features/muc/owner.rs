@@ -75,7 +75,7 @@ impl RoomHandler<'_> {
                     .filter(|choice| before.is_some_and(|before| before != *choice));
                 if choice.is_some() && self.context.stored_archive_choice.is_none() {
                     // the request is handled again when the room service has stored the choice
-                    self.archive_choice = choice;
+                    self.step.archive_choice = choice;
                     return Ok(());
                 }
                 self.configure(settings);
@@ -109,10 +109,7 @@ impl RoomHandler<'_> {
             let nonmembers = self.state.occupants().filter(is_nonmember);
             let nonmembers: Vec<Occupant> = nonmembers.cloned().collect();
             for nonmember in nonmembers {
-                self.remove_occupant(
-                    &nonmember,
-                    PresenceDetails { status_codes: vec![322], ..PresenceDetails::default() },
-                );
+                self.remove_occupant(&nonmember, PresenceDetails::removal(322));
             }
         }
         self.send_status_codes([code].into_iter().chain(archive));
@@ -146,7 +143,7 @@ impl RoomHandler<'_> {
             }
         }
         if self.state.stored.settings.is_persistent {
-            self.closed = Some(ClosedRoom::new(self.seconds(), reason, successor));
+            self.step.closed = Some(ClosedRoom::new(self.seconds(), reason, successor));
         }
         let (output, changes) = self.state.close(destroy);
         output.into_iter().for_each(|output| self.push_output(output));

@@ -65,21 +65,11 @@ pub fn merge_replicas(state: &mut RoomState, other: RoomState, dedup_id: DedupId
     }
     for (nick, jids) in entered {
         let Some(occupant) = state.occupant_by_nick(&nick) else { continue };
-        for sees_addresses in [true, false] {
-            let except = nick.as_str().into();
-            let recipients = if sees_addresses {
-                RoomRecipients::SeeingAddresses { except }
-            } else {
-                RoomRecipients::NotSeeingAddresses { except }
-            };
-            let presence = stanzas::presence(
-                state,
-                occupant,
-                &PresenceDetails::default(),
-                (sees_addresses, false),
-            );
-            step.outputs.push(RoomOutput::Stanza(recipients, presence.write()));
-        }
+        step.outputs.extend(stanzas::presence_to_others(
+            state,
+            occupant,
+            &PresenceDetails::default(),
+        ));
         // these occupants have already received the messages of their own side
         let history = HistoryRequest { messages_max: Some(0), ..HistoryRequest::default() };
         step.outputs.extend(jids.into_iter().map(|jid| RoomOutput::Welcome {

@@ -132,7 +132,7 @@ impl RoomHandler<'_> {
         if !is_in_history && archived.is_none() {
             return Err(StanzaCondition::ItemNotFound.into());
         }
-        self.tombstone = archived.map(|tombstone| (id.clone(), tombstone));
+        self.step.tombstone = archived.map(|tombstone| (id.clone(), tombstone));
         let retract = Element::new("retract", RETRACTION)
             .attr("id", id.as_str())
             .child(moderated(MODERATION));
@@ -167,10 +167,9 @@ impl RoomHandler<'_> {
     /// Replaces the history message that has this id with its tombstone. Returns `false` if the
     /// history has no such message.
     ///
-    /// The node with the room's backup copy must apply the same changes, but may run an older
-    /// version of the server. An older version cannot replace a message in the history: it can only
-    /// remove at the start and append at the end. So this function removes all messages of the
-    /// history and appends them again, the retracted one as a tombstone.
+    /// A [`RoomChange`] cannot replace a message in the history: it can only remove at the start and
+    /// append at the end. So this function removes all messages of the history and appends them
+    /// again, the retracted one as a tombstone.
     fn retract_from_history(&mut self, id: &str, retracted: &Element) -> bool {
         let room = self.state.jid.clone();
         let is_requested = |past: &HistoryMessage| has_stanza_id(&past.message, &room, id);

@@ -19,6 +19,7 @@ use crate::muc::limits::PRESENCE_LIMIT;
 use crate::muc::room_parts::Occupant;
 use crate::muc::state::RoomState;
 use crate::muc::step::RemovedOccupant;
+use crate::muc::step::{RoomOutput, RoomRecipients};
 
 /// What the room adds to an occupant's presence.
 #[derive(Debug, Clone, Default)]
@@ -84,6 +85,31 @@ pub(super) fn presence(
         [&client_payload[..], &x.to_bytes(CLIENT), &occupant_id_element(&occupant.id)].concat();
     let from = occupant.address.as_jid().clone();
     Stanza::new(Kind::Presence(kind), Some(from), None, payload.into())
+}
+
+/// An occupant's presence for all other occupants, with or without the real address.
+pub(super) fn presence_to_others(
+    state: &RoomState,
+    occupant: &Occupant,
+    details: &PresenceDetails,
+) -> [RoomOutput; 2] {
+    // recipients are chosen at the end of the step, when the occupant already has the new nickname
+    let except = details.new_nick.as_deref().unwrap_or(occupant.address.resource());
+    let output = |recipients, sees_address| {
+        let stanza = presence(state, occupant, details, (sees_address, false));
+        RoomOutput::Stanza(recipients, stanza.write())
+    };
+    [
+        output(RoomRecipients::SeeingAddresses { except: except.into() }, true),
+        output(RoomRecipients::NotSeeingAddresses { except: except.into() }, false),
+    ]
+}
+
+impl PresenceDetails {
+    /// The details of an occupant who is removed, with the status code that says why.
+    pub(super) fn removal(code: u16) -> Self {
+        Self { leave_payload: Some(Bytes::new()), status_codes: vec![code], ..Self::default() }
+    }
 }
 
 /// The payload of the unavailable presence that all occupants receive when the room is closed

@@ -99,7 +99,7 @@ impl RoomHandler<'_> {
         VCARD_LIMIT.check(vcard.bytes.len())?;
         // the answer is sent when the room service has stored the vCard: see `announce_vcard`
         let is_empty = vcard.head.children == 0;
-        self.vcard_change = Some(if is_empty { Bytes::new() } else { vcard.bytes });
+        self.step.vcard_change = Some(if is_empty { Bytes::new() } else { vcard.bytes });
         Ok(())
     }
 
