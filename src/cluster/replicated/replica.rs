@@ -87,12 +87,6 @@ impl<R: Replicated> HomeReplica<R> {
         }
     }
 
-    /// Number of steps from the oldest one with an unfinished effect on. A new home node replays at
-    /// most 512.
-    pub fn unfinished_steps(&self) -> usize {
-        self.recent_steps.len()
-    }
-
     pub(super) fn backup_node(&self) -> Option<NodeId> {
         self.backup.as_ref().map(|backup| backup.id)
     }

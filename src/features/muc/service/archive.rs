@@ -3,11 +3,11 @@
 //! clients that may see the messages. Delivery waits for disk writes only if too many messages are
 //! not stored yet.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use jabiru_cluster::replicated::HomeReplica;
 use jabiru_router::archive::rooms::SenderVisibility;
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, warn};
@@ -15,7 +15,8 @@ use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::kind::{IqType, Kind};
 use jabiru_xmpp::stanza::Stanza;
-use tokio::sync::Semaphore;
+use tokio::sync::oneshot::error::TryRecvError;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{sleep, timeout};
 
 use crate::muc::affiliation::Role;
@@ -41,14 +42,19 @@ const READING_MAX: usize = 32;
 /// unwritten messages, so the oldest can then be lost if this node fails.
 const DISK_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Number of unfinished steps at which a room waits for its archive. A step takes two round trips,
-/// to the backup node and then to the disks, so this allows 1,300 messages a second at 170 ms each.
+/// How many steps a room may be ahead of its oldest message that is not on disk. A message takes two
+/// round trips, to the backup node and then to the disks, so this allows 1,300 a second at 170 ms
+/// each.
 ///
-/// A new home node delivers these steps again, and a session recognises only its last 512 stanzas.
-const UNFINISHED_STEPS_MAX: usize = 448;
+/// A new home node replays at most 512 steps, and a session recognises only its last 512 stanzas.
+const UNSTORED_STEPS_MAX: u64 = 448;
 
 /// Pause between attempts to delete an archive if the disks fail.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// The messages of a room that may not be on disk yet, oldest first: the number of the step, and a
+/// channel that closes when the archive is done with the message.
+pub(super) type UnstoredMessages = VecDeque<(u64, oneshot::Receiver<()>)>;
 
 /// Semaphores that enforce [`WAITING_MAX`] and [`READING_MAX`] for archive requests on this node.
 #[derive(Debug)]
@@ -158,15 +164,27 @@ impl MucService {
     /// Pauses a room if too many of its messages are still waiting to be written to the archive.
     ///
     /// Until a message is on disk, the room's backup node keeps it in case this node fails. The
-    /// backup node can keep only a limited number of such messages.
-    pub(super) async fn wait_for_disks(&self, name: &BareJid) {
-        let unfinished = self.replicas.read(name.as_str(), HomeReplica::unfinished_steps);
-        let is_behind = unfinished.is_some_and(|steps| steps >= UNFINISHED_STEPS_MAX);
-        if is_behind && self.modules.durable.store_error().is_none() {
-            let flushed = timeout(DISK_TIME_MAX, self.router.archive().flush()).await;
-            if flushed.is_err() {
-                warn!(room = %name, "the disks are too slow for the messages of a room");
-            }
+    /// backup node can keep only a limited number of such messages. `latest` stands for the
+    /// message of the latest step, if it has one.
+    pub(super) async fn wait_for_disks(
+        &self,
+        name: &BareJid,
+        latest: Option<oneshot::Receiver<()>>,
+    ) {
+        let oldest = self.replicas.update(name.as_str(), |home| {
+            let (unstored, steps) = (&mut home.local.unstored, home.state.steps);
+            let is_stored = |(_, done): &mut (u64, oneshot::Receiver<()>)| {
+                done.try_recv() != Err(TryRecvError::Empty)
+            };
+            while unstored.pop_front_if(is_stored).is_some() {}
+            unstored.extend(latest.map(|done| (steps, done)));
+            unstored.pop_front_if(|(step, _)| *step + UNSTORED_STEPS_MAX <= steps)
+        });
+        if let Some((_, done)) = oldest.flatten()
+            && self.modules.durable.store_error().is_none()
+            && timeout(DISK_TIME_MAX, done).await.is_err()
+        {
+            warn!(room = %name, "the disks are too slow for the messages of a room");
         }
     }
 

@@ -16,6 +16,7 @@ use jabiru_xmpp::kind::PresenceType;
 use crate::muc::exit::remove_lost_sessions;
 use crate::muc::replica_merge::merge_replicas;
 use crate::muc::service::MucService;
+use crate::muc::service::archive::UnstoredMessages;
 use crate::muc::service::occupant_delivery::RoomEffect;
 use crate::muc::service::room_rows::KnownRoomRow;
 use crate::muc::state::RoomState;
@@ -29,11 +30,18 @@ use crate::muc::step_stanzas::StepStanzas;
 /// check.
 const AWAITED_NODE_PAUSE: Duration = Duration::from_secs(1);
 
+/// What only the home node of a room knows: how far the disks are.
+#[derive(Debug, Default)]
+pub struct RoomAtHome {
+    pub(super) row: KnownRoomRow,
+    pub(super) unstored: UnstoredMessages,
+}
+
 impl Replicated for MucService {
     const NAME: &'static str = "room";
     type State = RoomState;
     type Effect = RoomEffect;
-    type Local = KnownRoomRow;
+    type Local = RoomAtHome;
 
     fn replicas(&self) -> &Replicas<Self> {
         &self.replicas

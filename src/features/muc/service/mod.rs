@@ -53,6 +53,7 @@ use jabiru_xmpp::jid::{BareJid, Domain, Jid};
 use jabiru_xmpp::kind::{Kind, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
 
 use crate::muc::actions;
 use crate::muc::affiliation::Affiliation;
@@ -467,13 +468,12 @@ impl MucService {
             return token.returned();
         };
         let mut effect = RoomEffect::new(name, &step, stanzas, token);
-        effect.archive_query = archive_query;
-        let (bytes, is_archived) = (effect.stanzas.bytes, step.archived_message().is_some());
+        let (on_stored, stored) = step.archived_message().map(|_| oneshot::channel()).unzip();
+        (effect.archive_query, effect.on_stored) = (archive_query, on_stored);
+        let bytes = effect.stanzas.bytes;
         let step = step.is_replicated().then_some(step);
         self.replicas.commit(name.as_str(), step, effect, bytes).await;
-        if is_archived {
-            self.wait_for_disks(name).await;
-        }
+        self.wait_for_disks(name, stored).await;
         if is_unused {
             self.replicas.unload(name.as_str()).await;
         }

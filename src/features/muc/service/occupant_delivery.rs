@@ -30,6 +30,7 @@ use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{Kind, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
 use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
 
 use crate::muc::service::MucService;
 use crate::muc::stanzas::without_recipient;
@@ -59,6 +60,8 @@ pub struct RoomEffect {
     dedup_id: DedupId,
     pub(super) stanzas: StepStanzas,
     archived_message: Option<ArchivedRoomMessage>,
+    /// Dropped when the archive is done with `archived_message`.
+    pub(super) on_stored: Option<oneshot::Sender<()>>,
     private_message: Option<Stanza>,
     /// A query of the archive, whose answer must include the messages of all earlier steps.
     pub(super) archive_query: Option<(Stanza, SenderVisibility)>,
@@ -83,6 +86,7 @@ impl RoomEffect {
             stanzas,
             is_token_kept: !step.is_replicated() || archived_message.is_some(),
             archived_message,
+            on_stored: None,
             private_message: step.private_message.clone(),
             archive_query: None,
             token,
@@ -179,7 +183,7 @@ impl MucService {
         let kept = if effect.is_token_kept { token.share() } else { DeliveryToken::default() };
         let delivery_token = kept.with_transit(Transit::of(unfinished));
         if let Some(message) = &effect.archived_message {
-            let token = delivery_token.share();
+            let token = delivery_token.share().with_transit(Transit::of(effect.on_stored));
             self.router.archive().archive_room_message(&room, dedup_id, message, token);
         }
         let mut deliveries = OccupantDeliveries::default();

@@ -27,7 +27,7 @@ const READ_ROWS: usize = 32;
 
 /// The content of a room's row when this node last read or wrote it.
 #[derive(Debug, Default)]
-pub struct KnownRoomRow {
+pub(super) struct KnownRoomRow {
     /// The content of the row, or `None` if this node has neither read nor written it.
     content: Option<StoredRoom>,
     /// Timestamp of the latest row version that the room in memory already includes, if any.
@@ -151,7 +151,7 @@ impl MucService {
             (RoomRowAction::Remove, None) => ROOMS.remove(name.as_str(), &()),
             (RoomRowAction::Write, _) => {
                 let room = self.replicas.read(name.as_str(), |home| {
-                    let before = step.row_before.as_ref().or(home.local.content.as_ref());
+                    let before = step.row_before.as_ref().or(home.local.row.content.as_ref());
                     known = before.map(StoredRoom::encode);
                     home.state.stored.clone()
                 });
@@ -174,8 +174,8 @@ impl MucService {
         let stamp = stored.ok().flatten().filter(|(_, row)| is_as_written(row));
         let stamp = stamp.map(|(stamp, _)| stamp);
         self.replicas.update(name.as_str(), |home| match written {
-            Some(room) => home.local.record_written(room, stamp),
-            None => home.local = KnownRoomRow::default(),
+            Some(room) => home.local.row.record_written(room, stamp),
+            None => home.local.row = KnownRoomRow::default(),
         });
     }
 
@@ -211,9 +211,9 @@ impl MucService {
     pub(super) async fn apply_stored_row(&self, name: &BareJid) {
         let count = self.modules.durable.load(name.as_str()).await;
         let count = count.map(|rows| rows.write_count(&ROOMS)).ok();
-        let before = self
-            .replicas
-            .update(name.as_str(), |home| std::mem::replace(&mut home.local.write_count, count));
+        let before = self.replicas.update(name.as_str(), |home| {
+            std::mem::replace(&mut home.local.row.write_count, count)
+        });
         if before.is_none_or(|before| before == count && count.is_some()) {
             return;
         }
@@ -224,7 +224,8 @@ impl MucService {
             Err(error) => return warn!(%error, room = %name, "cannot read a room's row"),
         };
         // after each of this node's own writes; decoding a large room takes milliseconds
-        if self.replicas.read(name.as_str(), |home| home.local.is_applied(stamp)) != Some(false) {
+        if self.replicas.read(name.as_str(), |home| home.local.row.is_applied(stamp)) != Some(false)
+        {
             return;
         }
         let decoded = decode_row(&row);
@@ -234,7 +235,7 @@ impl MucService {
             match decoded {
                 (Some(closed), _) => is_persistent.then(|| close_room(state, &closed, dedup_id)),
                 (None, Some(room)) => {
-                    let known = home.local.update_from_disk(stamp, &room)?;
+                    let known = home.local.row.update_from_disk(stamp, &room)?;
                     if !is_persistent {
                         return Some(become_stored_room(state, &room, dedup_id));
                     }
