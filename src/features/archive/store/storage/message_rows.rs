@@ -36,7 +36,7 @@ use crate::archive::store::record::{
     ArchiveEntry, ArchiveRecord, LoggedMessage, archive_id, record_id,
 };
 use crate::archive::store::storage::deletions::{ArchiveView, RESTORED_MARKS};
-use crate::archive::store::storage::{ArchiveStorage, storage_error};
+use crate::archive::store::storage::{ArchiveStorage, INCOMPLETE, storage_error};
 
 /// The messages that are not in the log yet, each an encoded [`ArchiveRecord`]. The other tables of
 /// archives share its place: their keys begin with zeros, or with [`END_KEY`].
@@ -142,7 +142,7 @@ impl ArchiveStorage {
         let has_rows = !self.blocking(owner, find).await?.rows.is_empty();
         // other nodes may know that a row was deleted, or that its id is taken
         if has_rows && !(self.offline.wait_for_sync().await && log.complete(owner).await) {
-            return Err(storage_error("another node has not sent its part of an archive"));
+            return Err(storage_error(INCOMPLETE));
         }
         let (mut from, mut count) = (has_rows.then(|| FIRST_KEY.to_vec()), 0);
         while let Some(start) = from {

@@ -35,6 +35,9 @@ use crate::archive::store::record::{ArchiveEntry, LoggedMessage, record_id};
 /// Name of the log's folder, inside the data directory.
 const LOG_FOLDER: &str = "archives";
 
+/// The reason why an operation fails that needs all records of an archive.
+const INCOMPLETE: &str = "another node has not sent its part of an archive";
+
 /// The stored messages of all archives.
 #[derive(Debug)]
 pub(crate) struct ArchiveStorage {
