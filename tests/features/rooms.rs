@@ -304,7 +304,12 @@ fn owner_gets_an_error_if_the_disk_cannot_store_the_avatar() {
     });
     let (room, answer) = refused.expect("12 MB do not fit on this disk");
     assert!(answer.contains("<internal-server-error"), "{answer}");
-    let stored = ann.succeed("get", &room, "<vCard xmlns='vcard-temp'/>");
+    // reads fail while the store is opened again
+    let mut stored = String::new();
+    wait_for("the vCard can be read", || {
+        stored = ann.request("get", &room, "<vCard xmlns='vcard-temp'/>");
+        stored.contains(" type='result'")
+    });
     assert!(!stored.contains("<NOTE>"), "the room has no vCard");
 }
 
