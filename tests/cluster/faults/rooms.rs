@@ -226,12 +226,18 @@ fn distant_room_messages_per_second() {
     const BATCH: usize = 100;
     /// Fewer than the queue of a room holds.
     const BATCHES_UNDER_WAY: usize = 9;
+    /// TCP (BBR) sizes its window by the shortest round trip of the last ten seconds.
+    const WARM_UP: Duration = Duration::from_secs(15);
     run_alone(async {
         let mut distant = DistantRoom::open("[c2s.per_account]\nstanzas_per_second_max = 0\n");
-        let (begin, mut count) = (Instant::now(), 0);
+        let (opened, mut count) = (Instant::now(), 0);
+        let (mut begin, mut count_before) = (opened, 0);
         let (mut written, mut read) = (String::new(), String::new());
         distant.write(0..BATCH * BATCHES_UNDER_WAY);
-        while begin.elapsed() < Duration::from_secs(10) {
+        while opened.elapsed() < WARM_UP + Duration::from_secs(10) {
+            if opened.elapsed() < WARM_UP {
+                (begin, count_before) = (Instant::now(), count);
+            }
             count += BATCH;
             for (client, received) in
                 [(&mut distant.writer, &mut written), (&mut distant.reader, &mut read)]
@@ -243,7 +249,7 @@ fn distant_room_messages_per_second() {
             let next = count + BATCH * (BATCHES_UNDER_WAY - 1);
             distant.write(next..next + BATCH);
         }
-        let rate = count as f64 / begin.elapsed().as_secs_f64();
+        let rate = (count - count_before) as f64 / begin.elapsed().as_secs_f64();
         println!("one room with 80 ms between its nodes: {rate:.0} messages a second");
         distant.close();
     });
