@@ -15,7 +15,7 @@ use jabiru_session_manager::session_handover::SessionHandover;
 use jabiru_session_manager::sessions::SessionRegistry;
 use jabiru_xmpp::kind::{Kind, MessageType};
 use jabiru_xmpp::stanza::Stanza;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 /// How long a node remembers where a stream has moved. Until other nodes learn of the move, they
@@ -44,12 +44,8 @@ struct MovedStreamTable {
 }
 
 impl MovedStreams {
-    fn lock(&self) -> MutexGuard<'_, MovedStreamTable> {
-        self.0.lock()
-    }
-
     pub(super) fn insert(&self, id: &str, to: NodeId, now: Instant) {
-        let mut table = self.lock();
+        let mut table = self.0.lock();
         let MovedStreamTable { all, count_after_sweep } = &mut *table;
         if all.len() >= SWEEP_COUNT_MIN.max(count_after_sweep.saturating_mul(2)) {
             all.retain(|_, (_, since)| now.duration_since(*since) < MOVED_STREAM_TIME);
@@ -61,11 +57,11 @@ impl MovedStreams {
     /// Forgets that a stream has moved to another node. Call this when the stream returns to this
     /// node. A stale entry could make the two nodes redirect requests for the stream to each other.
     pub(super) fn remove(&self, id: &str) {
-        self.lock().all.remove(id);
+        self.0.lock().all.remove(id);
     }
 
     pub(super) fn find(&self, id: &str) -> Option<NodeId> {
-        let known = self.lock().all.get(id).copied();
+        let known = self.0.lock().all.get(id).copied();
         known.filter(|(_, since)| since.elapsed() < MOVED_STREAM_TIME).map(|(to, _)| to)
     }
 }
@@ -155,11 +151,11 @@ mod tests {
         let insert = |numbers: Range<usize>, at: Instant| {
             numbers.for_each(|number| moved_streams.insert(&number.to_string(), to, at));
         };
-        let count_after_sweep = || moved_streams.lock().count_after_sweep;
+        let count_after_sweep = || moved_streams.0.lock().count_after_sweep;
         insert(0..3 * SWEEP_COUNT_MIN, now);
         assert_eq!(count_after_sweep(), 2 * SWEEP_COUNT_MIN, "two sweeps, not one for each stream");
         insert(3 * SWEEP_COUNT_MIN..5 * SWEEP_COUNT_MIN, now + MOVED_STREAM_TIME);
         assert_eq!(count_after_sweep(), SWEEP_COUNT_MIN, "expired streams are removed");
-        assert_eq!(moved_streams.lock().all.len(), 2 * SWEEP_COUNT_MIN);
+        assert_eq!(moved_streams.0.lock().all.len(), 2 * SWEEP_COUNT_MIN);
     }
 }

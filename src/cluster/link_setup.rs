@@ -128,6 +128,7 @@ impl Membership {
         peer.reported_links.clear();
         peer.dial.since = None;
         peer.dial.pause = std::time::Duration::ZERO;
+        peer.dial.failures = 0;
         peer.dial.next = now;
     }
 

@@ -11,6 +11,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use jabiru_util::backoff::Backoff;
 use serde::{Deserialize, Serialize};
 
 use super::core_settings::CoreSettings;
@@ -109,6 +110,8 @@ pub(super) struct DialState {
     pub(super) next: Moment,
     /// Pause after the last failed attempt; zero once an attempt has succeeded.
     pub(super) pause: Duration,
+    /// Number of attempts that have failed in a row.
+    pub(super) failures: u32,
 }
 
 /// Path by which this node sends frames to another node.
@@ -186,7 +189,7 @@ impl PeerNode {
             link: None,
             order_max: 0,
             reset: None,
-            dial: DialState { since: None, next: first_dial, pause: Duration::ZERO },
+            dial: DialState { since: None, next: first_dial, pause: Duration::ZERO, failures: 0 },
             reported_links: BTreeSet::new(),
             path: LinkPath::None,
             unlinked_since: Some(now),
@@ -285,7 +288,8 @@ impl PeerNode {
 
     /// Records a failed connection attempt, and doubles the pause before the next one.
     pub(super) fn dial_failed(&mut self, now: Moment, settings: &CoreSettings) {
-        let pause = (self.dial.pause * 2).clamp(settings.redial_min, settings.redial_max);
-        self.dial = DialState { since: None, next: now.after(pause), pause };
+        let failures = self.dial.failures.saturating_add(1);
+        let pause = Backoff::new(settings.redial_min, settings.redial_max).pause_after(failures);
+        self.dial = DialState { since: None, next: now.after(pause), pause, failures };
     }
 }

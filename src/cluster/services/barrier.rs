@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_util::backoff::Backoff;
 use jabiru_util::supervision::spawn;
 use jabiru_util::warn;
 use parking_lot::Mutex;
@@ -121,7 +122,8 @@ impl Cluster {
     }
 
     async fn exchange_markers(self: &Arc<Self>, node: NodeId) {
-        let mut deadline = MARKER.terms.deadline;
+        let mut deadlines = Backoff::new(MARKER.terms.deadline, TIME_MAX);
+        let mut deadline = deadlines.next_pause();
         while node != self.me().id && self.members().contains(node) {
             // Each try has a new marker: a node that took the other for lost has withdrawn the
             // envelopes that an earlier marker or answer names.
@@ -134,7 +136,7 @@ impl Cluster {
             match timeout(deadline, exchange).await {
                 Ok(Ok(())) => return,
                 Ok(Err(_)) => sleep(NO_PATH_PAUSE).await,
-                Err(_) => deadline *= 2,
+                Err(_) => deadline = deadlines.next_pause(),
             }
         }
         self.catch_up_with(node, Progress::default()).await;

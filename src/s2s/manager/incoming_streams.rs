@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use jabiru_util::metrics;
 use jabiru_xmpp::jid::Domain;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::negotiation::S2sProof;
@@ -67,13 +67,13 @@ impl IncomingStreamTable {
             is_paused: AtomicBool::new(false),
         });
         let number = self.next.fetch_add(1, Ordering::Relaxed);
-        self.lock().insert(number, Arc::clone(&entry));
+        self.streams.lock().insert(number, Arc::clone(&entry));
         IncomingStreamGuard { table: Arc::clone(self), number, entry }
     }
 
     /// All authenticated incoming streams of this node.
     pub fn all(&self) -> Vec<Arc<IncomingStreamEntry>> {
-        self.lock().values().cloned().collect()
+        self.streams.lock().values().cloned().collect()
     }
 
     /// Ends the streams on which the peer has authenticated as the remote domain `theirs`. Returns
@@ -84,10 +84,6 @@ impl IncomingStreamTable {
             stream.authenticated_domains().iter().any(|(domain, _)| domain.as_str() == theirs)
         });
         matching.map(|stream| stream.close_signal.notify_one()).count()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<IncomingStreamEntry>>> {
-        self.streams.lock()
     }
 }
 
@@ -148,6 +144,6 @@ impl IncomingStreamEntry {
 
 impl Drop for IncomingStreamGuard {
     fn drop(&mut self) {
-        self.table.lock().remove(&self.number);
+        self.table.streams.lock().remove(&self.number);
     }
 }

@@ -3,7 +3,6 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 
@@ -122,28 +121,9 @@ impl S2sLinkErrorKind {
     }
 }
 
-/// Upper bound of the random pause before the next attempt to connect to a server (RFC 6120 §3.3).
-/// After one failure, the bound is `first`. It doubles with each further consecutive failure, but
-/// never exceeds `longest`.
-pub(super) fn retry_pause_max(failure_count: u32, first: Duration, longest: Duration) -> Duration {
-    let factor = 1u32.checked_shl(failure_count.saturating_sub(1)).unwrap_or(u32::MAX);
-    first.saturating_mul(factor.max(1)).min(longest)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn retry_pause_doubles_up_to_the_maximum() {
-        let pause_seconds = |failure_count| {
-            retry_pause_max(failure_count, Duration::from_secs(5), Duration::from_secs(300))
-                .as_secs()
-        };
-        let pauses: Vec<u64> =
-            [0, 1, 2, 3, 6, 7, 32, 33, u32::MAX].into_iter().map(pause_seconds).collect();
-        assert_eq!(pauses, [5, 5, 10, 20, 160, 300, 300, 300, 300]);
-    }
 
     #[test]
     fn link_error_kind_round_trip() {

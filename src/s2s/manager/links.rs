@@ -19,17 +19,17 @@ use jabiru_net::ack_tracker::OutboxToken;
 use jabiru_net::outbox::{OutboxError, OutboxItem};
 use jabiru_net::stanza_limit;
 use jabiru_net::traffic_meters::TrafficMeters;
+use jabiru_util::backoff::{Backoff, Jitter};
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, error};
 use jabiru_xmpp::domain_pair::DomainPair;
 use parking_lot::{Mutex, MutexGuard};
-use rand::Rng;
 use smallvec::SmallVec;
 use tokio::sync::Semaphore;
 
 use crate::manager::flow_queues::{FlowQueues, S2sRoute};
 use crate::manager::link::{S2sLink, S2sLinkResumption, StreamInitiator};
-use crate::manager::link_error::{S2sLinkError, S2sLinkErrorKind, retry_pause_max};
+use crate::manager::link_error::{S2sLinkError, S2sLinkErrorKind};
 use crate::manager::link_index::S2sLinkIndex;
 use crate::manager::link_selection;
 use crate::manager::link_selection::LinkSelectionContext;
@@ -313,9 +313,9 @@ impl<T: OutboxToken + Unpin + Send + Sync + 'static> S2sLinks<T> {
             table.failed.retain(|_, failed| failed.retry_at > now);
         }
         let failure_count = table.failed.get(pair).map_or(0, |failed| failed.failure_count) + 1;
-        let pause_max = retry_pause_max(failure_count, retry_after_min, retry_after_max);
+        let pause_max = Backoff::new(retry_after_min, retry_after_max).pause_after(failure_count);
         // random, so that not all nodes and servers reconnect at the same moment (RFC 6120 §3.3)
-        let pause = pause_max.mul_f64(rand::rng().random_range(0.5..=1.0));
+        let pause = Jitter::Shorten.apply(pause_max, rand::random());
         if table.failed.len() < FAILED_MAX {
             table.failed.insert(
                 pair.clone(),
