@@ -668,8 +668,10 @@ mod tests {
 
     use super::super::core_events::LinkOrigin;
     use super::super::envelope_token::EnvelopeToken;
-    use super::super::frame::{Envelope, Hello};
+    use super::super::ephemeral_rows::EphemeralTableKind;
+    use super::super::frame::{Envelope, EphemeralChange, Hello};
     use super::super::node::LinkId;
+    use super::super::progress::Progress;
     use super::super::protocol::Protocol;
     use super::*;
 
@@ -757,6 +759,34 @@ mod tests {
             ),
             "{payloads:?}"
         );
+    }
+
+    #[test]
+    fn barrier_needs_the_envelopes_of_its_sender_and_the_rows_of_third_nodes() {
+        let tables = Arc::new(EphemeralTables::new(1));
+        let mut core = ClusterCore::new(node(1, "a"), CoreSettings::default(), tables, 1);
+        let (sender, third) = (node(2, "b"), node(3, "c"));
+        let links = [open_link(&mut core, &sender, 1), open_link(&mut core, &third, 2)];
+        let mut receive = |link, frame, envelope, version| {
+            core.handle(Moment::START, CoreEvent::FrameReceived { link, frame }, &mut Vec::new());
+            core.has_caught_up_with(
+                sender.id,
+                &Progress { envelope, rows: vec![(third.id, version)] },
+            )
+        };
+        let direct = |payload| MeshFrame::Direct { echo: 0, payload };
+        let envelope = |number| {
+            direct(FramePayload::Envelope(Envelope { number, base: 1, body: "text".into() }))
+        };
+        assert!(!receive(links[0], envelope(1), 2, 0), "an envelope is missing");
+        assert!(receive(links[0], envelope(2), 2, 0));
+        assert!(!receive(links[0], envelope(3), 2, 1), "a row is missing");
+        let remove =
+            EphemeralChange::Remove { number: 1, kind: EphemeralTableKind::Session, key_hash: 0 };
+        let delta = direct(FramePayload::Delta { after: 0, changes: [remove].into() });
+        assert!(receive(links[1], delta, 2, 1));
+        assert!(receive(links[1], MeshFrame::Goodbye, 2, 9), "the owner of the rows is lost");
+        assert!(receive(links[0], MeshFrame::Goodbye, 9, 9), "the sender is lost");
     }
 
     #[test]

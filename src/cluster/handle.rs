@@ -623,6 +623,14 @@ impl Cluster {
         self.write_frames(state);
     }
 
+    /// Closes the connections to a node, with the envelopes that are due on them.
+    #[cfg(test)]
+    pub(super) fn cut_link_with(self: &Arc<Self>, node: NodeId) {
+        let links = self.state.lock().core.membership.links.with_peer(node);
+        let lost = links.into_iter().map(|link| CoreEvent::LinkLost { link });
+        self.handle_events([CoreEvent::Flush].into_iter().chain(lost));
+    }
+
     /// Id for a new connection.
     pub(super) fn next_link_id(&self) -> LinkId {
         let mut state = self.state.lock();

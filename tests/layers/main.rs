@@ -338,3 +338,37 @@ fn every_metric_is_described_and_used() {
         assert!(used.contains(name), "{name} is never used");
     }
 }
+
+/// The number and the name of each service that a file declares outside its tests.
+fn declared_services(text: &str) -> Vec<(u8, String)> {
+    let product = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+    let declarations = product.split(" Service::new(").skip(1);
+    let read = |declaration: &str| {
+        let (topic, rest) = declaration.trim_start().split_once(',')?;
+        let name = rest.trim_start().strip_prefix('"')?.split('"').next()?;
+        Some((topic.parse().ok()?, name.to_owned()))
+    };
+    declarations.filter_map(read).collect()
+}
+
+/// A node of another version would take a request with a reused number for something else.
+#[test]
+fn topics_of_services_are_never_reused() {
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/wire/topics");
+    let text = fs::read_to_string(file).expect("readable");
+    let mut listed = BTreeMap::new();
+    for line in text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+        let (topic, name) = line.split_once(' ').expect("a number and a name");
+        let topic: u8 = topic.parse().expect("a number");
+        assert_eq!(listed.insert(topic, name.to_owned()), None, "{topic} is listed twice");
+    }
+    listed.retain(|_, name| !name.starts_with("retired"));
+    let sources = sources().into_iter().filter(|(path, _)| !path.ends_with("tests.rs"));
+    let declared: BTreeSet<_> = sources.flat_map(|(_, text)| declared_services(&text)).collect();
+    let listed: BTreeSet<_> = listed.into_iter().collect();
+    let (unlisted, gone) = (&declared - &listed, &listed - &declared);
+    assert!(
+        unlisted.is_empty() && gone.is_empty(),
+        "tests/wire/topics lacks {unlisted:?}, and no service has {gone:?}: see docs/formats.md"
+    );
+}

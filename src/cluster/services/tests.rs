@@ -205,6 +205,18 @@ async fn barrier_follows_envelopes_that_wait_for_the_window() {
 }
 
 #[tokio::test]
+async fn barrier_follows_envelopes_that_are_sent_again() {
+    let [a, b, _relay] = start([Protocol::V4; 3]).await;
+    for round in 1..=10 {
+        (0..100).for_each(|_| a.cluster.deliver(b.id(), Bytes::from_static(b"?text")));
+        // the envelopes are lost with the connection, and a relay or a new connection takes over
+        a.cluster.cut_link_with(b.id());
+        in_time(a.cluster.barrier()).await;
+        assert_eq!((b.handled(), a.handled()), (round * 100, round * 100));
+    }
+}
+
+#[tokio::test]
 async fn barrier_waits_for_a_stalled_member_until_it_is_lost() {
     let [a, b, mut c] = start([Protocol::V4; 3]).await;
     c.is_running.send_replace(false);

@@ -339,6 +339,32 @@ fn protocols_that_are_gone_count_as_the_oldest() {
     assert!(nodes.list[0].log().contains("this node speaks protocol 3"));
 }
 
+/// The older build stands in for one before the first release, by speaking protocol 2. This build
+/// cannot do that, so without the older one `cluster::handshake` has the only test.
+#[test]
+fn node_of_protocol_2_is_refused_with_advice() {
+    if std::env::var_os("JABIRU_BEFORE").is_none() {
+        return eprintln!("not tested: JABIRU_BEFORE is not set");
+    }
+    let _guard = lock_tests();
+    let mut nodes = Nodes::prepare(2, "");
+    let [new, old] = &mut nodes.list[..] else { panic!("two nodes") };
+    let advice = "upgrade it to 0.1.0 first";
+    use_older_build(old);
+    old.configure(DEFAULT_CONFIG, &OLDEST_PROTOCOL_CONFIG.replace('3', "2"));
+    new.start();
+    old.spawn();
+    let is_told = |status: serde_json::Value| status.to_string().contains(advice);
+    support::wait_for("the status says what to do", || new.status().is_some_and(is_told));
+    assert!(new.log().contains(advice), "{}", new.log());
+
+    new.stop();
+    new.spawn();
+    assert_eq!(new.wait(), Some(1), "it does not start beside older nodes alone");
+    let log = new.log();
+    assert!(log.contains("does not admit this node"), "{log}");
+}
+
 /// Checks that all nodes speak this version of the protocol with each other.
 #[track_caller]
 fn check_protocol(nodes: &Nodes, protocol: Protocol) {
