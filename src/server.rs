@@ -74,7 +74,7 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::RwLock;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tracing::{info, warn};
+use tracing::info;
 
 use crate::config::{Config, ConfigOrigin};
 use crate::server::admission::{AdmittedStartup, StartupContext};
@@ -347,15 +347,8 @@ pub async fn serve(
         sessions: Arc::clone(&sessions),
         durable: Arc::clone(&durable),
     };
-    let mesh = spawn_critical(
-        "traffic of other nodes",
-        cluster_events::dispatch_events(modules, events, move |request| {
-            warn!(
-                topic = request.topic,
-                "unknown request from another node; it may run a newer version"
-            );
-        }),
-    );
+    let mesh =
+        spawn_critical("traffic of other nodes", cluster_events::dispatch_events(modules, events));
     spawn_critical("durable tables", Arc::clone(&durable).keep_in_sync());
     spawn_critical("table of nodes", registry.run());
     spawn_critical(

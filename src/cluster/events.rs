@@ -15,7 +15,6 @@ use crate::envelope_token::EnvelopeToken;
 use crate::ephemeral_rows::RowChange;
 use crate::members::ClusterMembers;
 use crate::node::NodeId;
-use crate::node_request::NodeRequest;
 
 /// Length of the event queue at which this node stops reading from its connections to other nodes.
 /// This is an unmeasured default.
@@ -59,8 +58,6 @@ pub enum ClusterEvent {
     Members(Arc<ClusterMembers>),
     /// Work that must run in order with the other events, such as the handler of a request.
     Job(ClusterJob),
-    /// A request from another node whose topic has no registered service.
-    NodeRequest(NodeRequest),
     /// Another process with this node's name was started later than this one: this process must
     /// end.
     Replaced {
@@ -184,14 +181,7 @@ impl ClusterEvents {
         if before == WAITING_MAX {
             self.backlog.below_limit.notify_waiters();
         }
-        match event {
-            ClusterEvent::NodeRequest(request) if request.caller.cluster.serves(request.topic) => {
-                let cluster = Arc::clone(&request.caller.cluster);
-                let handle = move || cluster.handle_request(request.body, request.caller);
-                ClusterEvent::Job(ClusterJob::new(handle))
-            }
-            event => event,
-        }
+        event
     }
 
     /// Answers requests, and acknowledges and drops all else. For programs that use the cluster
@@ -201,9 +191,6 @@ impl ClusterEvents {
             match event {
                 ClusterEvent::Job(job) => job.run(),
                 ClusterEvent::Delivery { ack_duty, .. } => ack_duty.acknowledge(),
-                ClusterEvent::NodeRequest(NodeRequest { body, caller, .. }) => {
-                    Arc::clone(&caller.cluster).handle_request(body, caller);
-                }
                 _ => {}
             }
         }

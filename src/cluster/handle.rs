@@ -43,13 +43,12 @@ use crate::known_nodes::KnownNodes;
 use crate::members::ClusterMembers;
 use crate::moment::Moment;
 use crate::node::{ClusterNode, GossipPeer, LinkId, NodeId, NodeName, NodeState};
-use crate::node_request;
 use crate::peer_view::PeerView;
 use crate::progress::Progress;
 use crate::protocol::{Capability, Protocol};
 use crate::readiness_state::Readiness;
 use crate::seed_list::Seeds;
-use crate::services::{RequestKind, Services, transport};
+use crate::services::Services;
 use crate::too_old_nodes::TooOldNodes;
 
 /// Capacity of a connection's send queue, in frames. If the queue is full, the connection is
@@ -263,11 +262,6 @@ impl Cluster {
         let address = |id: NodeId| state.addresses.get(&id).copied();
         let protocol = |link: LinkId| state.links.get(&link).map(|handle| handle.protocol);
         PeerView::all(&state.core, self.now(), address, protocol)
-    }
-
-    /// The members that run a build before the first release: none, because they are refused.
-    pub fn first_release_nodes(&self) -> Vec<ClusterNode> {
-        Vec::new()
     }
 
     /// Counters of the cluster core since the start.
@@ -664,66 +658,6 @@ impl Cluster {
     pub(super) fn now(&self) -> Moment {
         let micros = self.started.elapsed().as_micros();
         Moment::from_micros(u64::try_from(micros).unwrap_or(u64::MAX))
-    }
-
-    /// Sends a request to another node, or to this one, and waits at most `time_max` for the
-    /// answer. `topic` identifies the type of the request. Its values are defined by the modules
-    /// that send and answer requests.
-    ///
-    /// # Errors
-    /// [`node_request::NodeRequestError`].
-    pub async fn request(
-        self: &Arc<Self>,
-        to: NodeId,
-        topic: u8,
-        body: Bytes,
-        time_max: Duration,
-    ) -> Result<Bytes, node_request::NodeRequestError> {
-        node_request::send_request(self, to, (topic, body), time_max, RequestKind::Once).await
-    }
-
-    /// Like [`Self::request`], but for a request that is safe to handle twice. If the route to the
-    /// other node changes, the request or its answer may be lost, so the request is sent again.
-    ///
-    /// # Errors
-    /// [`node_request::NodeRequestError`].
-    pub async fn request_repeatable(
-        self: &Arc<Self>,
-        to: NodeId,
-        topic: u8,
-        body: Bytes,
-        time_max: Duration,
-    ) -> Result<Bytes, node_request::NodeRequestError> {
-        let kind = RequestKind::Repeatable;
-        node_request::send_request(self, to, (topic, body), time_max, kind).await
-    }
-
-    /// Sends a request whose answer may be large, and waits for the answer. The request is resent
-    /// if the route to `to` changes, so it must be safe to handle twice.
-    ///
-    /// A large answer can take long on a slow link. This function therefore keeps waiting after
-    /// `time_max` while any frame is arriving from the other node, since that frame may be the
-    /// answer.
-    ///
-    /// # Errors
-    /// [`node_request::NodeRequestError`].
-    pub async fn request_long_answer(
-        self: &Arc<Self>,
-        to: NodeId,
-        topic: u8,
-        body: Bytes,
-        time_max: Duration,
-    ) -> Result<Bytes, node_request::NodeRequestError> {
-        let kind = RequestKind::LongAnswer;
-        node_request::send_request(self, to, (topic, body), time_max, kind).await
-    }
-
-    /// Sends a notice to another node: a short request that gets no answer and may be lost. The
-    /// notice is queued on the connection before this function returns. Notices therefore arrive in
-    /// the order of the calls, unless the route between the nodes changes.
-    pub fn notify(self: &Arc<Self>, to: NodeId, topic: u8, body: Bytes) {
-        let terms = node_request::terms(topic, Duration::ZERO, RequestKind::Once);
-        transport::send_notice(self, to, terms, body);
     }
 
     /// Whether a frame is in the middle of arriving on the connection that leads to the node `id`.

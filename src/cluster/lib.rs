@@ -66,7 +66,6 @@ pub mod events;
 pub mod handle;
 pub mod history;
 pub mod known_nodes;
-pub mod node_request;
 pub mod peer_view;
 pub mod replicated;
 pub mod services;

@@ -26,11 +26,6 @@ impl Protocol {
     /// nodes, so that they can be refused with a reason.
     pub(super) const TOO_OLD: Self = Self(2);
 
-    /// Whether nodes of this version have the replicated log of message archives.
-    pub fn has_archive_log(self) -> bool {
-        self.0 >= 3
-    }
-
     /// The version with this number, if it is supported.
     pub fn new(number: u8) -> Option<Self> {
         (Self::OLDEST.0..=Self::NEWEST.0).contains(&number).then_some(Self(number))

@@ -8,7 +8,6 @@ use jabiru_cluster::envelope_lanes::EnvelopeLanes;
 use jabiru_cluster::ephemeral_rows::{EphemeralRow, RowChange};
 use jabiru_cluster::events::{ClusterEvent, ClusterEvents};
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::node_request::NodeRequest;
 use jabiru_router::Router;
 use jabiru_router::envelope_flow::flow_of;
 use jabiru_session_manager::offline::OFFLINE;
@@ -61,12 +60,10 @@ fn session_address(change: &RowChange) -> &[u8] {
 }
 
 /// Handles cluster events until the process has to exit, and returns the reason for exiting.
-/// Returns `None` if the event channel has closed. Requests from other nodes that `modules` cannot
-/// handle are passed to `handle_other_request`.
+/// Returns `None` if the event channel has closed. All services must be registered by now.
 pub async fn dispatch_events(
     modules: ClusterEventModules,
     events: ClusterEvents,
-    handle_other_request: impl Fn(NodeRequest),
 ) -> Option<ProcessExitReason> {
     let router = Arc::clone(&modules.router);
     let threads = Handle::current().metrics().num_workers();
@@ -95,7 +92,6 @@ pub async fn dispatch_events(
                 modules.sessions.close_all_conflicting();
             }
             ClusterEvent::Job(job) => job.run(),
-            ClusterEvent::NodeRequest(request) => handle_other_request(request),
             ClusterEvent::Replaced { by } => return Some(ProcessExitReason::NameConflict(by)),
             ClusterEvent::Removed => return Some(ProcessExitReason::Removed),
             ClusterEvent::GossipEnded(reason) => {

@@ -38,7 +38,7 @@ const REQUEST_ROWS_BYTES: usize = 256 << 10;
 
 /// Maximum size in bytes of the changed rows in one request to another node. A change that would
 /// exceed this size is sent in the next request. The size is below
-/// [`NODE_REQUEST_BYTES_MAX`](jabiru_cluster::node_request::NODE_REQUEST_BYTES_MAX), to leave room
+/// [`MESSAGE_BYTES_MAX`](jabiru_cluster::services::MESSAGE_BYTES_MAX), to leave room
 /// for the length prefixes of keys and rows.
 const REQUEST_ROWS_BYTES_MAX: usize = 896 << 10;
 

@@ -1,5 +1,5 @@
-//! The cluster module in several nodes of one process, on real sockets: membership, rows,
-//! deliveries and requests, without clients.
+//! The cluster module in several nodes of one process, on real sockets: membership, rows and
+//! deliveries, without clients.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,7 +14,6 @@ use jabiru::cluster::frame::{ENVELOPE_BYTES_MAX, FRAME_BYTES_MAX};
 use jabiru::cluster::handle::Cluster;
 use jabiru::cluster::keyring::Keyring;
 use jabiru::cluster::node::{ClusterNode, NodeId};
-use jabiru::cluster::node_request::{NODE_REQUEST_BYTES_MAX, NodeRequestError};
 
 use crate::support::STEP_TIME_MAX;
 
@@ -169,43 +168,6 @@ async fn dropped_delivery_is_offered_again() {
         }
     }
     assert_eq!(tries, [0, 1, 2]);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn requests_are_answered_or_fail() {
-    let a = start("a", &[], COOKIE);
-    let mut b = start("b", &[&a], COOKIE);
-    wait_for_count(&[&a, &b], 2).await;
-    let to = b.cluster.me().id;
-    let responder = tokio::spawn(async move {
-        while let Some(event) = b.events.next().await {
-            if let ClusterEvent::NodeRequest(request) = event {
-                let body = [&request.body[..], b"!"].concat();
-                match request.topic {
-                    1 => request.answer(body.into()),
-                    3 => request.answer(vec![0; NODE_REQUEST_BYTES_MAX + 1].into()),
-                    _ => return b,
-                }
-            }
-        }
-        b
-    });
-    let answer = a.cluster.request(to, 1, Bytes::from_static(b"who"), STEP_TIME_MAX).await;
-    assert_eq!(answer, Ok(Bytes::from_static(b"who!")));
-    let too_long =
-        a.cluster.request(to, 1, vec![0; NODE_REQUEST_BYTES_MAX + 1].into(), STEP_TIME_MAX).await;
-    assert_eq!(too_long, Err(NodeRequestError::TooLong));
-    let too_long = a.cluster.request(to, 3, Bytes::new(), STEP_TIME_MAX).await;
-    assert_eq!(
-        too_long,
-        Err(NodeRequestError::TooLong),
-        "a response that is too long fails the request at once"
-    );
-    let late = a.cluster.request(to, 2, Bytes::new(), Duration::from_millis(50)).await;
-    assert_eq!(late, Err(NodeRequestError::TimedOut));
-    let unknown_node = a.cluster.request(NodeId::new(1, 1), 1, Bytes::new(), STEP_TIME_MAX).await;
-    assert_eq!(unknown_node, Err(NodeRequestError::Unreachable));
-    responder.await.expect("no panic");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -28,7 +28,7 @@ const LAYERS: [&[&str]; 13] = [
 const CYCLES: &[(&str, &[&str], &str)] = &[
     (
         "cluster",
-        &["ack_duty", "events", "handle", "node_request", "services"],
+        &["ack_duty", "events", "handle", "services"],
         "`Cluster` sends events and requests that are answered through it",
     ),
     (
@@ -343,10 +343,13 @@ fn every_metric_is_described_and_used() {
 fn declared_services(text: &str) -> Vec<(u8, String)> {
     let product = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
     let declarations = product.split(" Service::new(").skip(1);
+    // the durable tables name their numbers
+    let declarations = declarations.chain(product.split(" service(topic::").skip(1));
     let read = |declaration: &str| {
         let (topic, rest) = declaration.trim_start().split_once(',')?;
         let name = rest.trim_start().strip_prefix('"')?.split('"').next()?;
-        Some((topic.parse().ok()?, name.to_owned()))
+        let named = || product.split_once(&format!("const {topic}: u8 = "))?.1.split(';').next();
+        Some((named().unwrap_or(topic).parse().ok()?, name.to_owned()))
     };
     declarations.filter_map(read).collect()
 }

@@ -39,7 +39,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(120);
 /// Maximum total size of the elements in one answer. A larger element is sent alone.
 ///
 /// If another node has forwarded the client's request, the answer goes back through that node. An
-/// answer of this size fits into a single response between nodes (`cluster::node_request`).
+/// answer of this size fits into a single response between nodes (`cluster::services`).
 const ANSWER_BYTES_MAX: usize = 256 << 10;
 
 /// Size limit for the queue of elements that wait for the next answer. When the queue reaches it,

@@ -157,16 +157,6 @@ impl Cluster {
         });
     }
 
-    /// The topic and the name of each registered service, by topic.
-    pub fn served_topics(&self) -> Vec<(u8, &'static str)> {
-        self.services.handlers.0.read().iter().map(|(topic, (name, _))| (*topic, *name)).collect()
-    }
-
-    /// Whether a service with this topic is registered.
-    pub(crate) fn serves(&self, topic: u8) -> bool {
-        self.services.handlers.0.read().contains_key(&topic)
-    }
-
     /// Passes a request to its handler, or refuses it.
     pub(crate) fn handle_request(&self, body: Bytes, caller: Caller) {
         let handler = self.services.handlers.0.read().get(&caller.topic).cloned();

@@ -58,9 +58,6 @@ impl TestNode {
                 drop(running.wait_for(|is_running| *is_running).await);
                 match event {
                     ClusterEvent::Job(job) => job.run(),
-                    ClusterEvent::NodeRequest(request) => {
-                        own.handle_request(request.body, request.caller)
-                    }
                     ClusterEvent::Delivery { from, body, ack_duty } => {
                         count.fetch_add(1, Ordering::Relaxed);
                         if body.starts_with(b"?") {
@@ -131,6 +128,14 @@ async fn refused_calls_say_why() {
     assert_eq!(results, [Ok("n1".into()), Ok("n2".into()), Err(CallError::OlderVersion)]);
     let large = Bytes::from(vec![0; MESSAGE_BYTES_MAX + 1]);
     assert_eq!(a.cluster.call(REVERSE, old.id(), &large).await, Err(CallError::TooLong));
+    old.is_running.send_replace(false);
+    let impatient = NAME.deadline(Duration::from_millis(50));
+    assert_eq!(a.cluster.call(impatient, old.id(), &String::new()).await, Err(CallError::TimedOut));
+    old.is_running.send_replace(true);
+    let inflate =
+        Service::new(204, "inflate", Codec::<()>::POSTCARD, Codec::BYTES).deadline(TIME_MAX);
+    old.cluster.serve_now(inflate, &old.cluster, move |_, ()| large.clone());
+    assert_eq!(a.cluster.call(inflate, old.id(), &()).await, Err(CallError::TooLong));
     let stranger = NodeId::new(9, 9);
     assert_eq!(a.cluster.call(NAME, stranger, &String::new()).await, Err(CallError::Unreachable));
     assert!(a.cluster.services.requests.is_idle());
@@ -192,16 +197,6 @@ async fn requests_for_one_key_run_one_at_a_time() {
         assert_eq!(call.await, Ok(()));
     }
     assert_eq!(*log.lock(), (0..20).collect::<Vec<_>>());
-}
-
-#[tokio::test]
-async fn barrier_follows_envelopes_that_wait_for_the_window() {
-    let [a, b] = start([Protocol::V4; 2]).await;
-    // more than are sent before the first acknowledgement, so a plain request overtakes the rest
-    let count = 12_000;
-    (0..count).for_each(|_| a.cluster.deliver(b.id(), Bytes::from_static(b"?text")));
-    in_time(a.cluster.barrier()).await;
-    assert_eq!((b.handled(), a.handled()), (count, count));
 }
 
 #[tokio::test]

@@ -19,11 +19,10 @@ use tokio::time::timeout_at;
 use super::large_values::{self, Offer};
 use super::{CallError, RequestKind, ServiceTerms};
 use crate::core_events::CoreEvent;
-use crate::events::ClusterEvent;
+use crate::events::{ClusterEvent, ClusterJob};
 use crate::handle::Cluster;
 use crate::members::ClusterMembers;
 use crate::node::NodeId;
-use crate::node_request::NodeRequest;
 use crate::protocol::Capability;
 
 /// Message type of a request. The type is sent in the `channel` field of
@@ -419,7 +418,7 @@ fn post_request(cluster: &Arc<Cluster>, to: NodeId, message: Message, encoded: O
 /// The sender of a request that this node has received.
 #[derive(Debug)]
 pub(crate) struct Caller {
-    pub(crate) cluster: Arc<Cluster>,
+    cluster: Arc<Cluster>,
     pub(crate) node: NodeId,
     number: u64,
     pub(crate) topic: u8,
@@ -429,8 +428,8 @@ pub(crate) struct Caller {
 impl Caller {
     fn queue_request(self, body: Bytes) {
         let cluster = Arc::clone(&self.cluster);
-        let request = NodeRequest { from: self.node, topic: self.topic, body, caller: self };
-        cluster.events.send(ClusterEvent::NodeRequest(request));
+        let handle = move || Arc::clone(&self.cluster).handle_request(body, self);
+        cluster.events.send(ClusterEvent::Job(ClusterJob::new(handle)));
     }
 
     pub(crate) fn answer(self, body: Bytes) {
