@@ -18,7 +18,7 @@ use jabiru_router::im::roster_admin::mirrored;
 use jabiru_session_manager::account_commands::AccountCommand;
 use jabiru_session_manager::contact::{Contact, RosterItem};
 use jabiru_session_manager::subscription::SubscriptionState;
-use jabiru_store::Table;
+use jabiru_session_manager::vcards::VCARDS;
 use jabiru_util::unix_time::system_time;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::date::utc;
@@ -354,7 +354,7 @@ impl Printed for Vcard {
 async fn show_vcard(modules: &Modules, OfAccount { account }: OfAccount) -> ActionResult<Vcard> {
     look_up(modules, &account).await?;
     let jid = parse_existing(modules, &account)?;
-    let vcard = modules.durable.get(Table::Vcard, jid.as_str().as_bytes())?;
+    let vcard = modules.durable.load(jid.as_str()).await?.get(&VCARDS, &())?;
     let vcard = vcard.ok_or_else(|| ActionError::Missing(format!("{jid} has no vCard")))?;
     Ok(Vcard { vcard: String::from_utf8_lossy(&vcard).into_owned() })
 }

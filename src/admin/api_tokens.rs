@@ -16,9 +16,10 @@ use jabiru_features::operator::scope::Scope;
 use jabiru_features::operator::text::{format_timestamp, table};
 use jabiru_features::operator::{ActionError, ActionResult, NoInput, done};
 use jabiru_sasl::hash::HashFunction;
-use jabiru_store::change::{ChangeError, DurableChange, Precondition};
+use jabiru_store::change::{ChangeError, Precondition};
 use jabiru_store::engine::StoreError;
-use jabiru_store::{Table, key_of};
+use jabiru_store::schema::Place;
+use jabiru_store::table::GlobalTable;
 use jabiru_util::units::Span;
 use jabiru_util::unix_time::now_seconds;
 use rand::TryRngCore;
@@ -27,8 +28,9 @@ use subtle::ConstantTimeEq;
 
 use crate::Admin;
 
-/// First part of the key of a token's row; the id of the token follows.
-const SETTING_NAME: &str = "API tokens";
+/// The tokens, by their ids.
+pub(crate) const API_TOKENS: GlobalTable<str, bytes::Bytes> =
+    GlobalTable::global(43, "API tokens").stored_at(Place::settings("API tokens"));
 
 /// Prefix of every token. It lets secret scanners recognise a leaked token.
 const PREFIX: &str = "jabiru_";
@@ -180,12 +182,8 @@ async fn add(admin: &Admin, NewToken { name, scopes, life }: NewToken) -> Action
         created,
         expires: created.saturating_add(lifetime.as_secs()),
     };
-    let new = DurableChange::put(Table::Settings, row_key(&id), row.encode())
-        .with_precondition(Precondition::Absent);
-    let removals = expired
-        .iter()
-        .filter(|_| is_full)
-        .map(|token| DurableChange::remove(Table::Settings, row_key(&token.id)));
+    let new = API_TOKENS.put(&id, &row.encode().into()).with_precondition(Precondition::Absent);
+    let removals = expired.iter().filter(|_| is_full).map(|token| API_TOKENS.remove(&token.id));
     admin.durable.change(removals.chain([new]).collect::<Vec<_>>()).await?;
     done(format!("{PREFIX}{id}_{secret}"))
 }
@@ -213,11 +211,11 @@ impl Printed for TokenList {
 }
 
 async fn list(admin: &Admin, _: NoInput) -> ActionResult<TokenList> {
-    let (rows, now) = (admin.durable.rows_of_owner(Table::Settings, SETTING_NAME)?, now_seconds());
-    let info = |(id, row): (Vec<u8>, bytes::Bytes)| {
+    let (rows, now) = (admin.durable.global().all(&API_TOKENS)?, now_seconds());
+    let info = |(id, row): (String, bytes::Bytes)| {
         let row = StoredApiToken::decode(&row)?;
         Some(ApiTokenInfo {
-            id: String::from_utf8(id).ok()?,
+            id,
             name: row.name,
             scopes: row.scopes,
             made: format_timestamp(row.created),
@@ -238,8 +236,7 @@ struct OfToken {
 async fn remove(admin: &Admin, OfToken { id }: OfToken) -> ActionResult {
     // the home node decides whether the token exists, because this node may not have received the
     // row yet
-    let change = DurableChange::remove(Table::Settings, row_key(&id))
-        .with_precondition(Precondition::Present);
+    let change = API_TOKENS.remove(&id).with_precondition(Precondition::Present);
     match admin.durable.change([change]).await {
         Ok(_) => done(format!("the token {id} is removed")),
         Err(ChangeError::Missing) => Err(ActionError::Missing(format!(
@@ -257,10 +254,8 @@ async fn remove(admin: &Admin, OfToken { id }: OfToken) -> ActionResult {
 /// [`StoreError`].
 pub fn find_valid(admin: &Admin, token: &str) -> Result<Option<ValidApiToken>, StoreError> {
     let Some((id, secret)) = split_token(token) else { return Ok(None) };
-    let row = admin
-        .durable
-        .get(Table::Settings, &row_key(id))?
-        .and_then(|row| StoredApiToken::decode(&row));
+    let row =
+        admin.durable.global().get(&API_TOKENS, id)?.and_then(|row| StoredApiToken::decode(&row));
     Ok(row.and_then(|row| row.verify(id, secret, now_seconds())))
 }
 
@@ -282,10 +277,6 @@ fn split_token(token: &str) -> Option<(&str, &str)> {
     is_id.then_some((id, secret))
 }
 
-fn row_key(id: &str) -> Vec<u8> {
-    key_of(SETTING_NAME, id.as_bytes())
-}
-
 #[cfg(test)]
 mod tests {
     use jabiru_util::wire_format::WireFormatTest;
@@ -305,7 +296,7 @@ mod tests {
     #[test]
     fn api_token_row_format() {
         let mut wire_format = WireFormatTest::load("admin", "tokens");
-        wire_format.check_encoding("a key", &row_key("0123456789ab"));
+        wire_format.check_encoding("a key", &API_TOKENS.remove("0123456789ab").stored_key()[1..]);
         wire_format.check_codec("a token", &row(), StoredApiToken::encode, StoredApiToken::decode);
         wire_format.finish();
     }

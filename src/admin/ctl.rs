@@ -14,7 +14,7 @@ use jabiru_features::shared_groups::operations::{self as groups, GroupSettings};
 use jabiru_session_manager::account_commands::{self, AccountCommand, AccountCommandError};
 use jabiru_session_manager::contact::RosterItem;
 use jabiru_session_manager::subscription::SubscriptionState;
-use jabiru_store::Table;
+use jabiru_session_manager::vcards::VCARDS;
 use jabiru_store::change::ChangeError;
 use jabiru_util::terminal::single_line;
 use jabiru_util::units::Span;
@@ -549,7 +549,8 @@ fn roster(admin: &Admin, account: &str) -> CtlResult {
 /// Reads the vCard of an account. Returns `None` if the account has no vCard or does not exist.
 fn vcard(admin: &Admin, account: &str) -> Result<Option<Element>, String> {
     let account = parse_account(account).map_err(error_text)?;
-    let stored = admin.modules.durable.get(Table::Vcard, account.as_str().as_bytes());
+    let stored =
+        admin.modules.durable.loaded(account.as_str()).and_then(|rows| rows.get(&VCARDS, &()));
     Ok(stored.map_err(error_text)?.and_then(|vcard| Element::parse(&vcard, "").ok()))
 }
 

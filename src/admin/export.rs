@@ -3,7 +3,9 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use jabiru_features::account_tables::{BLOCKED, PRIVATE_XML};
 use jabiru_features::muc::closed_room;
+use jabiru_features::muc::fields::ROOMS as ROOM_ROWS;
 use jabiru_features::operator::catalog::Catalog;
 use jabiru_features::operator::command::ActionName;
 use jabiru_features::operator::{ActionResult, FromStart, parse_account};
@@ -12,9 +14,11 @@ use jabiru_features::pep::store::PepStore;
 use jabiru_router::archive::preferences::PREFERENCES;
 use jabiru_sasl::hash::HashFunction;
 use jabiru_session_manager::contact::Contact;
-use jabiru_store::Table;
+use jabiru_session_manager::offline::OFFLINE;
+use jabiru_session_manager::vcards::VCARDS;
 use jabiru_store::engine::StoreError;
 use jabiru_store::fields::without_field_times;
+use jabiru_store::owner_rows::Page;
 use jabiru_util::unix_time::since_1970;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::jid::BareJid;
@@ -63,13 +67,13 @@ pub(super) fn declare(catalog: &mut Catalog) {
 
 /// Lists one page of the persistent chat rooms, sorted by address. Destroyed rooms are left out.
 async fn list_rooms(admin: &Admin, FromStart { from }: FromStart) -> ActionResult<AccountList> {
-    let (rows, next) = admin.durable.scan(Table::Rooms, from.as_bytes(), PAGE_MESSAGES_MAX)?;
-    let text = |bytes: Vec<u8>| String::from_utf8(bytes).ok();
-    let rooms = rows
+    let page = admin.durable.scan_table(&ROOM_ROWS, from.as_bytes(), PAGE_MESSAGES_MAX).await?;
+    let rooms = page
+        .rows
         .into_iter()
-        .filter(|(_, row)| closed_room::persistent_room(without_field_times(row)).is_some());
-    let accounts = rooms.filter_map(|(key, _)| text(key)).collect();
-    Ok(AccountList { accounts, next: next.and_then(text) })
+        .filter(|(_, (), row)| closed_room::persistent_room(without_field_times(row)).is_some());
+    let accounts = rooms.map(|(name, ..)| name).collect();
+    Ok(AccountList { accounts, next: page.next.and_then(|next| String::from_utf8(next).ok()) })
 }
 
 type ExportPage = (Vec<Element>, Option<ExportCursor>);
@@ -85,7 +89,7 @@ async fn export_page(
     };
     Ok(Some(match from {
         None if admin.modules.muc_domains.contains(jid.domain()) => {
-            let row = admin.durable.get(Table::Rooms, jid.as_str().as_bytes())?;
+            let row = admin.durable.load(jid.as_str()).await?.get(&ROOM_ROWS, &())?;
             let Some(room) =
                 row.and_then(|row| closed_room::persistent_room(without_field_times(&row)))
             else {
@@ -100,8 +104,8 @@ async fn export_page(
             None => return Ok(None),
         },
         Some(ExportCursor::Offline(key)) => {
-            let (rows, next) =
-                admin.durable.scan_owner(Table::Offline, jid.as_str(), &key, PAGE_MESSAGES_MAX)?;
+            let Page { rows, next } =
+                admin.durable.load(jid.as_str()).await?.page(&OFFLINE, &key, PAGE_MESSAGES_MAX)?;
             let stored = rows.iter().filter_map(|(_, row)| Element::parse(row, CLIENT).ok());
             let stored: Vec<_> = stored
                 .map(|message| Element::new("offline-messages", PIE).child(message))
@@ -170,7 +174,7 @@ fn first_page_elements(admin: &Admin, jid: &BareJid) -> Result<Option<Vec<Elemen
     let requests = contacts.iter().filter_map(|contact| contact.subscription.request.as_deref());
     elements.extend(requests.filter_map(|request| Element::parse(request, CLIENT).ok()));
     elements.extend(vcard(admin, jid)?);
-    let private = admin.durable.rows_of_owner(Table::Private, jid.as_str())?;
+    let private = admin.durable.loaded(jid.as_str())?.all(&PRIVATE_XML)?;
     let private = private.iter().filter_map(|(_, row)| Element::parse(row, PRIVATE).ok());
     // a server without XEP-0402 needs the bookmarks of rooms here
     let pep_store = PepStore::of(&admin.durable, jid);
@@ -201,11 +205,11 @@ fn has_children(element: &Element) -> bool {
 fn blocked_addresses(admin: &Admin, jid: &BareJid) -> Result<Vec<Element>, StoreError> {
     let mut blocklist = Element::new("blocklist", BLOCKING);
     let mut list = Element::new("list", PRIVACY).attr("name", BLOCKED_LIST);
-    let rows = admin.durable.rows_of_owner(Table::Blocked, jid.as_str())?;
-    for (order, (key, _)) in rows.iter().enumerate() {
-        let address = String::from_utf8_lossy(key);
-        blocklist = blocklist.child(Element::new("item", BLOCKING).attr("jid", &*address));
-        let rule = Element::new("item", PRIVACY).attr("type", "jid").attr("value", &*address);
+    let rows = admin.durable.loaded(jid.as_str())?.all(&BLOCKED)?;
+    for (order, (address, ())) in rows.iter().enumerate() {
+        blocklist = blocklist.child(Element::new("item", BLOCKING).attr("jid", address.as_str()));
+        let rule =
+            Element::new("item", PRIVACY).attr("type", "jid").attr("value", address.as_str());
         list = list.child(rule.attr("action", "deny").attr("order", order.to_string()));
     }
     let default = Element::new("default", PRIVACY).attr("name", BLOCKED_LIST);
@@ -230,7 +234,7 @@ fn pep_nodes(pep_store: &PepStore<'_>) -> Result<Element, StoreError> {
 /// Reads the vCard of an account or a chat room, if it has one. A room's vCard contains the room's
 /// avatar.
 fn vcard(admin: &Admin, jid: &BareJid) -> Result<Option<Element>, StoreError> {
-    let vcard = admin.durable.get(Table::Vcard, jid.as_str().as_bytes())?;
+    let vcard = admin.durable.loaded(jid.as_str())?.get(&VCARDS, &())?;
     Ok(vcard.and_then(|vcard| Element::parse(&vcard, CLIENT).ok()))
 }
 

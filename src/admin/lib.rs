@@ -87,6 +87,7 @@ pub fn tables() -> Vec<jabiru_store::schema::TableSchema> {
         // certificates
         acme::TABLES,
         // the API
+        &[api_tokens::API_TOKENS.schema()],
         // imports
         &[import::IMPORTED_BANS.schema()],
     ];

@@ -89,19 +89,14 @@ impl DurableChange {
         Self { stored_key, value, precondition, base_value: None, fails_on_conflict: false }
     }
 
-    /// A change that writes a row or replaces it.
+    /// A change that writes a row without a declared table, for simulations and benchmarks.
     pub fn put(space: KeySpace, key: impl Into<Vec<u8>>, value: impl Into<Bytes>) -> Self {
         Self::of(row_key(space, &key.into()), Some(value.into()))
     }
 
-    /// A change that removes a row.
+    /// A change that removes a row without a declared table.
     pub fn remove(space: KeySpace, key: impl Into<Vec<u8>>) -> Self {
         Self::of(row_key(space, &key.into()), None)
-    }
-
-    /// Returns the table and the key of the changed row, and `true` if the change removes the row.
-    pub fn summary(&self) -> (KeySpace, &[u8], bool) {
-        (self.space(), &self.stored_key[1..], self.value.is_none())
     }
 
     /// The key of the changed row in the store. It is unique among the rows of all tables.

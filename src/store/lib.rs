@@ -104,32 +104,11 @@ use crate::commit_thread::CommitHandle;
 use crate::core::DurableCore;
 use crate::engine::{KEY_BYTES_MAX, Store, StoreError};
 use crate::events::{DurableEvent, DurableSettings};
-use crate::layout::{HISTORY_KEY, KeySpace, row_key};
-use crate::row::{DurableRow, RowTimestamp, hlc_from_millis};
+use crate::layout::HISTORY_KEY;
+use crate::row::{DurableRow, hlc_from_millis};
 use crate::row_owners::RowOwnerCache;
 use crate::schema::TableRegistry;
 use crate::store_health::StoreHealth;
-
-/// The key spaces by their former names, for code that does not declare its tables yet.
-pub type Table = KeySpace;
-
-#[expect(non_upper_case_globals, missing_docs, reason = "former variants of an enum")]
-impl KeySpace {
-    pub const Accounts: Self = Self(1);
-    pub const Roster: Self = Self(2);
-    pub const Subscriptions: Self = Self(3);
-    pub const Offline: Self = Self(4);
-    pub const Private: Self = Self(5);
-    pub const Vcard: Self = Self(6);
-    pub const Blocked: Self = Self(7);
-    pub const Last: Self = Self(8);
-    pub const Nodes: Self = Self(9);
-    pub const Settings: Self = Self(10);
-    pub const Pubsub: Self = Self(11);
-    pub const Archive: Self = Self(12);
-    pub const Rooms: Self = Self(13);
-    pub const Push: Self = Self(14);
-}
 
 /// Fails if a test wants the reads of this key to fail.
 fn injected_fault(stored_key: &[u8]) -> Result<(), StoreError> {
@@ -153,13 +132,6 @@ pub fn key_of(owner: &str, rest: &[u8]) -> Vec<u8> {
 /// Maximum number of changes that callers on this node can have in progress at a time. Further
 /// callers wait.
 const CHANGES_MAX: usize = 4_096;
-
-/// A page of rows as key-value pairs, and the key at which the next page begins (`None` on the last
-/// page).
-pub type KeyValuePage = (Vec<(Vec<u8>, Bytes)>, Option<Vec<u8>>);
-
-/// A page of row keys, and the key at which the next page begins (`None` on the last page).
-pub type KeyPage = (Vec<Vec<u8>>, Option<Vec<u8>>);
 
 type ChangeWaiters = HashMap<u64, oneshot::Sender<Result<ChangeConfirmation, ChangeError>>>;
 
@@ -264,36 +236,6 @@ impl DurableTables {
         Ok(durable)
     }
 
-    /// Reads the value of a key from this node's disk. Returns `None` if the key has no value.
-    ///
-    /// # Errors
-    /// [`StoreError`].
-    pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        Ok(self.row(table, key)?.and_then(|row| row.value))
-    }
-
-    /// Reads the value of a key and the timestamp of its row from this node's disk. Returns `None`
-    /// if the key has no value. Each write to a row gives it a greater timestamp.
-    ///
-    /// # Errors
-    /// [`StoreError`].
-    pub fn get_with_timestamp(
-        &self,
-        table: Table,
-        key: &[u8],
-    ) -> Result<Option<(RowTimestamp, Bytes)>, StoreError> {
-        Ok(self.row(table, key)?.and_then(|row| Some((row.stamp, row.value?))))
-    }
-
-    /// Whether the key has a value on this node's disk, or had one that was removed. Removals are
-    /// remembered for some days (as tombstones).
-    ///
-    /// # Errors
-    /// [`StoreError`].
-    pub fn has_row_or_tombstone(&self, table: Table, key: &[u8]) -> Result<bool, StoreError> {
-        Ok(self.row(table, key)?.is_some())
-    }
-
     /// Applies `changes` atomically. All changed rows must have the same owner, and the owner's
     /// home node makes the change. When this function returns `Ok`, the rows are on at least one
     /// disk, and the [`ChangeConfirmation`] says how many nodes have them.
@@ -331,11 +273,6 @@ impl DurableTables {
         receiver.await.unwrap_or_else(|_| Err(stopping()))
     }
 
-    /// The declarations of all tables that this program knows.
-    pub fn tables(&self) -> &[schema::TableSchema] {
-        self.tables.tables()
-    }
-
     /// The cluster that these tables belong to.
     pub fn cluster(&self) -> &Arc<Cluster> {
         &self.cluster
@@ -351,32 +288,10 @@ impl DurableTables {
         self.checksums.read().digest()
     }
 
-    /// The number of writes to a table on the local disk since this process started. Data read from
-    /// the table is current as long as this number stays the same.
-    pub fn write_count(&self, table: Table) -> u64 {
-        self.commit_handle.write_counters().of_space(table)
-    }
-
     /// Returns a channel that is notified after each commit to the local disk. By then,
-    /// [`Self::write_count`] already includes the commit. Ignore the value in the channel.
+    /// the write counters already include the commit. Ignore the value in the channel.
     pub fn watch_commits(&self) -> watch::Receiver<u64> {
         self.commit_handle.watch_finished()
-    }
-
-    /// Returns a counter that increases with each write to the rows of `owner` in `table`.
-    ///
-    /// Data read from those rows is up to date as long as the counter stays the same. Archived
-    /// messages and deletion marks are exceptions, because their writes are not counted.
-    ///
-    /// Read the counter before the rows, so that a concurrent change is noticed. Several owners
-    /// share one counter, so it may also increase when the rows of `owner` have not changed.
-    pub fn write_count_of_owner(&self, table: Table, owner: &str) -> u64 {
-        let counters = self.commit_handle.write_counters();
-        let count_of = |table: Table, has_key| counters.of_owner(table, owner.as_bytes(), has_key);
-        // the account's own row decides which rows belong to it
-        count_of(table, false)
-            + if table == Table::Archive { 0 } else { count_of(table, true) }
-            + if table.belongs_to_accounts() { count_of(Table::Accounts, false) } else { 0 }
     }
 
     /// For each other node, returns the number of changes that it acknowledged late, never
@@ -400,10 +315,6 @@ impl DurableTables {
     /// Returns the store's error while the store is failing, or `None` while it works.
     pub fn store_error(&self) -> Option<StoreError> {
         self.commit_handle.store_error()
-    }
-
-    fn row(&self, table: Table, key: &[u8]) -> Result<Option<DurableRow>, StoreError> {
-        self.row_at(&row_key(table, key))
     }
 
     fn value_at(&self, stored_key: &[u8]) -> Result<Option<Bytes>, StoreError> {

@@ -94,7 +94,10 @@ impl DurableTables {
     ///
     /// # Errors
     /// [`StoreError`].
-    pub fn incarnation(&self, account: &str) -> Result<Option<AccountIncarnation>, StoreError> {
+    pub(super) fn incarnation(
+        &self,
+        account: &str,
+    ) -> Result<Option<AccountIncarnation>, StoreError> {
         let account = self.account_times(account.as_bytes())?;
         Ok(account
             .filter(|account| account.incarnation > 0)

@@ -61,7 +61,7 @@ impl WriteCounters {
         }
     }
 
-    pub(super) fn of_owner(&self, space: KeySpace, owner: &[u8], has_key: bool) -> u64 {
+    fn of_owner(&self, space: KeySpace, owner: &[u8], has_key: bool) -> u64 {
         let count = self.owners.get(self.owner_index(space, owner, has_key));
         count.map_or(0, |count| count.load(Ordering::Acquire))
     }
