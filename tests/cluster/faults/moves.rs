@@ -1,29 +1,229 @@
 //! A client changes its node faster than the nodes can inform each other.
 
-use std::time::Duration;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
 
 use super::delay::Delay;
 use super::net::TestNetwork;
 use super::run_alone;
-use crate::support::resumption::check_quick_moves;
-use crate::support::{Node, Nodes};
+use crate::support::raw::Raw;
+use crate::support::resumption::{MovingClient, check_quick_moves};
+use crate::support::{Node, Nodes, STEP_TIME_MAX};
 
-/// Minimum and maximum delay between nodes.
-const DELAY: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(40)];
+const NODES: usize = 3;
+
+/// Interval at which each sender sends.
+const SEND_INTERVAL: Duration = Duration::from_millis(25);
+
+/// How long a node stalls: less than the others need to take it for lost.
+const STALL_TIME: Duration = Duration::from_millis(400);
+
+const ROOM: &str = "hall@conference.localhost";
+
+/// What a sender sends to the phone. Each takes another way through the cluster.
+#[derive(Debug, Clone, Copy)]
+enum Traffic {
+    Chat,
+    Presence,
+    Room,
+}
+
+/// A client that sends numbered stanzas.
+struct Sender {
+    raw: Raw,
+    traffic: Traffic,
+    /// The text before each number.
+    label: String,
+    sent: usize,
+}
+
+impl Sender {
+    fn log_in(nodes: &Nodes, at: usize, traffic: Traffic) -> Sender {
+        let mut raw = Raw::direct(&nodes.list[at]);
+        let user = if matches!(traffic, Traffic::Presence) { "nurse" } else { "juliet" };
+        raw.bind(user, "secret", &format!("{traffic:?}{at}"));
+        Sender { raw, traffic, label: format!("{traffic:?} from {at}: "), sent: 0 }
+    }
+
+    fn send_next(&mut self) {
+        self.sent += 1;
+        let text = self.last_text();
+        let message =
+            |to, kind| format!("<message to='{to}' type='{kind}'><body>{text}</body></message>");
+        let stanza = match self.traffic {
+            Traffic::Chat => message("romeo@localhost", "chat"),
+            Traffic::Presence => format!("<presence><status>{text}</status></presence>"),
+            Traffic::Room => message(ROOM, "groupchat"),
+        };
+        self.raw.send(stanza.as_bytes());
+    }
+
+    fn last_text(&self) -> String {
+        format!("{}{}.", self.label, self.sent)
+    }
+
+    /// Presence waits until the phone has the one before, which it would replace while the phone is
+    /// disconnected.
+    fn may_send(&self, received: &str) -> bool {
+        !matches!(self.traffic, Traffic::Presence)
+            || self.sent == 0
+            || received.contains(&self.last_text())
+    }
+
+    fn numbers_in(&self, received: &str) -> Vec<usize> {
+        let number = |rest: &str| rest.split_once('.')?.0.parse().ok();
+        received.split(&self.label).skip(1).filter_map(number).collect()
+    }
+
+    /// Describes what the phone has not received once and in order.
+    fn faults(&self, received: &str) -> Option<String> {
+        let numbers = self.numbers_in(received);
+        let missing = (1..=self.sent).filter(|number| !numbers.contains(number)).count();
+        let late: Vec<_> = numbers.windows(2).filter(|pair| pair[0] >= pair[1]).collect();
+        (missing + late.len() > 0).then(|| {
+            format!("{}{missing} of {} missing, late or repeated: {late:?}", self.label, self.sent)
+        })
+    }
+}
+
+fn start(network: &TestNetwork) -> Nodes {
+    let mut nodes = Nodes::prepare_at(network.placements(), "");
+    nodes.list.iter_mut().for_each(Node::spawn);
+    nodes.list.iter_mut().for_each(Node::wait_until_serving);
+    nodes.wait_until_all_agree();
+    nodes.account("romeo", "r0m30");
+    nodes
+}
+
+fn end(network: &TestNetwork, delay: Delay) {
+    (0..NODES).for_each(|at| network.heal(at));
+    delay.end();
+}
+
+/// Senders of chat and of presence on each node, and one in a room that the phone has entered.
+fn senders(nodes: &Nodes, phone: &mut MovingClient) -> Vec<Sender> {
+    ["juliet", "nurse"].iter().for_each(|user| nodes.account(user, "secret"));
+    let mut nurse = Sender::log_in(nodes, 0, Traffic::Presence);
+    nurse.raw.send(b"<presence><status>ready</status></presence>");
+    phone.raw.send(b"<presence to='nurse@localhost' type='subscribe'/>");
+    nurse.raw.read_until("type='subscribe'");
+    nurse.raw.send(b"<presence to='romeo@localhost' type='subscribed'/>");
+    phone.read_while(|received| !received.contains("ready"));
+
+    let join = |nick| {
+        format!(
+            "<presence to='{ROOM}/{nick}'><x xmlns='http://jabber.org/protocol/muc'/></presence>"
+        )
+    };
+    let mut occupant = Sender::log_in(nodes, 1, Traffic::Room);
+    occupant.raw.send(join("juliet").as_bytes());
+    let form = "<x xmlns='jabber:x:data' type='submit'/>";
+    let query = format!("<query xmlns='http://jabber.org/protocol/muc#owner'>{form}</query>");
+    occupant.raw.send(format!("<iq to='{ROOM}' type='set' id='open'>{query}</iq>").as_bytes());
+    occupant.raw.read_until("id='open'");
+    phone.raw.send(join("romeo").as_bytes());
+    phone.read_while(|received| !received.contains("<subject"));
+
+    let mut senders = vec![nurse, occupant];
+    senders.extend((1..NODES).map(|at| Sender::log_in(nodes, at, Traffic::Presence)));
+    senders.extend((0..NODES).map(|at| Sender::log_in(nodes, at, Traffic::Chat)));
+    senders
+}
+
+/// Reads until the answer to a request has arrived, which is held back during a handover. Copies what
+/// arrives to `seen`.
+fn wait_for_handover(phone: &mut MovingClient, number: usize, seen: &Mutex<String>) {
+    let id = format!("id='move{number}'");
+    let request = format!(
+        "<iq to='juliet@localhost/none' type='get' {id}><ping xmlns='urn:xmpp:ping'/></iq>"
+    );
+    phone.raw.send(request.as_bytes());
+    phone.read_while(|received| {
+        received.clone_into(&mut seen.lock().expect("no panic"));
+        !received.contains(&id)
+    });
+}
+
+/// Moves a phone from node to node while all senders send, and checks that it gets each stanza once
+/// and in order. `stall` is how long the third node stands still at each move.
+fn check_moves(delay: Duration, stall: Option<Duration>, moves: usize) {
+    let rounds =
+        std::env::var("JABIRU_ROUNDS").map_or(1, |rounds| rounds.parse().expect("a number"));
+    let network = TestNetwork::build(NODES);
+    let nodes = start(&network);
+    let mut phone = MovingClient::online(&nodes, 0);
+    let mut senders = senders(&nodes, &mut phone);
+    let delay = Delay::begin(&network, NODES, delay, delay / 10);
+    let (should_stop, begin) = (AtomicBool::new(false), Instant::now());
+    let seen = Mutex::new(String::new());
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            while !should_stop.load(Ordering::Relaxed) && begin.elapsed() < STEP_TIME_MAX * rounds {
+                let seen = seen.lock().expect("no panic").clone();
+                senders
+                    .iter_mut()
+                    .filter(|sender| sender.may_send(&seen))
+                    .for_each(Sender::send_next);
+                thread::sleep(SEND_INTERVAL);
+            }
+        });
+        for count in 1..=moves * rounds as usize {
+            let to = count % NODES;
+            phone.move_to(&nodes, to);
+            if let Some(stall) = stall {
+                let third = &nodes.list[(to + 1) % NODES];
+                third.signal("-STOP");
+                thread::sleep(stall);
+                third.signal("-CONT");
+            }
+            // every other move begins while the handover of the one before is under way
+            if count % 2 == 1 || count == moves * rounds as usize {
+                wait_for_handover(&mut phone, count, &seen);
+            }
+        }
+        should_stop.store(true, Ordering::Relaxed);
+    });
+    end(&network, delay);
+    // one more from each, which the phone gets even if it has missed the one before
+    senders.iter_mut().for_each(Sender::send_next);
+    for sender in &senders {
+        phone.read_while(|received| !received.contains(&sender.last_text()));
+    }
+    let faults: Vec<_> =
+        senders.iter().filter_map(|sender| sender.faults(&phone.received)).collect();
+    println!(
+        "sent: {:?}",
+        Vec::from_iter(senders.iter().map(|sender| (sender.traffic, sender.sent)))
+    );
+    assert!(faults.is_empty(), "{faults:#?}");
+}
 
 #[test]
 fn client_changes_nodes_quickly_while_links_are_slow() {
     run_alone(async {
-        let network = TestNetwork::build(3);
-        let mut nodes = Nodes::prepare_at(network.placements(), "");
-        nodes.list.iter_mut().for_each(Node::spawn);
-        nodes.list.iter_mut().for_each(Node::wait_until_serving);
-        nodes.wait_until_all_agree();
-        nodes.account("romeo", "r0m30");
+        let network = TestNetwork::build(NODES);
+        let nodes = start(&network);
         nodes.account("juliet", "jul13t");
-        let delay = Delay::begin(&network, 3, DELAY[0], DELAY[1] - DELAY[0]);
+        let delay = Duration::from_millis(20);
+        let delay = Delay::begin(&network, NODES, delay, delay);
         check_quick_moves(&nodes, 3);
-        (0..3).for_each(|at| network.heal(at));
-        delay.end();
+        end(&network, delay);
     });
+}
+
+#[test]
+fn resumption_keeps_all_stanzas_in_order_with_80_ms_between_nodes() {
+    run_alone(async { check_moves(Duration::from_millis(80), None, 6) });
+}
+
+#[test]
+fn resumption_keeps_all_stanzas_in_order_with_300_ms_between_nodes() {
+    run_alone(async { check_moves(Duration::from_millis(300), None, 3) });
+}
+
+#[test]
+fn resumption_keeps_all_stanzas_in_order_while_a_node_stalls() {
+    run_alone(async { check_moves(Duration::from_millis(80), Some(STALL_TIME), 3) });
 }
