@@ -9,7 +9,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
-use jabiru_router::dispatch::RouteContext;
+use jabiru_router::route_context::RouteContext;
 use jabiru_sasl::hash::HashFunction;
 use jabiru_util::debug;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};

@@ -7,11 +7,11 @@ use bytes::Bytes;
 use jabiru_cluster::ephemeral_rows::RowChange;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
-use jabiru_router::dispatch::RouteContext;
 use jabiru_router::domain_service::{
     DomainService, PrivilegedHooks, ReturnedEnvelope, retry_context,
 };
 use jabiru_router::envelope::EnvelopeCommand;
+use jabiru_router::route_context::RouteContext;
 use jabiru_session_manager::session::SessionRef;
 use jabiru_xmpp::jid::{FullJid, Jid};
 use jabiru_xmpp::stanza::Stanza;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use jabiru_cluster::ephemeral_rows::{ComponentRow, EphemeralRow, RowChange};
 use jabiru_cluster::node::NodeId;
-use jabiru_router::dispatch::RouteContext;
+use jabiru_router::route_context::RouteContext;
 use jabiru_session_manager::session::{BoundSession, SessionRef};
 use jabiru_util::supervision::spawn;
 use jabiru_xmpp::jid::{Domain, Jid};

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jabiru_cluster::services::{Codec, Service};
-use jabiru_router::dispatch::RouteContext;
+use jabiru_router::route_context::RouteContext;
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use jabiru_xmpp::kind::{IqType, Kind};
 use jabiru_xmpp::stanza::Stanza;

@@ -12,7 +12,7 @@ use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::Router;
-use crate::dispatch::RouteContext;
+use crate::route_context::RouteContext;
 use jabiru_util::account_queues::AccountQueueFull;
 
 /// How often this node checks whether the accounts of its sessions still exist in the external

@@ -19,11 +19,12 @@ use jabiru_xmpp::stanza::Stanza;
 use tokio::sync::oneshot;
 
 use crate::Router;
-use crate::dispatch::{HOPS_MAX, RouteContext};
+use crate::dispatch::HOPS_MAX;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
 use crate::extension::{Effect, IqAddressee, IqResult};
 use crate::im::roster_admin;
 use crate::im::subscriptions::{self, SubscriptionAttempt};
+use crate::route_context::RouteContext;
 use jabiru_util::account_queues::AccountQueueFull;
 
 impl Router {

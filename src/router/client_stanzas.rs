@@ -19,8 +19,8 @@ use jabiru_xmpp::kind::{Kind, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::Router;
-use crate::dispatch::RouteContext;
 use crate::extension::{Effect, HookVerdict};
+use crate::route_context::RouteContext;
 
 impl Router {
     /// Handles a stanza from a session of this node. The caller has verified the stanza's `from`.

@@ -21,8 +21,8 @@ use jabiru_xmpp::jid::{FullJid, Jid};
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::UnfinishedWork;
-use crate::dispatch::RouteContext;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader, StanzaEnvelopeToken};
+use crate::route_context::RouteContext;
 
 /// A module that routes the stanzas for some domains. The router calls the services in the order
 /// in which they were attached. No hook may wait: slow work belongs in a task.

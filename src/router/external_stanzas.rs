@@ -9,9 +9,10 @@ use jabiru_xmpp::kind::Kind;
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::Router;
-use crate::dispatch::{HOPS_MAX, RouteContext};
+use crate::dispatch::HOPS_MAX;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
 use crate::extension::HookVerdict;
+use crate::route_context::RouteContext;
 
 impl Router {
     /// Routes a stanza from another server or a component, whose `from` has been verified.

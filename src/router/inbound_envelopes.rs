@@ -18,9 +18,10 @@ use jabiru_xmpp::error::StanzaCondition;
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::Router;
-use crate::dispatch::{FailedRecipient, HOPS_MAX, RouteContext};
+use crate::dispatch::{FailedRecipient, HOPS_MAX};
 use crate::domain_service::{DomainService, ReturnedEnvelope, retry_context};
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
+use crate::route_context::RouteContext;
 
 impl Router {
     /// Handles an envelope from another node. `ack_duty` is this node's duty to acknowledge the

@@ -32,6 +32,7 @@ pub mod outbound_iq;
 pub mod pair_order;
 pub mod presence;
 pub mod resumption;
+pub mod route_context;
 mod session_commands;
 
 use std::fmt;
@@ -59,7 +60,6 @@ use smallvec::SmallVec;
 use crate::account_commands::AccountCommands;
 use crate::account_removal::AccountRemoval;
 use crate::archive::MessageArchive;
-use crate::dispatch::RouteContext;
 use crate::domain_service::{DomainService, PrivilegedHooks};
 use crate::envelope::SessionRefs;
 use crate::extension::{CopySide, HookVerdict, Modules, RouterHandle};
@@ -72,6 +72,7 @@ use crate::ordered_routing::OrderedRouting;
 use crate::outbound_iq::OutboundIqs;
 use crate::presence::Presence;
 use crate::resumption::{Resumption, is_better_stored};
+use crate::route_context::RouteContext;
 
 /// Routes stanzas to sessions, other nodes and domain services. The rules for choosing an account's
 /// sessions are in `session_manager/delivery`. The router applies these rules, and carries out what

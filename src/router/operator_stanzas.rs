@@ -16,8 +16,8 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use crate::RouterRef;
-use crate::dispatch::RouteContext;
 use crate::extension::{Modules, decode_request_id, encode_request_id};
+use crate::route_context::RouteContext;
 
 /// Reports a refusal to the node of the command: the stanza's id, a space and the reason.
 const REFUSAL: Service<String, ()> =

@@ -12,9 +12,9 @@ use jabiru_xmpp::kind::{Kind, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::archive::content::is_conversation;
-use crate::dispatch::RouteContext;
 use crate::extension::Modules;
 use crate::pair_order::{Enqueued, Pair, PairOrder, PairWaiter, Way, WayGuard};
+use crate::route_context::RouteContext;
 use crate::{Router, RouterRef};
 
 /// Routes a stanza further when it is its turn.

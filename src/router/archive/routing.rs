@@ -11,8 +11,8 @@ use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::Router;
-use crate::dispatch::RouteContext;
 use crate::envelope::ArchiveParty;
+use crate::route_context::RouteContext;
 
 /// Routes messages to the home nodes of accounts, and archives them there.
 ///

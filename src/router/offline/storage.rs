@@ -24,8 +24,8 @@ use jabiru_xmpp::namespaces::{CLIENT, DELAY};
 use jabiru_xmpp::stanza::Stanza;
 
 use super::OfflineMessages;
-use crate::dispatch::RouteContext;
 use crate::extension::WaitingPlace;
+use crate::route_context::RouteContext;
 
 /// Maximum number of messages for one account that may be waiting to be stored. Further messages
 /// are returned to their senders, who may try again. This is an unmeasured default, equal to the

@@ -14,8 +14,8 @@ use jabiru_xmpp::namespaces::{CLIENT, DELAY};
 use jabiru_xmpp::stanza::Stanza;
 
 use super::Presence;
-use crate::dispatch::RouteContext;
 use crate::im::presence;
+use crate::route_context::RouteContext;
 
 impl Presence {
     /// Records the current time as the account's last activity, unless the account still has an

@@ -26,12 +26,12 @@ use smallvec::SmallVec;
 
 use self::repair::PresenceExchange;
 use crate::RouterRef;
-use crate::dispatch::RouteContext;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader, StanzaEnvelopeToken, address_batches};
 use crate::extension::{HookVerdict, Modules, VisibleAccounts};
 use crate::im::presence;
 use crate::ordered_routing::NextStep;
 use crate::pair_order::{Way, WayGuard};
+use crate::route_context::RouteContext;
 
 /// Delivers the presence of this node's sessions, and fetches that of their contacts.
 #[derive(Debug)]

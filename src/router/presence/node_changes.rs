@@ -14,9 +14,9 @@ use jabiru_xmpp::jid::{BareJid, FullJid};
 use jabiru_xmpp::kind::PresenceType;
 
 use super::Presence;
-use crate::dispatch::RouteContext;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
 use crate::im::presence;
+use crate::route_context::RouteContext;
 
 /// Available sessions that were lost with their node, by account.
 type SessionsOfLostNode = HashMap<BareJid, Vec<FullJid>>;

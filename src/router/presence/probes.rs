@@ -23,10 +23,10 @@ use jabiru_xmpp::stanza::Stanza;
 use smallvec::SmallVec;
 
 use super::Presence;
-use crate::dispatch::RouteContext;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader, address_batches};
 use crate::extension::{HookVerdict, VisibleAccounts};
 use crate::im::presence;
+use crate::route_context::RouteContext;
 
 /// How long the rows of a node of protocol 3 may take after it has reconnected. Such a node cannot
 /// say when they have arrived, and compares session tables only once a second.

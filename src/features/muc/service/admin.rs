@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use jabiru_cluster::services::{Codec, Service};
-use jabiru_router::dispatch::RouteContext;
+use jabiru_router::route_context::RouteContext;
 use jabiru_store::DurableTables;
 use jabiru_store::engine::StoreError;
 use jabiru_util::info;

@@ -1,0 +1,42 @@
+//! What a stanza carries with it while it is routed.
+
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
+
+use crate::envelope::SessionRefs;
+
+/// Routing state of one stanza: number of hops, sessions that did not accept it, deduplication id
+/// and delivery token. The code that holds a `RouteContext` must pass the token on, or report the
+/// outcome with a method such as [`DeliveryToken::delivered`].
+#[derive(Debug, Default)]
+pub struct RouteContext {
+    /// How often the stanza was sent from node to node.
+    pub hops: u8,
+    /// The stanza's delivery token.
+    pub token: DeliveryToken,
+    /// Sessions that have not accepted the stanza.
+    pub tried: SessionRefs,
+    /// Whether the stanza is being routed for the first time. If so, it must not overtake earlier
+    /// stanzas between the same addresses, and a message still has to be archived, and copied to
+    /// the recipient's other sessions (carbons).
+    pub is_first: bool,
+    /// The stanza may have been handled before, by a node that was lost or by a task that has
+    /// failed.
+    pub is_repeated: bool,
+    /// The stanza's deduplication id, or 0 if it has none. A message normally gets an id at the
+    /// latest when it is sent to another node. Presence and IQs for chat rooms and components can
+    /// have an id too.
+    pub dedup_id: DedupId,
+    /// When the stanza was first sent to another node, in microseconds since 1970. It is 0 if the
+    /// stanza has not been sent yet, or if the time is unknown.
+    pub time: u64,
+    /// Whether the stanza is a client's request to its own account, and this node's disk may
+    /// lack a change that the client has made. If so, the account's home node answers.
+    pub follows_account_change: bool,
+    /// Whether the stanza has already waited for a connection to an external component. A stanza
+    /// for a component waits only once.
+    pub has_waited: bool,
+    /// Kept until the nodes of the recipient's sessions have the stanza. Later stanzas between the
+    /// same addresses may be waiting for that.
+    pub transit: Transit,
+}
