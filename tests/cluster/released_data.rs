@@ -1,5 +1,5 @@
 //! What released versions have stored opens whole: their data folders, and their backups. The
-//! samples are in `../shared/released`, beside the project. Without them, nothing is tested.
+//! samples are in `tests/released`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -24,13 +24,8 @@ type Release = (&'static str, u8, u16);
 const FIRST: Release = ("4ab93df", 191, 39_300);
 const SECOND: Release = ("f6f866b", 196, 24_300);
 
-fn samples((commit, ..): Release) -> Option<PathBuf> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../shared/released").join(commit);
-    let folder = folder.canonicalize().ok();
-    if folder.is_none() {
-        eprintln!("not tested: there are no samples of {commit}");
-    }
-    folder
+fn samples((commit, ..): Release) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(commit)
 }
 
 fn prepare(count: usize) -> Nodes {
@@ -40,8 +35,8 @@ fn prepare(count: usize) -> Nodes {
 }
 
 /// Starts three nodes on the sample's data, with the names and addresses that they had.
-fn open_data(release: Release) -> Option<Nodes> {
-    let (archive, (_, first_host, port)) = (samples(release)?.join("data.tar.zst"), release);
+fn open_data(release: Release) -> Nodes {
+    let (archive, (_, first_host, port)) = (samples(release).join("data.tar.zst"), release);
     let mut nodes = prepare(3);
     let sample = nodes.folder.path().join("sample");
     std::fs::create_dir(&sample).expect("writable");
@@ -69,15 +64,15 @@ fn open_data(release: Release) -> Option<Nodes> {
     nodes.list.iter_mut().for_each(Node::spawn);
     nodes.list.iter_mut().for_each(Node::wait_until_serving);
     nodes.wait_until_all_agree();
-    Some(nodes)
+    nodes
 }
 
-fn restore_backup(release: Release) -> Option<Nodes> {
-    let backup = samples(release)?.join("backup");
+fn restore_backup(release: Release) -> Nodes {
+    let backup = samples(release).join("backup");
     let mut nodes = prepare(1);
     nodes.list[0].start();
     nodes.list[0].jabiru(&["restore", "--all", backup.to_str().expect("text")], "");
-    Some(nodes)
+    nodes
 }
 
 fn log_in(node: &Node, user: &str) -> Raw {
@@ -111,7 +106,10 @@ fn check_common_data(node: &Node) {
         format!("<pubsub xmlns='http://jabber.org/protocol/pubsub'><items node='{node}'/></pubsub>")
     };
     let requests: [(&str, &[&str]); 6] = [
-        ("<query xmlns='jabber:iq:roster'/>", &["Bea &amp; Co", "<group>", "subscription='both'"]),
+        (
+            "<query xmlns='jabber:iq:roster'/>",
+            &["Bea &amp; Co", "<group>Büro", "subscription='to'"],
+        ),
         ("<vCard xmlns='vcard-temp'/>", &["<FN>Anna"]),
         ("<query xmlns='jabber:iq:private'><notes xmlns='urn:lab:notes'/></query>", &["remember"]),
         ("<blocklist xmlns='urn:xmpp:blocking'/>", &["<item jid='"]),
@@ -166,13 +164,13 @@ fn check_further_data(node: &Node) {
 
 #[test]
 fn data_of_the_first_release_opens() {
-    let Some(nodes) = open_data(FIRST) else { return };
+    let nodes = open_data(FIRST);
     check_common_data(&nodes.list[1]);
 }
 
 #[test]
 fn data_of_the_second_release_opens() {
-    let Some(nodes) = open_data(SECOND) else { return };
+    let nodes = open_data(SECOND);
     let node = &nodes.list[1];
     check_common_data(node);
     check_further_data(node);
@@ -203,13 +201,13 @@ fn data_of_the_second_release_opens() {
 
 #[test]
 fn backup_of_the_first_release_is_restored() {
-    let Some(nodes) = restore_backup(FIRST) else { return };
+    let nodes = restore_backup(FIRST);
     check_common_data(&nodes.list[0]);
 }
 
 #[test]
 fn backup_of_the_second_release_is_restored() {
-    let Some(nodes) = restore_backup(SECOND) else { return };
+    let nodes = restore_backup(SECOND);
     check_common_data(&nodes.list[0]);
     check_further_data(&nodes.list[0]);
 }
