@@ -308,6 +308,7 @@ fn client_is_not_blocked_by_a_recipient_that_does_not_read() {
     let mut juliet = online(&nodes, 0, "juliet");
     // romeo sends messages to himself, and reads nothing
     let (_, written) = flood(&romeo, "romeo@localhost");
+    wait_for("romeo is slowed", || nodes.list[0].log().contains(LOG_SENDER_SLOWED));
     wait_until_stalled(&written);
     for number in 0..200 {
         juliet.send(format!("<iq type='result' id='{number}' to='romeo@localhost/r'/>").as_bytes());
