@@ -162,14 +162,14 @@ fn form_text(form: &Element) -> String {
     let is_type = |field: &SubmittedField<'_>| field.var() == FORM_TYPE;
     let values = |field: SubmittedField<'_>| {
         let mut values: Vec<String> = field.lines().map(|value| value + "<").collect();
-        values.sort_unstable();
+        sort_texts(&mut values);
         values.concat()
     };
     let kind = unchecked_fields(form).find(is_type).map(values).unwrap_or_default();
     let fields = unchecked_fields(form).filter(|field| !is_type(field));
     let mut fields: Vec<String> =
         fields.map(|field| format!("{}<{}", field.var(), values(field))).collect();
-    fields.sort_unstable();
+    sort_texts(&mut fields);
     kind + &fields.concat()
 }
 
@@ -183,8 +183,14 @@ fn sorted_texts(
 ) -> Vec<String> {
     let mut texts: Vec<String> =
         parent.elements().filter(|child| child.is(name, ns)).map(text).collect();
-    texts.sort_unstable();
+    sort_texts(&mut texts);
     texts
+}
+
+/// Sorts as if the separators were not there yet (§5.1): `urn:a` comes before `urn:a#b`, although
+/// `#` comes before `<`.
+fn sort_texts(texts: &mut [String]) {
+    texts.sort_unstable_by(|a, b| a.split('<').cmp(b.split('<')));
 }
 
 #[cfg(test)]
@@ -208,6 +214,17 @@ mod tests {
     fn verification_string_of_the_simple_example() {
         let identity = "<identity category='client' type='pc' name='Exodus 0.9.1'/>";
         check(&format!("{FEATURES}{identity}"), "QgayPKawpkPSDYmwT/WM94uAlu0=");
+    }
+
+    #[test]
+    fn text_is_sorted_before_its_longer_forms() {
+        let text = text_of(&format!(
+            "<query xmlns='{DISCO_INFO}'><feature var='a+notify'/><feature var='a'/>\
+             <x xmlns='jabber:x:data'><field var='FORM_TYPE'><value>f</value></field>\
+             <field var='b-c'><value>1.0</value><value>1</value></field>\
+             <field var='b'><value>2</value></field></x></query>"
+        ));
+        assert_eq!(text, "a<a+notify<f<b<2<b-c<1<1.0<");
     }
 
     #[test]
