@@ -1,6 +1,7 @@
 //! Messages of the server's operator to a room. The operator is no occupant, so the room says them
 //! under its own address. They enter its history and its archive like other messages.
 
+use jabiru_cluster::protocol::Protocol;
 use jabiru_router::extension::Modules;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_xml::element::Element;
@@ -19,6 +20,12 @@ use crate::muc::messages::MessageEffect;
 /// # Errors
 /// [`RoomError`].
 pub async fn send(modules: &Modules, room: &BareJid, message: &Stanza) -> Result<(), RoomError> {
+    let members = modules.cluster.members();
+    let home = members.home_node(room.as_str().as_bytes());
+    if members.protocol_of(home).is_some_and(|protocol| protocol < Protocol::V4) {
+        let reason = "its home node runs an older version: upgrade it first";
+        return Err(RoomError::Unable(reason.into()));
+    }
     let payload = String::from_utf8_lossy(&message.payload).into_owned();
     let dedup_id = rand::random::<DedupId>().max(1);
     actions::send(modules, room.as_str(), RoomAdminAction::Say { payload, dedup_id }).await
