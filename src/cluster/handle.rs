@@ -45,7 +45,7 @@ use crate::moment::Moment;
 use crate::node::{ClusterNode, GossipPeer, LinkId, NodeId, NodeName, NodeState};
 use crate::peer_view::PeerView;
 use crate::progress::Progress;
-use crate::protocol::{Capability, Protocol};
+use crate::protocol::Protocol;
 use crate::readiness_state::Readiness;
 use crate::seed_list::Seeds;
 use crate::services::Services;
@@ -247,12 +247,6 @@ impl Cluster {
     /// The members of the cluster, as a channel that reports changes.
     pub fn watch_members(&self) -> watch::Receiver<Arc<ClusterMembers>> {
         self.members.subscribe()
-    }
-
-    /// Waits until the version of the cluster has `capability`.
-    pub async fn wait_for_upgrade(&self, capability: Capability) {
-        // the sender lives as long as `self`
-        let _ = self.watch_members().wait_for(|members| members.supports(capability)).await;
     }
 
     /// Returns what this node knows of the other nodes: members, lost nodes, and nodes known only
