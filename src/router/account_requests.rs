@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_cluster::events::{ClusterEvent, ClusterJob};
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
 use jabiru_session_manager::recovery::ReplyDuty;
 use jabiru_session_manager::session::{BoundSession, INTERESTED};
@@ -229,12 +230,15 @@ impl Router {
         let Some(session) = self.modules.sessions.local(session.number) else {
             return DeliveryToken::default();
         };
-        let ((guard, handled), durable) =
-            (oneshot::channel::<()>(), Arc::clone(&self.modules.durable));
+        let ((guard, handled), modules) = (oneshot::channel::<()>(), Arc::clone(&self.modules));
         session.begin_account_change();
         spawn(async move {
             let _ = handled.await;
-            durable.flush().await;
+            // the home node's acknowledgement overtakes its rows while they wait among the events
+            let (marker, passed) = oneshot::channel::<()>();
+            modules.cluster.events.send(ClusterEvent::Job(ClusterJob::new(move || drop(marker))));
+            let _ = passed.await;
+            modules.durable.flush().await;
             session.end_account_change();
         });
         DeliveryToken::default().with_transit(Transit::of(guard))
