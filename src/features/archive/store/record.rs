@@ -6,7 +6,7 @@ use jabiru_store::log::record::{LogRecord, RecordId};
 use jabiru_store::row_owners::AccountIncarnation;
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::kind::{Kind, MessageType};
-use jabiru_xmpp::namespaces::RETRACTION;
+use jabiru_xmpp::namespaces::{DELAY, OCCUPANT_ID, RETRACTION, STANZA_ID};
 use jabiru_xmpp::stanza::Stanza;
 use serde::{Deserialize, Serialize};
 
@@ -175,7 +175,14 @@ impl ArchiveRecord {
         let message = Stanza::parse_bytes(self.message.clone()).ok();
         let is_of_room = |message: &Stanza| message.kind == Kind::Message(MessageType::Groupchat);
         let elements = message.filter(is_of_room).and_then(|message| message.elements().ok());
-        elements.into_iter().flatten().any(|element| element.is("retracted", RETRACTION))
+        let mut elements = elements.unwrap_or_default();
+        // a sender can add `<retracted/>` to a message, so it must be the only content
+        elements.retain(|element| {
+            !(element.is("occupant-id", OCCUPANT_ID)
+                || element.is("stanza-id", STANZA_ID)
+                || element.is("delay", DELAY))
+        });
+        matches!(elements.as_slice(), [only] if only.is("retracted", RETRACTION))
     }
 
     /// Whether the message was exchanged with this address. A bare address matches all its
@@ -264,6 +271,8 @@ mod tests {
         };
         let retracted = "<retracted xmlns='urn:xmpp:message-retract:1' id='1'/>";
         check("groupchat", retracted, true);
+        check("groupchat", &format!("<stanza-id xmlns='{STANZA_ID}' id='1'/>{retracted}"), true);
+        check("groupchat", &format!("<body>x</body>{retracted}"), false);
         check("chat", retracted, false);
         check("groupchat", &format!("<x xmlns='y'>{retracted}</x>"), false);
         check("groupchat", "<body>x</body><retracted xmlns='y' id='1'/>", false);
