@@ -391,7 +391,8 @@ fn tokens_are_limited_by_scope_and_time() {
     let (exit, text) = run_command(&["api", &socket, "token", "remove", id], "");
     assert!(exit == 1 && text.contains("there is no token"), "{text}");
     assert_eq!(run_command(&["api", &socket, "token", "add", "x", "--scope", "all"], "").0, 2);
-    let secret = other.rsplit('_').next().expect("a secret");
+    // the secret may contain `_` itself
+    let secret = other.splitn(3, '_').nth(2).expect("a secret");
     assert!(!nodes.list.iter().any(|node| node.log().contains(secret)));
 }
 
