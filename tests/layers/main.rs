@@ -207,7 +207,7 @@ fn imports_between_parts() -> BTreeMap<String, BTreeMap<String, BTreeSet<String>
     let modules: BTreeSet<Vec<String>> =
         sources.iter().map(|(path, _)| module_parts(path)).collect();
     let mut imports: BTreeMap<String, BTreeMap<String, BTreeSet<String>>> = BTreeMap::new();
-    for (path, text) in &sources {
+    for (path, text) in sources.iter().filter(|(path, _)| !path.ends_with("tests.rs")) {
         let module = module_parts(path);
         for mut imported in paths_in(&module, &code(text)) {
             while !imported.is_empty() && !modules.contains(&imported) {

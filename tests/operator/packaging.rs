@@ -91,6 +91,12 @@ fn configuration_for_kubernetes_is_valid() {
     assert_eq!(deadline::succeed(&mut command, ""), "all is well\n");
 }
 
+fn has_programs(package: &Path) -> bool {
+    let manifest = fs::read_to_string(package.join("Cargo.toml")).expect("readable");
+    manifest.contains("[[bin]]")
+        || ["src/main.rs", "src/bin"].iter().any(|path| package.join(path).exists())
+}
+
 /// `cargo install --git` requires exactly one package with programs. It searches all folders except
 /// hidden ones.
 #[test]
@@ -101,7 +107,7 @@ fn cargo_install_finds_one_package() {
         for entry in fs::read_dir(&folder).expect("a folder") {
             let entry = entry.expect("readable");
             let name = entry.file_name().to_string_lossy().into_owned();
-            if name == "Cargo.toml" {
+            if name == "Cargo.toml" && has_programs(&folder) {
                 found.push(entry.path());
             }
             // like cargo, this does not follow symbolic links

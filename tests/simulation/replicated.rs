@@ -87,7 +87,8 @@ fn member(node: &ClusterNode) -> ClusterMember {
 
 /// The names of four nodes, in the order in which they become the home node.
 fn names() -> Vec<NodeName> {
-    let mut left: Vec<NodeName> = ["a", "b", "c", "d"].map(|name| name.parse().unwrap()).into();
+    let mut left: Vec<NodeName> =
+        ["a", "b", "c", "d"].map(|name| name.parse().expect("a name")).into();
     let mut next = || {
         let first = home_node(KEY.as_bytes(), &left)?.clone();
         left.retain(|name| *name != first);
@@ -98,7 +99,7 @@ fn names() -> Vec<NodeName> {
 
 pub fn in_simulated_time(run: impl Future<Output = ()>) {
     let mut builder = tokio::runtime::Builder::new_current_thread();
-    builder.enable_time().start_paused(true).build().unwrap().block_on(run);
+    builder.enable_time().start_paused(true).build().expect("a runtime").block_on(run);
 }
 
 impl<M: Model> World<M> {
@@ -123,7 +124,7 @@ impl<M: Model> World<M> {
     }
 
     pub fn lock(&self) -> MutexGuard<'_, WorldState<M>> {
-        self.0.lock().unwrap()
+        self.0.lock().expect("no panic")
     }
 
     fn after(&self, pause: Duration, event: impl FnOnce(&Arc<Self>) + Send + 'static) {
@@ -184,7 +185,7 @@ impl<M: Model> World<M> {
             let me = &node.link.me;
             let others = nodes.iter().filter(|other| self.reach(me.id, other.link.me.id).is_some());
             let members = ClusterMembers::new(member(me), others.map(|one| member(&one.link.me)));
-            *node.link.members.lock().unwrap() = Arc::new(members);
+            *node.link.members.lock().expect("no panic") = Arc::new(members);
         }
         nodes.iter().for_each(|node| node.replicas.members_changed());
     }
@@ -239,7 +240,7 @@ impl<M: Model> World<M> {
         assert_eq!(count(|node| node.replicas.unfinished_count() > 0), 0, "all nodes may stop");
         let state =
             nodes.iter().find_map(|node| node.replicas.read(KEY, |home| home.state.clone()));
-        (state.unwrap(), self.lock().next_input - 1)
+        (state.expect("a home node"), self.lock().next_input - 1)
     }
 
     /// Returns a message that `to` has not acknowledged, as soon as `from` has lost that node.
@@ -247,14 +248,17 @@ impl<M: Model> World<M> {
         let Some(node) = self.reach(from, from) else { return };
         match node.link.members().contains(to) {
             true => self.after(TICK, move |world| world.return_when_lost(from, to, message, token)),
-            false => node.replicas.handle_returned(to, &message),
+            false => {
+                node.replicas.handle_returned(to, &message);
+                drop(token);
+            }
         }
     }
 }
 
 impl<M: Model> ReplicaNetwork for Link<M> {
     fn members(&self) -> Arc<ClusterMembers> {
-        Arc::clone(&self.members.lock().unwrap())
+        Arc::clone(&self.members.lock().expect("no panic"))
     }
 
     fn is_removed(&self, _: &NodeName) -> bool {
@@ -317,8 +321,9 @@ impl<M: Model> Node<M> {
                 let home = world.and_then(|world| world.reach(node.link.me.id, home));
                 return home.into_iter().for_each(|home| home.submit(input));
             }
-            node.replicas.become_home(KEY).await.unwrap();
-            let step = node.replicas.update(KEY, |home| home.state.handle(input)).unwrap();
+            node.replicas.become_home(KEY).await.expect("the state");
+            let step =
+                node.replicas.update(KEY, |home| home.state.handle(input)).expect("the state");
             node.commit(step, Some(input)).await;
         };
         assert!(self.enqueue(KEY, Box::pin(job)), "the queue has room");
@@ -476,7 +481,7 @@ pub async fn run_split(seed: u64) {
     let rank = random.random_range(0..3);
     world.cut_off(Some(rank));
     world.run(Duration::from_secs(1), 0).await;
-    (0..20).for_each(|_| world.node(rank).unwrap().submit(world.next_input()));
+    (0..20).for_each(|_| world.node(rank).expect("a running node").submit(world.next_input()));
     world.run(TICK * random.random_range(50..100), 20).await;
     world.cut_off(None);
     let (state, inputs) = world.finish().await;
