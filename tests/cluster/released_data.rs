@@ -136,7 +136,7 @@ fn check_further_data(node: &Node) {
         (&["group", "list"], "Keepers"),
         (&["invite", "list"], "keep-invited"),
         (&["block"], "spam.example"),
-        (&["user", "show", "pest@sut.lab"], "kept ban"),
+        (&["ban", "--json"], "kept ban"),
         (&["api", "token", "list"], "keep-api"),
     ];
     for (command, part) in lists {
