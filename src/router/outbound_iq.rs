@@ -48,7 +48,7 @@ impl OutboundIqs {
 
     /// Sends an IQ request in the name of an account or domain of this server, and returns the
     /// answer. `request` must be of type `get` or `set`. If no answer arrives within
-    /// [`ANSWER_TIME_MAX`], returns an error stanza. Returns `None` if `request` has no `to`.
+    /// `ANSWER_TIME_MAX`, returns an error stanza. Returns `None` if `request` has no `to`.
     pub async fn send(&self, request: Stanza) -> Option<Stanza> {
         if self.waiting.len() >= REQUESTS_MAX {
             return request.error(StanzaCondition::ResourceConstraint.into());

@@ -272,7 +272,7 @@ fn key(id: &str, slot: &str, number: u8) -> Vec<u8> {
 }
 
 /// Extracts the invitation's id from the key of a stored use. `rest` is the key without the prefix
-/// [`NAME`].
+/// `USES`.
 pub(super) fn invitation_id(rest: &[u8]) -> &[u8] {
     rest.split(|byte| *byte == 0).next().unwrap_or_default()
 }
