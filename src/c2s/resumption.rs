@@ -15,7 +15,7 @@ use jabiru_cluster::services::{Codec, Service};
 use jabiru_net::ack;
 use jabiru_net::connection::StreamConnection;
 use jabiru_net::outbox::Outbox;
-use jabiru_router::resumption::DISCONNECTED_AFTER;
+use jabiru_router::resumption::{DISCONNECTED_AFTER, SETTLE_TIME_MAX};
 use jabiru_session_manager::client_tokens::ClientTokens;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::{BoundSession, SessionRef};
@@ -36,7 +36,7 @@ use crate::suspended_stream::{StreamDescription, SuspendedC2sStream};
 /// session.
 const DESCRIBE: Service<StreamClaim, Option<StreamDescription>> =
     Service::new(32, "description of a stream", Codec::POSTCARD, Codec::POSTCARD)
-        .deadline(ANSWER_TIME_MAX);
+        .deadline(ANSWER_TIME_MAX.saturating_add(SETTLE_TIME_MAX));
 
 /// Asks the node that has a stream to hand it over, with its undelivered stanzas, to a new session.
 const HAND_OVER: Service<(StreamClaim, SessionRef), bool> =
@@ -97,10 +97,14 @@ impl C2sStream<'_> {
             Arc::clone(&listener.router),
         );
         let absence = async move {
+            // the time counts from here, because a resumption may be waiting for the same event
+            tokio::select! {
+                () = router.resumption.wait_until_settled(session_end.number) => {}
+                () = session_end.ended() => return,
+            }
             if timeout(resume_time.min(DISCONNECTED_AFTER), session_end.ended()).await.is_ok() {
                 return;
             }
-            router.resumption.wait_until_settled(session_end.number).await;
             let only_here = resumption_table.change_state(&id, |suspended| {
                 router.resumption.handle_lost_connection(&suspended.session, &mut suspended.window)
             });
@@ -176,6 +180,7 @@ impl C2sListener {
                 return None;
             }
             let answer = ack::resumed(&claim.id, handled);
+            self.router.resumption.note_handed_over(&session);
             self.sessions.publish(&session);
             self.router.resumption.report_resumed_session(&session);
             info!(jid = %session.jid, session = session.number, %address, "session resumed");
@@ -218,7 +223,7 @@ impl C2sListener {
         let number =
             table.read_state(&claim.id, &claim.account, |suspended| suspended.session.number);
         if let Some(number) = number.await {
-            self.router.resumption.wait_until_settled(number).await;
+            self.router.resumption.wait_until_resumable(number).await;
         }
         let description = table
             .read_state(&claim.id, &claim.account, |suspended| suspended.describe(claim.h))

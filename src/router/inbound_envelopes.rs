@@ -57,7 +57,13 @@ impl Router {
                 self.write_to_local_sessions(&session_refs, stanza, context);
             }
             EnvelopeCommand::HomeNode { time, is_repeated } => {
-                self.reroute(stanza, RouteContext { time, is_repeated, ..context });
+                let context = RouteContext { time, is_repeated, ..context };
+                self.parse_for_routing(stanza, context, |stanza, context| {
+                    match self.resumption.must_pass_store(&stanza) {
+                        true => self.offline.store_or_return(stanza, context),
+                        false => self.route_with(stanza, context),
+                    }
+                });
             }
             EnvelopeCommand::SenderHomeNode => {
                 self.parse_for_routing(stanza, context, |stanza, context| {

@@ -32,6 +32,7 @@ pub mod outbound_iq;
 pub mod pair_order;
 pub mod presence;
 pub mod resumption;
+mod route_choices;
 pub mod route_context;
 mod session_commands;
 
@@ -349,6 +350,7 @@ impl Router {
         context: RouteContext,
         accept: impl FnOnce(Stanza) -> Stanza,
     ) {
+        let _choice = self.resumption.choices.begin();
         let mut entries = self.modules.sessions.of(to.bare_str());
         if !context.tried.is_empty() {
             entries.retain(|entry| !context.tried.contains(&session_ref(entry)));

@@ -5,7 +5,8 @@
 //!
 //! The successor holds back new stanzas until the predecessor's node ends the handover. That node
 //! does so when no stanza can be on its way to the predecessor any more: the client's rooms have
-//! answered that they know the successor, and after that all nodes have passed a barrier.
+//! answered that they know the successor, all nodes have answered that they have queued their last
+//! stanza for the predecessor, and after that they have passed a barrier.
 //!
 //! Until the handover, the stanzas are kept in memory on the old session's node. Messages that
 //! qualify for offline storage are also copied to the account's home node (the node that makes all
@@ -40,11 +41,12 @@ use smallvec::SmallVec;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 
-use crate::RouterRef;
 use crate::dispatch::HOPS_MAX;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
 use crate::extension::Modules;
 use crate::offline::{PendingOfflineCopies, is_worth_storing, with_delay};
+use crate::route_choices::RouteChoices;
+use crate::{RouterRef, session_ref};
 
 /// Time from the loss of a connection until the session is marked as disconnected. During this
 /// time, the client's messages wait in memory and are not stored. So a client that merely switches
@@ -58,6 +60,21 @@ pub const DISCONNECTED_AFTER: Duration = Duration::from_millis(500);
 /// successor.
 const AWAIT_ANNOUNCEMENT: Service<SessionNumber, ()> =
     Service::new(120, "announcement of a resumed session", Codec::POSTCARD, Codec::POSTCARD)
+        .deadline(HANDOVER_TIME_MAX)
+        .repeatable()
+        .since(Protocol::V4);
+
+/// Asks a node to answer when it knows this successor of a session of this account, and has queued
+/// all stanzas whose way it had chosen before.
+const AWAIT_CHOICES: Service<(Box<str>, SessionRef), ()> =
+    Service::new(121, "last stanzas for a former session", Codec::POSTCARD, Codec::POSTCARD)
+        .deadline(HANDOVER_TIME_MAX)
+        .repeatable()
+        .since(Protocol::V4);
+
+/// Asks a home node to answer when it has the messages that other nodes have sent it for storage.
+const AWAIT_MESSAGES: Service<(), ()> =
+    Service::new(122, "messages on their way to a home node", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(HANDOVER_TIME_MAX)
         .repeatable()
         .since(Protocol::V4);
@@ -106,30 +123,43 @@ struct Successor {
     announced: watch::Receiver<()>,
 }
 
+/// A successor whose queue still lacks earlier stanzas.
+#[derive(Debug, Default)]
+struct Unsettled {
+    /// Dropped with this value, when they are queued.
+    end: watch::Sender<()>,
+    /// Whether the predecessor was marked as disconnected, so that some are in the offline store.
+    expects_stored: bool,
+}
+
 /// Upper bound for a step of a handover that fails although no node is lost. This is an unmeasured
 /// default. It limits how long:
 /// - the predecessor's node waits for the successor to appear in the session table,
-/// - that node waits for the client's rooms,
+/// - that node waits for the client's rooms, and for each answer of another node,
 /// - a former session is remembered after the handover, for a stanza that a thread was just sending.
 const HANDOVER_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Upper bound for the time that a successor holds back new stanzas: two steps.
 const HOLD_TIME_MAX: Duration = HANDOVER_TIME_MAX.saturating_mul(2);
 
-/// Upper bound of [`Resumption::wait_until_settled`], below the deadline of the node that asks for a
-/// stream.
-const SETTLE_TIME_MAX: Duration = Duration::from_secs(3);
+/// Upper bound of [`Resumption::wait_until_settled`]. A node that asks for a stream allows for it.
+pub const SETTLE_TIME_MAX: Duration = HOLD_TIME_MAX;
+
+/// The same bound in a cluster with nodes of protocol 3, which wait only six seconds for a stream.
+const SETTLE_TIME_MAX_V3: Duration = Duration::from_secs(3);
 
 /// Passes the stanzas of sessions on to the sessions that resume them.
 #[derive(Debug)]
 pub struct Resumption {
     router: RouterRef,
     modules: Arc<Modules>,
+    /// The stanzas that may be about to go to a former session.
+    pub(crate) choices: RouteChoices,
     /// Sessions of this node that have resumed an earlier session, and still wait for its stanzas.
     awaiting_predecessor: DashMap<SessionNumber, Successor>,
     /// Successors whose queue still lacks earlier stanzas: those of the predecessor, or the messages
-    /// that were stored while it was disconnected. The sender is dropped when they are queued.
-    unsettled: DashMap<SessionNumber, watch::Sender<()>>,
+    /// that were stored while it was disconnected.
+    unsettled: DashMap<SessionNumber, Unsettled>,
     /// Sessions of this node whose clients have resumed their streams in new sessions. A new
     /// session can be on any node.
     former_sessions: DashMap<SessionNumber, FormerSession>,
@@ -140,6 +170,7 @@ impl Resumption {
         Arc::new(Self {
             router: router.clone(),
             modules: Arc::clone(modules),
+            choices: RouteChoices::default(),
             awaiting_predecessor: DashMap::default(),
             unsettled: DashMap::default(),
             former_sessions: DashMap::default(),
@@ -155,6 +186,34 @@ impl Resumption {
                 let _ = timeout(HANDOVER_TIME_MAX, announced.changed()).await;
             }
         });
+        self.modules.cluster.serve_async(AWAIT_CHOICES, self, |this, (account, to)| async move {
+            let cluster = &this.modules.cluster;
+            if !cluster.tables().sessions.find(&account).iter().any(|row| session_ref(row) == to) {
+                cluster.barrier_with(to.owner).await;
+            }
+            this.choices.wait_for_open().await;
+        });
+        self.modules.cluster.serve_async(AWAIT_MESSAGES, self, |this, ()| async move {
+            this.modules.cluster.barrier().await;
+        });
+    }
+
+    /// Whether this node, as home node, must store a message that another node has sent it for
+    /// storage, although the disconnected client has resumed its session since. The sender's later
+    /// messages go straight to the successor and would overtake this one, but they wait for stored
+    /// ones. The former session's row stays until all such messages have arrived.
+    pub(super) fn must_pass_store(&self, stanza: &Stanza) -> bool {
+        let Some(to) = &stanza.to else { return false };
+        let entries = self.modules.cluster.tables().sessions.find(to.bare_str());
+        let is_replaced = |former: &SessionRow| {
+            entries
+                .iter()
+                .any(|later| later.row.jid == former.jid && later.row.bound > former.bound)
+        };
+        entries.iter().any(|entry| entry.row.flags & DISCONNECTED != 0 && is_replaced(&entry.row))
+            && matches!(stanza.kind, Kind::Message(_))
+            && decide_offline(stanza) == OfflineDecision::Store
+            && self.router.home_node_of(&to.bare()) == self.router.me()
     }
 
     /// Marks a session as disconnected. To be called when its client has been without a connection
@@ -450,7 +509,7 @@ impl Resumption {
             (watch::channel(()), watch::channel(()));
         self.awaiting_predecessor
             .insert(number, Successor { handover, announcement: Some(announcement), announced });
-        self.unsettled.insert(number, watch::Sender::new(()));
+        self.unsettled.insert(number, Unsettled::default());
         spawn(async move {
             this.wait_for_step(node, HOLD_TIME_MAX, ended.changed()).await;
             this.awaiting_predecessor.remove(&number);
@@ -467,13 +526,34 @@ impl Resumption {
         });
     }
 
+    /// Notes whether messages may have been stored for the predecessor of `session`. To be called
+    /// when the predecessor has been handed over, and before `session` is published.
+    pub fn note_handed_over(&self, session: &BoundSession) {
+        let entries = self.modules.sessions.of(session.jid.as_jid().bare_str());
+        let former = entries.iter().find(|entry| *entry.row.jid == *session.jid.as_str());
+        if let Some(mut unsettled) = self.unsettled.get_mut(&session.number) {
+            unsettled.expects_stored =
+                former.is_some_and(|former| former.row.flags & DISCONNECTED != 0);
+        }
+    }
+
+    /// Waits until the session `number` may be resumed again. A former session passes on the stanzas
+    /// of its predecessor in order, but fetches no stored messages, so it must have these first.
+    pub async fn wait_until_resumable(&self, number: SessionNumber) {
+        if self.unsettled.get(&number).is_some_and(|unsettled| unsettled.expects_stored) {
+            self.wait_until_settled(number).await;
+        }
+    }
+
     /// Waits until the session `number` has queued all stanzas that come before the new ones. A
-    /// session that was just resumed must do so before it is marked as disconnected or resumed again,
-    /// because the stanzas that it holds back would overtake them.
+    /// session that was just resumed must do so before it is marked as disconnected, because the
+    /// stanzas that it holds back would overtake them.
     pub async fn wait_until_settled(&self, number: SessionNumber) {
-        let settled = self.unsettled.get(&number).map(|settled| settled.subscribe());
+        let settled = self.unsettled.get(&number).map(|unsettled| unsettled.end.subscribe());
         if let Some(mut settled) = settled {
-            let _ = timeout(SETTLE_TIME_MAX, settled.changed()).await;
+            let has_older_nodes = self.modules.cluster.members().version() < Protocol::V4;
+            let time_max = if has_older_nodes { SETTLE_TIME_MAX_V3 } else { SETTLE_TIME_MAX };
+            let _ = timeout(time_max, settled.changed()).await;
         }
     }
 
@@ -565,11 +645,21 @@ impl Resumption {
     async fn wait_for_senders(&self, session: &BoundSession, to: SessionRef) {
         let cluster = &self.modules.cluster;
         let may_be_in_rooms = !session.sent_presence().directed_to.is_empty();
-        if may_be_in_rooms {
-            // without an answer, only the order of a room's stanzas is in doubt
-            let _ = cluster.call(AWAIT_ANNOUNCEMENT, to.owner, &to.number).await;
-        }
-        cluster.barrier().await;
+        let account = session.jid.bare();
+        // without one of these answers, only the order of some stanzas is in doubt
+        let rooms = async {
+            if may_be_in_rooms {
+                let _ = cluster.call(AWAIT_ANNOUNCEMENT, to.owner, &to.number).await;
+            }
+        };
+        let request = (account.as_str().into(), to);
+        tokio::join!(rooms, cluster.call_all(AWAIT_CHOICES, &request));
+        let home_node = async {
+            if session.row().flags & DISCONNECTED != 0 {
+                let _ = cluster.call(AWAIT_MESSAGES, self.router.home_node_of(&account), &()).await;
+            }
+        };
+        tokio::join!(home_node, cluster.barrier());
         cluster.remove_row(session.number);
         // while this row was there, no node reported the client as lost with the successor's node
         if !cluster.members().contains(to.owner)

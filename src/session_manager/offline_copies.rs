@@ -123,7 +123,7 @@ impl OfflineCopies {
     /// `delivery` is a stored message that the home node has handed out for `client`. This node may
     /// already have written the same message to the client, and be waiting for the acknowledgement.
     /// In that case, `delivery` is attached to the message's [`OfflineCopy`], and the caller must
-    /// not write it.
+    /// not write it. If that copy is another row, the row of `delivery` is removed.
     ///
     /// # Errors
     /// Returns `delivery` if it was not attached. The caller must then write it to the client.
@@ -141,7 +141,15 @@ impl OfflineCopies {
         let own = copies.iter().find(|copy| copy.state.lock().time == delivery.time());
         // the home node may have stored the copy with another time, and may not have answered yet
         let copy = own.or_else(|| copies.iter().find(|copy| !copy.is_stored()));
-        let Some(copy) = copy else { return Err(delivery) };
+        let Some(copy) = copy else {
+            if copies.iter().all(|copy| copy.state.lock().is_over) {
+                return Err(delivery);
+            }
+            // A second row of a message that has its copy. The session's deduplication window is
+            // too short to recognise it after a long handover.
+            delivery.delivered();
+            return Ok(());
+        };
         let token = {
             let mut state = copy.state.lock();
             if state.is_over {

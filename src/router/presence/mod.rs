@@ -207,6 +207,7 @@ impl Presence {
     /// Sends a presence stanza to these accounts: to their sessions in this cluster, or to their
     /// servers. It overtakes no earlier stanza of its sender.
     pub(crate) fn broadcast(&self, stanza: &Stanza, accounts: Vec<BareJid>) {
+        let _choice = self.router.resumption.choices.begin();
         let mut nodes: BTreeMap<NodeId, (Vec<Jid>, Vec<WayGuard>)> = BTreeMap::new();
         let mut copy = stanza.clone();
         for account in accounts {
@@ -263,6 +264,7 @@ impl Presence {
                 HookVerdict::Reject(_) | HookVerdict::Ignore => context.token.returned(),
             },
             None => {
+                let _choice = self.router.resumption.choices.begin();
                 for owner in self.nodes_with_sessions(&to.bare()) {
                     let accounts = std::slice::from_ref(&to);
                     self.send_in_transit(owner, &stanza, accounts, &context.transit);

@@ -14,8 +14,9 @@ use crate::support::{Node, Nodes, STEP_TIME_MAX};
 
 const NODES: usize = 3;
 
-/// Interval at which each sender sends.
-const SEND_INTERVAL: Duration = Duration::from_millis(25);
+/// How many stanzas of one sender may be on their way. This keeps a slow machine within the offline
+/// quota of strangers, and within the messages that a session remembers.
+const UNSEEN_MAX: usize = 60;
 
 /// How long a node stalls: less than the others need to take it for lost.
 const STALL_TIME: Duration = Duration::from_millis(400);
@@ -67,9 +68,8 @@ impl Sender {
     /// Presence waits until the phone has the one before, which it would replace while the phone is
     /// disconnected.
     fn may_send(&self, received: &str) -> bool {
-        !matches!(self.traffic, Traffic::Presence)
-            || self.sent == 0
-            || received.contains(&self.last_text())
+        let unseen_max = if matches!(self.traffic, Traffic::Presence) { 1 } else { UNSEEN_MAX };
+        self.sent < self.numbers_in(received).len() + unseen_max
     }
 
     fn numbers_in(&self, received: &str) -> Vec<usize> {
@@ -155,6 +155,8 @@ fn check_moves(delay: Duration, stall: Option<Duration>, moves: usize) {
     let nodes = start(&network);
     let mut phone = MovingClient::online(&nodes, 0);
     let mut senders = senders(&nodes, &mut phone);
+    // short enough for a stanza to overtake one that passes a third node
+    let send_interval = delay * 3 / 4;
     let delay = Delay::begin(&network, NODES, delay, delay / 10);
     let (should_stop, begin) = (AtomicBool::new(false), Instant::now());
     let seen = Mutex::new(String::new());
@@ -166,7 +168,7 @@ fn check_moves(delay: Duration, stall: Option<Duration>, moves: usize) {
                     .iter_mut()
                     .filter(|sender| sender.may_send(&seen))
                     .for_each(Sender::send_next);
-                thread::sleep(SEND_INTERVAL);
+                thread::sleep(send_interval);
             }
         });
         for count in 1..=moves * rounds as usize {

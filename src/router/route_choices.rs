@@ -1,0 +1,99 @@
+//! Tracks the threads that have read the session table to choose the way of a stanza, and have not
+//! queued the stanza yet. The system can suspend a thread there for longer than a barrier takes, and
+//! a barrier covers only what is queued.
+
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+/// Number of counters. Threads share one only if there are more threads than this.
+const COUNTERS: usize = 64;
+
+/// The low half of a counter is the number of open choices. The high half counts in this unit how
+/// often that number has returned to zero.
+const IDLE_UNIT: u64 = 1 << 32;
+
+/// Pause between two looks at a counter. Waking the waiter would cost every stanza a lock.
+const POLL_PAUSE: Duration = Duration::from_millis(1);
+
+static NEXT_COUNTER: AtomicUsize = AtomicUsize::new(0);
+
+thread_local! {
+    static OWN_COUNTER: usize = NEXT_COUNTER.fetch_add(1, Ordering::Relaxed) % COUNTERS;
+}
+
+/// Aligned so that no two threads write to the same cache line.
+#[derive(Debug, Default)]
+#[repr(align(128))]
+struct Counter(AtomicU64);
+
+/// The open choices of all threads of this node.
+#[derive(Debug)]
+pub(crate) struct RouteChoices(Box<[Counter]>);
+
+/// An open choice. Drop it when the stanza is queued.
+#[derive(Debug)]
+#[must_use]
+pub(crate) struct RouteChoice<'a>(&'a AtomicU64);
+
+impl Default for RouteChoices {
+    fn default() -> Self {
+        Self((0..COUNTERS).map(|_| Counter::default()).collect())
+    }
+}
+
+impl RouteChoices {
+    /// Opens a choice. Call this before reading the session table.
+    pub(crate) fn begin(&self) -> RouteChoice<'_> {
+        let Counter(counter) = &self.0[OWN_COUNTER.with(|index| *index)];
+        counter.fetch_add(1, Ordering::SeqCst);
+        RouteChoice(counter)
+    }
+
+    /// Waits until the choices that are open now have ended.
+    pub(crate) async fn wait_for_open(&self) {
+        for Counter(counter) in &self.0 {
+            let before = counter.load(Ordering::SeqCst);
+            while !before.is_multiple_of(IDLE_UNIT)
+                && counter.load(Ordering::SeqCst) / IDLE_UNIT == before / IDLE_UNIT
+            {
+                sleep(POLL_PAUSE).await;
+            }
+        }
+    }
+}
+
+impl Drop for RouteChoice<'_> {
+    fn drop(&mut self) {
+        let end = |value: u64| match value % IDLE_UNIT {
+            1 => Some(value.wrapping_add(IDLE_UNIT - 1)),
+            _ => Some(value - 1),
+        };
+        // `end` never refuses
+        let _ = self.0.fetch_update(Ordering::SeqCst, Ordering::SeqCst, end);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn wait_ends_with_the_open_choices_and_ignores_later_ones() {
+        let choices = RouteChoices::default();
+        choices.wait_for_open().await;
+        let (outer, inner) = (choices.begin(), choices.begin());
+        let mut wait = pin!(choices.wait_for_open());
+        assert!(timeout(5 * POLL_PAUSE, &mut wait).await.is_err());
+        drop(inner);
+        assert!(timeout(5 * POLL_PAUSE, &mut wait).await.is_err());
+        drop(outer);
+        let _later = choices.begin();
+        timeout(Duration::from_secs(30), wait).await.expect("no earlier choice is open");
+    }
+}
