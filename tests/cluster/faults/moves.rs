@@ -216,16 +216,19 @@ fn client_changes_nodes_quickly_while_links_are_slow() {
 }
 
 #[test]
+#[ignore = "needs a machine that is not overloaded; scripts/test --long runs it"]
 fn resumption_keeps_all_stanzas_in_order_with_80_ms_between_nodes() {
     run_alone(async { check_moves(Duration::from_millis(80), None, 6) });
 }
 
 #[test]
+#[ignore = "needs a machine that is not overloaded; scripts/test --long runs it"]
 fn resumption_keeps_all_stanzas_in_order_with_300_ms_between_nodes() {
     run_alone(async { check_moves(Duration::from_millis(300), None, 3) });
 }
 
 #[test]
+#[ignore = "needs a machine that is not overloaded; scripts/test --long runs it"]
 fn resumption_keeps_all_stanzas_in_order_while_a_node_stalls() {
     run_alone(async { check_moves(Duration::from_millis(80), Some(STALL_TIME), 3) });
 }
