@@ -181,6 +181,10 @@ async fn leave_local(admin: &Arc<Admin>) -> Result<String, String> {
         let names = results.iter().filter(move |(_, has_rows)| *has_rows == wanted);
         names.map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", ")
     };
+    // other nodes refuse a removed one
+    if results.iter().any(|(_, has_rows)| *has_rows) {
+        admin.draining.hand_over_before_stop().await;
+    }
     let removed = match results.iter().any(|(_, has_rows)| *has_rows) {
         true => admin.registry.remove(&me.name).await.map_err(|error| error.to_string()),
         false => Err(format!("none of {} has taken over all rows in time", names_where(false))),

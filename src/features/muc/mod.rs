@@ -28,6 +28,7 @@ mod fan_out;
 pub mod fields;
 pub mod fork;
 pub mod merge;
+mod missed_messages;
 mod nickname;
 pub mod operator;
 pub(crate) mod operator_actions;

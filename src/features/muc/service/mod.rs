@@ -362,6 +362,7 @@ impl MucService {
         if self.open_room(name).await.is_err() {
             return self.refuse_unreadable(&input.stanza, context.token);
         }
+        let input = self.without_ended_session(input);
         let is_entering = input.stanza.kind == Kind::Presence(PresenceType::Available);
         let mut creation_error = None;
         if is_entering && !self.room_exists_here(name) {
