@@ -252,8 +252,12 @@ impl Assembly {
             }
         };
         if attributes.len() > COMPARED_MAX {
-            let mut names: Vec<_> = attributes.iter().map(|one| one.name.bytes(bytes)).collect();
-            refuse_duplicates(&mut names)?;
+            // prefixed attributes are compared below, by namespace and local name
+            let mut skipped = prefixed.iter().peekable();
+            let others = attributes
+                .iter()
+                .filter(|one| skipped.next_if(|it| it.whole == one.name).is_none());
+            refuse_duplicates(&mut others.map(|one| one.name.bytes(bytes)).collect::<Vec<_>>())?;
         }
         if !prefixed.is_empty() {
             // `a:x` and `b:x` are duplicates if both prefixes stand for the same namespace

@@ -1,7 +1,7 @@
 //! Resolves the namespace prefixes within an element.
 
 use std::collections::HashMap;
-use std::hash::{BuildHasher, RandomState};
+use std::hash::{BuildHasher, BuildHasherDefault, Hasher, RandomState};
 use std::sync::LazyLock;
 
 use smallvec::SmallVec;
@@ -22,6 +22,38 @@ const SCANNED_MAX: usize = 8;
 /// Hashes prefixes and namespaces. Its key is random, so a peer cannot produce collisions.
 static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
+/// A random odd number. Multiplication with it is a universal hash function for short prefixes.
+static MULTIPLIER: LazyLock<u64> = LazyLock::new(|| HASHER.hash_one(()) | 1);
+
+/// A stanza can have 50,000 prefixed attributes, and is read several times on its way, so prefixes
+/// that fit into a word are hashed by one multiplication.
+fn hash_of_prefix(prefix: &[u8]) -> u64 {
+    if prefix.len() > size_of::<u64>() {
+        return HASHER.hash_one(prefix);
+    }
+    let word = prefix.iter().fold(0, |word, byte| word << 8 | u64::from(*byte));
+    // the high bits of the product are the random ones, and a table takes the low bits of a hash
+    word.wrapping_mul(*MULTIPLIER).swap_bytes()
+}
+
+/// The hasher for keys that are hashes.
+#[derive(Debug, Default)]
+struct Prehashed(u64);
+
+impl Hasher for Prehashed {
+    fn write(&mut self, bytes: &[u8]) {
+        self.0 = bytes.iter().fold(self.0, |hash, byte| hash.rotate_left(8) ^ u64::from(*byte));
+    }
+
+    fn write_u64(&mut self, hash: u64) {
+        self.0 = hash;
+    }
+
+    fn finish(&self) -> u64 {
+        self.0
+    }
+}
+
 /// A namespace declaration that is in force at the current position in the element.
 #[derive(Debug, Clone, Copy)]
 struct NamespaceDeclaration {
@@ -36,7 +68,7 @@ struct NamespaceDeclaration {
 #[derive(Debug, Default)]
 struct PrefixIndex {
     /// For each hash, the position of the innermost declaration in `entries`.
-    innermost: HashMap<u64, usize>,
+    innermost: HashMap<u64, usize, BuildHasherDefault<Prehashed>>,
     /// For each declaration, the hash of its prefix, and the position of the declaration with the
     /// same hash that it hides.
     entries: Vec<(u64, Option<usize>)>,
@@ -44,7 +76,7 @@ struct PrefixIndex {
 
 impl PrefixIndex {
     fn push(&mut self, prefix: &[u8]) {
-        let hash = HASHER.hash_one(prefix);
+        let hash = hash_of_prefix(prefix);
         let hidden = self.innermost.insert(hash, self.entries.len());
         self.entries.push((hash, hidden));
     }
@@ -60,7 +92,7 @@ impl PrefixIndex {
 
     /// Positions of the declarations whose prefix has the same hash, innermost first.
     fn candidates(&self, prefix: &[u8]) -> impl Iterator<Item = usize> {
-        let innermost = self.innermost.get(&HASHER.hash_one(prefix)).copied();
+        let innermost = self.innermost.get(&hash_of_prefix(prefix)).copied();
         std::iter::successors(innermost, |position| self.entries.get(*position)?.1)
     }
 }

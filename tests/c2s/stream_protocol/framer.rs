@@ -235,6 +235,10 @@ fn prefixes_and_duplicates_are_found_among_many() {
     for name in ["a0", "a20", "a39"] {
         assert_refused(format!("<a{attributes} {name}=''/>"), NotWellFormed);
     }
+    for twice in [" p0:x=''", " xmlns:q='u'", " xml:lang=''"] {
+        assert_accepted(&within(&format!("<b{attributes}{twice} p1:x=''/>")));
+        assert_refused(within(&format!("<b{attributes}{twice} p1:x=''{twice}/>")), NotWellFormed);
+    }
     let long = "u".repeat(2_000);
     assert_accepted(&format!("<a xmlns:p='{long}1' xmlns:q='{long}2' p:x='' q:x=''/>"));
     assert_refused(format!("<a xmlns:p='{long}' xmlns:q='{long}' p:x='' q:x=''/>"), NotWellFormed);
