@@ -101,15 +101,16 @@ pub fn attribute_value(raw: &str) -> Cow<'_, str> {
 }
 
 /// Quickly checks whether the XML in `bytes` might contain the text `value`, so that the caller can
-/// skip parsing most XML. Returns `true` if `value` occurs literally. Also returns `true` if the
-/// XML contains any numeric character reference, because the reference could encode a part of
-/// `value`.
+/// skip parsing most XML. Returns `true` if `value` occurs literally, or with numeric character
+/// references in the place of some of its characters.
 pub fn may_hold(bytes: &[u8], value: &Finder<'_>) -> bool {
     if bytes.is_empty() {
         return false;
     }
     let mut references = memchr::memchr_iter(b'&', bytes);
-    value.find(bytes).is_some() || references.any(|at| bytes.get(at + 1) == Some(&b'#'))
+    let is_encoded = || value.find(unescape(&String::from_utf8_lossy(bytes)).as_bytes()).is_some();
+    value.find(bytes).is_some()
+        || (references.any(|at| bytes.get(at + 1) == Some(&b'#')) && is_encoded())
 }
 
 /// Resolves the entity and character references in `raw`. An invalid reference is left as it is,
@@ -122,9 +123,9 @@ pub fn unescape(raw: &str) -> Cow<'_, str> {
     let mut rest = raw;
     while let Some((before, reference)) = rest.split_once('&') {
         text.push_str(before);
-        match reference
-            .split_once(';')
-            .and_then(|(name, after)| Some((character_of_reference(name)?, after)))
+        // character data may be full of `&`, so the search for `;` ends at the next one
+        let (name, after) = reference.split_at(reference.find([';', '&']).unwrap_or_default());
+        match after.strip_prefix(';').and_then(|after| Some((character_of_reference(name)?, after)))
         {
             Some((c, after)) => {
                 text.push(c);
@@ -165,6 +166,15 @@ mod tests {
             escape_text(text, &mut out);
             assert_eq!(unescape(std::str::from_utf8(&out).expect("UTF-8")), text);
         }
+    }
+
+    #[test]
+    fn value_is_found_behind_references_and_only_there() {
+        let holds = |xml: &str| may_hold(xml.as_bytes(), &Finder::new("urn:x"));
+        assert!(holds("<a xmlns='urn:x'/>"));
+        assert!(holds("<a xmlns='&#117;rn&#x0003A;x'/>"));
+        assert!(holds("<b><![CDATA[&& &#]]></b><a xmlns='&#117;rn:x'/>"));
+        assert!(!holds("<a xmlns='&#117;rn:y'>line&#10;break</a>"));
     }
 
     #[test]
