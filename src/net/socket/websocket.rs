@@ -42,6 +42,10 @@ const READ_BYTES: usize = 8 * 1024;
 ///   the waiting frames.
 const FRAMES_BYTES_MAX: usize = 64 * 1024;
 
+/// Number of messages that the server skips while it waits for the peer's closing frame. Behind
+/// them, it closes the socket without that frame. This is an unmeasured default.
+const SKIPPED_MESSAGES_MAX: u16 = 1_024;
+
 /// The server's side of a WebSocket.
 #[derive(Debug)]
 pub struct WebSocket {
@@ -72,8 +76,8 @@ enum WebSocketCloseState {
     /// The server has stopped reading, but may still write the rest of its stream. The close code
     /// gives the reason, and will be sent in the closing frame.
     ReadingEnded(CloseCode),
-    /// The server has sent a closing frame, and the peer has not.
-    Closing,
+    /// The server has sent a closing frame, and the peer has not, but this many other messages.
+    Closing(u16),
     /// The server reads no more WebSocket messages. Either the closing handshake is complete, or
     /// the server has sent its closing frame and does not wait for that of the peer.
     Closed,
@@ -231,7 +235,7 @@ impl AsyncRead for WebSocket {
                     None => this.close_state = WebSocketCloseState::ReadingEnded(CloseCode::Normal),
                 },
                 WebSocketCloseState::ReadingEnded(_) => {}
-                WebSocketCloseState::Closing | WebSocketCloseState::Closed => {
+                WebSocketCloseState::Closing(_) | WebSocketCloseState::Closed => {
                     return this.socket.pin().poll_read(cx, buf);
                 }
             }
@@ -293,9 +297,9 @@ impl AsyncWrite for WebSocket {
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         let code = match this.close_state {
-            WebSocketCloseState::Open => Some((CloseCode::Normal, WebSocketCloseState::Closing)),
+            WebSocketCloseState::Open => Some((CloseCode::Normal, WebSocketCloseState::Closing(0))),
             WebSocketCloseState::ReadingEnded(code) => Some((code, WebSocketCloseState::Closed)),
-            WebSocketCloseState::Closing | WebSocketCloseState::Closed => None,
+            WebSocketCloseState::Closing(_) | WebSocketCloseState::Closed => None,
         };
         if let Some((code, end)) = code {
             let frame = CloseFrame { code, reason: "".into() };
@@ -305,13 +309,15 @@ impl AsyncWrite for WebSocket {
             this.close_state = end;
         }
         ready!(Pin::new(&mut *this).poll_flush(cx))?;
-        while this.close_state == WebSocketCloseState::Closing {
+        while let WebSocketCloseState::Closing(skipped) = this.close_state {
             match this.with_protocol(cx, |protocol, transport| protocol.read(transport)) {
-                Ok(_) => {}
+                Ok(_) if skipped < SKIPPED_MESSAGES_MAX => {
+                    this.close_state = WebSocketCloseState::Closing(skipped + 1);
+                }
                 Err(Error::Io(error)) if error.kind() == io::ErrorKind::WouldBlock => {
                     return Poll::Pending;
                 }
-                Err(_) => this.close_state = WebSocketCloseState::Closed,
+                Ok(_) | Err(_) => this.close_state = WebSocketCloseState::Closed,
             }
         }
         this.socket.pin().poll_shutdown(cx)
@@ -467,6 +473,15 @@ mod tests {
             let count = websocket.read(&mut buffer).await.expect("a message");
             assert_eq!(buffer.get(..count), Some(expected.as_bytes()));
         }
+    }
+
+    #[tokio::test]
+    async fn closing_ends_when_the_peer_sends_many_messages_instead_of_its_closing_frame() {
+        let (mut websocket, mut peer) = pair().await;
+        let flood = b"\x81\x84\0\0\0\0<a/>".repeat(usize::from(SKIPPED_MESSAGES_MAX) + 1);
+        peer.write_all(&flood).await.expect("written");
+        let closed = tokio::time::timeout(Duration::from_secs(20), websocket.shutdown()).await;
+        closed.expect("it does not wait").expect("closed");
     }
 
     #[tokio::test]
