@@ -180,7 +180,7 @@ pub async fn serve(
         .note(ClusterHistoryEvent::Started { version: env!("CARGO_PKG_VERSION").into() });
     let durable = DurableTables::new(
         Arc::clone(&cluster),
-        Arc::new(store),
+        store.erased_regularly(),
         durable_settings::durable_settings(&config).map_err(jabiru_store::DurableError::from)?,
     )?;
     let registry = NodeRegistry::new(Arc::clone(&durable));

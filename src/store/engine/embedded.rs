@@ -1,6 +1,8 @@
 //! The default store. It is a single file, managed by redb. `benches/README.md` has the
 //! measurements that led to this choice.
 
+mod erasure;
+
 use std::fmt;
 use std::fs;
 use std::ops::Bound;
@@ -9,12 +11,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use redb::{
     Database, DatabaseError, Durability, ReadOnlyTable, ReadableDatabase, Table, TableDefinition,
     TableError,
 };
 
+use self::erasure::{WrittenKeys, copy_path};
 use crate::engine::medium::{FileMedium, StoreMedium, SyncTrackingBackend};
 use crate::engine::{Store, StoreError, StoreReader, StoreWrite, StoredRows, key_range};
 
@@ -35,6 +38,7 @@ pub struct EmbeddedStore {
     /// `None` if the store is closed, or has failed and could not be opened again yet.
     database: RwLock<Option<OpenDatabase>>,
     is_closed: AtomicBool,
+    written: Mutex<WrittenKeys>,
     path: PathBuf,
     place: Arc<str>,
     medium: Arc<dyn StoreMedium>,
@@ -46,12 +50,15 @@ struct OpenDatabase {
     /// Whether the file is open for reading only. redb may repair a file when it opens it. If the
     /// file is read-only, such repairs are kept in memory.
     is_read_only: bool,
+    /// Each snapshot has a clone.
+    readers: Arc<()>,
 }
 
 /// Consistent view of all rows of the store, as they were when it was taken.
 struct EmbeddedSnapshot {
     rows: ReadOnlyTable<&'static [u8], &'static [u8]>,
     place: Arc<str>,
+    _reader: Arc<()>,
 }
 
 /// Why the store's file cannot be opened. The file is left unchanged.
@@ -101,14 +108,17 @@ impl EmbeddedStore {
         let mut options = fs::OpenOptions::new();
         options.read(true).write(true).create(true).truncate(false).mode(0o600);
         drop(options.open(path).map_err(|error| inaccessible(&error))?);
-        Self::open_at(path, Arc::new(FileMedium::new(path)))
+        let store = Self::open_at(path, Arc::new(FileMedium::new(path)))?;
+        // only a crash leaves it behind
+        let _ = fs::remove_file(copy_path(path));
+        Ok(store)
     }
 
     fn open_at(path: &Path, medium: Arc<dyn StoreMedium>) -> Result<Self, StoreOpenError> {
         let place = path.display().to_string().into();
         let database = RwLock::new(Some(open(path, &medium, open_writable)?));
-        let is_closed = AtomicBool::new(false);
-        Ok(Self { database, is_closed, path: path.to_owned(), place, medium })
+        let (is_closed, written) = (AtomicBool::new(false), Mutex::default());
+        Ok(Self { database, is_closed, written, path: path.to_owned(), place, medium })
     }
 
     fn failed(&self, error: &redb::Error) -> StoreError {
@@ -121,7 +131,8 @@ impl EmbeddedStore {
         let read = || database.database.begin_read();
         let rows = || -> Result<_, redb::Error> { Ok(read()?.open_table(ROWS)?) };
         let rows = rows().map_err(|error| self.failed(&error))?;
-        Ok(EmbeddedSnapshot { rows, place: Arc::clone(&self.place) })
+        let _reader = Arc::clone(&database.readers);
+        Ok(EmbeddedSnapshot { rows, place: Arc::clone(&self.place), _reader })
     }
 
     fn closed_error(&self) -> StoreError {
@@ -188,14 +199,18 @@ fn open_writable(medium: &Arc<dyn StoreMedium>) -> Result<OpenDatabase, redb::Er
         transaction.open_table(ROWS)?;
         transaction.commit()?;
     }
-    Ok(OpenDatabase { database, is_read_only: false })
+    Ok(OpenDatabase { database, is_read_only: false, readers: Arc::default() })
 }
 
 /// Opens the store's file for reading only. Any repairs that redb makes to the file are kept in
 /// memory.
 fn open_read_only(medium: &Arc<dyn StoreMedium>) -> Result<OpenDatabase, redb::Error> {
     let backend = SyncTrackingBackend::open_read_only(medium).map_err(redb::Error::Io)?;
-    Ok(OpenDatabase { database: open_database(backend, false)?, is_read_only: true })
+    Ok(OpenDatabase {
+        database: open_database(backend, false)?,
+        is_read_only: true,
+        readers: Arc::default(),
+    })
 }
 
 fn open_database(backend: SyncTrackingBackend, is_checked: bool) -> Result<Database, redb::Error> {
@@ -336,6 +351,8 @@ impl Store for EmbeddedStore {
     fn write(&self, batch: &[StoreWrite]) -> Result<(), StoreError> {
         let failed =
             |reason: &str| StoreError { place: Arc::clone(&self.place), reason: reason.into() };
+        let mut written = self.written.lock();
+        written.note(batch);
         if self.medium.is_unsynced() {
             return Err(failed(
                 "a sync failed, and the disk may lack some of the rows that can be read",

@@ -14,6 +14,8 @@
 //! records must be fetched from other nodes. A file that the disk could not read is set aside
 //! instead of deleted, and is read again after the next start.
 
+mod erasure;
+
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::fs::{self, File};
 use std::io;
@@ -27,6 +29,7 @@ use bytes::{Bytes, BytesMut};
 use jabiru_util::{info, warn};
 use parking_lot::{Mutex, RwLock};
 
+pub use self::erasure::ErasedRanges;
 use crate::engine::StoreError;
 use crate::log::frame::{Damage, FrameKind, is_damage, scan_frames};
 use crate::log::journal::{JournalFile, JournalWriter};
@@ -788,6 +791,17 @@ impl LocalLog {
         journal: Option<(&Arc<JournalFile>, Option<Bytes>)>,
         segments: &[Arc<SegmentFile>],
     ) -> io::Result<()> {
+        self.rewrite_without(retention, journal, segments, &|_, _| false)
+    }
+
+    /// Like [`Self::rewrite`], but writes a removal in place of each record that `is_removed`.
+    fn rewrite_without(
+        &self,
+        retention: &Retention<'_>,
+        journal: Option<(&Arc<JournalFile>, Option<Bytes>)>,
+        segments: &[Arc<SegmentFile>],
+        is_removed: &dyn Fn(&str, RecordId) -> bool,
+    ) -> io::Result<()> {
         let journals =
             journal.as_ref().map_or(&[][..], |(journal, _)| std::slice::from_ref(*journal));
         let numbers = journals.iter().map(|journal| (journal.number, journal.number));
@@ -819,7 +833,8 @@ impl LocalLog {
                         writers.entry(partition).or_insert(writer)
                     }
                 };
-                writer.push(owner, record)
+                let value = record.value.filter(|_| !is_removed(owner, record.id));
+                writer.push(owner, LogRecord { id: record.id, value })
             },
         )?;
         let mut new_segments = Vec::new();
