@@ -5,6 +5,8 @@
 //! - It is on disk, or two nodes have it in memory, so it survives the loss of any one node.
 //! - It waits for a slow or disconnected recipient, and no copy of it is to be stored.
 //!
+//! A message that is archived must also be on the disks of its archives.
+//!
 //! Presence and IQ stanzas are safe at once, because they have no purpose after the session ends.
 //!
 //! A client often requests an acknowledgement right after sending a message, before the message is

@@ -48,6 +48,13 @@ impl TokenWatch {
     pub fn has_ended(&self) -> bool {
         self.0.strong_count() == 0
     }
+
+    /// Notes that the message is on the disks of its archive: see [`DeliveryToken::expect_disk`].
+    pub fn note_archived(&self) {
+        if let Some(token) = self.0.upgrade() {
+            token.note_archived();
+        }
+    }
 }
 
 /// Stands for a stanza that has not yet reached the nodes of its recipient's sessions, so that
@@ -89,6 +96,8 @@ struct SharedToken {
     end: AtomicU8,
     /// Whether [`DeliveryToken::note_replicated`] was called.
     is_replicated: AtomicBool,
+    /// Whether one of the awaited events is that of [`DeliveryToken::expect_disk`].
+    awaits_disk: AtomicBool,
     /// Number of events that must still happen before the sender gets an early acknowledgement,
     /// without waiting for the token to end. The events are:
     /// - Two nodes have the message ([`DeliveryToken::note_replicated`]).
@@ -162,6 +171,7 @@ impl DeliveryToken {
             duty,
             end: AtomicU8::new(TokenEnd::Delivered as u8),
             is_replicated: AtomicBool::new(false),
+            awaits_disk: AtomicBool::new(false),
             awaited_events: AtomicU8::new(1),
         })))
     }
@@ -305,10 +315,26 @@ impl DeliveryToken {
     /// counts as safe in either of these cases:
     /// - The outer token is ended by a call, not dropped.
     /// - [`Self::note_replicated`] is called on the outer token, because two nodes have the
-    ///   message.
+    ///   message, and the disk is not awaited any more ([`Self::expect_disk`]).
     pub fn expect_archive(&self) {
         if let Some(token) = &self.0 {
             token.awaited_events.fetch_add(1, Ordering::SeqCst);
+        }
+    }
+
+    /// Makes the acknowledgement to the sender wait until the token ends, or until the message is
+    /// on the disks of its archive ([`TokenWatch::note_archived`]). Has no effect if the sender is
+    /// waiting for that already, or is not waiting any more.
+    pub fn expect_disk(&self) {
+        let Some(token) = &self.0 else { return };
+        let one_more = |count: u8| (count > 0).then(|| count + 1);
+        if !token.awaits_disk.load(Ordering::SeqCst)
+            && token
+                .awaited_events
+                .fetch_update(Ordering::SeqCst, Ordering::SeqCst, one_more)
+                .is_ok()
+        {
+            token.awaits_disk.store(true, Ordering::SeqCst);
         }
     }
 
@@ -325,12 +351,9 @@ impl DeliveryToken {
     /// node crashed, the other node would not archive the message. So this call makes the
     /// acknowledgement wait for the archive too.
     pub fn share_with_archive(&self) -> Self {
-        match &self.0 {
-            Some(token)
-                if matches!(token.duty, Duty::RecipientArchive(..))
-                    && !token.is_replicated.load(Ordering::SeqCst) =>
-            {
-                self.expect_archive();
+        match self.duty() {
+            Some(Duty::RecipientArchive(..)) => {
+                self.expect_disk();
                 Self::new(Duty::LocalArchive(self.share()))
             }
             _ => self.share(),
@@ -405,6 +428,12 @@ impl Drop for DeliveryToken {
 }
 
 impl SharedToken {
+    fn note_archived(&self) {
+        if self.awaits_disk.swap(false, Ordering::SeqCst) {
+            self.note_awaited_event();
+        }
+    }
+
     /// Records one of the events that allow acknowledging a message before its token has ended. All
     /// of these events must occur:
     /// - Two nodes have the message.
@@ -436,13 +465,14 @@ impl SharedToken {
 impl Drop for SharedToken {
     fn drop(&mut self) {
         let end = *self.end.get_mut();
-        if let Duty::RecipientArchive(_, token)
-        | Duty::SenderArchive(_, token)
-        | Duty::LocalArchive(token) = &self.duty
-            && !*self.is_replicated.get_mut()
-            && end != TokenEnd::Abandoned as u8
-        {
-            token.note_safe_archive();
+        if *self.awaited_events.get_mut() != 0 && end != TokenEnd::Abandoned as u8 {
+            match &self.duty {
+                Duty::RecipientArchive(_, token) | Duty::SenderArchive(_, token) => {
+                    token.note_safe_archive();
+                }
+                Duty::LocalArchive(token) => token.watch().note_archived(),
+                _ => {}
+            }
         }
         let duty =
             std::mem::replace(&mut self.duty, Duty::WithDedupId(0, DeliveryToken::default()));
@@ -608,9 +638,14 @@ mod tests {
         let token = client.send_message();
         let sender = for_archive(&token, Duty::SenderArchive);
         let recipient = for_archive(&token, Duty::RecipientArchive);
-        recipient.note_replicated();
-        assert!(!client.is_acknowledged(), "the archive of the sender may lack it");
-        sender.note_replicated();
+        for archive in [&recipient, &sender] {
+            archive.expect_disk();
+            archive.note_replicated();
+        }
+        recipient.watch().note_archived();
+        recipient.watch().note_archived();
+        assert!(!client.is_acknowledged(), "the archive of the sender has it only in memory");
+        sender.watch().note_archived();
         assert!(client.is_acknowledged());
         [token, sender, recipient].into_iter().for_each(DeliveryToken::delivered);
         // both archives are on this node, and the session of the recipient is on another one

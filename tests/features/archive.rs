@@ -122,9 +122,9 @@ fn archives_written_by_separated_nodes_are_merged() {
     for (user, last) in [&romeo, &juliet].into_iter().zip(last_ids) {
         let after = format!("<after>{last}</after>");
         wait_for("paging after the later half returns the earlier half", || {
-            read_archive(&nodes.list[0], user, &after).0 == (0..10).collect::<Vec<_>>()
+            read_archive(&nodes.list[0], user, &after).0 == (0..19).collect::<Vec<_>>()
         });
-        let all: Vec<usize> = (10..20).chain(0..10).collect();
+        let all: Vec<usize> = (0..20).collect();
         assert_eq!(read_archive(&nodes.list[1], user, "").0, all);
     }
 }

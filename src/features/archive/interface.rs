@@ -10,7 +10,8 @@ use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::preferences::{ArchivePreferences, PREFERENCES};
 use jabiru_router::archive::rooms::{ArchivedRoomMessage, RoomArchiveState, SenderVisibility};
 use jabiru_router::archive::{
-    AccountArchive, ArchiveExport, ArchiveFuture, ArchivePosition, MessageArchive, OldMessageCounts,
+    AccountArchive, ArchiveExport, ArchiveFuture, ArchivePosition, MessageArchive, MessageOrigin,
+    OldMessageCounts,
 };
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
@@ -41,12 +42,12 @@ impl AccountArchive for LockedArchive<'_> {
         &mut self,
         with: &Jid,
         message: &Stanza,
-        dedup_id: DedupId,
+        origin: MessageOrigin,
         token: DeliveryToken,
     ) -> Option<ArchiveId> {
         let conversation =
             ArchivedConversation { account: self.account, settings: self.settings, with };
-        self.store.archive_message(self.tail, conversation, message, (dedup_id, token))
+        self.store.archive_message(self.tail, conversation, message, (origin, token))
     }
 }
 
@@ -106,6 +107,14 @@ impl MessageArchive for ArchiveStore {
         id: &'a str,
     ) -> ArchiveFuture<'a, Result<Option<Bytes>, StoreError>> {
         Box::pin(self.find_room_message(room, id))
+    }
+
+    fn latest_room_messages<'a>(
+        &'a self,
+        room: &'a BareJid,
+        count: usize,
+    ) -> ArchiveFuture<'a, Result<Vec<(u64, Bytes)>, StoreError>> {
+        Box::pin(self.latest_room_messages(room, count))
     }
 
     fn replace_room_message<'a>(

@@ -47,8 +47,19 @@ pub struct MamQuery {
     pub is_flipped: bool,
 }
 
+/// What a query wants of a message that it names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NamedAs {
+    /// The message itself.
+    Wanted,
+    /// The messages after it.
+    LowerBound,
+    /// The messages before it.
+    UpperBound,
+}
+
 /// Returns the place of the message that clients know by an id, or the error for the client.
-pub type FindMessage<'a> = &'a mut dyn FnMut(&str) -> Result<ArchiveId, StanzaError>;
+pub type FindMessage<'a> = &'a mut dyn FnMut(&str, NamedAs) -> Result<ArchiveId, StanzaError>;
 
 /// Parses a query (XEP-0313 §4).
 ///
@@ -85,7 +96,8 @@ fn read_form(
     for field in unchecked_fields(form) {
         let (var, values) = (field.var(), field.values().collect::<Vec<_>>());
         if var == "ids" && values.len() <= IDS_MAX {
-            query.ids = values.iter().map(|id| find(id)).collect::<Result<_, _>>()?;
+            query.ids =
+                values.iter().map(|id| find(id, NamedAs::Wanted)).collect::<Result<_, _>>()?;
             continue;
         }
         let [value] = &values[..] else {
@@ -98,8 +110,8 @@ fn read_form(
             "start" => query.start = Some(parse_time(value)?),
             // clients see times in milliseconds: include all messages of the last millisecond
             "end" => query.end = Some(parse_time(value)?.saturating_add(999)),
-            "after-id" => query.after = Some(find(value)?),
-            "before-id" => query.before = Some(find(value)?),
+            "after-id" => query.after = Some(find(value, NamedAs::LowerBound)?),
+            "before-id" => query.before = Some(find(value, NamedAs::UpperBound)?),
             FORM_TYPE => return Err(bad),
             _ => return Err(StanzaCondition::FeatureNotImplemented.into()),
         }
@@ -122,7 +134,7 @@ fn read_set(
         return Err(StanzaCondition::FeatureNotImplemented.into());
     }
     let after = text("after").filter(|after| !after.is_empty());
-    let after = after.map(|after| find(&after)).transpose()?;
+    let after = after.map(|after| find(&after, NamedAs::LowerBound)).transpose()?;
     query.page = match (after, text("before")) {
         (Some(after), None) => RsmPosition::After(after),
         (None, None) => RsmPosition::First,
@@ -130,7 +142,11 @@ fn read_set(
         // first
         (after, Some(before)) => {
             query.after = query.after.max(after);
-            if before.is_empty() { RsmPosition::Last } else { RsmPosition::Before(find(&before)?) }
+            if before.is_empty() {
+                RsmPosition::Last
+            } else {
+                RsmPosition::Before(find(&before, NamedAs::UpperBound)?)
+            }
         }
     };
     Ok(())
@@ -171,7 +187,7 @@ mod tests {
     fn read(inside: &str) -> Result<MamQuery, &'static str> {
         let text = format!("<query xmlns='urn:xmpp:mam:2' queryid='q'>{inside}</query>");
         let element = Element::parse(text.as_bytes(), "jabber:client").expect("an element");
-        let find = &mut |id: &str| id.parse().map_err(|_| StanzaCondition::ItemNotFound.into());
+        let find = &mut |id: &str, _| id.parse().map_err(|_| StanzaCondition::ItemNotFound.into());
         parse_query(&element, find).map_err(|error| error.condition.word())
     }
 

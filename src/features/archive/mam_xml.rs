@@ -59,7 +59,7 @@ pub fn fin(page: &ArchivePage) -> Element {
     if let (Some(first), Some(last)) = (page.entries.first(), page.entries.last()) {
         // omit `index`: with it, slixmpp would stop after the first page when it reads backwards
         set = set.child(child("first", first.public_id()));
-        set = set.child(child("last", last.public_id()));
+        set = set.child(child("last", page.cursor.clone().unwrap_or_else(|| last.public_id())));
     }
     if let Some(count) = page.count {
         set = set.child(child("count", count.to_string()));
@@ -113,7 +113,7 @@ mod tests {
         let text =
             |page: &ArchivePage| String::from_utf8_lossy(&fin(page).to_bytes(CLIENT)).into_owned();
         let entries = vec![entry(1), entry(2)];
-        let page = ArchivePage { entries, is_last: false, count: Some(9) };
+        let page = ArchivePage { entries, is_last: false, count: Some(9), cursor: None };
         assert_eq!(
             text(&page),
             "<fin xmlns='urn:xmpp:mam:2'><set xmlns='http://jabber.org/protocol/rsm'>\

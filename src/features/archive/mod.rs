@@ -13,6 +13,7 @@ pub mod reader;
 mod room_requests;
 mod routing;
 pub mod store;
+mod stored_notices;
 
 use std::sync::{Arc, OnceLock};
 
@@ -37,6 +38,7 @@ use crate::archive::mam_request::MamQuery;
 use crate::archive::quota::ArchiveQuota;
 use crate::archive::routing::ArchiveRouter;
 use crate::archive::store::ArchiveStore;
+use crate::archive::stored_notices::StoredNotices;
 
 /// The durable tables of this feature.
 pub const TABLES: &[TableSchema] = &[
@@ -45,6 +47,8 @@ pub const TABLES: &[TableSchema] = &[
     store::storage::RESTORED_MARKS.schema(),
     store::imported_ids::INDEX.schema(),
     quota::COUNTERS.schema(),
+    store::late_messages::OVERLAPS.schema(),
+    store::storage::ERASURES.schema(),
 ];
 
 /// The extension that owns the archives and answers clients' queries.
@@ -55,6 +59,7 @@ pub struct MessageArchiveManagement {
     store: OnceLock<Arc<ArchiveStore>>,
     /// `None` if archives are turned off.
     quota: Option<Arc<ArchiveQuota>>,
+    notices: Arc<StoredNotices>,
 }
 
 /// All extensions for archives. If archives are turned off, the extensions announce no features.
@@ -70,6 +75,7 @@ pub fn all(config: &Config) -> Vec<Box<dyn Extension>> {
             config: config.clone(),
             store: OnceLock::new(),
             quota: config.enabled.then(|| ArchiveQuota::new(config.clone())),
+            notices: Arc::default(),
         }),
         announcement("XEP-0359: Unique and Stable Stanza IDs", &[STANZA_ID]),
         announcement("XEP-0059: Result Set Management", &[RESULT_SET]),
@@ -131,6 +137,7 @@ impl Extension for MessageArchiveManagement {
 
     fn start(&self, router: &Arc<dyn RouterHandle>) {
         self.store(router.modules()).start_tasks();
+        self.notices.start(&router.modules().cluster);
         if let Some(quota) = &self.quota {
             quota.start(router.modules(), self.store(router.modules()));
         }
@@ -150,7 +157,7 @@ impl Extension for MessageArchiveManagement {
     }
 
     fn archive_routing(&self) -> Option<Arc<dyn ArchiveRouting>> {
-        Some(ArchiveRouter::new())
+        Some(ArchiveRouter::new(Arc::clone(&self.notices)))
     }
 }
 

@@ -3,18 +3,19 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_router::archive::id::ArchiveId;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::namespaces::CLIENT;
 use jabiru_xmpp::stanza::Stanza;
 
-use crate::archive::mam_request::{self, MamQuery};
+use crate::archive::mam_request::{self, MamQuery, NamedAs};
 use crate::archive::mam_xml;
 use crate::archive::store::ArchiveStore;
-use crate::archive::store::paging::{
-    ArchiveEntries, ArchivePage, ArchivePageError, ArchiveQuery, select_page,
-};
+use crate::archive::store::imported_ids::MessageFinder;
+use crate::archive::store::overlaps::{PageCursor, QueryOrigin, select_unseen};
+use crate::archive::store::paging::{ArchiveEntries, ArchivePage, ArchivePageError, ArchiveQuery};
 use crate::archive::store::record::ArchiveEntry;
 
 /// Answers a request for the query form or for metadata (XEP-0313 §4.1.5, §5); `child` is the name
@@ -58,19 +59,50 @@ pub async fn read_page(
     restrict: impl FnOnce(ArchiveQuery) -> Result<ArchiveQuery, StanzaError> + Send + 'static,
 ) -> Result<(MamQuery, ArchivePage), StanzaError> {
     store.wait_until_complete(owner).await?;
+    let overlaps = store.overlaps(owner.as_str()).await?;
     let (store, owner) = (Arc::clone(store), owner.clone());
     let read = tokio::task::spawn_blocking(move || {
         let mut finder = store.finder(&owner)?;
-        let find = &mut |id: &str| Ok(finder.find(id)?.ok_or(StanzaCondition::ItemNotFound)?.id);
+        let mut origin = QueryOrigin::default();
+        let find = &mut |id: &str, named| find_place(&store, &mut finder, (id, named), &mut origin);
         let request = mam_request::parse_query(&element, find)?;
         let request = MamQuery { query: restrict(request.query)?, ..request };
-        match select_page(&finder.messages, &request.query) {
+        match select_unseen(&finder.messages, &request.query, origin, &overlaps) {
             Ok(page) => Ok((request, page)),
             Err(ArchivePageError::UnknownId) => Err(StanzaCondition::ItemNotFound.into()),
             Err(ArchivePageError::Store(error)) => Err(error.into()),
         }
     });
     read.await.map_err(|_| StanzaCondition::InternalServerError)?
+}
+
+/// Returns the place in the archive that an id in a query stands for, and notes in `origin` if that
+/// is not the place of a message.
+fn find_place(
+    store: &ArchiveStore,
+    finder: &mut MessageFinder<'_>,
+    (id, named): (&str, NamedAs),
+    origin: &mut QueryOrigin,
+) -> Result<ArchiveId, StanzaError> {
+    if let Some(cursor) = id.parse::<PageCursor>().ok().filter(|_| named != NamedAs::Wanted) {
+        (origin.cursor, origin.is_estimated) = (Some(cursor), true);
+        return Ok(cursor.seen());
+    }
+    if let Some(entry) = finder.find(id)? {
+        let is_moved = named == NamedAs::LowerBound && entry.record.is_resent();
+        let Some(first_place) = entry.own_id().filter(|_| is_moved) else { return Ok(entry.id) };
+        // the client may have got it from the former home node, before the messages in between
+        (origin.known, origin.is_estimated) = (Some(entry.id), true);
+        return Ok(first_place);
+    }
+    let not_found = StanzaCondition::ItemNotFound;
+    let id = id.parse::<ArchiveId>().ok().filter(|_| named != NamedAs::Wanted).ok_or(not_found)?;
+    // an older message was deleted, and its client must learn that others may be missing too
+    let first = finder.messages.after(None, 1)?.into_iter().next();
+    first.filter(|first| first.id < id).ok_or(not_found)?;
+    let earlier = store.place_before_unknown(id)?.ok_or(not_found)?;
+    origin.is_estimated = true;
+    Ok(if named == NamedAs::LowerBound { earlier } else { id })
 }
 
 /// Builds the result messages that carry a page to a client. `id` is the client's `queryid`. If

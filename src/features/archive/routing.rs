@@ -9,7 +9,7 @@
 //! A home node acknowledges a message only when another node has it on disk too. If the home node
 //! dies before that, the node where the message entered the cluster resends it to the new home
 //! node. A resent message may already be in the archive. The sending client gets its
-//! acknowledgement once neither archive can lose the message: see `DeliveryToken::expect_archive`.
+//! acknowledgement once the message is on the disks of both archives (`stored_notices`).
 
 use std::cell::Cell;
 use std::sync::{Arc, Weak};
@@ -18,6 +18,7 @@ use std::time::Duration;
 use dashmap::DashMap;
 use jabiru_cluster::node::NodeId;
 use jabiru_router::Router;
+use jabiru_router::archive::MessageOrigin;
 use jabiru_router::archive::content::is_conversation;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::routing::ArchiveRouting;
@@ -37,6 +38,7 @@ use jabiru_xmpp::kind::Kind;
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::archive::metrics;
+use crate::archive::stored_notices::StoredNotices;
 
 /// Limit for one account's queue of resent messages. They wait there while this node checks whether
 /// they are already archived. Further messages are refused. This is an unmeasured default, chosen
@@ -69,6 +71,7 @@ pub(super) struct ArchiveRouter {
     /// For each account, the resent messages that this node has received. They wait here until this
     /// node checks whether they are already archived.
     retries: DashMap<Box<str>, ArchiveRetries>,
+    notices: Arc<StoredNotices>,
 }
 
 fn queue_full() -> StanzaError {
@@ -179,11 +182,12 @@ impl ArchiveRouting for ArchiveRouter {
 }
 
 impl ArchiveRouter {
-    pub(super) fn new() -> Arc<Self> {
+    pub(super) fn new(notices: Arc<StoredNotices>) -> Arc<Self> {
         Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
             transfers: Arc::default(),
             retries: DashMap::new(),
+            notices,
         })
     }
 
@@ -296,12 +300,19 @@ impl ArchiveRouter {
         home: NodeId,
         transfer: FlowGuard<BareJid, NodeId>,
     ) {
+        let awaits_notice = home != router.me()
+            && router.archive().is_on()
+            && is_conversation(stanza.kind)
+            && context.token.is_awaited();
         context.token = DeliveryToken::new(match party {
             ArchiveParty::Recipient => Duty::RecipientArchive(transfer, context.token),
             ArchiveParty::Sender | ArchiveParty::RoomReader => {
                 Duty::SenderArchive(transfer, context.token)
             }
         });
+        if awaits_notice {
+            self.notices.expect(&router.modules.cluster, home, context.dedup_id, &context.token);
+        }
         self.send_to_archive(router, stanza, party, context, home);
     }
 
@@ -352,7 +363,7 @@ impl ArchiveRouter {
             let mut known_tokens = Vec::new();
             for (stanza, party, context) in retries {
                 let known = recent_ids.get(&context.dedup_id).copied();
-                known_tokens.extend(known.map(|_| context.token.share()));
+                known_tokens.extend(known.map(|_| this.notices.share_with_archive(&context.token)));
                 this.archive_and_deliver(&router, stanza, party, context, known);
             }
             if !known_tokens.is_empty() {
@@ -423,13 +434,18 @@ impl ArchiveRouter {
             && context.token.dedup_id() == dedup_id;
         let is_archived = Cell::new(false);
         // the archive's share of the delivery token; ended below if the message is not archived
-        let archive_token = Cell::new(context.token.share_with_archive());
+        let archive_token = Cell::new(match known.is_none() && router.archive().is_on() {
+            true => self.notices.share_with_archive(&context.token),
+            false => DeliveryToken::default(),
+        });
+        let origin =
+            MessageOrigin { dedup_id, sent_micros: context.time, is_repeated: context.is_repeated };
         let mut message = Some((stanza, context));
         let result = router.archive().with_account_archive(&account, &mut |archive| {
             let Some((stanza, context)) = message.take() else { return };
             let mut add_to_archive = |stanza: Stanza| {
-                let id = known
-                    .or_else(|| archive.add(&contact, &stanza, dedup_id, archive_token.take()));
+                let id =
+                    known.or_else(|| archive.add(&contact, &stanza, origin, archive_token.take()));
                 is_archived.set(id.is_some());
                 match id {
                     Some(id) => with_stanza_id(stanza, &account, id),

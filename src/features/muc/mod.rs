@@ -41,6 +41,7 @@ pub mod exit;
 pub mod replica_merge;
 
 mod archive_access;
+mod history;
 mod invitations;
 mod messages;
 pub mod retraction;

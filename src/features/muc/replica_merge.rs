@@ -18,7 +18,7 @@ use crate::muc::step::{HistoryRequest, RoomChange, RoomOutput, RoomRecipients, R
 ///
 /// Settings, affiliations and the subject are merged only if their values before the split are
 /// known. If they are not known, for example because each side created the room independently,
-/// `state` keeps its own values. The history of `other` is dropped.
+/// `state` keeps its own values. The histories are merged in a step of their own (`history`).
 pub fn merge_replicas(state: &mut RoomState, other: RoomState, dedup_id: DedupId) -> RoomStep {
     let was_persistent = state.stored.settings.is_persistent;
     let mut step = RoomStep { dedup_id, ..RoomStep::default() };

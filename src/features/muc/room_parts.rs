@@ -65,7 +65,7 @@ pub struct Occupant {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryMessage {
     /// The number of the [`RoomStep`](crate::muc::step::RoomStep) that has sent the
-    /// message.
+    /// message. 0 for a message that the room has read from its archive.
     pub step: u64,
     /// When the message was sent, in seconds since 1970.
     pub at: u64,

@@ -192,10 +192,10 @@ impl RoomState {
         self.stored.settings.is_persistent || !self.occupants.is_empty()
     }
 
-    /// Whether the room has neither occupants nor history. Its whole state then consists of the
-    /// configuration, the affiliations and the subject.
+    /// Whether the room has no occupants, and no history but what it has read from its archive.
+    /// Its whole state is then on the disk.
     pub fn is_idle(&self) -> bool {
-        self.occupants.is_empty() && self.history.is_empty()
+        self.occupants.is_empty() && self.history.iter().all(|past| past.step == 0)
     }
 
     /// The occupants, ordered by nickname.

@@ -1,5 +1,5 @@
 //! The id of a message in an archive (XEP-0359). It consists of the time when the message was
-//! archived and a random number, the message's deduplication id. Ids cannot be guessed, are never
+//! received and a random number, the message's deduplication id. Ids cannot be guessed, are never
 //! used twice, and locate the message without an index.
 
 use std::fmt;

@@ -47,6 +47,18 @@ pub struct ArchivePosition {
     pub number: u64,
 }
 
+/// What identifies a message on its way to an archive. The time and the deduplication id stay the
+/// same if the message is sent to another home node, which can therefore give it the same id.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MessageOrigin {
+    /// The message's deduplication id for this archive.
+    pub dedup_id: DedupId,
+    /// When the message entered the cluster, in microseconds since 1970.
+    pub sent_micros: u64,
+    /// Whether another home node may have got the message before.
+    pub is_repeated: bool,
+}
+
 /// The future returned by those methods of [`MessageArchive`] that wait for disk I/O.
 pub type ArchiveFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
@@ -160,6 +172,17 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
     ) -> ArchiveFuture<'a, Result<Option<Bytes>, StoreError>> {
         let _ = (room, id);
         Box::pin(ready(Ok(None)))
+    }
+
+    /// Returns up to `count` of the latest messages of a room's archive, the oldest first, each
+    /// with its time in milliseconds since 1970.
+    fn latest_room_messages<'a>(
+        &'a self,
+        room: &'a BareJid,
+        count: usize,
+    ) -> ArchiveFuture<'a, Result<Vec<(u64, Bytes)>, StoreError>> {
+        let _ = (room, count);
+        Box::pin(ready(Ok(Vec::new())))
     }
 
     /// Replaces the content of a message in a room's archive. The message keeps its id and time.
@@ -314,7 +337,7 @@ pub trait AccountArchive {
         &mut self,
         with: &Jid,
         message: &Stanza,
-        dedup_id: DedupId,
+        origin: MessageOrigin,
         token: DeliveryToken,
     ) -> Option<ArchiveId>;
 }
@@ -326,7 +349,13 @@ pub struct NoArchive;
 impl MessageArchive for NoArchive {}
 
 impl AccountArchive for NoArchive {
-    fn add(&mut self, _: &Jid, _: &Stanza, _: DedupId, token: DeliveryToken) -> Option<ArchiveId> {
+    fn add(
+        &mut self,
+        _: &Jid,
+        _: &Stanza,
+        _: MessageOrigin,
+        token: DeliveryToken,
+    ) -> Option<ArchiveId> {
         token.returned();
         None
     }

@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::archive::store::ArchiveStore;
 use crate::archive::store::paging::{ArchiveEntries, find_entry};
-use crate::archive::store::record::{ArchiveEntry, ArchiveRecord};
+use crate::archive::store::record::{ArchiveEntry, ArchiveRecord, RESENT_MICROS_MAX};
 use crate::archive::store::storage::ArchiveReader;
 
 /// The index. A key has the positions of the row's last and first message, so the rows that expire
@@ -99,9 +99,7 @@ impl MessageFinder<'_> {
     pub fn find(&mut self, id: &str) -> Result<Option<ArchiveEntry>, StoreError> {
         if let Ok(own) = id.parse::<ArchiveId>() {
             let found = find_entry(&self.messages, own).transpose();
-            // a copy of the message has another id with the same time
-            let copy = || find_at(&self.messages, own.micros, id).transpose();
-            if let Some(entry) = found.or_else(copy) {
+            if let Some(entry) = found.or_else(|| find_later(&self.messages, own).transpose()) {
                 return entry.map(Some);
             }
         }
@@ -120,6 +118,25 @@ impl MessageFinder<'_> {
     }
 }
 
+/// Finds the message that has the id `id`, and a later place. It is a copy, or has reached the
+/// archive after a newer message.
+fn find_later(
+    messages: &impl ArchiveEntries,
+    id: ArchiveId,
+) -> Result<Option<ArchiveEntry>, StoreError> {
+    let (mut after, mut limit) = (ArchiveId { dedup_id: 0, ..id }.previous(), 2);
+    let end = id.micros.saturating_add(RESENT_MICROS_MAX);
+    loop {
+        let entries = messages.after(after, limit)?;
+        after = entries.last().map(|last| last.id).filter(|last| last.micros <= end);
+        let found = entries.into_iter().find(|entry| entry.own_id() == Some(id));
+        if found.is_some() || after.is_none() {
+            return Ok(found);
+        }
+        limit = READ_ROWS;
+    }
+}
+
 /// Finds the message with the position `micros` that clients know by `id` instead of its own.
 fn find_at(
     messages: &impl ArchiveEntries,
@@ -129,9 +146,7 @@ fn find_at(
     let mut after = ArchiveId { micros, dedup_id: 0 }.previous();
     loop {
         match messages.after(after, 1)?.into_iter().next().filter(|next| next.id.micros == micros) {
-            Some(other) if other.record.imported_id.as_deref() != Some(id) => {
-                after = Some(other.id)
-            }
+            Some(other) if other.record.known_id() != Some(id) => after = Some(other.id),
             found => return Ok(found),
         }
     }

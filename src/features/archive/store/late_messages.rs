@@ -1,347 +1,351 @@
-//! Moves late messages to the end of their archive, and removes duplicates.
+//! Checks the messages that arrive from another home node of their archive.
 //!
-//! An account's home node makes all changes to its archive, and gives each message a position,
-//! which is a timestamp. A network split or a membership change can leave an account with two home
-//! nodes for a while. A message is late if it arrives from another node with a position before
-//! messages that clients may already have received. Clients that ask only for newer messages would
-//! never get it, so it gets a new id at the end of the archive. A client that refers to the old id
-//! gets an error and starts again (XEP-0313 §4.3).
+//! An account's home node makes all changes to its archive. A network split, a node that stands
+//! still, or one that returns with messages that only its disk has, leaves an archive with the
+//! messages of two home nodes. A message is late if it arrives after clients may have received
+//! newer ones. It keeps its place and its id. The stretch is noted in [`OVERLAPS`], so that queries
+//! return it to the clients that may lack it (`overlaps`).
 //!
 //! Two home nodes may also archive the same message, if the first was lost before it could
-//! acknowledge the message. Only the copy with the greatest id is then kept, whether or not any
-//! copy is late. All nodes follow this rule, so no node removes the copy that another node keeps. A
-//! client that has read the archive up to some point either has the message already or finds it
-//! after that point.
+//! acknowledge the message. Only the last copy is kept.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Poll, ready};
+use std::time::Duration;
 
-use jabiru_cluster::home_node::home_node;
+use jabiru_cluster::members::ClusterMembers;
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::protocol::Protocol;
 use jabiru_router::archive::id::ArchiveId;
-use jabiru_session_manager::dedup::DedupId;
-use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_store::log::driver::ReceivedRecords;
-use jabiru_util::{info, warn};
-use jabiru_xmpp::jid::BareJid;
+use jabiru_store::node_registry::NodeRegistry;
+use jabiru_store::table::OwnerTable;
+use jabiru_util::{debug, info, warn};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
+use tokio::time::timeout;
 
-use crate::archive::store::paging::{ArchiveEntries, find_entry};
-use crate::archive::store::record::{ArchiveEntry, ArchiveRecord, archive_id};
+use crate::archive::store::overlaps::{NumberedPlace, Overlap, find_duplicates, find_stretches};
+use crate::archive::store::paging::ArchiveEntries;
+use crate::archive::store::record::{RESENT_MICROS_MAX, archive_id};
 use crate::archive::store::storage::ArchiveReader;
-use crate::archive::store::write_queue::ArchiveWrite;
-use crate::archive::store::{ArchiveStore, RECENT_MICROS, ReplicatedPlace, Tail};
+use crate::archive::store::{ArchiveStore, STORED_TIME_MAX};
 
-/// Maximum number of messages that are moved together.
-const MOVED_MAX: usize = 64;
+/// The overlaps of each archive. A row has only a key: [`Overlap::key`].
+pub(crate) const OVERLAPS: OwnerTable<[u8], ()> = OwnerTable::of_accounts(66, "archive overlaps");
 
-/// Number of messages that are read at once.
-const READ_ROWS: usize = 256;
+/// Number of messages or rows that are read at once.
+const READ_ROWS: usize = 64;
 
-/// Maximum number of late messages that wait to be moved. Late messages beyond this limit stay
-/// where they are. Two million entries take about 100 MB (not measured).
-const WAITING_MAX: usize = 2_000_000;
+/// Age up to which a message from another node has arrived without delay, in microseconds. This is
+/// an unmeasured default.
+const PROMPT_MICROS_MAX: u64 = 1_000_000;
 
-/// The ids of the late or duplicate messages of one archive.
-#[derive(Debug)]
-struct LateIds {
-    /// The position after which this node can detect late messages in this archive: the smallest
-    /// `Tail::followed_since` at which an id was queued. `ArchiveStore::is_ordering_node` uses the
-    /// position to decide whether this node is responsible for moving the late messages.
-    followed_since: u64,
-    late: BTreeSet<ArchiveId>,
-    /// Messages that are not late, but are duplicates of messages that this node has archived.
-    copies: BTreeSet<ArchiveId>,
-}
+/// How long two nodes may both act as the home node while they are connected, in microseconds.
+/// This is an unmeasured default, longer than it takes to notice that a node is lost.
+const HANDOVER_MICROS_MAX: u64 = 10_000_000;
 
-/// The queue of late messages that wait to be moved, and of duplicates that wait to be removed.
+/// How far the clock of another node may be ahead, in microseconds.
+const CLOCK_AHEAD_MICROS_MAX: u64 = 60_000_000;
+
+/// The pause before checks and writes that have failed are repeated.
+const RETRY_PAUSE: Duration = Duration::from_secs(5);
+
+/// What this node knows about late messages and has not stored yet.
 #[derive(Debug, Default)]
 pub(super) struct LateMessages {
-    waiting: Mutex<WaitingIds>,
-    has_entries: Notify,
+    /// Reports the records from other nodes. `None` if there is no log.
+    received: Mutex<Option<mpsc::Receiver<ReceivedRecords>>>,
+    unchecked: Mutex<BTreeMap<Box<str>, UncheckedMessages>>,
+    /// The overlaps that have no rows yet.
+    unstored: Mutex<HashMap<Box<str>, Vec<Overlap>>>,
+    has_work: Notify,
+    /// When the members last changed, in microseconds since 1970.
+    changed_micros: AtomicU64,
+    /// When the first of the nodes that are absent was lost; 0 if that is unknown.
+    lost_micros: AtomicU64,
 }
 
-#[derive(Debug, Default)]
-struct WaitingIds {
-    owners: BTreeMap<Box<str>, LateIds>,
-    count: usize,
-}
-
-/// The planned changes to one archive: which late messages to move, and which duplicates to remove.
-#[derive(Debug, Default, PartialEq, Eq)]
-struct OrderPlan {
-    /// Messages that get new ids at the end of the archive.
-    moved: Vec<ArchiveId>,
-    /// Copies that are removed, because a later copy of the same message stays.
-    superfluous: Vec<ArchiveId>,
+/// The messages of one archive that have arrived since its last check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct UncheckedMessages {
+    first: ArchiveId,
+    count: u64,
 }
 
 impl LateMessages {
-    fn insert(&self, owner: &str, tail: &Tail, id: ArchiveId, place: ReplicatedPlace) {
-        let mut waiting = self.waiting.lock();
-        if waiting.count >= WAITING_MAX {
-            return;
-        }
-        // without this time, the message is a copy, and copies are not moved
-        let followed_since = tail.followed_since.unwrap_or(u64::MAX);
-        let new = || LateIds { followed_since, late: BTreeSet::new(), copies: BTreeSet::new() };
-        let ids = waiting.owners.entry(owner.into()).or_insert_with(new);
-        ids.followed_since = ids.followed_since.min(followed_since);
-        let is_new = match place {
-            ReplicatedPlace::Right => false,
-            ReplicatedPlace::Late => ids.late.insert(id),
-            ReplicatedPlace::Copy => ids.copies.insert(id),
-        };
-        waiting.count += usize::from(is_new);
-        drop(waiting);
-        self.has_entries.notify_one();
-    }
-
-    /// Waits until the queue has entries, then empties it. Returns the queued ids, grouped by the
-    /// owner of the archive.
-    async fn take(&self) -> BTreeMap<Box<str>, LateIds> {
-        loop {
-            let waiting = std::mem::take(&mut *self.waiting.lock());
-            if !waiting.owners.is_empty() {
-                return waiting.owners;
-            }
-            self.has_entries.notified().await;
-        }
+    pub(super) fn new(received: Option<mpsc::Receiver<ReceivedRecords>>) -> Self {
+        Self { received: Mutex::new(received), ..Self::default() }
     }
 }
 
-impl OrderPlan {
-    /// Plans the changes for one message. `copies` holds the ids of all its copies in the archive.
-    /// `late` holds the ids of the archive's late messages, which clients may have missed.
-    fn add(&mut self, copies: &BTreeSet<ArchiveId>, late: &BTreeSet<ArchiveId>) {
-        let Some(last) = copies.last() else { return };
-        self.superfluous.extend(copies.iter().filter(|id| *id != last));
-        // if any copy is in its place, clients have the message
-        if copies.is_subset(late) {
-            self.moved.push(*last);
-        }
-    }
-}
-
-/// Plans which messages of an archive to move, and which duplicates to remove. `late` has the
-/// ids of late messages, and `copies` has the ids of suspected duplicates.
-///
-/// The function searches the archive for every occurrence of these messages. A duplicate can have
-/// an earlier position, so the search begins `RECENT_MICROS` (ten minutes) before the earliest
-/// of the ids.
-fn plan_order(
-    reader: &ArchiveReader<'_>,
-    LateIds { mut late, mut copies, .. }: LateIds,
-) -> Result<OrderPlan, StoreError> {
-    let mut settled = HashSet::new();
-    for id in late.iter().chain(&copies) {
-        settled.extend(reader.keeps_place(*id)?.then_some(*id));
-    }
-    late.retain(|id| !settled.contains(id));
-    copies.retain(|id| !settled.contains(id));
-    let Some(first) = late.first().into_iter().chain(copies.first()).min() else {
-        return Ok(OrderPlan::default());
-    };
-    let start = first.micros.saturating_sub(RECENT_MICROS);
-    let messages: HashSet<DedupId> = late.iter().chain(&copies).map(|id| id.dedup_id).collect();
-    let mut copies: HashMap<DedupId, BTreeSet<ArchiveId>> = HashMap::new();
-    let mut after = ArchiveId { micros: start, dedup_id: 0 }.previous();
+/// Reads the places and numbers of the messages from `first` on, and of the earlier ones that
+/// may belong to the same overlap or are after the time `since`.
+fn read_numbers(
+    reader: &impl ArchiveEntries,
+    first: ArchiveId,
+    since: u64,
+) -> Result<Vec<NumberedPlace>, StoreError> {
+    let (mut messages, mut least): (Vec<NumberedPlace>, _) = (Vec::new(), u64::MAX);
     loop {
-        let entries = reader.after(after, READ_ROWS)?;
-        let Some(last) = entries.last().map(|entry| entry.id) else { break };
-        let ids = entries.iter().map(|entry| entry.id);
-        for id in ids.filter(|id| messages.contains(&id.dedup_id)) {
-            copies.entry(id.dedup_id).or_default().insert(id);
+        let entries = reader.before(messages.last().map(|(id, _)| *id), READ_ROWS)?;
+        let mut is_needed = false;
+        for entry in entries {
+            let number = entry.record.number;
+            if entry.id >= first || number >= least {
+                (least, is_needed) = (least.min(number), true);
+            }
+            is_needed |= entry.id.micros >= since;
+            messages.push((entry.id, number));
         }
-        after = Some(last);
+        if !is_needed {
+            messages.reverse();
+            return Ok(messages);
+        }
     }
-    let mut plan = OrderPlan::default();
-    copies.values().for_each(|copies| plan.add(copies, &late));
-    // they keep their order
-    plan.moved.sort_unstable();
-    Ok(plan)
+}
+
+/// Finds the overlaps that messages from `first` on belong to, and the superfluous copies.
+fn check_archive(
+    reader: &ArchiveReader<'_>,
+    first: ArchiveId,
+) -> Result<(Vec<Overlap>, Vec<ArchiveId>), StoreError> {
+    let latest = read_numbers(reader, first, u64::MAX)?;
+    if find_stretches(&latest).is_empty() && find_duplicates(&latest).is_empty() {
+        return Ok(Default::default());
+    }
+    let all = read_numbers(reader, first, first.micros.saturating_sub(RESENT_MICROS_MAX))?;
+    let Some((until, _)) = all.last().copied() else { return Ok(Default::default()) };
+    let mut messages = Vec::new();
+    for (id, number) in all {
+        // imported and restored messages have numbers of their own
+        messages.extend((!reader.keeps_place(id)?).then_some((id, number)));
+    }
+    let stretches = find_stretches(&messages).into_iter().filter(|stretch| *stretch.end() >= first);
+    let overlaps =
+        stretches.map(|range| Overlap { first: *range.start(), last: *range.end(), until });
+    Ok((overlaps.collect(), find_duplicates(&messages)))
+}
+
+fn node_ids(members: &ClusterMembers) -> Vec<NodeId> {
+    members.iter().map(|member| member.node.id).collect()
 }
 
 impl ArchiveStore {
-    /// Looks for late messages among the log records received from other nodes. Runs until the log
-    /// is closed.
-    pub(super) async fn watch_received(
-        self: Arc<Self>,
-        mut received: mpsc::Receiver<ReceivedRecords>,
-    ) {
-        while let Some(records) = received.recv().await {
-            for (owner, id) in records {
-                self.note_replicated(&owner, archive_id(id));
+    /// Notes the records that arrive from other nodes. Runs until the log is closed.
+    pub(super) async fn watch_received(self: Arc<Self>) {
+        poll_fn(|cx| {
+            // a query must not find the channel empty while records are not yet noted
+            let mut received = self.late_messages.received.lock();
+            let Some(received) = received.as_mut() else { return Poll::Pending };
+            while let Some(records) = ready!(received.poll_recv(cx)) {
+                self.note_received(records);
+            }
+            Poll::Ready(())
+        })
+        .await;
+    }
+
+    fn note_received(&self, records: ReceivedRecords) {
+        let (now, has_caught_up) = (self.now_micros(), self.has_caught_up());
+        for (owner, id) in records {
+            let id = archive_id(id);
+            let tail = self.tails.get(&*owner).map(|tail| Arc::clone(&tail));
+            let last_own = tail.map(|tail| tail.lock().note_replicated(id));
+            let is_delayed = !has_caught_up || id.micros.saturating_add(PROMPT_MICROS_MAX) < now;
+            let is_suspect = match last_own {
+                Some(own) => is_delayed || own.saturating_add(HANDOVER_MICROS_MAX) >= id.micros,
+                None => is_delayed && self.storage.is_home(&owner),
+            };
+            if is_suspect {
+                let mut unchecked = self.late_messages.unchecked.lock();
+                let new = UncheckedMessages { first: id, count: 0 };
+                let messages = unchecked.entry((*owner).into()).or_insert(new);
+                (messages.first, messages.count) = (messages.first.min(id), messages.count + 1);
+                self.late_messages.has_work.notify_one();
             }
         }
     }
 
-    /// Queues a message from another node for [`Self::order_late_messages`], if the message is late
-    /// or a duplicate.
-    ///
-    /// Does nothing unless this node has the end of the archive in memory (`tails`). Normally only
-    /// the account's current or recent home node has it.
-    fn note_replicated(&self, owner: &str, id: ArchiveId) {
-        let Some(tail) = self.tails.get(owner).map(|tail| Arc::clone(&tail)) else { return };
-        let mut tail = tail.lock();
-        let place = tail.note_replicated(id);
-        if place != ReplicatedPlace::Right {
-            self.late_messages.insert(owner, &tail, id, place);
-        }
-    }
-
-    /// Puts late messages in order; runs until the process ends.
-    pub(super) async fn order_late_messages(self: Arc<Self>) {
+    /// Checks archives and stores their overlaps; runs until the process ends.
+    pub(super) async fn check_late_messages(self: Arc<Self>) {
         loop {
-            for (owner, late) in self.late_messages.take().await {
-                let Ok(owner) = BareJid::parse(&owner) else { continue };
-                if let Err(error) = self.put_in_order(&owner, late).await {
-                    warn!(%owner, %error, "cannot put late messages in order");
+            let _ = timeout(RETRY_PAUSE, self.late_messages.has_work.notified()).await;
+            let owners: Vec<Box<str>> =
+                self.late_messages.unchecked.lock().keys().cloned().collect();
+            for owner in owners {
+                let _ = timeout(STORED_TIME_MAX, self.wait_until_stored(&owner)).await;
+                if let Err(error) = self.check_received(&owner).await {
+                    warn!(%owner, %error, "cannot check an archive for late messages");
+                }
+            }
+            // older versions move late messages, and have no table for overlaps
+            if self.durable.cluster().members().version() < Protocol::V4 {
+                continue;
+            }
+            let unstored = self.late_messages.unstored.lock().clone();
+            for (owner, overlaps) in unstored {
+                if let Err(error) = self.store_overlaps(&owner, &overlaps).await {
+                    debug!(%owner, %error, "cannot store the overlaps of an archive");
                 }
             }
         }
     }
 
-    async fn put_in_order(
-        self: &Arc<Self>,
-        owner: &BareJid,
-        late: LateIds,
-    ) -> Result<(), StoreError> {
-        self.flush().await;
-        let is_ordering_node = self.is_ordering_node(owner, late.followed_since);
-        let plan = self.storage.page(owner.as_str(), |reader| plan_order(reader, late)).await;
-        let OrderPlan { mut moved, superfluous } = plan?;
-        if !is_ordering_node {
-            moved.clear();
+    /// Checks the messages of `owner` that have arrived from other nodes so far.
+    pub(super) async fn check_received(&self, owner: &str) -> Result<(), StoreError> {
+        let late = &self.late_messages;
+        if let Some(received) = late.received.lock().as_mut() {
+            std::iter::from_fn(|| received.try_recv().ok()).for_each(|all| self.note_received(all));
         }
-        let count = moved.len();
-        for batch in moved.chunks(MOVED_MAX) {
-            self.move_to_end(owner, batch).await?;
+        let Some(unchecked) = late.unchecked.lock().get(owner).copied() else { return Ok(()) };
+        let check = move |reader: &ArchiveReader<'_>| check_archive(reader, unchecked.first);
+        let (found, duplicates) = self.storage.page(owner, check).await?;
+        if !found.is_empty() {
+            let known = self.overlaps(owner).await?;
+            let tail = self.tails.get(owner).map(|tail| Arc::clone(&tail));
+            let last_own = tail.map_or(0, |tail| tail.lock().last_assigned);
+            let last_own = ArchiveId { micros: last_own, dedup_id: u64::MAX };
+            for overlap in found {
+                // if another node has found it, only this node's own messages remain to be added
+                let stretch = Overlap { until: overlap.last, ..overlap };
+                let is_known = known.iter().any(|known| known.includes(&stretch));
+                let until = last_own.max(if is_known { overlap.last } else { overlap.until });
+                self.note_overlap(owner, Overlap { until, ..overlap }, &known);
+            }
         }
-        self.storage.remove(owner.as_str(), &superfluous).await?;
-        if count > 0 {
-            info!(%owner, count, "moved late messages of another home node to the end of the archive");
+        if !duplicates.is_empty() {
+            let removal = self.storage.remove(owner, &duplicates);
+            timeout(STORED_TIME_MAX, removal).await.unwrap_or(Ok(()))?;
+        }
+        let mut all = late.unchecked.lock();
+        if all.get(owner) == Some(&unchecked) {
+            all.remove(owner);
         }
         Ok(())
     }
 
-    /// Moves messages to the end of the archive. Each message is archived again with a new id, and
-    /// the old copy is removed once the new copy is on disk. If the write queue has no room for a
-    /// message, that message stays where it is.
-    async fn move_to_end(
-        self: &Arc<Self>,
-        owner: &BareJid,
-        ids: &[ArchiveId],
-    ) -> Result<(), StoreError> {
-        let ids = ids.to_vec();
-        let read = move |reader: &ArchiveReader<'_>| {
-            ids.into_iter().filter_map(|id| find_entry(reader, id).transpose()).collect()
-        };
-        let entries: Vec<ArchiveEntry> = self.storage.page(owner.as_str(), read).await?;
-        let incarnation = self.settings(owner)?.first().map_or(0, |settings| settings.incarnation);
-        let moved: Vec<ArchiveId> = entries
-            .into_iter()
-            .filter_map(|ArchiveEntry { id, record }| {
-                self.archive_at_end(owner, incarnation, id.dedup_id, record).then_some(id)
-            })
-            .collect();
-        self.flush().await;
-        self.storage.remove(owner.as_str(), &moved).await
-    }
-
-    /// Queues a late message to be written at the end of an archive. Returns `false` if the queue
-    /// is full.
-    fn archive_at_end(
-        &self,
-        owner: &BareJid,
-        incarnation: u32,
-        dedup_id: DedupId,
-        record: ArchiveRecord,
-    ) -> bool {
-        let is_home = self.storage.is_home(owner.as_str());
-        let now = self.new_position(self.durable.cluster_time_millis());
-        self.with_tail(owner, |tail| {
-            let last_assigned = tail.last_assigned;
-            let id = tail.assign_id(now, dedup_id);
-            // the new position must not make messages of the current home node look late
-            if !is_home {
-                tail.last_assigned = last_assigned;
-            }
-            let (owner, record) = (owner.clone(), ArchiveRecord { number: 0, ..record });
-            let token = DeliveryToken::default();
-            self.enqueue(tail, ArchiveWrite { owner, id, record, incarnation, token })
-        })
-    }
-
-    /// Whether this node is responsible for moving an account's late messages. `followed_since` is
-    /// the position (a time) after which this node can detect late messages in the archive.
-    ///
-    /// Normally only the account's home node is responsible. But a newly started node cannot tell
-    /// which messages are late. So the previous home node is responsible too, if the current home
-    /// node started after `followed_since`.
-    fn is_ordering_node(&self, account: &BareJid, followed_since: u64) -> bool {
-        let (members, key) = (self.durable.cluster().members(), account.as_str().as_bytes());
-        let (me, home) = (members.me(), members.home_node(key));
-        let others = members.iter().filter(|member| member.node.id != home);
-        let former_home = home_node(key, others.map(|member| &member.node.name));
-        let is_home_new = home.generation.saturating_mul(1_000) > followed_since;
-        home == me
-            || (is_home_new && former_home == members.get(me).map(|member| &member.node.name))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn ids(positions: &[u64]) -> BTreeSet<ArchiveId> {
-        positions.iter().map(|micros| ArchiveId { micros: *micros, dedup_id: 7 }).collect()
-    }
-
-    fn plan(copies: &[u64], late: &[u64]) -> (Vec<u64>, Vec<u64>) {
-        let mut plan = OrderPlan::default();
-        plan.add(&ids(copies), &ids(late));
-        let micros = |ids: Vec<ArchiveId>| ids.iter().map(|id| id.micros).collect();
-        (micros(plan.moved), micros(plan.superfluous))
-    }
-
-    #[test]
-    fn late_message_is_moved_unless_clients_have_a_copy() {
-        assert_eq!(plan(&[5], &[5]), (vec![5], vec![]));
-        assert_eq!(
-            plan(&[5, 9], &[5]),
-            (vec![], vec![5]),
-            "archived again after the node was lost"
-        );
-        assert_eq!(
-            plan(&[5, 9], &[9]),
-            (vec![], vec![5]),
-            "both sides of a split have archived it"
-        );
-        assert_eq!(plan(&[5, 9], &[5, 9]), (vec![9], vec![5]));
-    }
-
-    /// Nodes remove copies of a message at the same time, although they know different copies and
-    /// find different ones late. One copy must stay.
-    #[test]
-    fn archived_message_keeps_a_copy_whichever_nodes_remove_the_others() {
-        let copies = [1, 2, 3];
-        let known_by = |bits: u32| -> Vec<u64> {
-            copies
-                .into_iter()
-                .zip(0..)
-                .filter(|(_, at)| bits & 1 << at > 0)
-                .map(|(id, _)| id)
-                .collect()
-        };
-        for (one, other) in (1..8).flat_map(|one| (1..8).map(move |other| (one, other))) {
-            let mut left = ids(&known_by(one | other));
-            for known in [one, other].map(known_by) {
-                let (_, superfluous) = plan(&known, &known);
-                left.retain(|id| !superfluous.contains(&id.micros));
-            }
-            assert!(!left.is_empty(), "{one:b} {other:b}");
+    fn note_overlap(&self, owner: &str, overlap: Overlap, known: &[Overlap]) {
+        if known.iter().any(|known| known.includes(&overlap)) {
+            return;
         }
+        info!(%owner, "two home nodes have written to an archive: clients get that part again");
+        let mut unstored = self.late_messages.unstored.lock();
+        let overlaps = unstored.entry(owner.into()).or_default();
+        overlaps.retain(|other| !overlap.includes(other));
+        overlaps.push(overlap);
+        self.late_messages.has_work.notify_one();
+    }
+
+    /// Writes the rows of `new`, and removes those that they include or that have expired.
+    async fn store_overlaps(&self, owner: &str, new: &[Overlap]) -> Result<(), ChangeError> {
+        let rows = self.durable.load(owner).await?.all(&OVERLAPS)?;
+        let kept = u64::try_from(self.config.keep.get().as_micros()).unwrap_or(u64::MAX);
+        let since = self.now_micros().saturating_sub(kept);
+        let is_obsolete = |old: &Overlap| {
+            !new.contains(old)
+                && (old.last.micros < since || new.iter().any(|new| new.includes(old)))
+        };
+        let obsolete = rows.iter().filter_map(|(key, ())| Overlap::of_key(key)).filter(is_obsolete);
+        let mut changes: Vec<_> = obsolete.map(|old| OVERLAPS.remove(owner, &old.key())).collect();
+        changes.extend(new.iter().map(|new| OVERLAPS.put(owner, &new.key(), &())));
+        self.durable.change(changes).await?;
+        self.durable.flush().await;
+        let mut unstored = self.late_messages.unstored.lock();
+        if unstored.get(owner).is_some_and(|overlaps| overlaps == new) {
+            unstored.remove(owner);
+        }
+        Ok(())
+    }
+
+    /// The overlaps of an archive, sorted, and without those that others include.
+    pub(in crate::archive) async fn overlaps(
+        &self,
+        owner: &str,
+    ) -> Result<Vec<Overlap>, StoreError> {
+        // these first: one that is stored meanwhile then has its row
+        let mut all = self.late_messages.unstored.lock().get(owner).cloned().unwrap_or_default();
+        let rows = self.durable.load(owner).await?.all(&OVERLAPS)?;
+        all.extend(rows.iter().filter_map(|(key, ())| Overlap::of_key(key)));
+        all.sort_unstable();
+        all.dedup();
+        let is_needed =
+            |one: &Overlap| !all.iter().any(|other| other != one && other.includes(one));
+        Ok(all.iter().copied().filter(is_needed).collect())
+    }
+
+    /// Removes the rows of overlaps whose messages are all before the time `since`.
+    pub(super) async fn remove_overlaps(&self, owner: &str, since: u64) -> Result<(), ChangeError> {
+        let rows = self.durable.load(owner).await?.all(&OVERLAPS)?;
+        let is_old = |key: &[u8]| Overlap::of_key(key).is_some_and(|old| old.last.micros < since);
+        let old = rows.iter().filter(|(key, ())| is_old(key));
+        let removals: Vec<_> = old.map(|(key, ())| OVERLAPS.remove(owner, key)).collect();
+        if !removals.is_empty() {
+            self.durable.change(removals).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes the expired overlaps of this node's archives.
+    pub(super) async fn remove_expired_overlaps(&self) -> Result<(), ChangeError> {
+        let kept = u64::try_from(self.config.keep.get().as_micros()).unwrap_or(u64::MAX);
+        let (since, mut from) = (self.now_micros().saturating_sub(kept), Some(Vec::new()));
+        while let Some(start) = from {
+            let owners = self.durable.scan_owners(&OVERLAPS, &start, READ_ROWS).await?;
+            for owner in owners.rows.iter().filter(|owner| self.storage.is_home(owner)) {
+                self.remove_overlaps(owner, since).await?;
+            }
+            from = owners.next;
+        }
+        Ok(())
+    }
+
+    /// Notes when the members change; runs until the process ends.
+    pub(super) async fn watch_members(self: Arc<Self>) {
+        let (mut members, mut before) = (self.durable.cluster().watch_members(), Vec::new());
+        let mut count_before_loss = 0;
+        loop {
+            let (now, late) = (node_ids(&members.borrow_and_update()), &self.late_messages);
+            if now != before {
+                late.changed_micros.store(self.now_micros() + 999, Ordering::Relaxed);
+            }
+            if now.len() >= count_before_loss {
+                count_before_loss = now.len();
+                late.lost_micros.store(0, Ordering::Relaxed);
+            } else if late.lost_micros.load(Ordering::Relaxed) == 0 {
+                late.lost_micros.store(self.now_micros(), Ordering::Relaxed);
+            }
+            before = now;
+            if members.changed().await.is_err() {
+                return std::future::pending().await;
+            }
+        }
+    }
+
+    /// Returns the place from which a client catches up if its last message has the id `id`, and
+    /// is not in the archive. Returns `None` unless a lost node may have given that id.
+    ///
+    /// A message is delivered before it is on a disk, so its id can outlive it, or reach this node
+    /// before it does.
+    pub(in crate::archive) fn place_before_unknown(
+        &self,
+        id: ArchiveId,
+    ) -> Result<Option<ArchiveId>, StoreError> {
+        let late = &self.late_messages;
+        let are_all_members = NodeRegistry::are_all_members(&self.durable)?;
+        let latest = match are_all_members {
+            true => late.changed_micros.load(Ordering::Relaxed),
+            false => self.now_micros().saturating_add(CLOCK_AHEAD_MICROS_MAX),
+        };
+        // the client has not seen what was archived here while it was on the other side of a split
+        let lost = Some(late.lost_micros.load(Ordering::Relaxed));
+        let lost = lost.filter(|lost| *lost > 0 && !are_all_members).unwrap_or(u64::MAX);
+        let micros = id.micros.min(lost).saturating_sub(HANDOVER_MICROS_MAX);
+        Ok((id.micros <= latest).then_some(ArchiveId { micros, dedup_id: 0 }))
     }
 }

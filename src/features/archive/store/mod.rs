@@ -5,12 +5,15 @@
 //! Each account has one home node, which makes all changes to it. `features::archive::routing`
 //! sends messages to that node. The home node gives each message a position: a time in microseconds
 //! since 1970 that is later than all earlier positions in the archive. A message's id consists of
-//! its position and its deduplication id, which stays the same if the message is resent. The tail
+//! the time at which it entered the cluster and its deduplication id. Both stay the same if the
+//! message is resent, so every home node gives it the same id. That time is usually also its
+//! position; if not, the record has the id (`ArchiveRecord::known_id`). The tail
 //! of an archive (`Tail`) is the in-memory state needed to append to it.
 
 mod account_data;
 pub mod imported_ids;
-mod late_messages;
+pub(super) mod late_messages;
+pub mod overlaps;
 pub mod paging;
 mod reader;
 pub mod record;
@@ -26,11 +29,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use dashmap::{DashMap, DashSet};
-use jabiru_router::archive::ArchivePosition;
+use jabiru_cluster::protocol::Protocol;
 use jabiru_router::archive::config::Config;
 use jabiru_router::archive::content::is_archivable;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::preferences::{ArchivePreferences, PREFERENCES};
+use jabiru_router::archive::{ArchivePosition, MessageOrigin};
 use jabiru_router::extension::Modules;
 use jabiru_session_manager::contacts::ContactStore;
 use jabiru_session_manager::dedup::DedupId;
@@ -40,7 +44,6 @@ use jabiru_session_manager::row_cache::AccountRowCache;
 use jabiru_store::DurableTables;
 use jabiru_store::change::{ChangeConfirmation, ChangeError};
 use jabiru_store::engine::StoreError;
-use jabiru_store::log::driver::ReceivedRecords;
 use jabiru_store::log::record::VALUE_BYTES_MAX;
 use jabiru_store::row_owners::AccountIncarnation;
 use jabiru_util::debug;
@@ -48,12 +51,11 @@ use jabiru_util::supervision::spawn_critical;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use crate::archive::metrics;
 use crate::archive::store::late_messages::LateMessages;
-use crate::archive::store::record::ArchiveRecord;
+use crate::archive::store::record::{ArchiveRecord, RESENT_MICROS_MAX};
 use crate::archive::store::storage::ArchiveStorage;
 use crate::archive::store::write_queue::{ArchiveWrite, ArchiveWriteQueue};
 
@@ -91,15 +93,18 @@ const MESSAGE_BYTES: usize = 16 << 10;
 /// long as a write may take before the disk counts as failing.
 const STORED_TIME_MAX: Duration = Duration::from_secs(10);
 
+/// How far the time at which a message entered the cluster may be behind this node's clock, and how
+/// far ahead, in microseconds. Beyond that, one of the clocks is wrong, and the message gets an id
+/// with this node's time. These are unmeasured defaults.
+const SENT_BEHIND_MICROS_MAX: u64 = 10_000_000;
+const SENT_AHEAD_MICROS_MAX: u64 = 1_000_000;
+
 /// The archives of all accounts and rooms.
 #[derive(Debug)]
 pub struct ArchiveStore {
     config: Config,
     durable: Arc<DurableTables>,
     pub(super) storage: Arc<ArchiveStorage>,
-    /// The channel that reports log records received from other nodes. `None` if there is no log,
-    /// or after [`Self::start_tasks`] has taken the channel.
-    received: Mutex<Option<mpsc::Receiver<ReceivedRecords>>>,
     late_messages: LateMessages,
     /// Cache of the settings of accounts and rooms. `AccountRowCache` holds a list for each owner;
     /// here each list has one entry.
@@ -131,17 +136,9 @@ pub(super) struct OwnerSettings {
 pub struct Tail {
     /// The latest position that this node has assigned or has seen in a replicated message.
     last_position: u64,
-    /// The latest position that clients may already have received, whichever node assigned it.
-    ///
-    /// Clients ask only for messages after the last one that they have seen. So clients may miss a
-    /// message that another node replicates now, unless its position is after `last_assigned` (see
-    /// `late_messages`).
+    /// The latest position that this node has assigned.
     last_assigned: u64,
-    /// The ids of the messages that this node has recently added to this archive.
-    ///
-    /// If this node's disk fails, other nodes store these messages and later send them back.
-    /// Without the list, this node would think that they had arrived out of order. It would then
-    /// needlessly move them to the end of the archive.
+    /// The ids, as clients know them, of the messages that this node has recently added.
     own_ids: VecDeque<ArchiveId>,
     /// The latest sequence number assigned in this archive. An archive's messages are numbered
     /// consecutively, so that this node can count them without reading them. A message that waits
@@ -159,30 +156,6 @@ pub struct Tail {
     /// The size of the messages that this node has written since it last checked the size of the
     /// archive.
     unchecked_bytes: usize,
-    /// The archive's last position at the moment when this node began to watch for late messages.
-    /// This node begins to watch once it has caught up with the other nodes. Until then the field
-    /// is `None`, and no message counts as late.
-    ///
-    /// A message is late if it arrives from another node after clients may have received newer
-    /// messages (see `late_messages`). This node does not know in which order messages arrived
-    /// before it began to watch. So messages up to this position never count as late.
-    followed_since: Option<u64>,
-}
-
-/// The result of checking a message that was replicated from another node: in order, late, or a
-/// duplicate.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ReplicatedPlace {
-    /// The message is neither out of order nor a duplicate, so nothing needs to be done.
-    Right,
-    /// The message has arrived out of order: clients may already have received messages with
-    /// greater positions. Those clients ask only for newer messages, and would miss this one. It is
-    /// therefore moved to the end of the archive.
-    Late,
-    /// The message from the other node is a duplicate: this node has already archived the same
-    /// message at a different position. That happens if the account's home node is lost and the
-    /// message is resent.
-    Copy,
 }
 
 /// The two addresses of a conversation: the owner of an archive, and the other party.
@@ -206,8 +179,7 @@ impl ArchiveStore {
             config,
             durable: Arc::clone(&modules.durable),
             storage,
-            received: Mutex::new(received),
-            late_messages: LateMessages::default(),
+            late_messages: LateMessages::new(received),
             settings: AccountRowCache::new(CACHED_SETTINGS_MAX),
             contacts: Arc::clone(&modules.contacts),
             offline: Arc::clone(&modules.offline),
@@ -227,12 +199,12 @@ impl ArchiveStore {
         if let Some(log) = self.storage.log() {
             spawn_critical("log of archives", Arc::clone(log).keep_in_sync());
             spawn_critical("rows of archives", Arc::clone(&self.storage).move_all_rows());
+            spawn_critical("erasure of archives", Arc::clone(&self.storage).erase_regularly());
             spawn_critical("age of archives", Arc::clone(self).enforce_retention());
         }
-        if let Some(received) = self.received.lock().take() {
-            spawn_critical("received messages", Arc::clone(self).watch_received(received));
-        }
-        spawn_critical("late messages", Arc::clone(self).order_late_messages());
+        spawn_critical("received messages", Arc::clone(self).watch_received());
+        spawn_critical("late messages", Arc::clone(self).check_late_messages());
+        spawn_critical("members for archives", Arc::clone(self).watch_members());
     }
 
     /// Whether messages are archived at all.
@@ -245,11 +217,7 @@ impl ArchiveStore {
     /// deadlock.
     pub fn with_tail<T>(&self, account: &BareJid, act: impl FnOnce(&mut Tail) -> T) -> T {
         let tail = self.tail(account);
-        let mut tail = tail.lock();
-        if tail.followed_since.is_none() && tail.is_numbered && self.has_caught_up() {
-            tail.followed_since = Some(tail.last_position);
-        }
-        act(&mut tail)
+        act(&mut tail.lock())
     }
 
     /// Archives a message if its content and the account's preferences allow it: see
@@ -260,7 +228,7 @@ impl ArchiveStore {
         tail: &mut Tail,
         conversation: ArchivedConversation<'_>,
         message: &Stanza,
-        (dedup_id, token): (DedupId, DeliveryToken),
+        (origin, token): (MessageOrigin, DeliveryToken),
     ) -> Option<ArchiveId> {
         if !self.is_on() || !is_archivable(message) {
             token.returned();
@@ -273,25 +241,47 @@ impl ArchiveStore {
             return None;
         }
         let now_millis = self.durable.cluster_time_millis();
-        let id = tail.assign_id(self.new_position(now_millis), dedup_id);
-        let record = ArchiveRecord {
+        let sent_id = self.sent_id(origin, now_millis);
+        let earliest = match sent_id.filter(|_| !origin.is_repeated) {
+            Some(sent_id) => self.new_position(0).max(sent_id.micros),
+            None => self.new_position(now_millis).max(sent_id.map_or(0, |id| id.micros)),
+        };
+        let id = tail.assign_id(earliest, origin.dedup_id);
+        // an id that is too far from its place could not be found
+        let known_id = sent_id.filter(|sent| id.micros - sent.micros <= RESENT_MICROS_MAX);
+        let known_id = known_id.unwrap_or(id);
+        let mut record = ArchiveRecord {
             // assigned when the message is written
             number: 0,
-            archived_millis: now_millis,
+            archived_millis: now_millis.min(id.micros / 1_000),
             with: conversation.with.as_str().into(),
             message: message.write(),
             imported_id: None,
         };
+        if known_id != id {
+            record.set_known_id(known_id, origin.is_repeated);
+        }
         let incarnation = settings.first().map_or(0, |settings| settings.incarnation);
         let write =
             ArchiveWrite { owner: conversation.account.clone(), id, record, incarnation, token };
-        self.enqueue(tail, write).then_some(id)
+        self.enqueue(tail, known_id, write).then_some(known_id)
+    }
+
+    /// The id that any home node gives to a message. `None` if the message's time is implausible,
+    /// or if a member is of an older version, which could not find the message by that id.
+    fn sent_id(&self, origin: MessageOrigin, now_millis: u64) -> Option<ArchiveId> {
+        let behind_max =
+            if origin.is_repeated { RESENT_MICROS_MAX / 2 } else { SENT_BEHIND_MICROS_MAX };
+        let now = now_millis.saturating_mul(1_000);
+        let plausible = now.saturating_sub(behind_max)..=now.saturating_add(SENT_AHEAD_MICROS_MAX);
+        let is_usable = plausible.contains(&origin.sent_micros)
+            && self.durable.cluster().members().version() >= Protocol::V4;
+        is_usable.then_some(ArchiveId { micros: origin.sent_micros, dedup_id: origin.dedup_id })
     }
 
     /// Queues a message to be written. Returns `false` if the message is too large or the queue is
     /// full.
-    fn enqueue(&self, tail: &mut Tail, write: ArchiveWrite) -> bool {
-        let id = write.id;
+    fn enqueue(&self, tail: &mut Tail, known_id: ArchiveId, write: ArchiveWrite) -> bool {
         let queued = match write.bytes() > VALUE_BYTES_MAX {
             true => Err(Box::new(write)),
             false => self.write_queue.enqueue(write),
@@ -299,7 +289,7 @@ impl ArchiveStore {
         match queued {
             Ok(queued_count) => {
                 tail.queued_count = queued_count;
-                tail.remember_own_id(id);
+                tail.remember_own_id(known_id);
                 true
             }
             Err(write) => {
@@ -332,22 +322,23 @@ impl ArchiveStore {
     /// [`StoreError`] if a read would have a gap.
     pub async fn wait_until_complete(&self, owner: &BareJid) -> Result<(), StoreError> {
         self.offline.wait_for_sync().await;
-        if timeout(STORED_TIME_MAX, self.wait_until_stored(owner)).await.is_err() {
+        if timeout(STORED_TIME_MAX, self.wait_until_stored(owner.as_str())).await.is_err() {
             // they follow those on disks, so a later query returns them
             debug!(%owner, "an archive is read without its latest messages: no disk has them yet");
         }
-        self.storage.complete(owner.as_str()).await
+        self.storage.complete(owner.as_str()).await?;
+        self.check_received(owner.as_str()).await
     }
 
     /// Like [`Self::wait_until_complete`], without a time limit.
     async fn complete(&self, owner: &BareJid) -> Result<(), StoreError> {
-        self.wait_until_stored(owner).await;
+        self.wait_until_stored(owner.as_str()).await;
         self.storage.complete(owner.as_str()).await
     }
 
-    async fn wait_until_stored(&self, owner: &BareJid) {
+    async fn wait_until_stored(&self, owner: &str) {
         // on a busy node, messages of other archives are always queued
-        let tail = self.tails.get(owner.as_str()).map(|tail| Arc::clone(&tail));
+        let tail = self.tails.get(owner).map(|tail| Arc::clone(&tail));
         let queued_count = tail.map_or(0, |tail| tail.lock().queued_count);
         self.write_queue.wait_until_stored(queued_count).await;
     }
@@ -470,9 +461,6 @@ impl Tail {
     }
 
     /// Adds the id of a message that this node has archived to `own_ids`, and drops old ids.
-    ///
-    /// This node may later receive the same message from another node. The id then shows that the
-    /// message is already in its place, and need not be moved to the end of the archive.
     fn remember_own_id(&mut self, id: ArchiveId) {
         let is_old = |first: &ArchiveId| first.micros.saturating_add(RECENT_MICROS) < id.micros;
         while self.own_ids.len() >= OWN_IDS_MAX || self.own_ids.front().is_some_and(is_old) {
@@ -481,23 +469,13 @@ impl Tail {
         self.own_ids.push_back(id);
     }
 
-    /// Updates the tail for a message that has arrived from another node. Returns whether the
-    /// message is in order, late, or a duplicate. A message is late if clients may already have
-    /// received messages with greater positions.
-    fn note_replicated(&mut self, id: ArchiveId) -> ReplicatedPlace {
+    /// Updates the tail for a message that has arrived from another node. Returns the latest
+    /// position that this node has assigned.
+    fn note_replicated(&mut self, id: ArchiveId) -> u64 {
         self.last_position = self.last_position.max(id.micros);
-        if self.own_ids.contains(&id) {
-            return ReplicatedPlace::Right;
-        }
-        let is_copy = self.own_ids.iter().any(|own| own.dedup_id == id.dedup_id);
-        let is_late = id.micros <= self.last_assigned
-            && self.followed_since.is_some_and(|floor| floor < id.micros);
-        self.last_assigned = self.last_assigned.max(id.micros);
-        match (is_late, is_copy) {
-            (true, _) => ReplicatedPlace::Late,
-            (false, true) => ReplicatedPlace::Copy,
-            (false, false) => ReplicatedPlace::Right,
-        }
+        // the next message must not repeat the number of this one
+        self.is_numbered = false;
+        self.last_assigned
     }
 
     /// Assigns the next position to a message, and returns its id. The position is `now` or later.
@@ -529,29 +507,9 @@ mod tests {
     }
 
     #[test]
-    fn copy_of_an_own_message_is_noticed_before_archives_were_compared() {
-        let id = |micros, dedup_id| ArchiveId { micros, dedup_id };
-        // this node has become the home node a moment ago, and has not compared its archives yet
-        let mut tail = Tail::default();
-        tail.remember_own_id(id(20, 7));
-        assert_eq!(tail.note_replicated(id(10, 7)), ReplicatedPlace::Copy);
-        for other in [id(11, 8), id(20, 7)] {
-            assert_eq!(tail.note_replicated(other), ReplicatedPlace::Right);
-        }
-    }
-
-    #[test]
-    fn replicated_message_is_late_after_a_newer_one_unless_own() {
+    fn tail_remembers_a_limited_number_of_recent_ids() {
         let id = |micros| ArchiveId { micros, dedup_id: 7 };
-        let mut tail = Tail { followed_since: Some(10), ..Tail::default() };
-        let is_late = |tail: &mut Tail, id| tail.note_replicated(id) == ReplicatedPlace::Late;
-        assert!(!is_late(&mut tail, id(20)) && !is_late(&mut tail, id(30)), "in order");
-        assert!(is_late(&mut tail, id(25)) && is_late(&mut tail, id(30)));
-        assert!(!is_late(&mut tail, id(10)), "it is older than what this node remembers");
-        let own = tail.assign_id(40, 7);
-        tail.remember_own_id(own);
-        assert!(!is_late(&mut tail, own), "another node has written it for this one");
-        assert!(is_late(&mut tail, id(35)));
+        let mut tail = Tail::default();
         for offset in 0..=OWN_IDS_MAX as u64 {
             tail.remember_own_id(id(100 + offset));
         }

@@ -108,6 +108,8 @@ pub struct ArchivePage {
     /// With a filter by address or id, counting can require reading the whole archive. Such an
     /// expensive count is made only if the query asks for nothing else (`max` is 0).
     pub count: Option<u64>,
+    /// What the client must name to get the next page, if not the id of the last message.
+    pub cursor: Option<String>,
 }
 
 /// Why there is no page.
@@ -185,7 +187,8 @@ pub fn select_page(
     }
 }
 
-fn read_page(
+/// Like [`select_page`], but the bounds of the query need not be messages of the archive.
+pub(super) fn read_page(
     rows: &impl ArchiveEntries,
     query: &ArchiveQuery,
 ) -> Result<ArchivePage, ArchivePageError> {
@@ -206,7 +209,7 @@ fn read_page(
     if direction == Direction::Back {
         entries.reverse();
     }
-    let mut page = ArchivePage { entries, is_last, count: None };
+    let mut page = ArchivePage { entries, is_last, count: None, cursor: None };
     let is_whole = page.is_last && matches!(query.page, RsmPosition::First | RsmPosition::Last);
     if is_whole {
         page.count = Some(page.entries.len() as u64);

@@ -11,18 +11,15 @@ use jabiru_util::warn;
 use jabiru_xmpp::jid::BareJid;
 
 use crate::archive::store::paging::ArchiveEntries;
+use crate::archive::store::record::RESENT_MICROS_MAX;
 use crate::archive::store::{ArchiveStore, OWN_IDS_MAX};
 
 /// Number of messages per read.
 const READ_MAX: usize = 256;
 
-/// How far back an archive is searched for an earlier copy of a resent message, in microseconds.
-/// This is far longer than one node waits for another to acknowledge a message.
-const DUPLICATE_AGE_MICROS_MAX: u64 = 600_000_000;
-
 /// Records `id` in `ids`, unless `ids` already has a greater id for the same message.
 ///
-/// A resent message can be archived twice, with different ids. Only the copy with the greatest id
+/// An older version archives a resent message with another id. Only the copy with the greatest id
 /// stays in the archive (see `late_messages`).
 fn keep_latest(ids: &mut HashMap<DedupId, ArchiveId>, id: ArchiveId) {
     let latest = ids.entry(id.dedup_id).or_insert(id);
@@ -37,7 +34,9 @@ fn ids_since(
     let (mut latest, mut before) = (HashMap::new(), None);
     loop {
         let entries = messages.before(before, READ_MAX)?;
-        entries.iter().for_each(|entry| keep_latest(&mut latest, entry.id));
+        entries
+            .iter()
+            .for_each(|entry| keep_latest(&mut latest, entry.own_id().unwrap_or(entry.id)));
         before = entries.last().map(|entry| entry.id).filter(|oldest| oldest.micros >= since);
         if before.is_none() {
             return Ok(latest);
@@ -57,7 +56,7 @@ impl ArchiveStore {
             self.flush().await;
         }
         let completed = self.storage.complete(account.as_str()).await;
-        let since = self.now_micros().saturating_sub(DUPLICATE_AGE_MICROS_MAX);
+        let since = self.now_micros().saturating_sub(RESENT_MICROS_MAX);
         let ids = self.storage.page(account.as_str(), move |reader| ids_since(reader, since)).await;
         if let Some(error) = completed.as_ref().err().or(ids.as_ref().err()) {
             warn!(%error, "cannot read an archive: messages may be archived twice");
@@ -73,12 +72,8 @@ impl ArchiveStore {
     /// disk. Must be called before new messages are written, so that they continue from there.
     pub(super) fn read_end(&self, owner: &BareJid) -> Result<(), StoreError> {
         let ArchivePosition { micros, number } = self.storage.end(owner.as_str())?;
-        let has_caught_up = self.has_caught_up();
         let tail = self.tail(owner);
         let mut tail = tail.lock();
-        if has_caught_up && tail.followed_since.is_none() {
-            tail.followed_since = Some(micros);
-        }
         tail.last_position = tail.last_position.max(micros);
         tail.last_number = tail.last_number.max(number);
         tail.is_numbered = true;

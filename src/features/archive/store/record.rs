@@ -24,8 +24,9 @@ pub struct ArchiveRecord {
     /// The message stanza as XML.
     pub message: Bytes,
     /// The id that clients know instead of [`ArchiveEntry::id`]: that of the server from which the
-    /// message was imported, or that of the message of which this is a copy. It is encoded only if
-    /// there is one.
+    /// message was imported, that of the message of which this is a copy, or one with the time at
+    /// which the message entered the cluster. It is encoded only if there is one. For a resent
+    /// message, it begins with a NUL: read it with [`Self::known_id`].
     #[serde(skip)]
     pub imported_id: Option<Box<str>>,
 }
@@ -46,7 +47,7 @@ pub struct LoggedMessage {
     /// a chat room, and for an account of an older server version, which recorded no incarnations.
     pub incarnation: u32,
     /// Whether the message keeps its place in the archive, because it was imported or restored.
-    /// Other messages are moved to the end if they reach a node out of order (`late_messages`).
+    /// Its number says nothing about the order in which messages arrived (`late_messages`).
     pub keeps_place: bool,
     /// The deletion mark that does not hide this message, because it was stored after that mark.
     /// It is encoded only if there is one, behind [`ArchiveRecord::imported_id`].
@@ -54,6 +55,13 @@ pub struct LoggedMessage {
     /// The message, with its number and time.
     pub record: ArchiveRecord,
 }
+
+/// Maximum time between the id of a message and its place, in microseconds. This is far longer
+/// than one node waits for another to acknowledge a message.
+pub const RESENT_MICROS_MAX: u64 = 600_000_000;
+
+/// Begins the [`ArchiveRecord::imported_id`] of a resent message. No id in XML can contain it.
+const RESENT_MARK: char = '\0';
 
 /// The bit for [`LoggedMessage::keeps_place`]. It is stored in the same `u32` as the field
 /// `incarnation`, which needs only 24 of the bits.
@@ -85,7 +93,12 @@ pub fn encode_logged(tag: u32, record: &ArchiveRecord) -> Vec<u8> {
 impl ArchiveEntry {
     /// The id by which clients know the message (XEP-0359).
     pub fn public_id(&self) -> String {
-        self.record.imported_id.as_deref().map_or_else(|| self.id.to_string(), str::to_owned)
+        self.record.known_id().map_or_else(|| self.id.to_string(), str::to_owned)
+    }
+
+    /// [`Self::public_id`], unless it is the id of another server.
+    pub fn own_id(&self) -> Option<ArchiveId> {
+        self.record.known_id().map_or(Some(self.id), |id| id.parse().ok())
     }
 }
 
@@ -142,6 +155,23 @@ impl ArchiveRecord {
     /// Creates the record of a message that was not imported.
     pub fn new(number: u64, archived_millis: u64, with: Box<str>, message: Bytes) -> Self {
         Self { number, archived_millis, with, message, imported_id: None }
+    }
+
+    /// The id that clients know, if it is not the message's place.
+    pub fn known_id(&self) -> Option<&str> {
+        self.imported_id.as_deref().map(|id| id.trim_start_matches(RESENT_MARK))
+    }
+
+    /// Whether an earlier home node may have delivered the message, before the messages that
+    /// precede it in the archive.
+    pub fn is_resent(&self) -> bool {
+        self.imported_id.as_deref().is_some_and(|id| id.starts_with(RESENT_MARK))
+    }
+
+    /// Makes `id` the id that clients know.
+    pub fn set_known_id(&mut self, id: ArchiveId, is_resent: bool) {
+        let text = if is_resent { format!("{RESENT_MARK}{id}") } else { id.to_string() };
+        self.imported_id = Some(text.into());
     }
 
     /// Encodes the message as the value of a row in the durable table.
@@ -318,6 +348,10 @@ mod tests {
         let copy = LoggedMessage { restored_below, ..LoggedMessage::keeping_place(0, record) };
         let name = "a copy below a deletion mark";
         wire_format.check_codec(name, &copy, LoggedMessage::encode, LoggedMessage::decode);
+        let mut resent = copy.record;
+        resent.set_known_id(id, true);
+        let name = "a resent message";
+        wire_format.check_codec(name, &resent, ArchiveRecord::encode, ArchiveRecord::decode);
         wire_format.finish();
     }
 }

@@ -128,6 +128,7 @@ impl ArchiveStore {
     async fn shorten_all(self: &Arc<Self>) -> Result<(), ChangeError> {
         self.storage.tidy().await?;
         self.remove_expired_index_rows().await?;
+        self.remove_expired_overlaps().await?;
         let mut after = Some(Box::default());
         while let Some(name) = after {
             let mut page = self.storage.owners(&name).await?;
@@ -217,7 +218,9 @@ impl ArchiveStore {
             }
             None => 0,
         };
-        Ok(self.storage.remove_before(owner.as_str(), before).await?.max(count))
+        let rows = self.storage.remove_before(owner.as_str(), before).await?;
+        self.storage.erase_marked(owner.as_str()).await?;
+        Ok(rows.max(count))
     }
 }
 

@@ -23,8 +23,9 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::block_in_place;
 
 use crate::archive::store::ArchiveStore;
+use crate::archive::store::paging::ArchiveEntries;
 use crate::archive::store::record::{ArchiveEntry, ArchiveRecord};
-use crate::archive::store::storage::message_row;
+use crate::archive::store::storage::{ArchiveReader, message_row};
 use crate::archive::store::write_queue::ArchiveWrite;
 
 /// Runs `read`, which may block this thread because it reads from the disk. Meanwhile, the async
@@ -111,7 +112,7 @@ impl ArchiveStore {
         };
         self.with_tail(room, |tail| {
             tail.advance_to(*position);
-            self.enqueue(tail, write);
+            self.enqueue(tail, write.id, write);
         });
     }
 
@@ -130,6 +131,35 @@ impl ArchiveStore {
         }
         self.complete(room).await?;
         Ok(read_in_place(|| self.finder(room)?.find(id))?.map(|entry| entry.record.message))
+    }
+
+    /// Reads the latest messages of a room. Implements `MessageArchive::latest_room_messages`.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub async fn latest_room_messages(
+        &self,
+        room: &BareJid,
+        count: usize,
+    ) -> Result<Vec<(u64, Bytes)>, StoreError> {
+        if !self.is_on() || count == 0 || !self.is_room_archived(room) {
+            return Ok(Vec::new());
+        }
+        self.wait_until_complete(room).await?;
+        let read = move |reader: &ArchiveReader<'_>| {
+            let mut latest: Vec<ArchiveEntry> = Vec::new();
+            while latest.len() < count {
+                let before = latest.last().map(|oldest| oldest.id);
+                let entries = reader.before(before, count - latest.len())?;
+                if entries.is_empty() {
+                    break;
+                }
+                latest.extend(entries);
+            }
+            let records = latest.into_iter().take(count).rev().map(|entry| entry.record);
+            Ok(records.map(|record| (record.archived_millis, record.message)).collect())
+        };
+        self.storage.page(room.as_str(), read).await
     }
 
     /// Replaces a retracted message in a room's archive by its tombstone.
@@ -153,7 +183,8 @@ impl ArchiveStore {
         let record = ArchiveRecord { message, ..record };
         self.durable.change([message_row(room.as_str(), id, &record)]).await?;
         self.durable.flush().await;
-        Ok(self.storage.complete(room.as_str()).await?)
+        self.storage.complete(room.as_str()).await?;
+        self.storage.erase_replaced(room.as_str(), id).await
     }
 
     /// Reads the position of the last message in a room's archive from the disk, so that new
@@ -184,9 +215,11 @@ impl ArchiveStore {
     /// [`ChangeError`].
     pub async fn clear_room(&self, room: &BareJid) -> Result<(), ChangeError> {
         let owner = room.as_str();
-        self.wait_until_stored(room).await;
+        self.wait_until_stored(owner).await;
         self.storage.clear(owner).await?;
+        self.storage.erase_marked(owner).await?;
         self.remove_index_rows(owner, u64::MAX).await?;
+        self.remove_overlaps(owner, u64::MAX).await?;
         let choice = self.durable.load(owner).await?.stored_row(&PREFERENCES, &())?;
         if choice.is_some_and(|row| row.value.is_some()) {
             self.durable.change([PREFERENCES.remove(owner, &())]).await?;

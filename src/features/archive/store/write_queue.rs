@@ -50,8 +50,8 @@ pub(super) struct ArchiveWrite {
     pub(super) owner: BareJid,
     pub(super) id: ArchiveId,
     /// The message, with its sequence number in the archive (`record.number`). A room's message is
-    /// already numbered when it is queued. An account's message, and any late message that is
-    /// moved, has the number 0 until just before the write.
+    /// already numbered when it is queued. An account's message has the number 0 until just
+    /// before the write.
     pub(super) record: ArchiveRecord,
     /// See [`LoggedMessage::incarnation`](super::record::LoggedMessage::incarnation).
     pub(super) incarnation: u32,
@@ -62,8 +62,9 @@ impl ArchiveWrite {
     /// An upper bound, in bytes, for the size of the encoded message: in the log, in the durable
     /// table, or when it is sent to another node.
     pub(super) fn bytes(&self) -> usize {
-        let ArchiveRecord { with, message, .. } = &self.record;
-        ENCODING_BYTES + self.owner.as_str().len() + with.len() + message.len()
+        let ArchiveRecord { with, message, imported_id, .. } = &self.record;
+        let id_bytes = imported_id.as_ref().map_or(0, |id| id.len() + 1);
+        ENCODING_BYTES + self.owner.as_str().len() + with.len() + message.len() + id_bytes
     }
 
     /// Converts the message to a record of the log.

@@ -14,6 +14,7 @@ use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::PresenceType;
 
 use crate::muc::exit::remove_lost_sessions;
+use crate::muc::history::merge_history;
 use crate::muc::replica_merge::merge_replicas;
 use crate::muc::service::MucService;
 use crate::muc::service::archive::UnstoredMessages;
@@ -76,11 +77,18 @@ impl Replicated for MucService {
     }
 
     async fn merge(&self, room: &str, theirs: RoomState) {
+        let history = theirs.history.clone();
         let merged = self.replicas.update(room, |home| {
             (home.state.jid.clone(), merge_replicas(&mut home.state, theirs, rand::random()))
         });
         if let Some((name, step)) = merged {
             self.carry_out_step(&name, step).await;
+            let step = self.replicas.update(room, |home| {
+                merge_history(&mut home.state, &self.config, history, rand::random())
+            });
+            if let Some(step) = step.flatten() {
+                self.carry_out_step(&name, step).await;
+            }
         }
     }
 

@@ -50,7 +50,7 @@ use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, warn};
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, Domain, Jid};
-use jabiru_xmpp::kind::{Kind, PresenceType};
+use jabiru_xmpp::kind::{Kind, MessageType, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -259,6 +259,12 @@ impl MucService {
             hops: context.hops + 1,
             dedup_id: context.dedup_id,
         };
+        if input.stanza.kind == Kind::Message(MessageType::Groupchat)
+            && self.router.archive().is_on()
+        {
+            // the room acknowledges the message when it is on the disks of its archive
+            context.token.expect_disk();
+        }
         let envelope_token = EnvelopeToken::of(RoomEnvelopeToken(context.token, route_guard));
         self.modules.cluster.deliver_with_token(
             to,

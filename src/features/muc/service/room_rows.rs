@@ -16,6 +16,7 @@ use jabiru_xmpp::jid::BareJid;
 
 use crate::muc::closed_room::{self, ClosedRoom};
 use crate::muc::fields::ROOMS;
+use crate::muc::history::restore_history;
 use crate::muc::merge::{become_stored_room, close_room, merge_row};
 use crate::muc::room_parts::StoredRoom;
 use crate::muc::service::MucService;
@@ -136,6 +137,13 @@ impl MucService {
         let (closed, stored) = row.map(|(_, row)| decode_row(&row)).unwrap_or_default();
         let mut state = RoomState::new(name, stored.unwrap_or_default());
         state.closed = closed;
+        if state.stored.settings.is_persistent {
+            let count = self.config.history_max;
+            match self.router.archive().latest_room_messages(&state.jid, count).await {
+                Ok(archived) => restore_history(&mut state, &self.config, archived),
+                Err(error) => warn!(%error, room = %state.jid, "cannot read a room's history"),
+            }
+        }
         Ok(state)
     }
 

@@ -8,6 +8,7 @@
 //! - **export** reads them from any node (`export`).
 
 mod deletions;
+mod erasure;
 mod export;
 mod message_rows;
 mod reader;
@@ -27,6 +28,7 @@ use tokio::sync::mpsc;
 
 use self::deletions::DeletionMarks;
 pub(crate) use self::deletions::{MARKS, RESTORED_MARKS};
+pub(crate) use self::erasure::ERASURES;
 use self::message_rows::RowMover;
 pub(crate) use self::message_rows::{MESSAGE_ROWS, message_row};
 pub(crate) use self::reader::ArchiveReader;

@@ -1,0 +1,233 @@
+//! Takes deleted messages off this node's disk: those of removed accounts and closed rooms, purged
+//! ones, and retracted ones. Every node does this by itself, from the durable tables, so it does
+//! not matter which nodes were running at the time of the deletion.
+//!
+//! Messages that exceed the limit of their archive only free their space, once they take a good
+//! part of a file. Erasing them too would rewrite most files all the time.
+
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
+
+use jabiru_cluster::protocol::Protocol;
+use jabiru_router::archive::id::ArchiveId;
+use jabiru_session_manager::accounts::ACCOUNTS;
+use jabiru_store::change::ChangeError;
+use jabiru_store::engine::StoreError;
+use jabiru_store::log::driver::RetentionPolicy;
+use jabiru_store::log::record::{LogRecord, OwnedRecord, RecordId};
+use jabiru_store::log::record_store::RecordStore;
+use jabiru_store::log::store::{ErasedRanges, Retention};
+use jabiru_store::table::OwnerTable;
+use jabiru_util::supervision::is_fault_wanted;
+use jabiru_util::warn;
+use tokio::time::sleep;
+
+use crate::archive::store::record::{LoggedMessage, archive_id, record_id};
+use crate::archive::store::storage::ArchiveStorage;
+
+/// The ranges of ids in which deleted messages are erased. A row has only a key: the last and the
+/// first id of a range. A range of one id is a retracted message.
+pub(crate) const ERASURES: OwnerTable<[u8], ()> = OwnerTable::of_accounts(67, "erased messages");
+
+/// How often deleted messages are erased. They are promised to be gone within an hour, which allows
+/// for failed attempts and for large files.
+const INTERVAL: Duration = Duration::from_secs(15 * 60);
+
+/// The time from the start of this node to the first attempt.
+const FIRST_PAUSE: Duration = Duration::from_secs(60);
+
+/// Number of rows or records that are read at a time.
+const READ_MAX: usize = 256;
+
+fn key_of(range: &RangeInclusive<RecordId>) -> Vec<u8> {
+    [range.end(), range.start()].map(|id| archive_id(*id).key()).concat()
+}
+
+fn range_of(key: &[u8]) -> Option<RangeInclusive<RecordId>> {
+    let mut ids = key.chunks(16).map(|id| ArchiveId::of_key(id).map(record_id));
+    let (last, first) = (ids.next()??, ids.next()??);
+    Some(first..=last)
+}
+
+impl ArchiveStorage {
+    /// Makes all nodes erase the messages below the deletion mark of `owner`.
+    pub(crate) async fn erase_marked(&self, owner: &str) -> Result<(), ChangeError> {
+        match self.deletions.view(owner)?.mark.previous().filter(|last| *last > RecordId::MIN) {
+            Some(last) => self.note_erasure(owner, RecordId::MIN..=last).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Makes all nodes erase a message that has been replaced by a copy.
+    pub(crate) async fn erase_replaced(
+        &self,
+        owner: &str,
+        id: ArchiveId,
+    ) -> Result<(), ChangeError> {
+        self.note_erasure(owner, record_id(id)..=record_id(id)).await
+    }
+
+    async fn note_erasure(
+        &self,
+        owner: &str,
+        new: RangeInclusive<RecordId>,
+    ) -> Result<(), ChangeError> {
+        // older versions have no such table
+        if self.durable.cluster().members().version() < Protocol::V4 {
+            return Ok(());
+        }
+        let mut changes = vec![ERASURES.put(owner, &key_of(&new), &())];
+        for old in self.erased_ranges(owner).await? {
+            if old == new {
+                return Ok(());
+            }
+            let is_included = new.contains(old.start()) && new.contains(old.end());
+            changes.extend(is_included.then(|| ERASURES.remove(owner, &key_of(&old))));
+        }
+        self.durable.change(changes).await.map(drop)
+    }
+
+    async fn erased_ranges(
+        &self,
+        owner: &str,
+    ) -> Result<Vec<RangeInclusive<RecordId>>, StoreError> {
+        let rows = self.durable.load(owner).await?.all(&ERASURES)?;
+        Ok(rows.iter().filter_map(|(key, ())| range_of(key)).collect())
+    }
+
+    /// Erases deleted messages; runs until the process ends.
+    pub(crate) async fn erase_regularly(self: Arc<Self>) {
+        let tested = is_fault_wanted("erase", b"soon").then_some(Duration::from_secs(1));
+        let mut pause = FIRST_PAUSE;
+        loop {
+            sleep(tested.unwrap_or(pause)).await;
+            // a removed account may exist again, with imported messages
+            if !self.durable.has_caught_up() {
+                continue;
+            }
+            pause = INTERVAL;
+            if let Err(error) = self.erase().await {
+                warn!(%error, "cannot rewrite the archives: deleted messages stay in their files");
+            }
+        }
+    }
+
+    async fn erase(self: &Arc<Self>) -> Result<(), ChangeError> {
+        self.tidy().await?;
+        let mut ranges = self.ranges_of_former_accounts().await?;
+        let mut from = Some(Vec::new());
+        while let Some(start) = from {
+            let owners = self.durable.scan_owners(&ERASURES, &start, READ_MAX).await?;
+            for owner in owners.rows {
+                let noted = self.unexpired_ranges(&owner).await?;
+                ranges.entry(owner.into()).or_default().extend(noted);
+            }
+            from = owners.next;
+        }
+        let erase = move |storage: &Self, _: &str| {
+            for (owner, all) in &ranges {
+                all.iter().try_for_each(|range| storage.remove_hidden(owner, range))?;
+            }
+            let policy = &*storage.deletions;
+            let first_kept = &|owner: &str| policy.first_stored(owner);
+            let (now, kept) = (policy.now(), policy.kept());
+            let retention = Retention { now, kept, expired_before: 0, first_kept };
+            storage.open_log()?.log().erase(&retention, &ranges)
+        };
+        Ok(self.blocking("", erase).await?)
+    }
+
+    /// The noted ranges of `owner`. The home node removes those whose files have expired.
+    async fn unexpired_ranges(
+        &self,
+        owner: &str,
+    ) -> Result<Vec<RangeInclusive<RecordId>>, ChangeError> {
+        let ranges = self.erased_ranges(owner).await?;
+        // a file is deleted when its last record expires
+        let since = self.deletions.first_unexpired().micros().saturating_sub(self.deletions.kept());
+        let expired = ranges.iter().filter(|range| range.end().micros() < since);
+        let removals: Vec<_> =
+            expired.map(|range| ERASURES.remove(owner, &key_of(range))).collect();
+        if !removals.is_empty() && self.is_home(owner) {
+            self.durable.change(removals).await?;
+        }
+        Ok(ranges)
+    }
+
+    async fn ranges_of_former_accounts(self: &Arc<Self>) -> Result<ErasedRanges, StoreError> {
+        let (mut names, mut from) = (Vec::new(), Some(Vec::new()));
+        while let Some(start) = from {
+            let removed = self.durable.scan_removed(&ACCOUNTS, &start, READ_MAX).await?;
+            names.extend(removed.rows);
+            from = removed.next;
+        }
+        let find = move |storage: &Self, _: &str| {
+            let (mut ranges, mut from) = (ErasedRanges::new(), Some(Vec::new()));
+            while let Some(start) = from {
+                let recreated = storage.durable.recreated_accounts(&start, READ_MAX)?;
+                names.extend(recreated.rows);
+                from = recreated.next;
+            }
+            for name in names {
+                let view = storage.deletions.view(&name)?;
+                let created =
+                    view.account.map(|account| account.created_millis().saturating_mul(1_000));
+                let end = view.removed_at.or(created.map(RecordId::first_at));
+                ranges.extend(end.map(|end| (name.into(), vec![RecordId::MIN..=end])));
+            }
+            Ok(ranges)
+        };
+        self.blocking("", find).await
+    }
+
+    /// Adds to this node's log the removals of the hidden messages in `range`. The home node sends
+    /// its removals only to the present keepers of the archive, and none for a former account.
+    fn remove_hidden(
+        &self,
+        owner: &str,
+        range: &RangeInclusive<RecordId>,
+    ) -> Result<(), StoreError> {
+        let (log, name) = (self.open_log()?.log(), Arc::<str>::from(owner));
+        // the log drops earlier records without removals
+        let mut from = Some(self.deletions.first_stored(owner).max(*range.start()));
+        while let Some(start) = from.filter(|from| range.contains(from)) {
+            let mut records = log.records_from(owner, start, READ_MAX)?;
+            from = records.last().and_then(|last| last.id.next());
+            let view = self.deletions.view(owner)?;
+            let is_hidden = |record: &LogRecord| {
+                let message = record.value.as_deref().and_then(LoggedMessage::decode);
+                message.is_some_and(|message| {
+                    view.removed_at.is_some_and(|removed_at| record.id < removed_at)
+                        || !message.belongs_to(view.account, record.id)
+                        // the mark of a restored message may not have arrived yet
+                        || view.has_restored && record.id < view.mark && message.restored_below < Some(view.mark)
+                })
+            };
+            let is_retracted = range.start() == range.end();
+            records
+                .retain(|record| range.contains(&record.id) && (is_retracted || is_hidden(record)));
+            let removal = |record: &LogRecord| OwnedRecord {
+                owner: Arc::clone(&name),
+                record: LogRecord { id: record.id, value: None },
+            };
+            log.append(&records.iter().map(removal).collect::<Vec<_>>())?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
+    use super::*;
+
+    #[test]
+    fn erased_ranges_keep_their_wire_format() {
+        let mut wire_format = WireFormatTest::load("archive", "erased messages");
+        let range = RecordId::new(1, 2)..=RecordId::new(1_790_000_000_000_000, 300);
+        wire_format.check_codec("an erased range", &range, key_of, range_of);
+        wire_format.finish();
+    }
+}

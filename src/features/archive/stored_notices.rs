@@ -1,0 +1,116 @@
+//! Tells the node where a message has entered the cluster that the message is on the disks of its
+//! archive. That node then acknowledges the message to its client.
+//!
+//! The acknowledgement of the envelope says the same, but it also waits for the recipient's client.
+//! It is the fallback if a notice is lost.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use jabiru_cluster::handle::Cluster;
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::services::{Codec, Service};
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, TokenWatch, Transit};
+use jabiru_util::supervision::spawn_critical;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+/// The deduplication ids of messages that their archives cannot lose any more.
+const STORED: Service<Vec<DedupId>, ()> =
+    Service::new(71, "archived messages", Codec::POSTCARD, Codec::POSTCARD).since(Protocol::V4);
+
+/// Maximum number of messages in one notice.
+const NOTICE_IDS_MAX: usize = 1_024;
+
+/// Number of awaited messages up to which those that have ended are not looked for.
+const UNCHECKED_MAX: usize = 1_024;
+
+/// The notices that this node waits for, and those that it has to send.
+#[derive(Debug, Default)]
+pub(super) struct StoredNotices {
+    awaited: Mutex<AwaitedMessages>,
+    unsent: Mutex<HashMap<NodeId, Vec<DedupId>>>,
+    has_unsent: Notify,
+}
+
+#[derive(Debug, Default)]
+struct AwaitedMessages {
+    tokens: HashMap<DedupId, TokenWatch>,
+    /// The size of `tokens` after those that had ended were last removed.
+    checked_count: usize,
+}
+
+/// Queues a notice when it is dropped.
+struct PendingNotice {
+    notices: Arc<StoredNotices>,
+    to: NodeId,
+    dedup_id: DedupId,
+}
+
+impl Drop for PendingNotice {
+    fn drop(&mut self) {
+        if !std::thread::panicking() {
+            self.notices.unsent.lock().entry(self.to).or_default().push(self.dedup_id);
+            self.notices.has_unsent.notify_one();
+        }
+    }
+}
+
+impl StoredNotices {
+    /// Begins to send and to receive notices. Called once.
+    pub(super) fn start(self: &Arc<Self>, cluster: &Arc<Cluster>) {
+        cluster.serve_now(STORED, self, |notices: &Self, ids| notices.note_stored(&ids));
+        spawn_critical("notices of archives", Arc::clone(self).send_all(Arc::clone(cluster)));
+    }
+
+    /// Makes the sender's acknowledgement wait for the notice of `home`, if that node sends any.
+    pub(super) fn expect(
+        &self,
+        cluster: &Cluster,
+        home: NodeId,
+        dedup_id: DedupId,
+        token: &DeliveryToken,
+    ) {
+        if cluster.members().protocol_of(home).is_some_and(|spoken| spoken < Protocol::V4) {
+            return;
+        }
+        token.expect_disk();
+        let mut awaited = self.awaited.lock();
+        awaited.tokens.insert(dedup_id, token.watch());
+        if awaited.tokens.len() > UNCHECKED_MAX + 2 * awaited.checked_count {
+            awaited.tokens.retain(|_, token| !token.has_ended());
+            awaited.checked_count = awaited.tokens.len();
+        }
+    }
+
+    /// Returns a share of `token` for an archive on this node. Whoever waits for the message is
+    /// told when the share ends.
+    pub(super) fn share_with_archive(self: &Arc<Self>, token: &DeliveryToken) -> DeliveryToken {
+        let share = token.share_with_archive();
+        let Some(Duty::Ack(ack_duty, dedup_id)) = token.duty() else { return share };
+        let (notices, to) = (Arc::clone(self), ack_duty.from());
+        share.with_transit(Transit::of(PendingNotice { notices, to, dedup_id: *dedup_id }))
+    }
+
+    fn note_stored(&self, ids: &[DedupId]) {
+        let tokens: Vec<TokenWatch> = {
+            let mut awaited = self.awaited.lock();
+            ids.iter().filter_map(|id| awaited.tokens.remove(id)).collect()
+        };
+        tokens.iter().for_each(TokenWatch::note_archived);
+    }
+
+    async fn send_all(self: Arc<Self>, cluster: Arc<Cluster>) {
+        loop {
+            self.has_unsent.notified().await;
+            let unsent = std::mem::take(&mut *self.unsent.lock());
+            for (to, ids) in unsent {
+                for ids in ids.chunks(NOTICE_IDS_MAX) {
+                    cluster.send_notice(STORED, to, &ids.to_vec());
+                }
+            }
+        }
+    }
+}
