@@ -10,6 +10,7 @@ mod crowd;
 mod drain;
 mod driver;
 mod durable_tables;
+mod erasure;
 mod failed_reads;
 mod failover;
 mod faults;

@@ -24,11 +24,15 @@ impl Response {
 
 /// Sends a request for a URL to this node, whichever node the URL names.
 pub fn send_request(node: &Node, method: &str, url: &str, headers: &str, body: &[u8]) -> Response {
-    send_request_to(node.ports.web, method, url, headers, body)
+    let http = Raw::https_at((node.placement.host, node.ports.web).into());
+    exchange(http, method, url, headers, body)
 }
 
 pub fn send_request_to(port: u16, method: &str, url: &str, headers: &str, body: &[u8]) -> Response {
-    let mut http = Raw::https(port);
+    exchange(Raw::https(port), method, url, headers, body)
+}
+
+fn exchange(mut http: Raw, method: &str, url: &str, headers: &str, body: &[u8]) -> Response {
     let path = url.splitn(4, '/').nth(3).expect("a path");
     let head = format!("{method} /{path} HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n");
     http.send(&[head.as_bytes(), body].concat());

@@ -76,7 +76,12 @@ impl Raw {
 
     /// Connects to any HTTPS port of this machine.
     pub fn https(port: u16) -> Raw {
-        let tcp = TcpStream::connect(("127.0.0.1", port)).expect("the port is open");
+        Raw::https_at(([127, 0, 0, 1], port).into())
+    }
+
+    /// As [`Raw::https`], to any server.
+    pub fn https_at(endpoint: std::net::SocketAddr) -> Raw {
+        let tcp = TcpStream::connect(endpoint).expect("the port is open");
         tcp.set_read_timeout(Some(READ_TIMEOUT)).expect("a timeout");
         Raw::over(tcp, config(&[b"http/1.1"], rustls::DEFAULT_VERSIONS))
     }

@@ -86,37 +86,61 @@ impl Wire {
         resource: &str,
     ) -> io::Result<Wire> {
         let login = async {
-            let tcp = TcpStream::connect(address).await?;
-            tcp.set_nodelay(true)?;
-            let name = ServerName::try_from(domain.to_owned()).expect("a name");
-            let stream = trust.connect(name, tcp).await?;
-            let header = HEADER.replace(DOMAIN, domain);
-            let mut wire = Wire { stream, buffer: Vec::new() };
-            wire.open_stream(&header).await?;
-            let plain = format!("\0{user}\0{user}");
-            let plain = base64::engine::general_purpose::STANDARD.encode(plain);
-            let sasl = "urn:ietf:params:xml:ns:xmpp-sasl";
-            wire.send(&format!("<auth xmlns='{sasl}' mechanism='PLAIN'>{plain}</auth>")).await?;
-            wire.expect("<success").await?;
-            wire.open_stream(&header).await?;
-            let bind = "urn:ietf:params:xml:ns:xmpp-bind";
-            let bind = format!("<bind xmlns='{bind}'><resource>{resource}</resource></bind>");
-            wire.send(&format!("<iq type='set' id='bind'>{bind}</iq>")).await?;
-            wire.expect("<iq").await?;
+            let mut wire = Wire::authenticate_at(trust, address, domain, user).await?;
+            wire.bind(resource).await?;
             Ok(wire)
         };
         timeout(LOGIN_TIME_MAX, login).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 
-    async fn open_stream(&mut self, header: &str) -> io::Result<()> {
-        self.send(header).await?;
-        self.expect("<stream:features").await
+    /// Logs in to a test cluster without binding a resource.
+    pub async fn authenticate(
+        trust: &TlsConnector,
+        address: SocketAddr,
+        user: &str,
+    ) -> io::Result<Wire> {
+        Wire::authenticate_at(trust, address, DOMAIN, user).await
     }
 
-    async fn expect(&mut self, prefix: &str) -> io::Result<()> {
+    async fn authenticate_at(
+        trust: &TlsConnector,
+        address: SocketAddr,
+        domain: &str,
+        user: &str,
+    ) -> io::Result<Wire> {
+        let tcp = TcpStream::connect(address).await?;
+        tcp.set_nodelay(true)?;
+        let name = ServerName::try_from(domain.to_owned()).expect("a name");
+        let stream = trust.connect(name, tcp).await?;
+        let header = HEADER.replace(DOMAIN, domain);
+        let mut wire = Wire { stream, buffer: Vec::new() };
+        wire.open_stream(&header).await?;
+        let plain = format!("\0{user}\0{user}");
+        let plain = base64::engine::general_purpose::STANDARD.encode(plain);
+        let sasl = "urn:ietf:params:xml:ns:xmpp-sasl";
+        wire.send(&format!("<auth xmlns='{sasl}' mechanism='PLAIN'>{plain}</auth>")).await?;
+        wire.expect("<success").await?;
+        wire.open_stream(&header).await?;
+        Ok(wire)
+    }
+
+    pub async fn bind(&mut self, resource: &str) -> io::Result<()> {
+        let bind = "urn:ietf:params:xml:ns:xmpp-bind";
+        let bind = format!("<bind xmlns='{bind}'><resource>{resource}</resource></bind>");
+        self.send(&format!("<iq type='set' id='bind'>{bind}</iq>")).await?;
+        self.expect("<iq").await.map(drop)
+    }
+
+    async fn open_stream(&mut self, header: &str) -> io::Result<()> {
+        self.send(header).await?;
+        self.expect("<stream:features").await.map(drop)
+    }
+
+    /// Returns the next element that begins with `prefix`.
+    pub async fn expect(&mut self, prefix: &str) -> io::Result<String> {
         while let Some(element) = self.next().await? {
             if element.starts_with(prefix) {
-                return Ok(());
+                return Ok(element);
             }
             if element.starts_with("<failure") || element.starts_with("<stream:error") {
                 return Err(io::Error::other(element));

@@ -114,3 +114,19 @@ impl StoredNotices {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
+    use super::*;
+
+    #[test]
+    fn stored_notices_keep_their_wire_format() {
+        let mut wire_format = WireFormatTest::load("archive", "notices");
+        let encode = |ids: &Vec<DedupId>| postcard::to_stdvec(ids).expect("plain");
+        let decode = |bytes: &[u8]| postcard::from_bytes(bytes).ok();
+        wire_format.check_codec("archived messages", &vec![7, 300], encode, decode);
+        wire_format.finish();
+    }
+}

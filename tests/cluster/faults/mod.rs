@@ -10,6 +10,7 @@ mod accounts;
 mod address_changes;
 mod archives;
 mod both_sides;
+mod checker;
 mod delay;
 mod flood;
 mod history;

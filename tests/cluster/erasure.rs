@@ -1,0 +1,117 @@
+//! What is deleted leaves the disks of all nodes.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use crate::support::raw::Raw;
+use crate::support::wire::attribute;
+use crate::support::{Nodes, wait_for};
+
+const ROOM: &str = "hall@conference.localhost";
+
+/// Starts three nodes that erase every second, with the account Romeo.
+fn start(archive: &str) -> Nodes {
+    let mut nodes = Nodes::prepare(3, &format!("[archive]\nenabled = true\n{archive}"));
+    for node in &mut nodes.list {
+        node.placement.set("JABIRU_FAULT", "erase:soon:9");
+        node.start();
+    }
+    nodes.wait_until_all_agree();
+    nodes.account("romeo", "secret");
+    nodes
+}
+
+fn log_in(nodes: &Nodes) -> Raw {
+    let mut raw = Raw::direct(&nodes.list[0]);
+    raw.bind("romeo", "secret", "garden");
+    raw
+}
+
+pub fn files_in(folder: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+    paths.flat_map(|path| if path.is_dir() { files_in(&path) } else { vec![path] }).collect()
+}
+
+/// The files in the data directory of a node that contain `text`.
+pub fn files_with(node_folder: &Path, text: &str) -> Vec<PathBuf> {
+    let has_text = |content: Vec<u8>| memchr::memmem::find(&content, text.as_bytes()).is_some();
+    let mut files = files_in(&node_folder.join("data"));
+    files.retain(|path| fs::read(path).is_ok_and(has_text));
+    files
+}
+
+#[track_caller]
+fn wait_for_disks(nodes: &Nodes, text: &str, count: usize) {
+    wait_for(&format!("{count} disks have {text}"), || {
+        let all = nodes.list.iter().filter(|node| !files_with(&node.folder, text).is_empty());
+        all.count() == count
+    });
+}
+
+fn note_to_self(raw: &mut Raw, text: &str) {
+    let body = format!("<body>{text}</body>");
+    raw.send(
+        format!("<message to='romeo@localhost/garden' type='chat'>{body}</message>").as_bytes(),
+    );
+    raw.read_until("</message>");
+}
+
+#[test]
+fn retracted_and_purged_messages_and_closed_rooms_are_erased() {
+    let nodes = start("");
+    let mut romeo = log_in(&nodes);
+    let x = "<x xmlns='http://jabber.org/protocol/muc'/>";
+    romeo.send(format!("<presence to='{ROOM}/Romeo'>{x}</presence>").as_bytes());
+    romeo.read_until("</message>");
+    let form = "<x xmlns='jabber:x:data' type='submit'/>";
+    let query = format!("<query xmlns='http://jabber.org/protocol/muc#owner'>{form}</query>");
+    romeo.send(format!("<iq type='set' id='c' to='{ROOM}'>{query}</iq>").as_bytes());
+    romeo.read_until("type='result'");
+    let [id, _] = ["text-of-spam", "text-of-room"].map(|text| {
+        let body = format!("<body>{text}</body>");
+        romeo.send(format!("<message to='{ROOM}' type='groupchat'>{body}</message>").as_bytes());
+        romeo.read_until(text);
+        let rest = romeo.read_until("</message>");
+        wait_for_disks(&nodes, text, 3);
+        let id = rest.find("<stanza-id").and_then(|at| attribute(&rest[at..], "id"));
+        id.expect("an id").to_owned()
+    });
+    let retract = "<retract xmlns='urn:xmpp:message-retract:1'/>";
+    let moderate =
+        format!("<moderate xmlns='urn:xmpp:message-moderate:1' id='{id}'>{retract}</moderate>");
+    romeo.send(format!("<iq type='set' id='m' to='{ROOM}'>{moderate}</iq>").as_bytes());
+    romeo.read_until("type='result'");
+    wait_for_disks(&nodes, "text-of-spam", 0);
+    wait_for_disks(&nodes, "text-of-room", 3);
+    note_to_self(&mut romeo, "text-of-note");
+    romeo.send(format!("<presence to='{ROOM}/Romeo' type='unavailable'/>").as_bytes());
+    wait_for_disks(&nodes, "text-of-room", 0);
+    wait_for_disks(&nodes, "text-of-note", 3);
+    nodes.list[1].jabiru(&["purge", "archives", "--older-than", "0s"], "");
+    wait_for_disks(&nodes, "text-of-note", 0);
+}
+
+#[test]
+fn former_account_is_erased_although_its_name_is_used_again() {
+    let mut nodes = start("");
+    note_to_self(&mut log_in(&nodes), "text-of-former");
+    wait_for_disks(&nodes, "text-of-former", 3);
+    nodes.list[2].kill();
+    nodes.list[0].jabiru(&["user", "remove", "romeo@localhost"], "");
+    nodes.account("romeo", "secret");
+    note_to_self(&mut log_in(&nodes), "text-of-present");
+    nodes.list[2].start();
+    wait_for_disks(&nodes, "text-of-former", 0);
+    wait_for_disks(&nodes, "text-of-present", 3);
+}
+
+#[test]
+fn every_keeper_frees_the_space_of_an_archive_over_its_limit() {
+    let nodes = start("messages_max = 10");
+    let (mut romeo, filler) = (log_in(&nodes), "x".repeat(2_000));
+    for number in 0..100 {
+        note_to_self(&mut romeo, &format!("text-{number}-{filler}"));
+    }
+    wait_for_disks(&nodes, "text-99-", 3);
+    wait_for_disks(&nodes, "text-0-", 0);
+}

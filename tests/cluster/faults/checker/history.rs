@@ -1,0 +1,107 @@
+//! What the clients of a run have recorded, and what the cluster has at its end.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The room in which all devices are. Its archive has this name, those of accounts their user name.
+pub const ROOM: &str = "hall@conference.localhost";
+
+/// The kinds of devices. Each account has one of each.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum DeviceKind {
+    /// Loses its connection every few seconds, and resumes on any node.
+    Phone,
+    /// Stays connected, and so has no reason to catch up.
+    #[default]
+    Laptop,
+    /// Is never available, and keeps asking the archives for what follows its last message.
+    Reader,
+}
+
+/// A message that a device has sent.
+#[derive(Debug, Clone, Default)]
+pub struct Sent {
+    /// The body, which is unique.
+    pub text: String,
+    /// A user name, or [`ROOM`].
+    pub to: String,
+    pub is_acknowledged: bool,
+    /// Whether it came back as an error.
+    pub is_refused: bool,
+}
+
+/// A message that a client has received, at once or from an archive.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Seen {
+    pub archive: String,
+    pub id: Option<String>,
+    pub text: String,
+}
+
+/// The record of one device.
+#[derive(Debug, Clone, Default)]
+pub struct DeviceHistory {
+    pub user: String,
+    pub kind: DeviceKind,
+    pub sent: Vec<Sent>,
+    pub seen: Vec<Seen>,
+    /// The ids after which it could not catch up, because they were not found.
+    pub void_ids: Vec<String>,
+    /// Its copy of the roster.
+    pub roster: BTreeSet<String>,
+    /// The contacts whose addition was confirmed to it.
+    pub added: BTreeSet<String>,
+    /// The status that it has sent last.
+    pub status: String,
+    /// The status of each available device of its contacts.
+    pub statuses: BTreeMap<String, String>,
+    /// What a user would have noticed: new sessions, entries into the room, unavailable contacts.
+    pub interruptions: Vec<String>,
+}
+
+/// The answer to a query for all messages after one that a device has seen.
+#[derive(Debug, Clone, Default)]
+pub struct Probe {
+    pub after: Seen,
+    /// `None` if the query was refused.
+    pub texts: Option<BTreeSet<String>>,
+}
+
+/// A file that a client has sent.
+#[derive(Debug, Clone, Default)]
+pub struct Upload {
+    pub url: String,
+    pub is_confirmed: bool,
+    /// For each node, whether it serves the file at the end.
+    pub served: Vec<bool>,
+}
+
+/// All that the verdict is about.
+#[derive(Debug, Clone, Default)]
+pub struct History {
+    pub devices: Vec<DeviceHistory>,
+    pub archives: BTreeMap<String, Vec<Seen>>,
+    pub probes: Vec<Probe>,
+    /// What the room sends to a newcomer.
+    pub room_history: Vec<Seen>,
+    pub rosters: BTreeMap<String, BTreeSet<String>>,
+    pub uploads: Vec<Upload>,
+    /// The files that have text of a removed account.
+    pub remains: Vec<String>,
+}
+
+impl DeviceHistory {
+    pub fn resource(&self) -> String {
+        format!("{:?}", self.kind).to_lowercase()
+    }
+
+    pub fn jid(&self) -> String {
+        format!("{}@localhost/{}", self.user, self.resource())
+    }
+}
+
+impl History {
+    /// All sent messages, each with its device.
+    pub fn sent(&self) -> impl Iterator<Item = (&DeviceHistory, &Sent)> {
+        self.devices.iter().flat_map(|device| device.sent.iter().map(move |sent| (device, sent)))
+    }
+}

@@ -1,0 +1,115 @@
+//! A fault checker after the pattern of Jepsen. Clients record all that they send and receive
+//! (`device`, `history`) while a schedule of faults (`schedule`) is applied to a real cluster
+//! (`run`). Then one verdict is given over all histories (`verdict`).
+//!
+//! `JABIRU_SEEDS=0..300` chooses the schedules of `random_schedules`, `JABIRU_FAULTS=Freeze,Split`
+//! the rows of `each_fault_alone`, and `JABIRU_PROGRAM` another build of the server.
+//! `JABIRU_KEEP=FOLDER` saves the history and the logs of the last run.
+
+mod device;
+mod history;
+mod run;
+mod schedule;
+mod verdict;
+
+use std::collections::BTreeSet;
+
+use self::schedule::{Fault, Schedule};
+use self::verdict::{Invariant, Violation};
+use super::run_alone;
+
+/// What must hold after any schedule.
+const PROMISED: [Invariant; 11] = [
+    Invariant::Stored,
+    Invariant::StableIds,
+    Invariant::CatchUp,
+    Invariant::Order,
+    Invariant::History,
+    Invariant::Erased,
+    Invariant::Files,
+    Invariant::Devices,
+    Invariant::Rooms,
+    Invariant::Roster,
+    Invariant::Presence,
+];
+
+/// The part of [`PROMISED`] that concerns only the archives.
+const OF_ARCHIVES: &[Invariant] = PROMISED.split_at(6).0;
+
+/// Runs a schedule, prints a line about it, and returns its violations of `invariants`.
+fn violations(schedule: &Schedule, invariants: &[Invariant]) -> Vec<Violation> {
+    let mut found = Vec::new();
+    run_alone(async {
+        let history = run::run(schedule, invariants).await;
+        found = verdict::judge(&history, invariants);
+        let broken: BTreeSet<Invariant> = found.iter().map(|one| one.invariant).collect();
+        let acknowledged = history.sent().filter(|(_, sent)| sent.is_acknowledged).count();
+        eprintln!("{schedule:?}: {acknowledged} acknowledged messages, violated: {broken:?}");
+        for invariant in broken {
+            let all: Vec<_> = found.iter().filter(|one| one.invariant == invariant).collect();
+            all.iter()
+                .take(4)
+                .for_each(|one| eprintln!("  {invariant:?} ({}): {}", all.len(), one.text));
+        }
+    });
+    found
+}
+
+#[track_caller]
+fn check_all(schedules: impl IntoIterator<Item = Schedule>, invariants: &[Invariant]) {
+    let has_failed = |schedule: &Schedule| !violations(schedule, invariants).is_empty();
+    let failed: Vec<Schedule> = schedules.into_iter().filter(has_failed).collect();
+    assert!(failed.is_empty(), "{failed:#?}");
+}
+
+#[test]
+fn archives_survive_a_split_and_a_kill() {
+    check_all([Schedule::of(3, &[Fault::Isolate, Fault::KillRestart])], OF_ARCHIVES);
+}
+
+#[test]
+fn archives_survive_the_kill_of_all_nodes_and_forget_a_removed_account() {
+    check_all([Schedule::of(3, &[Fault::RemoveAccount, Fault::KillAll])], OF_ARCHIVES);
+}
+
+/// No cluster survives this, so the checker must say that acknowledged messages are lost.
+#[test]
+fn checker_notices_the_loss_of_all_archives() {
+    let found = violations(&Schedule::of(1, &[Fault::LoseArchives]), &[]);
+    assert!(
+        found.iter().any(|one| one.invariant == Invariant::Stored) || !super::net::is_allowed()
+    );
+}
+
+#[test]
+#[ignore = "takes minutes: scripts/test --long"]
+fn each_fault_alone() {
+    let wanted = std::env::var("JABIRU_FAULTS").ok();
+    let is_wanted = |fault: &Fault| {
+        wanted.as_ref().is_none_or(|all| all.split(',').any(|name| name == format!("{fault:?}")))
+    };
+    let alone = |fault| match fault {
+        Fault::KillRestart | Fault::Split => Schedule::of(5, &[fault]),
+        Fault::FailReads => Schedule::of(1, &[fault]),
+        Fault::AbortUpload => Schedule::of(3, &[fault, Fault::ReplaceDisks]),
+        _ => Schedule::of(3, &[fault]),
+    };
+    check_all(Fault::SURVIVED.into_iter().filter(is_wanted).map(alone), &PROMISED);
+}
+
+#[test]
+#[ignore = "takes minutes: scripts/test --long"]
+fn devices_do_not_notice_a_stop_or_a_kill() {
+    let invariants = [&PROMISED[..], &[Invariant::Seamless]].concat();
+    let schedules = [Fault::StopRestart, Fault::KillRestart].map(|fault| Schedule::of(3, &[fault]));
+    check_all(schedules, &invariants);
+}
+
+#[test]
+#[ignore = "takes hours: scripts/test --long"]
+fn random_schedules() {
+    let seeds = std::env::var("JABIRU_SEEDS").unwrap_or_else(|_| "0..200".to_owned());
+    let (first, end) = seeds.split_once("..").expect("JABIRU_SEEDS=FIRST..END");
+    let [first, end] = [first, end].map(|seed| seed.parse::<u64>().expect("a number"));
+    check_all((first..end).map(Schedule::from_seed), &PROMISED);
+}

@@ -1,0 +1,464 @@
+//! Applies a schedule to a real cluster while devices use it, and collects the history.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::device::{Device, USERS, World, archive_query, page_end, parse, roster_in, seen_in};
+use super::history::{DeviceHistory, DeviceKind, History, Probe, ROOM, Seen, Upload};
+use super::schedule::{Fault, Schedule};
+use super::verdict::{Invariant, judge};
+use crate::erasure::{files_in, files_with};
+use crate::faults::delay::Delay;
+use crate::faults::net::TestNetwork;
+use crate::support::deadline::succeed;
+use crate::support::raw::Raw;
+use crate::support::wire::{Wire, attribute, trust};
+use crate::support::{Node, Nodes, STEP_TIME_MAX, files};
+
+const CONFIG: &str = "[archive]\nenabled = true";
+
+/// How long a fault lasts.
+const FAULT_TIME: Duration = Duration::from_secs(4);
+
+/// How long devices work between two faults.
+const CALM_TIME: Duration = Duration::from_millis(1_500);
+
+/// How long the cluster gets to make all invariants true after the devices have stopped.
+const SETTLING_TIME_MAX: Duration = Duration::from_secs(12);
+
+/// Number of ids after which each archive is read at the end, besides those that it lacks.
+const PROBES: usize = 4;
+
+/// The text in the messages of removed accounts.
+const SECRET: &str = "text-of-a-removed-account";
+
+const FILE: &[u8] = &[7; 20_000];
+
+/// A library that makes reads of archives fail while the file `$FAILING` exists.
+const FAILING_READS: &str = r#"#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <errno.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <unistd.h>
+ssize_t pread64(int fd, void *out, size_t count, off64_t at) {
+    char link[40], path[999] = {0};
+    snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
+    if (access(getenv("FAILING"), F_OK) == 0 && readlink(link, path, 998) > 0 && strstr(path, "/archives/")) {
+        errno = EIO;
+        return -1;
+    }
+    return ((ssize_t (*)(int, void *, size_t, off64_t))dlsym(RTLD_NEXT, "pread64"))(fd, out, count, at);
+}
+"#;
+
+struct Run<'a> {
+    schedule: &'a Schedule,
+    /// Before the network, so that the nodes end first.
+    nodes: Nodes,
+    network: TestNetwork,
+    delay: Option<Delay>,
+    random: StdRng,
+    world: Arc<World>,
+    devices: Vec<Arc<Mutex<DeviceHistory>>>,
+    uploads: Vec<Upload>,
+    removed_accounts: usize,
+}
+
+/// A session that sends one request at a time.
+struct Visitor {
+    wire: Wire,
+    user: String,
+}
+
+/// Runs a schedule. Returns once `invariants` hold, or the cluster has had time enough for that.
+pub async fn run(schedule: &Schedule, invariants: &[Invariant]) -> History {
+    let mut run = Run::start(schedule).await;
+    let tasks = run.start_devices().await;
+    for fault in &schedule.faults {
+        if !(schedule.is_hurried && fault.is_transient()) {
+            run.nodes.wait_until_all_agree();
+            run.upload(true).await;
+        }
+        sleep(CALM_TIME).await;
+        run.apply(*fault).await;
+    }
+    run.nodes.wait_until_all_agree();
+    sleep(CALM_TIME).await;
+    run.world.is_busy.store(false, Ordering::Relaxed);
+    let begin = Instant::now();
+    let history = loop {
+        sleep(CALM_TIME).await;
+        let history = run.collect().await;
+        let is_settled = invariants.is_empty() || judge(&history, invariants).is_empty();
+        if is_settled || begin.elapsed() > SETTLING_TIME_MAX {
+            break history;
+        }
+    };
+    drop(tasks);
+    assert!(history.sent().any(|(_, sent)| sent.is_acknowledged), "the devices have done nothing");
+    if let Some(folder) = std::env::var_os("JABIRU_KEEP").map(PathBuf::from) {
+        fs::write(folder.join("history"), format!("{history:#?}")).expect("writable");
+        for node in &run.nodes.list {
+            fs::write(folder.join(&node.name), node.log()).expect("writable");
+        }
+    }
+    run.heal(false);
+    history
+}
+
+fn address(node: &Node) -> SocketAddr {
+    SocketAddr::new(node.placement.host, node.ports.direct)
+}
+
+impl Visitor {
+    /// Sends `xml`, and returns all that arrives up to the first element that contains `end`.
+    async fn ask(&mut self, xml: &str, end: &str) -> Vec<String> {
+        self.wire.send(xml).await.expect("sent");
+        let mut all: Vec<String> = Vec::new();
+        while all.last().is_none_or(|last| !last.contains(end)) {
+            let next = timeout(STEP_TIME_MAX, self.wire.next()).await;
+            all.push(
+                next.ok()
+                    .and_then(Result::ok)
+                    .flatten()
+                    .unwrap_or_else(|| panic!("{xml}: {all:?}")),
+            );
+        }
+        all
+    }
+
+    fn texts(&self, elements: &[String]) -> Vec<Seen> {
+        elements.iter().filter_map(|xml| Some(seen_in(&parse(xml)?, &self.user)?.0)).collect()
+    }
+
+    /// Reads an archive after an id. `None` if that is refused.
+    async fn read(&mut self, archive: &str, mut after: Option<String>) -> Option<Vec<Seen>> {
+        let mut all = Vec::new();
+        for _ in 0..1_000 {
+            let page =
+                self.ask(&archive_query("page", archive, after.as_deref()), "id='page'").await;
+            all.extend(self.texts(&page));
+            let (last, is_complete) = page_end(&parse(page.last()?)?)?;
+            if is_complete {
+                return Some(all);
+            }
+            after = last;
+        }
+        panic!("the pages of {archive} never end");
+    }
+
+    /// Enters the room, sends `request`, and leaves. Returns the room's history.
+    async fn visit_room(&mut self, request: Option<&str>) -> Vec<Seen> {
+        let x = "<x xmlns='http://jabber.org/protocol/muc'/>";
+        let welcome =
+            self.ask(&format!("<presence to='{ROOM}/guest'>{x}</presence>"), "<subject").await;
+        if let Some(request) = request {
+            self.ask(request, "type='result'").await;
+        }
+        self.ask(
+            &format!("<presence to='{ROOM}/guest' type='unavailable'/>"),
+            "type='unavailable'",
+        )
+        .await;
+        self.texts(&welcome)
+    }
+}
+
+impl<'a> Run<'a> {
+    async fn start(schedule: &'a Schedule) -> Self {
+        let has = |fault| schedule.faults.contains(&fault);
+        let network = TestNetwork::build(schedule.nodes + usize::from(has(Fault::ReplaceNodes)));
+        let mut nodes = Nodes::prepare_at(network.placements(), CONFIG);
+        let library = nodes.folder.path().join("failing.so");
+        if has(Fault::FailReads) {
+            let mut compiler = Command::new("cc");
+            succeed(
+                compiler.args(["-shared", "-fPIC", "-xc", "-", "-ldl", "-o"]).arg(&library),
+                FAILING_READS,
+            );
+        }
+        for Node { placement, folder, .. } in &mut nodes.list {
+            if let Ok(program) = std::env::var("JABIRU_PROGRAM") {
+                placement.program = program;
+            }
+            if has(Fault::RemoveAccount) {
+                placement.set("JABIRU_FAULT", "erase:soon:9");
+            }
+            if has(Fault::FailReads) {
+                placement.set("LD_PRELOAD", &library.display().to_string());
+                placement.set("FAILING", &folder.join("failing").display().to_string());
+            }
+        }
+        nodes.list.iter_mut().take(schedule.nodes).for_each(Node::start);
+        nodes.wait_until_all_agree();
+        USERS.into_iter().for_each(|user| nodes.account(user, user));
+        for (one, other) in USERS.into_iter().flat_map(|one| USERS.map(|other| (one, other))) {
+            let [one, other] = [one, other].map(|user| format!("{user}@localhost"));
+            if one != other {
+                nodes.list[0]
+                    .jabiru(&["roster", &one, "add", &other, "--subscription", "both"], "");
+            }
+        }
+        let mut run = Self {
+            schedule,
+            nodes,
+            network,
+            delay: None,
+            random: StdRng::seed_from_u64(schedule.seed),
+            world: Arc::default(),
+            devices: Vec::new(),
+            uploads: Vec::new(),
+            removed_accounts: 0,
+        };
+        let field = "<field var='muc#roomconfig_persistentroom'><value>1</value></field>";
+        let form = format!("<x xmlns='jabber:x:data' type='submit'>{field}</x>");
+        let query = format!("<query xmlns='http://jabber.org/protocol/muc#owner'>{form}</query>");
+        let request = format!("<iq type='set' id='c' to='{ROOM}'>{query}</iq>");
+        run.visitor(USERS[0]).await.visit_room(Some(&request)).await;
+        run.publish_addresses();
+        run.heal(true);
+        run
+    }
+
+    async fn start_devices(&mut self) -> JoinSet<()> {
+        let mut tasks = JoinSet::new();
+        for (at, user) in USERS.into_iter().enumerate() {
+            let kinds = [DeviceKind::Laptop, DeviceKind::Reader, DeviceKind::Phone];
+            for (offset, kind) in kinds.into_iter().enumerate() {
+                let history =
+                    DeviceHistory { user: user.to_owned(), kind, ..DeviceHistory::default() };
+                let (world, history) = (Arc::clone(&self.world), Arc::new(Mutex::new(history)));
+                self.devices.push(Arc::clone(&history));
+                tasks.spawn(
+                    Device::new(world, history, at + 2 * offset, self.random.random()).run(),
+                );
+            }
+        }
+        sleep(CALM_TIME / 2).await;
+        self.world.is_busy.store(true, Ordering::Relaxed);
+        tasks
+    }
+
+    fn running(&self) -> Vec<usize> {
+        (0..self.nodes.list.len()).filter(|at| self.nodes.list[*at].is_running()).collect()
+    }
+
+    fn any_node(&mut self) -> usize {
+        let running = self.running();
+        running[self.random.random_range(0..running.len())]
+    }
+
+    fn publish_addresses(&self) {
+        let running = self.nodes.list.iter().filter(|node| node.is_running());
+        *self.world.addresses.lock().expect("no panic") = running.map(address).collect();
+    }
+
+    async fn visitor(&mut self, user: &str) -> Visitor {
+        let (at, resource) = (self.any_node(), format!("visitor-{}", self.random.random::<u32>()));
+        let wire = Wire::open(&trust(), address(&self.nodes.list[at]), user, &resource).await;
+        Visitor { wire: wire.expect("a login"), user: user.to_owned() }
+    }
+
+    /// Ends all faults of the network. If `is_delayed`, the delay of the schedule begins.
+    fn heal(&mut self, is_delayed: bool) {
+        let (count, delay) = (self.nodes.list.len(), self.schedule.delay);
+        (0..count).for_each(|at| self.network.heal(at));
+        self.delay.take().into_iter().for_each(Delay::end);
+        if is_delayed && !delay.is_zero() {
+            self.delay = Some(Delay::begin(&self.network, count, delay, delay / 4));
+        }
+    }
+
+    async fn separate(&mut self, side: &[usize]) {
+        // a packet that is delayed passes no later rule
+        self.heal(false);
+        for other in self.running().into_iter().filter(|at| !side.contains(at)) {
+            for one in side {
+                self.network.cut(*one, other);
+                self.network.cut(other, *one);
+            }
+        }
+        sleep(FAULT_TIME).await;
+        self.heal(true);
+    }
+
+    /// Kills nodes, lets `change` work on the data directory of each, and starts them again.
+    fn restart(&mut self, those: &[usize], change: impl Fn(&Path)) {
+        let ids = those.iter().map(|at| self.nodes.list[*at].id().to_string());
+        succeed(Command::new("kill").arg("-KILL").args(ids), "");
+        for at in those {
+            self.nodes.list[*at].kill();
+            change(&self.nodes.list[*at].folder.join("data"));
+        }
+        those.iter().for_each(|at| self.nodes.list[*at].spawn());
+        those.iter().for_each(|at| self.nodes.list[*at].wait_until_serving());
+    }
+
+    async fn apply(&mut self, fault: Fault) {
+        let (at, all) = (self.any_node(), self.running());
+        let largest = |data: &Path, ends: &[&str]| {
+            let mut files = files_in(&data.join("archives"));
+            files.retain(|path| {
+                path.extension().is_some_and(|end| ends.iter().any(|one| end == *one))
+            });
+            files
+                .into_iter()
+                .max_by_key(|path| fs::metadata(path).expect("a file").len())
+                .expect("a file")
+        };
+        match fault {
+            Fault::Freeze => {
+                self.nodes.list[at].signal("-STOP");
+                sleep(FAULT_TIME).await;
+                self.nodes.list[at].signal("-CONT");
+            }
+            Fault::Isolate => self.separate(&[at]).await,
+            Fault::Split => {
+                let side = all.iter().cycle().skip(at).take(all.len() / 2);
+                self.separate(&side.copied().collect::<Vec<_>>()).await;
+            }
+            Fault::KillRestart | Fault::StopRestart => {
+                let end = if fault == Fault::KillRestart { Node::kill } else { Node::stop };
+                end(&mut self.nodes.list[at]);
+                sleep(FAULT_TIME / 2).await;
+                self.nodes.list[at].start();
+            }
+            Fault::KillAll => self.restart(&all, |_| {}),
+            Fault::ReplaceDisks => {
+                for at in all {
+                    self.restart(&[at], |data| fs::remove_dir_all(data).expect("removed"));
+                    self.nodes.wait_until_all_agree();
+                }
+            }
+            Fault::ReplaceNodes => all.into_iter().for_each(|at| self.replace_node(at)),
+            Fault::DeleteArchiveFile => self.restart(&[at], |data| {
+                fs::remove_file(largest(data, &["journal", "segment"])).expect("removed");
+            }),
+            Fault::EmptyJournal => {
+                self.restart(&[at], |data| {
+                    fs::write(largest(data, &["journal"]), "").expect("written")
+                });
+            }
+            Fault::FailReads => {
+                let marker = self.nodes.list[at].folder.join("failing");
+                fs::write(&marker, "").expect("writable");
+                sleep(FAULT_TIME).await;
+                fs::remove_file(marker).expect("removed");
+            }
+            Fault::RemoveAccount => self.remove_account(at).await,
+            Fault::AbortUpload => self.upload(false).await,
+            Fault::LoseArchives => {
+                self.restart(&all, |data| {
+                    fs::remove_dir_all(data.join("archives")).expect("removed")
+                });
+            }
+        }
+    }
+
+    /// Adds the node that is not running, and lets the node `old` leave. That is the next new one.
+    fn replace_node(&mut self, old: usize) {
+        self.nodes.list.iter_mut().find(|node| !node.is_running()).expect("a spare node").start();
+        self.nodes.wait_until_all_agree();
+        self.publish_addresses();
+        let node = &mut self.nodes.list[old];
+        node.jabiru(&["leave"], "");
+        node.wait();
+        fs::remove_dir_all(node.folder.join("data")).expect("removed");
+        node.configure(&format!("name = \"{}\"", node.name), &format!("name = \"{}x\"", node.name));
+        node.name.push('x');
+        self.publish_addresses();
+        self.nodes.wait_until_all_agree();
+    }
+
+    /// Removes an account that has a message in its archive and among its offline messages.
+    async fn remove_account(&mut self, at: usize) {
+        self.removed_accounts += 1;
+        let user = format!("gone{}", self.removed_accounts);
+        self.nodes.account(&user, &user);
+        let mut visitor = self.visitor(&user).await;
+        let message =
+            format!("<message to='{user}@localhost' type='chat'><body>{SECRET}</body></message>");
+        visitor.ask("<enable xmlns='urn:xmpp:sm:3'/>", "<enabled").await;
+        visitor.ask(&format!("{message}<r xmlns='urn:xmpp:sm:3'/>"), "h='1'").await;
+        assert!(!self.remains().is_empty(), "the checker does not find the text");
+        self.nodes.list[at].jabiru(&["user", "remove", &format!("{user}@localhost")], "");
+    }
+
+    fn remains(&self) -> Vec<String> {
+        let all = self.nodes.list.iter().flat_map(|node| files_with(&node.folder, SECRET));
+        all.map(|path| path.display().to_string()).collect()
+    }
+
+    async fn upload(&mut self, waits_for_answer: bool) {
+        let size = FILE.len();
+        let request =
+            format!("<request xmlns='urn:xmpp:http:upload:0' filename='a.bin' size='{size}'/>");
+        let request = format!("<iq type='get' id='slot' to='localhost'>{request}</iq>");
+        let slot = self.visitor(USERS[0]).await.ask(&request, "id='slot'").await.concat();
+        let url = |tag| slot.find(tag).and_then(|at| attribute(&slot[at..], "url")).expect(&slot);
+        let at = self.any_node();
+        let node = &self.nodes.list[at];
+        let is_confirmed = waits_for_answer && files::put(node, url("<put"), FILE) == 201;
+        if !waits_for_answer {
+            let path = url("<put").splitn(4, '/').nth(3).expect("a path");
+            let head = format!(
+                "PUT /{path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {size}\r\n\r\n"
+            );
+            Raw::https_at((node.placement.host, node.ports.web).into())
+                .send(&[head.as_bytes(), FILE].concat());
+        }
+        self.uploads.push(Upload { url: url("<get").to_owned(), is_confirmed, served: Vec::new() });
+    }
+
+    async fn collect(&mut self) -> History {
+        let devices = self.devices.iter().map(|device| device.lock().expect("no panic").clone());
+        let mut history = History { devices: devices.collect(), ..History::default() };
+        for archive in USERS.into_iter().chain([ROOM]) {
+            let mut visitor = self.visitor(if archive == ROOM { USERS[0] } else { archive }).await;
+            let all = visitor.read(archive, None).await.unwrap_or_default();
+            let seen = history.devices.iter().flat_map(|device| &device.seen);
+            let ids: BTreeSet<&Option<String>> = all.iter().map(|seen| &seen.id).collect();
+            let lacking = seen.filter(|seen| {
+                seen.archive == archive && seen.id.is_some() && !ids.contains(&seen.id)
+            });
+            for after in lacking.take(PROBES).chain(all.iter().step_by(all.len() / PROBES + 1)) {
+                let later = visitor.read(archive, after.id.clone()).await;
+                let texts = later.map(|later| later.into_iter().map(|seen| seen.text).collect());
+                history.probes.push(Probe { after: after.clone(), texts });
+            }
+            history.archives.insert(archive.to_owned(), all);
+            if archive == ROOM {
+                history.room_history = visitor.visit_room(None).await;
+                continue;
+            }
+            let request = "<iq type='get' id='roster'><query xmlns='jabber:iq:roster'/></iq>";
+            let roster = visitor.ask(request, "id='roster'").await.last().and_then(|iq| parse(iq));
+            let contacts = roster.as_ref().and_then(roster_in).map(|(contacts, _)| contacts);
+            history.rosters.insert(archive.to_owned(), contacts.into_iter().flatten().collect());
+        }
+        for upload in &self.uploads {
+            let serves = |at: usize| files::get(&self.nodes.list[at], &upload.url).body == FILE;
+            history.uploads.push(Upload {
+                served: self.running().into_iter().map(serves).collect(),
+                ..upload.clone()
+            });
+        }
+        if self.removed_accounts > 0 {
+            history.remains = self.remains();
+        }
+        history
+    }
+}

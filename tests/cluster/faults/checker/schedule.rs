@@ -1,0 +1,100 @@
+//! Which faults happen in a run.
+
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+
+/// A fault. The seed of the schedule chooses the node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fault {
+    /// A node stands still.
+    Freeze,
+    /// A node reaches its clients, but no other node.
+    Isolate,
+    /// Half of the nodes reach only each other.
+    Split,
+    KillRestart,
+    StopRestart,
+    /// All nodes are killed at once, and started again.
+    KillAll,
+    /// One node after the other gets an empty disk, as soon as all agree.
+    ReplaceDisks,
+    /// For each node in turn, a new one is added and the old one leaves.
+    ReplaceNodes,
+    DeleteArchiveFile,
+    EmptyJournal,
+    /// A node cannot read the files of its archives.
+    FailReads,
+    RemoveAccount,
+    /// A client disconnects as soon as it has sent a file.
+    AbortUpload,
+    /// The archives of all nodes are deleted. It shows that the checker can fail.
+    LoseArchives,
+}
+
+/// The cluster and the faults of one run.
+#[derive(Debug, Clone)]
+pub struct Schedule {
+    /// Decides on the nodes that faults strike, and on what the devices do.
+    pub seed: u64,
+    pub nodes: usize,
+    /// The delay of each packet between nodes.
+    pub delay: Duration,
+    /// Whether a fault that loses no data may begin before the nodes agree again.
+    pub is_hurried: bool,
+    pub faults: Vec<Fault>,
+}
+
+impl Fault {
+    /// The faults that a cluster must survive.
+    pub const SURVIVED: [Self; 13] = [
+        Self::Freeze,
+        Self::Isolate,
+        Self::Split,
+        Self::KillRestart,
+        Self::StopRestart,
+        Self::KillAll,
+        Self::ReplaceDisks,
+        Self::ReplaceNodes,
+        Self::DeleteArchiveFile,
+        Self::EmptyJournal,
+        Self::FailReads,
+        Self::RemoveAccount,
+        Self::AbortUpload,
+    ];
+
+    /// Whether all disks keep their data.
+    pub fn is_transient(self) -> bool {
+        matches!(
+            self,
+            Self::Freeze | Self::Isolate | Self::Split | Self::KillRestart | Self::KillAll
+        )
+    }
+}
+
+impl Schedule {
+    /// These faults, one after the other, without delays.
+    pub fn of(nodes: usize, faults: &[Fault]) -> Self {
+        Self { seed: 0, nodes, delay: Duration::ZERO, is_hurried: false, faults: faults.to_vec() }
+    }
+
+    /// A schedule that depends only on the seed. The timing of a run does not.
+    pub fn from_seed(seed: u64) -> Self {
+        let mut random = StdRng::seed_from_u64(seed);
+        let nodes = [3, 5][random.random_range(0..2)];
+        let delay = Duration::from_millis([0, 0, 5, 40][random.random_range(0..4)]);
+        let (is_hurried, count) = (random.random(), random.random_range(2..=4));
+        let faults =
+            (0..count).map(|_| Fault::SURVIVED[random.random_range(0..Fault::SURVIVED.len())]);
+        Self { seed, nodes, delay, is_hurried, faults: faults.collect() }
+    }
+}
+
+#[test]
+fn first_hundred_schedules_have_every_fault_on_three_and_five_nodes() {
+    let schedules: Vec<Schedule> = (0..100).map(Schedule::from_seed).collect();
+    for (fault, nodes) in Fault::SURVIVED.into_iter().flat_map(|fault| [(fault, 3), (fault, 5)]) {
+        assert!(schedules.iter().any(|one| one.nodes == nodes && one.faults.contains(&fault)));
+    }
+}

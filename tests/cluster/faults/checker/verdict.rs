@@ -1,0 +1,292 @@
+//! The invariants, as functions of a history.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::history::{DeviceHistory, DeviceKind, History, ROOM, Seen};
+
+/// Number of messages that a room sends to a newcomer.
+const HISTORY_MAX: usize = 50;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Invariant {
+    /// An acknowledged message is in the archives of its sender and its recipient, or of its room.
+    Stored,
+    /// A message has one id in the archive of an account, and no id that a client has seen is void.
+    StableIds,
+    /// Catching up after an id misses nothing.
+    CatchUp,
+    /// An archive has each message once, and those of one device in the order of sending.
+    Order,
+    /// The history of the room is the end of its archive.
+    History,
+    /// No file has text of a removed account.
+    Erased,
+    /// Every node serves a confirmed file; all or none serve an unconfirmed one.
+    Files,
+    /// Every device has every acknowledged message of its account.
+    Devices,
+    /// Every device has every acknowledged message of the room.
+    Rooms,
+    /// Every device has the roster, and that has every confirmed contact.
+    Roster,
+    /// Every device knows the status of its contacts.
+    Presence,
+    /// Every stream resumes, no contact becomes unavailable, and nobody enters the room again.
+    Seamless,
+}
+
+#[derive(Debug, Clone)]
+pub struct Violation {
+    pub invariant: Invariant,
+    pub text: String,
+}
+
+/// Returns the violations of `invariants`, and always those of [`Invariant::Stored`].
+pub fn judge(history: &History, invariants: &[Invariant]) -> Vec<Violation> {
+    let all: BTreeSet<Invariant> = invariants.iter().copied().chain([Invariant::Stored]).collect();
+    let check = |invariant| {
+        let texts = match invariant {
+            Invariant::Stored => unstored(history),
+            Invariant::StableIds => unstable_ids(history),
+            Invariant::CatchUp => incomplete_catch_ups(history),
+            Invariant::Order => disorder(history),
+            Invariant::History => wrong_history(history),
+            Invariant::Erased => history.remains.clone(),
+            Invariant::Files => lost_files(history),
+            Invariant::Devices => {
+                missed(history, |device, archive| is_online(device) && archive != ROOM)
+            }
+            Invariant::Rooms => {
+                missed(history, |device, archive| is_online(device) && archive == ROOM)
+            }
+            Invariant::Roster => wrong_rosters(history),
+            Invariant::Presence => wrong_statuses(history),
+            Invariant::Seamless => interruptions(history),
+        };
+        texts.into_iter().map(move |text| Violation { invariant, text })
+    };
+    all.into_iter().flat_map(check).collect()
+}
+
+fn is_online(device: &DeviceHistory) -> bool {
+    device.kind != DeviceKind::Reader
+}
+
+/// The archive and the text of each message that must not be lost.
+fn promised(history: &History) -> Vec<(&str, &str)> {
+    let seen = history.devices.iter().flat_map(|device| &device.seen);
+    let seen: BTreeSet<&str> = seen.map(|seen| seen.text.as_str()).collect();
+    let mut promised = Vec::new();
+    for (device, sent) in
+        history.sent().filter(|(_, sent)| sent.is_acknowledged && !sent.is_refused)
+    {
+        let text = sent.text.as_str();
+        if sent.to != ROOM {
+            promised.extend([(device.user.as_str(), text), (sent.to.as_str(), text)]);
+        } else if seen.contains(text) {
+            // otherwise the room's refusal may have been lost with the session
+            promised.push((ROOM, text));
+        }
+    }
+    promised
+}
+
+fn keys<'a>(seen: impl IntoIterator<Item = &'a Seen>) -> BTreeSet<(&'a str, &'a str)> {
+    seen.into_iter().map(|seen| (seen.archive.as_str(), seen.text.as_str())).collect()
+}
+
+fn unstored(history: &History) -> Vec<String> {
+    let stored = keys(history.archives.values().flatten());
+    let lost = promised(history).into_iter().filter(|message| !stored.contains(message));
+    lost.map(|(archive, text)| format!("the archive of {archive} lacks {text}")).collect()
+}
+
+fn unstable_ids(history: &History) -> Vec<String> {
+    let (mut found, mut ids) = (Vec::new(), BTreeMap::<_, BTreeSet<&str>>::new());
+    let seen = history.devices.iter().flat_map(|device| &device.seen);
+    for seen in seen.chain(history.archives.values().flatten()).filter(|seen| seen.archive != ROOM)
+    {
+        ids.entry((&seen.archive, &seen.text)).or_default().extend(seen.id.as_deref());
+    }
+    let changed = ids.iter().filter(|(_, ids)| ids.len() > 1);
+    found.extend(changed.map(|(message, ids)| format!("{message:?} has the ids {ids:?}")));
+    for device in &history.devices {
+        found
+            .extend(device.void_ids.iter().map(|id| format!("{id} was void for {}", device.jid())));
+    }
+    let refused = history.probes.iter().filter(|probe| probe.texts.is_none());
+    found.extend(refused.map(|probe| format!("{:?} is void", probe.after)));
+    found
+}
+
+fn missed(history: &History, is_meant: impl Fn(&DeviceHistory, &str) -> bool) -> Vec<String> {
+    let (promised, mut found) = (promised(history), Vec::new());
+    for device in &history.devices {
+        let seen = keys(&device.seen);
+        let own: BTreeSet<&str> = device.sent.iter().map(|sent| sent.text.as_str()).collect();
+        for (archive, text) in promised.iter().copied() {
+            let is_due = (archive == ROOM || archive == device.user) && is_meant(device, archive);
+            if is_due && !seen.contains(&(archive, text)) && !own.contains(text) {
+                found.push(format!("{} lacks {text} of {archive}", device.jid()));
+            }
+        }
+    }
+    found
+}
+
+fn incomplete_catch_ups(history: &History) -> Vec<String> {
+    let mut found = missed(history, |device, _| !is_online(device));
+    for (probe, texts) in
+        history.probes.iter().filter_map(|probe| Some((probe, probe.texts.as_ref()?)))
+    {
+        let archive = history.archives.get(&probe.after.archive).into_iter().flatten();
+        let mut later = archive.skip_while(|seen| seen.id != probe.after.id).skip(1);
+        let lacking = later.find(|seen| !texts.contains(&seen.text));
+        found.extend(lacking.map(|seen| format!("{} is not after {:?}", seen.text, probe.after)));
+    }
+    found
+}
+
+fn disorder(history: &History) -> Vec<String> {
+    let mut numbers = BTreeMap::new();
+    for (at, device) in history.devices.iter().enumerate() {
+        numbers.extend(
+            device.sent.iter().enumerate().map(|(number, sent)| (&sent.text, (at, number))),
+        );
+    }
+    let mut found = Vec::new();
+    for (name, archive) in &history.archives {
+        let mut latest = BTreeMap::new();
+        for seen in archive {
+            let Some((device, number)) = numbers.get(&seen.text) else { continue };
+            if let Some((_, before)) =
+                latest.insert(device, (number, &seen.text)).filter(|(last, _)| *last >= number)
+            {
+                found.push(format!("the archive of {name} has {} after {before}", seen.text));
+            }
+        }
+    }
+    found
+}
+
+fn wrong_history(history: &History) -> Vec<String> {
+    let archive = history.archives.get(ROOM).map_or(&[][..], Vec::as_slice);
+    let end = &archive[archive.len().saturating_sub(HISTORY_MAX)..];
+    let texts = |all: &[Seen]| all.iter().map(|seen| seen.text.clone()).collect::<Vec<_>>();
+    let (end, past) = (texts(end), texts(&history.room_history));
+    Vec::from_iter(
+        (end != past).then(|| format!("the history is {past:?}, the archive ends {end:?}")),
+    )
+}
+
+fn lost_files(history: &History) -> Vec<String> {
+    let lost = history.uploads.iter().filter(|upload| {
+        upload.served.contains(&false) && (upload.is_confirmed || upload.served.contains(&true))
+    });
+    lost.map(|upload| format!("{upload:?}")).collect()
+}
+
+fn wrong_rosters(history: &History) -> Vec<String> {
+    let mut found = Vec::new();
+    for device in history.devices.iter().filter(|device| is_online(device)) {
+        let roster = history.rosters.get(&device.user).cloned().unwrap_or_default();
+        let wrong =
+            roster.symmetric_difference(&device.roster).chain(device.added.difference(&roster));
+        found.extend(
+            wrong.map(|contact| format!("{} and the server differ in {contact}", device.jid())),
+        );
+    }
+    found
+}
+
+fn wrong_statuses(history: &History) -> Vec<String> {
+    let online = || history.devices.iter().filter(|device| is_online(device));
+    let pairs = online().flat_map(|one| online().map(move |other| (one, other)));
+    let wrong = pairs.filter(|(one, other)| one.user != other.user).filter_map(|(one, other)| {
+        let (known, jid) = (one.statuses.get(&other.jid()), other.jid());
+        let text = format!("{} has {known:?} for {jid}, not {}", one.jid(), other.status);
+        (known != Some(&other.status)).then_some(text)
+    });
+    wrong.collect()
+}
+
+fn interruptions(history: &History) -> Vec<String> {
+    let of = |device: &DeviceHistory| {
+        Vec::from_iter(device.interruptions.iter().map(|what| format!("{}: {what}", device.jid())))
+    };
+    history.devices.iter().filter(|device| is_online(device)).flat_map(of).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::history::{Probe, Sent, Upload};
+    use super::*;
+
+    /// The laptop of `a` has sent two messages to `b` and one to the room, and all is well.
+    fn good_history() -> History {
+        let seen = |archive: &str, text: &str| Seen {
+            archive: archive.into(),
+            id: Some(format!("id of {text}")),
+            text: text.into(),
+        };
+        let chat = |archive: &str| vec![seen(archive, "1"), seen(archive, "2")];
+        let device = |user: &str, kind, other: &str| DeviceHistory {
+            user: user.into(),
+            kind,
+            seen: [chat(user), vec![seen(ROOM, "3")]].concat(),
+            statuses: [(format!("{other}@localhost/laptop"), String::new())].into(),
+            ..DeviceHistory::default()
+        };
+        let sent = |(to, text): (&str, &str)| Sent {
+            text: text.into(),
+            to: to.into(),
+            is_acknowledged: true,
+            is_refused: false,
+        };
+        let sent = [("b", "1"), ("b", "2"), (ROOM, "3")].map(sent).into();
+        let sender = DeviceHistory { sent, ..device("a", DeviceKind::Laptop, "b") };
+        let archives = [("a", chat("a")), ("b", chat("b")), (ROOM, vec![seen(ROOM, "3")])];
+        History {
+            devices: vec![
+                sender,
+                device("b", DeviceKind::Laptop, "a"),
+                device("b", DeviceKind::Reader, "a"),
+            ],
+            archives: archives.map(|(name, all)| (name.to_owned(), all)).into(),
+            probes: vec![Probe { after: seen("a", "1"), texts: Some(["2".into()].into()) }],
+            room_history: vec![seen(ROOM, "3")],
+            uploads: vec![Upload { url: String::new(), is_confirmed: true, served: vec![true; 2] }],
+            ..History::default()
+        }
+    }
+
+    #[test]
+    fn each_invariant_notices_its_own_defect_and_no_other() {
+        type Defect = fn(&mut History);
+        let defects: [(Invariant, Defect); 15] = [
+            (Invariant::Stored, |all| all.archives.get_mut("b").expect("there").clear()),
+            (Invariant::StableIds, |all| all.devices[1].seen[0].id = Some("other".into())),
+            (Invariant::StableIds, |all| all.devices[2].void_ids.push("id".into())),
+            (Invariant::StableIds, |all| all.probes[0].texts = None),
+            (Invariant::CatchUp, |all| all.probes[0].texts = Some(BTreeSet::new())),
+            (Invariant::CatchUp, |all| all.devices[2].seen.clear()),
+            (Invariant::Order, |all| all.archives.get_mut("b").expect("there").reverse()),
+            (Invariant::History, |all| all.room_history.clear()),
+            (Invariant::Erased, |all| all.remains.push("a file".into())),
+            (Invariant::Files, |all| all.uploads[0].served[1] = false),
+            (Invariant::Devices, |all| drop(all.devices[1].seen.remove(0))),
+            (Invariant::Rooms, |all| drop(all.devices[1].seen.pop())),
+            (Invariant::Roster, |all| all.devices[0].added.extend(["c".to_owned()])),
+            (Invariant::Presence, |all| all.devices[0].status = "away".into()),
+            (Invariant::Seamless, |all| all.devices[0].interruptions.push("new session".into())),
+        ];
+        let invariants = defects.map(|(invariant, _)| invariant);
+        assert!(judge(&good_history(), &invariants).is_empty());
+        for (invariant, plant) in defects {
+            let mut history = good_history();
+            plant(&mut history);
+            let broken = judge(&history, &invariants).into_iter().map(|one| one.invariant);
+            assert_eq!(BTreeSet::from_iter(broken), [invariant].into());
+        }
+    }
+}
