@@ -70,7 +70,6 @@ fn retracted_and_purged_messages_and_closed_rooms_are_erased() {
     let [id, _] = ["text-of-spam", "text-of-room"].map(|text| {
         let body = format!("<body>{text}</body>");
         romeo.send(format!("<message to='{ROOM}' type='groupchat'>{body}</message>").as_bytes());
-        romeo.read_until(text);
         let rest = romeo.read_until("</message>");
         wait_for_disks(&nodes, text, 3);
         let id = rest.find("<stanza-id").and_then(|at| attribute(&rest[at..], "id"));
