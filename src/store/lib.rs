@@ -69,6 +69,7 @@ mod write_counters;
 mod account_rows;
 pub mod backup;
 mod commit_thread;
+pub mod copies;
 mod driver;
 pub mod owner_rows;
 mod queries;

@@ -10,11 +10,13 @@ use std::collections::BTreeMap;
 
 use jabiru_cluster::hash::stable_hash;
 use jabiru_cluster::members::ClusterMember;
-use jabiru_cluster::node::{NodeId, NodeState};
+use jabiru_cluster::node::{NodeId, NodeName, NodeState};
 
 use crate::comparison_schedule::RETRY_PAUSE_MILLIS;
 use crate::log::comparison_state::{LogComparison, Marks};
 use crate::log::events::{ReadAction, ReplicationAction};
+use crate::log::keepers::{COPIES, keepers};
+use crate::log::record_store::StorePosition;
 use crate::log::replication::{ReplicationCore, is_settled};
 use crate::log::requests::{ListRequest, ListedOwners, LogRequest, MemberView, WantedRecords};
 use crate::requests::encode;
@@ -29,11 +31,9 @@ const INTERVAL_MILLIS: u64 = 60_000;
 /// An urgent comparison, such as the first after a membership change, does not wait.
 const GRACE_MILLIS: u64 = 3_000;
 
-/// How long the cluster waits for a lost node to return, in milliseconds. Afterwards, the records
-/// that the lost node stored are copied to other nodes. During the wait, these records have two
-/// copies instead of three. This is an unmeasured default, chosen to be longer than an upgrade or a
-/// reboot.
-const ABSENCE_MILLIS: u64 = 900_000;
+/// A routine comparison counts as a repair if it fetches for this long, in milliseconds. Shorter
+/// ones mostly fetch records that were on their way.
+const REPAIR_MILLIS_MIN: u64 = 2_000;
 
 impl ReplicationCore {
     /// Which nodes this node takes for members, and which of them for possible home nodes.
@@ -55,20 +55,12 @@ impl ReplicationCore {
     /// records, so the caller asks each of them to start its own comparison with this node.
     pub(super) fn update_comparisons(&mut self, now: u64) -> Vec<NodeId> {
         let (view, members, state) = (Some(self.view()), &self.members, &mut self.comparison);
-        for (name, lost_at) in &mut state.names {
-            if members.named(name).is_none() {
-                lost_at.get_or_insert(now);
-            }
-        }
-        for member in members.iter() {
-            match member.state {
-                // the other nodes take over the records of a leaving node before it is gone
-                NodeState::Leaving => drop(state.names.remove(&member.node.name)),
-                _ => drop(state.names.insert(member.node.name.clone(), None)),
-            }
-        }
+        let names = state.names();
+        state.placement.update(members, now);
         let arrived = state.schedule.update_members(members, now);
-        if std::mem::replace(&mut state.view, view) != view || !arrived.is_empty() {
+        state.verified.retain(|node| members.contains(*node) && !arrived.contains(node));
+        let has_changed = !arrived.is_empty() || names != state.names();
+        if std::mem::replace(&mut state.view, view) != view || has_changed {
             // This node may have become the home node of more owners, and their former home node
             // may have sent its last records to only some of the nodes.
             state.catch_up_with_all(now);
@@ -82,22 +74,28 @@ impl ReplicationCore {
         let state = &mut self.comparison;
         // the names stay: without them, this node would copy all records after a restart
         state.marks.positions.clear();
+        state.verified.clear();
+        state.has_hole = true;
         state.schedule.catch_up_with_all(now);
-        out.push(ReplicationAction::SaveMarks(encode(&state.marks)));
+        out.push(ReplicationAction::SaveMarks(state.saved()));
+    }
+
+    /// Makes the next comparisons cover all owners, although nothing is known to be missing.
+    pub(super) fn compare_everything(&mut self) {
+        // no store knows this position, so each lists all its owners
+        self.comparison
+            .marks
+            .positions
+            .values_mut()
+            .for_each(|mark| *mark = StorePosition::default());
     }
 
     /// Starts the next comparison if one is due, or resumes one that has paused for
     /// [`GRACE_MILLIS`].
     pub(super) fn continue_comparison(&mut self, now: u64, out: &mut Vec<ReplicationAction>) {
+        self.forget_lost_nodes(now, |_| false);
+        let is_leaving = self.is_leaving();
         let state = &mut self.comparison;
-        let may_come_back = |lost_at: &Option<u64>| {
-            lost_at.is_none_or(|lost_at| now < lost_at.saturating_add(ABSENCE_MILLIS))
-        };
-        let known = state.names.len();
-        state.names.retain(|_, lost_at| may_come_back(lost_at));
-        if state.names.len() < known {
-            state.schedule.compare_all(now);
-        }
         if let Some(running) = &mut state.running {
             if running.delayed.is_some() && !state.schedule.may_catch_up() {
                 // it is repeated in any case, so it need not wait
@@ -108,28 +106,96 @@ impl ReplicationCore {
             }
             return;
         }
+        // the link of a leaving node is needed for what the others fetch
+        if is_leaving {
+            return;
+        }
         let Some(node) = state.schedule.start_next(now) else { return };
         let Some(member) = self.members.get(node) else { return state.schedule.fail(now) };
         let (name, names) = (member.node.name.clone(), state.names());
+        let (start, next, delayed, fetching_since) = (None, None, None, None);
         state.running =
-            Some(LogComparison { node, name, names, start: None, next: None, delayed: None });
+            Some(LogComparison { node, name, names, start, next, delayed, fetching_since });
         self.list_owners(out);
+    }
+
+    /// Divides the archives of lost nodes among the others, if they have been away too long or
+    /// `is_removed` selects them.
+    pub(super) fn forget_lost_nodes(&mut self, now: u64, is_removed: impl Fn(&NodeName) -> bool) {
+        if self.comparison.placement.forget_lost(now, is_removed) {
+            self.comparison.schedule.catch_up_with_all(now);
+        }
     }
 
     fn list_owners(&mut self, out: &mut Vec<ReplicationAction>) {
         let Some(LogComparison { node, name, names, next, .. }) = &self.comparison.running else {
             return;
         };
-        let node = *node;
-        let marks = &self.comparison.marks;
-        let since = marks.positions.get(name).filter(|_| marks.names == *names).copied();
-        let request = ListRequest {
-            keeper: self.name.clone(),
-            names: names.clone(),
-            since,
-            after: next.clone().unwrap_or_default(),
-        };
+        let after = next.clone().unwrap_or_default();
+        let (node, request) = (*node, ListRequest { after, ..self.list_request(name, names) });
         self.request_owners(node, LogRequest::List(request), out);
+    }
+
+    /// The request for the first page of what this node may lack of the node `name`.
+    fn list_request(&self, name: &NodeName, names: &[NodeName]) -> ListRequest {
+        let marks = &self.comparison.marks;
+        let since = marks.positions.get(name).filter(|_| marks.names == names).copied();
+        ListRequest { keeper: self.name.clone(), names: names.to_vec(), since, after: "".into() }
+    }
+
+    /// The requests with which comparisons with all other members would begin.
+    pub fn list_requests(&self) -> Vec<(NodeId, ListRequest)> {
+        let (others, names) = (self.members.others(), self.comparison.names());
+        others.map(|other| (other.node.id, self.list_request(&other.node.name, &names))).collect()
+    }
+
+    fn is_leaving(&self) -> bool {
+        self.members.get(self.members.me()).is_some_and(|me| me.state == NodeState::Leaving)
+    }
+
+    /// Whether this node may lack records that it should keep, and that another member has.
+    pub fn is_behind(&self) -> bool {
+        let state = &self.comparison;
+        let has_same_names = state.marks.names == state.names();
+        let is_verified =
+            |other: &ClusterMember| has_same_names && state.verified.contains(&other.node.id);
+        let since = state.running.as_ref().and_then(|running| running.fetching_since);
+        let is_repairing = since.is_some_and(|since| self.now >= since + REPAIR_MILLIS_MIN);
+        let has_all = self.members.others().all(is_verified) && !is_repairing;
+        (!has_all || state.has_single_copies) && !self.is_leaving()
+    }
+
+    /// Whether this node knows that it lacks records of archives that it keeps.
+    pub fn has_hole(&self) -> bool {
+        self.comparison.has_hole
+    }
+
+    /// Whether this node knows that its disk may lack records of `owner`.
+    pub fn has_hole_in(&self, owner: &str) -> bool {
+        self.has_hole() || !self.is_keeper(&self.name, owner)
+    }
+
+    /// Whether another member has a copy of the archive of `owner`.
+    pub fn has_other_keeper_of(&self, owner: &str) -> bool {
+        // a leaving node still has what the new keepers are fetching
+        self.members.others().any(|other| {
+            other.state == NodeState::Leaving || self.is_keeper(&other.node.name, owner)
+        })
+    }
+
+    fn is_keeper(&self, name: &NodeName, owner: &str) -> bool {
+        let names = self.comparison.names();
+        names.is_empty() || keepers(owner, &names).any(|keeper| keeper == name)
+    }
+
+    /// The lost nodes whose archives the others have not taken over yet.
+    pub fn lost_nodes(&self) -> Vec<NodeName> {
+        self.comparison.placement.lost()
+    }
+
+    /// The size of the records that comparisons have fetched since the last call.
+    pub fn take_repaired_bytes(&mut self) -> u64 {
+        std::mem::take(&mut self.comparison.repaired_bytes)
     }
 
     pub(super) fn handle_listed_owners(
@@ -160,8 +226,18 @@ impl ReplicationCore {
         out: &mut Vec<ReplicationAction>,
     ) {
         let Some(missing) = missing else { return self.end_comparison(now, false, out) };
-        let Some(running) = &self.comparison.running else { return };
+        let state = &mut self.comparison;
+        let Some(running) = &mut state.running else { return };
         let node = running.node;
+        if !missing.is_empty() {
+            running.fetching_since.get_or_insert(now);
+            // this node has a new disk, or keeps further archives
+            let is_first = state.marks.names != running.names || state.marks.positions.is_empty();
+            if is_first && !state.has_hole {
+                state.has_hole = true;
+                out.push(ReplicationAction::SaveMarks(state.saved()));
+            }
+        }
         self.fetch_for_comparison(now, node, missing, out);
     }
 
@@ -201,9 +277,18 @@ impl ReplicationCore {
             };
             if state.marks.names != names {
                 state.marks = Marks { names, positions: BTreeMap::new() };
+                state.verified.clear();
             }
-            if state.marks.positions.insert(name, position) != Some(position) {
-                out.push(ReplicationAction::SaveMarks(encode(&state.marks)));
+            state.verified.insert(node);
+            // with two nodes away, this one may be the only keeper of an archive that is present
+            let has_all_sources =
+                state.marks.names.is_empty() || state.placement.lost().len() < COPIES - 1;
+            let is_filled = state.has_hole
+                && has_all_sources
+                && self.members.others().all(|other| state.verified.contains(&other.node.id));
+            state.has_hole &= !is_filled;
+            if state.marks.positions.insert(name, position) != Some(position) || is_filled {
+                out.push(ReplicationAction::SaveMarks(state.saved()));
             }
         }
         self.continue_comparison(now, out);

@@ -2,26 +2,33 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use jabiru_cluster::node::{NodeId, NodeName};
 use serde::{Deserialize, Serialize};
 
 use crate::comparison_schedule::ComparisonSchedule;
-use crate::log::keepers::COPIES;
+use crate::log::keepers::{COPIES, Placement};
 use crate::log::record_store::StorePosition;
 use crate::log::requests::{ListedOwner, MemberView};
-use crate::requests::decode;
+use crate::requests::{decode_with_addition, encode};
 
 /// The state of the comparisons. Times are readings of a monotonic clock, in milliseconds.
 #[derive(Debug, Default)]
 pub(super) struct ComparisonState {
     pub(super) marks: Marks,
-    /// The nodes across which archives are distributed, each with the time at which it was lost, if
-    /// any. These are the cluster members that are not leaving, and lost nodes that may still
-    /// return.
-    ///
-    /// After a restart, the nodes come from `Marks::names`. None of them counts as lost until this
-    /// node next receives the list of members.
-    pub(super) names: BTreeMap<NodeName, Option<u64>>,
+    /// The nodes across which archives are distributed. After a restart, they come from
+    /// `Marks::names`.
+    pub(super) placement: Placement,
+    /// The nodes with which a comparison has succeeded since this node last had a reason to think
+    /// that it lacks their records. A stall or a new home node is no such reason.
+    pub(super) verified: BTreeSet<NodeId>,
+    /// Whether this node knows that it lacks records: it has lost some, or has found some missing
+    /// that it never had. It is saved behind the marks.
+    pub(super) has_hole: bool,
+    /// Whether records were confirmed with one disk, so that the other nodes must compare.
+    pub(super) has_single_copies: bool,
+    /// The size of the records that comparisons have fetched and that are not counted yet.
+    pub(super) repaired_bytes: u64,
     pub(super) schedule: ComparisonSchedule,
     /// This node's view of the members, or `None` before it has received them.
     pub(super) view: Option<MemberView>,
@@ -64,15 +71,23 @@ pub(super) struct LogComparison {
     /// `Some` while the comparison pauses to let records in transit arrive. Holds the time at which
     /// the pause ends, and the owners whose archives are compared then.
     pub(super) delayed: Option<(u64, Vec<ListedOwner>)>,
+    /// When this node began to fetch records, if any were missing.
+    pub(super) fetching_since: Option<u64>,
 }
 
 impl ComparisonState {
     pub(super) fn new(marks: Option<&[u8]>) -> Self {
-        let marks: Marks = marks.and_then(decode).unwrap_or_default();
+        let (marks, has_hole): (Marks, Option<bool>) =
+            marks.and_then(decode_with_addition).unwrap_or_default();
         // Without the stored names, a starting node would mistake the first members that it sees
         // for the whole cluster, and would copy archives that other nodes keep.
-        let names = marks.names.iter().map(|name| (name.clone(), None)).collect();
-        Self { marks, names, ..Self::default() }
+        let placement = Placement::new(marks.names.iter().cloned());
+        Self { marks, placement, has_hole: has_hole == Some(true), ..Self::default() }
+    }
+
+    /// What [`Self::new`] gets after a restart.
+    pub(super) fn saved(&self) -> Bytes {
+        encode(&(&self.marks, self.has_hole))
     }
 
     /// Compares with all nodes, because other nodes may have been the home nodes of this node's
@@ -90,9 +105,9 @@ impl ComparisonState {
     /// nodes come and go. But any change of this list invalidates the marks. The list is therefore
     /// always empty in such a small cluster.
     pub(super) fn names(&self) -> Vec<NodeName> {
-        match self.names.len() {
+        match self.placement.names().len() {
             ..=COPIES => Vec::new(),
-            _ => self.names.keys().cloned().collect(),
+            _ => self.placement.names().cloned().collect(),
         }
     }
 }
@@ -102,7 +117,7 @@ mod tests {
     use jabiru_util::wire_format::WireFormatTest;
 
     use super::*;
-    use crate::requests::encode;
+    use crate::requests::decode;
 
     #[test]
     fn archive_log_marks_keep_their_format() {
@@ -112,6 +127,10 @@ mod tests {
         let mut wire_format = WireFormatTest::load("archive", "state of comparisons");
         let encode = |marks: &Marks| encode(marks).to_vec();
         wire_format.check_codec("marks", &marks, encode, |bytes| decode(bytes));
+        let state = ComparisonState { marks, has_hole: true, ..ComparisonState::default() };
+        wire_format.check_encoding("marks with a hole", &state.saved());
         wire_format.finish();
+        assert!(ComparisonState::new(Some(&state.saved())).has_hole);
+        assert_eq!(ComparisonState::new(Some(&encode(&state.marks))).marks, state.marks);
     }
 }

@@ -1,6 +1,8 @@
 //! The log, replicated on several nodes. This module connects the state machine (`replication`) to
 //! the cluster, the clock and this node's disk, and executes its actions.
 
+mod shortfall;
+
 use std::collections::HashMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -22,7 +24,9 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
+use self::shortfall::Shortfall;
 use crate::clock::AHEAD_MAX;
+use crate::copies::{SCRUB_BYTES_PER_SECOND, metrics};
 use crate::engine::StoreError;
 use crate::log::events::{ReadAction, ReplicationAction, ReplicationEvent};
 use crate::log::record::{OwnedRecord, RecordId};
@@ -33,7 +37,7 @@ use crate::log::requests::{
     ListedOwners, LogRequest, NO_ANSWER, NOT_STORED, OldRecordCounts, OwnerShare, describe_records,
     find_missing,
 };
-use crate::log::store::{LocalLog, LogSize, Retention};
+use crate::log::store::{LocalLog, LogSize, Retention, Scrub};
 use crate::requests::{decode, encode};
 use crate::store_health::StoreHealth;
 
@@ -214,6 +218,7 @@ pub struct ReplicatedLog {
     last_micros: AtomicU64,
     /// The members that the state machine has received last.
     members: Mutex<Option<Arc<ClusterMembers>>>,
+    shortfall: Shortfall,
 }
 
 impl std::fmt::Debug for ReplicatedLog {
@@ -324,6 +329,7 @@ impl ReplicatedLog {
             was_caught_up: AtomicBool::new(false),
             last_micros: AtomicU64::new(if is_plausible { last_micros } else { 0 }),
             members: Mutex::default(),
+            shortfall: Shortfall::default(),
         });
         replicated_log.report_loss();
         let weak = Arc::downgrade(&replicated_log);
@@ -332,6 +338,7 @@ impl ReplicatedLog {
         let weak = Arc::downgrade(&replicated_log);
         spawn_critical_thread("archive files", move || maintain_files(&weak)).map_err(failed)?;
         replicated_log.cluster.serve(LOG, &replicated_log, Self::handle_request);
+        replicated_log.serve_sizes();
         Ok((replicated_log, received_records))
     }
 
@@ -497,6 +504,7 @@ impl ReplicatedLog {
     fn tick(&self) {
         self.handle_event(ReplicationEvent::Tick);
         self.health.update(Instant::now(), self.has_caught_up(), true);
+        self.update_shortfall();
     }
 
     fn handle_request(self: Arc<Self>, request: LogRequest, reply: Reply<Bytes>) {
@@ -584,6 +592,11 @@ impl ReplicatedLog {
     ) -> Result<T, StoreError> {
         let answer = self.cluster.call(LOG.deadline(ANSWER_TIME_MAX), node, &request).await;
         let answer = answer.map_err(|error| self.unanswered(node, &error.to_string()))?;
+        if answer == NO_ANSWER {
+            let reason =
+                "it lacks a part of them: try again when `jabiru status` says that all agree";
+            return Err(self.unanswered(node, reason));
+        }
         decode(&answer).ok_or_else(|| self.unanswered(node, "malformed answer"))
     }
 
@@ -600,8 +613,11 @@ impl ReplicatedLog {
                 // the newest messages may wait for this node's disk
                 timeout(COMPLETION_TIME_MAX, self.flush()).await.is_ok()
                     && self.complete(owner).await
+                    && self.check_whole(owner, true).is_ok()
             }
-            LogRequest::Export(_) | LogRequest::CountOld(_) => self.wait_until_caught_up().await,
+            LogRequest::Export(_) | LogRequest::CountOld(_) => {
+                self.wait_until_caught_up().await && self.check_share().is_ok()
+            }
             _ => true,
         };
         if !is_complete {
@@ -653,6 +669,7 @@ impl ReplicatedLog {
     /// replication state machine, which fetches the records from other nodes.
     fn report_loss(&self) {
         if self.log.take_loss() {
+            metrics::DAMAGED.add(1);
             warn!(
                 "a file of the archives is damaged: missing messages are fetched from other nodes"
             );
@@ -851,6 +868,7 @@ fn write_queued_records(queue: &Receiver<QueuedWrite>, replicated_log: &Weak<Rep
 fn maintain_files(replicated_log: &Weak<ReplicatedLog>) {
     let mut next_collection = Instant::now() + GARBAGE_INTERVAL;
     let (mut expiry_clock, mut last_error): (Option<ExpiryClock>, _) = (None, None);
+    let (mut scrub, mut is_first_pass) = (Scrub::default(), true);
     while let Some(replicated_log) = replicated_log.upgrade() {
         replicated_log.probe_disk();
         let policy = &*replicated_log.policy;
@@ -867,6 +885,13 @@ fn maintain_files(replicated_log: &Weak<ReplicatedLog>) {
             result = replicated_log.log.collect_garbage(&retention).and(result);
         }
         replicated_log.report_loss();
+        // each step that has done no work is followed by a pause of a second
+        let has_ended =
+            result != Ok(true) && replicated_log.log.scrub(&mut scrub, SCRUB_BYTES_PER_SECOND);
+        // a restart should not cost a comparison of everything
+        if has_ended && !std::mem::take(&mut is_first_pass) {
+            replicated_log.handle_event(ReplicationEvent::Scrubbed);
+        }
         policy.report_size(replicated_log.log.size());
         // not kept during the pause, so that the log can be dropped
         drop(replicated_log);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jabiru_cluster::members::ClusterMembers;
-use jabiru_cluster::node::NodeId;
+use jabiru_cluster::node::{NodeId, NodeName};
 
 use crate::engine::StoreError;
 use crate::log::record::OwnedRecord;
@@ -64,6 +64,10 @@ pub enum ReplicationEvent {
     },
     /// A file of the log was damaged, so any record that this node had stored may be lost.
     RecordsLost,
+    /// The scrub has read all files: compare all archives once, also those that have not changed.
+    Scrubbed,
+    /// An operator has removed this lost node, so the others need not wait for it to come back.
+    Removed(NodeName),
     /// Start a comparison with another node as soon as possible, to fetch the records that this
     /// node lacks.
     CatchUp {

@@ -13,6 +13,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 
 use bytes::Bytes;
+use jabiru_util::supervision::is_fault_wanted;
 
 /// The size of a frame's header.
 pub(super) const HEADER_BYTES: usize = 16;
@@ -97,6 +98,26 @@ pub(super) fn is_damage(error: &io::Error) -> bool {
     Damage::of(error) != Damage::None
 }
 
+#[cfg(test)]
+thread_local! {
+    /// Makes all reads of this thread fail.
+    pub(super) static READS_FAIL: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+}
+
+/// Fails like a faulty disk if a test wants that.
+fn injected_fault() -> io::Result<()> {
+    let is_wanted = is_fault_wanted("disk", b"archives");
+    #[cfg(test)]
+    let is_wanted = is_wanted || READS_FAIL.get();
+    if is_wanted { Err(io::Error::from_raw_os_error(READ_FAILED)) } else { Ok(()) }
+}
+
+/// Fills `bytes` from a file of the log.
+pub(super) fn read_exact_at(file: &File, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+    injected_fault()?;
+    file.read_exact_at(bytes, offset)
+}
+
 fn damaged() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "a part of the file is damaged")
 }
@@ -158,7 +179,7 @@ pub(super) fn read_frame(
         return Err(damaged());
     }
     let mut frame = vec![0; place.bytes];
-    file.read_exact_at(&mut frame, place.offset).map_err(|error| match error.kind() {
+    read_exact_at(file, &mut frame, place.offset).map_err(|error| match error.kind() {
         io::ErrorKind::UnexpectedEof => damaged(),
         _ => error,
     })?;
@@ -207,7 +228,7 @@ pub(super) fn scan_frames(
 /// Reads the frame that begins at this offset.
 fn read_frame_at(file: &File, salt: u32, offset: u64) -> io::Result<(FrameKind, Bytes)> {
     let mut header = [0; HEADER_BYTES];
-    file.read_exact_at(&mut header, offset)?;
+    read_exact_at(file, &mut header, offset)?;
     let (kind, payload_bytes, _) = parse_header(salt, &header).ok_or_else(damaged)?;
     let place = FramePlace { offset, bytes: HEADER_BYTES + payload_bytes };
     Ok((kind, read_frame(file, salt, kind, place)?))
@@ -224,7 +245,7 @@ fn find_header(
 ) -> io::Result<u64> {
     let mut bytes = vec![0; SEARCH_BYTES];
     while offset < length {
-        let count = match file.read_at(&mut bytes, offset) {
+        let count = match injected_fault().and_then(|()| file.read_at(&mut bytes, offset)) {
             Ok(count) => count,
             Err(error) if is_damage(&error) => {
                 *damage = Damage::of(&error).max(*damage);

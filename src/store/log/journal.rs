@@ -20,7 +20,9 @@ use bytes::{Bytes, BytesMut};
 use hashbrown::HashMap;
 use parking_lot::{Mutex, RwLock};
 
-use crate::log::frame::{Damage, FrameKind, HEADER_BYTES, encode_frame, is_damage, scan_frames};
+use crate::log::frame::{
+    Damage, FrameKind, HEADER_BYTES, encode_frame, is_damage, read_exact_at, scan_frames,
+};
 use crate::log::record::{
     EncodedRecord, LogRecord, OwnedRecord, REMOVED, RecordId, encode_group, for_each_record,
     record_digest,
@@ -196,6 +198,22 @@ impl JournalFile {
         *self.damage.lock()
     }
 
+    /// Replaces what is known of the file's damage.
+    pub(super) fn set_damage(&self, damage: Damage) {
+        *self.damage.lock() = damage;
+    }
+
+    /// The seed of the file's checksums.
+    pub(super) fn salt(&self) -> u32 {
+        self.salt
+    }
+
+    /// Whether the file begins with a zero, as no frame does.
+    pub(super) fn lacks_beginning(&self) -> bool {
+        let mut first = [1];
+        self.file.read_exact_at(&mut first, 0).is_ok() && first == [0]
+    }
+
     /// Returns the lowest and the highest record id, or `None` if there are no records.
     pub(super) fn bounds(&self) -> Option<(RecordId, RecordId)> {
         self.read_index(|index| index.bounds)
@@ -223,7 +241,7 @@ impl JournalFile {
             false => BytesMut::zeroed(bytes.next_multiple_of(CONTENT_STEP)),
         };
         content.resize(bytes, 0);
-        self.file.read_exact_at(&mut content, 0).ok()?;
+        read_exact_at(&self.file, &mut content, 0).ok()?;
         Some(content.freeze())
     }
 
@@ -348,7 +366,7 @@ impl JournalFile {
             Some(value) => value,
             None => {
                 let mut value = vec![0; size];
-                self.file.read_exact_at(&mut value, place.offset)?;
+                read_exact_at(&self.file, &mut value, place.offset)?;
                 value.into()
             }
         };

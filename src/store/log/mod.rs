@@ -32,7 +32,8 @@
 //! | the disk is full | the same as after a failed write. Files can still be read, and expired ones are deleted. Files are rewritten only if enough space stays free |
 //! | the clock is wrong for a moment | nothing expires: see `driver` |
 //! | a part of a file is damaged | all intact parts are kept and rewritten. The node compares all its records with those of the other nodes and fetches what it lacks. Until the file is rewritten, about a second, reads of the damaged part fail |
-//! | the disk cannot read a part of a file | the same, but the file is set aside and not deleted. The node reads it again after its next start, in case the disk can |
+//! | a file is deleted or cut | the same: the list of files (`manifest`) shows it. A slow scrub finds damage in parts that no query reads |
+//! | the disk cannot read a part of a file | reads of that part fail until the disk recovers. If it does not, the file counts as damaged, but is set aside instead of deleted, and tried again from time to time |
 //! | the files are replaced by an older copy | positions that other nodes remember are unknown here (`StorePosition`), so they compare everything |
 //!
 //! # Which nodes have an archive
@@ -55,7 +56,7 @@
 //! |---|---|
 //! | the home node is killed | the next node by hash becomes it. It first fetches what the others have of an archive, once, before it reads the archive or adds to it (`ReplicationEvent::Complete`). Records that were not confirmed come again from the node where they entered the cluster |
 //! | a node is back after a minute or a day | it asks for the archives that have changed since its last comparison with each node, and fetches only the missing ranges |
-//! | a node does not come back | after 15 minutes the others divide its archives among them, and copy them at a limited rate |
+//! | a node does not come back | after 15 minutes, or when an operator removes it, the others divide its archives among them, and copy them at a limited rate |
 //! | a node leaves for good | the others divide its archives among them while it is still there |
 //! | a node joins while records arrive | it gets new records at once, and the older ones in the background; archives that it needs earlier are fetched when they are needed |
 //! | a split with two home nodes | both add records. Afterwards both sides have all of them. The user of the log is told which records have come from other nodes |
@@ -74,6 +75,7 @@ pub mod record;
 pub mod record_store;
 
 mod journal;
+mod manifest;
 mod rewrite;
 mod segment;
 pub mod store;

@@ -57,7 +57,7 @@ const STALL_MILLIS: u64 = 900;
 #[derive(Debug)]
 pub struct ReplicationCore {
     /// When the last event was handled, in milliseconds: see [`Self::handle`].
-    now: u64,
+    pub(super) now: u64,
     pub(super) name: NodeName,
     pub(super) members: Arc<ClusterMembers>,
     last_number: u64,
@@ -224,6 +224,13 @@ impl ReplicationCore {
         match event {
             ReplicationEvent::Tick => {
                 self.copied_bytes = 0;
+                if std::mem::take(&mut self.comparison.has_single_copies) {
+                    let others: Vec<_> = self.members.others().map(|other| other.node.id).collect();
+                    for node in others {
+                        let pending = PendingRequest::Compare;
+                        self.send_request(pending, node, LogRequest::Compare, STORE_TIME_MAX, out);
+                    }
+                }
                 if let Some(job) = self.paused_fetch.take() {
                     self.continue_fetch(now, job, out);
                 }
@@ -263,6 +270,7 @@ impl ReplicationCore {
             ReplicationEvent::Written { write, result } => {
                 if result.is_err() {
                     self.comparison.schedule.record_missed_write(now);
+                    self.comparison.verified.clear();
                 }
                 match self.writes.remove(&write) {
                     Some(PendingWrite::Append(append)) => self.handle_written(append, result, out),
@@ -288,8 +296,14 @@ impl ReplicationCore {
                 self.forget_marks(now, out);
                 self.continue_comparison(now, out);
             }
+            ReplicationEvent::Scrubbed => self.compare_everything(),
+            ReplicationEvent::Removed(name) => {
+                self.forget_lost_nodes(now, |lost| *lost == name);
+                self.continue_comparison(now, out);
+            }
             ReplicationEvent::CatchUp { node } => {
                 self.comparison.changed_at = now;
+                self.comparison.verified.remove(&node);
                 if self.members.contains(node) {
                     self.comparison.schedule.catch_up(node, now);
                 }
@@ -505,6 +519,7 @@ impl ReplicationCore {
     fn finish_append(&mut self, append: u64, out: &mut Vec<ReplicationAction>) {
         let Some(pending) = self.appends.get(&append) else { return };
         let Some(result) = pending.result(self.members.me()) else { return };
+        self.comparison.has_single_copies |= result == Ok(1) && self.members.count() > 1;
         if let Some(PendingAppend { number, .. }) = self.appends.remove(&append) {
             out.push(ReplicationAction::FinishAppend { number, result });
         }
@@ -605,6 +620,7 @@ impl ReplicationCore {
         let Some(job) = self.fetches.get_mut(&number) else { return };
         if job.purpose == FetchPurpose::Comparison {
             self.copied_bytes += answer.records.len();
+            self.comparison.repaired_bytes += answer.records.len() as u64;
         }
         job.wanted = remaining(std::mem::take(&mut job.wanted), answer.next);
         match records.is_empty() {
@@ -938,6 +954,42 @@ mod tests {
             }
         }
         assert!(out.is_empty(), "{out:?}");
+    }
+
+    #[test]
+    fn node_is_behind_and_knows_of_its_hole_until_it_has_fetched_the_archives() {
+        let (mut core, mut out) = begin_comparison(true);
+        assert!(core.is_behind());
+        let read = take_read(&mut out);
+        let all = WantedRecords { owner: "a@im".into(), from: RecordId::MIN, ranges: Vec::new() };
+        core.handle(0, ReplicationEvent::Read { read, result: Ok(vec![all]) }, &mut out);
+        let Some(ReplicationAction::SaveMarks(marks)) = out.first() else { panic!("{out:?}") };
+        let alone = Arc::new(ClusterMembers::new(member(1), []));
+        let restarted = ReplicationCore::new(member(1).node.name, alone, Some(marks));
+        assert!(restarted.has_hole_in("a@im") && !restarted.has_other_keeper_of("a@im"));
+        let request = take_request(&mut out, |body| matches!(body, LogRequest::Fetch(_)));
+        let (request, answer) =
+            (request.expect("a fetch"), Some(encode(&FetchedRecords::default())));
+        assert!(core.is_behind() && core.has_hole_in("a@im"));
+        core.handle(0, ReplicationEvent::Answer { request, answer }, &mut out);
+        assert!(!core.is_behind() && !core.has_hole_in("a@im"));
+        core.handle(5_000, ReplicationEvent::Tick, &mut out);
+        assert!(!core.has_caught_up() && !core.is_behind(), "a stall loses no copy");
+        core.handle(5_000, ReplicationEvent::RecordsLost, &mut out);
+        assert!(core.is_behind() && core.has_hole_in("a@im"));
+    }
+
+    #[test]
+    fn archives_of_a_removed_node_are_taken_over_at_once() {
+        let members = |last| Arc::new(ClusterMembers::new(member(1), (2..=last).map(member)));
+        let mut core = ReplicationCore::new(member(1).node.name, members(5), None);
+        for last in [5, 4] {
+            core.handle(0, ReplicationEvent::Members(members(last)), &mut Vec::new());
+        }
+        let names = |core: &ReplicationCore| core.list_requests()[0].1.names.len();
+        assert_eq!((names(&core), core.lost_nodes()), (5, vec![member(5).node.name]));
+        core.handle(0, ReplicationEvent::Removed(member(5).node.name), &mut Vec::new());
+        assert_eq!(names(&core), 4);
     }
 
     #[test]

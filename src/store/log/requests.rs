@@ -264,7 +264,7 @@ pub fn answer(
     })
 }
 
-fn list_owners(
+pub(super) fn list_owners(
     store: &dyn RecordStore,
     first_kept: FirstKept<'_>,
     request: &ListRequest,

@@ -57,7 +57,8 @@ impl RecordStream {
         Self::Segment(SegmentStream::new(segment))
     }
 
-    fn next_part(&mut self) -> io::Result<Option<(Box<str>, Vec<LogRecord>)>> {
+    /// Reads the next records, which have one owner. Returns `None` at the end of the file.
+    pub(super) fn next_part(&mut self) -> io::Result<Option<(Box<str>, Vec<LogRecord>)>> {
         let JournalStream { journal, content, owners, has_damage } = match self {
             Self::Segment(stream) => return stream.next_part(),
             Self::Journal(journal_stream) => journal_stream,

@@ -191,6 +191,11 @@ impl SegmentFile {
         *self.damage.lock()
     }
 
+    /// Replaces what is known of the file's damage.
+    pub(super) fn set_damage(&self, damage: Damage) {
+        *self.damage.lock() = damage;
+    }
+
     /// Records that a read has found damage.
     pub(super) fn note_damage(&self, found: Damage) {
         let mut damage = self.damage.lock();
@@ -385,7 +390,12 @@ pub(super) fn rewrite_damaged(
     folder: &Path,
     name: SegmentName,
 ) -> io::Result<(Option<SegmentFile>, Damage)> {
-    let file = File::open(folder.join(name.file_name()))?;
+    let file = match File::open(folder.join(name.file_name())) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            return Ok((None, Damage::Content));
+        }
+        file => file?,
+    };
     // the salt distinguishes the names of the two files
     let new_name = SegmentName { salt: name.salt.wrapping_add(1), ..name };
     let mut writer = SegmentWriter::create(folder, new_name)?;

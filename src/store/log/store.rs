@@ -12,7 +12,9 @@
 //! because reads merge duplicate records, and [`LocalLog::open`] removes such files. If a file is
 //! damaged, its intact records are kept, and [`LocalLog::take_loss`] reports that the lost
 //! records must be fetched from other nodes. A file that the disk could not read is set aside
-//! instead of deleted, and is read again after the next start.
+//! instead of deleted, and is read again from time to time. `integrity` looks for damage.
+
+mod integrity;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::fs::{self, File};
@@ -27,6 +29,8 @@ use bytes::{Bytes, BytesMut};
 use jabiru_util::{info, warn};
 use parking_lot::{Mutex, RwLock};
 
+use self::integrity::Integrity;
+pub use self::integrity::Scrub;
 use crate::engine::StoreError;
 use crate::log::frame::{Damage, FrameKind, is_damage, scan_frames};
 use crate::log::journal::{JournalFile, JournalWriter};
@@ -153,9 +157,10 @@ pub struct LocalLog {
     maintenance: Mutex<JournalMemory>,
     has_loss: AtomicBool,
     marks: Mutex<MarksState>,
-    /// Files that were set aside before the log was opened, because the disk could not read them.
-    /// Each is retried once and then leaves this list.
+    /// Files that were set aside because the disk could not read them, and are due for another
+    /// attempt.
     unreadable: Mutex<Vec<PathBuf>>,
+    integrity: Integrity,
 }
 
 /// A reusable buffer that holds a journal's content during a rewrite. The buffer is freed when it
@@ -433,6 +438,10 @@ impl LocalLog {
         segment_names.sort_unstable();
         let last_number = journal_names.iter().map(|(number, _)| *number);
         let last_number = last_number.chain(segment_names.iter().map(|name| name.numbers.1)).max();
+        let integrity = Integrity::open(folder)?;
+        if integrity.has_lost_files() {
+            create_loss_file(folder)?;
+        }
         let mut has_loss = folder.join(LOSS_FILE).exists();
         let mut files = LogFiles::default();
         for name in remove_superseded(folder, &mut journal_names, segment_names)? {
@@ -475,11 +484,12 @@ impl LocalLog {
             journal_bytes,
             epochs,
             writer: Mutex::new(JournalWriter::new(journal)),
+            integrity: integrity.opened(folder, &files)?,
             files: RwLock::new(Arc::new(files)),
             maintenance: Mutex::default(),
             has_loss: AtomicBool::new(has_loss),
             marks: Mutex::new(MarksState { first_number: 0, loss }),
-            unreadable: Mutex::new(unreadable_files(folder)?),
+            unreadable: Mutex::default(),
         })
     }
 
@@ -561,7 +571,10 @@ impl LocalLog {
             return Ok(());
         }
         state.first_number = number;
-        let mut written = replace_state_file(&self.folder.join(MARKS_FILE), marks);
+        // records that the marks claim must be missed if their file is lost
+        let listed = self.save_file_list();
+        let mut written =
+            listed.and_then(|()| replace_state_file(&self.folder.join(MARKS_FILE), marks));
         if written.is_ok() && state.loss == LossState::Reported {
             written = fs::remove_file(self.folder.join(LOSS_FILE));
             state.loss = LossState::None;
@@ -625,7 +638,15 @@ impl LocalLog {
     /// [`StoreError`]; the records stay as they are.
     pub fn maintain(&self, retention: &Retention<'_>) -> Result<bool, StoreError> {
         let mut memory = self.maintenance.lock();
-        let has_worked = self.do_next_work(retention, &mut memory);
+        let has_worked = match self.check_files(retention) {
+            Ok(false) => Ok(false),
+            // a check that fails, for example on a full disk, must not keep files from expiring
+            checked => {
+                let has_worked = self.do_next_work(retention, &mut memory);
+                has_worked.and_then(|has_worked| checked.map(|_| has_worked))
+            }
+        };
+        self.end_replacement();
         if memory.used_at.abs_diff(retention.now) > JOURNAL_MEMORY_MICROS {
             memory.buffer = BytesMut::new();
         }
@@ -672,9 +693,8 @@ impl LocalLog {
         Ok(())
     }
 
-    /// Retries one file that the disk could not read in an earlier run. If the file is readable
-    /// now, its records are appended to the log. Each file is retried once per run. Returns `false`
-    /// if no file is left to retry.
+    /// Retries one file that was set aside. If the file is readable now, its records are appended
+    /// to the log. Returns `false` if no file is due.
     fn read_again(&self) -> io::Result<bool> {
         let Some(path) = self.unreadable.lock().pop() else { return Ok(false) };
         let name = path.file_stem().unwrap_or_default().to_string_lossy();
@@ -708,6 +728,7 @@ impl LocalLog {
             "this archive file is readable again: its messages are restored"
         );
         fs::remove_file(path)?;
+        self.retry_set_aside();
         Ok(true)
     }
 
@@ -822,6 +843,9 @@ impl LocalLog {
                 writer.push(owner, record)
             },
         )?;
+        if has_damage && !journals.iter().all(|journal| self.may_give_up(journal)) {
+            return Err(io::Error::other("the disk fails to read a journal"));
+        }
         let mut new_segments = Vec::new();
         let mut finish = || -> io::Result<()> {
             for (_, writer) in writers.drain() {
@@ -852,6 +876,9 @@ impl LocalLog {
         segments: &[Arc<SegmentFile>],
         new_segments: Vec<Arc<SegmentFile>>,
     ) -> io::Result<()> {
+        let damage = journals.iter().map(|journal| journal.damage());
+        let damage = damage.chain(segments.iter().map(|segment| segment.damage())).max();
+        self.begin_replacement(damage.unwrap_or_default());
         {
             let mut files = self.files.write();
             let mut replaced = LogFiles::clone(&files);
@@ -864,6 +891,7 @@ impl LocalLog {
             replaced.segments.extend(new_segments);
             *files = Arc::new(replaced);
         }
+        self.save_file_list()?;
         let old_journals = journals.iter().map(|journal| (&journal.path, journal.damage()));
         let old_segments = segments.iter().map(|segment| (&segment.path, segment.damage()));
         for (path, damage) in old_journals.chain(old_segments) {
@@ -1185,14 +1213,16 @@ fn create_loss_file(folder: &Path) -> io::Result<()> {
 }
 
 /// Deletes a file after its readable records have been copied to other files. If the disk could not
-/// read all of the file, the file is renamed instead, so that this node can retry it after the next
-/// start.
+/// read all of the file, the file is renamed instead, so that this node can retry it later.
 fn remove_replaced(path: &Path, damage: Damage) -> io::Result<()> {
+    if !fs::exists(path)? {
+        return Ok(());
+    }
     if damage < Damage::Unreadable {
         return fs::remove_file(path);
     }
     let kept = path.with_added_extension(UNREADABLE);
-    warn!(file = %kept.display(), "the disk cannot read a part of the archives: check it. The file is kept, and read again when this node starts");
+    warn!(file = %kept.display(), "the disk cannot read a part of the archives: check it. The file is kept, and read again from time to time");
     fs::rename(path, kept)
 }
 
@@ -1392,7 +1422,7 @@ mod tests {
         maintain(&log, NOW + 90 * HOUR);
         assert_eq!(texts(&log, "a"), [""; 0]);
         let names = fs::read_dir(folder.path()).expect("a folder");
-        assert_eq!(names.count(), 3, "the lock, the epochs and a journal remain");
+        assert_eq!(names.count(), 4, "the lock, the epochs, the list and a journal remain");
     }
 
     #[test]

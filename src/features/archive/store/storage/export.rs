@@ -76,7 +76,7 @@ impl ArchiveStorage {
         &self,
         pages: &mpsc::Sender<Result<Vec<BackupRow>, StoreError>>,
     ) -> Result<(), StoreError> {
-        let Some(log) = &self.log else { return Ok(()) };
+        let Some(log) = &self.log else { return self.log_error.clone().map_or(Ok(()), Err) };
         // The backup takes this empty page when it has read the tables. If the log were read
         // earlier, a row that is moved meanwhile would be in neither.
         if pages.send(Ok(Vec::new())).await.is_err()

@@ -156,12 +156,15 @@ impl ArchiveStorage {
     /// have, as far as these answer, and those in rows.
     ///
     /// # Errors
-    /// [`StoreError`] if there are rows that cannot be moved, so that a read would have a gap.
+    /// [`StoreError`] if a read would have a gap: this node knows that it lacks records, or rows
+    /// cannot be moved.
     pub(crate) async fn complete(self: &Arc<Self>, owner: &str) -> Result<(), StoreError> {
-        if let Some(log) = &self.log
-            && !log.complete(owner).await
-        {
-            debug!(%owner, "another node has not sent its part of an archive");
+        if let Some(log) = &self.log {
+            let is_complete = log.complete(owner).await;
+            log.check_whole(owner, is_complete)?;
+            if !is_complete {
+                debug!(%owner, "another node has not sent its part of an archive");
+            }
         }
         self.move_rows(owner).await.map(drop)
     }
