@@ -10,10 +10,13 @@
 //! - any number of **parts**. A part is a list of rows in postcard encoding, preceded by its length
 //!   in bytes (u32, little endian). A row consists of key space, key, value and time.
 //! - the end: a length of 0, the number of rows (u64), and the SHA-256 of all bytes before it.
+//!
+//! Version 2 has the contents of uploaded files behind the other rows, as rows of a key space that
+//! no table has ([`FilePart`]). A backup without files has version 1, which older nodes can restore.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -27,12 +30,19 @@ use crate::DurableTables;
 use crate::change::{ChangeError, DurableChange};
 use crate::engine::{StoreError, StoreReader};
 use crate::layout::{KeySpace, owner_in, row_key, split_key};
+use crate::requests::{decode, encode};
 use crate::row::{DurableRow, millis_from_hlc};
 use crate::row_owners::RowOwnerCache;
 use crate::schema::{BackupPolicy, TableRegistry};
 
 /// The first line of a backup.
 const HEADER: &[u8] = b"jabiru backup 1\n";
+
+/// The first line of a backup with uploaded files.
+const HEADER_WITH_FILES: &[u8] = b"jabiru backup 2\n";
+
+/// The key space of [`FilePart`]s. No table may have this id.
+const FILES_SPACE: KeySpace = KeySpace(140);
 
 /// The bytes with which every backup begins, whatever its format version.
 const HEADER_PREFIX: &[u8] = b"jabiru backup ";
@@ -105,19 +115,50 @@ pub enum BackupError {
 /// than in the durable tables. The rows arrive over a channel, in pages. An error in the channel
 /// aborts the backup.
 #[derive(Debug)]
-pub struct FurtherBackupRows(mpsc::Receiver<Result<Vec<BackupRow>, StoreError>>);
+pub struct FurtherBackupRows(BackupPages, Option<BackupPages>);
+
+type BackupPages = mpsc::Receiver<Result<Vec<BackupRow>, StoreError>>;
+
+/// A part of an uploaded file in a backup. The parts of a file follow each other from offset 0, and
+/// an empty one ends it. A file that could not be read to its end may begin again.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FilePart {
+    /// The name of the file.
+    pub name: String,
+    /// The size of the whole file.
+    pub size: u64,
+    /// Where in the file `bytes` are.
+    pub offset: u64,
+    /// The content.
+    pub bytes: Bytes,
+}
 
 impl FurtherBackupRows {
     /// Wraps the channel on which the pages of rows arrive. The sender signals the end of the rows
     /// by closing the channel.
     pub fn new(pages: mpsc::Receiver<Result<Vec<BackupRow>, StoreError>>) -> Self {
-        Self(pages)
+        Self(pages, None)
+    }
+
+    /// Adds uploaded files, whose pages have rows of [`BackupRow::of_file`].
+    #[must_use]
+    pub fn with_files(self, pages: mpsc::Receiver<Result<Vec<BackupRow>, StoreError>>) -> Self {
+        Self(self.0, Some(pages))
+    }
+
+    fn header(&self) -> &'static [u8] {
+        if self.1.is_some() { HEADER_WITH_FILES } else { HEADER }
+    }
+
+    /// Blocks until the next page is there.
+    fn next_page(&mut self) -> Option<Result<Vec<BackupRow>, StoreError>> {
+        self.0.blocking_recv().or_else(|| self.1.as_mut()?.blocking_recv())
     }
 
     /// Creates an empty source of rows. The backup then contains only the durable tables, without
     /// the separate log of archived messages.
     pub fn none() -> Self {
-        Self(mpsc::channel(1).1)
+        Self::new(mpsc::channel(1).1)
     }
 }
 
@@ -144,6 +185,15 @@ impl BackupRow {
     /// with the same name.
     pub fn new(space: KeySpace, key: Vec<u8>, value: Bytes, time: u64) -> Self {
         Self { stored_key: row_key(space, &key), value, time }
+    }
+
+    /// The row for a part of an uploaded file.
+    pub fn of_file(part: &FilePart) -> Self {
+        Self::new(FILES_SPACE, Vec::new(), encode(part), 0)
+    }
+
+    fn is_file_part(&self) -> bool {
+        KeySpace::of(&self.stored_key) == FILES_SPACE
     }
 
     /// Like [`Self::new`], for the row that `change` would write.
@@ -176,8 +226,9 @@ impl DurableTables {
             let snapshot = durable.store.snapshot()?;
             let failed = |source| BackupError::File { path: path.clone(), source };
             let mut write = |file: &File| {
-                let next_page = || further_rows.0.blocking_recv();
-                write_backup(&*snapshot, &durable.tables, next_page, BufWriter::new(file), &failed)
+                let file = (BufWriter::new(file), further_rows.header());
+                let next_page = || further_rows.next_page();
+                write_backup(&*snapshot, &durable.tables, next_page, file, &failed)
             };
             let summary = match file {
                 Some(file) => write(&file)?,
@@ -257,12 +308,12 @@ fn write_backup(
     reader: &dyn StoreReader,
     tables: &TableRegistry,
     mut next_further_page: impl FnMut() -> Option<Result<Vec<BackupRow>, StoreError>>,
-    file: impl Write,
+    (file, header): (impl Write, &[u8]),
     failed: &impl Fn(io::Error) -> BackupError,
 ) -> Result<BackupSummary, BackupError> {
     let mut out = ChecksumWriter { inner: file, hasher: Sha256::new() };
     let mut summary = BackupSummary { rows: 0, damaged: 0 };
-    out.put(HEADER).map_err(failed)?;
+    out.put(header).map_err(failed)?;
     for space in KeySpace::in_use(reader)? {
         let (prefix, mut from) = ([space.0], Vec::new());
         let mut owners = RowOwnerCache::default();
@@ -312,21 +363,54 @@ fn write_backup(
             }
         }
     }
+    let mut file_parts = 0;
     while let Some(page) = next_further_page() {
         let page = page?;
         if !page.is_empty() {
             out.write_part(&page).map_err(failed)?;
             summary.rows += page.len() as u64;
+            file_parts += page.iter().filter(|row| row.is_file_part()).count() as u64;
         }
     }
     out.write_end(summary.rows).map_err(failed)?;
-    Ok(summary)
+    Ok(BackupSummary { rows: summary.rows - file_parts, ..summary })
 }
 
 /// Reads a backup from its start to its end, and calls `on_part` with the rows of each part. If
 /// `on_part` returns `false`, reading stops without an error, and the checksum is not verified.
-/// `path` is used only in errors.
+/// `path` is used only in errors. Uploaded files are left out.
 pub(super) fn read_backup_file(
+    file: &File,
+    path: &Path,
+    mut on_part: impl FnMut(Vec<BackupRow>) -> bool,
+) -> Result<(), BackupError> {
+    read_all_rows(file, path, |mut rows| {
+        rows.retain(|row| !row.is_file_part());
+        on_part(rows)
+    })
+}
+
+/// Calls `on_part` with the parts of the uploaded files in a backup, until it returns `false`. The
+/// checksum is verified only at the end, so the rows should have been restored before.
+///
+/// # Errors
+/// [`BackupError`].
+pub fn read_uploaded_files(
+    file: &File,
+    path: &Path,
+    mut on_part: impl FnMut(FilePart) -> bool,
+) -> Result<(), BackupError> {
+    let mut header = [0; HEADER.len()];
+    if file.read_exact_at(&mut header, 0).is_ok() && header == HEADER {
+        return Ok(());
+    }
+    read_all_rows(file, path, |rows| {
+        let parts = rows.iter().filter(|row| row.is_file_part());
+        parts.filter_map(|row| decode(&row.value)).all(&mut on_part)
+    })
+}
+
+fn read_all_rows(
     mut file: &File,
     path: &Path,
     on_part: impl FnMut(Vec<BackupRow>) -> bool,
@@ -366,7 +450,7 @@ fn read_backup(
     let mut header = Vec::new();
     file.by_ref().take(HEADER.len() as u64).read_to_end(&mut header)?;
     match header.as_slice() {
-        HEADER => hasher.update(HEADER),
+        HEADER | HEADER_WITH_FILES => hasher.update(&header),
         header if header.starts_with(HEADER_PREFIX) => return Err(BackupReadError::OtherVersion),
         _ => return Err(BackupReadError::NotABackup),
     }
@@ -412,6 +496,7 @@ mod tests {
     use crate::engine::{Store, StoreWrite};
     use crate::fields::FieldTimes;
     use crate::incarnation::change_id;
+    use crate::requests::encode as encode_value;
     use crate::row::{RowTimestamp, hlc_from_millis};
     use crate::schema::Place;
     use crate::table::OwnerTable;
@@ -429,8 +514,9 @@ mod tests {
         }
         let mut file = Vec::new();
         let failed = |source| BackupError::File { path: "x".into(), source };
-        let summary = write_backup(&store, &TableRegistry::default(), || None, &mut file, &failed)
-            .expect("written");
+        let summary =
+            write_backup(&store, &TableRegistry::default(), || None, (&mut file, HEADER), &failed)
+                .expect("written");
         (file, summary)
     }
 
@@ -473,8 +559,14 @@ mod tests {
             vec![BackupRow::new(KeySpace(12), key, value, 950)]
         };
         let mut pages = [Vec::new(), further()].into_iter().map(Ok);
-        write_backup(&store, &TableRegistry::default(), || pages.next(), &mut file, &failed)
-            .expect("written");
+        write_backup(
+            &store,
+            &TableRegistry::default(),
+            || pages.next(),
+            (&mut file, HEADER),
+            &failed,
+        )
+        .expect("written");
         let mut rows = Vec::new();
         let read = read_backup(&*file, |part| {
             rows.extend(part);
@@ -506,7 +598,7 @@ mod tests {
         let tables = TableRegistry::new([KEPT.schema(), EXCLUDED.schema()]).expect("valid");
         let (mut file, mut read) = (Vec::new(), Vec::new());
         let failed = |source| BackupError::File { path: "x".into(), source };
-        write_backup(&store, &tables, || None, &mut file, &failed).expect("written");
+        write_backup(&store, &tables, || None, (&mut file, HEADER), &failed).expect("written");
         let result = read_backup(&*file, |part| {
             read.extend(part.into_iter().map(|row| row.stored_key));
             true
@@ -549,6 +641,9 @@ mod tests {
             );
         }
         wire_format.check_encoding("head", HEADER);
+        wire_format.check_encoding("head with files", HEADER_WITH_FILES);
+        let part = FilePart { name: "a".into(), size: 300, offset: 7, bytes: value.clone() };
+        wire_format.check_encoding("a part of a file", &encode_value(&BackupRow::of_file(&part)));
         wire_format.finish();
     }
 
