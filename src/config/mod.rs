@@ -400,6 +400,7 @@ impl Config {
         let is_plain_allowed = mechanisms.contains(&Mechanism::Plain);
         faults.extend(auth::faults(&self.auth, &self.domains(), is_plain_allowed));
         faults.extend(self.abuse.faults());
+        faults.extend(self.upload.s3.iter().flat_map(|s3| s3.faults()));
         faults.extend(listeners::faults(self));
         faults.extend(components::faults(self));
         faults.extend(muc_domains::faults(self));
@@ -428,6 +429,7 @@ impl Config {
             clients,
         ];
         let files = files.chain(&mut self.acme.external_account_key_file);
+        let files = files.chain(self.upload.s3.iter_mut().flat_map(|s3| s3.files()));
         let trusted = trusted.into_iter().filter(|path| !path.as_os_str().is_empty());
         for path in paths.into_iter().chain(files).chain(trusted) {
             *path = folder.join(&*path);

@@ -294,6 +294,14 @@ fn reference_configuration_has_every_key_with_its_default() {
     expected.c2s.bosh.service_url = Some(url.try_into().expect("an address"));
     let url = "https://files.example.org".to_owned();
     expected.upload.url = Some(url.try_into().expect("an address"));
+    expected.upload.s3 = Some(jabiru::features::upload::bucket::config::S3Config {
+        url: "https://s3.example.org/jabiru".into(),
+        region: Some("eu-central-1".into()),
+        access_key_id: Some("jabiru".into()),
+        secret_key_file: Some("s3.secret".into()),
+        ca_file: Some("ca.pem".into()),
+        metadata_url: None,
+    });
     let url = "https://chat.example.org".to_owned();
     expected.invitations.url = Some(url.try_into().expect("an address"));
     expected.tls = vec![jabiru::net::pem::CertificateConfig {

@@ -2,7 +2,7 @@
 //! prevent browsers from running them as content of this domain.
 
 use std::future::poll_fn;
-use std::io::{self, ErrorKind, SeekFrom};
+use std::io::{self, ErrorKind};
 use std::net::IpAddr;
 use std::ops::Range;
 use std::pin::Pin;
@@ -18,21 +18,17 @@ use axum::http::header::{
 };
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use hyper::body::{Body as _, Bytes, Frame, Incoming, SizeHint};
-use jabiru_features::upload::disk_space::FileOrigin;
+use jabiru_features::upload::download::{FileContent, GetError};
 use jabiru_features::upload::slot::{UNKNOWN_MEDIA_TYPE, URL_PATH, UploadSlot};
 use jabiru_features::upload::{PutError, Uploads};
 use jabiru_net::connections::address_limiter::AddressPermit;
+use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, warn};
-use tokio::fs::File;
-use tokio::io::{AsyncRead, AsyncSeekExt, ReadBuf};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::listener::C2sListener;
 use crate::web::progress::HttpProgress;
 use crate::web::request::refuse;
-
-/// Number of bytes that are read from the disk at a time. This is an unmeasured default.
-const READ_BYTES: usize = 32 << 10;
 
 /// The HTTP methods that are supported for files.
 const METHODS: &str = "GET, HEAD, PUT, OPTIONS";
@@ -55,9 +51,8 @@ type FileRefusal = (StatusCode, &'static str);
 
 /// The body of an answer that contains a file.
 struct HttpDownload {
-    file: File,
+    content: FileContent,
     bytes_left: u64,
-    buffer: Vec<u8>,
     progress: Arc<HttpProgress>,
     _permits: TransferPermits,
 }
@@ -78,7 +73,7 @@ pub(super) async fn answer(
     request: Request<Incoming>,
     progress: &Arc<HttpProgress>,
 ) -> Response<Body> {
-    let uploads = &*listener.uploads;
+    let uploads = &listener.uploads;
     let open = || open_slot(listener, client, &request);
     let result = match *request.method() {
         Method::OPTIONS => Ok(preflight_answer()),
@@ -148,15 +143,15 @@ fn open_slot(
 }
 
 async fn put(
-    uploads: &Uploads,
-    (slot, _permits): (UploadSlot, TransferPermits),
+    uploads: &Arc<Uploads>,
+    (slot, permits): (UploadSlot, TransferPermits),
     request: Request<Incoming>,
-    progress: &HttpProgress,
+    progress: &Arc<HttpProgress>,
 ) -> Result<Response<Body>, FileRefusal> {
     if !uploads.is_open(&slot) {
         return Err((StatusCode::FORBIDDEN, "the upload slot has expired: request another one"));
     }
-    let mut body = request.into_body();
+    let body = request.into_body();
     match body.size_hint().exact() {
         Some(size) if size == slot.size => {}
         Some(_) => {
@@ -167,23 +162,39 @@ async fn put(
         }
         None => return Err((StatusCode::LENGTH_REQUIRED, "the Content-Length header is missing")),
     }
-    let mut upload = uploads.begin(&slot).await.map_err(refusal)?;
-    while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
-        let frame = frame.map_err(|_| {
-            (StatusCode::BAD_REQUEST, "the connection closed before the file was complete")
-        })?;
+    // in a task, because this future is dropped if the client disconnects after its last byte
+    let (uploads, progress) = (Arc::clone(uploads), Arc::clone(progress));
+    let received = spawn(async move {
+        let _permits = permits;
+        receive(&uploads, &slot, body, &progress).await
+    });
+    received.await.unwrap_or(Err((StatusCode::INTERNAL_SERVER_ERROR, "the upload has failed")))?;
+    let mut answer = Response::default();
+    *answer.status_mut() = StatusCode::CREATED;
+    Ok(answer)
+}
+
+async fn receive(
+    uploads: &Uploads,
+    slot: &UploadSlot,
+    mut body: Incoming,
+    progress: &HttpProgress,
+) -> Result<(), FileRefusal> {
+    let mut upload = uploads.begin(slot).await.map_err(refusal)?;
+    while upload.bytes < slot.size {
+        let Some(Ok(frame)) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await else {
+            let why = "the connection closed before the file was complete";
+            return Err((StatusCode::BAD_REQUEST, why));
+        };
         if let Some(bytes) = frame.data_ref() {
             progress.count_bytes(bytes.len());
             upload.write(bytes).await.map_err(|error| refusal(error.into()))?;
         }
     }
     progress.set_waits_for_server(true);
-    let finished = uploads.finish(upload, &slot).await;
+    let finished = uploads.finish(upload, slot).await;
     progress.set_waits_for_server(false);
-    finished.map_err(refusal)?;
-    let mut answer = Response::default();
-    *answer.status_mut() = StatusCode::CREATED;
-    Ok(answer)
+    finished.map_err(refusal)
 }
 
 fn refusal(error: PutError) -> FileRefusal {
@@ -194,6 +205,10 @@ fn refusal(error: PutError) -> FileRefusal {
             "this server has no space for files now: try again later",
         ),
         PutError::NoCopy => (StatusCode::INSUFFICIENT_STORAGE, "no other node can store the file"),
+        PutError::Unavailable(error) => {
+            debug!(%error, "cannot store an uploaded file");
+            (StatusCode::SERVICE_UNAVAILABLE, "files cannot be stored now: try again later")
+        }
         PutError::Disk(error) => {
             warn!(%error, "cannot write an uploaded file");
             (StatusCode::INSUFFICIENT_STORAGE, "the file cannot be stored")
@@ -207,25 +222,25 @@ async fn get(
     request: &Request<Incoming>,
     progress: &Arc<HttpProgress>,
 ) -> Result<Response<Body>, FileRefusal> {
-    progress.set_waits_for_server(true);
-    let file = uploads.open_file(&slot).await;
-    progress.set_waits_for_server(false);
-    let mut file = match file {
-        Some(file) => file,
-        None if !uploads.disk_space.has_space_for(slot.size, FileOrigin::Copy).await => {
-            let why = "this node has no space to fetch the file: try again later";
-            return Err((StatusCode::SERVICE_UNAVAILABLE, why));
-        }
-        None => return Err((StatusCode::NOT_FOUND, "there is no such file")),
-    };
     let range = requested_range(request.headers(), slot.size);
     let Range { start, end } = range.clone().unwrap_or(0..slot.size);
-    let failed = |_| (StatusCode::INTERNAL_SERVER_ERROR, "the file cannot be read");
-    file.seek(SeekFrom::Start(start)).await.map_err(failed)?;
-    let buffer = vec![0; READ_BYTES];
+    // the body of the answer to HEAD is never read
+    let read = if request.method() == Method::HEAD { start..start + 1 } else { start..end };
+    progress.set_waits_for_server(true);
+    let content = uploads.read(&slot, read).await;
+    progress.set_waits_for_server(false);
+    let content = content.map_err(|error| match error {
+        GetError::Missing => (StatusCode::NOT_FOUND, "there is no such file"),
+        GetError::NoSpace => (
+            StatusCode::SERVICE_UNAVAILABLE,
+            "this node has no space to fetch the file: try again later",
+        ),
+        GetError::Unavailable => {
+            (StatusCode::SERVICE_UNAVAILABLE, "the file cannot be reached now: try again later")
+        }
+    })?;
     let progress = Arc::clone(progress);
-    let download =
-        HttpDownload { file, bytes_left: end - start, buffer, progress, _permits: permits };
+    let download = HttpDownload { content, bytes_left: end - start, progress, _permits: permits };
     let mut answer = Response::new(Body::new(download));
     *answer.headers_mut() = file_headers(&slot.media_type, uploads.seconds_left(&slot));
     if range.is_some() {
@@ -281,20 +296,15 @@ impl hyper::body::Body for HttpDownload {
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
-        let Self { file, bytes_left, buffer, progress, .. } = self.get_mut();
+        let Self { content, bytes_left, progress, .. } = self.get_mut();
         if *bytes_left == 0 {
             return Poll::Ready(None);
         }
-        let mut read = ReadBuf::new(buffer);
-        ready!(Pin::new(file).poll_read(cx, &mut read))?;
-        let length = usize::try_from(*bytes_left).unwrap_or(usize::MAX).min(read.filled().len());
-        let bytes = read.filled().get(..length).unwrap_or_default();
-        if bytes.is_empty() {
-            return Poll::Ready(Some(Err(ErrorKind::UnexpectedEof.into())));
-        }
-        *bytes_left -= bytes.len() as u64;
+        let bytes = ready!(content.poll_chunk(cx)).ok_or(ErrorKind::UnexpectedEof);
+        let bytes = bytes.map_err(io::Error::from)??;
+        *bytes_left = bytes_left.saturating_sub(bytes.len() as u64);
         progress.count_bytes(bytes.len());
-        Poll::Ready(Some(Ok(Frame::data(Bytes::copy_from_slice(bytes)))))
+        Poll::Ready(Some(Ok(Frame::data(bytes))))
     }
 
     fn size_hint(&self) -> SizeHint {

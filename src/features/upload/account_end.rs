@@ -41,6 +41,8 @@ impl AccountEndListener for Uploads {
                         part.iter().map(|entry| UPLOADS.remove(account.as_str(), &entry.file));
                     self.durable.change(rows.collect::<Vec<_>>()).await?;
                 }
+                let files: Vec<FileId> = files.iter().map(|entry| entry.file).collect();
+                self.erase_from_bucket(&files).await;
             }
             Ok(Vec::new())
         })
@@ -72,6 +74,26 @@ impl Uploads {
         !matches!(mark, Ok(None))
     }
 
+    /// Like [`Self::is_deleted`], for a caller that would delete the file: false if the store cannot
+    /// be read.
+    pub(super) fn is_marked(&self, file: FileId) -> bool {
+        matches!(self.durable.global().get(&DELETED, &file), Ok(Some(_)))
+    }
+
+    /// Whether a file has neither expired nor been deleted.
+    pub(super) fn is_wanted(&self, file: FileId) -> bool {
+        self.retention.expires_at(file) > now_seconds() && !self.is_marked(file)
+    }
+
+    /// Lets files be stored and served again.
+    pub(super) async fn remove_marks(&self, files: &[FileId]) -> Result<(), ChangeError> {
+        let marked = files.iter().filter(|file| self.is_marked(**file));
+        let removals: Vec<_> = marked.map(|file| DELETED.remove(file)).collect();
+        self.change_in_batches(&removals).await?;
+        self.durable.flush().await;
+        Ok(())
+    }
+
     /// Deletes this node's copies of marked files, and removes the marks of expired files.
     pub(super) async fn tidy_deleted_files(&self) -> Result<(), ChangeError> {
         let is_home = self.durable.global().is_home_node(&DELETED);
@@ -85,7 +107,7 @@ impl Uploads {
         self.change_in_batches(&expired).await
     }
 
-    async fn marked_files(
+    pub(super) async fn marked_files(
         &self,
         is_selected: impl Fn(&Bytes) -> bool + Send + 'static,
     ) -> Result<Vec<FileId>, ChangeError> {

@@ -6,6 +6,8 @@ use axum::http::Uri;
 use jabiru_util::units::{Size, Span};
 use serde::{Deserialize, Serialize};
 
+use crate::upload::bucket::config::S3Config;
+
 /// The section `[upload]`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -34,6 +36,9 @@ pub struct Config {
     // versions do not have the key
     #[serde(skip_serializing_if = "Option::is_none")]
     pub profile_keep: Option<Span>,
+    /// The bucket that has the files instead of the nodes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub s3: Option<S3Config>,
 }
 
 /// The `https` base URL at which clients reach the cluster for file transfers or invitation pages.
@@ -95,7 +100,8 @@ impl Config {
     pub fn shared(&self) -> Self {
         let usual = Self::default();
         let profile_keep = self.profile_keep.filter(|keep| Some(*keep) != usual.profile_keep);
-        Self { bytes_max: usual.bytes_max, free_bytes_min: None, profile_keep, ..self.clone() }
+        let (bytes_max, s3) = (usual.bytes_max, self.s3.as_ref().map(S3Config::shared));
+        Self { bytes_max, free_bytes_min: None, profile_keep, s3, ..self.clone() }
     }
 
     /// The numeric settings of this section, each with its value and its allowed range. Times are
@@ -133,6 +139,7 @@ impl Default for Config {
             free_bytes_min: Some(Size::kibibytes(1 << 20)),
             keep: Span::seconds(30 * 86_400),
             profile_keep: Some(Span::seconds(365 * 86_400)),
+            s3: None,
         }
     }
 }

@@ -1,19 +1,21 @@
 //! The uploaded files on this node's disk. File names begin with the time at which the slot was
 //! granted. Incomplete files have other names, in a folder that is emptied at start.
 
-use std::fs::{self, Permissions};
+use std::fs::{self, DirBuilder, Permissions};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use jabiru_util::unix_time::now_seconds;
 use jabiru_util::{info, warn};
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::fs::{File, OpenOptions};
 use tokio::io::AsyncWriteExt;
 use tokio::task::spawn_blocking;
 
+use crate::upload::file_records::{FileHasher, FileRecord};
 use crate::upload::retention::Retention;
 use crate::upload::slot::{FileId, FilePurpose};
 
@@ -29,6 +31,9 @@ const UPLOADS_PER_SLOT_MAX: u32 = 2;
 /// messages.
 const PROFILE_SHARE: u64 = 4;
 
+/// Maximum length of [`UploadFiles::displaced`]. Further files are taken for lost until they expire.
+const DISPLACED_MAX: usize = 100_000;
+
 #[derive(Debug)]
 pub(super) struct UploadFiles {
     folder: PathBuf,
@@ -37,6 +42,59 @@ pub(super) struct UploadFiles {
     /// Total size of all complete files, in bytes. Locked while files are removed, so that only one
     /// task at a time removes files.
     bytes: Mutex<u64>,
+    /// Files whose uploads may still fail. They are not listed, so that no node copies them.
+    unconfirmed: Mutex<Vec<FileId>>,
+    /// Files that were removed to keep the limit, until the caller takes them.
+    displaced: Mutex<Vec<FileId>>,
+}
+
+/// Some of a node's files with their sizes, in the order of their names.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct FileListing {
+    pub(super) files: Vec<(FileId, u64)>,
+    pub(super) is_last: bool,
+    pub(super) room: StorageRoom,
+}
+
+/// What `[upload] bytes_max` lets a node take.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct StorageRoom {
+    /// The size of the files that fit without the removal of others.
+    pub(super) bytes: u64,
+    /// When the slots of the oldest message file and the oldest profile file were granted.
+    pub(super) oldest: [Option<u64>; 2],
+}
+
+/// Keeps a file out of the listings until it is dropped.
+#[derive(Debug)]
+pub(super) struct Unconfirmed<'a>(&'a UploadFiles, FileId);
+
+impl FileListing {
+    /// The file behind which the next listing begins, or `None` if this is the last.
+    pub(super) fn next(&self) -> Option<FileId> {
+        self.files.last().filter(|_| !self.is_last).map(|(file, _)| *file)
+    }
+}
+
+impl StorageRoom {
+    /// Whether the node has a file that it would remove before this one.
+    pub(super) fn has_older_than(&self, file: FileId) -> bool {
+        let [message, profile] = self.oldest;
+        match file.purpose() {
+            FilePurpose::Message => message.is_some_and(|oldest| oldest < file.granted_at()),
+            // profile files have a share of their own
+            FilePurpose::Profile => profile.is_none_or(|oldest| oldest < file.granted_at()),
+        }
+    }
+}
+
+impl Drop for Unconfirmed<'_> {
+    fn drop(&mut self) {
+        let mut files = self.0.unconfirmed.lock();
+        if let Some(at) = files.iter().position(|file| *file == self.1) {
+            files.swap_remove(at);
+        }
+    }
 }
 
 /// A file that is being written. Dropping it removes the incomplete file.
@@ -45,6 +103,9 @@ pub struct PartialFile {
     file: File,
     path: PathBuf,
     final_path: PathBuf,
+    /// Whether it takes the place of a file with the same name.
+    replaces: bool,
+    hasher: FileHasher,
     /// Number of bytes written.
     pub bytes: u64,
 }
@@ -54,12 +115,24 @@ impl PartialFile {
         &self.file
     }
 
+    /// The size and the checksum of what was written.
+    pub(super) fn record(&self) -> FileRecord {
+        self.hasher.record()
+    }
+
+    /// Opens what was written for reading.
+    pub(super) async fn reopen(&mut self) -> io::Result<File> {
+        self.file.flush().await?;
+        File::open(&self.path).await
+    }
+
     /// Appends bytes.
     ///
     /// # Errors
     /// Fails on a disk error, which may have been caused by an earlier write.
     pub async fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.bytes += bytes.len() as u64;
+        self.hasher.update(bytes);
         self.file.write_all(bytes).await
     }
 }
@@ -83,7 +156,8 @@ impl UploadFiles {
         if let Err(error) = fs::set_permissions(&folder, Permissions::from_mode(0o700)) {
             warn!(%error, folder = %folder.display(), "cannot restrict the folder's permissions: other users of this machine may read uploaded files");
         }
-        let files = Self { folder, retention, bytes_max, bytes: Mutex::default() };
+        let (bytes, unconfirmed, displaced) = Default::default();
+        let files = Self { folder, retention, bytes_max, bytes, unconfirmed, displaced };
         files.remove_expired()?;
         Ok(files)
     }
@@ -108,6 +182,54 @@ impl UploadFiles {
                 None
             }
         }
+    }
+
+    /// Like [`Self::open`], if the file has this size.
+    pub(super) async fn open_whole(&self, file: FileId, bytes: u64) -> Option<File> {
+        let file = self.open(file).await?;
+        (file.metadata().await.ok()?.len() == bytes).then_some(file)
+    }
+
+    /// Lists at most `limit` files behind `after`. May block.
+    pub(super) fn list(&self, after: FileId, limit: usize) -> io::Result<FileListing> {
+        // the folder may have been deleted with all files
+        DirBuilder::new().recursive(true).mode(0o700).create(self.folder.join(PARTIAL_FOLDER))?;
+        let (mut found, mut room) = (Vec::new(), StorageRoom::default());
+        for entry in fs::read_dir(&self.folder)? {
+            let Some(file) = entry?.file_name().to_str().and_then(FileId::from_file_name) else {
+                continue;
+            };
+            let oldest = &mut room.oldest[usize::from(file.purpose() == FilePurpose::Profile)];
+            *oldest = Some(oldest.unwrap_or(u64::MAX).min(file.granted_at()));
+            found.extend((file > after).then_some(file));
+        }
+        found.sort_unstable();
+        let unconfirmed = self.unconfirmed.lock().clone();
+        let confirmed = found.into_iter().filter(|file| !unconfirmed.contains(file));
+        // a file may have been removed meanwhile, and an empty one is damaged
+        let sized =
+            confirmed.filter_map(|file| Some((file, fs::metadata(self.path(file)).ok()?.len())));
+        let files: Vec<_> = sized.filter(|(_, bytes)| *bytes > 0).take(limit).collect();
+        room.bytes = self.bytes_max.saturating_sub(*self.bytes.lock());
+        Ok(FileListing { is_last: files.len() < limit, files, room })
+    }
+
+    pub(super) fn unconfirmed(&self, file: FileId) -> Unconfirmed<'_> {
+        self.unconfirmed.lock().push(file);
+        Unconfirmed(self, file)
+    }
+
+    /// The files that were removed to keep the limit since the last call.
+    pub(super) fn take_displaced(&self) -> Vec<FileId> {
+        std::mem::take(&mut self.displaced.lock())
+    }
+
+    /// Starts writing a file that takes the place of this node's copy, if it has one.
+    pub(super) async fn begin_replacement(&self, file: FileId) -> io::Result<PartialFile> {
+        let name = format!("{:032x}", rand::random::<u128>());
+        let mut partial = self.create_partial(self.path(file), &name).await?;
+        partial.replaces = true;
+        Ok(partial)
     }
 
     /// Starts writing a copy of another node's file.
@@ -145,7 +267,8 @@ impl UploadFiles {
     async fn create_partial(&self, final_path: PathBuf, name: &str) -> io::Result<PartialFile> {
         let path = self.folder.join(PARTIAL_FOLDER).join(name);
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path).await?;
-        Ok(PartialFile { file, path, final_path, bytes: 0 })
+        let hasher = FileHasher::default();
+        Ok(PartialFile { file, path, final_path, replaces: false, hasher, bytes: 0 })
     }
 
     /// Syncs a complete file to the disk, then gives it its final name.
@@ -159,7 +282,13 @@ impl UploadFiles {
         partial.file.sync_all().await?;
         let files = Arc::clone(self);
         let linked = spawn_blocking(move || {
-            fs::hard_link(&partial.path, &partial.final_path)?;
+            match fs::metadata(&partial.final_path) {
+                Ok(old) if partial.replaces => {
+                    fs::rename(&partial.path, &partial.final_path)?;
+                    files.subtract(old.len());
+                }
+                _ => fs::hard_link(&partial.path, &partial.final_path)?,
+            }
             // on failure the file is removed, because it would block another upload to the same
             // slot
             files.keep(&partial).inspect_err(|_| remove(&partial.final_path))
@@ -184,13 +313,28 @@ impl UploadFiles {
         fs::File::open(&self.folder)?.sync_all()
     }
 
-    /// Removes a complete file whose upload has failed, for example because no other node could
-    /// store a copy.
-    pub(super) async fn remove(&self, file: FileId) {
-        if let Err(error) = tokio::fs::remove_file(self.path(file)).await
-            && error.kind() != ErrorKind::NotFound
-        {
+    fn subtract(&self, removed: u64) {
+        let mut bytes = self.bytes.lock();
+        *bytes = bytes.saturating_sub(removed);
+    }
+
+    /// Removes a complete file, if this node has it. A failure is logged.
+    pub(super) async fn remove(self: &Arc<Self>, file: FileId) {
+        if let Err(error) = self.remove_checked(file).await {
             warn!(%error, "cannot remove an uploaded file");
+        }
+    }
+
+    /// Like [`Self::remove`], and returns the failure.
+    pub(super) async fn remove_checked(self: &Arc<Self>, file: FileId) -> io::Result<()> {
+        let (files, path) = (Arc::clone(self), self.path(file));
+        let remove = move || -> io::Result<()> {
+            let bytes = fs::metadata(&path)?.len();
+            fs::remove_file(&path).map(|()| files.subtract(bytes))
+        };
+        match spawn_blocking(remove).await? {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            result => result,
         }
     }
 
@@ -221,8 +365,13 @@ impl UploadFiles {
         let message_bytes: u64 = message_files.iter().map(|(_, size, _)| size).sum();
         let profile_bytes_max =
             (self.bytes_max / PROFILE_SHARE).max(self.bytes_max.saturating_sub(message_bytes));
-        let profile_bytes = remove_oldest(profile_files, profile_bytes_max);
-        *bytes = profile_bytes + remove_oldest(message_files, self.bytes_max - profile_bytes);
+        let mut removed = Vec::new();
+        let profile_bytes = remove_oldest(profile_files, profile_bytes_max, &mut removed);
+        let message_bytes_max = self.bytes_max - profile_bytes;
+        *bytes = profile_bytes + remove_oldest(message_files, message_bytes_max, &mut removed);
+        let mut displaced = self.displaced.lock();
+        displaced.extend(removed);
+        displaced.truncate(DISPLACED_MAX);
         Ok(())
     }
 }
@@ -230,8 +379,12 @@ impl UploadFiles {
 /// Removes the oldest files until the rest fit into `bytes_max`, and returns the total size of the
 /// remaining files. Each entry of `files` holds the time at which the file's slot was granted, the
 /// file's size, and its path. A file that is larger than `bytes_max` by itself is always removed,
-/// and does not cause the removal of other files.
-fn remove_oldest(mut files: Vec<(u64, u64, PathBuf)>, bytes_max: u64) -> u64 {
+/// and does not cause the removal of other files. The removed files are added to `removed`.
+fn remove_oldest(
+    mut files: Vec<(u64, u64, PathBuf)>,
+    bytes_max: u64,
+    removed: &mut Vec<FileId>,
+) -> u64 {
     files.sort_unstable_by(|left, right| right.cmp(left));
     let (mut kept_bytes, mut removed_count, mut is_full) = (0, 0, false);
     for (_, size, path) in files {
@@ -241,6 +394,7 @@ fn remove_oldest(mut files: Vec<(u64, u64, PathBuf)>, bytes_max: u64) -> u64 {
             continue;
         }
         removed_count += 1;
+        removed.extend(path.file_name().and_then(|name| FileId::from_file_name(name.to_str()?)));
         remove(&path);
     }
     if removed_count > 0 {

@@ -107,7 +107,8 @@ impl Uploads {
         if size == 0 {
             return Err(FileImportError::Size);
         }
-        if !self.files.has_room_for(size.saturating_add(pending_bytes)) {
+        let needs_room = self.bucket_for_uploads().is_none();
+        if needs_room && !self.files.has_room_for(size.saturating_add(pending_bytes)) {
             return Err(FileImportError::NoRoom);
         }
         if is_dry {

@@ -2,8 +2,10 @@
 //! HTTP part is in `c2s::web::files`.
 //!
 //! An upload succeeds once the file is stored on the node that received it and on one other node.
-//! If no other node answers, the first node alone is enough. A node that lacks the file fetches it
-//! when a client requests it.
+//! If no other node answers, the first node alone is enough. Missing copies, up to three, are made
+//! afterwards (`repair`), and a node that lacks the file fetches it when a client requests it.
+//!
+//! With `[upload.s3]`, files pass through the nodes into a bucket instead (`bucket_files`).
 //!
 //! Upload slots are granted by the account's home node, which is the node that makes all changes to
 //! the account. Each granted slot is recorded in a table, so that it counts towards the account's
@@ -11,13 +13,22 @@
 
 mod account_end;
 mod account_files;
+pub mod backup;
+pub mod bucket;
+mod bucket_files;
+pub mod bucket_move;
+mod census;
 pub mod config;
 mod daily_uploads;
 pub mod disk_space;
+pub mod download;
+mod file_records;
 pub mod files;
 pub mod imported_files;
 pub mod node_requests;
+pub mod repair;
 mod retention;
+mod scrub;
 pub mod slot;
 pub mod slot_requests;
 
@@ -25,6 +36,7 @@ use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use jabiru_cluster::handle::Cluster;
@@ -38,23 +50,29 @@ use jabiru_util::units::Size;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_util::warn;
 use parking_lot::Mutex;
-use tokio::fs::File;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::spawn_blocking;
 
 use crate::upload::account_files::{
     AccountFile, AccountFiles, BATCH_ROWS_MAX, UPLOADS, check_quota,
 };
+use crate::upload::bucket::Bucket;
+use crate::upload::bucket_move::FileMove;
 use crate::upload::config::Config;
 use crate::upload::daily_uploads::DailyUploads;
 use crate::upload::disk_space::{DiskSpace, FileOrigin};
 use crate::upload::files::{PartialFile, UploadFiles};
 use crate::upload::node_requests::{UploadSlotGrant, UploadSlotRequest};
+use crate::upload::repair::FileRepair;
 use crate::upload::retention::Retention;
-use crate::upload::slot::{FilePurpose, UPLOAD_START_SECONDS_MAX, UploadSlot};
+use crate::upload::slot::{FileId, FilePurpose, UPLOAD_START_SECONDS_MAX, UploadSlot};
 
-pub(crate) const TABLES: &[TableSchema] =
-    &[UPLOADS.schema(), account_end::DELETED.schema(), imported_files::LINKS.schema()];
+pub(crate) const TABLES: &[TableSchema] = &[
+    UPLOADS.schema(),
+    account_end::DELETED.schema(),
+    imported_files::LINKS.schema(),
+    file_records::RECORDS.schema(),
+];
 
 /// Maximum number of uploads and downloads at a time; further ones are refused. Each transfer uses
 /// a few buffers of 32 KiB.
@@ -103,6 +121,16 @@ pub struct Uploads {
     grant_queues: Arc<AccountQueues>,
     transfer_permits: Arc<Semaphore>,
     fetch_permits: Semaphore,
+    repair: FileRepair,
+    bucket: Option<Bucket>,
+    /// `false` if the last count of copies has met a member without `[upload.s3]`.
+    have_all_bucket: AtomicBool,
+    file_move: FileMove,
+}
+
+/// The error of an operation on the files of the cluster.
+fn files_error(reason: impl ToString) -> StoreError {
+    StoreError { place: "of uploaded files".into(), reason: reason.to_string().into() }
 }
 
 /// Why a file is not accepted.
@@ -120,6 +148,15 @@ pub enum PutError {
     /// Writing the file failed.
     #[error("the file cannot be written")]
     Disk(#[source] io::Error),
+    /// The bucket fails, or the rows of files cannot be read or written.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+impl PutError {
+    fn unavailable(cause: impl ToString) -> Self {
+        Self::Unavailable(cause.to_string())
+    }
 }
 
 impl From<io::Error> for PutError {
@@ -134,7 +171,7 @@ impl From<io::Error> for PutError {
 }
 
 impl Uploads {
-    /// Opens the file storage in `folder`, and serves other nodes.
+    /// Opens the file storage in `folder`, and serves other nodes. `bucket` is that of `[upload.s3]`.
     ///
     /// `account_bytes_max` limits the total size of one
     /// account's files. If it is 0, the limit is the larger of two values: a quarter of
@@ -144,7 +181,7 @@ impl Uploads {
     /// The folder cannot be used.
     pub fn new(
         (config, account_bytes_max): (&Config, u64),
-        folder: PathBuf,
+        (folder, bucket): (PathBuf, Option<Bucket>),
         (cluster, durable): (Arc<Cluster>, Arc<DurableTables>),
         cluster_secret: Arc<ClusterSecret>,
     ) -> io::Result<Arc<Self>> {
@@ -171,6 +208,10 @@ impl Uploads {
             grant_queues: Arc::default(),
             transfer_permits: Arc::new(Semaphore::new(TRANSFERS_MAX)),
             fetch_permits: Semaphore::new(FETCHES_MAX),
+            repair: FileRepair::new(),
+            bucket,
+            have_all_bucket: AtomicBool::new(true),
+            file_move: FileMove::default(),
         });
         uploads.serve();
         Ok(uploads)
@@ -186,6 +227,9 @@ impl Uploads {
             }
             self.remove_stale_records().await;
             self.remove_expired_links().await;
+            if let Err(error) = self.remove_needless_records().await {
+                warn!(%error, "cannot remove the checksums of deleted files");
+            }
             if let Err(error) = self.tidy_deleted_files().await {
                 warn!(%error, "cannot delete the uploaded files of removed accounts");
             }
@@ -220,39 +264,40 @@ impl Uploads {
     /// # Errors
     /// [`PutError`]: why the file is not accepted.
     pub async fn begin(&self, slot: &UploadSlot) -> Result<PartialFile, PutError> {
+        if self.record_of(slot.file).await.map_err(PutError::unavailable)?.is_some() {
+            // in the bucket, an upload may have failed after its row was written
+            let bucket = self.bucket_for_uploads().ok_or(PutError::Used)?;
+            if bucket.size_of(slot.file).await.map_err(PutError::unavailable)?.is_some() {
+                return Err(PutError::Used);
+            }
+        }
         let partial = self.files.begin_upload(slot.file).await?;
         Ok(self.disk_space.reserve(partial, slot.size, FileOrigin::Upload).await?)
     }
 
-    /// Stores a completely received file on this node. Then asks another node, if one is reachable,
-    /// to store a copy.
+    /// Stores a completely received file in the bucket or, without one, on this node and on another
+    /// one that is reachable. The future must not be dropped, or the file may have one copy.
     ///
     /// # Errors
     /// [`PutError`]: why the file is not accepted. The file is then removed.
     pub async fn finish(&self, partial: PartialFile, slot: &UploadSlot) -> Result<(), PutError> {
-        self.files.finish(partial).await?;
-        let result = self.store_remote_copy(slot).await;
-        if result.is_err() {
-            self.files.remove(slot.file).await;
-        }
-        result
+        self.store(partial, slot.file).await
     }
 
-    /// Opens the file of a slot, fetching it from another node if needed. Returns `None` if no node
-    /// could provide the file.
-    pub async fn open_file(&self, slot: &UploadSlot) -> Option<File> {
-        if let Some(file) = self.files.open(slot.file).await {
-            return Some(file);
+    async fn store(&self, partial: PartialFile, file: FileId) -> Result<(), PutError> {
+        if let Some(bucket) = self.bucket_for_uploads() {
+            return self.store_in_bucket(bucket, partial, file).await;
         }
-        let _permit = self.fetch_permits.acquire().await.ok()?;
-        for node in self.copy_nodes(slot.file) {
-            // another task may have fetched the file meanwhile
-            if let Some(file) = self.files.open(slot.file).await {
-                return Some(file);
-            }
-            let _ = self.fetch(node, slot.file, slot.size).await;
+        let (record, unconfirmed) = (partial.record(), self.files.unconfirmed(file));
+        self.files.finish(partial).await?;
+        let holder = self.store_remote_copy(file, record.bytes).await;
+        if holder.is_err() {
+            self.files.remove(file).await;
         }
-        self.files.open(slot.file).await
+        drop(unconfirmed);
+        self.announce(file, record.bytes, holder?);
+        self.add_record(file, record).await;
+        Ok(())
     }
 
     /// Grants a slot if the account's limits allow it.
@@ -316,7 +361,7 @@ impl Uploads {
         };
         let mut removals = Vec::new();
         for (account, entry) in files {
-            if is_expired(&entry) || self.is_missing_everywhere(entry).await {
+            if is_expired(&entry) || self.is_stored(entry).await == Some(false) {
                 removals.push(UPLOADS.remove(&account, &entry.file));
             }
         }

@@ -11,6 +11,7 @@ use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::home_node::rendezvous_hash;
 use jabiru_cluster::node::{NodeId, NodeState};
 use jabiru_cluster::services::{Codec, Service};
+use jabiru_store::log::replication::DISKS_MIN;
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, warn};
 use serde::{Deserialize, Serialize};
@@ -18,7 +19,8 @@ use tokio::io::{AsyncReadExt, AsyncSeekExt};
 
 use crate::upload::account_files::AccountFile;
 use crate::upload::disk_space::FileOrigin;
-use crate::upload::slot::{FileId, FilePurpose, UploadSlot};
+use crate::upload::files::PartialFile;
+use crate::upload::slot::{FileId, FilePurpose};
 use crate::upload::{PutError, Uploads};
 
 /// Grants an upload slot for a file that a user shares in a chat.
@@ -44,6 +46,10 @@ const PART_BYTES: u64 = 256 << 10;
 
 /// Time limit for the answer to a request. This is an unmeasured default.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// Time limit for a part of a file. During a repair, several share a link that may be slow. A node
+/// that is lost ends the wait earlier.
+const PART_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Assumed minimum transfer rate between nodes, in bytes per second. When this node asks another
 /// node to store a copy, the other node fetches the file before it answers. The time limit for that
@@ -103,6 +109,10 @@ pub async fn request_slot(
     }
 }
 
+fn damaged_copy() -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, "another node's copy is damaged")
+}
+
 impl Uploads {
     /// The other nodes, in the order in which they are asked for a file, or asked to store a copy
     /// of it. All nodes compute the same order.
@@ -119,23 +129,26 @@ impl Uploads {
         others.into_iter().map(|(_, _, node)| node).collect()
     }
 
-    /// Tries to store a copy of the slot's file on one other node, asking the nodes in turn. If
-    /// none answers, the call still succeeds, so that uploads work on an isolated node.
+    /// Tries to store a copy of a file on one other node, asking the nodes in turn, and returns
+    /// that node. If none answers, the call still succeeds, so that uploads work on an isolated node.
     ///
     /// Fails with `PutError::Used` if an asked node already has a file for the slot. This detects a
     /// client that uses one slot to upload to two nodes. All nodes ask in the same order, so one of
     /// the two reaches a node that already has the other upload.
-    pub(super) async fn store_remote_copy(&self, slot: &UploadSlot) -> Result<(), PutError> {
-        let timeout = ANSWER_TIME_MAX + Duration::from_secs(slot.size / FETCH_BYTES_PER_SECOND_MIN);
-        let (others, request) = (self.copy_nodes(slot.file), (slot.file, slot.size));
+    pub(super) async fn store_remote_copy(
+        &self,
+        file: FileId,
+        size: u64,
+    ) -> Result<Option<NodeId>, PutError> {
+        let others = self.copy_nodes(file);
         let is_alone = others.is_empty();
         let mut has_failed = false;
         for node in others.into_iter().take(COPY_NODES_ASKED_MAX) {
-            match self.cluster.call(COPY.deadline(timeout), node, &request).await {
-                Ok(FileCopyResult::Stored) => return Ok(()),
-                Ok(FileCopyResult::AlreadyStored) => return Err(PutError::Used),
-                Ok(FileCopyResult::Failed) => has_failed = true,
-                Err(_) => debug!(%node, "a node did not answer whether it stores a copy of a file"),
+            match self.ask_for_copy(node, file, size).await {
+                Some(FileCopyResult::Stored) => return Ok(Some(node)),
+                Some(FileCopyResult::AlreadyStored) => return Err(PutError::Used),
+                Some(FileCopyResult::Failed) => has_failed = true,
+                None => debug!(%node, "a node did not answer whether it stores a copy of a file"),
             }
         }
         if has_failed {
@@ -143,36 +156,109 @@ impl Uploads {
         }
         if !is_alone {
             warn!(
-                "no other node could be reached to store a copy of an uploaded file: only this node has it"
+                "no other node could be reached to store a copy of an uploaded file: only this node has it for now"
             );
         }
-        Ok(())
+        Ok(None)
     }
 
-    /// Fetches a file from another node.
+    async fn ask_for_copy(&self, node: NodeId, file: FileId, size: u64) -> Option<FileCopyResult> {
+        let timeout = ANSWER_TIME_MAX + Duration::from_secs(size / FETCH_BYTES_PER_SECOND_MIN);
+        self.cluster.call(COPY.deadline(timeout), node, &(file, size)).await.ok()
+    }
+
+    /// Asks each of `nodes` for a copy of a file until two have it. Returns whether any has.
+    pub(super) async fn give_copy(&self, nodes: &[NodeId], file: FileId, size: u64) -> bool {
+        let mut copies = 0;
+        for node in nodes {
+            let result = self.ask_for_copy(*node, file, size).await;
+            copies += usize::from(result.is_some_and(|result| result != FileCopyResult::Failed));
+            if copies >= DISKS_MIN {
+                break;
+            }
+        }
+        copies > 0
+    }
+
+    /// Fetches a file from the first of `nodes` that has it intact. It replaces this node's copy.
+    /// `on_bytes` gets the size of each part that arrives.
     ///
     /// # Errors
-    /// Fails with `AlreadyExists` if this node already has the file. Also fails if the other node
-    /// does not send the whole file, or on a disk error.
-    pub(super) async fn fetch(&self, from: NodeId, file: FileId, size: u64) -> io::Result<()> {
+    /// `NotFound` if all nodes answer that they lack the file, and `InvalidData` if all copies are
+    /// damaged. Otherwise the error of a node that does not answer, or of the disk.
+    pub(super) async fn fetch_intact(
+        &self,
+        nodes: &[NodeId],
+        (file, size): (FileId, u64),
+        on_bytes: &mut (dyn FnMut(u64) + Send),
+    ) -> io::Result<()> {
+        let mut failure = io::Error::new(ErrorKind::NotFound, "no node has it");
+        for node in nodes {
+            let fetched = self.fetch(*node, (file, size), true, on_bytes).await;
+            let checked = match fetched {
+                Ok(partial) => match self.record_of(file).await.map_err(io::Error::other)? {
+                    Some(record) if record != partial.record() => Err(damaged_copy()),
+                    _ => Ok(partial),
+                },
+                Err(error) => Err(error),
+            };
+            match checked {
+                Ok(partial) => {
+                    return match self.files.finish(partial).await {
+                        // another task has been faster
+                        Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
+                        result => result,
+                    };
+                }
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                Err(error) => {
+                    if matches!(failure.kind(), ErrorKind::NotFound | ErrorKind::InvalidData) {
+                        failure = error;
+                    }
+                }
+            }
+        }
+        Err(failure)
+    }
+
+    /// Fetches a file from another node, but does not give it its name yet.
+    ///
+    /// # Errors
+    /// Fails with `AlreadyExists` if this node already has the file, unless `replaces` is set. Also
+    /// fails if the other node does not send the whole file, or on a disk error.
+    async fn fetch(
+        &self,
+        from: NodeId,
+        (file, size): (FileId, u64),
+        replaces: bool,
+        on_bytes: &mut (dyn FnMut(u64) + Send),
+    ) -> io::Result<PartialFile> {
         let mut part = self.fetch_part(from, file, 0).await?;
-        let partial = self.files.begin(file).await?;
+        let partial = match replaces {
+            true => self.files.begin_replacement(file).await?,
+            false => self.files.begin(file).await?,
+        };
         let mut partial = self.disk_space.reserve(partial, size, FileOrigin::Copy).await?;
         loop {
             partial.write(&part).await?;
+            on_bytes(part.len() as u64);
             if partial.bytes >= size {
                 break;
             }
             part = self.fetch_part(from, file, partial.bytes).await?;
         }
-        if partial.bytes > size {
-            return Err(ErrorKind::InvalidData.into());
-        }
-        self.files.finish(partial).await
+        if partial.bytes > size { Err(damaged_copy()) } else { Ok(partial) }
     }
 
-    async fn fetch_part(&self, from: NodeId, file: FileId, offset: u64) -> io::Result<Bytes> {
-        let part = self.cluster.call(PART, from, &(file, offset)).await.ok().flatten();
+    /// Fails with `NotFound` if the node does not have this part of the file.
+    pub(super) async fn fetch_part(
+        &self,
+        from: NodeId,
+        file: FileId,
+        offset: u64,
+    ) -> io::Result<Bytes> {
+        let part = self.cluster.call(PART.deadline(PART_TIME_MAX), from, &(file, offset)).await;
+        let part = part.map_err(io::Error::other)?;
         part.filter(|part| !part.is_empty()).ok_or_else(|| ErrorKind::NotFound.into())
     }
 
@@ -186,27 +272,39 @@ impl Uploads {
         Some(part.into())
     }
 
-    /// Whether all nodes confirm that they do not have the file. If a node does not answer, the
-    /// result is `false`.
-    pub(super) async fn is_missing_everywhere(
-        &self,
-        AccountFile { file, bytes }: AccountFile,
-    ) -> bool {
-        if self.files.open(file).await.is_some() {
-            return false;
+    /// Whether another node has all `bytes` of a file; `None` if it does not answer.
+    pub(super) async fn has_file(&self, node: NodeId, file: FileId, bytes: u64) -> Option<bool> {
+        let last = self.cluster.call(PART, node, &(file, bytes.saturating_sub(1))).await.ok()?;
+        Some(last.is_some_and(|last| !last.is_empty()))
+    }
+
+    /// Whether any node, or the bucket, has a file. `None` if none has that answers, and one does
+    /// not answer.
+    pub(super) async fn is_stored(&self, AccountFile { file, bytes }: AccountFile) -> Option<bool> {
+        if self.files.open_whole(file, bytes).await.is_some() {
+            return Some(true);
         }
+        let mut is_certain = true;
         for node in self.copy_nodes(file) {
-            // request the part after the last byte, which is empty if the node has the file
-            if self.cluster.call(PART, node, &(file, bytes)).await != Ok(None) {
-                return false;
+            match self.has_file(node, file, bytes).await {
+                Some(true) => return Some(true),
+                answer => is_certain &= answer.is_some(),
             }
         }
-        true
+        let is_in_bucket = match &self.bucket {
+            Some(bucket) => bucket.size_of(file).await.ok()? == Some(bytes),
+            None => false,
+        };
+        (is_in_bucket || is_certain).then_some(is_in_bucket)
     }
 
     async fn store_copy(&self, from: NodeId, file: FileId, size: u64) -> FileCopyResult {
         let Ok(_permit) = self.fetch_permits.acquire().await else { return FileCopyResult::Failed };
-        match self.fetch(from, file, size).await {
+        let stored = match self.fetch(from, (file, size), false, &mut |_| {}).await {
+            Ok(partial) => self.files.finish(partial).await,
+            Err(error) => Err(error),
+        };
+        match stored {
             Ok(()) => FileCopyResult::Stored,
             Err(error) if error.kind() == ErrorKind::AlreadyExists => FileCopyResult::AlreadyStored,
             Err(error) => {
@@ -218,6 +316,9 @@ impl Uploads {
 
     /// Registers the services for uploaded files.
     pub(super) fn serve(self: &Arc<Self>) {
+        self.serve_lists();
+        self.serve_repairs();
+        self.serve_moves();
         for (service, purpose) in
             [(GRANT, FilePurpose::Message), (GRANT_PROFILE, FilePurpose::Profile)]
         {

@@ -52,7 +52,7 @@ pub enum FilePurpose {
 
 /// Identifies a file on all nodes. Must be kept secret: it is part of the file's URL, and any
 /// client that knows the URL can download the file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct FileId {
     /// When the slot was granted, in seconds since 1970. For a profile file, such as an avatar,
     /// [`PROFILE_BIT`] is added to that time.
@@ -102,6 +102,14 @@ impl FilePurpose {
 }
 
 impl FileId {
+    /// Sorts before the id of every file.
+    pub(super) const BEFORE_ALL: Self = Self { stamp: 0, seal: [0; SEAL_BYTES] };
+
+    /// Sorts before the id of every file with this purpose.
+    pub(super) fn before_all_of(purpose: FilePurpose) -> Self {
+        Self { stamp: purpose.stamp(0), ..Self::BEFORE_ALL }
+    }
+
     /// When the slot was granted, in seconds since 1970.
     pub(super) fn granted_at(&self) -> u64 {
         self.stamp & !PROFILE_BIT

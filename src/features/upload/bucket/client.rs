@@ -1,0 +1,372 @@
+//! Requests to the bucket, with limits on their time and memory, and errors that operators can use.
+
+use std::error::Error as _;
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryStreamExt};
+use jabiru_net::service_tls::client_config;
+use jabiru_util::error_chain::error_chain;
+use jabiru_util::units::read_text;
+use jabiru_util::{info, warn};
+use object_store::aws::{AmazonS3, AmazonS3Builder};
+use object_store::client::{HttpClient, HttpConnector};
+use object_store::path::Path;
+use object_store::{
+    ClientOptions, Error, GetOptions, MultipartUpload, ObjectStore, ObjectStoreExt, PutPayload,
+    RetryConfig,
+};
+use parking_lot::Mutex;
+use rustls::{ClientConfig, RootCertStore};
+use tokio::fs::File;
+use tokio::io::AsyncReadExt;
+use tokio::sync::Semaphore;
+
+use crate::upload::bucket::BucketError;
+use crate::upload::bucket::config::S3Config;
+use crate::upload::slot::FileId;
+
+/// The size of the parts in which a larger file is sent: the least that S3 allows. Its 10,000 parts
+/// hold more than the largest `[upload] file_bytes_max`.
+const PART_BYTES: u64 = 5 << 20;
+
+/// Maximum number of parts that this node has in memory. Further uploads wait, with their files on
+/// the disk. An upload sends one part at a time.
+const PARTS_MAX: usize = 8;
+
+/// Time limit for connecting. This is an unmeasured default.
+const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// Time limit for sending a request and getting the head of its answer, and for each further piece
+/// of the answer. A whole download has none, because its client may be slow.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
+
+/// How often a failed request is repeated, and for how long at most. A client is waiting.
+const RETRIES_MAX: usize = 3;
+const RETRY_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// Number of files that are listed at a time: what S3 sends in one answer.
+const LISTED_FILES: usize = 1_000;
+
+/// Maximum length of an error code that is taken from an answer.
+const CODE_BYTES_MAX: usize = 64;
+
+/// The bucket.
+pub struct Bucket {
+    store: AmazonS3,
+    folder: Path,
+    part_permits: Semaphore,
+    /// The error of the last request, if it has failed.
+    fault: Mutex<Option<BucketError>>,
+}
+
+/// Gives the library our own HTTP client, which trusts what the rest of the server trusts.
+#[derive(Debug)]
+struct Connector(reqwest::Client);
+
+impl HttpConnector for Connector {
+    fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
+        Ok(HttpClient::new(self.0.clone()))
+    }
+}
+
+// the library's form contains the id of the key
+impl std::fmt::Debug for Bucket {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Bucket").finish_non_exhaustive()
+    }
+}
+
+fn mistake(text: impl ToString) -> BucketError {
+    BucketError(text.to_string())
+}
+
+fn http_client(config: &S3Config) -> Result<reqwest::Client, BucketError> {
+    let tls = match client_config(config.ca_file.as_deref()) {
+        Ok(tls) => ClientConfig::clone(&tls),
+        Err(error) if config.url.starts_with("https:") => return Err(mistake(error)),
+        // plain HTTP needs no authority
+        Err(_) => {
+            ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+                .with_safe_default_protocol_versions()
+                .map_err(mistake)?
+                .with_root_certificates(RootCertStore::empty())
+                .with_no_client_auth()
+        }
+    };
+    reqwest::Client::builder()
+        .tls_backend_preconfigured(tls)
+        .http1_only()
+        .no_proxy()
+        .redirect(reqwest::redirect::Policy::none())
+        .connect_timeout(CONNECT_TIME_MAX)
+        .read_timeout(SILENCE_MAX)
+        .build()
+        .map_err(mistake)
+}
+
+/// The code in the XML of an error that the server has sent.
+fn error_code(text: &str) -> Option<&str> {
+    let (code, _) = text.split_once("<Code>")?.1.split_once("</Code>")?;
+    let is_word = code.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'.');
+    (is_word && code.len() <= CODE_BYTES_MAX).then_some(code)
+}
+
+/// Says what is wrong. The library's own text has the URL, with the name of the file, and the whole
+/// answer, which may repeat the signed request.
+fn describe(error: &Error) -> BucketError {
+    let text = error_chain(error);
+    let status = text.split_once("status code: ").and_then(|(_, rest)| rest.get(..3));
+    let status = status.and_then(|digits| digits.parse::<u16>().ok());
+    BucketError(match (error_code(&text), status) {
+        (Some("NoSuchBucket"), _) => "the bucket does not exist: create it, or correct url".into(),
+        (Some("InvalidAccessKeyId"), _) => "the server does not know access_key_id".into(),
+        (Some("SignatureDoesNotMatch"), _) => {
+            "the server refuses the signature: the key in secret_key_file is wrong".into()
+        }
+        (Some("AuthorizationHeaderMalformed" | "PermanentRedirect"), _)
+        | (None, Some(300..=399)) => {
+            "the bucket is in another region, or at another address: correct region and url".into()
+        }
+        (Some("RequestTimeTooSkewed"), _) => "the clocks of this node and the server differ".into(),
+        (Some("AccessDenied"), _) | (None, Some(401 | 403)) => {
+            "access is denied: the key is wrong, or may not list, read, write and delete".into()
+        }
+        (Some(code), _) => format!("the server answers {code}"),
+        (None, Some(status)) => format!("the server answers with status {status}"),
+        (None, None) if text.contains("Received redirect") => {
+            "the bucket is in another region, or at another address: correct region and url".into()
+        }
+        (None, None) if text.contains("HTTP error") => {
+            let causes = std::iter::successors(error.source(), |cause| (*cause).source());
+            let cause = causes.last().map(ToString::to_string).unwrap_or_default();
+            match cause.contains("certificate") {
+                true => format!("the server's certificate is refused ({cause}): see ca_file"),
+                false => format!("the server cannot be reached: {cause}"),
+            }
+        }
+        (None, None) => "the server's answer is not that of S3".into(),
+    })
+}
+
+/// Whether the object is missing, and not its bucket.
+fn is_missing(error: &Error) -> bool {
+    matches!(error, Error::NotFound { .. }) && !error_chain(error).contains("NoSuchBucket")
+}
+
+impl Bucket {
+    /// Reads the files that `config` names. Sends no request.
+    ///
+    /// # Errors
+    /// [`BucketError`].
+    pub fn open(config: &S3Config) -> Result<Self, BucketError> {
+        let address = config.address().ok_or_else(|| mistake("url is not valid"))?;
+        // the library panics at an address that its own parser refuses
+        for url in config.metadata_url.iter().chain([&address.endpoint]) {
+            reqwest::Url::parse(url).map_err(|_| mistake("an address is not valid"))?;
+        }
+        let retry = RetryConfig {
+            max_retries: RETRIES_MAX,
+            retry_timeout: RETRY_TIME_MAX,
+            ..RetryConfig::default()
+        };
+        let builder = AmazonS3Builder::new()
+            .with_http_connector(Connector(http_client(config)?))
+            .with_endpoint(address.endpoint)
+            .with_virtual_hosted_style_request(address.bucket.is_none())
+            .with_bucket_name(address.bucket.unwrap_or_default())
+            .with_region(config.region.as_deref().unwrap_or("us-east-1"))
+            .with_retry(retry)
+            // not all servers have the request that deletes many objects
+            .with_disable_bulk_delete(true);
+        // without a key, the library would ask the metadata address of Amazon's cloud
+        let builder = match (&config.access_key_id, &config.secret_key_file, &config.metadata_url) {
+            (Some(id), Some(path), _) => {
+                let unusable = |why: String| mistake(format!("{}: {why}", path.display()));
+                let secret = read_text(path).map_err(|error| unusable(error.to_string()))?;
+                if secret.trim().is_empty() {
+                    return Err(unusable("the file is empty".into()));
+                }
+                builder.with_access_key_id(id).with_secret_access_key(secret.trim())
+            }
+            (_, _, Some(url)) => builder.with_metadata_endpoint(url.trim_end_matches('/')),
+            _ => return Err(mistake("the bucket needs access_key_id and secret_key_file")),
+        };
+        Ok(Self {
+            store: builder.build().map_err(|error| describe(&error))?,
+            folder: Path::from(address.folder),
+            part_permits: Semaphore::new(PARTS_MAX),
+            fault: Mutex::default(),
+        })
+    }
+
+    /// Tries all that a node does with the bucket: it lists, writes, reads and deletes an object.
+    ///
+    /// # Errors
+    /// [`BucketError`], which names the step.
+    pub async fn check(&self) -> Result<(), BucketError> {
+        let failed = |step: &str, error: Error| {
+            BucketError(format!("cannot {step}: {}", describe(&error).0))
+        };
+        let path = self.path(&format!("check-{:016x}", rand::random::<u64>()));
+        // some servers create a missing bucket at the first write
+        let listed = self.store.list(Some(&path)).try_next().await;
+        listed.map_err(|error| failed("list the bucket", error))?;
+        let written = self.store.put(&path, PutPayload::from_static(b"jabiru")).await;
+        written.map_err(|error| failed("write to the bucket", error))?;
+        let (read, deleted) =
+            (self.store.get_range(&path, 1..3).await, self.store.delete(&path).await);
+        if read.map_err(|error| failed("read from the bucket", error))? != "ab" {
+            return Err(mistake("the server does not return what was written"));
+        }
+        deleted.map_err(|error| failed("delete from the bucket", error))
+    }
+
+    /// The error of the last request, if it has failed.
+    pub(crate) fn fault(&self) -> Option<BucketError> {
+        self.fault.lock().clone()
+    }
+
+    /// Finds out whether the bucket answers.
+    pub(crate) async fn probe(&self) -> Result<(), BucketError> {
+        self.noted(self.store.list(Some(&self.path("probe"))).try_next().await).map(drop)
+    }
+
+    /// The size of a file, or `None` if the bucket does not have it.
+    pub(crate) async fn size_of(&self, file: FileId) -> Result<Option<u64>, BucketError> {
+        match self.store.head(&self.path(&file.file_name())).await {
+            Err(error) if is_missing(&error) => Ok(None),
+            found => self.noted(found).map(|object| Some(object.size)),
+        }
+    }
+
+    /// Stores `size` bytes of `content`. The object appears whole, or not at all.
+    pub(crate) async fn put(
+        &self,
+        file: FileId,
+        mut content: File,
+        size: u64,
+    ) -> Result<(), BucketError> {
+        let path = self.path(&file.file_name());
+        if size <= PART_BYTES {
+            let _permit = self.part_permits.acquire().await;
+            let part = read_part(&mut content, size).await?;
+            return self.noted(self.store.put(&path, part).await).map(drop);
+        }
+        let mut upload = self.noted(self.store.put_multipart(&path).await)?;
+        let result = self.put_parts(&mut *upload, content, size).await;
+        if result.is_err() {
+            // if this fails too, the parts stay until a lifecycle rule of the bucket removes them
+            let _ = upload.abort().await;
+        }
+        result
+    }
+
+    async fn put_parts(
+        &self,
+        upload: &mut dyn MultipartUpload,
+        mut content: File,
+        mut bytes_left: u64,
+    ) -> Result<(), BucketError> {
+        while bytes_left > 0 {
+            let (_permit, bytes) = (self.part_permits.acquire().await, bytes_left.min(PART_BYTES));
+            let part = read_part(&mut content, bytes).await?;
+            self.noted(upload.put_part(part).await)?;
+            bytes_left -= bytes;
+        }
+        self.noted(upload.complete().await).map(drop)
+    }
+
+    /// Begins to read `range` of a file. Returns `None` if the bucket has no such file of this size.
+    pub(crate) async fn get(
+        &self,
+        file: FileId,
+        size: u64,
+        range: Range<u64>,
+    ) -> Result<Option<BoxStream<'static, io::Result<Bytes>>>, BucketError> {
+        let options = GetOptions::new().with_range((range != (0..size)).then_some(range));
+        let object = match self.store.get_opts(&self.path(&file.file_name()), options).await {
+            Err(error) if is_missing(&error) => return Ok(None),
+            found => self.noted(found)?,
+        };
+        let is_whole = object.meta.size == size;
+        let chunks = object.into_stream().map_err(|error| io::Error::other(describe(&error)));
+        Ok(is_whole.then(|| chunks.boxed()))
+    }
+
+    /// Deletes files. Those that the bucket does not have are skipped.
+    pub(crate) async fn remove(&self, files: &[FileId]) -> Result<(), BucketError> {
+        let paths: Vec<_> = files.iter().map(|file| Ok(self.path(&file.file_name()))).collect();
+        let mut results = self.store.delete_stream(stream::iter(paths).boxed());
+        while let Some(result) = results.next().await {
+            if !result.as_ref().is_err_and(is_missing) {
+                self.noted(result)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Lists the next files behind `after`, with their sizes. An empty list means that there are no
+    /// more. Objects of other programs are left out.
+    pub(crate) async fn list(&self, after: FileId) -> Result<Vec<(FileId, u64)>, BucketError> {
+        let after = self.path(&after.file_name());
+        let mut objects = self.store.list_with_offset(Some(&self.folder), &after);
+        let mut files = Vec::new();
+        while files.len() < LISTED_FILES
+            && let Some(object) = self.noted(objects.try_next().await)?
+        {
+            let file = object.location.filename().and_then(FileId::from_file_name);
+            let is_ours = |file: &FileId| object.location == self.path(&file.file_name());
+            // a server that ignores the offset must not make the caller read the same page for ever
+            let file = file.filter(|file| is_ours(file) && object.location > after);
+            files.extend(file.map(|file| (file, object.size)));
+        }
+        Ok(files)
+    }
+
+    fn path(&self, name: &str) -> Path {
+        self.folder.parts().chain([name.into()]).collect()
+    }
+
+    /// Remembers whether the bucket works, and logs when that changes.
+    fn noted<T>(&self, result: Result<T, Error>) -> Result<T, BucketError> {
+        let result = result.map_err(|error| describe(&error));
+        let before = std::mem::replace(&mut *self.fault.lock(), result.as_ref().err().cloned());
+        match (&before, &result) {
+            (None, Err(error)) => warn!(%error, "the bucket for uploaded files fails"),
+            (Some(_), Ok(_)) => info!("the bucket for uploaded files works again"),
+            _ => {}
+        }
+        result
+    }
+}
+
+async fn read_part(content: &mut File, bytes: u64) -> Result<PutPayload, BucketError> {
+    let mut part = vec![0; usize::try_from(bytes).map_err(mistake)?];
+    let read = content.read_exact(&mut part).await;
+    read.map_err(|error| mistake(format!("cannot read a file on this node's disk: {error}")))?;
+    Ok(part.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn s3_errors_repeat_neither_the_request_nor_the_answer() {
+        let text = |answer: &str| {
+            let text = format!("Error performing GET https://s3.example/b/0123 - {answer}");
+            describe(&Error::Generic { store: "S3", source: text.into() }).0
+        };
+        let refusal = "status code: 403 Forbidden: <Code>SignatureDoesNotMatch</Code><Key>SECRET";
+        assert!(text(refusal).ends_with("secret_key_file is wrong"));
+        assert_eq!(text("status code: 503 <Code>SlowDown</Code>"), "the server answers SlowDown");
+        let odd = "status code: 500 <Code>\u{1b}[2J SECRET</Code>";
+        assert_eq!(text(odd), "the server answers with status 500");
+        assert_eq!(text("SECRET"), "the server's answer is not that of S3");
+    }
+}

@@ -1,0 +1,302 @@
+//! Counts the copies of uploaded files: merges the lists of the files that the nodes have, and
+//! decides which nodes must make further copies.
+//!
+//! A file should be on three nodes. Missing copies are made by the first nodes that lack it, in the
+//! rendezvous order of its name. All nodes count for themselves and reach the same decision.
+
+use std::cmp::Reverse;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use jabiru_cluster::home_node::rendezvous_hash;
+use jabiru_cluster::members::{ClusterMember, ClusterMembers};
+use jabiru_cluster::node::{NodeId, NodeName, NodeState};
+use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::services::{Codec, Service};
+use jabiru_store::engine::StoreError;
+use jabiru_store::log::keepers::COPIES;
+use jabiru_store::log::replication::DISKS_MIN;
+use serde::{Deserialize, Serialize};
+use tokio::task::spawn_blocking;
+
+use crate::upload::account_files::AccountFile;
+use crate::upload::files::{FileListing, StorageRoom};
+use crate::upload::slot::FileId;
+use crate::upload::{Uploads, files_error};
+
+/// Lists the files of a node behind the given one. `None` if its folder cannot be read.
+const LIST: Service<FileId, Option<ListedFiles>> =
+    Service::new(81, "list of files", Codec::POSTCARD, Codec::POSTCARD)
+        .deadline(Duration::from_secs(30))
+        .since(Protocol::V4);
+
+/// Number of files in one answer, which then has about 600 kB.
+const LISTED_FILES: usize = 20_000;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct ListedFiles {
+    listing: FileListing,
+    /// Whether the node has `[upload.s3]`.
+    has_bucket: bool,
+}
+
+/// A node in a census.
+#[derive(Debug, Clone)]
+struct CountedNode {
+    name: NodeName,
+    /// `None` for a node that is away and may come back with its files.
+    id: Option<NodeId>,
+    /// Whether the node's copies count, and it makes further ones.
+    is_keeper: bool,
+    room: StorageRoom,
+    files: VecDeque<(FileId, u64)>,
+    /// The file behind which the node's list goes on; `None` at its end.
+    after: Option<FileId>,
+}
+
+/// A count that is under way.
+#[derive(Debug)]
+pub(super) struct Census {
+    nodes: Vec<CountedNode>,
+    /// Whether all members have `[upload.s3]`.
+    pub(super) have_all_bucket: bool,
+}
+
+/// A file, and the nodes that have it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct CountedFile {
+    pub(super) file: FileId,
+    /// The size of the largest copy. A shorter one is damaged, and does not count.
+    pub(super) bytes: u64,
+    pub(super) holders: Vec<NodeId>,
+}
+
+/// A node that must make a copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Taker {
+    pub(super) node: NodeId,
+    /// Whether older files may be deleted to make room (`[upload] bytes_max`). That is so for the
+    /// first two copies, as for a new upload. The third is made only where there is room.
+    pub(super) may_displace: bool,
+}
+
+/// Whether a member lists its files and makes missing copies.
+pub(super) fn takes_part(members: &ClusterMembers, node: NodeId) -> bool {
+    members.protocol_of(node) >= Some(Protocol::V4)
+}
+
+impl Census {
+    /// Returns the next file, in the order of names.
+    pub(super) async fn next(
+        &mut self,
+        uploads: &Uploads,
+    ) -> Result<Option<CountedFile>, StoreError> {
+        for node in self.nodes.iter_mut().filter(|node| node.files.is_empty()) {
+            if let Some((id, after)) = node.id.zip(node.after) {
+                node.add(uploads.list_files_of(id, &node.name, after).await?.listing);
+            }
+        }
+        let heads = self.nodes.iter().filter_map(|node| node.files.front().copied());
+        let Some((file, bytes)) = heads.min_by_key(|(file, bytes)| (*file, Reverse(*bytes))) else {
+            return Ok(None);
+        };
+        let mut holders = Vec::new();
+        for node in &mut self.nodes {
+            if node.files.pop_front_if(|(next, _)| *next == file) == Some((file, bytes)) {
+                holders.extend(node.id);
+            }
+        }
+        Ok(Some(CountedFile { file, bytes, holders }))
+    }
+
+    /// The number of copies on nodes that stay in the cluster.
+    pub(super) fn copies(&self, counted: &CountedFile) -> usize {
+        self.nodes.iter().filter(|node| node.is_keeper && node.holds(counted)).count()
+    }
+
+    /// The nodes that must make the missing copies of a file.
+    pub(super) fn takers(&self, counted: &CountedFile) -> Vec<Taker> {
+        let (mut copies, mut takers) = (self.copies(counted), Vec::new());
+        if copies >= COPIES {
+            return takers;
+        }
+        let has_room = |node: &CountedNode| node.id.is_none() || node.room.bytes >= counted.bytes;
+        let name = counted.file.file_name();
+        let mut order: Vec<&CountedNode> =
+            self.nodes.iter().filter(|node| node.is_keeper && !node.holds(counted)).collect();
+        order.sort_by_cached_key(|node| {
+            Reverse((has_room(node), rendezvous_hash(name.as_bytes(), &node.name)))
+        });
+        order.retain(|node| {
+            let can_take = has_room(node) || node.room.has_older_than(counted.file);
+            let taker = node.id.filter(|_| copies < DISKS_MIN && can_take);
+            copies += usize::from(taker.is_some());
+            takers.extend(taker.map(|node| Taker { node, may_displace: true }));
+            taker.is_none()
+        });
+        // a node that is away takes its place in the order, so a restart moves no files
+        let further = order.into_iter().filter(|node| has_room(node)).take(COPIES - copies);
+        let further = further.filter_map(|node| node.id);
+        takers.extend(further.map(|node| Taker { node, may_displace: false }));
+        takers
+    }
+}
+
+impl CountedNode {
+    fn new(name: NodeName, id: Option<NodeId>, is_keeper: bool) -> Self {
+        let (room, files) = (StorageRoom::default(), VecDeque::new());
+        Self { name, id, is_keeper, room, files, after: None }
+    }
+
+    fn add(&mut self, listing: FileListing) {
+        (self.after, self.room) = (listing.next(), listing.room);
+        self.files = listing.files.into();
+    }
+
+    fn holds(&self, counted: &CountedFile) -> bool {
+        self.id.is_some_and(|id| counted.holders.contains(&id))
+    }
+}
+
+impl Uploads {
+    /// Begins a count among `members`. `away` are lost nodes that may come back. Older nodes cannot
+    /// list their files: those that `is_asked` selects are asked for each slot that was granted.
+    pub(super) async fn census(
+        &self,
+        members: &ClusterMembers,
+        away: Vec<NodeName>,
+        is_asked: fn(&ClusterMember) -> bool,
+    ) -> Result<Census, StoreError> {
+        let nodes = away.into_iter().map(|name| CountedNode::new(name, None, true)).collect();
+        let mut census = Census { nodes, have_all_bucket: true };
+        for member in members.iter() {
+            let (id, name) = (member.node.id, &member.node.name);
+            let is_new = takes_part(members, id);
+            let is_keeper = is_new && member.state != NodeState::Leaving;
+            let mut node = CountedNode::new(name.clone(), Some(id), is_keeper);
+            if is_new || id == members.me() {
+                let listed = self.list_files_of(id, name, FileId::BEFORE_ALL).await?;
+                census.have_all_bucket &= listed.has_bucket;
+                node.add(listed.listing);
+            } else if is_asked(member) {
+                node.files = self.files_of_older_node(id, name).await?;
+            }
+            census.nodes.push(node);
+        }
+        Ok(census)
+    }
+
+    async fn list_files_of(
+        &self,
+        node: NodeId,
+        name: &NodeName,
+        after: FileId,
+    ) -> Result<ListedFiles, StoreError> {
+        let listed = match node == self.cluster.me().id {
+            true => Ok(self.list_files(after).await),
+            false => self.cluster.call(LIST, node, &after).await,
+        };
+        let listed = listed.map_err(|_| files_error(format!("{name} does not list its files")))?;
+        listed.ok_or_else(|| files_error(format!("{name} cannot read its folder of files")))
+    }
+
+    async fn list_files(&self, after: FileId) -> Option<ListedFiles> {
+        let listing = self.own_files(after).await.ok()?;
+        Some(ListedFiles { listing, has_bucket: self.has_bucket() })
+    }
+
+    /// The next files on this node's disk.
+    pub(super) async fn own_files(&self, after: FileId) -> Result<FileListing, StoreError> {
+        let files = Arc::clone(&self.files);
+        let listing = spawn_blocking(move || files.list(after, LISTED_FILES)).await;
+        listing.map_err(files_error)?.map_err(files_error)
+    }
+
+    async fn files_of_older_node(
+        &self,
+        node: NodeId,
+        name: &NodeName,
+    ) -> Result<VecDeque<(FileId, u64)>, StoreError> {
+        let mut files = Vec::new();
+        for (_, AccountFile { file, bytes }) in self.account_files.find_all(|_, _| true).await? {
+            let has_file = self.has_file(node, file, bytes).await;
+            if has_file.ok_or_else(|| files_error(format!("{name} does not answer")))? {
+                files.push((file, bytes));
+            }
+        }
+        files.sort_unstable();
+        Ok(files.into())
+    }
+
+    pub(super) fn serve_lists(self: &Arc<Self>) {
+        self.cluster.serve_async(LIST, self, |uploads, after| async move {
+            uploads.list_files(after).await
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
+    use super::*;
+
+    fn file(granted_at: u64) -> FileId {
+        FileId::from_file_name(&format!("{granted_at:010x}{:032x}", 7)).expect("a name")
+    }
+
+    /// `nodes` has a letter for each node, in the file's order: it `h`as the file, has `r`oom, is
+    /// full of `o`lder or of `n`ewer files, is `a`way, or is `l`eaving with the file. Returns the
+    /// positions of the takers, with `!` if they may displace files.
+    fn takers(nodes: &str) -> String {
+        let (file, id) = (file(300), |at: usize| NodeId::new(at as u64 + 1, 0));
+        let mut names: Vec<NodeName> =
+            (0..nodes.len()).map(|at| format!("n{at}").parse().expect("a name")).collect();
+        names.sort_by_key(|name| Reverse(rendezvous_hash(file.file_name().as_bytes(), name)));
+        let node = |(at, (kind, name)): (usize, (char, NodeName))| {
+            let oldest = Some(if kind == 'o' { 299 } else { 301 });
+            let room = StorageRoom { bytes: if kind == 'r' { 9 } else { 0 }, oldest: [oldest; 2] };
+            CountedNode {
+                room,
+                ..CountedNode::new(name, (kind != 'a').then(|| id(at)), kind != 'l')
+            }
+        };
+        let holders = nodes.match_indices(['h', 'l']).map(|(at, _)| id(at)).collect();
+        let nodes = nodes.chars().zip(names).enumerate().map(node).collect();
+        let census = Census { nodes, have_all_bucket: false };
+        let takers = census.takers(&CountedFile { file, bytes: 9, holders }).into_iter();
+        let text = |taker: Taker| {
+            format!("{}{}", taker.node.generation - 1, if taker.may_displace { "!" } else { "" })
+        };
+        takers.map(text).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn first_nodes_that_lack_a_file_make_its_missing_copies() {
+        for (nodes, expected, why) in [
+            ("rrhhh", "", "three copies are enough, wherever they are"),
+            ("hrrhr", "1", "the third"),
+            ("rrrrh", "0! 1", "the second and the third"),
+            ("lrrrr", "1! 2! 3", "the copy of a leaving node does not count"),
+            ("ahhrr", "", "the node that is away may have the third"),
+            ("aahrr", "3!", "the second does not wait for it"),
+            ("hho", "", "a third copy displaces no file"),
+            ("hnor", "3!", "room is used first"),
+            ("hno", "2!", "a second copy displaces older files"),
+            ("lnn", "", "it would be the first to be deleted"),
+        ] {
+            assert_eq!(takers(nodes), expected, "{nodes}: {why}");
+        }
+    }
+
+    #[test]
+    fn lists_of_files_keep_their_wire_format() {
+        let mut wire_format = WireFormatTest::load("upload", "lists");
+        let room = StorageRoom { bytes: 300, oldest: [Some(7), None] };
+        let listing = FileListing { files: vec![(file(300), 9)], is_last: true, room };
+        let listed = Some(ListedFiles { listing, has_bucket: false });
+        wire_format.check_encoding("a list", &(Codec::POSTCARD.encode)(&listed));
+        wire_format.finish();
+    }
+}

@@ -1,0 +1,473 @@
+//! Makes the copies of uploaded files that this node lacks, and tells the status how many they are.
+//!
+//! A round counts all copies (`census`) and fetches what falls to this node. One begins when the
+//! members change, when another node asks for it, and from time to time. The third copy of a new
+//! file does not wait for a round: the node that has received the file names a node for it.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use jabiru_cluster::members::{ClusterMember, ClusterMembers};
+use jabiru_cluster::node::{NodeId, NodeState};
+use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::services::{Codec, Service};
+use jabiru_store::copies::{CopyState, Lack, RepairMeter, StoredCopies, absent_nodes, is_removed};
+use jabiru_store::engine::StoreError;
+use jabiru_store::log::keepers::{COPIES, Placement};
+use jabiru_util::aligned_sleep::aligned_sleep;
+use jabiru_util::backoff::Backoff;
+use jabiru_util::supervision::spawn;
+use jabiru_util::{debug, info};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, Semaphore};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use crate::upload::census::{CountedFile, takes_part};
+use crate::upload::slot::FileId;
+use crate::upload::{Uploads, files_error};
+
+/// Asks a node to fetch this file, of this size, from the caller, or without one to count again.
+const KEEP: Service<Option<(FileId, u64)>, ()> =
+    Service::new(82, "further copies of files", Codec::POSTCARD, Codec::POSTCARD)
+        .since(Protocol::V4);
+
+/// Time between two rounds if nothing happens. It is at least so many times as long as the count.
+const ROUND_INTERVAL: Duration = Duration::from_secs(60);
+const ROUND_PAUSE_FACTOR: u32 = 100;
+
+/// The pauses after a round that has not made all copies.
+const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_millis(250), ROUND_INTERVAL);
+
+/// How often the list of recorded files is searched for lost ones, besides after changes of members.
+const LOST_INTERVAL: Duration = Duration::from_secs(3_600);
+
+/// How often this node looks for nodes that were removed or have been away too long.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Time between two checks whether this node has the rows of the others.
+const ROWS_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Maximum number of files that a round fetches. If more are missing, the next one follows at once.
+const ROUND_FILES_MAX: usize = 100_000;
+
+/// Maximum number of new files that wait for their copy. Further ones are left to a round.
+const ARRIVING_MAX: u64 = 1_024;
+
+/// Number of files that are fetched at a time.
+const FETCHES_MAX: usize = 4;
+
+/// Limit for the speed of a round, in bytes a second: that of the archives.
+const BYTES_PER_SECOND_MAX: f64 = (32 << 20) as f64;
+
+/// What decides where files belong: each member with its arrival and whether it leaves, and the
+/// number of lost nodes that may come back.
+type PlacementKey = (Vec<(NodeId, u64, bool)>, usize);
+
+/// The state of the repair.
+#[derive(Debug)]
+pub(super) struct FileRepair {
+    started: Instant,
+    state: Mutex<RepairState>,
+    wake: Notify,
+    meter: RepairMeter,
+    permits: Semaphore,
+}
+
+#[derive(Debug, Default)]
+struct RepairState {
+    placement: Placement,
+    /// The number of requests for a round.
+    requests: u64,
+    /// What the last round began with, if it has made all copies.
+    done: Option<(PlacementKey, u64)>,
+    /// The number and the size of the files that a round has found missing.
+    missing: (u64, u64),
+    /// The same for new files that are on their way.
+    arriving: (u64, u64),
+    /// Whether a new file is on this node alone, and the others have not been told.
+    has_single_copy: bool,
+    obstacle: Option<String>,
+    /// The number of recorded files that no node has intact.
+    lost: usize,
+    /// When they were counted, and with which members.
+    lost_counted: Option<(Instant, PlacementKey)>,
+}
+
+/// A copy that this node must make.
+#[derive(Debug)]
+struct MissingCopy {
+    counted: CountedFile,
+    may_displace: bool,
+}
+
+/// The files that only a leaving node has.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct FilesLeftBehind {
+    /// Those that another node must still fetch.
+    pub waiting: u64,
+    /// Those that are older than all that `[upload] bytes_max` lets the other nodes keep.
+    pub displaced: u64,
+}
+
+impl FileRepair {
+    pub(super) fn new() -> Self {
+        Self {
+            started: Instant::now(),
+            state: Mutex::default(),
+            wake: Notify::new(),
+            meter: RepairMeter::default(),
+            permits: Semaphore::new(FETCHES_MAX),
+        }
+    }
+
+    /// Asks for a round. This node counts as lacking copies until that has ended.
+    pub(super) fn request_round(&self) {
+        self.state.lock().requests += 1;
+        self.wake.notify_one();
+    }
+}
+
+fn is_leaving(member: &ClusterMember) -> bool {
+    member.state == NodeState::Leaving
+}
+
+impl Uploads {
+    /// The present members, and what a round that begins now would count for.
+    fn round_start(&self) -> (Arc<ClusterMembers>, (PlacementKey, u64)) {
+        let lost = self.repair.state.lock().placement.lost();
+        let removed: Vec<_> = lost.iter().filter(|name| is_removed(&self.cluster, name)).collect();
+        let now = u64::try_from(self.repair.started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let mut state = self.repair.state.lock();
+        let members = self.cluster.members();
+        state.placement.update(&members, now);
+        state.placement.forget_lost(now, |name| removed.contains(&name));
+        let key = members.iter().map(|member| (member.node.id, member.arrival, is_leaving(member)));
+        let start = ((key.collect(), state.placement.lost().len()), state.requests);
+        (members, start)
+    }
+
+    /// Makes missing copies whenever there may be some. Never returns.
+    pub async fn keep_copies(self: Arc<Self>) {
+        let (mut members, mut pauses) = (self.cluster.watch_members(), RETRY_PAUSES);
+        loop {
+            // without the rows, this node would not know which files were deleted
+            while !self.durable.has_caught_up() {
+                sleep(ROWS_CHECK_INTERVAL).await;
+            }
+            let (present, start) = self.round_start();
+            let result = self.run_round(&present, &start.0).await;
+            let pause = {
+                let mut state = self.repair.state.lock();
+                state.obstacle = result.as_ref().err().map(|error| error.reason.to_string());
+                match result {
+                    Ok(Some(counting)) => {
+                        (state.done, pauses) = (Some(start.clone()), RETRY_PAUSES);
+                        (counting * ROUND_PAUSE_FACTOR).max(ROUND_INTERVAL)
+                    }
+                    Ok(None) => Duration::ZERO,
+                    Err(_) => pauses.next_pause(),
+                }
+            };
+            let ended = Instant::now();
+            while ended.elapsed() < pause && self.round_start().1 == start {
+                tokio::select! {
+                    () = self.repair.wake.notified() => {}
+                    Ok(()) = members.changed() => {}
+                    () = aligned_sleep(CHECK_INTERVAL) => {}
+                }
+            }
+        }
+    }
+
+    /// Returns how long the count has taken, or `None` if another round must follow.
+    async fn run_round(
+        self: &Arc<Self>,
+        members: &ClusterMembers,
+        key: &PlacementKey,
+    ) -> Result<Option<Duration>, StoreError> {
+        let begin = Instant::now();
+        self.report_single_copies(members).await?;
+        // these files are not lost: `[upload] bytes_max` has ended them
+        if let Err(error) = self.remove_records(&self.files.take_displaced()).await {
+            debug!(%error, "cannot remove the records of displaced files");
+        }
+        let mut unseen = self.files_that_should_exist(members, key).await?;
+        let away = self.repair.state.lock().placement.lost();
+        let mut census = self.census(members, away, is_leaving).await?;
+        self.have_all_bucket.store(census.have_all_bucket, Ordering::Relaxed);
+        let (mut missing, mut totals) = (Vec::new(), (0, 0));
+        while let Some(counted) = census.next(self).await? {
+            if let Some(unseen) = &mut unseen {
+                unseen.remove(&counted.file);
+            }
+            let takers = census.takers(&counted);
+            let Some(taker) = takers.iter().find(|taker| taker.node == members.me()) else {
+                continue;
+            };
+            if !self.is_wanted(counted.file) || self.is_in_bucket(&counted).await {
+                continue;
+            }
+            totals = (totals.0 + 1, totals.1 + counted.bytes);
+            if missing.len() < ROUND_FILES_MAX {
+                missing.push(MissingCopy { counted, may_displace: taker.may_displace });
+            }
+        }
+        {
+            let mut state = self.repair.state.lock();
+            state.missing = totals;
+            if let Some(unseen) = unseen {
+                (state.lost, state.lost_counted) = (unseen.len(), Some((begin, key.clone())));
+            }
+        }
+        let (counting, is_all) = (begin.elapsed(), missing.len() as u64 == totals.0);
+        let is_done = self.fetch_missing(missing, key).await?;
+        Ok((is_done && is_all).then_some(counting))
+    }
+
+    /// The recorded files whose home node this is, if it is time to look for lost ones and all
+    /// nodes can be asked.
+    async fn files_that_should_exist(
+        &self,
+        members: &ClusterMembers,
+        key: &PlacementKey,
+    ) -> Result<Option<BTreeSet<FileId>>, StoreError> {
+        let is_current = {
+            let state = self.repair.state.lock();
+            let is_recent =
+                |(at, then): &(Instant, PlacementKey)| then == key && at.elapsed() < LOST_INTERVAL;
+            state.lost == 0 && state.lost_counted.as_ref().is_some_and(is_recent)
+        };
+        let are_all_new = members.iter().all(|member| takes_part(members, member.node.id));
+        if is_current
+            || self.has_bucket()
+            || !are_all_new
+            || !absent_nodes(&self.cluster).is_empty()
+        {
+            return Ok(None);
+        }
+        let is_own = |file: FileId| members.home_node(file.file_name().as_bytes()) == members.me();
+        let files = self.recorded_files(|file| is_own(file) && self.is_wanted(file)).await;
+        // copies are made even if the rows cannot be read
+        Ok(files.ok().map(BTreeSet::from_iter))
+    }
+
+    /// Returns `false` if the members have changed before all files were fetched.
+    async fn fetch_missing(
+        self: &Arc<Self>,
+        mut missing: Vec<MissingCopy>,
+        key: &PlacementKey,
+    ) -> Result<bool, StoreError> {
+        // those with the fewest copies first, then the newest
+        missing.sort_by_key(|copy| (!copy.may_displace, Reverse(copy.counted.file.granted_at())));
+        let (count, begin) = (missing.len(), Instant::now());
+        let (mut waiting, mut running) = (missing.into_iter(), JoinSet::new());
+        let (mut begun_bytes, mut failure) = (0, None);
+        loop {
+            while running.len() < FETCHES_MAX
+                && self.round_start().1.0 == *key
+                && let Some(copy) = waiting.next()
+            {
+                let due = Duration::from_secs_f64(begun_bytes as f64 / BYTES_PER_SECOND_MAX);
+                sleep(due.saturating_sub(begin.elapsed())).await;
+                begun_bytes += copy.counted.bytes;
+                let uploads = Arc::clone(self);
+                running.spawn(async move { uploads.make_counted_copy(copy).await });
+            }
+            let Some(result) = running.join_next().await else { break };
+            failure = result.unwrap_or_else(|panic| Err(panic.into())).err().or(failure);
+        }
+        match failure {
+            Some(error) if error.kind() == ErrorKind::StorageFull => {
+                Err(files_error("its disk has no space for them"))
+            }
+            Some(error) => Err(files_error(format!("a file cannot be fetched: {error}"))),
+            None => {
+                if count > waiting.len() {
+                    info!(files = count - waiting.len(), "missing copies of files were made");
+                }
+                Ok(waiting.len() == 0)
+            }
+        }
+    }
+
+    /// Makes a copy, and keeps the count of what is missing current.
+    async fn make_counted_copy(&self, copy: MissingCopy) -> io::Result<()> {
+        let mut counted = 0;
+        let mut on_bytes = |bytes: u64| {
+            let bytes = bytes.min(copy.counted.bytes - counted);
+            counted += bytes;
+            let missing = &mut self.repair.state.lock().missing;
+            missing.1 = missing.1.saturating_sub(bytes);
+        };
+        let result = self.make_copy(&copy, &mut on_bytes).await;
+        let mut state = self.repair.state.lock();
+        let (files, bytes) = state.missing;
+        // all copies are damaged, which no further attempt changes
+        let is_lost = result.as_ref().is_err_and(|error| error.kind() == ErrorKind::InvalidData);
+        state.lost += usize::from(is_lost && state.lost == 0);
+        if result.is_err() && !is_lost {
+            state.missing = (files, bytes + counted);
+            return result;
+        }
+        state.missing =
+            (files.saturating_sub(1), bytes.saturating_sub(copy.counted.bytes - counted));
+        Ok(())
+    }
+
+    async fn make_copy(
+        &self,
+        copy: &MissingCopy,
+        on_bytes: &mut (dyn FnMut(u64) + Send),
+    ) -> io::Result<()> {
+        let CountedFile { file, bytes, holders } = &copy.counted;
+        let _permit = self.repair.permits.acquire().await;
+        let is_needless = self.files.open_whole(*file, *bytes).await.is_some()
+            || !copy.may_displace && !self.files.has_room_for(*bytes);
+        if is_needless {
+            return Ok(());
+        }
+        let mut on_bytes = |bytes: u64| {
+            self.repair.meter.add(Instant::now(), bytes);
+            on_bytes(bytes);
+        };
+        self.fetch_intact(holders, (*file, *bytes), &mut on_bytes).await
+    }
+
+    /// Sees to the further copies of a new file. `holder` is the other node that has it, if any.
+    pub(super) fn announce(&self, file: FileId, bytes: u64, holder: Option<NodeId>) {
+        let Some(holder) = holder else {
+            if self.cluster.members().count() > 1 {
+                self.repair.state.lock().has_single_copy = true;
+                self.repair.request_round();
+            }
+            return;
+        };
+        if let Some(third) = self.copy_nodes(file).into_iter().find(|node| *node != holder) {
+            // if the request is lost, the next round makes the copy
+            drop(spawn(self.cluster.call(KEEP, third, &Some((file, bytes)))));
+        }
+    }
+
+    async fn report_single_copies(&self, members: &ClusterMembers) -> Result<(), StoreError> {
+        if !std::mem::take(&mut self.repair.state.lock().has_single_copy) {
+            return Ok(());
+        }
+        for other in members.others().filter(|other| takes_part(members, other.node.id)) {
+            if self.cluster.call(KEEP, other.node.id, &None).await.is_err() {
+                self.repair.state.lock().has_single_copy = true;
+                return Err(files_error(format!("{} does not answer", other.node.name)));
+            }
+        }
+        Ok(())
+    }
+
+    fn keep_further_copy(self: Arc<Self>, from: NodeId, file: FileId, bytes: u64) {
+        {
+            let arriving = &mut self.repair.state.lock().arriving;
+            *arriving = (arriving.0 + 1, arriving.1 + bytes);
+        }
+        spawn(async move {
+            let counted = CountedFile { file, bytes, holders: vec![from] };
+            let copy = MissingCopy { counted, may_displace: false };
+            let is_crowded = self.repair.state.lock().arriving.0 > ARRIVING_MAX;
+            if is_crowded || self.make_copy(&copy, &mut |_| {}).await.is_err() {
+                self.repair.request_round();
+            }
+            let arriving = &mut self.repair.state.lock().arriving;
+            *arriving = (arriving.0 - 1, arriving.1 - bytes);
+        });
+    }
+
+    /// Counts the files that this node, which is leaving, has and no staying node. Older nodes do
+    /// not fetch files by themselves, so they are given those that no other node takes.
+    ///
+    /// # Errors
+    /// [`StoreError`] if a node does not list its files.
+    pub async fn files_left_behind(&self) -> Result<FilesLeftBehind, StoreError> {
+        let members = self.cluster.members();
+        let mut census = self.census(&members, Vec::new(), |_| false).await?;
+        let mut left = FilesLeftBehind::default();
+        while let Some(counted) = census.next(self).await? {
+            let is_only_here =
+                counted.holders.contains(&members.me()) && census.copies(&counted) == 0;
+            if !is_only_here || !self.is_wanted(counted.file) || self.is_in_bucket(&counted).await {
+                continue;
+            }
+            let is_older = |node: &NodeId| !takes_part(&members, *node);
+            let older: Vec<NodeId> =
+                self.copy_nodes(counted.file).into_iter().filter(is_older).collect();
+            if !census.takers(&counted).is_empty() {
+                left.waiting += u64::from(self.is_intact(counted.file).await);
+            } else if older.is_empty() {
+                left.displaced += 1;
+            } else if !self.give_copy(&older, counted.file, counted.bytes).await {
+                left.waiting += 1;
+            }
+        }
+        Ok(left)
+    }
+
+    pub(super) fn serve_repairs(self: &Arc<Self>) {
+        self.cluster.serve(KEEP, self, |uploads, request, reply| {
+            match request {
+                Some((file, bytes)) => uploads.keep_further_copy(reply.from(), file, bytes),
+                None => uploads.repair.request_round(),
+            }
+            reply.send(&());
+        });
+    }
+
+    fn has_all_copies(&self) -> bool {
+        let (members, start) = self.round_start();
+        let state = self.repair.state.lock();
+        let is_counted = state.done.as_ref() == Some(&start) && !state.has_single_copy;
+        members.count() == 1 || is_counted && state.missing.0 == 0
+    }
+}
+
+impl StoredCopies for Uploads {
+    fn copy_state(&self) -> CopyState {
+        let has_all = self.has_all_copies();
+        let state = self.repair.state.lock();
+        let (count, bytes) =
+            (state.missing.0 + state.arriving.0, state.missing.1 + state.arriving.1);
+        let lack = (!has_all || state.arriving.0 > 0).then(|| Lack {
+            count,
+            bytes,
+            seconds_left: self
+                .repair
+                .meter
+                .seconds_for(Instant::now(), bytes)
+                .filter(|_| bytes > 0),
+            obstacle: state.obstacle.clone(),
+        });
+        let lost = (state.lost > 0).then(|| {
+            format!(
+                "no node has an intact copy of {} of the uploaded files; `jabiru restore FILE` \
+                 brings back those of a backup",
+                state.lost
+            )
+        });
+        let bucket_fault = self.bucket.as_ref().and_then(|bucket| bucket.fault());
+        CopyState {
+            kind: "file".into(),
+            copies: Some(COPIES as u32),
+            kept_by: self.has_bucket().then(|| "S3".into()),
+            lack,
+            warning: bucket_fault.map(|fault| format!("files cannot be stored: {fault}")).or(lost),
+        }
+    }
+
+    fn begin_take_over(&self, _: NodeId) {
+        self.repair.request_round();
+    }
+
+    fn has_taken_over(&self, _: NodeId) -> bool {
+        self.has_all_copies()
+    }
+}
