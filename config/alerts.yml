@@ -139,6 +139,29 @@ groups:
           summary: "messages through {{ $labels.instance }} were delivered but not archived"
           description: "The disks are too slow or fail: see `jabiru status` and the panel on disks."
 
+      - alert: JabiruCopiesMissing
+        expr: jabiru_copies_missing > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} lacks copies of stored data"
+          description: "Do not stop or replace a node. `jabiru status` says what the node lacks, how long the repair takes, or what hinders it."
+
+      - alert: JabiruDataDamaged
+        expr: increase(jabiru_copies_damaged_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has found damaged or missing data on its disk"
+          description: "The log names it, and the node fetches it from the others. See whether the disk is failing (`smartctl -a`)."
+
+      - alert: JabiruDataUnavailable
+        expr: jabiru_copies_warnings > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} knows of stored data that it cannot get"
+          description: "`jabiru status` says which. Repair the bucket, start a node that is gone, or restore a backup."
+
       - alert: JabiruDiskSlow
         expr: histogram_quantile(0.99, sum by (instance, le) (rate(jabiru_store_commit_seconds_bucket[5m]))) > 0.5
         for: 10m

@@ -357,6 +357,10 @@ pub async fn serve(
     );
     spawn_critical("cluster secret", cluster_secret.create_if_missing());
     spawn_critical("accounts with old keys", sha1_accounts.run_cleanup());
+    spawn_critical("scrub of rows", Arc::clone(&durable).scrub_rows());
+    spawn_critical("copies of files", Arc::clone(&uploads).keep_copies());
+    spawn_critical("scrub of files", Arc::clone(&uploads).scrub_files());
+    spawn_critical("bucket", Arc::clone(&uploads).watch_bucket());
     spawn_critical("uploads", uploads.remove_expired_files());
     spawn_critical(
         "addresses of nodes",

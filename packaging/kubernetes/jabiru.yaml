@@ -80,8 +80,8 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      # for the drain and the stop
-      terminationGracePeriodSeconds: 180
+      # for missing copies, the drain and the stop
+      terminationGracePeriodSeconds: 780
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -125,10 +125,10 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 5
           lifecycle:
-            # the other nodes take its clients, then it is stopped
+            # the other nodes get the copies that they lack and take its clients, then it is stopped
             preStop:
               exec:
-                command: ["/usr/bin/jabiru", "drain", "--deadline", "1m"]
+                command: ["/usr/bin/jabiru", "drain", "--deadline", "1m", "--wait-for-copies", "10m"]
           resources:
             requests: {cpu: 250m, memory: 256Mi}
           securityContext:

@@ -40,13 +40,16 @@ pub enum ControlRequest {
     },
     /// Show the status of all nodes.
     Status,
-    /// Back up all persistent data (the durable rows) to a file.
+    /// Back up all stored data to a file.
     ///
     /// `jabiru backup` opens the file and passes its descriptor with this request. If there is no
     /// descriptor, as with older versions of that command, the node opens `file` itself.
     Backup {
         /// Absolute path of the backup to write.
         file: PathBuf,
+        /// Whether to leave out uploaded files. Serialised only if it is `true`.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        without_files: bool,
     },
     /// Restore the rows of a backup.
     ///
@@ -99,6 +102,12 @@ pub enum ControlRequest {
     Undrain,
     /// Report whether this node serves clients.
     Ready,
+    /// Report whether this node can stop without loss. The response is `Again` while copies are
+    /// being made.
+    SafeToStop,
+    /// Begin or continue to move uploaded files to the bucket. The response is `Again` while files
+    /// are left.
+    MoveFiles,
     /// Stop this node gracefully.
     Stop,
     /// Reload the configuration of this node.
@@ -151,9 +160,9 @@ pub enum ControlResponse {
     },
     /// The command has not finished yet: send the same request again to get the result.
     ///
-    /// Only `Join` gets this response, from a node that had been removed from the cluster. It means
-    /// that the cluster has readmitted the node. The node must complete its start-up before it can
-    /// give the result.
+    /// `Join` gets this response from a node that had been removed from the cluster. It means that
+    /// the cluster has readmitted the node. The node must complete its start-up before it can give
+    /// the result.
     Again {
         /// Description of the progress.
         message: String,

@@ -36,6 +36,7 @@ use crate::machine::MachineMonitor;
 use crate::page::StatusPage;
 use crate::page_access::PageAccess;
 use crate::request_origin::{ClientIp, IsLocalClient};
+use crate::safe_to_stop::{self, StopObstacle};
 
 /// Maximum number of open connections per listener. This is an unmeasured default, chosen to allow
 /// several monitoring systems a few connections each.
@@ -153,6 +154,7 @@ pub fn install_metrics_recorder()
     let builder = PrometheusBuilder::new().set_buckets_for_metric(times, &TIME_BUCKETS)?;
     let handle = builder.install_recorder()?;
     metrics::describe();
+    jabiru_store::copies::metrics::ALL.iter().for_each(metrics::Metric::describe);
     Ok(handle)
 }
 
@@ -172,6 +174,7 @@ pub async fn serve(health: Arc<ProcessHealth>, metrics: PrometheusHandle, listen
     let routes = Router::new()
         .route("/healthz", get(healthz))
         .route("/readyz", get(readyz))
+        .route("/safe-to-stop", get(is_safe_to_stop))
         .route("/metrics", get(render_metrics))
         .fallback(status_page)
         .with_state(MonitoringState { health, metrics });
@@ -364,6 +367,18 @@ async fn readyz(State(state): State<MonitoringState>) -> (StatusCode, String) {
     }
 }
 
+/// Whether this node can stop, or lose its disk, without any loss.
+async fn is_safe_to_stop(State(state): State<MonitoringState>) -> (StatusCode, String) {
+    let why = match state.health.admin() {
+        Ok(admin) => match safe_to_stop::check(admin).await {
+            Ok(()) => return (StatusCode::OK, "safe to stop\n".into()),
+            Err(StopObstacle::Repair(why) | StopObstacle::Lasting(why)) => why,
+        },
+        Err(why) => why,
+    };
+    (StatusCode::SERVICE_UNAVAILABLE, format!("not safe to stop: {why}\n"))
+}
+
 /// Handles all paths that no other route serves. Responds with the status page or its data if the
 /// path belongs to the page, and with status 404 otherwise.
 async fn status_page(State(state): State<MonitoringState>, request: Request) -> Response {
@@ -378,6 +393,7 @@ async fn render_metrics(State(state): State<MonitoringState>) -> String {
     if let Some(admin) = state.health.admin.get() {
         metrics::set(metrics::SESSIONS, admin.sessions.count());
         admin.rooms.update_metrics();
+        admin.update_copy_metrics();
         metrics::set_bytes(metrics::ROWS, admin.durable.row_count());
         metrics::set(metrics::STORE_FAILING, usize::from(admin.store_error().is_some()));
         for (queue, count) in queue_lengths(admin) {

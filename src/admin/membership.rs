@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use jabiru_cluster::admission::{self, Admission};
 use jabiru_cluster::history::{ClusterHistoryEntry, ClusterHistoryEvent};
-use jabiru_cluster::node::{NodeId, NodeName, NodeState};
+use jabiru_cluster::node::{NodeName, NodeState};
 use jabiru_cluster::peer::DepartureCause;
 use jabiru_cluster::seeds;
 use jabiru_cluster::services::{Codec, MESSAGE_BYTES_MAX, Service};
@@ -22,22 +22,28 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use crate::control_protocol::{ControlResponse, NodeEvent, NodeInfo, done, failed};
+use crate::hand_over::hand_over;
 use crate::report::ClusterStatus;
 use crate::{Admin, lifecycle};
 
-/// Time limit for replicating all durable rows when a node joins or leaves the cluster. This is an
+/// Time limit for replicating all durable rows when a node joins the cluster. This is an
 /// unmeasured default, chosen because a million rows take only seconds.
 const ROWS_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// How long `leave` waits for a node to stop, in addition to `ROWS_TIME_MAX` for the handover of
-/// its rows. The wait should outlast the node's shutdown, so it exceeds any sensible
-/// `[server] stop_time_max`.
+/// How long `leave` waits for a node to stop after the hand-over of its data. The wait should
+/// outlast the node's shutdown, so it exceeds any sensible `[server] stop_time_max`.
 const STOP_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// How long `leave` waits for the removed node's process to close its database and exit. `leave`
 /// assumes that the process is running as long as its cluster port accepts connections. The wait
 /// needs a limit, because another process may have taken over that port.
 const PROCESS_END_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// How long `leave` waits for the row that says that a node which has stopped had left before.
+const REMOVAL_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// Time between two checks whether the copies that a lost node had are made again.
+const COPIES_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Time limit for a new node to start serving after `bootstrap`. It is longer than the time that
 /// the node spends searching for other nodes.
@@ -150,7 +156,7 @@ pub async fn leave(admin: &Arc<Admin>, name: Option<&str>) -> ControlResponse {
     }
 }
 
-/// Hands over the rows of this node to the other nodes, and marks this node as removed. The caller
+/// Hands over the data of this node to the other nodes, and marks this node as removed. The caller
 /// must stop the process afterwards. Returns a message for the operator.
 async fn leave_local(admin: &Arc<Admin>) -> Result<String, String> {
     // a second command waits for the first and returns the same result
@@ -161,8 +167,7 @@ async fn leave_local(admin: &Arc<Admin>) -> Result<String, String> {
         return Ok(format!("{} has left", me.name));
     }
     let serves = |state| matches!(state, NodeState::Serving | NodeState::Draining);
-    let others: Vec<_> = members.others().filter(|member| serves(member.state)).cloned().collect();
-    if others.is_empty() {
+    if !members.others().any(|member| serves(member.state)) {
         return Err(
             "no other node serves, so the data of this one would be lost; `jabiru stop` stops it"
                 .into(),
@@ -172,28 +177,19 @@ async fn leave_local(admin: &Arc<Admin>) -> Result<String, String> {
     info!("this node leaves the cluster");
     // from here on, other nodes are the home nodes of this node's accounts
     cluster.set_state(NodeState::Leaving);
-    let results = cluster
-        .call_each(CATCH_UP, others.into_iter().map(|other| other.node).collect(), &())
-        .await;
-    let results: Vec<_> =
-        results.into_iter().map(|(node, answer)| (node.name, answer.is_ok())).collect();
-    let names_where = |wanted: bool| {
-        let names = results.iter().filter(move |(_, has_rows)| *has_rows == wanted);
-        names.map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", ")
+    let handed_over = match hand_over(admin).await {
+        Ok(text) => {
+            admin.registry.remove(&me.name).await.map(|_| text).map_err(|why| why.to_string())
+        }
+        failure => failure,
     };
-    let removed = match results.iter().any(|(_, has_rows)| *has_rows) {
-        true => admin.registry.remove(&me.name).await.map_err(|error| error.to_string()),
-        false => Err(format!("none of {} has taken over all rows in time", names_where(false))),
-    };
-    if let Err(error) = removed {
-        cluster.set_state(before);
-        return Err(format!("{} has not left: {error}", me.name));
+    match handed_over {
+        Ok(text) => Ok(format!("{} has left: {text}", me.name)),
+        Err(why) => {
+            cluster.set_state(before);
+            Err(format!("{} has not left: {why}", me.name))
+        }
     }
-    let late = match names_where(false) {
-        late if late.is_empty() => String::new(),
-        late => format!("; {late} did not answer, and gets them from the others"),
-    };
-    Ok(format!("{} has left: {} have all its rows{late}", me.name, names_where(true)))
 }
 
 /// Waits for the process of a removed node to exit, so that the node can be started again.
@@ -212,14 +208,23 @@ async fn wait_for_process_end(address: Option<SocketAddr>) {
 async fn leave_remote(admin: &Arc<Admin>, name: &NodeName) -> Result<String, String> {
     let (cluster, begin) = (&admin.cluster, Instant::now());
     let current_member = || cluster.members().named(name).cloned();
+    let is_leaving = || current_member().is_some_and(|member| member.state == NodeState::Leaving);
+    let mut has_begun = false;
     while let Some(member) = current_member() {
         let peers = cluster.peers().into_iter();
         let address =
             peers.filter(|peer| peer.node.id == member.node.id).find_map(|peer| peer.address);
-        match cluster.call(LEAVE, member.node.id, &()).await.ok() {
+        let mut call = std::pin::pin!(cluster.call(LEAVE, member.node.id, &()));
+        let answer = loop {
+            has_begun |= is_leaving();
+            if let Ok(answer) = timeout(POLL_INTERVAL, call.as_mut()).await {
+                break answer.ok();
+            }
+        };
+        match answer {
             Some(Ok(left)) => {
-                while current_member().is_some() && begin.elapsed() < ROWS_TIME_MAX + STOP_TIME_MAX
-                {
+                let left_at = Instant::now();
+                while current_member().is_some() && left_at.elapsed() < STOP_TIME_MAX {
                     sleep(POLL_INTERVAL).await;
                 }
                 if current_member().is_some() {
@@ -229,12 +234,24 @@ async fn leave_remote(admin: &Arc<Admin>, name: &NodeName) -> Result<String, Str
                 return Ok(left);
             }
             Some(Err(why)) => return Err(why),
-            None if begin.elapsed() > ROWS_TIME_MAX => {
+            None if has_begun && !is_leaving() && current_member().is_some() => {
+                return Err(format!("{name} has not left: its log says why"));
+            }
+            None if !has_begun && begin.elapsed() > ROWS_TIME_MAX => {
                 return Err(format!("{name} is connected, but does not answer; stop it first"));
             }
-            // the node may be stopping
+            // the node is still handing over its data, or is stopping
             None => sleep(POLL_INTERVAL).await,
         }
+    }
+    let ended_at = Instant::now();
+    while has_begun && !admin.registry.is_removed(name) {
+        if ended_at.elapsed() > REMOVAL_TIME_MAX {
+            return Err(format!(
+                "{name} has stopped before the other nodes had all its data, and has not left: start it again, and repeat the command"
+            ));
+        }
+        sleep(POLL_INTERVAL).await;
     }
     let rows = admin.registry.rows();
     match rows.get(name.as_str()) {
@@ -242,13 +259,27 @@ async fn leave_remote(admin: &Arc<Admin>, name: &NodeName) -> Result<String, Str
             let known: Vec<_> = rows.keys().map(String::as_str).collect();
             Err(format!("no node {name} is known; there are {}", known.join(", ")))
         }
+        Some(_) if has_begun => Ok(format!("{name} has left")),
         Some(row) if row.removed.is_some() => Ok(format!("{name} had left already")),
         Some(_) => {
             admin.registry.remove(name).await.map_err(|error| error.to_string())?;
             info!(node = %name, "a missing node is removed from the cluster");
+            wait_for_copies(admin).await;
             Ok(format!(
                 "{name} was gone, and is removed: it is refused until `jabiru join` is run there. Data that only it had is lost"
             ))
+        }
+    }
+}
+
+/// Waits until no node lacks a copy that it can make.
+async fn wait_for_copies(admin: &Admin) {
+    loop {
+        // also lets the removal reach the other nodes first
+        sleep(COPIES_POLL_INTERVAL).await;
+        let missing = ClusterStatus::collect(admin).await.copies;
+        if missing.iter().all(|copies| copies.obstacle.is_some()) {
+            return;
         }
     }
 }
@@ -414,21 +445,13 @@ impl Admin {
         let members = self.cluster.members();
         members.get(members.me()).is_some_and(|me| me.state != NodeState::Joining)
     }
-
-    fn is_member(&self, node: NodeId) -> bool {
-        self.cluster.members().contains(node)
-    }
 }
 
-/// Asks a node to leave the cluster. If that succeeds, its process stops.
+/// Asks a node to leave the cluster. If that succeeds, its process stops. The hand-over goes on after
+/// the deadline, and a further call waits for the same one.
 const LEAVE: Service<(), Result<String, String>> =
     Service::new(21, "leave", Codec::POSTCARD, Codec::JSON)
         .deadline(ROWS_TIME_MAX.saturating_add(Duration::from_secs(2)));
-
-/// Called by a node that leaves. A node answers once it has all of the caller's durable rows, and
-/// its share of the archives. It gives no answer if fetching takes longer than `ROWS_TIME_MAX`.
-const CATCH_UP: Service<(), String> =
-    Service::new(22, "catching up", Codec::POSTCARD, Codec::TEXT).deadline(ROWS_TIME_MAX);
 
 /// Returns at most this many of the newest entries of a node's event history.
 const EVENTS: Service<usize, Vec<ClusterHistoryEntry>> =
@@ -444,22 +467,6 @@ pub(super) fn serve(admin: &Arc<Admin>) {
             reply.send(&result);
             if result.is_ok() {
                 admin.process_stop.request();
-            }
-        });
-    });
-    admin.cluster.serve(CATCH_UP, admin, |admin, (), reply| {
-        let (node, begin) = (reply.from(), Instant::now());
-        spawn(async move {
-            let log = admin.router.archive().log();
-            admin.durable.start_catch_up(node);
-            log.inspect(|log| log.start_catch_up(node));
-            while begin.elapsed() < ROWS_TIME_MAX && admin.is_member(node) {
-                if admin.durable.has_caught_up_with(node)
-                    && log.is_none_or(|log| log.has_caught_up_with(node))
-                {
-                    return reply.send(&"met".into());
-                }
-                sleep(POLL_INTERVAL).await;
             }
         });
     });

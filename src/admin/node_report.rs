@@ -14,6 +14,7 @@ use jabiru_cluster::peer_view::{PeerPath, PeerView};
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_session_manager::auth::ServiceFault;
 use jabiru_session_manager::shared_contacts::DirectoryFault;
+use jabiru_store::copies::CopyState;
 use jabiru_util::unix_time::{now_millis, since_1970};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
@@ -66,6 +67,9 @@ pub struct NodeReport {
     /// The error that keeps this node from using its durable tables or message archives. `None` if
     /// both work.
     pub durable_failing: Option<String>,
+    /// The copies of each kind of stored data. Empty if the node runs an older version.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub copies: Vec<CopyState>,
     /// Time on this node's clock, in milliseconds since 1970.
     pub clock: u64,
     /// Hashes of the settings that must be equal on all nodes, by section of the configuration.
@@ -159,6 +163,7 @@ impl NodeReport {
             durable_digest: admin.durable.digest(),
             durable_late: admin.durable.late_acks_by_node().into_iter().collect(),
             durable_failing: admin.store_error().map(|failing| failing.to_string()),
+            copies: admin.copy_states(),
             clock: now_millis(),
             settings: admin.settings_hashes.read().clone(),
             cookies: admin.keyring.fingerprints(),

@@ -20,6 +20,7 @@ use crate::acme_certificates::{self, AcmeCertificateInfo};
 use crate::alarms::{self, Alarm};
 use crate::certificates::{ClusterCertificateFault, merge_faults};
 use crate::cluster_faults::{CLOCK_OFF_MAX, faults, notes, stuck_delivery_alarms};
+use crate::copy_status::{self, DataPlacement, MissingCopies};
 use crate::gone_nodes::{GoneNode, gone_nodes};
 use crate::node_report::{Activity, NodeReport, ReceivedReport, request_reports};
 
@@ -59,6 +60,12 @@ pub struct ClusterStatus {
     /// Nodes that belong to the cluster but do not run.
     #[serde(default)]
     pub gone: Vec<GoneNode>,
+    /// Where each kind of stored data is kept, and in how many copies.
+    #[serde(default)]
+    pub data: Vec<DataPlacement>,
+    /// What the running nodes should have and lack. The verdict is "all agree" only if it is empty.
+    #[serde(default)]
+    pub copies: Vec<MissingCopies>,
     /// Operations in progress and other remarks that are not faults.
     #[serde(default)]
     pub notes: Vec<String>,
@@ -131,6 +138,9 @@ pub struct NodeStatus {
     /// the sum of what the other nodes have counted since they started. The described node catches
     /// up on these writes later.
     pub durable_late: u64,
+    /// Whether the described node has said which copies it lacks. Older versions do not.
+    #[serde(default)]
+    pub counts_copies: bool,
     /// Seconds until the draining node tells its remaining clients to reconnect. Null if the node
     /// is not draining, or if its drain has no deadline.
     #[serde(default)]
@@ -198,6 +208,7 @@ impl ClusterStatus {
                     .map(|received| received.report.rows_version.saturating_sub(peer.version)),
                 clock_off: answer.map(|received| received.clock_off),
                 durable_late: late(peer.node.id),
+                counts_copies: answer.is_some_and(|received| !received.report.copies.is_empty()),
                 draining_for: answer.and_then(|received| received.report.draining_for),
                 deliveries_blocked: blocked(peer.node.id),
                 activity: answer.and_then(|received| received.report.activity.clone()),
@@ -206,6 +217,8 @@ impl ClusterStatus {
         nodes.sort_by(|one, other| one.node.cmp(&other.node));
         let mut faults = faults(own, received, &silent);
         faults.extend(stuck_delivery_alarms(own, received, &admin.cluster.members()));
+        let copies = copy_status::missing_copies(&reports().collect::<Vec<_>>());
+        faults.extend(copies.iter().map(MissingCopies::alarm));
         let count = match nodes.len() {
             1 => "1 node".to_owned(),
             count => format!("{count} nodes"),
@@ -226,11 +239,31 @@ impl ClusterStatus {
         );
         let has_ended = certificates.iter().any(|certificate| certificate.fault.has_ended);
         let is_well = faults.is_empty() && gone.is_empty() && !is_waiting && !has_ended;
-        let (from, notes) = (own.name.clone(), notes(own, received));
+        let is_well = is_well && !reports().any(copy_status::has_failing_engine);
+        let (from, mut notes) = (own.name.clone(), notes(own, received));
+        let data = copy_status::placements(&own.copies, nodes.len() + gone.len());
+        notes.extend(copy_status::engine_note(&data));
+        for warning in reports().flat_map(copy_status::warnings) {
+            notes.push(warning.words.clone());
+            faults.push(warning);
+        }
         let acme = acme_certificates::list(admin);
         let alarms = alarms::all(faults, &gone, (&certificates, &acme), reports());
         let links = faulty_links(&reports().collect::<Vec<_>>());
-        Self { from, nodes, verdict, is_well, gone, notes, certificates, acme, alarms, links }
+        Self {
+            from,
+            nodes,
+            verdict,
+            is_well,
+            gone,
+            data,
+            copies,
+            notes,
+            certificates,
+            acme,
+            alarms,
+            links,
+        }
     }
 }
 
@@ -304,6 +337,7 @@ fn own_status(own: &NodeReport) -> NodeStatus {
         lag: Some(0),
         clock_off: Some(0),
         durable_late: 0,
+        counts_copies: true,
         draining_for: own.draining_for,
         deliveries_blocked: None,
         activity: own.activity.clone(),

@@ -1,18 +1,25 @@
-//! `jabiru restore`: the text of its result. `store::restore` does the rest.
+//! `jabiru restore`: restores the rows (`store::restore`), then the uploaded files, and words the result.
 
 use std::fs::File;
 use std::path::PathBuf;
 
+use jabiru_features::operator::text::counted;
+use jabiru_features::upload::backup::FileRestoreSummary;
 use jabiru_session_manager::accounts;
-use jabiru_store::backup::BackupError;
+use jabiru_store::backup::{BackupError, read_uploaded_files};
 use jabiru_store::restore::{RestoreOptions, RestoreSummary};
 use jabiru_util::shell::shell_word;
+use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
 
 use crate::Admin;
 
 /// Maximum number of accounts that the result names. Further ones are counted, and named in the
 /// log.
 const NAMED_MAX: usize = 100;
+
+/// Maximum number of parts of files that were read and wait to be stored. Reading waits at it.
+const WAITING_PARTS_MAX: usize = 4;
 
 /// Restores a backup, and returns the text for the operator.
 ///
@@ -23,7 +30,37 @@ pub(super) async fn restore(
     (path, file): (PathBuf, Option<File>),
     options: RestoreOptions,
 ) -> Result<String, BackupError> {
-    Ok(restored_text(&admin.durable.restore(path, file, options, accounts::compare_rows).await?))
+    let failed = |source| BackupError::File { path: path.clone(), source };
+    let file = file.map_or_else(|| File::open(&path), Ok).map_err(failed)?;
+    let (same_file, compare) = (file.try_clone().map_err(failed)?, accounts::compare_rows);
+    let rows =
+        admin.durable.restore(path.clone(), Some(same_file), options.clone(), compare).await?;
+    let (sender, parts) = mpsc::channel(WAITING_PARTS_MAX);
+    let read = move || read_uploaded_files(&file, &path, |part| sender.blocking_send(part).is_ok());
+    let reading = spawn_blocking(read);
+    let files = admin.uploads.restore(parts, &options).await;
+    let files = files.map_err(|source| BackupError::Change { restored: rows.restored, source })?;
+    reading.await.unwrap_or(Err(BackupError::Stopping))?;
+    Ok(restored_text(&rows) + &files_text(files))
+}
+
+/// A further line about uploaded files, if the backup has any.
+fn files_text(summary: FileRestoreSummary) -> String {
+    let FileRestoreSummary { restored, kept, ended, without_room } = summary;
+    if summary == FileRestoreSummary::default() {
+        return String::new();
+    }
+    let mut text = format!("\n{} restored, {kept} left as they are", counted(restored, "file"));
+    if ended > 0 {
+        text += &format!("; left out: {ended} that have expired or belong to removed accounts");
+    }
+    if without_room > 0 {
+        text += &format!(
+            "; [upload] bytes_max leaves no room for {without_room}: raise it, or repeat the \
+             command at another node"
+        );
+    }
+    text
 }
 
 fn restored_text(summary: &RestoreSummary) -> String {
@@ -57,7 +94,7 @@ fn restored_text(summary: &RestoreSummary) -> String {
 }
 
 /// A number of rows, as text.
-pub(super) fn row_count_text(count: u64) -> String {
+fn row_count_text(count: u64) -> String {
     match count {
         1 => "1 row".into(),
         count => format!("{count} rows"),

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jabiru_features::operator::ActionError;
-use jabiru_store::backup::BackupSummary;
 use jabiru_store::restore::RestoreOptions;
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, warn};
@@ -27,8 +26,9 @@ use crate::control_protocol::{
 };
 use crate::http::check_ready;
 use crate::report::ClusterStatus;
-use crate::restore::{restore, row_count_text};
-use crate::{Admin, ctl, export, import, import_files, lifecycle, membership};
+use crate::restore::restore;
+use crate::safe_to_stop::{self, StopObstacle};
+use crate::{Admin, backup, ctl, export, file_move, import, import_files, lifecycle, membership};
 
 /// Time limit for receiving a command, and for writing its response.
 const COMMAND_TIME_MAX: Duration = Duration::from_secs(10);
@@ -188,19 +188,8 @@ async fn run(admin: &Arc<Admin>, request: ControlRequest, file: Option<File>) ->
         ControlRequest::Status => {
             ControlResponse::Status(Box::new(ClusterStatus::collect(admin).await))
         }
-        ControlRequest::Backup { file: path } => {
-            let archived = Arc::clone(admin.router.archive()).backup_rows();
-            match admin.durable.back_up(path, file, archived).await {
-                Ok(BackupSummary { rows, damaged: 0 }) => {
-                    done(format!("{} backed up", row_count_text(rows)))
-                }
-                Ok(BackupSummary { rows, damaged }) => done(format!(
-                    "{} backed up, without {} that are damaged on this disk: try another node",
-                    row_count_text(rows),
-                    row_count_text(damaged)
-                )),
-                Err(error) => failed(error),
-            }
+        ControlRequest::Backup { file: path, without_files } => {
+            backup::back_up(admin, (path, file), !without_files).await.map_or_else(failed, done)
         }
         ControlRequest::Restore { file: path, overwrite, everything, accounts } => {
             let accounts = accounts.iter().map(ToString::to_string).collect();
@@ -220,6 +209,12 @@ async fn run(admin: &Arc<Admin>, request: ControlRequest, file: Option<File>) ->
         ControlRequest::Ready => {
             check_ready(admin).map_or_else(failed, |()| done("ready".to_owned()))
         }
+        ControlRequest::SafeToStop => match safe_to_stop::check(admin).await {
+            Ok(()) => done("safe to stop"),
+            Err(StopObstacle::Repair(message)) => ControlResponse::Again { message },
+            Err(StopObstacle::Lasting(message)) => failed(message),
+        },
+        ControlRequest::MoveFiles => file_move::move_files(admin).await,
         ControlRequest::Stop => lifecycle::stop(admin).await,
         ControlRequest::Reload => admin.reload_queue.request().await,
         ControlRequest::Export { account, from } => export::export(admin, &account, from).await,

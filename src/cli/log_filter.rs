@@ -16,7 +16,9 @@ use crate::cli::log_filter::former_modules::{FORMER_MODULES, MIXED_TARGETS, MOVE
 pub(super) fn log_filter(level: &str) -> Result<EnvFilter, ParseError> {
     // at the levels `debug` and `trace`, this library logs the content of stanzas
     let quiet = "tungstenite=info".parse().expect("a target and a level");
-    Ok(EnvFilter::try_new(with_present_modules(level))?.add_directive(quiet))
+    // this one logs each attempt at the bucket, and the node says itself when the bucket fails
+    let bucket = "object_store=off".parse().expect("a target and a level");
+    Ok(EnvFilter::try_new(with_present_modules(level))?.add_directive(quiet).add_directive(bucket))
 }
 
 /// Makes a log filter work even if it uses former module names. For each directive with a former

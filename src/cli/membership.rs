@@ -1,20 +1,29 @@
 //! Commands that add, remove and show the nodes of the cluster.
 
 use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use jabiru_admin::control_protocol::{ControlRequest, ControlResponse};
 
 use crate::cli::control_socket::{
-    SocketArgs, print_json, print_response, send_request, send_request_within,
+    SocketArgs, exchange, print_json, print_response, send_request, send_request_within,
 };
 use crate::cli::lifecycle::{NodeProcess, print_response_at_end};
 use crate::cli::{Exit, table};
 use crate::config::Config;
 
-/// Time limit for `join` and `leave`. It is long because both commands copy data between nodes.
-const JOIN_LEAVE_TIME_MAX: Duration = Duration::from_secs(180);
+/// Time limit for `join`. It is long because the command copies data between nodes.
+const JOIN_TIME_MAX: Duration = Duration::from_secs(180);
+
+/// `leave` takes as long as the data needs; a socket's time limit cannot be left out.
+const LEAVE_TIME_MAX: Duration = Duration::from_secs(3_650 * 86_400);
+
+/// Time between two lines of progress, and the time limit for the status that they come from.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+const PROGRESS_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// How long `join` waits for the restart of a node that was removed from the cluster. Such a node
 /// must restart before it can join again.
@@ -84,7 +93,7 @@ pub fn join(args: &JoinArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
             std::thread::sleep(RETRY_INTERVAL);
             continue;
         }
-        match send_request_within(&args.socket, &load, &request, JOIN_LEAVE_TIME_MAX) {
+        match send_request_within(&args.socket, &load, &request, JOIN_TIME_MAX) {
             Ok(ControlResponse::Again { message }) => {
                 println!("{message}");
                 started = Some(Instant::now());
@@ -105,13 +114,37 @@ pub fn bootstrap(args: &SocketArgs, load: impl Fn() -> Result<Config, Exit>) -> 
 pub fn leave(args: &LeaveArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
     let request = ControlRequest::Leave { node: args.node.clone() };
     let process = NodeProcess::find(&args.socket, &load);
-    match send_request_within(&args.socket, &load, &request, JOIN_LEAVE_TIME_MAX) {
+    let path = match args.socket.path(&load) {
+        Ok(path) => path,
+        Err(exit) => return exit,
+    };
+    let response = std::thread::scope(|scope| {
+        let (_running, ended) = mpsc::channel();
+        scope.spawn(move || print_progress(&path, &ended));
+        send_request_within(&args.socket, &load, &request, LEAVE_TIME_MAX)
+    });
+    match response {
         // This node still answers: the command removed another node.
         Ok(response) if NodeProcess::find(&args.socket, &load).is_some() => {
             print_response(response)
         }
         Ok(response) => print_response_at_end(response, process),
         Err(exit) => exit,
+    }
+}
+
+/// Prints to standard error what the nodes still lack, whenever that changes, until the sender of
+/// `ended` is dropped.
+fn print_progress(socket: &Path, ended: &mpsc::Receiver<()>) {
+    let mut last = String::new();
+    while ended.recv_timeout(PROGRESS_INTERVAL) == Err(mpsc::RecvTimeoutError::Timeout) {
+        let answer = exchange(socket, &ControlRequest::Status, PROGRESS_TIME_MAX, None);
+        let Ok(ControlResponse::Status(status)) = answer else { continue };
+        let Some((_, faults)) = status.verdict.split_once(": ") else { continue };
+        if faults != last {
+            eprintln!("{faults}");
+            last = faults.to_owned();
+        }
     }
 }
 

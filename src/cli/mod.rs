@@ -8,6 +8,7 @@ mod output;
 
 pub mod account_data;
 pub mod check;
+mod check_bucket;
 #[cfg(test)]
 mod compatibility;
 mod confirmation;
@@ -27,6 +28,7 @@ mod log_output;
 pub mod membership;
 pub mod node;
 pub mod purge;
+mod safe_to_stop;
 pub mod send;
 pub mod table;
 pub mod top;
@@ -103,8 +105,8 @@ enum CliCommand {
     Top(top::TopArgs),
     /// Create, change, remove and list accounts.
     User(node::UserArgs),
-    /// Write a consistent snapshot of all accounts, rosters and other durable data into a file. The
-    /// node keeps running.
+    /// Write all accounts, archives, uploaded files and other stored data into a file. The node
+    /// keeps running.
     Backup(node::BackupArgs),
     /// Bring back lost data from a backup, on all nodes. The nodes keep running.
     Restore(node::RestoreArgs),
@@ -138,11 +140,11 @@ enum CliCommand {
     /// only if `jabiru status` says so.
     Bootstrap(control_socket::SocketArgs),
     /// Remove a node from the cluster permanently. If the node is running, it hands over its data
-    /// and stops. If it is gone, the other nodes forget it.
+    /// and stops, however long that takes. If it is gone, the other nodes forget it.
     Leave(membership::LeaveArgs),
     /// Show whether this node serves clients. The exit code is 0 if it does, 1 if not, and 3 if no
     /// node answers.
-    Ready(control_socket::SocketArgs),
+    Ready(safe_to_stop::ReadyArgs),
     /// Send new clients to other nodes. Connected clients stay until they disconnect, or until a
     /// deadline. A restart ends the drain.
     Drain(lifecycle::DrainArgs),
@@ -222,7 +224,8 @@ fn parse_and_run() -> Result<Exit, clap::Error> {
         CliCommand::Join(args) => membership::join(&args, load),
         CliCommand::Bootstrap(args) => membership::bootstrap(&args, load),
         CliCommand::Leave(args) => membership::leave(&args, load),
-        CliCommand::Ready(args) => lifecycle::ready(&args, load),
+        CliCommand::Ready(args) if args.safe_to_stop => safe_to_stop::safe_to_stop(&args, &load),
+        CliCommand::Ready(args) => lifecycle::ready(&args.socket, load),
         CliCommand::Drain(args) => lifecycle::drain(&args, load),
         CliCommand::Undrain(args) => lifecycle::undrain(&args, load),
         CliCommand::Stop(args) => lifecycle::stop(&args, load),
@@ -276,6 +279,10 @@ fn check_config(config: &Config) -> Exit {
     }
     match server::startup_checks::check(config) {
         Ok(()) => {
+            if let Err(error) = check_bucket::check(config) {
+                eprintln!("{error}");
+                return Exit::Failed;
+            }
             for line in server::startup_checks::describe_acme_certificates(config) {
                 println!("{line}");
             }

@@ -71,6 +71,9 @@ pub struct BackupArgs {
     /// The file to write, which only you can read. An existing file is replaced when the new one is
     /// complete. Use - for standard output.
     file: PathBuf,
+    /// Leave out the files that people have uploaded.
+    #[arg(long)]
+    without_files: bool,
 }
 
 /// Arguments of `jabiru restore`.
@@ -204,7 +207,7 @@ pub fn backup(args: &BackupArgs, load: impl Fn() -> Result<Config, Exit>) -> Exi
     let is_standard_output = args.file.as_os_str() == "-";
     let file = if is_standard_output { Path::new(STANDARD_OUTPUT) } else { args.file.as_path() };
     let Ok(path) = std::path::absolute(file) else { return Exit::Usage };
-    let request = ControlRequest::Backup { file: path.clone() };
+    let request = ControlRequest::Backup { file: path.clone(), without_files: args.without_files };
     let write = |file: BorrowedFd<'_>| match send_request_with_file(
         &args.socket,
         &load,

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::node::NodeId;
 use jabiru_features::upload::Uploads;
+use jabiru_features::upload::bucket::Bucket;
 use jabiru_session_manager::cluster_secret::ClusterSecret;
 use jabiru_store::DurableTables;
 use jabiru_store::backup::replace_file;
@@ -90,7 +91,7 @@ pub(super) fn open_uploads(
     let tables = (Arc::clone(cluster), Arc::clone(durable));
     Uploads::new(
         (&config.upload, account_bytes_max),
-        folder.clone(),
+        (folder.clone(), config.upload.s3.as_ref().map(Bucket::open).transpose()?),
         tables,
         Arc::clone(cluster_secret),
     )

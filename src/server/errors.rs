@@ -55,6 +55,9 @@ pub enum ServerStartError {
     /// The durable tables, the replicated data on this node's disk, cannot be read.
     #[error(transparent)]
     Durable(#[from] jabiru_store::DurableError),
+    /// A file that `[upload.s3]` names cannot be used.
+    #[error(transparent)]
+    Bucket(#[from] jabiru_features::upload::bucket::BucketError),
     /// The data directory cannot be used.
     #[error("cannot use the data directory {path}")]
     DataDirectory {

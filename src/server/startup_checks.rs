@@ -12,6 +12,7 @@ use jabiru_cluster::cookie::{COOKIE_VARIABLE, CookieError};
 use jabiru_cluster::keyring::Keyring;
 use jabiru_cluster::node::NodeName;
 use jabiru_component::negotiation::ComponentSecret;
+use jabiru_features::upload::bucket::Bucket;
 use jabiru_net::peer_certificate::Roots;
 use jabiru_s2s::manager::resolver::S2sResolver;
 use jabiru_session_manager::auth::AuthServices;
@@ -41,6 +42,7 @@ pub fn check(config: &Config) -> Result<(), Vec<ServerStartError>> {
     errors.extend(services.err().map(ServerStartError::from));
     let authorities = ClientAuthorities::read(&config.c2s.client_certificate_authorities);
     errors.extend(authorities.err().map(ServerStartError::from));
+    errors.extend(config.upload.s3.iter().filter_map(|s3| Some(Bucket::open(s3).err()?.into())));
     if config.s2s_manager.enabled {
         errors.extend(Roots::read(&config.s2s_manager.roots).err().map(ServerStartError::from));
     }

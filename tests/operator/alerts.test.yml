@@ -5,6 +5,22 @@ evaluation_interval: 1m
 tests:
   - interval: 1m
     input_series:
+      - series: 'jabiru_copies_missing{instance="a"}'
+        values: "60x20"
+      - series: 'jabiru_copies_missing{instance="b"}'
+        values: "60x5 0x15"
+    alert_rule_test:
+      - {eval_time: 10m, alertname: JabiruCopiesMissing, exp_alerts: []}
+      - eval_time: 16m
+        alertname: JabiruCopiesMissing
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a}
+            exp_annotations:
+              summary: a lacks copies of stored data
+              description: "Do not stop or replace a node. `jabiru status` says what the node lacks, how long the repair takes, or what hinders it."
+
+  - interval: 1m
+    input_series:
       - series: 'up{job="jabiru", instance="a"}'
         values: "1 1 0 0 0 0"
       - series: 'jabiru_cluster_nodes_gone{instance="b"}'

@@ -1,0 +1,41 @@
+//! Decides whether this node can stop, even lose its disk, without loss of data or service.
+
+use crate::Admin;
+use crate::report::ClusterStatus;
+
+/// Why this node should not stop now.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum StopObstacle {
+    /// Copies are being made: waiting helps.
+    Repair(String),
+    /// It takes an operator, or another node's return.
+    Lasting(String),
+}
+
+/// Asks all nodes. It is safe if all others run and work, one of them takes clients, and no node
+/// lacks a copy.
+pub(super) async fn check(admin: &Admin) -> Result<(), StopObstacle> {
+    let status = ClusterStatus::collect(admin).await;
+    let others = || status.nodes.iter().filter(|node| node.node != status.from);
+    let mut lasting: Vec<String> =
+        status.gone.iter().map(|gone| format!("{} is gone", gone.node)).collect();
+    let faults = status.alarms.iter().filter(|alarm| status.verdict.contains(&alarm.words));
+    let (passing, faults): (Vec<_>, Vec<_>) = faults.partition(|alarm| alarm.may_pass);
+    let of_others = faults.iter().filter(|alarm| alarm.is_critical && alarm.node != status.from);
+    lasting.extend(of_others.map(|alarm| alarm.words.clone()));
+    let older = others().filter(|node| node.state != "silent" && !node.counts_copies);
+    lasting.extend(older.map(|node| format!("{} runs a version that counts no copies", node.node)));
+    let mut repairs: Vec<String> = status.copies.iter().map(|missing| missing.words()).collect();
+    let moving = others().filter(|node| ["joining", "leaving"].contains(&&*node.state));
+    repairs.extend(moving.map(|node| format!("{} is {}", node.node, node.state)));
+    // a node that does not see all others cannot know what it lacks
+    let views = passing.iter().filter(|alarm| alarm.words.contains("sees other nodes"));
+    repairs.extend(views.map(|alarm| alarm.words.clone()));
+    if !repairs.is_empty() {
+        return Err(StopObstacle::Repair([repairs, lasting].concat().join("; ")));
+    }
+    if lasting.is_empty() && !others().any(|node| node.state == "serving") {
+        lasting.push("no other node serves".into());
+    }
+    if lasting.is_empty() { Ok(()) } else { Err(StopObstacle::Lasting(lasting.join("; "))) }
+}

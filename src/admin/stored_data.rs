@@ -1,0 +1,31 @@
+//! The kinds of stored data on this node, and the metrics of their copies.
+
+use jabiru_store::copies::{CopyState, Lack, StoredCopies, metrics};
+
+use crate::Admin;
+
+impl Admin {
+    /// Rows, archives if they are on, and uploaded files.
+    pub(super) fn stored_data(&self) -> Vec<&dyn StoredCopies> {
+        let mut kinds: Vec<&dyn StoredCopies> = vec![&*self.durable];
+        if let Some(log) = self.router.archive().log() {
+            kinds.push(log);
+        }
+        kinds.push(&*self.uploads);
+        kinds
+    }
+
+    pub(super) fn copy_states(&self) -> Vec<CopyState> {
+        self.stored_data().iter().map(|kind| kind.copy_state()).collect()
+    }
+
+    pub(super) fn update_copy_metrics(&self) {
+        let states = self.copy_states();
+        let lacks: Vec<&Lack> = states.iter().filter_map(|state| state.lack.as_ref()).collect();
+        let seconds_left = lacks.iter().filter_map(|lack| lack.seconds_left).max();
+        metrics::MISSING.set_bytes(lacks.iter().map(|lack| lack.count.max(1)).sum());
+        metrics::MISSING_BYTES.set_bytes(lacks.iter().map(|lack| lack.bytes).sum());
+        metrics::SECONDS_LEFT.set_bytes(seconds_left.unwrap_or(0));
+        metrics::WARNINGS.set(states.iter().filter(|state| state.warning.is_some()).count());
+    }
+}
