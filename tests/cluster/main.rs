@@ -6,6 +6,8 @@
 #[path = "../support/mod.rs"]
 mod support;
 
+mod bucket;
+mod copies;
 mod crowd;
 mod drain;
 mod driver;

@@ -10,6 +10,7 @@ pub mod disk;
 pub mod files;
 pub mod raw;
 pub mod resumption;
+pub mod s3;
 pub mod slix;
 pub mod web;
 pub mod wire;
