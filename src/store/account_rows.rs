@@ -29,7 +29,7 @@ impl OwnerRows<'_> {
     pub fn removals_of_former_accounts(&self) -> Result<Vec<DurableChange>, StoreError> {
         let mut owners = RowOwnerCache::default();
         self.removals_of(|key, row| match row {
-            Some(row) => Ok(!owners.is_owned(&*self.durable.store, key, row)?),
+            Some(row) => Ok(!owners.is_owned(&*self.durable.rows, key, row)?),
             None => Ok(false),
         })
     }
@@ -39,11 +39,14 @@ impl OwnerRows<'_> {
         &self,
         mut is_selected: impl FnMut(&[u8], Option<&DurableRow>) -> Result<bool, StoreError>,
     ) -> Result<Vec<DurableChange>, StoreError> {
-        let (store, owner) = (&*self.durable.store, self.owner().as_bytes());
+        let (store, owner) = (&*self.durable.rows, self.owner().as_bytes());
         let mut removals = Vec::new();
-        for space in
-            KeySpace::in_use(store)?.into_iter().filter(|space| space.belongs_to_accounts())
-        {
+        // the copy of an owner is in memory, and the key spaces in use would take statements
+        let spaces = match self.durable.is_in_database() {
+            true => KeySpace::all().collect(),
+            false => KeySpace::in_use(store)?,
+        };
+        for space in spaces.into_iter().filter(|space| space.belongs_to_accounts()) {
             let keyless = row_key(space, owner);
             let prefix = [&keyless, &[0][..]].concat();
             let mut rows = Vec::from_iter(store.get(&keyless)?.map(|stored| (keyless, stored)));

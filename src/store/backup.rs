@@ -173,7 +173,7 @@ impl DurableTables {
     ) -> Result<BackupSummary, BackupError> {
         let durable = Arc::clone(self);
         let write = move || {
-            let snapshot = durable.store.snapshot()?;
+            let snapshot = durable.rows.snapshot()?;
             let failed = |source| BackupError::File { path: path.clone(), source };
             let mut write = |file: &File| {
                 let next_page = || further_rows.0.blocking_recv();

@@ -142,6 +142,19 @@ impl CommitPlanner {
         ))
     }
 
+    /// A planner for single changes of rows that are in no store of this node.
+    pub(super) fn without_store(me: NodeId) -> Self {
+        Self {
+            me,
+            tables: Arc::default(),
+            field_times_kept: FIELD_TIMES_KEPT_MIN,
+            journal_extent: JournalExtent::default(),
+            has_old_layout: false,
+            sent_time_max: 0,
+            time_min: 0,
+        }
+    }
+
     /// Sets the declared tables, which say whose rows are merged field by field.
     #[must_use]
     pub fn with_tables(self, tables: Arc<TableRegistry>) -> Self {
@@ -260,7 +273,7 @@ impl CommitPlanner {
         }
     }
 
-    fn plan_change(
+    pub(super) fn plan_change(
         &self,
         overlay: &mut CommitOverlay<'_>,
         change_id: u64,

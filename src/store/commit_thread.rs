@@ -186,6 +186,11 @@ impl CommitHandle {
 }
 
 impl CommitThread {
+    /// The counters of writes and the signal of commits, for rows that are written elsewhere.
+    pub(super) fn signals(&self) -> (Arc<WriteCounters>, watch::Sender<u64>) {
+        (Arc::clone(&self.write_counters), self.finished.clone())
+    }
+
     /// Starts the thread. For each commit, the thread calls `send_event` with the changed rows
     /// before it writes them, and with the results afterwards. The thread ends when the
     /// [`CommitHandle`] is dropped or `send_event` returns `false`.

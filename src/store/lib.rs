@@ -16,6 +16,8 @@
 //!
 //! The modules that use a table declare it (`table`). They read the rows of one owner through a
 //! handle (`owner_rows`), and those of all owners in pages (`table_scan`).
+//!
+//! With a `database`, the rows are there instead, behind the same methods.
 
 pub mod engine;
 pub mod log;
@@ -69,6 +71,7 @@ mod write_counters;
 mod account_rows;
 pub mod backup;
 mod commit_thread;
+pub mod database;
 mod driver;
 pub mod owner_rows;
 mod queries;
@@ -102,6 +105,7 @@ use crate::commit_overlay::damaged_row_error;
 use crate::commit_planner::CommitPlanner;
 use crate::commit_thread::CommitHandle;
 use crate::core::DurableCore;
+use crate::database::{Database, EmbeddedParts, OpenDatabase};
 use crate::engine::{KEY_BYTES_MAX, Store, StoreError};
 use crate::events::{DurableEvent, DurableSettings};
 use crate::layout::HISTORY_KEY;
@@ -140,7 +144,11 @@ type ChangeWaiters = HashMap<u64, oneshot::Sender<Result<ChangeConfirmation, Cha
 pub struct DurableTables {
     weak_self: Weak<Self>,
     cluster: Arc<Cluster>,
+    /// The embedded store.
     store: Arc<dyn Store>,
+    /// Where rows are read: `store`, or `database` if there is one.
+    rows: Arc<dyn Store>,
+    database: Option<Arc<Database>>,
     tables: Arc<TableRegistry>,
     arrival_listeners: ArrivalListeners,
     core: Mutex<DurableCore>,
@@ -193,7 +201,21 @@ impl DurableTables {
         store: Arc<dyn Store>,
         settings: DurableSettings,
     ) -> Result<Arc<Self>, DurableError> {
-        let me = cluster.me().clone();
+        Self::with_database(cluster, store, settings, None)
+    }
+
+    /// Like [`Self::new`], for a node that may have a database. [`Self::start_database`] must
+    /// follow.
+    ///
+    /// # Errors
+    /// [`DurableError`].
+    pub fn with_database(
+        cluster: Arc<Cluster>,
+        store: Arc<dyn Store>,
+        settings: DurableSettings,
+        database: Option<OpenDatabase>,
+    ) -> Result<Arc<Self>, DurableError> {
+        let (me, tombstones_kept) = (cluster.me().clone(), settings.tombstones_kept);
         let (planner, checksums) = CommitPlanner::read(me.id, &*store.snapshot()?)?;
         let tables = Arc::clone(&settings.tables);
         let planner =
@@ -209,24 +231,47 @@ impl DurableTables {
         });
         let (commit_handle, commit_thread) =
             CommitHandle::new(Arc::clone(&store), planner, Arc::clone(&checksums), health);
-        let durable = Arc::new_cyclic(|weak_self| Self {
-            weak_self: Weak::clone(weak_self),
-            cluster,
-            store,
-            tables,
-            arrival_listeners: ArrivalListeners::default(),
-            core: Mutex::new(core),
-            checksums,
-            commit_handle,
-            runtime: Handle::current(),
-            started: Instant::now(),
-            next_number: AtomicU64::new(1),
-            tick_due: Notify::new(),
-            change_permits: Semaphore::new(CHANGES_MAX),
-            page_permit: Semaphore::new(1),
-            change_waiters: Mutex::default(),
-            replies: Mutex::default(),
-            future_rows_warning: Mutex::default(),
+        let durable = Arc::new_cyclic(|weak_self| {
+            let database = database.map(|open| {
+                let (counters, commits) = commit_thread.signals();
+                let (durable, cluster) = (Weak::clone(weak_self), Arc::clone(&cluster));
+                let (store, tables) = (Arc::clone(&store), Arc::clone(&tables));
+                let parts = EmbeddedParts {
+                    durable,
+                    cluster,
+                    store,
+                    tables,
+                    tombstones_kept,
+                    counters,
+                    commits,
+                };
+                Database::new(open, parts)
+            });
+            let rows: Arc<dyn Store> = match &database {
+                Some(database) => Arc::<Database>::clone(database),
+                None => Arc::clone(&store),
+            };
+            Self {
+                weak_self: Weak::clone(weak_self),
+                cluster,
+                store,
+                rows,
+                database,
+                tables,
+                arrival_listeners: ArrivalListeners::default(),
+                core: Mutex::new(core),
+                checksums,
+                commit_handle,
+                runtime: Handle::current(),
+                started: Instant::now(),
+                next_number: AtomicU64::new(1),
+                tick_due: Notify::new(),
+                change_permits: Semaphore::new(CHANGES_MAX),
+                page_permit: Semaphore::new(1),
+                change_waiters: Mutex::default(),
+                replies: Mutex::default(),
+                future_rows_warning: Mutex::default(),
+            }
         });
         durable.serve();
         let weak = Arc::downgrade(&durable);
@@ -263,12 +308,22 @@ impl DurableTables {
         if is_key_long || are_long {
             return Err(ChangeError::Store("the rows are too large to be stored".into()));
         }
+        match &self.database {
+            Some(database) => Box::pin(self.change_with_database(database, changes)).await,
+            None => self.change_embedded(changes).await,
+        }
+    }
+
+    async fn change_embedded(
+        self: &Arc<Self>,
+        changes: Vec<DurableChange>,
+    ) -> Result<ChangeConfirmation, ChangeError> {
         let stopping = || ChangeError::Store("this node is stopping".into());
         // callers wait here while `CHANGES_MAX` other changes are in progress
         let _permit = self.change_permits.acquire().await.map_err(|_| stopping())?;
         let (sender, receiver) = oneshot::channel();
         let number = self.register_waiter(sender);
-        let change_id = self.new_change_id(&changes);
+        let change_id = self.new_change_id(&*self.store, &changes);
         self.handle_event(DurableEvent::Change { number, change_id, changes });
         receiver.await.unwrap_or_else(|_| Err(stopping()))
     }
@@ -323,12 +378,12 @@ impl DurableTables {
 
     fn row_at(&self, key: &[u8]) -> Result<Option<DurableRow>, StoreError> {
         injected_fault(key)?;
-        let Some(stored) = self.store.get(key)? else { return Ok(None) };
+        let Some(stored) = self.rows.get(key)? else { return Ok(None) };
         let Some(row) = DurableRow::decode(&stored) else {
             // request an intact copy from the other nodes
             self.handle_event(DurableEvent::RowDamaged { key: key.to_vec() });
             return Err(damaged_row_error());
         };
-        Ok(RowOwnerCache::default().is_owned(&*self.store, key, &row)?.then_some(row))
+        Ok(RowOwnerCache::default().is_owned(&*self.rows, key, &row)?.then_some(row))
     }
 }

@@ -1,6 +1,6 @@
 //! Reads the rows of one owner. A caller first loads the owner, which gives it a handle, and then
 //! reads through that handle without waiting. The embedded store has all rows on the local disk, so
-//! loading costs nothing and never fails.
+//! loading costs nothing and never fails. With a database, it makes a copy in memory.
 
 use std::marker::PhantomData;
 
@@ -28,23 +28,22 @@ pub struct OwnerRows<'a, O = Owned> {
 }
 
 impl DurableTables {
-    /// Loads the rows of `owner`.
+    /// Loads the rows of `owner`. If a database has them and is away, this waits for some time.
     ///
     /// # Errors
     /// [`StoreError`].
-    pub fn load<'a>(
-        &'a self,
-        owner: &'a str,
-    ) -> impl Future<Output = Result<OwnerRows<'a>, StoreError>> + Send {
-        std::future::ready(self.loaded(owner))
+    pub async fn load<'a>(&'a self, owner: &'a str) -> Result<OwnerRows<'a>, StoreError> {
+        self.load_patiently(owner.as_bytes()).await?;
+        Ok(OwnerRows { durable: self, owner, kind: PhantomData })
     }
 
     /// The rows of `owner`, for code that cannot wait, such as the routing of a stanza. Other code
-    /// calls [`Self::load`].
+    /// calls [`Self::load`]: if the owner is not loaded, this blocks the thread for a statement.
     ///
     /// # Errors
-    /// [`StoreError`] if the owner is not loaded.
+    /// [`StoreError`] if the owner is not loaded and the database is away.
     pub fn loaded<'a>(&'a self, owner: &'a str) -> Result<OwnerRows<'a>, StoreError> {
+        self.load_in_place(owner)?;
         Ok(OwnerRows { durable: self, owner, kind: PhantomData })
     }
 
@@ -57,11 +56,12 @@ impl DurableTables {
     ///
     /// # Errors
     /// [`StoreError`].
-    pub fn load_replaced(
+    pub async fn load_replaced(
         &self,
         change: &DurableChange,
-    ) -> impl Future<Output = Result<Option<DurableRow>, StoreError>> + Send + use<> {
-        std::future::ready(self.row_at(change.stored_key()))
+    ) -> Result<Option<DurableRow>, StoreError> {
+        self.load_patiently(change.owner()).await?;
+        self.row_at(change.stored_key())
     }
 }
 

@@ -35,7 +35,7 @@ impl DurableTables {
         limit: usize,
     ) -> Result<LiveRows, StoreError> {
         crate::injected_fault(prefix)?;
-        let rows = self.store.scan(prefix, from, limit)?;
+        let rows = self.rows.scan(prefix, from, limit)?;
         let last = rows.last().filter(|_| rows.len() == limit);
         let next = last.map(|(key, _)| [key, &[0][..]].concat());
         Ok(Page { rows: self.live_values(rows)?, next })
@@ -48,7 +48,7 @@ impl DurableTables {
         before: Option<&[u8]>,
         limit: usize,
     ) -> Result<LiveRows, StoreError> {
-        let rows = self.store.scan_back(prefix, before, limit)?;
+        let rows = self.rows.scan_back(prefix, before, limit)?;
         let next = rows.last().filter(|_| rows.len() == limit).map(|(key, _)| key.clone());
         Ok(Page { rows: self.live_values(rows)?, next })
     }
@@ -61,7 +61,7 @@ impl DurableTables {
         for (key, stored) in rows {
             match DurableRow::decode(&stored) {
                 Some(row) => {
-                    if row.value.is_some() && owners.is_owned(&*self.store, &key, &row)? {
+                    if row.value.is_some() && owners.is_owned(&*self.rows, &key, &row)? {
                         values.extend(row.value.map(|value| (key, value)));
                     }
                 }

@@ -137,6 +137,7 @@ pub async fn serve_when_ready(
         }
         sleep(PAUSE).await;
     }
+    durable.wait_for_engine().await;
     cluster.readiness.set_obstacle(None);
     cluster.set_state(NodeState::Serving);
     info!(milliseconds = begin.elapsed().as_millis(), "this node serves clients");

@@ -105,7 +105,7 @@ impl DurableTables {
     }
 
     pub(super) fn account_times(&self, owner: &[u8]) -> Result<Option<FieldTimes>, StoreError> {
-        Ok(account_times(self.store.get(&row_key(KeySpace::ACCOUNTS, owner))?))
+        Ok(account_times(self.rows.get(&row_key(KeySpace::ACCOUNTS, owner))?))
     }
 
     /// Chooses the id of a change. The id is stored in every row that the change writes.
@@ -120,7 +120,7 @@ impl DurableTables {
     ///   one.
     /// - The whole id is random if the rows have no such owner, if they belong to a chat room's
     ///   archive, or if the local store does not have the owner.
-    pub(super) fn new_change_id(&self, changes: &[DurableChange]) -> u64 {
+    pub(super) fn new_change_id(&self, store: &dyn StoreReader, changes: &[DurableChange]) -> u64 {
         let random = rand::random();
         let Some(first) = changes.first() else { return random };
         let space = first.space();
@@ -131,7 +131,7 @@ impl DurableTables {
             false => return random,
         };
         // an account that cannot be read has no known incarnation
-        let Ok(Some(stored)) = self.store.get(&key) else { return random };
+        let Ok(Some(stored)) = store.get(&key) else { return random };
         let Some(row) = DurableRow::decode(&stored).filter(|row| row.value.is_some()) else {
             return random;
         };

@@ -13,6 +13,10 @@ pub type AccountTest<'a> = &'a dyn Fn(&str) -> bool;
 /// Whether the row with this key and this value grants something to one of the accounts.
 pub type GrantTest = fn(&[u8], &[u8], AccountTest<'_>) -> bool;
 
+/// The readable form of a row with this key and this value, for the views of a database. It must
+/// have no secrets.
+pub type RowDetails = fn(&[u8], &[u8]) -> Option<serde_json::Value>;
+
 /// The declaration of a table, without the types of its keys and values.
 #[derive(Debug, Clone, Copy)]
 pub struct TableSchema {
@@ -32,6 +36,8 @@ pub struct TableSchema {
     pub fields: Option<FieldCodec>,
     /// What is reported of the rows that arrive from other nodes.
     pub arrivals: Option<Arrivals>,
+    /// What the views of a database show of a row.
+    pub details: Option<RowDetails>,
     pub(super) place: Place,
     /// `false` if each owner has one row.
     pub(super) has_key: bool,
@@ -119,6 +125,7 @@ impl TableSchema {
             account_entries: None,
             fields: None,
             arrivals: None,
+            details: None,
             place: Place::shared(id, b""),
             has_key,
         }

@@ -20,7 +20,7 @@ use crate::change::DurableChange;
 use crate::engine::StoreError;
 use crate::fields::{FieldCodec, FieldValues};
 use crate::schema::{
-    AccountEntries, Arrivals, BackupPolicy, GrantTest, OwnerKind, Place, TableSchema,
+    AccountEntries, Arrivals, BackupPolicy, GrantTest, OwnerKind, Place, RowDetails, TableSchema,
     key_names_account,
 };
 
@@ -159,6 +159,12 @@ impl<O, K: RowKey + ?Sized, V: RowValue> DeclaredTable<O, K, V> {
     #[must_use]
     pub const fn announcing(self, arrivals: Arrivals) -> Self {
         Self::of(TableSchema { arrivals: Some(arrivals), ..self.schema })
+    }
+
+    /// Says what the views of a database show of a row.
+    #[must_use]
+    pub const fn with_details(self, details: RowDetails) -> Self {
+        Self::of(TableSchema { details: Some(details), ..self.schema })
     }
 
     /// The declaration without its types, as it is registered.

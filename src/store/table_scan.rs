@@ -70,6 +70,9 @@ impl DurableTables {
         limit: usize,
     ) -> Result<Page<String>, StoreError> {
         let (prefix, mut from) = (table.schema.table_prefix(), from.to_vec());
+        if let Some(page) = self.owners_in_database((&prefix, &from), limit).await? {
+            return Ok(page);
+        }
         self.on_blocking_thread(move |durable| {
             let mut rows = Vec::new();
             for _ in 0..limit {
@@ -112,7 +115,7 @@ impl DurableTables {
         limit: usize,
     ) -> Result<Page<String>, StoreError> {
         let prefix = table.schema.table_prefix();
-        let found = self.store.scan(&prefix, &[&prefix, from].concat(), limit)?;
+        let found = self.rows.scan(&prefix, &[&prefix, from].concat(), limit)?;
         let last = found.last().filter(|_| found.len() == limit);
         let next = last.map(|(key, _)| [position(&prefix, key), vec![0]].concat());
         let removed = found.iter().filter(|(_, stored)| {
@@ -126,7 +129,11 @@ impl DurableTables {
     /// `false` if it is certain that no owner has a row in `table`. The answer holds as long as
     /// [`Self::table_write_count`] stays the same.
     pub fn may_have_rows<K: ?Sized, V>(&self, table: &OwnerTable<K, V>) -> bool {
-        !self.store.scan(&table.schema.table_prefix(), b"", 1).is_ok_and(|rows| rows.is_empty())
+        self.is_in_database()
+            || !self
+                .store
+                .scan(&table.schema.table_prefix(), b"", 1)
+                .is_ok_and(|rows| rows.is_empty())
     }
 
     /// A counter that increases with each write to `table`, and with writes to tables at the same

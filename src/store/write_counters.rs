@@ -77,16 +77,37 @@ impl WriteCounters {
     pub(super) fn count_writes(&self, writes: &[StoreWrite]) {
         for write in writes {
             let (StoreWrite::Put(key, _) | StoreWrite::Delete(key)) = write;
-            let space = KeySpace::of(key);
-            if !space.has_rows() {
-                continue;
-            }
+            self.count_write(key);
+        }
+    }
+
+    pub(super) fn count_write(&self, key: &[u8]) {
+        let space = KeySpace::of(key);
+        if space.has_rows() {
             let owner = owner_in(key);
             let of_owner = self.owner_index(space, owner, key.len() > 1 + owner.len());
             let of_space = self.spaces.get(usize::from(space.0));
             for count in of_space.into_iter().chain(self.owners.get(of_owner)) {
                 count.fetch_add(1, Ordering::Release);
             }
+        }
+    }
+
+    /// Counts that any row of `owner` may have changed, by more than a cache that expects the
+    /// writes of its own change could take for those.
+    pub(super) fn count_reload(&self, owner: &[u8]) {
+        let first = self.owner_index(KeySpace(0), owner, false);
+        for block in self.owners.chunks(OWNER_COUNTERS) {
+            for count in block.iter().skip(first).take(2) {
+                count.fetch_add(1 << 16, Ordering::Release);
+            }
+        }
+    }
+
+    /// Counts that any table may have changed.
+    pub(super) fn count_spaces(&self) {
+        for count in &self.spaces {
+            count.fetch_add(1, Ordering::Release);
         }
     }
 

@@ -53,7 +53,7 @@ pub trait StoreReader {
 
 /// Returns the lower and upper bound for a scan of the keys that begin with `prefix`. If `before`
 /// is given, the range includes only keys that are less than `before`.
-fn key_range(prefix: &[u8], before: Option<&[u8]>) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
+pub(crate) fn key_range(prefix: &[u8], before: Option<&[u8]>) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
     // the first key after all keys with this prefix: the prefix up to its last byte below 0xFF,
     // with that byte increased
     let last = prefix.iter().rposition(|byte| *byte < u8::MAX);

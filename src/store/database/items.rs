@@ -1,0 +1,239 @@
+//! The statements for the rows of declared tables, which are in the table `items`.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use sha2::{Digest, Sha256};
+
+use super::owner_copy::{Extent, OwnerCopy, OwnerUpdate, Version, expiry, is_small};
+use super::sql::{Parameter, Row, Statement, owner_id, storable};
+use crate::engine::{StoredRows, key_range};
+use crate::fields::without_field_times;
+use crate::row::DurableRow;
+use crate::schema::TableRegistry;
+
+/// How many bytes of a key are in the indexes, whose entries have at most 2,704 bytes.
+const INDEXED_BYTES_MAX: usize = 2_000;
+
+/// Size of the longest bare address (RFC 7622 §3.1).
+const ADDRESS_BYTES_MAX: usize = 2_047;
+
+/// How many expired rows one statement deletes.
+pub(super) const DELETED_MAX: i64 = 5_000;
+
+/// The columns that follow from one row.
+struct Item<'a> {
+    key: &'a [u8],
+    row: &'a [u8],
+    expires: Option<i64>,
+    table: Option<i64>,
+    name: Option<String>,
+    peer: Option<String>,
+    details: Option<String>,
+}
+
+fn split_key(key: &[u8]) -> (&[u8], &[u8]) {
+    key.split_at(key.len().min(INDEXED_BYTES_MAX))
+}
+
+fn owner_ids<'a>(owners: impl IntoIterator<Item = &'a [u8]>) -> Parameter {
+    Parameter::ByteStrings(owners.into_iter().map(|owner| Some(owner_id(owner))).collect())
+}
+
+/// The bare address in the last part of a key, if there is one.
+fn peer_in(key: &[u8]) -> Option<String> {
+    let last = str::from_utf8(key.rsplit(|byte| *byte == 0).next()?).ok()?;
+    let bare = last.split('/').next()?;
+    (bare.contains('@') && bare.len() <= ADDRESS_BYTES_MAX).then(|| bare.to_owned())
+}
+
+impl<'a> Item<'a> {
+    fn of(tables: &TableRegistry, tombstones_kept: Duration, key: &'a [u8], row: &'a [u8]) -> Self {
+        let decoded = DurableRow::decode(row);
+        let expires = decoded.as_ref().and_then(|row| expiry(key, row, tombstones_kept));
+        let expires = expires.map(|millis| i64::try_from(millis).unwrap_or(i64::MAX));
+        let mut item =
+            Self { key, row, expires, table: None, name: None, peer: None, details: None };
+        if let Some(value) = decoded.and_then(|row| row.value)
+            && let Some(table) = tables.table_of(key)
+            && let Some((owner, key)) = table.split(key)
+        {
+            item.table = Some(table.id.into());
+            item.name = Some(storable(&String::from_utf8_lossy(owner)));
+            item.peer = peer_in(key);
+            let details =
+                table.details.and_then(|details| details(key, without_field_times(&value)));
+            item.details = details.map(|details| details.to_string().replace("\\u0000", "\\ufffd"));
+        }
+        item
+    }
+}
+
+/// Reads the versions and rows of owners at one moment.
+pub(super) fn load(owners: &[&[u8]], extent: Extent, now_millis: u64) -> Statement {
+    let value = match extent {
+        Extent::Small => "CASE WHEN is_small THEN value END",
+        Extent::Whole => "value",
+    };
+    let text = format!(
+        "SELECT owner, NULL::bytea, NULL::bytea, version, change FROM {{s}}.owners \
+         WHERE owner = ANY($1) \
+         UNION ALL SELECT owner, key || tail, {value}, 0, 0 FROM {{s}}.items \
+         WHERE owner = ANY($1) AND (expires IS NULL OR expires > $2)"
+    );
+    Statement::new("load", text, [owner_ids(owners.iter().copied()), Parameter::count(now_millis)])
+}
+
+/// The result of [`load`], in the order of `owners`, which must differ.
+pub(super) fn loaded(owners: &[&[u8]], rows: Vec<Row>) -> Vec<OwnerCopy> {
+    let mut copies: HashMap<Vec<u8>, OwnerCopy> = HashMap::new();
+    for mut row in rows {
+        let copy = copies.entry(row.bytes().unwrap_or_default()).or_default();
+        match (row.bytes(), row.bytes()) {
+            (Some(key), value) => copy.insert(key, value),
+            (None, _) => copy.version = Version { number: row.int(), change: row.int() },
+        }
+    }
+    owners.iter().map(|owner| copies.remove(&owner_id(owner)).unwrap_or_default()).collect()
+}
+
+pub(super) fn versions(owners: &[&[u8]]) -> Statement {
+    let text = "SELECT owner, version, change FROM {s}.owners WHERE owner = ANY($1)";
+    Statement::new("versions", text, [owner_ids(owners.iter().copied())])
+}
+
+/// The result of [`versions`], in the order of `owners`.
+pub(super) fn found_versions(owners: &[&[u8]], rows: Vec<Row>) -> Vec<Version> {
+    let version = |mut row: Row| (row.bytes(), Version { number: row.int(), change: row.int() });
+    let found: HashMap<_, _> = rows.into_iter().map(version).collect();
+    owners
+        .iter()
+        .map(|owner| found.get(&Some(owner_id(owner))).copied().unwrap_or_default())
+        .collect()
+}
+
+/// Writes `rows`, whose keys must differ, if the owner has the version at which `update` begins.
+/// The result is 1 if it had, and else 0.
+pub(super) fn write(
+    (tables, tombstones_kept): (&TableRegistry, Duration),
+    update: &OwnerUpdate,
+    rows: &StoredRows,
+) -> Statement {
+    let check = match update.from.is_stored() {
+        true => {
+            "UPDATE {s}.owners SET version = $2, change = $3 \
+             WHERE owner = $1 AND version = $2 - 1 AND change = $4"
+        }
+        false => "INSERT INTO {s}.owners SELECT $1, $2, $3 WHERE $4 = 0 ON CONFLICT DO NOTHING",
+    };
+    let text = format!(
+        "WITH checked AS ({check} RETURNING 1), \
+         written AS (INSERT INTO {{s}}.items \
+             (owner, key, tail_hash, tail, value, is_small, expires, name, tbl, peer, details) \
+             SELECT $1, key, tail_hash, tail, value, small = 1, expires, name, tbl, peer, \
+                 details::jsonb \
+             FROM unnest($5, $6, $7, $8, $9, $10, $11, $12, $13, $14) \
+                 AS given (key, tail_hash, tail, value, small, expires, name, tbl, peer, details) \
+             WHERE EXISTS (SELECT 1 FROM checked) \
+             ON CONFLICT (owner, key, tail_hash) DO UPDATE SET value = excluded.value, \
+                 is_small = excluded.is_small, expires = excluded.expires, name = excluded.name, \
+                 tbl = excluded.tbl, peer = excluded.peer, details = excluded.details) \
+         SELECT count(*) FROM checked"
+    );
+    let items: Vec<Item<'_>> =
+        rows.iter().map(|(key, row)| Item::of(tables, tombstones_kept, key, row)).collect();
+    let bytes = |column: fn(&Item<'_>) -> Vec<u8>| {
+        Parameter::ByteStrings(items.iter().map(|item| Some(column(item))).collect())
+    };
+    let ints =
+        |column: fn(&Item<'_>) -> Option<i64>| Parameter::Ints(items.iter().map(column).collect());
+    let texts = |column: fn(&Item<'_>) -> Option<String>| {
+        Parameter::Texts(items.iter().map(column).collect())
+    };
+    let parameters = [
+        Parameter::Bytes(owner_id(&update.owner)),
+        Parameter::Int(update.to.number),
+        Parameter::Int(update.to.change),
+        Parameter::Int(update.from.change),
+        bytes(|item| split_key(item.key).0.to_vec()),
+        bytes(|item| match split_key(item.key).1 {
+            [] => Vec::new(),
+            tail => Sha256::digest(tail).to_vec(),
+        }),
+        bytes(|item| split_key(item.key).1.to_vec()),
+        bytes(|item| item.row.to_vec()),
+        ints(|item| Some(is_small(item.key, item.row).into())),
+        ints(|item| item.expires),
+        texts(|item| item.name.clone()),
+        ints(|item| item.table),
+        texts(|item| item.peer.clone()),
+        texts(|item| item.details.clone()),
+    ];
+    Statement::new("change", text, parameters)
+}
+
+/// Reads rows of all owners in the order of their keys. Without `has_values`, the rows are empty.
+/// `prefix` is that of a table, so it is short.
+pub(super) fn scan(prefix: &[u8], from: &[u8], limit: usize, has_values: bool) -> Statement {
+    let value = if has_values { "value" } else { "NULL::bytea" };
+    let text = format!(
+        "SELECT key || tail, {value} FROM {{s}}.items \
+         WHERE key >= $1 AND key < $3 AND (key > $1 OR tail >= $2) ORDER BY key, tail LIMIT $4"
+    );
+    let (key, tail) = split_key(from.max(prefix));
+    let end = match key_range(prefix, None).1 {
+        std::ops::Bound::Excluded(end) => end,
+        _ => vec![u8::MAX],
+    };
+    let keys = [key.to_vec(), tail.to_vec(), end].map(Parameter::Bytes);
+    let parameters: Vec<_> = keys.into_iter().chain([Parameter::count(limit)]).collect();
+    Statement::new("scan", text, parameters)
+}
+
+/// Reads the rows with these keys, which are no longer than that of an account.
+pub(super) fn get_all(keys: &[Vec<u8>]) -> Statement {
+    let keys = keys.iter().map(|key| Some(split_key(key).0.to_vec()));
+    let text = "SELECT key || tail, value FROM {s}.items WHERE key = ANY($1)";
+    Statement::new("scan", text, [Parameter::ByteStrings(keys.collect())])
+}
+
+/// The result of [`scan`] or [`get_all`].
+pub(super) fn scanned(rows: Vec<Row>) -> StoredRows {
+    let row = |mut row: Row| (row.bytes().unwrap_or_default(), row.bytes().unwrap_or_default());
+    rows.into_iter().map(row).collect()
+}
+
+/// Reads the keys of the rows whose keys end in one of these bare addresses.
+pub(super) fn naming(addresses: &[&str]) -> Statement {
+    let addresses = addresses.iter().map(|address| Some(storable(address)));
+    let text = "SELECT key || tail, NULL::bytea FROM {s}.items WHERE peer = ANY($1)";
+    Statement::new("scan", text, [Parameter::Texts(addresses.collect())]).long()
+}
+
+/// Deletes at most [`DELETED_MAX`] expired tombstones. The result is their number.
+pub(super) fn delete_expired(now_millis: u64) -> Statement {
+    let text = "WITH deleted AS (DELETE FROM {s}.items WHERE expires < $1 \
+                    AND (owner, key, tail_hash) IN \
+                    (SELECT owner, key, tail_hash FROM {s}.items WHERE expires < $1 LIMIT $2) \
+                    RETURNING 1) \
+                SELECT count(*) FROM deleted";
+    Statement::new("upkeep", text, [Parameter::count(now_millis), Parameter::Int(DELETED_MAX)])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn address_at_the_end_of_a_key_is_its_peer() {
+        for (key, peer) in [
+            (&b"a@b"[..], Some("a@b")),
+            (b"node\0a@b/c@d", Some("a@b")),
+            (b"a@b\0item", None),
+            (b"b/c@d", None),
+            (b"\xff@", None),
+        ] {
+            assert_eq!(peer_in(key).as_deref(), peer);
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! Creates and upgrades the schema, and distributes its tables if the database has Citus.
+//!
+//! A migration is one transaction that begins by inserting its number. If several nodes start at
+//! once, the others wait at that row, fail, and then find the migration done.
+
+use std::sync::Arc;
+
+use jabiru_util::info;
+use tokio::time::sleep;
+
+use super::client::{Client, RETRY_PAUSES};
+use super::sql::{DatabaseError, Parameter, Statement, single_int};
+
+/// The migrations; the first has the number 1. A released one never changes.
+const MIGRATIONS: &[&str] = &[include_str!("schema_1.sql")];
+
+/// The version of the schema that this program uses.
+pub(super) const VERSION: i64 = MIGRATIONS.len() as i64;
+
+/// The tables that have the column `owner`.
+pub(super) const SHARDED_TABLES: [&str; 3] = ["owners", "items", "records"];
+
+/// How often a step may fail because another node has made it at the same time.
+const COLLISIONS_MAX: u32 = 10;
+
+/// Whether an error says that an object or a row exists already.
+fn is_collision(error: &DatabaseError) -> bool {
+    let codes = ["23505", "42P06", "42P07", "42710", "42P16"];
+    matches!(error, DatabaseError::Refused { code, .. } if codes.contains(&code.as_str()))
+}
+
+async fn count(client: &Arc<Client>, text: &str, schema: &str) -> Result<i64, DatabaseError> {
+    let statement = Statement::new("upkeep", text, [Parameter::Text(schema.into())]);
+    client.query(statement).await.map(single_int)
+}
+
+pub(super) async fn has_schema(client: &Arc<Client>, schema: &str) -> Result<bool, DatabaseError> {
+    let text = "SELECT count(*) FROM pg_catalog.pg_namespace WHERE nspname = $1";
+    Ok(count(client, text, schema).await? > 0)
+}
+
+/// The version of the schema, or `None` if it has no table of migrations.
+///
+/// # Errors
+/// Also if the schema is newer than this program.
+pub(super) async fn version(
+    client: &Arc<Client>,
+    schema: &str,
+) -> Result<Option<i64>, DatabaseError> {
+    let text = "SELECT count(*) FROM pg_catalog.pg_tables \
+                WHERE schemaname = $1 AND tablename = 'migrations'";
+    if count(client, text, schema).await? == 0 {
+        return Ok(None);
+    }
+    let statement = Statement::new("upkeep", "SELECT max(version) FROM {s}.migrations", []);
+    match single_int(client.query(statement).await?) {
+        version if version > VERSION => Err(DatabaseError::Unusable(format!(
+            "the schema {schema} has version {version}, and is newer than this program, which \
+             knows version {VERSION}: upgrade Jabiru"
+        ))),
+        version => Ok(Some(version)),
+    }
+}
+
+/// Whether the database has the extension Citus.
+pub(super) async fn has_citus(client: &Arc<Client>) -> Result<bool, DatabaseError> {
+    let text = "SELECT count(*) FROM pg_catalog.pg_extension WHERE extname = $1";
+    Ok(count(client, text, "citus").await? > 0)
+}
+
+/// The script of the next step, or `None` if the schema is complete.
+async fn next_step(client: &Arc<Client>, schema: &str) -> Result<Option<String>, DatabaseError> {
+    // `IF NOT EXISTS` would need the right to create a schema even if it exists
+    if !has_schema(client, schema).await? {
+        return Ok(Some("CREATE SCHEMA {s}".into()));
+    }
+    let Some(version) = version(client, schema).await? else {
+        return Ok(Some("CREATE TABLE {s}.migrations (version bigint PRIMARY KEY)".into()));
+    };
+    if let Some(script) = usize::try_from(version).ok().and_then(|index| MIGRATIONS.get(index)) {
+        info!(version = version + 1, "migrating the schema of the database");
+        return Ok(Some(format!(
+            "INSERT INTO {{s}}.migrations VALUES ({});\n{script}",
+            version + 1
+        )));
+    }
+    if !has_citus(client).await? {
+        return Ok(None);
+    }
+    for table in SHARDED_TABLES {
+        let text = "SELECT count(*) FROM pg_catalog.pg_dist_partition \
+                    WHERE logicalrelid = $1::regclass AND partmethod = 'h'";
+        if count(client, text, &format!("\"{schema}\".{table}")).await? == 0 {
+            info!(table, "distributing a table by its owners");
+            // tables with the same type of column share their shards, so a change has one worker
+            return Ok(Some(format!("SELECT create_distributed_table('{{s}}.{table}', 'owner')")));
+        }
+    }
+    Ok(None)
+}
+
+/// Brings the schema to [`VERSION`].
+pub(super) async fn migrate(client: &Arc<Client>, schema: &str) -> Result<(), DatabaseError> {
+    let mut collisions = 0;
+    while let Some(script) = next_step(client, schema).await? {
+        match client.query(Statement::script(script)).await {
+            Ok(_) => {}
+            Err(error) if is_collision(&error) && collisions < COLLISIONS_MAX => {
+                collisions += 1;
+                sleep(RETRY_PAUSES.pause_after(collisions)).await;
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}

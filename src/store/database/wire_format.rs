@@ -1,0 +1,36 @@
+//! Checks that what nodes with a database send and store keeps its encoding. The expected bytes are
+//! in `tests/wire/database`.
+
+use jabiru_util::wire_format::WireFormatTest;
+use serde::Serialize;
+
+use super::loading::CopyRequest;
+use super::moving::MoveStep;
+use super::owner_copy::{OwnerCopy, OwnerUpdate, Version};
+use super::sql::owner_id;
+use super::{DatabaseMark, Phase};
+
+fn encoded(value: &impl Serialize) -> Vec<u8> {
+    postcard::to_stdvec(value).expect("plain data")
+}
+
+#[test]
+fn encodings_stay() {
+    let mut test = WireFormatTest::load("database", "database");
+    let (from, to) = (Version { number: 1, change: -2 }, Version { number: 2, change: 3 });
+    let rows = vec![(b"\x07a@b\0c".to_vec(), vec![9])];
+    let update = OwnerUpdate { owner: "a@b".into(), from, to, rows };
+    let mut copy = OwnerCopy::default();
+    copy.apply(&update);
+    copy.insert(b"\x06a@b".to_vec(), None);
+    let request = CopyRequest { owner: "a@b".into(), may_load: true };
+    test.check_encoding("request", &encoded(&request));
+    test.check_encoding("copy", &encoded(&Some(copy)));
+    test.check_encoding("update", &encoded(&Some(update)));
+    let steps =
+        [Phase::Embedded, Phase::Frozen, Phase::Moving, Phase::Database].map(MoveStep::Follow);
+    test.check_encoding("steps", &encoded(&(steps, MoveStep::CatchUp)));
+    test.check_encoding("mark", &encoded(&DatabaseMark { id: "1f".into(), is_in_use: true }));
+    test.check_encoding("owner", &owner_id(b"a@b"));
+    test.finish();
+}
