@@ -25,6 +25,11 @@ use crate::pending_client::PendingClient;
 use crate::resumption::ResumedSession;
 
 impl PendingClient<'_> {
+    /// Loads an account from the database. If that fails, so does the read that follows.
+    pub(super) async fn load_account(&mut self, account: &BareJid) {
+        let _ = self.listener.router.modules.durable.load_or_fail(account.as_str()).await;
+    }
+
     pub(super) fn look_up_account(&mut self, account: &BareJid) -> SaslAccountLookup {
         if self.note_login_state(account).is_err() {
             return SaslAccountLookup::Unavailable;
@@ -115,6 +120,7 @@ impl PendingClient<'_> {
         &mut self,
         login: &FastTokenLogin,
     ) -> Result<VerifiedFastToken, SaslFailure> {
+        self.load_account(&login.account).await;
         self.note_login_state(&login.account)?;
         let lifetime = self.listener.config.token_time_max.get();
         let (server_proof, new_token) = self.listener.accounts.redeem(login, lifetime).await?;

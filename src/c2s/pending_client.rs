@@ -379,6 +379,7 @@ impl<'a> PendingClient<'a> {
                     ClientStreamEvent::Secured(bindings)
                 }
                 ClientStreamAction::LookUpAccount(account) => {
+                    self.load_account(&account).await;
                     ClientStreamEvent::AccountLookedUp(self.look_up_account(&account))
                 }
                 ClientStreamAction::VerifyPassword(check) => {

@@ -110,6 +110,32 @@ pub async fn find_accounts(
     .await
 }
 
+/// Like [`find_accounts`], for holders that have a row whose key ends in an ended account. A
+/// database finds those by an index, and the other accounts are not read.
+///
+/// # Errors
+/// [`ChangeError`] if the store cannot be read.
+pub async fn find_holders(
+    modules: Arc<Modules>,
+    ended: Arc<EndedAccounts>,
+    is_holder: impl Fn(&Modules, &BareJid) -> Result<bool, StoreError> + Send + 'static,
+) -> Result<Vec<BareJid>, ChangeError> {
+    let names: Vec<&str> = ended.accounts().map(|account| account.as_str()).collect();
+    let Some(owners) = modules.durable.owners_naming(&names).await? else {
+        return find_accounts(modules, is_holder).await;
+    };
+    search(move || {
+        let mut holders = Vec::new();
+        for account in owners.iter().filter_map(|name| BareJid::parse(name).ok()) {
+            if modules.accounts.exists(&account)? && is_holder(&modules, &account)? {
+                holders.push(account);
+            }
+        }
+        Ok(holders)
+    })
+    .await
+}
+
 /// Runs `change` for each holder, in the holder's queue, and waits for all of them.
 ///
 /// # Errors

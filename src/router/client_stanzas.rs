@@ -46,7 +46,19 @@ impl Router {
                 self.presence.handle_directed(session, stanza);
             }
             kind if kind.is_subscription() => {
-                self.order.send_subscription_in_order(stanza, self.begin_account_change(session));
+                let token = self.begin_account_change(session);
+                // it must not overtake stanzas that wait for the contact's rows
+                let awaited = self.loading.awaited(stanza.to.as_ref());
+                let Some(account) = awaited.filter(|account| self.loading.has_waiting(account))
+                else {
+                    return self.order.send_subscription_in_order(stanza, token);
+                };
+                let own_requests = self.order.hold_own_requests(&stanza);
+                let waiting = (stanza, RouteContext { token, ..RouteContext::default() });
+                self.loading.wait(account, waiting, |router, stanza, context| {
+                    router.order.send_subscription_in_order(stanza, context.token);
+                    drop(own_requests);
+                });
             }
             kind if kind.is_request() && *to == Jid::from(session.jid.bare()) => {
                 self.handle_own_account_request(session, stanza);

@@ -17,6 +17,13 @@ use crate::route_context::RouteContext;
 impl Router {
     /// Routes a stanza from another server or a component, whose `from` has been verified.
     pub fn route_external(&self, stanza: Stanza) {
+        if let Some(account) = self.loading.awaited(stanza.to.as_ref()) {
+            let waiting = (stanza, RouteContext::default());
+            return self.loading.wait(account, waiting, |router, stanza, context| {
+                router.route_external(stanza);
+                context.token.forwarded();
+            });
+        }
         let token = self.recoverable_token(&stanza, DeliveryToken::default());
         let context = RouteContext { is_first: true, token, ..RouteContext::default() };
         match self.local_router.filter_external(&stanza) {

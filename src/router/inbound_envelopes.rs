@@ -125,7 +125,17 @@ impl Router {
             EnvelopeCommand::EndSessions(account) => self.end_sessions_here(&account.bare()),
             EnvelopeCommand::PepEvent { node, access } => {
                 self.parse_from_node(stanza, |event| {
-                    self.hooks.deliver_pep_event((&node, &access), &event, false)
+                    let publisher = self.loading.awaited(event.from.as_ref());
+                    let deliver = move |router: &Self, event: Stanza, context: RouteContext| {
+                        router.hooks.deliver_pep_event((&node, &access), &event, false);
+                        context.token.delivered();
+                    };
+                    match publisher {
+                        Some(account) => {
+                            self.loading.wait(account, (event, RouteContext::default()), deliver)
+                        }
+                        None => deliver(self, event, RouteContext::default()),
+                    }
                 });
             }
             EnvelopeCommand::RemotePepClient => {

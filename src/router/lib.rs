@@ -29,6 +29,7 @@ pub mod offline;
 pub mod operator_stanzas;
 pub mod ordered_routing;
 pub mod outbound_iq;
+mod owner_loading;
 pub mod pair_order;
 pub mod presence;
 pub mod resumption;
@@ -71,6 +72,7 @@ use crate::offline::OfflineMessages;
 use crate::operator_stanzas::OperatorStanzas;
 use crate::ordered_routing::OrderedRouting;
 use crate::outbound_iq::OutboundIqs;
+use crate::owner_loading::OwnerLoading;
 use crate::presence::Presence;
 use crate::resumption::{Resumption, is_better_stored};
 use crate::route_context::RouteContext;
@@ -98,6 +100,7 @@ pub struct Router {
     /// Removes accounts, and whatever they have left behind.
     pub removal: Arc<AccountRemoval>,
     commands: Arc<AccountCommands>,
+    loading: Arc<OwnerLoading>,
     /// Sends IQ requests of this server, and waits for their answers.
     pub outbound_iqs: Arc<OutboundIqs>,
     /// Sends stanzas for operators, and tells their commands of refusals.
@@ -168,6 +171,7 @@ impl Router {
             resumption: Resumption::new(&this, &modules),
             removal: AccountRemoval::new(&this, &modules),
             commands: AccountCommands::new(&this, &modules),
+            loading: OwnerLoading::new(&this, &modules),
             outbound_iqs: OutboundIqs::new(&this, &modules),
             operator_stanzas: OperatorStanzas::new(&this, &modules),
             order: OrderedRouting::new(&this, &modules),
@@ -250,6 +254,7 @@ impl Router {
         let mut work = UnfinishedWork {
             accounts: self.account_queues.count()
                 + self.order.waiting_count()
+                + self.loading.count()
                 + self.archive().waiting_count(),
             offline_deliveries: self.modules.offline.delivering_count(),
             unacknowledged_envelopes: self.modules.cluster.undelivered(),
@@ -319,6 +324,9 @@ impl Router {
     }
 
     fn filter_and_deliver(&self, stanza: Stanza, context: RouteContext) {
+        if let Some(account) = self.loading.awaited(stanza.to.as_ref()) {
+            return self.loading.wait(account, (stanza, context), Self::filter_and_deliver);
+        }
         let Some(to) = &stanza.to.clone() else { return context.token.returned() };
         match self.local_router.filter_arriving(&stanza) {
             HookVerdict::Pass => {}

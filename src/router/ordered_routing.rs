@@ -102,8 +102,7 @@ impl OrderedRouting {
         match begun {
             Ok(guard) => self.send_on_way(waiting, guard),
             Err(waiter) => {
-                let own_requests = self.own_requests_of(&waiting.stanza);
-                waiting.own_requests = self.pairs.begin(own_requests, way).ok();
+                waiting.own_requests = self.hold_own_requests(&waiting.stanza);
                 self.enqueue_in_pair(waiter, waiting);
             }
         }
@@ -128,6 +127,11 @@ impl OrderedRouting {
     /// The pair of a stanza's sender and recipient.
     pub(super) fn pair_of(&self, stanza: &Stanza) -> Pair {
         self.pairs.pair(bare_str(stanza.from.as_ref()), bare_str(stanza.to.as_ref()))
+    }
+
+    /// Makes the sender's later requests to its own account wait behind a subscription stanza.
+    pub(super) fn hold_own_requests(&self, stanza: &Stanza) -> Option<WayGuard> {
+        self.pairs.begin(self.own_requests_of(stanza), Way::AccountQueues).ok()
     }
 
     /// The pair in which the requests of a stanza's sender to its own account wait.

@@ -39,7 +39,7 @@ use crate::accounts::sha512_keys::sha512_keys_change;
 
 /// The row of each account, with its field times.
 pub const ACCOUNTS: OwnerTable<(), Bytes> =
-    OwnerTable::of_names(1, "accounts").merged_by_fields(split, join);
+    OwnerTable::of_names(1, "accounts").merged_by_fields(split, join).with_details(details);
 
 /// The tables of accounts and of their credentials.
 pub(super) const TABLES: &[TableSchema] = &[
@@ -181,6 +181,13 @@ pub fn compare_rows(backup: &[u8], current: &[u8]) -> AccountLikeness {
     } else {
         AccountLikeness::OtherKeys
     }
+}
+
+/// What the view `accounts` of a database shows.
+fn details(_: &[u8], stored: &[u8]) -> Option<serde_json::Value> {
+    let AccountStatus { ban, is_being_removed } = AccountRow::decode(stored)?.status;
+    let ban_reason = ban.map(|ban| ban.reason);
+    Some(serde_json::json!({ "ban_reason": ban_reason, "is_being_removed": is_being_removed }))
 }
 
 fn split(stored: &[u8]) -> Option<FieldValues> {

@@ -27,15 +27,29 @@ use crate::shared_contacts::{SharedContactView, SharedContacts, WriteRosterItem}
 
 /// The name and the groups of each contact.
 pub const ROSTER: OwnerTable<BareJid, RosterItem> =
-    OwnerTable::of_accounts(2, "roster").granting(key_names_account);
+    OwnerTable::of_accounts(2, "roster").granting(key_names_account).with_details(item_details);
 
 /// The presence subscriptions with each contact.
 pub const SUBSCRIPTIONS: OwnerTable<BareJid, ContactSubscription> =
-    OwnerTable::of_accounts(3, "subscriptions").granting(key_names_account);
+    OwnerTable::of_accounts(3, "subscriptions")
+        .granting(key_names_account)
+        .with_details(subscription_details);
 
 impl PostcardValue for RosterItem {}
 
 impl PostcardValue for ContactSubscription {}
+
+/// What the view `contacts` of a database shows of a roster item.
+fn item_details(jid: &[u8], stored: &[u8]) -> Option<serde_json::Value> {
+    let RosterItem { name, groups } = postcard::from_bytes(stored).ok()?;
+    Some(serde_json::json!({ "jid": str::from_utf8(jid).ok()?, "name": name, "groups": groups }))
+}
+
+/// What that view shows of a subscription.
+fn subscription_details(jid: &[u8], stored: &[u8]) -> Option<serde_json::Value> {
+    let ContactSubscription { state, .. } = postcard::from_bytes(stored).ok()?;
+    Some(serde_json::json!({ "jid": str::from_utf8(jid).ok()?, "subscription": state.word() }))
+}
 
 /// The rosters and subscriptions of all accounts.
 #[derive(Debug)]

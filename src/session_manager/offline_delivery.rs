@@ -221,7 +221,11 @@ impl OfflineStore {
             for key in &keys {
                 self.removing.insert(key.clone());
             }
-            let result = self.remove(&keys).await;
+            let mut result = self.remove(&keys).await;
+            // messages that stayed would be delivered twice
+            while result.is_err() && self.durable.wait_for_database().await {
+                result = self.remove(&keys).await;
+            }
             for key in &keys {
                 self.removing.remove(key);
             }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use jabiru_router::account_end::{
-    AccountEndFuture, AccountEndListener, EndedAccounts, change_holders, find_accounts,
+    AccountEndFuture, AccountEndListener, EndedAccounts, change_holders, find_holders,
 };
 use jabiru_router::extension::{Modules, RouterHandle};
 use jabiru_store::change::DurableChange;
@@ -29,10 +29,11 @@ impl AccountEndListener for StrangersListener {
             if !AbuseFilter::of(&modules).rules().config.own_accounts {
                 return Ok(Vec::new());
             }
+            let names = Arc::clone(&ended);
             let is_holder = move |modules: &Modules, account: &BareJid| {
                 Ok(!removals(modules, &ended, account)?.is_empty())
             };
-            find_accounts(modules, is_holder).await
+            find_holders(modules, names, is_holder).await
         })
     }
 

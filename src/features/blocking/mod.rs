@@ -112,6 +112,12 @@ impl StanzaHooks for Blocking {
             return HookVerdict::Pass;
         }
         let (Some(from), Some(to)) = (&stanza.from, &stanza.to) else { return HookVerdict::Pass };
+        // only an account has a list, and a database would be asked for any other sender too
+        if modules.durable.is_in_database()
+            && !(from.local().is_some() && modules.serves(from.domain()))
+        {
+            return HookVerdict::Pass;
+        }
         let account = from.bare_str();
         match self.block_lists.of(&modules.durable, account) {
             Ok(blocked) if blocked.covers(account, to) => {}

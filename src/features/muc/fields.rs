@@ -17,7 +17,18 @@ use crate::muc::settings::RoomSettings;
 /// fields.
 pub const ROOMS: OwnerTable<(), Bytes> = OwnerTable::of_names(13, "rooms")
     .merged_by_fields(split, join)
+    .with_details(details)
     .with_account_entries(AFFILIATIONS);
+
+/// What the view `rooms` of a database shows.
+fn details(_: &[u8], stored: &[u8]) -> Option<serde_json::Value> {
+    let settings = super::closed_room::persistent_room(stored)?.settings;
+    Some(serde_json::json!({
+        "name": settings.name,
+        "is_public": settings.is_public,
+        "is_members_only": settings.is_members_only,
+    }))
+}
 
 const SUBJECT: &[u8] = b"subject";
 

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use jabiru_router::account_end::{
-    AccountEndFuture, AccountEndListener, EndedAccounts, change_holders, find_accounts,
+    AccountEndFuture, AccountEndListener, EndedAccounts, change_holders, find_holders,
 };
 use jabiru_router::extension::{Modules, RouterHandle};
 use jabiru_router::im::roster_admin;
@@ -35,7 +35,7 @@ impl AccountEndListener for PepListener {
         modules: Arc<Modules>,
         ended: Arc<EndedAccounts>,
     ) -> AccountEndFuture<Vec<BareJid>> {
-        Box::pin(find_accounts(modules, move |modules, account| {
+        Box::pin(find_holders(modules, Arc::clone(&ended), move |modules, account| {
             Ok(!find_access(modules, &ended, account)?.is_empty())
         }))
     }

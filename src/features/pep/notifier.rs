@@ -137,6 +137,7 @@ impl PepNotifier {
         spawn(async move {
             // rows that other nodes have sent may not be on disk yet
             router.modules().durable.flush().await;
+            load_publishers(router.modules(), &account, &accounts).await;
             let read =
                 move || notifier.read_last_items(&*router, (number, &account), &nodes, accounts);
             // a panic has been logged
@@ -225,6 +226,20 @@ impl PepNotifier {
         }
         Ok(nodes.into_iter().map(|(node, _)| node).collect())
     }
+}
+
+/// Loads the accounts whose last items `reader` gets, so that a database reads many at once.
+async fn load_publishers(modules: &Modules, reader: &BareJid, accounts: &VisibleAccounts) {
+    let mut accounts = match accounts {
+        _ if !modules.durable.is_in_database() => return,
+        VisibleAccounts::All => {
+            modules.contacts.presence_contacts(reader).watched(reader, |_| true)
+        }
+        VisibleAccounts::New(accounts) => accounts.clone(),
+    };
+    accounts.retain(|account| modules.serves(account.domain()));
+    let names: Vec<&str> = accounts.iter().map(|account| account.as_str()).collect();
+    modules.durable.load_all(names).await;
 }
 
 /// Returns the accounts to notify of a PEP event of `account`. These are `account` itself, and its

@@ -77,6 +77,16 @@ impl Router {
         party: ArchiveParty,
         context: RouteContext,
     ) {
+        let owner = if party == ArchiveParty::Sender { &message.from } else { &message.to };
+        if let Some(account) = self.loading.awaited(owner.as_ref()) {
+            return self.loading.wait(
+                account,
+                (message, context),
+                move |router, message, context| {
+                    router.receive_for_archive(message, party, context);
+                },
+            );
+        }
         match (self.local_router.archive_routing(), party) {
             (Some(archive), _) => archive.archive_on_this_node(self, message, party, context),
             (None, ArchiveParty::Recipient) => {

@@ -14,7 +14,7 @@ use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::kind::{Kind, PresenceType};
 
 use crate::account_end::{
-    AccountEndFuture, AccountEndListener, EndedAccounts, change_holders, find_accounts,
+    AccountEndFuture, AccountEndListener, EndedAccounts, change_holders, find_holders,
 };
 use crate::extension::{Effect, Modules, RouterHandle};
 use crate::im::config::Config;
@@ -31,10 +31,11 @@ impl AccountEndListener for ContactsListener {
         ended: Arc<EndedAccounts>,
     ) -> AccountEndFuture<Vec<BareJid>> {
         Box::pin(async move {
+            let names = Arc::clone(&ended);
             let is_holder = move |modules: &Modules, account: &BareJid| {
                 Ok(!ended_contacts(modules, &ended, account)?.is_empty())
             };
-            find_accounts(modules, is_holder).await
+            find_holders(modules, names, is_holder).await
         })
     }
 

@@ -300,6 +300,12 @@ impl Presence {
         let from = stanza.from.as_ref().and_then(Jid::to_full);
         let mut copy = stanza.clone();
         for account in accounts {
+            // the accounts of this node's sessions are loaded, and others get nothing here
+            if !self.modules.durable.is_loaded(account.bare_str())
+                && self.modules.sessions.local_sessions(&account.bare()).is_empty()
+            {
+                continue;
+            }
             copy.to = Some(account.clone());
             if self.router.local_router.filter_arriving(&copy) != HookVerdict::Pass {
                 continue;

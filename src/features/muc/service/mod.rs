@@ -170,6 +170,10 @@ impl MucService {
             rooms_max_warning: Mutex::default(),
         });
         network.serve(&service);
+        service
+            .modules
+            .durable
+            .keep_loaded(&service, |service, room| service.replicas.contains(room));
         cluster.serve_now(disco::PUBLIC_ROOMS, &service, Self::public_rooms_here);
         cluster.serve_now(admin::ROOM_PAGE, &service, Self::rooms_in_memory);
         cluster.serve_in_queue(

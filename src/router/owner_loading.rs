@@ -1,0 +1,136 @@
+//! Lets a stanza wait until the rows of its account are loaded from the database. Stanzas that wait
+//! for one account keep their order, and delay no others. With the embedded store, none waits.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread::{self, ThreadId};
+
+use dashmap::DashMap;
+use jabiru_util::debug;
+use jabiru_util::supervision::{for_each_caught, spawn};
+use jabiru_xmpp::error::StanzaCondition;
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::stanza::Stanza;
+use parking_lot::Mutex;
+
+use crate::extension::Modules;
+use crate::route_context::RouteContext;
+use crate::{Router, RouterRef};
+
+/// How many bytes of stanzas may wait for one account, and on the node. Further stanzas are
+/// returned with `resource-constraint`. Unmeasured defaults.
+const ACCOUNT_BYTES_MAX: usize = 8 << 20;
+const NODE_BYTES_MAX: usize = 256 << 20;
+
+/// Estimated memory of a waiting stanza besides its content.
+const STANZA_OVERHEAD_BYTES: usize = 1 << 10;
+
+type NextStep = Box<dyn FnOnce(&Router) + Send>;
+
+#[derive(Default)]
+struct AccountWait {
+    /// The mutex only makes the steps `Sync`.
+    steps: Mutex<Vec<NextStep>>,
+    bytes: usize,
+    /// The thread that is taking earlier steps. What those route does not wait again.
+    running: Option<ThreadId>,
+}
+
+/// The stanzas that wait for the rows of accounts.
+pub(crate) struct OwnerLoading {
+    router: RouterRef,
+    modules: Arc<Modules>,
+    /// Each entry has a task.
+    accounts: DashMap<Box<str>, AccountWait>,
+    bytes: AtomicUsize,
+}
+
+impl OwnerLoading {
+    pub(crate) fn new(router: &RouterRef, modules: &Arc<Modules>) -> Arc<Self> {
+        Arc::new(Self {
+            router: router.clone(),
+            modules: Arc::clone(modules),
+            accounts: DashMap::new(),
+            bytes: AtomicUsize::new(0),
+        })
+    }
+
+    /// The number of accounts for which stanzas wait.
+    pub(crate) fn count(&self) -> usize {
+        self.accounts.len()
+    }
+
+    pub(crate) fn has_waiting(&self, account: &str) -> bool {
+        self.accounts.contains_key(account)
+    }
+
+    /// The account at `address`, if a stanza has to wait for its rows or behind others that do.
+    pub(crate) fn awaited(&self, address: Option<&Jid>) -> Option<Box<str>> {
+        let durable = &self.modules.durable;
+        let address = address.filter(|_| durable.is_in_database())?;
+        let account = address.bare_str();
+        let must_wait = match self.accounts.get(account).map(|wait| wait.running) {
+            Some(running) => running != Some(thread::current().id()),
+            None => {
+                !durable.is_loaded(account)
+                    && address.local().is_some()
+                    && self.modules.serves(address.domain())
+            }
+        };
+        must_wait.then(|| account.into())
+    }
+
+    /// Calls `next` when the rows of `account` are loaded. If that fails, `next` is called as well:
+    /// its reads then fail, and it refuses the stanza.
+    pub(crate) fn wait(
+        self: &Arc<Self>,
+        account: Box<str>,
+        (stanza, mut context): (Stanza, RouteContext),
+        next: impl FnOnce(&Router, Stanza, RouteContext) + Send + 'static,
+    ) {
+        let bytes = STANZA_OVERHEAD_BYTES + stanza.payload.len() + stanza.extra.len();
+        let account_bytes = self.accounts.get(&account).map_or(0, |wait| wait.bytes);
+        if account_bytes > ACCOUNT_BYTES_MAX || self.bytes.load(Ordering::Relaxed) > NODE_BYTES_MAX
+        {
+            debug!(%account, "stanza refused: too many wait for the database");
+            let error = StanzaCondition::ResourceConstraint.into();
+            return self.router.return_to_sender(&stanza, context, error);
+        }
+        context.token = self.router.recoverable_token(&stanza, context.token);
+        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        let mut is_first = false;
+        let mut wait = self.accounts.entry(account.clone()).or_insert_with(|| {
+            is_first = true;
+            AccountWait::default()
+        });
+        wait.bytes += bytes;
+        wait.steps.get_mut().push(Box::new(move |router| next(router, stanza, context)));
+        drop(wait);
+        if is_first {
+            spawn(Arc::clone(self).load_and_continue(account));
+        }
+    }
+
+    async fn load_and_continue(self: Arc<Self>, account: Box<str>) {
+        loop {
+            if let Err(error) = self.modules.durable.load(&account).await {
+                debug!(%account, %error, "cannot load an account: its stanzas are refused");
+            }
+            let steps = self.accounts.get_mut(&account).map(|mut wait| {
+                wait.running = Some(thread::current().id());
+                self.bytes.fetch_sub(std::mem::take(&mut wait.bytes), Ordering::Relaxed);
+                std::mem::take(wait.steps.get_mut())
+            });
+            for_each_caught(steps.unwrap_or_default(), |step| step(&self.router));
+            let is_done = |_: &Box<str>, wait: &mut AccountWait| {
+                wait.running = None;
+                wait.steps.get_mut().is_empty()
+            };
+            if self.accounts.remove_if_mut(&account, is_done).is_some() {
+                return;
+            }
+            // a sender that never pauses must not keep the thread
+            tokio::task::yield_now().await;
+        }
+    }
+}
