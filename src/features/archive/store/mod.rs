@@ -11,6 +11,7 @@
 mod account_data;
 pub mod imported_ids;
 mod late_messages;
+mod online_accounts;
 pub mod paging;
 mod reader;
 pub mod record;
@@ -228,6 +229,12 @@ impl ArchiveStore {
             spawn_critical("log of archives", Arc::clone(log).keep_in_sync());
             spawn_critical("rows of archives", Arc::clone(&self.storage).move_all_rows());
             spawn_critical("age of archives", Arc::clone(self).enforce_retention());
+        }
+        if let Some(accounts) = self.durable.watch_accounts_at_home() {
+            spawn_critical(
+                "archives of online accounts",
+                Arc::clone(self).prepare_archives(accounts),
+            );
         }
         if let Some(received) = self.received.lock().take() {
             spawn_critical("received messages", Arc::clone(self).watch_received(received));

@@ -146,7 +146,7 @@ impl DeletionMarks {
         changes.extend(mark_removals(owner, view));
         self.durable.change(changes).await?;
         self.known.write().insert(owner.into(), mark);
-        Ok(())
+        Ok(self.durable.delete_records_before(owner, mark).await?)
     }
 
     /// Removes the mark of `view` if all messages that it hides have expired.

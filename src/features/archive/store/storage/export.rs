@@ -49,7 +49,7 @@ impl ArchiveStorage {
         }
         let mut from = after.map_or(Some(RecordId::MIN), |after| record_id(after).next());
         while let Some(start) = from {
-            let (records, next) = log.export_owner(owner, start).await?;
+            let (records, next) = self.records()?.export_owner(owner, start).await?;
             let entries: Vec<_> =
                 records.iter().filter_map(|owned| view.entry(&owned.record)).collect();
             if !entries.is_empty() {
@@ -95,7 +95,15 @@ impl ArchiveStorage {
                 next = following;
             }
         }
-        Ok(())
+        // after the log, from which records move to the database
+        let mut after = None;
+        loop {
+            let (records, last) = self.records()?.export_database(after.as_ref()).await?;
+            if last.is_none() || pages.send(Ok(self.to_backup_rows(&records)?)).await.is_err() {
+                return Ok(());
+            }
+            after = last;
+        }
     }
 
     fn to_backup_rows(&self, records: &[OwnedRecord]) -> Result<Vec<BackupRow>, StoreError> {
@@ -139,6 +147,13 @@ impl ArchiveStorage {
                 }
                 // the page ends at the earliest name at which any node has more to report
                 next = next.into_iter().chain(counts.next.map(String::from)).min();
+            }
+            let mut counts =
+                self.records()?.count_in_database(before, from, OWNERS_PAGE + 1).await?;
+            let following = counts.split_off(counts.len().min(OWNERS_PAGE)).pop();
+            next = next.into_iter().chain(following.map(|(owner, _)| owner)).min();
+            for (owner, count) in counts {
+                *owners.entry(owner).or_default() += count;
             }
         }
         owners.retain(|owner, _| next.as_ref().is_none_or(|next| owner < next));

@@ -22,7 +22,6 @@ use jabiru_router::archive::preferences::BACKUP;
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
 use jabiru_store::log::record::{LogRecord, OwnedRecord, RecordId};
-use jabiru_store::log::record_store::RecordStore;
 use jabiru_store::log::replication::DISKS_MIN;
 use jabiru_store::node_registry::NodeRegistry;
 use jabiru_store::owner_rows::Page;
@@ -153,7 +152,7 @@ impl ArchiveStorage {
                 self.durable.change([change]).await.map_err(storage_error)?;
                 self.durable.flush().await;
             }
-            let disks = log.append_all(batch.records).await?;
+            let disks = self.records()?.append_all(batch.records).await?;
             if !batch.removals.is_empty() && (disks as usize >= DISKS_MIN || batch.is_only_node) {
                 let removed = batch.removals.len();
                 // the log has the messages, so a failure must not keep a client from reading them
@@ -217,7 +216,7 @@ impl ArchiveStorage {
 
     /// All records of `owner` with the time `micros`, including removals.
     fn records_at(&self, owner: &str, micros: u64) -> Result<Vec<LogRecord>, StoreError> {
-        let (log, mut limit) = (self.open_log()?.log(), 2);
+        let (log, mut limit) = (self.records()?, 2);
         loop {
             let range = RecordId::first_at(micros)..=RecordId::new(micros, u64::MAX);
             let records = log.records_with_removals(owner, range, limit)?;

@@ -6,8 +6,12 @@
 //! - **page** reads them on the owner's home node, after [`ArchiveStorage::complete`] (`reader`);
 //! - **remove** deletes single messages, or all before an id (`removal`);
 //! - **export** reads them from any node (`export`).
+//!
+//! With a database, the records are there and the log is only its spool, so they are read and
+//! appended through [`Records`].
 
 mod deletions;
+mod details;
 mod export;
 mod message_rows;
 mod reader;
@@ -19,6 +23,7 @@ use jabiru_router::extension::Modules;
 use jabiru_session_manager::offline::OfflineStore;
 use jabiru_store::DurableTables;
 use jabiru_store::change::DurableChange;
+use jabiru_store::database::Records;
 use jabiru_store::engine::StoreError;
 use jabiru_store::log::driver::{ReceivedRecords, ReplicatedLog, STORE_NAME, refuse_requests};
 use jabiru_store::log::record::OwnedRecord;
@@ -45,6 +50,8 @@ pub(crate) struct ArchiveStorage {
     offline: Arc<OfflineStore>,
     /// The log. `None` if archives are turned off or the log could not be opened.
     log: Option<Arc<ReplicatedLog>>,
+    /// The records of `log` and of the database.
+    records: Option<Records>,
     /// The error from opening the log. `None` if the log is open or archives are turned off.
     log_error: Option<StoreError>,
     /// Whether this node has log files on its disk but does not use them. They may hold messages of
@@ -85,6 +92,10 @@ impl ArchiveStorage {
         let storage = Arc::new(Self {
             durable: Arc::clone(&modules.durable),
             offline: Arc::clone(&modules.offline),
+            records: log.clone().map(|log| {
+                let policy = Arc::<DeletionMarks>::clone(&deletions);
+                Records::new(&modules.durable, (log, policy), details::describe_record)
+            }),
             has_closed_log: log.is_none() && folder.exists(),
             log,
             log_error,
@@ -103,8 +114,15 @@ impl ArchiveStorage {
     }
 
     fn open_log(&self) -> Result<&Arc<ReplicatedLog>, StoreError> {
-        let closed = || self.log_error.clone().unwrap_or_else(|| storage_error("they are off"));
-        self.log.as_ref().ok_or_else(closed)
+        self.log.as_ref().ok_or_else(|| self.closed_error())
+    }
+
+    fn records(&self) -> Result<&Records, StoreError> {
+        self.records.as_ref().ok_or_else(|| self.closed_error())
+    }
+
+    fn closed_error(&self) -> StoreError {
+        self.log_error.clone().unwrap_or_else(|| storage_error("they are off"))
     }
 
     /// The error that prevents this node from opening or writing the log, if there is one.
@@ -117,7 +135,7 @@ impl ArchiveStorage {
         &self,
         records: Vec<OwnedRecord>,
     ) -> impl Future<Output = Result<u32, StoreError>> + use<> {
-        let stored = self.open_log().map(|log| log.append(records));
+        let stored = self.records().map(|all| all.append(records));
         async move { stored?.await }
     }
 
@@ -147,7 +165,7 @@ impl ArchiveStorage {
                 .push(OwnedRecord { owner: owner.into(), record: message.at(record_id(entry.id)) });
         }
         if !records.is_empty() {
-            self.open_log()?.append_all(records).await?;
+            self.records()?.append_all(records).await?;
         }
         Ok(rows)
     }

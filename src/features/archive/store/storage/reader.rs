@@ -1,12 +1,12 @@
-//! Reads the messages of one archive from this node's log.
+//! Reads the messages of one archive from this node's log and the database.
 
 use std::sync::Arc;
 
 use jabiru_router::archive::ArchivePosition;
 use jabiru_router::archive::id::ArchiveId;
+use jabiru_store::database::Records;
 use jabiru_store::engine::StoreError;
 use jabiru_store::log::record::RecordId;
-use jabiru_store::log::store::LocalLog;
 
 use crate::archive::store::paging::ArchiveEntries;
 use crate::archive::store::record::{ArchiveEntry, LoggedMessage, record_id};
@@ -18,7 +18,7 @@ const SKIPPED_RECORDS: usize = 256;
 
 /// Reads the messages of one account or room, without those that have expired.
 pub(crate) struct ArchiveReader<'a> {
-    log: &'a LocalLog,
+    log: &'a Records,
     owner: &'a str,
     view: ArchiveView,
     /// Earlier messages were deleted or have expired.
@@ -28,7 +28,7 @@ pub(crate) struct ArchiveReader<'a> {
 impl ArchiveStorage {
     /// Returns a reader, whose methods may block.
     pub(crate) fn reader<'a>(&'a self, owner: &'a str) -> Result<ArchiveReader<'a>, StoreError> {
-        let (log, view) = (self.open_log()?.log(), self.deletions.view(owner)?);
+        let (log, view) = (self.records()?, self.deletions.view(owner)?);
         let first_id = view.first_id().max(self.deletions.first_unexpired());
         Ok(ArchiveReader { log, owner, view, first_id })
     }

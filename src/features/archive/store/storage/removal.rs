@@ -29,7 +29,7 @@ impl ArchiveStorage {
             let record = LogRecord { id: record_id(*id), value: None };
             OwnedRecord { owner: Arc::clone(&owner), record }
         };
-        self.open_log()?.append_all(ids.iter().map(removal).collect()).await.map(drop)
+        self.records()?.append_all(ids.iter().map(removal).collect()).await.map(drop)
     }
 
     /// Removes the messages that were archived before `micros`. Returns how many were in rows.
@@ -69,7 +69,7 @@ impl ArchiveStorage {
     ) -> Result<(), ChangeError> {
         // a mark at `end` would also hide new messages if that is in the future
         let find_last = move |storage: &Self, owner: &str| match end.previous() {
-            Some(last) => storage.open_log()?.log().records_back_from(owner, last, 1),
+            Some(last) => storage.records()?.records_back_from(owner, last, 1),
             None => Ok(Vec::new()),
         };
         let last = self.blocking(owner, find_last).await?.pop();
@@ -143,6 +143,10 @@ impl ArchiveStorage {
             for owner in owners.rows {
                 let view = self.deletions.view(&owner)?;
                 if self.is_home(&owner) {
+                    if view.mark > RecordId::MIN && !view.has_restored {
+                        // the node that wrote the mark may not have got to this
+                        self.durable.delete_records_before(&owner, view.mark).await?;
+                    }
                     self.deletions.remove_expired(&owner, &view).await?;
                 }
                 known.extend((view.mark > RecordId::MIN).then(|| (owner.into(), view.mark)));
@@ -174,7 +178,7 @@ impl ArchiveStorage {
         let mut from = RecordId::MIN;
         loop {
             let read = move |storage: &Self, name: &str| {
-                storage.open_log()?.log().records_from(name, from, READ_MAX)
+                storage.records()?.records_from(name, from, READ_MAX)
             };
             let ids = self.blocking(name, read).await?.into_iter().map(|record| record.id);
             let ids: Vec<ArchiveId> = ids.filter(|id| *id < removed_at).map(archive_id).collect();

@@ -1,0 +1,19 @@
+//! What the view `messages` of a database shows of an archived message.
+
+use jabiru_store::database::RecordDetails;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::namespaces::CLIENT;
+
+use crate::archive::store::record::LoggedMessage;
+
+pub(super) fn describe_record(value: &[u8]) -> Option<RecordDetails> {
+    let record = LoggedMessage::decode(value)?.record;
+    let start = memchr::memmem::find(value, &record.message)?;
+    let message = Element::parse(&record.message, CLIENT).ok();
+    let body = message.and_then(|message| Some(message.find("body", CLIENT)?.own_text()));
+    Some(RecordDetails {
+        peer: record.with.into(),
+        body,
+        stanza: start..start + record.message.len(),
+    })
+}
