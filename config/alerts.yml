@@ -147,6 +147,21 @@ groups:
           summary: "the disk of {{ $labels.instance }} takes longer than half a second for changes"
           description: "See what else uses the disk (`iotop`), and whether it is failing (`smartctl -a`)."
 
+      - alert: JabiruDatabaseAway
+        expr: jabiru_database_away == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot use the database: chat goes on, but logins and changes fail"
+          description: "Start the database or promote its standby. `jabiru check` names what is wrong."
+
+      - alert: JabiruSpoolFilling
+        expr: jabiru_database_spool_bytes > jabiru_database_spool_bytes_max / 2
+        labels: {severity: critical}
+        annotations:
+          summary: "the spool of {{ $labels.instance }} is more than half full"
+          description: "The database takes no messages. When the spool is full, they are missing from archives."
+
       - alert: JabiruLoginsUnavailable
         expr: sum by (instance) (rate(jabiru_c2s_logins_failed_total{reason="temporary-auth-failure"}[5m])) > 0
         for: 5m

@@ -62,6 +62,7 @@ use jabiru_session_manager::recovery::recovery_channel;
 use jabiru_session_manager::sessions::SessionRegistry;
 use jabiru_session_manager::sha1_accounts::Sha1Accounts;
 use jabiru_store::DurableTables;
+use jabiru_store::database::{self, OpenDatabase};
 use jabiru_store::engine::embedded::EmbeddedStore;
 use jabiru_store::node_registry::NodeRegistry;
 use jabiru_store::readiness::serve_when_ready;
@@ -133,6 +134,7 @@ pub async fn serve(
     let features = features::all(&config.xep, &config.archive);
     // the metrics are exported while the node waits to be admitted to the cluster
     features.iter().flat_map(|feature| feature.about().metrics).for_each(Metric::describe);
+    database::metrics::ALL.iter().for_each(Metric::describe);
     let keyring = read_keyring(&config)?;
     let secrets = read_component_secrets(&config)?;
     let certificates = Arc::new(acme_certificates::read_certificates(&config)?);
@@ -172,17 +174,23 @@ pub async fn serve(
     else {
         return Ok(());
     };
+    let database = match config.database.is_on() {
+        true => Some(OpenDatabase::open(&config.database, &store).await?),
+        false => None,
+    };
     let (cluster, events, cluster_thread) = driver::start(config.cluster.clone(), &keyring, me)?;
     cluster.set_configured_seeds(configured.cluster.seeds.clone());
     cluster.history.prepend(saved_state::load_events(&data_dir));
     cluster
         .history
         .note(ClusterHistoryEvent::Started { version: env!("CARGO_PKG_VERSION").into() });
-    let durable = DurableTables::new(
+    let durable = DurableTables::with_database(
         Arc::clone(&cluster),
         Arc::new(store),
         durable_settings::durable_settings(&config).map_err(jabiru_store::DurableError::from)?,
+        database,
     )?;
+    durable.start_database().await?;
     let registry = NodeRegistry::new(Arc::clone(&durable));
     let accounts = AccountStore::new(Arc::clone(&durable), config.sasl.iterations)
         .with_sha512_keys(config.sasl.has_sha512_keys())

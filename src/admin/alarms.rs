@@ -78,6 +78,7 @@ pub(super) fn all<'a>(
         alarms.extend(version_alarms(report));
         alarms.extend(directory_alarm(report));
         alarms.extend(service_alarms(report));
+        alarms.extend(database_alarms(report));
     }
     alarms.sort_by_key(|alarm| (!alarm.is_critical, alarm.since.unwrap_or(u64::MAX)));
     alarms
@@ -189,6 +190,23 @@ pub(super) fn service_alarms(report: &NodeReport) -> impl Iterator<Item = Alarm>
         since: Some(fault.since),
         ..Alarm::new(&report.name, format!("{} {}", report.name, fault.words), cure)
     })
+}
+
+/// The alarms of a node that cannot use its database, or whose spool is half full.
+pub(super) fn database_alarms(report: &NodeReport) -> Vec<Alarm> {
+    let (node, mut alarms) = (&report.name, Vec::new());
+    let Some(database) = &report.database else { return alarms };
+    let cure = "start the database or promote its standby; `jabiru check` names what is wrong";
+    if let Some(fault) = &database.fault {
+        let alarm = Alarm::new(node, format!("{node} cannot use the database: {fault}"), cure);
+        alarms.push(Alarm { is_critical: true, since: database.away_since, ..alarm });
+    }
+    let used = percent(database.spool_bytes, database.spool_bytes_max);
+    if let Some(used) = used.filter(|used| *used >= 50) {
+        let words = format!("the spool of {node} is {used} % full; beyond that, messages wait");
+        alarms.push(Alarm { is_critical: true, ..Alarm::new(node, words, cure) });
+    }
+    alarms
 }
 
 fn disk_alarm(node: &str, machine: &MachineResources) -> Option<Alarm> {

@@ -114,6 +114,9 @@ pub(super) fn notes(own: &NodeReport, received: &[ReceivedReport]) -> Vec<String
     let is_changing = reports()
         .any(|report| report.cookies.len() > 1 || current_cookie(report) != current_cookie(own));
     let mut notes = Vec::new();
+    if let Some(database) = &own.database {
+        notes.push(format!("{} ({})", database.phase.description(), database.server));
+    }
     if is_changing {
         let mut cookies: Vec<String> = reports()
             .map(|report| format!("{} uses {}", report.name, report.cookies.join(", accepts ")))
@@ -129,7 +132,11 @@ pub(super) fn notes(own: &NodeReport, received: &[ReceivedReport]) -> Vec<String
         let alarms = alarms.chain(alarms::version_alarms(report));
         let alarms =
             alarms.chain(alarms::directory_alarm(report)).chain(alarms::service_alarms(report));
-        notes.extend(alarms.map(|alarm| alarm.words));
+        notes.extend(alarms.chain(alarms::database_alarms(report)).map(|alarm| alarm.words));
+        if let Some(database) = report.database.as_ref().filter(|one| one.spool_bytes > 0) {
+            let size = database.spool_bytes.div_ceil(1 << 10);
+            notes.push(format!("{} has {size} KiB of messages in its spool", report.name));
+        }
         for (to, by) in &report.detours {
             let from = &report.name;
             notes.push(format!("{from} cannot reach {to} itself: it goes through {by}"));

@@ -44,6 +44,7 @@ pub mod servers;
 pub mod session_history;
 pub mod sessions;
 pub mod socket;
+mod store_actions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
@@ -108,6 +109,7 @@ pub fn catalog() -> &'static Catalog {
             components::declare,
             api_tokens::declare,
             cluster_actions::declare,
+            store_actions::declare,
             ad_hoc_commands::declare,
         ];
         let mut catalog = Catalog::default();

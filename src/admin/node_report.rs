@@ -14,6 +14,7 @@ use jabiru_cluster::peer_view::{PeerPath, PeerView};
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_session_manager::auth::ServiceFault;
 use jabiru_session_manager::shared_contacts::DirectoryFault;
+use jabiru_store::database::DatabaseStatus;
 use jabiru_util::unix_time::{now_millis, since_1970};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
@@ -107,6 +108,9 @@ pub struct NodeReport {
     /// Problems of the external services that know accounts (`[[auth]]`).
     #[serde(default)]
     pub service_faults: Vec<ServiceFault>,
+    /// The state of the database, if the node has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub database: Option<DatabaseStatus>,
     /// Rates, queues and resources of this node. `None` if the node runs an older version.
     #[serde(default)]
     pub activity: Option<Activity>,
@@ -174,6 +178,7 @@ impl NodeReport {
             too_old_nodes: cluster.too_old.names(),
             directory_fault: admin.modules.contacts.shared().directory_fault(),
             service_faults: admin.modules.accounts.auth_services().faults(),
+            database: admin.durable.database_status(),
             activity: Some(admin.current_activity()),
             history: None,
         }

@@ -14,7 +14,7 @@ const JSON: &str = "json";
 const HELP_ORDER: [(&str, &str); 2] = [
     (
         "",
-        "serve check init cookie cert status top sessions user invite kick backup restore \
+        "serve check init cookie cert status top sessions user invite kick backup restore store \
          import import-files export ban unban block unblock reports roster group purge offline \
          vcard send announce components component s2s api ctl nodes events join bootstrap leave \
          ready drain undrain stop reload acme completions man",

@@ -8,6 +8,7 @@ mod output;
 
 pub mod account_data;
 pub mod check;
+mod check_database;
 #[cfg(test)]
 mod compatibility;
 mod confirmation;
@@ -279,11 +280,15 @@ fn check_config(config: &Config) -> Exit {
             for line in server::startup_checks::describe_acme_certificates(config) {
                 println!("{line}");
             }
+            let is_database_safe = match check_database::check(config) {
+                Ok(is_safe) => is_safe,
+                Err(exit) => return exit,
+            };
             let faults = server::startup_checks::certificate_warnings(config);
             for fault in &faults {
                 eprintln!("{fault}");
             }
-            match faults.is_empty() {
+            match faults.is_empty() && is_database_safe {
                 true => println!("all is well"),
                 false => println!("the node can start, but not all is well: see above"),
             }

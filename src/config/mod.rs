@@ -87,6 +87,8 @@ pub struct Config {
     pub invitations: jabiru_features::invitations::config::Config,
     /// How this node finds the other nodes, and the limits of the cluster.
     pub cluster: jabiru_cluster::config::Config,
+    /// The database that has the data in place of the nodes' disks.
+    pub database: jabiru_store::database::config::Config,
     /// The control socket, the HTTP port for monitoring, and administrators.
     pub admin: jabiru_admin::config::Config,
     /// The HTTP API.
@@ -391,6 +393,7 @@ impl Config {
             }
         }
         faults.extend(self.acme.faults());
+        faults.extend(self.database.faults());
         let mechanisms = &self.sasl.mechanisms;
         if !mechanisms.is_empty() && mechanisms.iter().copied().all(is_sha512) {
             let text =
@@ -430,6 +433,9 @@ impl Config {
         let files = files.chain(&mut self.acme.external_account_key_file);
         let trusted = trusted.into_iter().filter(|path| !path.as_os_str().is_empty());
         for path in paths.into_iter().chain(files).chain(trusted) {
+            *path = folder.join(&*path);
+        }
+        for path in self.database.files() {
             *path = folder.join(&*path);
         }
         for path in components::secret_files(self) {

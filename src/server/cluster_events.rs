@@ -85,6 +85,7 @@ pub async fn dispatch_events(
             ClusterEvent::Rows(changes) => {
                 changes.iter().for_each(|change| fault("rows", session_address(change)));
                 modules.sessions.check_changes(&changes);
+                modules.durable.handle_session_rows(&changes);
                 modules.router.node_changes.handle_row_changes(&changes);
             }
             ClusterEvent::Members(members) => {

@@ -55,6 +55,9 @@ pub enum ServerStartError {
     /// The durable tables, the replicated data on this node's disk, cannot be read.
     #[error(transparent)]
     Durable(#[from] jabiru_store::DurableError),
+    /// The database of `[database]` cannot be used.
+    #[error("cannot use the database")]
+    Database(#[from] jabiru_store::database::DatabaseError),
     /// The data directory cannot be used.
     #[error("cannot use the data directory {path}")]
     DataDirectory {

@@ -5,6 +5,29 @@ evaluation_interval: 1m
 tests:
   - interval: 1m
     input_series:
+      - {series: 'jabiru_database_away{instance="a"}', values: "0 0 1x20"}
+      - {series: 'jabiru_database_spool_bytes{instance="a"}', values: "0+10x20"}
+      - {series: 'jabiru_database_spool_bytes_max{instance="a"}', values: "200x20"}
+    alert_rule_test:
+      - {eval_time: 2m, alertname: JabiruDatabaseAway, exp_alerts: []}
+      - {eval_time: 5m, alertname: JabiruSpoolFilling, exp_alerts: []}
+      - eval_time: 5m
+        alertname: JabiruDatabaseAway
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: a}
+            exp_annotations:
+              summary: "a cannot use the database: chat goes on, but logins and changes fail"
+              description: "Start the database or promote its standby. `jabiru check` names what is wrong."
+      - eval_time: 15m
+        alertname: JabiruSpoolFilling
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: a}
+            exp_annotations:
+              summary: the spool of a is more than half full
+              description: "The database takes no messages. When the spool is full, they are missing from archives."
+
+  - interval: 1m
+    input_series:
       - series: 'up{job="jabiru", instance="a"}'
         values: "1 1 0 0 0 0"
       - series: 'jabiru_cluster_nodes_gone{instance="b"}'
