@@ -7,6 +7,7 @@
 mod support;
 
 mod crowd;
+mod database;
 mod drain;
 mod driver;
 mod durable_tables;

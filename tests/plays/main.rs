@@ -3,7 +3,8 @@
 //! three nodes, one of them by WebSocket. Users must not notice the difference.
 //!
 //! `JABIRU_PLAY=words` runs only scenarios whose file or title contains the words, and
-//! `JABIRU_PLAYS=folder` those of another folder.
+//! `JABIRU_PLAYS=folder` those of another folder. `JABIRU_PLAY_STEP=n` runs each nth, and
+//! `JABIRU_DATABASE` runs them on PostgreSQL (`tests/support/postgres.rs`).
 //!
 //! The module `clients` has the scenarios of real clients, which have a format of their own.
 //! The module `budget` sends the requests of all scenarios at their largest size.
@@ -60,7 +61,8 @@ fn scenarios() -> Vec<Scenario> {
         scenarios.extend(parsed);
     }
     scenarios.retain(|scenario| format!("{}: {}", scenario.file, scenario.title).contains(&wanted));
-    scenarios
+    let step = std::env::var("JABIRU_PLAY_STEP").map_or(1, |step| step.parse().expect("a number"));
+    scenarios.into_iter().step_by(step).collect()
 }
 
 /// The runs: each scenario with one placement of its clients.
@@ -151,6 +153,17 @@ fn all_scenarios_on_one_node_and_on_three() {
 }
 
 /// Scenarios that must fail, and the reported reason.
+/// `scripts/test --long` plays all of them, also without pgbouncer and with the default cache.
+#[test]
+fn sample_on_postgresql_through_pgbouncer_with_a_tiny_cache() {
+    let mut test = std::process::Command::new(std::env::current_exe().expect("a path"));
+    test.args(["--exact", "all_scenarios_on_one_node_and_on_three"]);
+    test.env("JABIRU_DATABASE", "pgbouncer").env("JABIRU_DATABASE_CACHE", "1KiB");
+    let mut test = test.env("JABIRU_PLAY_STEP", "12").spawn().expect("it starts");
+    let time_max = 10 * support::STEP_TIME_MAX;
+    assert!(support::deadline::wait_for_exit_within(&mut test, time_max).success());
+}
+
 #[test]
 fn failing_scenario_names_its_line_and_the_reason() {
     const PING: &str =

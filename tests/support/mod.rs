@@ -8,6 +8,7 @@ pub mod component;
 pub mod deadline;
 pub mod disk;
 pub mod files;
+pub mod postgres;
 pub mod raw;
 pub mod resumption;
 pub mod slix;
@@ -237,7 +238,11 @@ impl Nodes {
         let folder = tempfile::tempdir().expect("a folder");
         let cookie = folder.path().join("cookie");
         succeed(&["cookie", "--write", cookie.to_str().expect("text")], "");
-        let mut nodes = Nodes { folder, list: Vec::new(), extra: extra.to_owned() };
+        let extra = match extra.contains("[database]") {
+            true => extra.to_owned(),
+            false => format!("{extra}\n{}", postgres::section_of_environment()),
+        };
+        let mut nodes = Nodes { folder, list: Vec::new(), extra };
         let ports: Vec<Ports> = placements.iter().map(|_| ports()).collect();
         let seeds: Vec<String> = placements
             .iter()

@@ -1,0 +1,167 @@
+//! All data is in the database, and the nodes need none of their own.
+
+use super::*;
+use crate::support::wait_for;
+
+const PUBSUB: &str = "<pubsub xmlns='http://jabber.org/protocol/pubsub'>";
+
+/// Too large to be loaded with its account.
+fn large_text() -> String {
+    "large ".repeat(2_000)
+}
+
+/// Two addresses whose rows have keys that differ only behind the part that an index takes.
+fn long_addresses() -> [String; 2] {
+    ["a", "b"].map(|end| format!("{0}@localhost/{0}{end}", "x".repeat(1_020)))
+}
+
+/// Needs the accounts `romeo`, `juliet` and `nurse`. The last has a message waiting afterwards.
+pub(super) fn fill(nodes: &Nodes) {
+    let mut romeo = Person::online(&nodes.list[0], "romeo");
+    let mut juliet = Person::online(nodes.list.last().expect("a node"), "juliet");
+    romeo.add_contact("juliet");
+    romeo.block("tybalt");
+    let item = format!("<item id='i'><text xmlns='urn:notes'>{}</text></item>", large_text());
+    romeo.set(&format!("{PUBSUB}<publish node='urn:notes'>{item}</publish></pubsub>"));
+    for address in long_addresses() {
+        romeo.set(&format!("<block xmlns='urn:xmpp:blocking'><item jid='{address}'/></block>"));
+    }
+    romeo.create_room();
+    romeo.say_in_room("in the hall");
+    romeo.hear("in the hall");
+    romeo.say("juliet", "hello");
+    juliet.hear("<body>hello");
+    romeo.say("nurse", "later");
+    wait_for("the message waits", || {
+        nodes.list[0].jabiru(&["offline", "nurse@localhost", "list"], "").contains("romeo")
+    });
+    wait_for("the archive has both", || romeo.archive("") == ["hello", "later"]);
+    assert_eq!(juliet.archive(""), ["hello"]);
+    assert_eq!(romeo.archive(&format!("to='{ROOM}'")), ["in the hall"]);
+}
+
+/// Checks that all of [`fill`] is there.
+pub(super) fn verify(node: &Node) {
+    let mut romeo = Person::online(node, "romeo");
+    assert!(romeo.roster().contains("<group>Verona</group>"));
+    let blocked = romeo.ask("type='get'", "<blocklist xmlns='urn:xmpp:blocking'/>");
+    assert!(blocked.contains("tybalt") && long_addresses().iter().all(|one| blocked.contains(one)));
+    let items = romeo.ask("type='get'", &format!("{PUBSUB}<items node='urn:notes'/></pubsub>"));
+    assert!(items.contains(&large_text()), "{items}");
+    assert_eq!(romeo.archive(""), ["hello", "later"]);
+    let disco = "<query xmlns='http://jabber.org/protocol/disco#info'/>";
+    assert!(romeo.ask(&format!("type='get' to='{ROOM}'"), disco).contains("The hall"));
+    assert_eq!(romeo.archive(&format!("to='{ROOM}'")), ["in the hall"]);
+    Person::online(node, "nurse").hear("<body>later");
+}
+
+#[test]
+fn empty_nodes_have_everything_and_a_backup_leads_back() {
+    let schema = Schema::anywhere();
+    // all three create the schema at the same time
+    let mut nodes = start(3, &schema.sections, &["romeo", "juliet", "nurse"]);
+    fill(&nodes);
+    let backup = nodes.folder.path().join("backup").display().to_string();
+    nodes.list[1].jabiru(&["backup", &backup], "");
+    kill_and_empty(&mut nodes);
+    start_all(&mut nodes);
+    assert_eq!(
+        nodes.list[2].accounts(),
+        ["juliet@localhost", "nurse@localhost", "romeo@localhost"]
+    );
+    verify(&nodes.list[1]);
+
+    nodes.list[0].jabiru(&["ban", "nurse@localhost", "--reason", "gossip"], "");
+    let accounts = schema.sql("SELECT username, is_banned, ban_reason FROM S.accounts ORDER BY 1");
+    assert_eq!(accounts, "juliet|f|\nnurse|t|gossip\nromeo|f|");
+    let contacts = schema.sql("SELECT * FROM S.contacts");
+    assert_eq!(contacts, "romeo@localhost|juliet@localhost|juliet|[\"Verona\"]|none");
+    assert_eq!(schema.sql("SELECT jid, name FROM S.rooms"), format!("{ROOM}|The hall"));
+    let messages = "SELECT peer, body, stanza LIKE '<message%</message>' FROM S.messages \
+                    WHERE archive = 'juliet@localhost'";
+    assert_eq!(schema.sql(messages), "romeo@localhost/r|hello|t");
+
+    drop(nodes.list.drain(..));
+    let embedded = start(1, "[archive]\n[database]\n", &[]);
+    embedded.list[0].jabiru(&["restore", &backup, "--all"], "");
+    verify(&embedded.list[0]);
+
+    let other = Schema::at(&schema.url);
+    let restored = start(1, &other.sections, &[]);
+    restored.list[0].jabiru(&["restore", &backup, "--all"], "");
+    verify(&restored.list[0]);
+}
+
+#[test]
+fn chat_reads_nothing_and_a_start_reads_no_account() {
+    let schema = Schema::anywhere();
+    let mut nodes = start(3, &schema.sections, &["romeo", "juliet"]);
+    let mut romeo = Person::online(&nodes.list[0], "romeo");
+    let mut juliet = Person::online(&nodes.list[1], "juliet");
+    wait_for("the ends of both archives are read", || statements(&nodes, &["archive-read"]) >= 2.0);
+    let reads = |nodes: &Nodes| statements(nodes, &["load", "archive-read", "change"]);
+    let before = (reads(&nodes), statements(&nodes, &["archive-write"]));
+    numbered("m", 100).iter().for_each(|text| romeo.say("juliet", text));
+    juliet.hear("<body>m-099");
+    juliet.say("romeo", "answer");
+    romeo.hear("<body>answer");
+    wait_for("both archives have all", || schema.sql("SELECT count(*) FROM S.messages") == "202");
+    assert_eq!(reads(&nodes), before.0);
+    assert!(statements(&nodes, &["archive-write"]) - before.1 < 150.0, "messages share statements");
+
+    // copies of one account's rows under other names: a node must not care
+    schema.sql(
+        "INSERT INTO S.items SELECT sha256(n::text::bytea), '\\x01'::bytea || (n || '@localhost')::bytea, \
+         tail_hash, tail, value, is_small FROM S.items, generate_series(1, 5000) n \
+         WHERE name = 'romeo@localhost' AND tbl = 1",
+    );
+    kill_and_empty(&mut nodes);
+    start_all(&mut nodes);
+    let status = nodes.list[0].jabiru(&["store", "status", "--json"], "");
+    let status: serde_json::Value = serde_json::from_str(&status).expect("JSON");
+    for node in status["nodes"].as_array().expect("nodes") {
+        assert!(node["database"]["cache_bytes"].as_u64() < Some(32 << 10), "{status}");
+    }
+}
+
+#[test]
+fn both_sides_of_a_split_change_one_account() {
+    let schema = Schema::anywhere();
+    let mut nodes = start(2, &schema.sections, &["romeo", "tybalt"]);
+    // with another cookie, the nodes miss each other as in a split
+    let cookie = nodes.folder.path().join("other").display().to_string();
+    crate::support::succeed(&["cookie", "--write", &cookie], "");
+    nodes.list[1].kill();
+    nodes.list[1].configure("../cookie", "../other");
+    nodes.list[1].start();
+    nodes.wait_until_those_agree(&[0]);
+    nodes.wait_until_those_agree(&[1]);
+    let [mut here, mut there] = [0, 1].map(|at| Person::online(&nodes.list[at], "romeo"));
+    for number in 0..5 {
+        here.add_contact(&format!("here{number}"));
+        there.add_contact(&format!("there{number}"));
+    }
+    assert_eq!(schema.sql("SELECT count(*) FROM S.contacts"), "10");
+    assert!(nodes.list[1].metric("jabiru_database_conflicts_total") > 0.0);
+    here.block("tybalt");
+    let blocklist = "<blocklist xmlns='urn:xmpp:blocking'/>";
+    wait_for("the block crosses the split", || {
+        there.ask("type='get'", blocklist).contains("tybalt")
+    });
+    assert_eq!(there.roster().matches("<group>").count(), 10);
+}
+
+#[test]
+fn removed_account_loses_what_others_have_granted_it() {
+    let schema = Schema::anywhere();
+    let nodes = start(1, &schema.sections, &["romeo", "juliet"]);
+    let node = &nodes.list[0];
+    // Juliet's roster does not lead to an approval in advance, so only the index does
+    let mut romeo = Person::online(node, "romeo");
+    romeo.send("<presence type='subscribed' to='juliet@localhost'/>");
+    let grants = "SELECT count(*) FROM S.items WHERE tbl = 3";
+    wait_for("the approval is stored", || schema.sql(grants) == "1");
+    node.jabiru(&["user", "remove", "juliet@localhost"], "");
+    wait_for("the approval ends", || schema.sql(grants) == "0");
+    assert_eq!(schema.sql("SELECT count(*) FROM S.items WHERE name = 'juliet@localhost'"), "0");
+}

@@ -1,0 +1,116 @@
+//! The database is stopped, frozen and replaced while people chat.
+
+use super::*;
+use crate::support::raw::HEADER;
+use crate::support::wait_for;
+
+fn wait_until_away(nodes: &Nodes, is_away: bool) {
+    for node in &nodes.list {
+        let state = || node.metric("jabiru_database_away") > 0.0;
+        wait_for("the node knows the state of the database", || state() == is_away);
+    }
+}
+
+#[test]
+fn chat_goes_on_while_the_database_is_stopped() {
+    let mut server = Postgres::start();
+    let schema = Schema::at(&server.url());
+    let sections = format!("{}wait_time_max = \"2s\"\n", schema.sections);
+    let mut nodes = start(3, &sections, &["romeo", "juliet", "tybalt", "nurse"]);
+    // afterwards no node has a copy of an account
+    kill_and_empty(&mut nodes);
+    start_all(&mut nodes);
+    let [mut romeo, mut juliet, mut tybalt] = [(0, "romeo"), (1, "juliet"), (2, "tybalt")]
+        .map(|(at, user)| Person::online(&nodes.list[at], user));
+    juliet.block("tybalt");
+    romeo.create_room();
+    juliet.enter_room("juliet");
+    romeo.say("juliet", "before");
+    juliet.hear("<body>before");
+
+    server.stop();
+    romeo.say("nurse", "unstored");
+    let during = numbered("during", 20);
+    during.iter().for_each(|text| romeo.say("juliet", text));
+    juliet.hear("<body>during-019");
+    let error = romeo.hear_error("unstored");
+    assert!(error.contains("type='wait'"), "{error}");
+    wait_until_away(&nodes, true);
+    romeo.say("nobody", "unknown");
+    assert!(romeo.hear_error("unknown").contains("type='wait'"), "not: no such account");
+    tybalt.say("juliet", "blocked");
+    assert!(tybalt.hear_error("blocked").contains("<service-unavailable"));
+    juliet.say_in_room("in the hall");
+    romeo.hear("<body>in the hall");
+    tybalt.send("<presence to='romeo@localhost/r'><status>angry</status></presence>");
+    romeo.hear("angry");
+    let query = romeo.ask("type='set'", "<query xmlns='urn:xmpp:mam:2'/>");
+    assert!(query.contains("type='wait'") && !query.contains("<result"), "{query}");
+    assert!(Raw::direct(&nodes.list[2]).can_log_in("romeo", "secret"));
+    let mut nurse = Raw::direct(&nodes.list[0]);
+    // "nurse" and "secret"
+    let auth = "<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl' mechanism='PLAIN'>AG51cnNlAHNlY3JldA==</auth>";
+    nurse.send(format!("{HEADER}{auth}").as_bytes());
+    assert!(nurse.read_until("</failure>").contains("<temporary-auth-failure"));
+    assert!(nodes.list[0].http("/readyz").starts_with("HTTP/1.1 200"));
+    let status = nodes.list[0].status().expect("it runs").to_string();
+    assert!(
+        status.contains("n1 cannot use the database") && status.contains("in its spool"),
+        "{status}"
+    );
+
+    server.run();
+    wait_until_away(&nodes, false);
+    let all: Vec<String> = ["before".to_owned()].into_iter().chain(during).collect();
+    assert_eq!(juliet.archive(""), all);
+    assert!(!juliet.received.contains("blocked"));
+    let count =
+        "SELECT count(*) FROM S.messages WHERE archive LIKE 'juliet@%' OR archive LIKE 'hall@%'";
+    wait_for("the spool is in the database", || schema.sql(count) == "22");
+    let spooled = |node: &Node| node.metric("jabiru_database_spool_bytes ");
+    wait_for("the spool is empty", || nodes.list.iter().map(spooled).sum::<f64>() == 0.0);
+    assert_eq!(juliet.archive(""), all);
+    kill_and_empty(&mut nodes);
+    start_all(&mut nodes);
+    assert_eq!(Person::online(&nodes.list[0], "juliet").archive(""), all);
+}
+
+#[test]
+fn standby_replaces_a_frozen_primary_and_nothing_is_lost_or_doubled() {
+    let primary = Postgres::start();
+    let standby = primary.synchronous_standby();
+    let hosts = format!("127.0.0.1:{},127.0.0.1:{}", primary.port, standby.port);
+    let schema = Schema::at(&format!("postgres://jabiru@{hosts}/postgres"));
+    let nodes = start(2, &schema.sections, &["romeo", "juliet", "nurse"]);
+    let mut romeo = Person::online(&nodes.list[0], "romeo");
+    let mut juliet = Person::online(&nodes.list[1], "juliet");
+    romeo.send("<enable xmlns='urn:xmpp:sm:3'/>");
+    let (chat, offline) = (numbered("chat", 30), numbered("offline", 30));
+    let mut say = |range: std::ops::Range<usize>| {
+        for number in range.clone() {
+            romeo.say("nurse", &offline[number]);
+            romeo.say("juliet", &chat[number]);
+        }
+        juliet.hear(&format!("<body>{}", chat[range.end - 1]));
+    };
+    say(0..10);
+    primary.freeze();
+    say(10..20);
+    wait_until_away(&nodes, true);
+    standby.promote();
+    say(20..30);
+    wait_for("all messages are acknowledged", || {
+        let start = romeo.received.len();
+        romeo.send("<r xmlns='urn:xmpp:sm:3'/>");
+        romeo.received += &romeo.raw.read_until("<a ");
+        romeo.received[start..].contains("h='60'")
+    });
+    assert!(!romeo.received.contains("<error"), "{}", romeo.received);
+    wait_until_away(&nodes, false);
+    assert_eq!(bodies(&juliet.received), chat);
+    assert_eq!(juliet.archive(""), chat);
+    let mut nurse = Person::online(&nodes.list[0], "nurse");
+    nurse.hear("<body>offline-029");
+    assert_eq!(bodies(&nurse.received), offline);
+    assert_eq!(nurse.archive(""), offline);
+}
