@@ -34,6 +34,8 @@ use crate::purge::PurgeRequest;
 use crate::sessions::{SessionInfo, SessionListFilter};
 use crate::{Admin, messages, purge, sessions as listed};
 
+mod room_commands;
+
 /// Page size for reading the list of accounts. Also the maximum number of sessions that are listed
 /// for one account.
 const PAGE_ACCOUNTS_MAX: usize = 1_000;
@@ -54,12 +56,18 @@ const COMMANDS: &[CtlCommand] = &[
     ),
     ("ban_account", "user host reason", "keep an account from logging in"),
     ("change_password", "user host newpass", "give an account another password"),
+    ("change_room_option", "name service option value", "change a setting of a chat room"),
     ("check_account", "user host", "exit code 0: there is such an account"),
     ("check_password", "user host password", "exit code 0: the password is right"),
     ("connected_users", "", "list all sessions"),
     ("connected_users_number", "", "count all sessions"),
     ("connected_users_vhost", "host", "list the sessions of a domain"),
     ("create_room", "name service host", "make a persistent chat room"),
+    (
+        "create_room_with_opts",
+        "name service host options",
+        "the same with settings, such as title:Hall,members_only:true",
+    ),
     (
         "delete_old_mam_messages",
         "type days",
@@ -78,6 +86,13 @@ const COMMANDS: &[CtlCommand] = &[
     ),
     ("get_last", "user host", "when an account was last online"),
     ("get_offline_count", "user server", "count the messages that wait for an account"),
+    (
+        "get_room_affiliations",
+        "name service",
+        "list the owners, admins, members and bans of a room",
+    ),
+    ("get_room_occupants", "name service", "list who is in a chat room"),
+    ("get_room_occupants_number", "name service", "count who is in a chat room"),
     ("get_roster", "user server", "list the contacts of an account"),
     ("get_vcard", "user host name", "show a field of a vCard, such as FN, NICKNAME or URL"),
     ("kick_session", "user host resource reason", "end one session"),
@@ -88,6 +103,8 @@ const COMMANDS: &[CtlCommand] = &[
     ("registered_users", "host", "list the accounts of a domain"),
     ("registered_vhosts", "", "list the domains"),
     ("reload_config", "", "read the configuration of this node again"),
+    ("rooms_unused_destroy", "service days", "close the chat rooms not used for this many days"),
+    ("rooms_unused_list", "service days", "list these rooms, of a domain or of all: global"),
     (
         "send_message",
         "type from to subject body",
@@ -402,7 +419,7 @@ async fn run_command(admin: &Admin, name: &str, arguments: &[String]) -> CtlResu
             let changed = rooms::set_affiliation(&admin.modules, &room, account, affiliation);
             room_result(changed.await)
         }
-        _ => Err(format!("Error: unknown command '{name}'.\n")),
+        (name, arguments) => room_commands::run(admin, name, arguments).await,
     }
 }
 

@@ -6,6 +6,9 @@ use base64::engine::general_purpose::STANDARD;
 use jabiru_features::account_tables::{BLOCKED, PRIVATE_XML};
 use jabiru_features::muc::closed_room;
 use jabiru_features::muc::fields::ROOMS as ROOM_ROWS;
+use jabiru_features::muc::row_access::RowAccess;
+use jabiru_features::muc::row_cache::RowCache;
+use jabiru_features::muc::tables::MEMBERS;
 use jabiru_features::operator::catalog::Catalog;
 use jabiru_features::operator::command::ActionName;
 use jabiru_features::operator::{ActionResult, FromStart, parse_account};
@@ -89,14 +92,19 @@ async fn export_page(
     };
     Ok(Some(match from {
         None if admin.modules.muc_domains.contains(jid.domain()) => {
-            let row = admin.durable.load(jid.as_str()).await?.get(&ROOM_ROWS, &())?;
-            let Some(room) =
+            let rows = admin.durable.load(jid.as_str()).await?;
+            let row = rows.get(&ROOM_ROWS, &())?;
+            let Some(mut room) =
                 row.and_then(|row| closed_room::persistent_room(without_field_times(&row)))
             else {
                 return Ok(None);
             };
             let archive_choice = admin.router.archive().room_choice(jid);
-            let elements = std::iter::once(room.export(archive_choice)).chain(vcard(admin, jid)?);
+            for (account, entry) in rows.all(&MEMBERS)? {
+                room.affiliations.entry(account).or_insert(entry);
+            }
+            let room = room.export(archive_choice, &RowCache::read(RowAccess::of(&rows))?.options);
+            let elements = std::iter::once(room).chain(vcard(admin, jid)?);
             (elements.collect(), Some(ExportCursor::Archive(Vec::new())))
         }
         None => match first_page_elements(admin, jid)? {

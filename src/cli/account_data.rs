@@ -6,10 +6,10 @@ use clap::{Args, Subcommand};
 use jabiru_admin::account_data::{NewVcard, OFFLINE, OFFLINE_CLEAR, VCARD_GET, VCARD_SET};
 use jabiru_features::operator::OfAccount;
 use jabiru_features::operator::command::CommandResult;
+use jabiru_features::operator::confirmation::{ConfirmationArgs, confirm_deletion};
 use jabiru_features::operator::text::counted;
 
 use crate::cli::Exit;
-use crate::cli::confirmation::{ConfirmationArgs, confirm_deletion};
 use crate::cli::control_socket::{LoadConfig, SocketArgs};
 
 /// Arguments of `jabiru offline`.

@@ -15,7 +15,7 @@ const HELP_ORDER: [(&str, &str); 2] = [
     (
         "",
         "serve check init cookie cert status top sessions user invite kick backup restore \
-         import import-files export ban unban block unblock reports roster group purge offline \
+         import import-files export ban unban block unblock reports roster group room purge offline \
          vcard send announce components component s2s api ctl nodes events join bootstrap leave \
          ready drain undrain stop reload acme completions man",
     ),

@@ -10,7 +10,6 @@ pub mod account_data;
 pub mod check;
 #[cfg(test)]
 mod compatibility;
-mod confirmation;
 pub mod control_socket;
 pub mod ctl;
 mod declared;

@@ -297,7 +297,7 @@ impl Config {
             ("im", stable_hash(im.as_bytes())),
             ("group", hash(&self.group)),
             ("directory_groups", hash(&self.directory_groups)),
-            ("muc", hash(&self.muc)),
+            ("muc", stable_hash(self.muc.shared_json().as_bytes())),
             ("abuse", hash(&self.abuse.shared())),
             ("xep", stable_hash(xep.as_bytes())),
             ("upload", hash(&self.upload.shared())),
@@ -403,6 +403,7 @@ impl Config {
         faults.extend(listeners::faults(self));
         faults.extend(components::faults(self));
         faults.extend(muc_domains::faults(self));
+        faults.extend(self.muc.faults());
         let groups = shared_groups::config::faults(&self.group, &self.domains());
         faults.extend(groups.into_iter().map(|fault| ("group", fault)));
         faults.extend(self.directory_groups.faults(&self.auth, &self.domains()));

@@ -80,6 +80,22 @@ const OCCUPANT_IDS: ExtensionInfo = ExtensionInfo {
 const MODERATED_RETRACTION: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0425: Moderated Message Retraction", ..EMPTY };
 
+/// Announces the retraction of one's own messages in chat rooms (XEP-0424), which
+/// `features/muc/retraction` handles too.
+const OWN_RETRACTION: ExtensionInfo =
+    ExtensionInfo { specification: "XEP-0424: Message Retraction", ..EMPTY };
+
+/// Announces hats (XEP-0317), titles of occupants: `features/muc/hats`.
+const HATS: ExtensionInfo = ExtensionInfo { specification: "XEP-0317: Hats", ..EMPTY };
+
+/// Announces versions of a room's list of members (XEP-0463): `features/muc/member_lists`.
+const MEMBER_LIST_VERSIONS: ExtensionInfo =
+    ExtensionInfo { specification: "XEP-0463: MUC Affiliations Versioning", ..EMPTY };
+
+/// Announces the slow mode of chat rooms (XEP-0500): `features/muc/flood`.
+const SLOW_MODE: ExtensionInfo =
+    ExtensionInfo { specification: "XEP-0500: MUC Slow Mode", ..EMPTY };
+
 /// Announces avatars of chat rooms (XEP-0486). An avatar is part of the room's vCard.
 /// `features/muc/vcard` handles requests for the vCard, and `features/muc/service/vcard` stores it.
 const ROOM_AVATARS: ExtensionInfo =
@@ -104,7 +120,7 @@ const ACCOUNT_INVITATION: ExtensionInfo =
 const PREAUTHENTICATED_REGISTRATION: ExtensionInfo =
     ExtensionInfo { specification: "XEP-0445: Pre-Authenticated In-Band Registration", ..EMPTY };
 
-const ALL: [ExtensionInfo; 15] = [
+const ALL: [ExtensionInfo; 19] = [
     CLIENT_STATE,
     DELAYED_DELIVERY,
     PROCESSING_HINTS,
@@ -116,6 +132,10 @@ const ALL: [ExtensionInfo; 15] = [
     MULTI_USER_CHAT,
     OCCUPANT_IDS,
     MODERATED_RETRACTION,
+    OWN_RETRACTION,
+    HATS,
+    MEMBER_LIST_VERSIONS,
+    SLOW_MODE,
     ROOM_AVATARS,
     PREAUTHENTICATED_SUBSCRIPTION,
     ACCOUNT_INVITATION,

@@ -42,6 +42,13 @@ pub trait DomainService: fmt::Debug + Send + Sync {
         Some(presence)
     }
 
+    /// Offers the service a stanza for an account of this server that is about to be returned to its
+    /// sender. Returns `true` if the service has dealt with it instead.
+    fn take_undeliverable(&self, stanza: &Stanza) -> bool {
+        let _ = stanza;
+        false
+    }
+
     /// Whether this service sends envelopes with this command, and therefore receives them.
     fn has_command(&self, command: &EnvelopeCommand) -> bool;
 

@@ -599,6 +599,18 @@ pub trait OfflineClientHooks {
         messages: &mut dyn Iterator<Item = Cow<'_, Stanza>>,
     );
 
+    /// Reports that a chat room has new messages for `account`. The devices with the resources
+    /// `present` have got them. Called only if [`Self::wants_archived_messages`].
+    fn room_messages_waiting(
+        &self,
+        router: &Arc<dyn RouterHandle>,
+        account: &BareJid,
+        present: &[Box<str>],
+        messages: usize,
+    ) {
+        let _ = (router, account, present, messages);
+    }
+
     /// Whether the extension wants to be told when a message for this account is archived. If so,
     /// it is told through [`Self::messages_waiting`], with [`WaitingPlace::Archive`]. The router
     /// asks this for every message to an account that has an archive.

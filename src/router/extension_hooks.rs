@@ -210,6 +210,14 @@ impl ExtensionHooks {
         });
     }
 
+    /// Tells the extensions that a chat room has `messages` new messages for `account`, which only
+    /// the devices with the resources `present` have got.
+    pub fn report_room_messages(&self, account: &BareJid, present: &[Box<str>], messages: usize) {
+        for hooks in self.router.local_router.offline_client_hooks() {
+            hooks.room_messages_waiting(&self.router.handle(), account, present, messages);
+        }
+    }
+
     /// Whether an extension wants [`Self::report_archived_message`] to be called for this account.
     pub fn wants_archived_messages(&self, account: &BareJid) -> bool {
         let mut hooks = self.router.local_router.offline_client_hooks();

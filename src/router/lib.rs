@@ -408,6 +408,11 @@ impl Router {
             }
             DeliveryPlan::HomeNode => self.send_to_home_node(stanza, context),
             DeliveryPlan::Account => self.answer_for_account(stanza, &to.bare(), context),
+            DeliveryPlan::Bounce(_)
+                if self.services().any(|one| one.take_undeliverable(&stanza)) =>
+            {
+                context.token.delivered();
+            }
             DeliveryPlan::Bounce(error) => self.return_to_sender(&stanza, context, error),
             DeliveryPlan::Ignore => {
                 trace!(%to, "stanza dropped, as RFC 6121 requires");

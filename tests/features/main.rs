@@ -12,6 +12,7 @@ mod carbons;
 mod client;
 mod client_state;
 mod external_services;
+mod groups;
 mod large_rooms;
 mod last_activity;
 mod offline;

@@ -17,7 +17,7 @@ const OPTIONS: &str = "<x xmlns='jabber:x:data' type='submit'><field var='FORM_T
     http://jabber.org/protocol/pubsub#publish-options</value></field>\
     <field var='secret'><value>rose</value></field></x>";
 
-fn enable(node: &str) -> String {
+pub(super) fn enable(node: &str) -> String {
     format!("<enable xmlns='urn:xmpp:push:0' jid='{SERVICE}' node='{node}'>{OPTIONS}</enable>")
 }
 
@@ -26,7 +26,7 @@ fn disable(attributes: &str) -> String {
 }
 
 /// The push service, with the last reported number of messages for each of its PubSub nodes.
-struct Service {
+pub(super) struct Service {
     component: Component,
     notified: BTreeMap<String, usize>,
 }
@@ -40,7 +40,7 @@ struct Notification {
 
 impl Service {
     /// Connects the service, and ignores the request for its features.
-    fn at(node: &Node) -> Service {
+    pub(super) fn at(node: &Node) -> Service {
         let mut component = Component::online(node, SERVICE, "s3cret");
         component.read_until("</iq>");
         Service { component, notified: BTreeMap::new() }
@@ -72,7 +72,7 @@ impl Service {
 
     /// Reads notifications until the PubSub nodes have these message counts.
     #[track_caller]
-    fn wait_for_counts(&mut self, expected: &[(&str, usize)]) {
+    pub(super) fn wait_for_counts(&mut self, expected: &[(&str, usize)]) {
         let expected: BTreeMap<String, usize> =
             expected.iter().map(|(node, count)| ((*node).to_owned(), *count)).collect();
         while self.notified != expected {

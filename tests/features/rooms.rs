@@ -15,6 +15,9 @@ use crate::support::{Nodes, wait_for};
 /// Number of messages that each client sends while a node is killed.
 const MESSAGE_COUNT: usize = 200;
 
+/// The tests of a node's loss send faster than a room allows those who do not moderate.
+const NO_FLOOD_LIMIT: &str = "[muc.flood]\nmessages_per_minute_max = 0\n";
+
 /// Number of messages that a client sends before it waits until it has received them itself.
 const BATCH_SIZE: usize = 5;
 
@@ -101,7 +104,7 @@ fn send_during(clients: &mut [(Client, &str); 2], room: &str, event: impl FnOnce
 
 #[test]
 fn room_survives_the_loss_of_its_home_node() {
-    let mut nodes = Nodes::start(3);
+    let mut nodes = Nodes::start_with(3, NO_FLOOD_LIMIT);
     for user in ["ann", "bob", "cyd"] {
         nodes.account(user, "secret");
     }
@@ -357,7 +360,7 @@ fn read_archive(client: &mut Client, room: &str) -> Vec<(String, String)> {
 
 #[test]
 fn room_archive_is_complete_after_nodes_were_killed() {
-    let mut nodes = Nodes::start_with(4, "[archive]\nenabled = true");
+    let mut nodes = Nodes::start_with(4, &format!("{NO_FLOOD_LIMIT}[archive]\nenabled = true"));
     for user in ["ann", "bob", "cyd"] {
         nodes.account(user, "secret");
     }

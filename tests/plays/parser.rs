@@ -303,7 +303,7 @@ fn expand_errors(text: &str) -> Result<String, String> {
         let ns = "urn:ietf:params:xml:ns:xmpp-stanzas";
         out.push_str(before);
         out.push_str(&format!(
-            "<error type='{kind}' code='?'><{condition} xmlns='{ns}'/>...</error>..."
+            "<error type='{kind}' code='?' by='?'><{condition} xmlns='{ns}'/>...</error>..."
         ));
         rest = after;
     }

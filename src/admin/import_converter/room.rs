@@ -1,7 +1,10 @@
 //! Converts a persistent chat room: its options, affiliations and subject.
 
+use jabiru_features::muc::account_rooms::has_tables;
 use jabiru_features::muc::affiliation::Affiliation;
+use jabiru_features::muc::options::{OPTION_FIELDS, RoomOptions};
 use jabiru_features::muc::room_parts::StoredRoom;
+use jabiru_features::muc::row_access::{RowAccess, RowChanges};
 use jabiru_xml::element::Element;
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::namespaces::{DATA, MUC_ADMIN};
@@ -9,7 +12,7 @@ use jabiru_xmpp::namespaces::{DATA, MUC_ADMIN};
 use crate::import_converter::{ConversionResult, ImportConverter, left_out};
 use crate::import_elements::PIE_JABIRU;
 
-/// Options that this server lacks, each with the values that describe what all its rooms do.
+/// Options, each with the values that describe what a room does without it.
 const FIXED_OPTIONS: [(&str, &[&str]); 2] =
     [("muc#roomconfig_allowpm", &["anyone"]), ("muc#roomconfig_enablelogging", &["0", "false"])];
 
@@ -19,13 +22,21 @@ impl ImportConverter<'_> {
             return left_out("its domain has no chat rooms here ([muc] domains)");
         }
         let default_reason = "its configuration is not supported";
-        let (stored, archive_choice) = StoredRoom::import(self.account, room)
+        let (mut stored, archive_choice) = StoredRoom::import(self.account, room)
             .map_err(|error| error.text.unwrap_or(default_reason).to_owned())?;
         self.remarks.add_unread(room, &[], &["x", "query", "message", "restricted"]);
-        let own = StoredRoom::default().export(Some(true));
+        // while a node of version 0.1.0 runs, a room has only its own row
+        let has_tables = has_tables(&self.admin.modules);
+        let options = room.find("x", DATA).filter(|_| has_tables);
+        let options =
+            options.and_then(|form| RoomOptions::default().with_form(form, usize::MAX).ok());
+        let own = StoredRoom::default().export(Some(true), &RoomOptions::default());
         if let Some(forms) = room.find("x", DATA).zip(own.find("x", DATA)) {
             self.remarks.add_unknown_fields("room option", forms, |name, value| {
-                FIXED_OPTIONS.iter().any(|(fixed, same)| *fixed == name && same.contains(&value))
+                options.is_some() && OPTION_FIELDS.contains(&name)
+                    || FIXED_OPTIONS
+                        .iter()
+                        .any(|(fixed, same)| *fixed == name && same.contains(&value))
             });
         }
         let restrictions = room.elements().filter(|child| child.is("restricted", PIE_JABIRU));
@@ -45,6 +56,13 @@ impl ImportConverter<'_> {
             let entries = room.affiliations.values();
             entries.filter(|entry| entry.affiliation == Affiliation::Outcast).count()
         };
+        let mut rows = RowChanges::new(self.account, RowAccess::default());
+        rows.set_options(&RoomOptions::default(), &options.unwrap_or_default());
+        self.changes.extend(rows.finish().map_err(|error| error.to_string())?);
+        if has_tables {
+            let members = stored.split_off_members(self.account);
+            self.changes.extend(members.map_err(|error| error.to_string())?);
+        }
         let (count, ban_count) = (stored.affiliations.len(), bans(&stored));
         let mut stored = stored.without_excess_affiliations();
         let excess = count - stored.affiliations.len();

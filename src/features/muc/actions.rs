@@ -24,7 +24,17 @@ pub const REASON_BYTES_MAX: usize = 4_096;
 /// rights to the most.
 // stored rooms contain the positions of these variants, so their order must not change
 #[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema,
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Serialize,
+    Deserialize,
+    utoipa::ToSchema,
+    clap::ValueEnum,
 )]
 #[serde(rename_all = "kebab-case")]
 pub enum RoomAffiliation {
@@ -118,6 +128,15 @@ pub enum RoomError {
     /// Any other reason, such as a failed disk.
     #[error("{0}")]
     Unable(String),
+    /// The account in whose name the operator acts may not do this.
+    #[error("{0}")]
+    Forbidden(String),
+    /// A value of the request is invalid.
+    #[error("{0}")]
+    Invalid(String),
+    /// The room has no occupant with that nickname.
+    #[error("there is no such occupant")]
+    NoOccupant,
 }
 
 impl RoomAffiliation {
@@ -176,16 +195,18 @@ pub async fn set_affiliation(
     send(modules, room, RoomAdminAction::Affiliate { account, affiliation }).await
 }
 
+pub(super) fn parse_room(modules: &Modules, room: &str) -> Result<BareJid, RoomError> {
+    let is_own = |room: &BareJid| modules.muc_domains.contains(room.domain());
+    let room = BareJid::parse(room).ok().filter(|room| room.local().is_some());
+    room.filter(is_own).ok_or(RoomError::Foreign)
+}
+
 pub(super) async fn send(
     modules: &Modules,
     room: &str,
     action: RoomAdminAction,
 ) -> Result<(), RoomError> {
-    let room = BareJid::parse(room).map_err(|_| RoomError::Foreign)?;
-    if !modules.muc_domains.contains(room.domain()) || room.local().is_none() {
-        return Err(RoomError::Foreign);
-    }
-    let command = RoomAdminCommand { room, action };
+    let command = RoomAdminCommand { room: parse_room(modules, room)?, action };
     match modules.cluster.call_home(ROOM_COMMAND, command.room.as_str(), &command).await {
         Ok(RoomAdminOutcome::Done) => Ok(()),
         Ok(RoomAdminOutcome::Refused(error)) => Err(error),

@@ -13,13 +13,19 @@ use jabiru_xmpp::stanza::Stanza;
 use crate::muc::affiliation::{Affiliation, Role, may_affiliate, may_demote};
 use crate::muc::entry::SelfPresence;
 use crate::muc::fan_out::FanOut;
-use crate::muc::handler::RoomHandler;
-use crate::muc::limits::{REASON_LIMIT, escaped_bytes};
+use crate::muc::handler::{Origin, RoomHandler};
+use crate::muc::limits::{LIST_BYTES_MAX, REASON_LIMIT, escaped_bytes};
+use crate::muc::members::NewEntry;
 use crate::muc::nickname::FoldedNick;
+use crate::muc::pages::{PagePlace, PageRequest};
 use crate::muc::room_parts::{AffiliationEntry, Occupant};
+use crate::muc::row_access::RowChanges;
 use crate::muc::settings::{RoomSettings, Whois};
 use crate::muc::stanzas::{self, PresenceDetails};
 use crate::muc::step::{RoomChange, RoomRecipients};
+
+/// Less than the size of any `<item/>` in a list of affiliations.
+const ITEM_BYTES_MIN: usize = 32;
 
 /// A requested change of a role or an affiliation. `parse_item` has checked that the sender may
 /// make it.
@@ -36,12 +42,9 @@ enum AdminList {
 }
 
 impl AdminItem {
-    /// The change that this item makes to the room's stored affiliations. Returns `None` for an
-    /// item that changes a role, because roles are not stored.
-    fn affiliation_change(&self) -> Option<RoomChange> {
+    fn new_entry(&self) -> Option<NewEntry<'_>> {
         let Self::Affiliation { account, entry, .. } = self else { return None };
-        let is_stored = entry.affiliation != Affiliation::None;
-        Some(RoomChange::Affiliation(account.clone(), is_stored.then(|| entry.clone())))
+        Some((account, entry))
     }
 }
 
@@ -53,17 +56,18 @@ impl RoomHandler<'_> {
             return Err(StanzaCondition::BadRequest.into());
         }
         if self.input.stanza.kind == Kind::Iq(IqType::Get) {
-            return self.reply_lists(&items);
+            return self.reply_lists(&items, PageRequest::read(query)?);
         }
         let admin_items: Result<Vec<AdminItem>, StanzaError> =
             items.into_iter().map(|item| self.parse_item(item)).collect();
         let admin_items = last_of_each_target(admin_items?);
-        self.check_owner_remains(&admin_items)?;
+        let entries: Vec<_> = admin_items.iter().filter_map(AdminItem::new_entry).collect();
+        self.check_owner_remains(&entries)?;
         self.check_reserved_nicks(&admin_items)?;
         self.check_fan_out(&admin_items)?;
-        let changes: Vec<RoomChange> =
-            admin_items.iter().filter_map(AdminItem::affiliation_change).collect();
-        self.state.check_size_limits(&changes)?;
+        if !self.prepare_entries(&entries, RowChanges::new(&self.state.jid, self.access))? {
+            return Ok(());
+        }
         for item in admin_items {
             match item {
                 AdminItem::Role { nick, role, details } => {
@@ -81,7 +85,7 @@ impl RoomHandler<'_> {
     }
 
     /// Parses an `<item/>` of a request, and checks that the sender may make the change.
-    fn parse_item(&self, item: &Element) -> Result<AdminItem, StanzaError> {
+    fn parse_item(&mut self, item: &Element) -> Result<AdminItem, StanzaError> {
         let reason: Option<Box<str>> =
             item.find("reason", MUC_ADMIN).map(|reason| reason.own_text().into());
         REASON_LIMIT.check_text(reason.as_deref())?;
@@ -104,7 +108,8 @@ impl RoomHandler<'_> {
                     Affiliation::read(affiliation).ok_or(StanzaCondition::BadRequest)?;
                 let jid = item.attribute("jid").ok_or(StanzaCondition::BadRequest)?;
                 let account = Jid::parse(jid).map_err(|_| StanzaCondition::JidMalformed)?.bare();
-                let before = self.state.stored.affiliations.get(&account);
+                self.learn(&account)?;
+                let before = self.state.entry(&account);
                 let nick = match (item.attribute("nick"), before) {
                     _ if affiliation < Affiliation::Member => "".into(),
                     (Some(""), _) | (None, None) => "".into(),
@@ -125,9 +130,9 @@ impl RoomHandler<'_> {
     }
 
     fn may_change_role(&self, nick: &str, role: Role) -> Result<(), StanzaError> {
-        let own = self.state.affiliation(&self.account());
+        let own = self.authority();
         let is_moderator = match self.state.occupant_by_jid(&self.from) {
-            Some(actor) => actor.role == Role::Moderator,
+            Some(actor) => actor.role == Role::Moderator || self.context.is_admin,
             None => own >= Affiliation::Admin,
         };
         if !is_moderator {
@@ -153,7 +158,7 @@ impl RoomHandler<'_> {
         account: &BareJid,
         to: &AffiliationEntry,
     ) -> Result<(), StanzaError> {
-        let own = self.state.affiliation(&self.account());
+        let own = self.authority();
         if own < Affiliation::Admin {
             return Err(StanzaCondition::Forbidden.into());
         }
@@ -177,7 +182,7 @@ impl RoomHandler<'_> {
         let (mut changed, mut new_nicks) = (HashSet::new(), HashMap::new());
         for item in items {
             let AdminItem::Affiliation { account, entry, .. } = item else { continue };
-            if entries.get(account).is_some_and(|before| before.nick == entry.nick) {
+            if self.state.entry(account).is_some_and(|before| before.nick == entry.nick) {
                 continue;
             }
             changed.insert(account);
@@ -189,6 +194,12 @@ impl RoomHandler<'_> {
         }
         if new_nicks.is_empty() {
             return Ok(());
+        }
+        for (nick, account) in &new_nicks {
+            let holder = self.nick_holder(nick)?;
+            if holder.is_some_and(|holder| holder != **account && !changed.contains(&holder)) {
+                return Err(StanzaCondition::Conflict.into());
+            }
         }
         let kept = entries.iter().filter(|(jid, _)| !changed.contains(jid));
         let reserved = kept.map(|(jid, entry)| (jid, &*entry.nick));
@@ -206,7 +217,7 @@ impl RoomHandler<'_> {
     ///
     /// A request with one item that concerns one occupant is never refused. Neither is one that
     /// only removes occupants, such as the ban of a flooding domain: each can be removed only once,
-    /// and has caused as many stanzas by entering.
+    /// and the others hear of many removals only by and by.
     fn check_fan_out(&self, items: &[AdminItem]) -> Result<(), StanzaError> {
         let settings = &self.state.stored.settings;
         match items {
@@ -216,7 +227,8 @@ impl RoomHandler<'_> {
                     || settings.is_members_only
                         && entry.affiliation == Affiliation::None
                         && !self.has_domain_entry(account);
-                if removes || self.affected_occupants(account).count() <= 1 {
+                let is_single = self.affected_occupants(account).count() <= 1;
+                if removes || is_single || self.origin == Origin::Operator {
                     return Ok(());
                 }
             }
@@ -269,29 +281,27 @@ impl RoomHandler<'_> {
             occupant.account == *account
                 || is_domain
                     && occupant.account.domain() == account.as_str()
-                    && !self.state.stored.affiliations.contains_key(&occupant.account)
+                    && self.state.entry(&occupant.account).is_none()
         })
     }
 
     /// Refuses a request that would remove the room's last owner (§10.4). A room that has no owner
     /// anyway, such as an imported one, is not affected.
-    fn check_owner_remains(&self, items: &[AdminItem]) -> Result<(), StanzaError> {
-        let entries = self.state.stored.affiliations.iter();
-        let owners = entries.filter(|(_, entry)| entry.affiliation == Affiliation::Owner);
-        let mut owners: BTreeSet<&BareJid> = owners.map(|(jid, _)| jid).collect();
-        let had_owner = !owners.is_empty();
-        for item in items {
-            if let AdminItem::Affiliation { account, entry, .. } = item {
-                match entry.affiliation {
-                    Affiliation::Owner => owners.insert(account),
-                    _ => owners.remove(account),
-                };
-            }
+    pub(super) fn check_owner_remains(&self, entries: &[NewEntry<'_>]) -> Result<(), StanzaError> {
+        let stored = &self.state.stored;
+        let is_owner = |entry: &AffiliationEntry| entry.affiliation == Affiliation::Owner;
+        let was_owner =
+            |account: &&BareJid| stored.affiliations.get(*account).is_some_and(is_owner);
+        let changed: BTreeSet<&BareJid> =
+            entries.iter().map(|one| one.0).filter(was_owner).collect();
+        if changed.is_empty()
+            || entries.iter().any(|(_, entry)| is_owner(entry))
+            || stored.owners().any(|owner| !changed.contains(owner))
+        {
+            return Ok(());
         }
-        match had_owner && owners.is_empty() {
-            true => Err(StanzaCondition::Conflict.into()),
-            false => Ok(()),
-        }
+        let text = "this is the only owner of the room: make another account its owner first";
+        Err(StanzaError::from(StanzaCondition::Conflict).with_text(text))
     }
 
     /// Changes an occupant's role. An occupant whose new role is [`Role::None`] is removed from the
@@ -309,7 +319,10 @@ impl RoomHandler<'_> {
             );
         }
         let saw_addresses = self.state.may_see_addresses(occupant);
-        let occupant = Occupant { role, ..occupant.clone() };
+        let mut occupant = Occupant { role, ..occupant.clone() };
+        for session in &mut occupant.sessions {
+            session.presence = role.allowed_presence(session.presence.clone());
+        }
         self.apply_change(RoomChange::Occupant(occupant.clone()));
         self.send_presence(&occupant, details, SelfPresence::Separate);
         if !saw_addresses && self.state.may_see_addresses(&occupant) {
@@ -328,7 +341,8 @@ impl RoomHandler<'_> {
         }
     }
 
-    fn change_affiliation(
+    /// Changes an affiliation for which [`Self::prepare_entries`] has returned `true`.
+    pub(super) fn change_affiliation(
         &mut self,
         account: &BareJid,
         entry: AffiliationEntry,
@@ -339,9 +353,9 @@ impl RoomHandler<'_> {
             .affected_occupants(account)
             .map(|occupant| (occupant.clone(), self.state.affiliation(&occupant.account)))
             .collect();
-        let is_stored = to != Affiliation::None;
         let announced = entry.clone();
-        self.apply_change(RoomChange::Affiliation(account.clone(), is_stored.then_some(entry)));
+        self.set_entry(account, entry);
+        self.plan_removals(occupants.len());
         let RoomSettings { is_members_only, is_moderated, .. } = self.state.stored.settings;
         if occupants.is_empty() && from != to {
             // no invitation is sent: clients that add members invite them themselves
@@ -367,7 +381,11 @@ impl RoomHandler<'_> {
     }
 
     /// Answers with the lists that `items` ask for, each of them once.
-    fn reply_lists(&mut self, items: &[&Element]) -> Result<(), StanzaError> {
+    fn reply_lists(
+        &mut self,
+        items: &[&Element],
+        page: Option<PageRequest>,
+    ) -> Result<(), StanzaError> {
         let mut lists = Vec::new();
         for item in items {
             let list = match item.attribute("role") {
@@ -383,44 +401,49 @@ impl RoomHandler<'_> {
                 lists.push(list);
             }
         }
-        let items = lists.into_iter().flat_map(|list| self.list_items(list));
+        let (mut roles, mut affiliations) = (Vec::new(), Vec::new());
+        for list in lists {
+            match list {
+                AdminList::Role(role) => roles.push(role),
+                AdminList::Affiliation(affiliation) => affiliations.push(affiliation),
+            }
+        }
+        if roles.is_empty() {
+            return self.reply_affiliations(&affiliations, page);
+        }
+        // lists of occupants have no pages, and so have no lists that come with them
+        let is_wanted = |affiliation| affiliations.contains(&affiliation);
+        let whole = (&PagePlace::From(String::new()), LIST_BYTES_MAX / ITEM_BYTES_MIN);
+        let entries = self.state.affiliation_page(self.access, is_wanted, whole)?;
+        let occupants = roles
+            .into_iter()
+            .flat_map(|role| self.state.occupants().filter(move |occupant| occupant.role == role));
+        let items = occupants.map(|occupant| self.occupant_item(occupant));
+        let items = items.chain(entries.iter().map(|(jid, entry)| affiliation_item(jid, entry)));
         let payload = Self::list_payload(MUC_ADMIN, items)?;
         self.reply_result(payload);
         Ok(())
     }
 
     fn may_see_list(&self, list: AdminList) -> Result<(), StanzaError> {
-        let own = self.state.affiliation(&self.account());
         let requester = self.state.occupant_by_jid(&self.from);
-        let is_open = match list {
+        let is_allowed = match list {
             AdminList::Role(_) => {
                 requester.is_some_and(|occupant| occupant.role == Role::Moderator)
+                    || self.authority() >= Affiliation::Admin
             }
-            AdminList::Affiliation(wanted) => {
-                self.state.stored.settings.whois == Whois::Anyone
-                    && wanted >= Affiliation::Member
-                    && (own >= Affiliation::Member || requester.is_some())
-            }
+            AdminList::Affiliation(wanted) => self.may_see_affiliations(wanted),
         };
-        match is_open || own >= Affiliation::Admin {
-            true => Ok(()),
-            false => Err(StanzaCondition::Forbidden.into()),
-        }
+        if is_allowed { Ok(()) } else { Err(StanzaCondition::Forbidden.into()) }
     }
 
-    /// Lists the occupants that have a role, or the accounts that have an affiliation.
-    fn list_items(&self, list: AdminList) -> Box<dyn Iterator<Item = Element> + '_> {
-        match list {
-            AdminList::Role(role) => {
-                let matching = self.state.occupants().filter(move |other| other.role == role);
-                Box::new(matching.map(|occupant| self.occupant_item(occupant)))
-            }
-            AdminList::Affiliation(wanted) => {
-                let entries = self.state.stored.affiliations.iter();
-                let matching = entries.filter(move |(_, entry)| entry.affiliation == wanted);
-                Box::new(matching.map(|(jid, entry)| affiliation_item(jid, entry)))
-            }
-        }
+    /// Whether the sender may see which accounts have the affiliation `wanted`.
+    pub(super) fn may_see_affiliations(&self, wanted: Affiliation) -> bool {
+        let own = self.authority();
+        own >= Affiliation::Admin
+            || self.state.stored.settings.whois == Whois::Anyone
+                && wanted >= Affiliation::Member
+                && (own >= Affiliation::Member || self.state.occupant_by_jid(&self.from).is_some())
     }
 
     fn occupant_item(&self, occupant: &Occupant) -> Element {

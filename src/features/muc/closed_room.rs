@@ -93,10 +93,10 @@ impl ClosedRoom {
             gone = gone.text(format!("xmpp:{}?join", encode_uri(successor.as_str())));
         }
         let error = Element::new("error", CLIENT).attr("type", "cancel");
-        let mut error = match StanzaCondition::Gone.legacy_code() {
-            Some(code) => error.attr("code", code).child(gone),
-            None => error.child(gone),
-        };
+        let code = StanzaCondition::Gone.legacy_code().map(|code| ("code", code));
+        let attributes = code.into_iter().chain(stanza.to.as_ref().map(|to| ("by", to.bare_str())));
+        let mut error =
+            attributes.fold(error, |error, (name, value)| error.attr(name, value)).child(gone);
         if !self.reason.is_empty() {
             error = error.child(Element::new("text", STANZA_ERRORS).text(&*self.reason));
         }

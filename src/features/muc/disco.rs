@@ -6,18 +6,20 @@ use jabiru_xml::element::Element;
 use jabiru_xmpp::data_form::{Field, FieldType};
 use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::namespaces::{
-    CLIENT, DISCO_INFO, DISCO_ITEMS, MAM, MAM_EXTENDED, MODERATION, MUC, OCCUPANT_ID,
-    OLD_MODERATION, PING, STANZA_ID, VCARD,
+    CLIENT, COMMANDS, DISCO_INFO, DISCO_ITEMS, HATS, MAM, MAM_EXTENDED, MODERATION, MUC,
+    OCCUPANT_ID, OLD_MODERATION, PING, REGISTER, RETRACTION, STANZA_ID, VCARD,
 };
 use jabiru_xmpp::stanza::Stanza;
 
-use crate::muc::form;
+use crate::muc::form::{self, VOICE_REQUEST};
+use crate::muc::pages::RSM;
 use crate::muc::settings::Whois;
+use crate::muc::stanzas::LIST_VERSIONS;
 use crate::muc::state::RoomState;
 use crate::muc::vcard::avatar_hashes;
 
 /// The features that the service and each room announce.
-const FEATURES: [&str; 8] = [
+const FEATURES: [&str; 9] = [
     DISCO_INFO,
     DISCO_ITEMS,
     MUC,
@@ -25,8 +27,13 @@ const FEATURES: [&str; 8] = [
     "http://jabber.org/protocol/muc#self-ping-optimization",
     OCCUPANT_ID,
     PING,
+    RSM,
     VCARD,
 ];
+
+/// The features of a room that need the tables which version 0.1.0 lacks.
+const TABLE_FEATURES: [&str; 4] =
+    [REGISTER, "http://tigase.org/protocol/muc#offline", HATS, COMMANDS];
 
 fn disco_info(name: &str, features: impl IntoIterator<Item = &'static str>) -> Element {
     let identity = Element::new("identity", DISCO_INFO)
@@ -62,12 +69,22 @@ impl RoomState {
         }
     }
 
-    /// Builds the disco#info answer of the room. `history` is how many recent messages the room
-    /// keeps for new occupants. `vcard` is the room's vCard, from which the avatar hash is
+    /// The text of the subject; empty if there is none.
+    pub(super) fn subject_text(&self) -> String {
+        let subject = Stanza::parse_bytes(self.subject_message()).ok();
+        let subject = subject.and_then(|message| message.elements().ok()).unwrap_or_default();
+        let subject = subject.iter().find(|element| element.is("subject", CLIENT));
+        subject.map(Element::own_text).unwrap_or_default()
+    }
+
+    /// Builds the disco#info answer of the room. `history` is how many recent messages the service
+    /// keeps for new occupants, and `has_tables` whether all nodes are upgraded.
+    ///
+    /// `vcard` is the room's vCard, from which the avatar hash is
     /// computed. `shows_subject`: the requester may read what is written in the room.
     pub(super) fn disco_info(
         &self,
-        history: usize,
+        (history, has_tables): (usize, bool),
         archive: RoomArchiveState,
         vcard: Option<&Bytes>,
         shows_subject: bool,
@@ -78,6 +95,10 @@ impl RoomState {
             STANZA_ID,
             MODERATION,
             OLD_MODERATION,
+            RETRACTION,
+            "urn:xmpp:message-retract:1#tombstone",
+            VOICE_REQUEST,
+            LIST_VERSIONS,
             either(settings.is_persistent, "muc_persistent", "muc_temporary"),
             either(settings.is_public, "muc_public", "muc_hidden"),
             either(settings.is_members_only, "muc_membersonly", "muc_open"),
@@ -85,12 +106,13 @@ impl RoomState {
             either(!settings.password.is_empty(), "muc_passwordprotected", "muc_unsecured"),
             either(settings.whois == Whois::Anyone, "muc_nonanonymous", "muc_semianonymous"),
         ];
-        let subject = Stanza::parse_bytes(self.subject_message()).ok();
-        let subject = subject.and_then(|message| message.elements().ok()).unwrap_or_default();
-        let subject = subject.iter().find(|element| element.is("subject", CLIENT));
-        let subject = subject.map(Element::own_text).unwrap_or_default();
+        let subject = self.subject_text();
         let subject = shows_subject.then_some(subject.as_str());
-        let info = form::info_form(settings, subject, self.occupants().len(), history);
+        let rows = &self.home.rows;
+        let history = rows.options.history_length(history);
+        let info = form::info_form(settings, subject, self.occupants().len(), history)
+            .fields(rows.options.info_fields())
+            .fields(rows.hats_field());
         let hashes = vcard.map(|vcard| avatar_hashes(vcard)).unwrap_or_default();
         let avatars = Field::new("muc#roominfo_avatarhash", FieldType::TextMulti);
         let info: Element =
@@ -100,6 +122,7 @@ impl RoomState {
             RoomArchiveState::Off | RoomArchiveState::Unavailable => &[],
         };
         let features = FEATURES.into_iter().chain(room_features).chain(archive.iter().copied());
+        let features = features.chain(TABLE_FEATURES.into_iter().filter(|_| has_tables));
         disco_info(self.title(), features).child(info)
     }
 }

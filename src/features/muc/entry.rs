@@ -13,7 +13,10 @@ use jabiru_xmpp::namespaces::MUC;
 use crate::muc::affiliation::{Affiliation, Role};
 use crate::muc::handler::RoomHandler;
 use crate::muc::nickname::FoldedNick;
+use crate::muc::options::RoomOptions;
+use crate::muc::rates::Traffic;
 use crate::muc::room_parts::{AffiliationEntry, Occupant, OccupantSession};
+use crate::muc::row_access::RowChanges;
 use crate::muc::settings::Whois;
 use crate::muc::stanzas::{self, PresenceDetails};
 use crate::muc::state::RoomState;
@@ -58,20 +61,8 @@ impl RoomHandler<'_> {
         let elements = stanza.elements().unwrap_or_default();
         let x = elements.iter().find(|element| element.is("x", MUC));
         match (self.state.occupant_by_jid(&self.from).cloned(), x) {
-            // a client that enters again may have lost the state of the room: send everything again
-            (Some(occupant), Some(x)) if occupant.address == address => {
-                let after = self.with_new_presence(occupant, presence);
-                self.try_apply_change(RoomChange::Occupant(after.clone()))?;
-                self.send_welcome(Vec::new(), parse_history_request(x, self.seconds()));
-                self.send_presence(&after, &PresenceDetails::default(), SelfPresence::InWelcome);
-                self.send_avatar_hash();
-                Ok(())
-            }
             (Some(occupant), _) if occupant.address == address => {
-                let after = self.with_new_presence(occupant, presence);
-                self.try_apply_change(RoomChange::Occupant(after.clone()))?;
-                self.send_presence(&after, &PresenceDetails::default(), SelfPresence::Separate);
-                Ok(())
+                self.update_presence(occupant, presence, x)
             }
             (Some(occupant), _) => self.change_nick(occupant, address, presence),
             (None, Some(x)) => self.enter(address, presence, x),
@@ -81,6 +72,54 @@ impl RoomHandler<'_> {
                 Ok(())
             }
         }
+    }
+
+    /// Changes the presence of an occupant's session. With `x`, the client enters again: it may
+    /// have lost the state of the room, and gets everything again.
+    fn update_presence(
+        &mut self,
+        occupant: Occupant,
+        presence: Bytes,
+        x: Option<&Element>,
+    ) -> Result<(), StanzaError> {
+        let after = self.with_new_presence(occupant, presence);
+        self.try_apply_change(RoomChange::Occupant(after.clone()))?;
+        if let Some(x) = x {
+            self.send_welcome(Vec::new(), x);
+        }
+        let (details, is_again) = (PresenceDetails::default(), x.is_some());
+        // above the limit the others are not told: an error would make the client leave the room
+        if self.admit(Traffic::Presence) {
+            let own = if is_again { SelfPresence::InWelcome } else { SelfPresence::Separate };
+            self.send_presence(&after, &details, own);
+        } else if !is_again {
+            self.reply(&stanzas::presence(self.state, &after, &details, (true, true)));
+        }
+        if is_again {
+            self.send_avatar_hash();
+        }
+        Ok(())
+    }
+
+    /// Gives a new room its owner and the configured settings, and locks it. Returns `false` if
+    /// rows have to be stored first.
+    fn create(&mut self, owner: &BareJid) -> Result<bool, StanzaError> {
+        let defaults = &self.context.config.defaults;
+        if self.access.is_writable {
+            let mut changes = RowChanges::new(&self.state.jid, self.access);
+            changes.set_options(&RoomOptions::default(), &defaults.options());
+            if !self.store_rows(changes)? {
+                return Ok(false);
+            }
+            self.state.home.rows.options = defaults.options();
+        }
+        let entry = AffiliationEntry::of(Affiliation::Owner);
+        self.apply_change(RoomChange::Affiliation(owner.clone(), Some(entry)));
+        self.apply_change(RoomChange::Locked(Some(self.seconds())));
+        if defaults.settings() != self.state.stored.settings {
+            self.apply_change(RoomChange::Settings(defaults.settings()));
+        }
+        Ok(true)
     }
 
     fn enter(&mut self, address: FullJid, presence: Bytes, x: &Element) -> Result<(), StanzaError> {
@@ -102,17 +141,14 @@ impl RoomHandler<'_> {
             true => drop(FoldedNick::of_new(address.resource())?),
             false => self.may_enter(&account, &address, x)?,
         }
+        if is_new && !self.create(&account)? {
+            return Ok(());
+        }
         let mut codes = Vec::new();
         if self.state.stored.settings.whois == Whois::Anyone {
             codes.push(100);
         }
-        if is_new {
-            let affiliation = Affiliation::Owner;
-            let entry = AffiliationEntry { affiliation, nick: "".into(), reason: "".into() };
-            self.apply_change(RoomChange::Affiliation(account.clone(), Some(entry)));
-            self.apply_change(RoomChange::Locked(Some(self.seconds())));
-            codes.push(201);
-        }
+        codes.extend(is_new.then_some(201));
         if let RoomArchiveState::On(_) = self.context.archive {
             codes.push(170);
         }
@@ -129,10 +165,10 @@ impl RoomHandler<'_> {
             jid: self.from.clone(),
             session_ref: self.input.session_ref,
             entry_step: self.state.steps + 1,
-            presence,
+            presence: occupant.role.allowed_presence(presence),
         });
         self.try_apply_change(RoomChange::Occupant(occupant.clone()))?;
-        self.send_welcome(codes, parse_history_request(x, self.seconds()));
+        self.send_welcome(codes, x);
         self.send_presence(&occupant, &PresenceDetails::default(), SelfPresence::InWelcome);
         self.send_avatar_hash();
         Ok(())
@@ -151,7 +187,7 @@ impl RoomHandler<'_> {
         if !settings.password.is_empty() && password != *settings.password {
             return Err(StanzaCondition::NotAuthorized.into());
         }
-        self.state.check_nick(account, address.resource())?;
+        self.check_nick(account, address.resource())?;
         let occupants_max = match settings.occupants_max {
             0 => self.context.config.occupants_max,
             occupants_max => occupants_max.min(self.context.config.occupants_max),
@@ -165,6 +201,7 @@ impl RoomHandler<'_> {
                 .with_type(ErrorType::Wait)
                 .with_text("the room has too many occupants"));
         }
+        self.check_rate(Traffic::Presence)?;
         if self.state.locked_since.is_some() && affiliation != Affiliation::Owner {
             self.apply_change(RoomChange::Locked(None));
         }
@@ -202,7 +239,12 @@ impl RoomHandler<'_> {
         knows_password && self.may_be_in_room(&account).is_ok()
     }
 
-    fn send_welcome(&mut self, codes: Vec<u16>, history: HistoryRequest) {
+    fn send_welcome(&mut self, codes: Vec<u16>, x: &Element) {
+        self.send_versioned_list(x);
+        let mut history = parse_history_request(x, self.seconds());
+        let limits =
+            history.messages_max.into_iter().chain(self.state.home.rows.options.history_max);
+        history.messages_max = limits.min();
         let (jid, id) = (self.from.clone(), self.input.stanza.id.clone());
         self.push_output(RoomOutput::Welcome { jid, codes, id, history });
     }
@@ -214,6 +256,7 @@ impl RoomHandler<'_> {
         if let Some(index) = index {
             let session = occupant.sessions.remove(index);
             let session_ref = self.input.session_ref.or(session.session_ref);
+            let presence = occupant.role.allowed_presence(presence);
             occupant.sessions.push(OccupantSession { presence, session_ref, ..session });
         }
         occupant
@@ -228,7 +271,8 @@ impl RoomHandler<'_> {
         if self.state.occupant_by_nick(address.resource()).is_some() {
             return Err(StanzaCondition::Conflict.into());
         }
-        self.state.check_nick(&before.account, address.resource())?;
+        self.check_nick(&before.account, address.resource())?;
+        self.check_rate(Traffic::Presence)?;
         let after = self
             .with_new_presence(Occupant { address: address.clone(), ..before.clone() }, presence);
         self.state.check_size_limits(&[RoomChange::Occupant(after.clone())])?;
@@ -282,7 +326,41 @@ impl RoomHandler<'_> {
     }
 }
 
+impl Role {
+    /// What the room passes on of the presence of an occupant with this role.
+    pub(super) fn allowed_presence(self, payload: Bytes) -> Bytes {
+        if self == Self::Visitor { stanzas::without_status(payload) } else { payload }
+    }
+}
+
 impl RoomState {
+    /// Checks that `account` may take a nickname.
+    ///
+    /// An account keeps a nickname that it has in the room or has reserved, even if it would be
+    /// refused as a new one. Such nicknames come from imports, merges and older versions.
+    ///
+    /// # Errors
+    /// Those of [`FoldedNick::of_new`]. `conflict` if another account uses the nickname or has
+    /// reserved it.
+    pub(super) fn check_nick(&self, account: &BareJid, nick: &str) -> Result<(), StanzaError> {
+        let conflict = Err(StanzaCondition::Conflict.into());
+        if let Some(occupant) = self.occupant_by_nick(nick) {
+            return if occupant.account == *account { Ok(()) } else { conflict };
+        }
+        let entries = &self.stored.affiliations;
+        if self.entry(account).is_some_and(|entry| *entry.nick == *nick) {
+            return Ok(());
+        }
+        let folded = FoldedNick::of_new(nick)?;
+        let used = self.occupants().map(|other| (&other.account, other.address.resource()));
+        let reserved = entries.iter().map(|(other, entry)| (other, &*entry.nick));
+        let mut taken = used.chain(reserved).filter(|(_, nick)| !nick.is_empty());
+        match taken.any(|(other, nick)| folded.matches(nick) && other != account) {
+            true => conflict,
+            false => Ok(()),
+        }
+    }
+
     /// Builds the stanzas that the session `jid` receives on entering the room (§7.1). These are
     /// the presence of the other occupants, its own presence, the history and the subject.
     ///
@@ -290,13 +368,13 @@ impl RoomState {
     ///   ([`RoomStep`](crate::muc::step::RoomStep)) in which the session entered.
     ///   Later occupants and later messages are left out.
     /// - `codes` are additional status codes for the session's own presence.
-    /// - `id` is the `id` attribute of that presence.
+    /// - `id` is the `id` attribute of that presence, and `list_version` its version of the list of
+    ///   affiliations.
     /// - `history` says how much history the session has requested.
     pub fn welcome_stanzas(
         &self,
         (jid, step): (&Jid, u64),
-        codes: &[u16],
-        id: Option<&str>,
+        (codes, id, list_version): (&[u16], Option<&str>, Option<&str>),
         history: HistoryRequest,
     ) -> Vec<Bytes> {
         let Some(own) = self.occupant_by_jid(jid) else { return Vec::new() };
@@ -317,8 +395,8 @@ impl RoomState {
                 .write()
             })
             .collect();
-        let details =
-            PresenceDetails { status_codes: codes.to_vec(), ..PresenceDetails::default() };
+        let (status_codes, list_version) = (codes.to_vec(), list_version.map(Into::into));
+        let details = PresenceDetails { status_codes, list_version, ..PresenceDetails::default() };
         let mut presence = stanzas::presence(self, own, &details, (true, true));
         presence.id = id.map(Into::into);
         output.push(presence.write());
@@ -369,7 +447,7 @@ fn parse_history_request(x: &Element, now: u64) -> HistoryRequest {
 
 /// Computes an account's occupant id for a room (XEP-0421). The id reveals nothing about the
 /// account.
-fn occupant_id(secret: &[u8], room: &BareJid, account: &BareJid) -> Box<str> {
+pub(super) fn occupant_id(secret: &[u8], room: &BareJid, account: &BareJid) -> Box<str> {
     let input = [room.as_str(), "\0", account.as_str()].concat();
     let hash = HashFunction::Sha256.hmac(secret, input.as_bytes());
     let mut text = HEXLOWER.encode(&hash);

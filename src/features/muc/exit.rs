@@ -3,14 +3,19 @@
 use bytes::Bytes;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::session::SessionRef;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::error::StanzaError;
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::kind::{Kind, MessageType, PresenceType};
 use jabiru_xmpp::namespaces::STANZA_ERRORS;
+use jabiru_xmpp::stanza::Stanza;
 
 use crate::muc::entry::SelfPresence;
 use crate::muc::handler::{self, RoomHandler};
 use crate::muc::room_parts::{Occupant, OccupantSession};
 use crate::muc::stanzas::{self, PresenceDetails};
 use crate::muc::state::RoomState;
-use crate::muc::step::{RoomChange, RoomStep};
+use crate::muc::step::{RoomChange, RoomRecipients, RoomStep};
 
 /// The error conditions which mean that a client is reachable, but has refused one message from the
 /// room. Its session stays in the room.
@@ -43,6 +48,7 @@ impl RoomHandler<'_> {
         }
         // leaving always succeeds: a status that is too long is dropped
         let goodbye = stanzas::presence_payload(&self.input.stanza).unwrap_or_default();
+        let goodbye = occupant.role.allowed_presence(goodbye);
         self.remove_session(
             occupant,
             PresenceDetails { leave_payload: Some(goodbye), ..PresenceDetails::default() },
@@ -70,6 +76,12 @@ impl RoomHandler<'_> {
     /// Removes an occupant from the room, and notifies all occupants, including the removed one.
     pub(super) fn remove_occupant(&mut self, occupant: &Occupant, details: PresenceDetails) {
         let details = PresenceDetails { leave_payload: Some(Bytes::new()), ..details };
+        if self.defers_departures {
+            let own = stanzas::presence(self.state, occupant, &details, (true, true));
+            self.send(RoomRecipients::Addresses(occupant.jids()), &own);
+            let departed = Occupant { sessions: Vec::new(), ..occupant.clone() };
+            return self.apply_change(RoomChange::Occupant(departed));
+        }
         self.send_presence(occupant, &details, SelfPresence::Separate);
         self.apply_change(RoomChange::Left(occupant.address.resource().into()));
     }
@@ -82,9 +94,8 @@ impl RoomHandler<'_> {
     ///
     /// If the session is not in the room, the room tells the client so.
     pub(super) fn handle_probe(&mut self) {
-        // senders without a session in this cluster get no answer: it would reveal who is in the
-        // room
-        let Some(session_ref) = self.input.session_ref else { return };
+        // the probes of clients and of other servers come without a session
+        let Some(session_ref) = self.input.session_ref else { return self.answer_probe() };
         let Some(mut occupant) = self.state.occupant_by_jid(&self.from).cloned() else {
             if let Some(address) = self.input.stanza.to.clone() {
                 self.reply(&stanzas::not_in_room(&address, &[110, 332, 333]));
@@ -100,16 +111,46 @@ impl RoomHandler<'_> {
         }
     }
 
+    /// Answers an occupant's probe with the presence of the probed nickname (§17.3). Others get no
+    /// answer: it would reveal who is in the room.
+    fn answer_probe(&mut self) {
+        let to = self.input.stanza.to.as_ref();
+        let (Some(sender), Some(nick)) =
+            (self.state.occupant_by_jid(&self.from), to.and_then(Jid::resource))
+        else {
+            return;
+        };
+        let answer = match self.state.occupant_by_nick(nick) {
+            Some(probed) => {
+                let view = (self.state.may_see_addresses(sender), probed.address == sender.address);
+                stanzas::presence(self.state, probed, &PresenceDetails::default(), view)
+            }
+            None => {
+                let kind = Kind::Presence(PresenceType::Unavailable);
+                Stanza::new(kind, to.cloned(), None, Bytes::new())
+            }
+        };
+        self.reply(&Stanza { id: self.input.stanza.id.clone(), ..answer });
+    }
+
     /// Handles an error that was returned for a stanza from the room. If the error means that the
-    /// occupant's session is unreachable, the session is removed from the room.
-    pub(super) fn handle_delivery_error(&mut self) {
-        let Some(occupant) = self.state.occupant_by_jid(&self.from).cloned() else { return };
+    /// occupant's session is unreachable, the session is removed from the room. A lasting error
+    /// from an account itself ends the messages that the account gets while it is away.
+    pub(super) fn handle_delivery_error(&mut self) -> Result<(), StanzaError> {
         let elements = self.input.stanza.elements().unwrap_or_default();
+        let Some(occupant) = self.state.occupant_by_jid(&self.from).cloned() else {
+            let is_temporary = |error: &Element| error.attribute("type") == Some("wait");
+            let is_refused = self.input.stanza.kind == Kind::Message(MessageType::Error)
+                && self.from.resource().is_none()
+                && !elements.iter().any(is_temporary);
+            return if is_refused { self.end_subscription() } else { Ok(()) };
+        };
         let conditions = elements.iter().flat_map(|element| element.elements());
         let mut conditions = conditions.filter(|condition| condition.ns == STANZA_ERRORS);
         if !conditions.any(|condition| MESSAGE_REFUSALS.contains(&condition.name.as_str())) {
             self.remove_session(occupant, PresenceDetails::removal(333));
         }
+        Ok(())
     }
 }
 

@@ -7,7 +7,7 @@ use crate::muc::state::RoomState;
 
 /// The maximum number of stanzas that the changes of one request may cause. Entering a room of
 /// 1,000 causes 2,000 stanzas and was measured at about 10 ms of CPU, so this is about 50 ms.
-const STANZAS_MAX: usize = 10_000;
+pub(super) const STANZAS_MAX: usize = 10_000;
 
 /// A stanza counts once more for each time this many bytes of text that it has.
 const STANZA_BYTES: usize = 2_048;

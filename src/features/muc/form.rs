@@ -18,15 +18,17 @@ const OCCUPANT_LIMITS: [u32; 6] = [10, 20, 50, 100, 200, 500];
 
 /// The form field that turns the archive on and off. Clients know this name from Prosody; no XEP
 /// defines it.
-const ARCHIVE: &str = "muc#roomconfig_enablearchiving";
+pub(super) const ARCHIVE: &str = "muc#roomconfig_enablearchiving";
 
 /// Builds the configuration form, filled in with the current settings. `service_max` is the
 /// service's limit for the number of occupants in a room. `is_archived` is the value of the field
-/// that turns the archive on or off. If it is `None`, that field is omitted.
+/// that turns the archive on or off. If it is `None`, that field is omitted. `options` are further
+/// fields.
 pub(super) fn configuration_form(
     settings: &RoomSettings,
     service_max: u32,
     is_archived: Option<bool>,
+    options: Vec<Field>,
 ) -> Element {
     let occupants_max = if settings.occupants_max == 0 {
         service_max
@@ -77,7 +79,7 @@ pub(super) fn configuration_form(
     let label = "Messages are archived for all who may enter";
     let archive = is_archived.map(|is_archived| Field::boolean(ARCHIVE, is_archived).label(label));
     let form = Form::request().form_type(CONFIGURATION).title("Configuration of the room");
-    form.fields(fields).fields(archive).into()
+    form.fields(fields).fields(archive).fields(options).into()
 }
 
 /// Whether the submitted form turns the archive on or off; `None`: the form lacks this field.

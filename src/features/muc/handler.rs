@@ -2,6 +2,7 @@
 //! ([`RoomStep`]): the changes to the room's state, and the stanzas to send. The caller, the room
 //! service, does the I/O.
 
+use std::collections::HashSet;
 use std::time::SystemTime;
 
 use bytes::Bytes;
@@ -13,11 +14,13 @@ use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{IqType, Kind, MessageType, PresenceType};
-use jabiru_xmpp::namespaces::{CLIENT, MUC};
+use jabiru_xmpp::namespaces::MUC;
 use jabiru_xmpp::stanza::Stanza;
 
+use crate::muc::affiliation::Affiliation;
 use crate::muc::config::Config;
 use crate::muc::limits::LIST_BYTES_MAX;
+use crate::muc::row_access::RowAccess;
 use crate::muc::stanzas;
 use crate::muc::state::RoomState;
 use crate::muc::step::{RoomChange, RoomOutput, RoomRecipients, RoomRowAction, RoomStep};
@@ -35,8 +38,7 @@ pub struct RoomContext<'a> {
     /// The error to return if the sender tries to create a room. `None` if the sender may create
     /// rooms.
     pub creation_error: Option<StanzaError>,
-    /// Whether the sender administers the service. Always `false` unless the stanza is a presence
-    /// of type available.
+    /// Whether the sender administers the service, and may therefore do what an owner may.
     pub is_admin: bool,
     /// Whether the room is archived.
     pub archive: RoomArchiveState,
@@ -68,6 +70,16 @@ pub struct RoomInput {
     pub dedup_id: DedupId,
 }
 
+/// Who has sent a stanza.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Origin {
+    /// A client, a component or another server.
+    User,
+    /// An operator, who gets [`RoomStep::refusal`] instead of answers. The stanza is from the room's
+    /// own address, or is a message in the name of an account.
+    Operator,
+}
+
 /// Handles one stanza for a room, and collects the changes and stanzas that result from it.
 pub(super) struct RoomHandler<'a> {
     pub(super) state: &'a mut RoomState,
@@ -79,6 +91,12 @@ pub(super) struct RoomHandler<'a> {
     pub(super) step: RoomStep,
     /// Stanzas that are sent after those in `step`.
     last_outputs: Vec<RoomOutput>,
+    pub(super) access: RowAccess<'a>,
+    pub(super) origin: Origin,
+    /// The accounts whose new affiliations are rows of their own.
+    pub(super) in_rows: HashSet<BareJid>,
+    /// Whether the others hear only later of occupants who are removed (`departures`).
+    pub(super) defers_departures: bool,
 }
 
 /// Handles a stanza and updates the room's state. Returns an empty step if the room has handled the
@@ -88,6 +106,16 @@ pub fn handle_stanza(
     input: &RoomInput,
     context: RoomContext<'_>,
 ) -> RoomStep {
+    handle_with_rows(state, input, context, (RowAccess::default(), Origin::User))
+}
+
+/// As [`handle_stanza`], for a room that has further rows, or for an operator.
+pub fn handle_with_rows(
+    state: &mut RoomState,
+    input: &RoomInput,
+    context: RoomContext<'_>,
+    (access, origin): (RowAccess<'_>, Origin),
+) -> RoomStep {
     let Some(from) = input.stanza.from.clone() else { return RoomStep::default() };
     // after the loss of a node, a stanza may arrive again although it was handled completely
     if state.has_processed(input.dedup_id) {
@@ -95,7 +123,21 @@ pub fn handle_stanza(
     }
     let was_persistent = state.stored.settings.is_persistent;
     let step = RoomStep { dedup_id: input.dedup_id, ..RoomStep::default() };
-    let mut handler = RoomHandler { state, context, input, from, step, last_outputs: Vec::new() };
+    if !access.is_stored {
+        state.forget_absent_accounts();
+    }
+    let mut handler = RoomHandler {
+        state,
+        context,
+        input,
+        from,
+        step,
+        last_outputs: Vec::new(),
+        access,
+        origin,
+        in_rows: HashSet::new(),
+        defers_departures: false,
+    };
     if let Err(error) = handler.dispatch() {
         handler.reply_error(error);
     }
@@ -127,6 +169,9 @@ impl RoomHandler<'_> {
     fn dispatch(&mut self) -> Result<(), StanzaError> {
         let stanza = &self.input.stanza;
         let is_to_occupant = stanza.to.as_ref().is_some_and(|to| to.resource().is_some());
+        if self.state.home.rows.may_have_account_rows() {
+            self.learn(&self.account())?;
+        }
         match stanza.kind {
             Kind::Presence(PresenceType::Available) => self.handle_available_presence(),
             Kind::Presence(PresenceType::Unavailable) => {
@@ -138,8 +183,7 @@ impl RoomHandler<'_> {
                 Ok(())
             }
             Kind::Presence(PresenceType::Error) | Kind::Message(MessageType::Error) => {
-                self.handle_delivery_error();
-                Ok(())
+                self.handle_delivery_error()
             }
             // a room refuses subscriptions to its presence
             Kind::Presence(PresenceType::Subscribe) => {
@@ -174,6 +218,15 @@ impl RoomHandler<'_> {
     /// The sender's bare address.
     pub(super) fn account(&self) -> BareJid {
         self.from.bare()
+    }
+
+    /// The affiliation that decides what the sender may change in the room. Administrators of the
+    /// service and operators count as owners.
+    pub(super) fn authority(&self) -> Affiliation {
+        match self.context.is_admin || self.origin == Origin::Operator {
+            true => Affiliation::Owner,
+            false => self.state.affiliation(&self.account()),
+        }
     }
 
     /// Now, in seconds since 1970.
@@ -221,7 +274,9 @@ impl RoomHandler<'_> {
 
     /// Sends a stanza to the sender of the handled stanza.
     pub(super) fn reply(&mut self, stanza: &Stanza) {
-        self.send(RoomRecipients::Addresses(vec![self.from.clone()]), stanza);
+        if self.origin == Origin::User {
+            self.send(RoomRecipients::Addresses(vec![self.from.clone()]), stanza);
+        }
     }
 
     /// The payload of an IQ result with a list, such as the room's members: a `<query/>` of the
@@ -239,12 +294,7 @@ impl RoomHandler<'_> {
                     .with_text("the list is longer than a stanza may be"));
             }
         }
-        Ok(match list.is_empty() {
-            true => Element::new("query", ns).to_bytes(CLIENT),
-            false => {
-                [format!("<query xmlns='{ns}'>").as_bytes(), &list, b"</query>"].concat().into()
-            }
-        })
+        Ok(stanzas::query_payload(ns, &list))
     }
 
     /// Answers a request with a result.
@@ -255,7 +305,8 @@ impl RoomHandler<'_> {
     }
 
     fn reply_error(&mut self, error: StanzaError) {
-        let Some(mut answer) = self.input.stanza.error(error) else { return };
+        self.step.refusal = Some(error).filter(|_| self.origin == Origin::Operator);
+        let Some(mut answer) = stanzas::error_by(&self.input.stanza, error) else { return };
         if let Kind::Presence(_) = answer.kind {
             // by this element clients recognise an error from a room
             let payload = [format!("<x xmlns='{MUC}'/>").as_bytes(), &answer.payload].concat();

@@ -14,10 +14,12 @@ use jabiru_xmpp::stanza::Stanza;
 use crate::muc::affiliation::{Affiliation, Role};
 use crate::muc::fan_out::FanOut;
 use crate::muc::form::{self, VOICE_REQUEST};
-use crate::muc::handler::RoomHandler;
+use crate::muc::handler::{Origin, RoomHandler};
 use crate::muc::limits::{ID_LIMIT, REASON_LIMIT};
+use crate::muc::rates::Traffic;
 use crate::muc::room_parts::{AffiliationEntry, Occupant};
-use crate::muc::step::{RoomChange, RoomRecipients};
+use crate::muc::row_access::RowChanges;
+use crate::muc::step::RoomRecipients;
 
 /// The maximum number of invitations in one message. A message with more gets an error, and no
 /// invitation is sent. This is an unmeasured default.
@@ -58,12 +60,15 @@ impl RoomHandler<'_> {
     }
 
     fn invite(&mut self, invites: &[&Element]) -> Result<(), StanzaError> {
-        let inviter = self.occupant()?;
-        let affiliation = self.state.affiliation(&inviter.account);
+        let (inviter, affiliation) = (self.account(), self.authority());
+        let role = match self.origin {
+            Origin::User => self.occupant()?.role,
+            Origin::Operator => Role::Moderator,
+        };
         let settings = &self.state.stored.settings;
         let is_allowed = match settings.is_members_only {
             true => affiliation >= Affiliation::Admin || settings.members_invite,
-            false => inviter.role >= Role::Participant,
+            false => role >= Role::Participant,
         };
         if !is_allowed {
             return Err(StanzaCondition::Forbidden.into());
@@ -76,6 +81,7 @@ impl RoomHandler<'_> {
         let accounts: BTreeSet<BareJid> = invited.iter().map(Jid::bare).collect();
         let (has_several, mut fan_out) = (accounts.len() > 1, FanOut::new(self.state));
         for account in accounts {
+            self.learn(&account)?;
             let before = self.state.affiliation(&account);
             if before == Affiliation::Outcast && affiliation < Affiliation::Admin {
                 return Err(StanzaCondition::Forbidden.into());
@@ -84,21 +90,20 @@ impl RoomHandler<'_> {
                 if has_several {
                     fan_out.add_announcement(account.as_str().len())?;
                 }
-                let affiliation = Affiliation::Member;
-                let entry = AffiliationEntry { affiliation, nick: "".into(), reason: "".into() };
-                members.push(RoomChange::Affiliation(account, Some(entry)));
+                members.push(account);
             }
         }
-        self.state.check_size_limits(&members)?;
-        for member in members {
-            if let RoomChange::Affiliation(account, Some(entry)) = &member {
-                self.announce_affiliation(account, entry);
-            }
-            self.apply_change(member);
+        self.check_rate(Traffic::Message)?;
+        let member = AffiliationEntry::of(Affiliation::Member);
+        let entries: Vec<_> = members.iter().map(|account| (account, &member)).collect();
+        if !self.prepare_entries(&entries, RowChanges::new(&self.state.jid, self.access))? {
+            return Ok(());
         }
-        invitations
-            .into_iter()
-            .for_each(|invitation| self.send_invitation(&inviter.account, invitation));
+        for account in &members {
+            self.announce_affiliation(account, &member);
+            self.set_entry(account, member.clone());
+        }
+        invitations.into_iter().for_each(|invitation| self.send_invitation(&inviter, invitation));
         Ok(())
     }
 
@@ -113,7 +118,10 @@ impl RoomHandler<'_> {
             (self.state.jid.clone(), self.state.stored.settings.password.clone());
         let mut invite = Element::new("invite", MUC_USER).attr("from", inviter.as_str());
         let mut direct = Element::new("x", CONFERENCE).attr("jid", room.as_str());
-        let mut body = format!("{inviter} invites you to the room {room}");
+        let mut body = match self.origin {
+            Origin::User => format!("{inviter} invites you to the room {room}"),
+            Origin::Operator => format!("You are invited to the room {room}"),
+        };
         if let Some(reason) = reason {
             body = format!("{body}: {reason}");
             direct = direct.attr("reason", reason.as_str());
@@ -147,6 +155,7 @@ impl RoomHandler<'_> {
         if affiliation < if is_members_only { Affiliation::Member } else { Affiliation::None } {
             return Err(StanzaCondition::Forbidden.into());
         }
+        self.check_rate(Traffic::Message)?;
         let reason = reason(decline)?;
         let to = decline.attribute("to").and_then(|to| Jid::parse(to).ok());
         let to = to.ok_or(StanzaCondition::JidMalformed)?;
@@ -190,6 +199,7 @@ impl RoomHandler<'_> {
         if occupant.role != Role::Visitor {
             return Ok(());
         }
+        self.check_rate(Traffic::Request)?;
         let moderators = self.state.occupants().filter(|occupant| occupant.role == Role::Moderator);
         let moderators: Vec<Jid> = moderators.flat_map(Occupant::jids).collect();
         let jid = occupant.shown_session().map(|session| session.jid.as_str()).unwrap_or_default();

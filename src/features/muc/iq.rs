@@ -5,8 +5,10 @@ use bytes::Bytes;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::kind::{IqType, Kind};
 use jabiru_xmpp::namespaces::{
-    CLIENT, DISCO_INFO, DISCO_ITEMS, FASTENING, MAM, MODERATION, MUC_ADMIN, MUC_OWNER, PING, VCARD,
+    CLIENT, COMMANDS, DISCO_INFO, DISCO_ITEMS, FASTENING, MAM, MODERATION, MUC_ADMIN, MUC_OWNER,
+    PING, PUBSUB, REGISTER, VCARD,
 };
 use jabiru_xmpp::stanza::Stanza;
 
@@ -30,19 +32,22 @@ impl RoomHandler<'_> {
             MAM => return self.handle_archive_query(),
             MODERATION | FASTENING => return self.handle_retraction(&query),
             VCARD => return self.handle_vcard(),
+            REGISTER => return self.handle_registration(&query),
+            COMMANDS => return self.handle_command(&query),
             DISCO_INFO => match query.attribute("node") {
                 None | Some("") => {
                     let RoomContext { config, archive, vcard, .. } = self.context;
                     let shows_subject = self.may_read_room();
-                    let info =
-                        self.state.disco_info(config.history_max, archive, vcard, shows_subject);
+                    let service = (config.history_max, self.access.is_writable);
+                    let info = self.state.disco_info(service, archive, vcard, shows_subject);
                     self.reply_result(info.to_bytes(CLIENT));
                 }
-                Some(RESERVED_NICK_NODE) => self.reply_reserved_nick(),
+                Some(RESERVED_NICK_NODE) => return self.reply_reserved_nick(),
                 Some(_) => return Err(StanzaCondition::ItemNotFound.into()),
             },
             DISCO_ITEMS => match query.attribute("node") {
                 None | Some("") => return self.reply_occupants(),
+                Some(COMMANDS) => self.reply_commands(),
                 Some(_) => return Err(StanzaCondition::ItemNotFound.into()),
             },
             _ => return Err(StanzaCondition::ServiceUnavailable.into()),
@@ -50,19 +55,19 @@ impl RoomHandler<'_> {
         Ok(())
     }
 
-    fn reply_reserved_nick(&mut self) {
+    fn reply_reserved_nick(&mut self) -> Result<(), StanzaError> {
         let query = Element::new("query", DISCO_INFO).attr("node", RESERVED_NICK_NODE);
-        let entry = self.state.stored.affiliations.get(&self.account());
-        let query = match entry.filter(|entry| !entry.nick.is_empty()) {
-            None => query,
-            Some(entry) => query.child(
+        let query = match &*self.reserved_nick(&self.account())? {
+            "" => query,
+            nick => query.child(
                 Element::new("identity", DISCO_INFO)
                     .attr("category", "conference")
                     .attr("type", "text")
-                    .attr("name", &*entry.nick),
+                    .attr("name", nick),
             ),
         };
         self.reply_result(query.to_bytes(CLIENT));
+        Ok(())
     }
 
     /// Replies with the list of occupants. Users who are not in the room get an empty list.
@@ -122,7 +127,7 @@ impl RoomHandler<'_> {
             // an answer is sent to all sessions of the recipient: only the session that has sent
             // the request recognises the id
             false => (recipient.jids(), id),
-            true if *ns == *VCARD => {
+            true if *ns == *VCARD || asks_for_items(stanza) => {
                 let id = id.map(|id| add_nick_to_id(nick, &id).into());
                 (vec![recipient.account.clone().into()], id)
             }
@@ -132,12 +137,39 @@ impl RoomHandler<'_> {
             ),
         };
         let from = Some(sender.address.as_jid().clone());
+        let payload = without_publishers(stanza).unwrap_or_else(|| stanza.payload.clone());
         self.send(
             RoomRecipients::Addresses(jids),
-            &Stanza { from, to: None, id, ..stanza.clone() },
+            &Stanza { from, to: None, id, payload, ..stanza.clone() },
         );
         Ok(())
     }
+}
+
+/// Whether a request asks for the items of a PEP node, such as an avatar. The occupant's account
+/// answers it, as it does for the vCard (§17.4).
+fn asks_for_items(request: &Stanza) -> bool {
+    request.kind == Kind::Iq(IqType::Get)
+        && request.child.as_ref().is_some_and(|child| *child.ns == *PUBSUB)
+        && Element::parse(&request.payload, CLIENT)
+            .is_ok_and(|pubsub| pubsub.find("items", PUBSUB).is_some())
+}
+
+/// The payload of a result with items of a PEP node, without their `publisher`, which is a real
+/// address. `None` for any other stanza.
+fn without_publishers(result: &Stanza) -> Option<Bytes> {
+    memchr::memmem::find(&result.payload, b"publisher")
+        .filter(|_| result.kind == Kind::Iq(IqType::Result))?;
+    let pubsub = Element::parse(&result.payload, CLIENT).ok()?;
+    let items = pubsub.find("items", PUBSUB)?;
+    let copy = |element: &Element, name| {
+        let empty = Element::new(&element.name, PUBSUB);
+        element.attribute(name).into_iter().fold(empty, |empty, value| empty.attr(name, value))
+    };
+    let anonymous =
+        |item: &Element| item.elements().cloned().fold(copy(item, "id"), Element::child);
+    let items = items.elements().map(anonymous).fold(copy(items, "node"), Element::child);
+    Some(Element::new("pubsub", PUBSUB).child(items).to_bytes(CLIENT))
 }
 
 /// Adds an occupant's nickname to the id of a request that the room forwards to that occupant's

@@ -247,27 +247,12 @@ pub(super) fn apply_merged_changes(
             _ if affiliation == before => continue,
             _ => occupant.role.after_affiliation_change(before, affiliation, is_moderated),
         };
-        let nick: Box<str> = occupant.address.resource().into();
-        let (shown, details, change) = match role {
-            Role::None => {
-                let code = match affiliation {
-                    Affiliation::Outcast => 301,
-                    _ if became_members_only && affiliation == before => 322,
-                    _ => 321,
-                };
-                (occupant, PresenceDetails::removal(code), RoomChange::Left(nick))
-            }
-            _ => {
-                let occupant = Occupant { role, ..occupant };
-                (occupant.clone(), PresenceDetails::default(), RoomChange::Occupant(occupant))
-            }
+        let code = match affiliation {
+            Affiliation::Outcast => 301,
+            _ if became_members_only && affiliation == before => 322,
+            _ => 321,
         };
-        let own = stanzas::presence(state, &shown, &details, (true, true)).write();
-        let jids: Vec<Jid> = shown.jids();
-        step.outputs.push(RoomOutput::Stanza(RoomRecipients::Addresses(jids), own));
-        step.outputs.extend(stanzas::presence_to_others(state, &shown, &details));
-        state.apply(&change);
-        step.changes.push(change);
+        update_occupant(state, occupant, (role, code), step);
     }
     if state.stored.settings != settings {
         let code = state.stored.settings.status_code(&settings);
@@ -276,6 +261,32 @@ pub(super) fn apply_merged_changes(
             stanzas::configuration_message(&state.jid, [code]),
         ));
     }
+}
+
+/// Gives an occupant a role, and tells all occupants. With [`Role::None`] the occupant is removed,
+/// and `code` says why.
+pub(super) fn update_occupant(
+    state: &mut RoomState,
+    occupant: Occupant,
+    (role, code): (Role, u16),
+    step: &mut RoomStep,
+) {
+    let (shown, details, change) = match role {
+        Role::None => {
+            let nick = occupant.address.resource().into();
+            (occupant, PresenceDetails::removal(code), RoomChange::Left(nick))
+        }
+        _ => {
+            let occupant = Occupant { role, ..occupant };
+            (occupant.clone(), PresenceDetails::default(), RoomChange::Occupant(occupant))
+        }
+    };
+    let own = stanzas::presence(state, &shown, &details, (true, true)).write();
+    let jids: Vec<Jid> = shown.jids();
+    step.outputs.push(RoomOutput::Stanza(RoomRecipients::Addresses(jids), own));
+    step.outputs.extend(stanzas::presence_to_others(state, &shown, &details));
+    state.apply(&change);
+    step.changes.push(change);
 }
 
 /// The role that `occupant` would get if it entered the room now. Returns [`Role::None`] if it

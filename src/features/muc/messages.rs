@@ -1,7 +1,9 @@
 //! Messages to the room and to single occupants, and the subject (XEP-0045 §7.4, §7.5, §8.1).
 
 use bytes::Bytes;
-use jabiru_router::archive::content::is_archivable_in_room;
+use jabiru_router::archive::content::{
+    amends_earlier_message, is_archivable_in_room, is_user_content,
+};
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::rooms::{ArchivedRoomMessage, RoomArchiveState};
 use jabiru_xml::element::Element;
@@ -9,17 +11,20 @@ use jabiru_xmpp::date::utc;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::kind::{Kind, MessageType};
-use jabiru_xmpp::namespaces::{CLIENT, DELAY, MUC_USER};
+use jabiru_xmpp::namespaces::{CLIENT, DELAY, MUC_USER, RETRACTION};
 use jabiru_xmpp::stanza::Stanza;
 
-use crate::muc::affiliation::Role;
+use crate::muc::affiliation::{Affiliation, Role};
+use crate::muc::entry::occupant_id;
 use crate::muc::fan_out;
-use crate::muc::handler::RoomHandler;
+use crate::muc::handler::{Origin, RoomHandler};
 use crate::muc::limits::{ROOM_BYTES_MAX, SUBJECT_LIMIT};
+use crate::muc::rates::Traffic;
 use crate::muc::room_parts::{HistoryMessage, Occupant};
+use crate::muc::settings::Whois;
 use crate::muc::stanzas;
 use crate::muc::state::RoomState;
-use crate::muc::step::{RoomChange, RoomOutput, RoomRecipients};
+use crate::muc::step::{RoomChange, RoomOutput, RoomRecipients, SaidMessage};
 
 /// What a message changes in the room, besides being delivered.
 #[derive(Debug, PartialEq, Eq)]
@@ -28,14 +33,14 @@ pub(super) enum MessageEffect {
     History,
     /// The message sets the subject.
     Subject,
-    /// The message is only delivered: it is a typing notification, a receipt or a marker.
+    /// The message has no body. It is added to the history only if an archive would keep it.
     None,
 }
 
 impl RoomHandler<'_> {
     /// Handles a message to all occupants.
     pub(super) fn handle_groupchat(&mut self) -> Result<(), StanzaError> {
-        let occupant = self.sender()?;
+        let occupant = self.sender().or_else(|error| self.absent_author(error))?;
         let effect = message_effect(&self.input.stanza);
         let may_speak = match effect {
             MessageEffect::Subject => {
@@ -50,9 +55,62 @@ impl RoomHandler<'_> {
         }
         let stanza = &self.input.stanza;
         fan_out::check_message(self.state, stanza)?;
+        let content = Content::of(stanza);
+        if !self.admit_message(content)? || content == Content::Text && !self.admit_text() {
+            return Ok(());
+        }
+        let retraction = self.own_retraction(&occupant)?;
         self.send_to_all(effect, |state, id| {
             stanzas::occupant_message(state, &occupant, stanza, id)
-        })
+        })?;
+        retraction.into_iter().for_each(|retraction| self.retract_own(retraction));
+        // an author who has not entered learns the id of the message in this way
+        if self.origin == Origin::User
+            && self.state.occupant_by_jid(&self.from).is_none()
+            && let Some(said) = &self.step.said
+        {
+            let (author, message) = (vec![self.from.clone()], said.message.clone());
+            self.send_serialized_last(RoomRecipients::Addresses(author), message);
+        }
+        Ok(())
+    }
+
+    /// Counts a message against the flood limits. Returns `false` if it is dropped without an
+    /// error, because no person has sent it.
+    fn admit_message(&mut self, content: Content) -> Result<bool, StanzaError> {
+        match content {
+            Content::Signal => Ok(self.admit(Traffic::Signal)),
+            Content::Text | Content::Other => self.check_rate(Traffic::Message).map(|()| true),
+        }
+    }
+
+    /// The occupant as whom the sender writes without having entered. Members of a room that is
+    /// only for members may do that, and operators for any account that could enter. Others get the
+    /// error `not_in_room`.
+    fn absent_author(&self, not_in_room: StanzaError) -> Result<Occupant, StanzaError> {
+        let (account, settings) = (self.account(), &self.state.stored.settings);
+        let affiliation = self.state.affiliation(&account);
+        let is_member = settings.is_members_only && affiliation >= Affiliation::Member;
+        if self.origin == Origin::User && !(is_member && self.may_read_room()) {
+            return Err(not_in_room);
+        }
+        self.may_be_in_room(&account)?;
+        if let Some(occupant) = self.state.occupants().find(|one| one.account == account) {
+            return Ok(occupant.clone());
+        }
+        let id = occupant_id(self.context.secret, &self.state.jid, &account);
+        // the name of the account would give the address away
+        let name = account.local().filter(|_| settings.whois == Whois::Anyone);
+        let nicks = [&*self.reserved_nick(&account)?, name.unwrap_or_default()].map(|nick| {
+            if nick.is_empty() { None } else { self.state.jid.with_resource(nick).ok() }
+        });
+        let numbered = [8, id.len()].map(|digits| format!("member-{}", &id[..digits]));
+        let numbered = numbered.map(|nick| self.state.jid.with_resource(&nick).ok());
+        let mut addresses = nicks.into_iter().chain(numbered).flatten();
+        let address = addresses.find(|one| self.check_nick(&account, one.resource()).is_ok());
+        let address = address.ok_or(StanzaCondition::Conflict)?;
+        let role = Role::initial(affiliation, settings.is_moderated);
+        Ok(Occupant { address, account, role, id, sessions: Vec::new() })
     }
 
     /// Sends the handled message to all occupants, and archives it. `build` gets the room's stanza
@@ -63,10 +121,9 @@ impl RoomHandler<'_> {
         build: impl FnOnce(&RoomState, Option<&str>) -> Result<Stanza, StanzaError>,
     ) -> Result<(), StanzaError> {
         let dedup_id = self.input.dedup_id;
+        let is_archivable = is_archivable_in_room(&self.input.stanza);
         let position = match self.context.archive {
-            RoomArchiveState::On(position) if is_archivable_in_room(&self.input.stanza) => {
-                Some(position)
-            }
+            RoomArchiveState::On(position) if is_archivable => Some(position),
             _ => None,
         };
         let stanza_id = match (self.context.archive, position) {
@@ -87,19 +144,21 @@ impl RoomHandler<'_> {
                 let message = self.with_delay(&message);
                 self.try_apply_change(RoomChange::Subject(message))?;
             }
+            MessageEffect::None if is_archivable => self.add_to_history(&message),
             MessageEffect::None => {}
         }
-        match position {
+        let (sender, message) = (self.from.clone(), stanzas::without_recipient(&message));
+        self.step.said = Some(SaidMessage {
+            author: sender.clone(),
+            message: message.clone(),
+            is_user_content: is_archivable && is_text(&self.input.stanza),
+        });
+        self.push_output(match position {
             Some(position) => {
-                let (sender, message) = (self.from.clone(), stanzas::without_recipient(&message));
-                self.push_output(RoomOutput::ArchivedMessage(ArchivedRoomMessage {
-                    position,
-                    sender,
-                    message,
-                }));
+                RoomOutput::ArchivedMessage(ArchivedRoomMessage { position, sender, message })
             }
-            None => self.send(RoomRecipients::All, &message),
-        }
+            None => RoomOutput::Stanza(RoomRecipients::All, message),
+        });
         Ok(())
     }
 
@@ -111,7 +170,7 @@ impl RoomHandler<'_> {
         })
     }
 
-    fn add_to_history(&mut self, message: &Stanza) {
+    pub(super) fn add_to_history(&mut self, message: &Stanza) {
         let message = self.with_delay(message);
         let config = self.context.config;
         // the history may only use the space that the rest of the room leaves
@@ -149,7 +208,14 @@ impl RoomHandler<'_> {
     /// Handles a private message to one occupant.
     pub(super) fn handle_private_message(&mut self) -> Result<(), StanzaError> {
         let sender = self.sender()?;
-        let stanza = &self.input.stanza;
+        let (stanza, options) = (&self.input.stanza, &self.state.home.rows.options);
+        if !options.private_messages.allows(sender.role) {
+            return Err(StanzaError::from(StanzaCondition::Forbidden)
+                .with_text("you may not send private messages in this room"));
+        }
+        if !self.admit_message(Content::of(stanza))? {
+            return Ok(());
+        }
         let nick = stanza.to.as_ref().and_then(Jid::resource).unwrap_or_default();
         let recipient = self.state.occupant_by_nick(nick).ok_or(StanzaCondition::ItemNotFound)?;
         let mut message = stanzas::occupant_message(self.state, &sender, stanza, None)?;
@@ -161,6 +227,47 @@ impl RoomHandler<'_> {
         self.step.private_message = to.map(|to| Stanza { to: Some(to), ..message });
         Ok(())
     }
+}
+
+/// What a message is to the people who get it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Content {
+    /// A text, encrypted or not.
+    Text,
+    /// A reaction, a retraction or a subject, with or without a text for clients that lack them.
+    Other,
+    /// Something that a client sends by itself.
+    Signal,
+}
+
+impl Content {
+    fn of(message: &Stanza) -> Self {
+        // most messages are texts, which need not be parsed
+        let payload = &message.payload;
+        if payload.starts_with(b"<body>") && memchr::memmem::find(payload, b"retract").is_none() {
+            return Self::Text;
+        }
+        let elements = message.elements().unwrap_or_default();
+        let has = |is_it: fn(&Element) -> bool| elements.iter().any(is_it);
+        let is_shown = |one: &Element| one.is("subject", CLIENT) || one.is("body", CLIENT);
+        match has(is_user_content) {
+            true if !has(is_retraction) => Self::Text,
+            _ if has(amends_earlier_message) || has(is_shown) => Self::Other,
+            _ => Self::Signal,
+        }
+    }
+}
+
+/// Whether an element retracts a message. Clients do not show the body that comes with it.
+fn is_retraction(element: &Element) -> bool {
+    element.is("retract", RETRACTION)
+}
+
+/// Whether a message deserves a notification.
+pub(super) fn is_text(message: &Stanza) -> bool {
+    let payload = &message.payload;
+    payload.starts_with(b"<body>") && !payload.starts_with(b"<body></")
+        || message.elements().unwrap_or_default().iter().any(is_user_content)
 }
 
 /// Decides whether a message is added to the room's history, sets the subject, or is only

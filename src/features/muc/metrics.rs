@@ -8,4 +8,10 @@ pub(super) const MUC_ROOMS: Metric = Metric {
     reasons: &[],
 };
 
-pub(crate) const ALL: &[Metric] = &[MUC_ROOMS];
+pub(super) const MUC_LIMITED: Metric = Metric {
+    name: "jabiru_muc_limited_total",
+    description: "Stanzas that chat rooms have not passed on because their senders were too fast.",
+    reasons: &["flood", "slow mode"],
+};
+
+pub(crate) const ALL: &[Metric] = &[MUC_ROOMS, MUC_LIMITED];

@@ -5,6 +5,9 @@
 //! send. Nodes that apply the same steps have the same state. The module `service` runs each room
 //! as a replicated state, and forwards stanzas to its home node. The module `actions` sends
 //! operators' commands to `service`.
+//!
+//! Members of large rooms, registrations, options and hats are not in that state. They are rows of
+//! their own (`tables`), which the home node reads when it needs them (`row_access`).
 
 pub mod actions;
 pub mod config;
@@ -13,11 +16,18 @@ pub mod service;
 
 pub mod affiliation;
 
+pub mod options;
 pub mod settings;
 
 mod limits;
 pub mod room_parts;
 mod sizes;
+
+pub mod account_rooms;
+mod rates;
+pub mod row_access;
+pub mod row_cache;
+pub mod tables;
 
 pub mod state;
 pub mod step;
@@ -29,18 +39,22 @@ pub mod fields;
 pub mod fork;
 pub mod merge;
 mod nickname;
-pub mod operator;
 pub(crate) mod operator_actions;
+pub mod operator_commands;
 pub mod operator_message;
+pub mod requests;
 mod restored_affiliations;
 
 pub mod handler;
 
+mod departures;
 mod entry;
 pub mod exit;
 pub mod replica_merge;
+mod row_refresh;
 
 mod archive_access;
+mod flood;
 mod invitations;
 mod messages;
 pub mod retraction;
@@ -48,8 +62,13 @@ pub mod retraction;
 mod admin;
 pub mod disco;
 mod form;
+mod hats;
 mod iq;
+mod member_lists;
+mod members;
 mod owner;
+mod pages;
+mod registration;
 pub mod vcard;
 
 pub mod stanzas;

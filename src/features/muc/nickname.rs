@@ -2,14 +2,12 @@
 //!
 //! A nickname is stored and shown as its user has written it. Only comparisons fold it.
 
+use jabiru_sasl::hash::HashFunction;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
-use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::prep;
 use stringprep::tables::case_fold_for_nfkc;
 use unicode_normalization::UnicodeNormalization as _;
 use unicode_normalization::char::is_combining_mark;
-
-use crate::muc::state::RoomState;
 
 /// The maximum length of a new nickname in characters. This is an unmeasured default, enough for
 /// the full names that gateways use.
@@ -50,41 +48,17 @@ impl FoldedNick {
         }
     }
 
+    /// The key of the nickname in a table. A hash, because folding can make a text much longer.
+    pub(super) fn key(&self) -> Vec<u8> {
+        HashFunction::Sha256.digest(self.0.as_bytes()).iter().copied().take(16).collect()
+    }
+
     /// Whether `nick` folds to this one. Does not allocate: it runs for all occupants and members
     /// whenever a user enters.
-    fn matches(&self, nick: &str) -> bool {
+    pub(super) fn matches(&self, nick: &str) -> bool {
         match is_plain(nick) {
             true => nick.eq_ignore_ascii_case(&self.0),
             false => fold(nick).eq(self.0.chars()),
-        }
-    }
-}
-
-impl RoomState {
-    /// Checks that `account` may take a nickname.
-    ///
-    /// An account keeps a nickname that it has in the room or has reserved, even if it would be
-    /// refused as a new one. Such nicknames come from imports, merges and older versions.
-    ///
-    /// # Errors
-    /// Those of [`FoldedNick::of_new`]. `conflict` if another account uses the nickname or has
-    /// reserved it.
-    pub(super) fn check_nick(&self, account: &BareJid, nick: &str) -> Result<(), StanzaError> {
-        let conflict = Err(StanzaCondition::Conflict.into());
-        if let Some(occupant) = self.occupant_by_nick(nick) {
-            return if occupant.account == *account { Ok(()) } else { conflict };
-        }
-        let entries = &self.stored.affiliations;
-        if entries.get(account).is_some_and(|entry| *entry.nick == *nick) {
-            return Ok(());
-        }
-        let folded = FoldedNick::of_new(nick)?;
-        let used = self.occupants().map(|other| (&other.account, other.address.resource()));
-        let reserved = entries.iter().map(|(other, entry)| (other, &*entry.nick));
-        let mut taken = used.chain(reserved).filter(|(_, nick)| !nick.is_empty());
-        match taken.any(|(other, nick)| folded.matches(nick) && other != account) {
-            true => conflict,
-            false => Ok(()),
         }
     }
 }

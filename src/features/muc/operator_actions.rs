@@ -1,20 +1,29 @@
 //! Declares the actions of operators on chat rooms.
 
+use clap::Args;
 use jabiru_router::extension::Modules;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::feature::Feature;
-use crate::muc::actions::{self as rooms, REASON_BYTES_MAX, RoomAffiliation, RoomError};
+use crate::muc::actions::{self as rooms, REASON_BYTES_MAX, RoomAffiliation};
+use crate::muc::operator_commands::{self, NewRoom, form_fields};
+use crate::muc::requests::{self, RoomRequest};
 use crate::muc::service::MucService;
 use crate::muc::service::admin::RoomSummary;
+use crate::muc::{account_rooms, tables};
 use crate::operator::ad_hoc::{ACCOUNT, AdHocOutcome, AdHocRequest, AdHocResult, bad_payload};
 use crate::operator::catalog::Catalog;
+use crate::operator::command::Printed;
 use crate::operator::form::{FormField, FormFieldType};
 use crate::operator::scope::Scope;
-use crate::operator::{ActionError, ActionResult, Done, check_text, parse_account, parse_limit};
+use crate::operator::text::counted_table;
+use crate::operator::{
+    ActionError, ActionResult, Done, LIST_LIMIT_MAX, check_text, done, parse_account, parse_limit,
+};
 
-pub(crate) const FEATURE: Feature = Feature { declare, ..Feature::NONE };
+pub(crate) const FEATURE: Feature =
+    Feature { tables: tables::ROOM_TABLES, declare, start: account_rooms::start, ..Feature::NONE };
 
 const ROOM: FormField = FormField::required("roomjid", FormFieldType::Jid, "The chat room");
 const AFFILIATION: FormField = FormField::required(
@@ -25,19 +34,23 @@ const AFFILIATION: FormField = FormField::required(
 
 fn declare(catalog: &mut Catalog) {
     catalog.subject("rooms");
+    catalog.command_group("room", "Show and change chat rooms.");
     catalog
         .action(list)
+        .command("room list", "List chat rooms, including hidden ones.")
         .http("list_rooms", "GET /rooms", Scope::RoomsRead)
         .summary("Lists chat rooms, including hidden ones.")
         .status(200, "a page of rooms");
     catalog
         .action(add)
+        .command("room create", "Create a persistent chat room.")
         .http("add_room", "POST /rooms", Scope::RoomsWrite)
         .summary("Creates a persistent chat room.")
         .status(201, "created; users can enter it")
         .status(409, "the room exists already");
     catalog
         .action(close)
+        .command("room close", "Close a chat room, and delete its members and messages.")
         .http("remove_room", "DELETE /rooms/{room}", Scope::RoomsWrite)
         .summary("Closes a chat room. For 30 days, users who try to enter it are shown the reason.")
         .status(204, "closed; all occupants were removed")
@@ -52,6 +65,7 @@ fn declare(catalog: &mut Catalog) {
         .status(204, "changed")
         .missing("there is no such room")
         .status(409, "the room would have no owner");
+    operator_commands::declare(catalog);
     catalog
         .ad_hoc("set-room-affiliation", "Change Affiliation with Chat Room", |request| {
             Box::pin(affiliation_form(request))
@@ -62,34 +76,25 @@ fn declare(catalog: &mut Catalog) {
         );
 }
 
-impl From<RoomError> for ActionError {
-    fn from(error: RoomError) -> Self {
-        let message = error.to_string();
-        match error {
-            RoomError::Exists | RoomError::Conflict(_) => Self::Refused(message),
-            RoomError::Missing => Self::Missing(message),
-            RoomError::Foreign => Self::argument("room", message),
-            RoomError::Silent | RoomError::Unable(_) => Self::Unable(message),
-        }
-    }
-}
-
 /// Query parameters that select the chat rooms to list.
-#[derive(Deserialize, ToSchema)]
+#[derive(Args, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct RoomListQuery {
     /// Only rooms of this domain.
+    #[arg(long)]
     domain: Option<String>,
     /// The room at which the page starts. Use the value of `next` from the previous page.
+    #[arg(skip)]
     from: Option<String>,
     /// Maximum number of rooms on the page. A page may have fewer rooms even if it is not the last
     /// page.
+    #[arg(skip = Some(LIST_LIMIT_MAX))]
     #[schema(minimum = 1, maximum = 1000, default = 100)]
     limit: Option<usize>,
 }
 
 /// A page of chat rooms.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize, Deserialize, ToSchema)]
 struct RoomList {
     rooms: Vec<RoomSummary>,
     /// First room of the next page; null on the last page.
@@ -105,33 +110,48 @@ async fn list(service: &MucService, query: RoomListQuery) -> ActionResult<RoomLi
     Ok(RoomList { rooms: page.rooms, next: page.next, silent: page.silent })
 }
 
-/// A new chat room.
-#[derive(Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-struct NewRoom {
-    /// `room@domain`
-    #[schema(example = "hall@conference.example.org")]
-    room: String,
-    /// The account that owns the room. If it is null, the room has no owner.
-    #[schema(example = "romeo@example.org")]
-    owner: Option<String>,
+impl Printed for RoomList {
+    fn text(&self) -> String {
+        let word = |is_it, yes: &str, no: &str| if is_it { yes } else { no }.to_owned();
+        let rows = self.rooms.iter().cloned().map(|one| {
+            let kind = word(one.is_persistent, "persistent", "temporary");
+            [one.room, one.occupants.to_string(), kind, word(one.is_public, "yes", "no"), one.name]
+        });
+        let table = counted_table(["ROOM", "OCCUPANTS", "KIND", "PUBLIC", "NAME"], rows, "room");
+        match self.silent.is_empty() {
+            true => table,
+            false => format!("{table}\nthese nodes did not answer: {}", self.silent.join(", ")),
+        }
+    }
+
+    fn is_success(&self) -> bool {
+        self.silent.is_empty()
+    }
 }
 
 async fn add(modules: &Modules, new: NewRoom) -> ActionResult {
     let owner = new.owner.as_deref().map(parse_account).transpose();
     let owner = owner.map_err(|error| ActionError::argument("owner", error))?;
-    rooms::create(modules, &new.room, owner.as_ref()).await?;
-    Ok(Done::default())
+    let fields = form_fields(&new);
+    match fields.is_empty() {
+        // a node of version 0.1.0 understands this too
+        true => rooms::create(modules, &new.room, owner.as_ref()).await?,
+        false => {
+            drop(requests::send(modules, &new.room, RoomRequest::Create { owner, fields }).await?)
+        }
+    }
+    done(format!("{} created", new.room))
 }
 
 /// Query parameters for closing a chat room.
-#[derive(Deserialize, ToSchema)]
+#[derive(Args, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct CloseRoomQuery {
-    /// `room@domain`
+    /// The room, as room@domain.
     room: String,
     /// The reason for closing the room. It is shown to the occupants, and to users who try to enter
     /// later.
+    #[arg(long)]
     #[schema(
         max_length = 1024,
         pattern = r"^[^\u0000-\u0008\u000b\u000c\u000e-\u001f\ufffe\uffff]*$"
@@ -149,7 +169,7 @@ async fn close(modules: &Modules, CloseRoomQuery { room, reason }: CloseRoomQuer
         return Err(ActionError::argument("reason", message));
     }
     rooms::close(modules, &room, &reason).await?;
-    Ok(Done::default())
+    done(format!("{room} closed"))
 }
 
 /// New affiliation of an account.

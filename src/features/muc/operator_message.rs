@@ -14,6 +14,7 @@ use jabiru_xmpp::stanza::Stanza;
 use crate::muc::actions::{self, RoomAdminAction, RoomError};
 use crate::muc::handler::{RoomHandler, RoomInput};
 use crate::muc::messages::MessageEffect;
+use crate::muc::requests::{self, RoomAnswer, RoomRequest};
 
 /// Lets `room` say the content of `message`, which must have a body.
 ///
@@ -29,6 +30,29 @@ pub async fn send(modules: &Modules, room: &BareJid, message: &Stanza) -> Result
     let payload = String::from_utf8_lossy(&message.payload).into_owned();
     let dedup_id = rand::random::<DedupId>().max(1);
     actions::send(modules, room.as_str(), RoomAdminAction::Say { payload, dedup_id }).await
+}
+
+/// Posts `message` to `room` in the name of its `from`, which must be allowed to enter and to speak.
+/// If that is the room or a domain, the room says it. Returns the id in the room's archive when the
+/// message is on disk, or `None` if it is not archived.
+///
+/// A repetition with the same `dedup_id` posts nothing and returns the same id, as long as the room
+/// remembers the message: for 1,024 steps.
+///
+/// # Errors
+/// [`RoomError`].
+pub async fn post(
+    modules: &Modules,
+    room: &BareJid,
+    message: &Stanza,
+    dedup_id: DedupId,
+) -> Result<Option<String>, RoomError> {
+    let message = String::from_utf8_lossy(&message.write()).into_owned();
+    let dedup_id = if dedup_id == 0 { rand::random::<DedupId>().max(1) } else { dedup_id };
+    match requests::send(modules, room.as_str(), RoomRequest::Post { message, dedup_id }).await? {
+        RoomAnswer::Posted(id) => Ok(id),
+        _ => Err(RoomError::Silent),
+    }
 }
 
 /// The input that makes `room` say `payload`: a message from the room's own address, under which no

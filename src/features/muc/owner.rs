@@ -13,7 +13,9 @@ use crate::muc::closed_room::ClosedRoom;
 use crate::muc::form;
 use crate::muc::handler::RoomHandler;
 use crate::muc::limits::{REASON_LIMIT, SETTING_LIMIT};
+use crate::muc::options::RoomOptions;
 use crate::muc::room_parts::Occupant;
+use crate::muc::row_access::RowChanges;
 use crate::muc::settings::RoomSettings;
 use crate::muc::stanzas::{self, PresenceDetails};
 use crate::muc::state::RoomState;
@@ -46,14 +48,18 @@ impl RoomState {
 
 impl RoomHandler<'_> {
     pub(super) fn handle_owner_query(&mut self, query: &Element) -> Result<(), StanzaError> {
-        if self.state.affiliation(&self.account()) != Affiliation::Owner {
+        if self.authority() != Affiliation::Owner {
             return Err(StanzaCondition::Forbidden.into());
         }
         if self.input.stanza.kind == Kind::Iq(IqType::Get) {
-            let (occupants_max, is_archived) =
-                (self.context.config.occupants_max, self.context.archive.is_on());
+            let (config, is_archived) = (self.context.config, self.context.archive.is_on());
+            let options = match self.access.is_writable {
+                true => self.state.home.rows.options.form_fields(config.history_max),
+                false => Vec::new(),
+            };
+            let settings = &self.state.stored.settings;
             let form =
-                form::configuration_form(&self.state.stored.settings, occupants_max, is_archived);
+                form::configuration_form(settings, config.occupants_max, is_archived, options);
             self.reply_result(Element::new("query", MUC_OWNER).child(form).to_bytes(CLIENT));
             return Ok(());
         }
@@ -70,6 +76,13 @@ impl RoomHandler<'_> {
             Some("submit") => {
                 let settings = form::parse_configuration(&self.state.stored.settings, form)?;
                 self.state.check_size_limits(&[RoomChange::Settings(settings.clone())])?;
+                let old_options = &self.state.home.rows.options;
+                let options = match self.access.is_writable {
+                    true => old_options.with_form(form, self.context.config.history_max)?,
+                    false => old_options.clone(),
+                };
+                let mut changes = RowChanges::new(&self.state.jid, self.access);
+                changes.set_options(old_options, &options);
                 let before = self.context.archive.is_on();
                 let choice = form::archive_choice(form)?
                     .filter(|choice| before.is_some_and(|before| before != *choice));
@@ -78,11 +91,15 @@ impl RoomHandler<'_> {
                     self.step.archive_choice = choice;
                     return Ok(());
                 }
-                self.configure(settings);
+                if !self.store_rows(changes)? {
+                    return Ok(());
+                }
+                self.configure(settings, options);
             }
             // an owner who cancels the first configuration closes the room
             Some("cancel") if self.state.locked_since.is_some() => {
                 self.destroy(&Element::new("destroy", MUC_OWNER))?;
+                self.step.closed = None;
             }
             Some("cancel") => {}
             _ => return Err(StanzaCondition::BadRequest.into()),
@@ -91,14 +108,17 @@ impl RoomHandler<'_> {
         Ok(())
     }
 
-    fn configure(&mut self, settings: RoomSettings) {
+    fn configure(&mut self, settings: RoomSettings, options: RoomOptions) {
+        let has_new_options = options != self.state.home.rows.options;
+        self.state.home.rows.options = options;
         let before = self.state.stored.settings.clone();
         if self.state.locked_since.is_some() {
             self.apply_change(RoomChange::Locked(None));
         }
         let archive = self.context.stored_archive_choice.map(|is_on| if is_on { 170 } else { 171 });
         if settings == before {
-            return self.send_status_codes(archive);
+            return self
+                .send_status_codes(has_new_options.then_some(104).into_iter().chain(archive));
         }
         let (code, is_members_only) = (settings.status_code(&before), settings.is_members_only);
         self.apply_change(RoomChange::Settings(settings));
@@ -108,6 +128,7 @@ impl RoomHandler<'_> {
             };
             let nonmembers = self.state.occupants().filter(is_nonmember);
             let nonmembers: Vec<Occupant> = nonmembers.cloned().collect();
+            self.plan_removals(nonmembers.len());
             for nonmember in nonmembers {
                 self.remove_occupant(&nonmember, PresenceDetails::removal(322));
             }

@@ -1,5 +1,6 @@
-//! Retraction of messages by moderators (XEP-0425). All occupants are told to remove the message.
-//! In the history and in the archive, it is replaced by a tombstone: a message without its content.
+//! Retraction of messages by moderators (XEP-0425) and by their authors (XEP-0424). All occupants
+//! are told to remove the message. In the history and in the archive, it is replaced by a
+//! tombstone: a message without its content.
 
 use bytes::Bytes;
 use jabiru_router::archive::id::ArchiveId;
@@ -18,7 +19,7 @@ use jabiru_xmpp::stanza::Stanza;
 use crate::muc::affiliation::Role;
 use crate::muc::handler::RoomHandler;
 use crate::muc::limits::{ID_LIMIT, REASON_LIMIT};
-use crate::muc::room_parts::HistoryMessage;
+use crate::muc::room_parts::{HistoryMessage, Occupant};
 use crate::muc::step::{RoomChange, RoomOutput, RoomRecipients};
 
 /// A moderator's request to retract a message.
@@ -46,8 +47,23 @@ impl RetractionRequest {
     }
 }
 
-/// The id of the message that a moderator asks to retract; `None`: the stanza is no such request.
+/// The id of a message that its author retracts with `message`.
+fn retracted_id(message: &Stanza) -> Option<String> {
+    memchr::memmem::find(&message.payload, b"retract")?;
+    let elements = message.elements().ok()?;
+    let is_old = |one: &&Element| {
+        one.is("apply-to", FASTENING) && one.find("retract", OLD_RETRACTION).is_some()
+    };
+    let retraction = elements.iter().find(|element| element.is("retract", RETRACTION));
+    Some(retraction.or_else(|| elements.iter().find(is_old))?.attribute("id")?.to_owned())
+}
+
+/// The id of the message that a moderator or an author asks to retract; `None`: the stanza is no
+/// such request.
 pub fn requested_id(stanza: &Stanza) -> Option<String> {
+    if stanza.kind == Kind::Message(MessageType::Groupchat) {
+        return retracted_id(stanza);
+    }
     let child = stanza.child.as_ref()?;
     if stanza.kind != Kind::Iq(IqType::Set) || ![MODERATION, FASTENING].contains(&&*child.ns) {
         return None;
@@ -77,6 +93,10 @@ fn tombstone(message: &Bytes, room: &BareJid, retracted: &Element) -> Option<Byt
 
 /// Whether `message` has the stanza id `id`, assigned by `room` (XEP-0359).
 fn has_stanza_id(message: &Bytes, room: &BareJid, id: &str) -> bool {
+    // the ids of a room are hexadecimal digits, which are never escaped
+    if memchr::memmem::find(message, id.as_bytes()).is_none() {
+        return false;
+    }
     let stanza = Stanza::parse_bytes(message.clone()).ok();
     let elements = stanza.and_then(|stanza| stanza.elements().ok()).unwrap_or_default();
     elements.iter().any(|element| {
@@ -87,6 +107,43 @@ fn has_stanza_id(message: &Bytes, room: &BareJid, id: &str) -> bool {
 }
 
 impl RoomHandler<'_> {
+    /// The id of the message of `author` that the handled message retracts, if the room has it and
+    /// it is not retracted yet.
+    ///
+    /// # Errors
+    /// `forbidden` if another account has written that message.
+    pub(super) fn own_retraction(&self, author: &Occupant) -> Result<Option<String>, StanzaError> {
+        let Some(id) = retracted_id(&self.input.stanza) else { return Ok(None) };
+        let mut history = self.state.history.iter().map(|past| &past.message);
+        let in_history = || history.find(|message| has_stanza_id(message, &self.state.jid, &id));
+        let message = self.context.archived_message.or_else(in_history);
+        let message = message.and_then(|message| Stanza::parse_bytes(message.clone()).ok());
+        let elements = message.and_then(|message| message.elements().ok()).unwrap_or_default();
+        let written_by = elements.iter().find(|element| element.is("occupant-id", OCCUPANT_ID));
+        match written_by.and_then(|element| element.attribute("id")) {
+            Some(own) if *own == *author.id => {
+                let is_retracted = elements.iter().any(|one| one.is("retracted", RETRACTION));
+                Ok((!is_retracted).then_some(id))
+            }
+            Some(_) => Err(StanzaError::from(StanzaCondition::Forbidden)
+                .with_text("only its author can retract a message")),
+            None => Ok(None),
+        }
+    }
+
+    /// Replaces the message that [`Self::own_retraction`] has found with its tombstone.
+    pub(super) fn retract_own(&mut self, id: String) {
+        let own_id = self.input.stanza.id.as_deref();
+        let own_id = own_id.filter(|own| ID_LIMIT.check(own.len()).is_ok()).unwrap_or_default();
+        let retracted = Element::new("retracted", RETRACTION)
+            .attr("id", own_id)
+            .attr("stamp", utc(self.context.now));
+        self.retract_from_history(&id, &retracted);
+        let archived = self.context.archived_message;
+        let archived = archived.and_then(|message| tombstone(message, &self.state.jid, &retracted));
+        self.step.tombstone = archived.map(|tombstone| (id, tombstone));
+    }
+
     /// Handles a moderator's request to retract a message.
     pub(super) fn handle_retraction(&mut self, query: &Element) -> Result<(), StanzaError> {
         if self.input.stanza.kind != Kind::Iq(IqType::Set) {
@@ -149,6 +206,7 @@ impl RoomHandler<'_> {
         let kind = Kind::Message(MessageType::Groupchat);
         let message = Stanza::new(kind, Some(self.room_jid()), None, payload.into());
         let message = Stanza { id: Some(retraction_id.into()), ..message };
+        self.add_to_history(&message);
         match position {
             Some(position) => {
                 let (sender, message) = (self.room_jid(), message.write());

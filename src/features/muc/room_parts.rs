@@ -17,7 +17,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::muc::affiliation::{Affiliation, Role};
 use crate::muc::form::{archive_choice, configuration_form, parse_configuration};
+use crate::muc::options::RoomOptions;
 use crate::muc::settings::RoomSettings;
+
+/// Up to this many affiliations are searched one by one for that of a domain.
+const SEARCHED_ENTRIES_MAX: usize = 32;
 
 /// The affiliation of an account or of a whole domain. It lasts even while those users are not in
 /// the room.
@@ -29,6 +33,13 @@ pub struct AffiliationEntry {
     pub nick: Box<str>,
     /// The reason for the affiliation; empty if none was given.
     pub reason: Box<str>,
+}
+
+impl AffiliationEntry {
+    /// An entry without nickname and reason.
+    pub fn of(affiliation: Affiliation) -> Self {
+        Self { affiliation, nick: Box::default(), reason: Box::default() }
+    }
 }
 
 /// A session of an occupant.
@@ -56,8 +67,8 @@ pub struct Occupant {
     pub role: Role,
     /// The occupant id, independent of the nickname (XEP-0421).
     pub id: Box<str>,
-    /// The list of the occupant's sessions, never empty. The session that has most recently sent
-    /// presence comes last. Other occupants see the presence of that session.
+    /// The occupant's sessions; empty only for one that has departed (`departures`). The session
+    /// that has most recently sent presence comes last, and other occupants see its presence.
     pub sessions: Vec<OccupantSession>,
 }
 
@@ -134,6 +145,19 @@ impl StoredRoom {
         Ok((Self { settings, affiliations, subject }, archive_choice(form)?))
     }
 
+    /// The affiliation of an account's domain.
+    pub(super) fn of_domain(&self, account: &BareJid) -> Affiliation {
+        let domain = account.domain();
+        // in a small room, a search is faster than parsing the domain
+        let entry = match self.affiliations.len() <= SEARCHED_ENTRIES_MAX {
+            true => {
+                self.affiliations.iter().find(|(jid, _)| jid.as_str() == domain).map(|one| one.1)
+            }
+            false => BareJid::parse(domain).ok().and_then(|domain| self.affiliations.get(&domain)),
+        };
+        entry.map_or(Affiliation::None, |entry| entry.affiliation)
+    }
+
     /// The accounts and domains that own the room.
     pub fn owners(&self) -> impl Iterator<Item = &BareJid> {
         let is_owner = |entry: &AffiliationEntry| entry.affiliation == Affiliation::Owner;
@@ -154,8 +178,9 @@ impl StoredRoom {
     /// Converts the room to XML, from which [`Self::import`] can restore it. `archive_choice` says
     /// whether the owner has turned the archive on or off. It is `None` if the owner has made no
     /// choice.
-    pub fn export(&self, archive_choice: Option<bool>) -> Element {
-        let form = configuration_form(&self.settings, u32::MAX, archive_choice);
+    pub fn export(&self, archive_choice: Option<bool>, options: &RoomOptions) -> Element {
+        let options = options.exported_fields();
+        let form = configuration_form(&self.settings, u32::MAX, archive_choice, options);
         let items = self.affiliations.iter().map(|(account, entry)| {
             let item = Element::new("item", MUC_ADMIN)
                 .attr("jid", account.as_str())

@@ -22,6 +22,10 @@ pub(super) struct Sizes {
     pub(super) row: usize,
     pub(super) occupants: usize,
     pub(super) history: usize,
+    /// The number of plain members in that row.
+    pub(super) members: usize,
+    /// The number of departed occupants.
+    pub(super) departed: usize,
 }
 
 impl Sizes {
@@ -55,6 +59,10 @@ pub(super) fn settings_bytes(settings: &RoomSettings) -> usize {
 
 pub(super) fn history_message_bytes(past: &HistoryMessage) -> usize {
     past.message.len() + 2 * ENTRY_BYTES
+}
+
+pub(super) fn member_count(room: &StoredRoom) -> usize {
+    room.affiliations.values().filter(|entry| entry.affiliation == Affiliation::Member).count()
 }
 
 pub(super) fn row_bytes(room: &StoredRoom) -> usize {

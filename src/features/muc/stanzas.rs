@@ -4,6 +4,7 @@
 
 use bytes::Bytes;
 use jabiru_xml::element::Element;
+use jabiru_xml::escape::{escape_text, write_attribute};
 use jabiru_xml::head::Raw;
 use jabiru_xml::pieces::pieces;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
@@ -16,10 +17,13 @@ use jabiru_xmpp::stanza::Stanza;
 
 use crate::muc::affiliation::{Affiliation, Role};
 use crate::muc::limits::PRESENCE_LIMIT;
-use crate::muc::room_parts::Occupant;
+use crate::muc::room_parts::{AffiliationEntry, Occupant};
 use crate::muc::state::RoomState;
 use crate::muc::step::RemovedOccupant;
 use crate::muc::step::{RoomOutput, RoomRecipients};
+
+/// The namespace of versions of the list of affiliations (XEP-0463).
+pub(super) const LIST_VERSIONS: &str = "urn:xmpp:muc:affiliations:1";
 
 /// What the room adds to an occupant's presence.
 #[derive(Debug, Clone, Default)]
@@ -37,6 +41,8 @@ pub(super) struct PresenceDetails {
     pub(super) actor: Option<Box<str>>,
     /// The reason that the moderator has given.
     pub(super) reason: Option<Box<str>>,
+    /// The version of the list of affiliations, in the presence that confirms an entry.
+    pub(super) list_version: Option<Box<str>>,
 }
 
 /// Builds an occupant's presence for one group of recipients. `sees_address` says whether they may
@@ -53,38 +59,97 @@ pub(super) fn presence(
         Some(_) if details.new_nick.is_none() => Role::None,
         _ => occupant.role,
     };
-    let mut item = Element::new("item", MUC_USER)
-        .attr("affiliation", affiliation.word())
-        .attr("role", role.word());
-    if let Some(session) = occupant.shown_session().filter(|_| sees_address || is_own) {
-        item = item.attr("jid", session.jid.as_str());
+    let shown = occupant.shown_session();
+    let own_payload = details.leave_payload.as_ref().or(shown.map(|session| &session.presence));
+    // written without building elements: a user who enters gets one for each occupant
+    let mut payload = Vec::with_capacity(own_payload.map_or(0, Bytes::len) + 256);
+    payload.extend_from_slice(own_payload.map_or(&[][..], |own| &own[..]));
+    let out = &mut payload;
+    out.extend_from_slice(b"<x xmlns='http://jabber.org/protocol/muc#user'><item");
+    write_attribute("affiliation", affiliation.word(), out);
+    write_attribute("role", role.word(), out);
+    write_attribute(
+        "jid",
+        shown.filter(|_| sees_address || is_own).map(|one| one.jid.as_str()),
+        out,
+    );
+    write_attribute("nick", details.new_nick.as_deref(), out);
+    let actor =
+        details.actor.iter().map(|nick| Element::new("actor", MUC_USER).attr("nick", &**nick));
+    let reason = details.reason.iter().map(|text| Element::new("reason", MUC_USER).text(&**text));
+    if details.actor.is_some() || details.reason.is_some() {
+        out.push(b'>');
+        actor.chain(reason).for_each(|element| element.write(MUC_USER, out));
+        out.extend_from_slice(b"</item>");
+    } else {
+        out.extend_from_slice(b"/>");
     }
-    if let Some(nick) = &details.new_nick {
-        item = item.attr("nick", &**nick);
+    let codes = is_own.then_some(110).into_iter().chain(details.status_codes.iter().copied());
+    codes.for_each(|code| status(code).write(MUC_USER, out));
+    if let Some(version) = details.list_version.as_deref() {
+        let mav = Element::new("mav", LIST_VERSIONS).attr("since", version).attr("until", version);
+        mav.write(MUC_USER, out);
     }
-    if let Some(actor) = &details.actor {
-        item = item.child(Element::new("actor", MUC_USER).attr("nick", &**actor));
+    out.extend_from_slice(b"</x>");
+    write_occupant_id(&occupant.id, out);
+    if details.leave_payload.is_none() {
+        write_hats(state, &occupant.account, out);
     }
-    if let Some(reason) = &details.reason {
-        item = item.child(Element::new("reason", MUC_USER).text(&**reason));
-    }
-    let own = is_own.then_some(110);
-    let x =
-        muc_user_element(item, None, own.into_iter().chain(details.status_codes.iter().copied()));
-    let client_payload = match &details.leave_payload {
-        Some(goodbye) => goodbye.clone(),
-        None => {
-            occupant.shown_session().map(|session| session.presence.clone()).unwrap_or_default()
-        }
-    };
     let kind = match details.leave_payload {
         Some(_) => PresenceType::Unavailable,
         None => PresenceType::Available,
     };
-    let payload =
-        [&client_payload[..], &x.to_bytes(CLIENT), &occupant_id_element(&occupant.id)].concat();
     let from = occupant.address.as_jid().clone();
     Stanza::new(Kind::Presence(kind), Some(from), None, payload.into())
+}
+
+fn write_hats(state: &RoomState, account: &BareJid, out: &mut Vec<u8>) {
+    let mut hats = state.home.rows.hats_of(account).peekable();
+    if hats.peek().is_some() {
+        let hats = hats.map(|(uri, hat)| {
+            let element = Element::new("hat", HATS).attr("uri", uri).attr("title", &*hat.title);
+            if hat.hue.is_empty() { element } else { element.attr("hue", &*hat.hue) }
+        });
+        hats.fold(Element::new("hats", HATS), Element::child).write(CLIENT, out);
+    }
+}
+
+/// Writes the `<item/>` of an affiliation in a list, in the namespace of the list.
+pub(super) fn write_affiliation(
+    account: &BareJid,
+    entry: &AffiliationEntry,
+    has_reason: bool,
+    out: &mut Vec<u8>,
+) {
+    out.extend_from_slice(b"<item");
+    write_attribute("affiliation", entry.affiliation.word(), out);
+    write_attribute("jid", account.as_str(), out);
+    write_attribute("nick", Some(&*entry.nick).filter(|nick| !nick.is_empty()), out);
+    if !has_reason || entry.reason.is_empty() {
+        return out.extend_from_slice(b"/>");
+    }
+    out.extend_from_slice(b"><reason>");
+    escape_text(&entry.reason, out);
+    out.extend_from_slice(b"</reason></item>");
+}
+
+/// A `<query/>` of the namespace `ns` around `content`.
+pub(super) fn query_payload(ns: &str, content: &[u8]) -> Bytes {
+    match content.is_empty() {
+        true => Element::new("query", ns).to_bytes(CLIENT),
+        false => [format!("<query xmlns='{ns}'>").as_bytes(), content, b"</query>"].concat().into(),
+    }
+}
+
+/// The error with which a room or the service answers `stanza`. It names them as its source, so
+/// that a client can tell it from that of an occupant or of a server on the way (RFC 6120 §8.3.2).
+pub(super) fn error_by(stanza: &Stanza, error: StanzaError) -> Option<Stanza> {
+    let answer = stanza.error(error)?;
+    let (start, rest) = answer.payload.split_at(memchr::memchr(b'>', &answer.payload)?);
+    let mut payload = start.to_vec();
+    write_attribute("by", stanza.to.as_ref().map(Jid::bare_str), &mut payload);
+    payload.extend_from_slice(rest);
+    Some(Stanza { payload: payload.into(), ..answer })
 }
 
 /// An occupant's presence for all other occupants, with or without the real address.
@@ -124,9 +189,10 @@ pub(super) fn closing_payload(destroy: Element) -> Bytes {
 /// Builds the unavailable presence that `occupant` receives when the room is closed. `farewell` is
 /// the payload that all occupants get, with the `<destroy/>` element (see `closing_payload`).
 pub fn closing_presence(occupant: &RemovedOccupant, farewell: &Bytes) -> Bytes {
-    let payload = [farewell, &occupant_id_element(&occupant.id)[..]].concat().into();
+    let mut payload = farewell.to_vec();
+    write_occupant_id(&occupant.id, &mut payload);
     let from = Some(occupant.address.as_jid().clone());
-    Stanza::new(Kind::Presence(PresenceType::Unavailable), from, None, payload).write()
+    Stanza::new(Kind::Presence(PresenceType::Unavailable), from, None, payload.into()).write()
 }
 
 /// Builds the unavailable presence for a client that wrongly believes it is in the room (§7.2.18).
@@ -166,8 +232,10 @@ pub(super) fn configuration_message(room: &BareJid, codes: impl IntoIterator<Ite
     Stanza::new(kind, Some(room.clone().into()), None, x).write()
 }
 
-fn occupant_id_element(id: &str) -> Bytes {
-    Element::new("occupant-id", OCCUPANT_ID).attr("id", id).to_bytes(CLIENT)
+fn write_occupant_id(id: &str, out: &mut Vec<u8>) {
+    out.extend_from_slice(b"<occupant-id xmlns='urn:xmpp:occupant-id:0'");
+    write_attribute("id", id, out);
+    out.extend_from_slice(b"/>");
 }
 
 /// Builds an occupant's message in the form in which the room delivers it. If `id` is given, it is
@@ -179,7 +247,7 @@ pub(super) fn occupant_message(
     id: Option<&str>,
 ) -> Result<Stanza, StanzaError> {
     let mut payload = without_room_elements(stanza)?.to_vec();
-    payload.extend_from_slice(&occupant_id_element(&occupant.id));
+    write_occupant_id(&occupant.id, &mut payload);
     if let Some(id) = id {
         Element::new("stanza-id", STANZA_ID)
             .attr("by", state.jid.as_str())
@@ -200,6 +268,16 @@ pub(super) fn presence_payload(stanza: &Stanza) -> Result<Bytes, StanzaError> {
     let payload = without_room_elements(stanza)?;
     PRESENCE_LIMIT.check(payload.len())?;
     Ok(payload)
+}
+
+/// The payload of a visitor's presence. A status text would let the visitor speak.
+pub(super) fn without_status(payload: Bytes) -> Bytes {
+    if memchr::memmem::find(&payload, b"status").is_none() {
+        return payload;
+    }
+    let pieces = pieces(&payload).unwrap_or_default();
+    let others = pieces.iter().filter(|piece| piece.name() != "status");
+    others.flat_map(|piece| piece.bytes.iter().copied()).collect()
 }
 
 /// The payload of a stanza to the room, without elements that only the room may add.

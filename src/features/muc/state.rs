@@ -20,9 +20,11 @@ use crate::muc::closed_room::ClosedRoom;
 use crate::muc::fork::{Fork, PreviousValues};
 use crate::muc::limits::{ROOM_BYTES_MAX, ROW_BYTES_MAX};
 use crate::muc::room_parts::{AffiliationEntry, HistoryMessage, Occupant, StoredRoom};
+use crate::muc::row_cache::HomeState;
 use crate::muc::settings::Whois;
 use crate::muc::sizes::{self, Sizes};
 use crate::muc::step::{RoomChange, RoomStep};
+use crate::muc::tables::Counted;
 
 /// Maximum number of deduplication ids that a room remembers. The room uses them to recognise
 /// stanzas that are resent after a node failure. Beyond this number, the oldest id is dropped.
@@ -30,6 +32,9 @@ use crate::muc::step::{RoomChange, RoomStep};
 /// Other nodes resend the stanzas of unfinished steps, which are fewer than 512, and at most as
 /// many whose acknowledgements were under way.
 const DEDUP_IDS_MAX: usize = 1_024;
+
+/// The number of absent accounts whose rows a room of any size may keep in memory.
+const ABSENT_CACHED_MAX: usize = 64;
 
 /// A session of an occupant, as a recipient of the room's stanzas.
 #[derive(Debug)]
@@ -98,12 +103,33 @@ pub struct RoomState {
     /// The number of the latest step that has added to `unreplicated`, or 0.
     #[serde(skip)]
     unreplicated_until: u64,
+    #[serde(skip)]
+    pub(super) home: HomeState,
 }
+
+/// An iterator whose length is known in advance.
+struct WithLength<I>(I, usize);
+
+impl<I: Iterator> Iterator for WithLength<I> {
+    type Item = I::Item;
+
+    fn next(&mut self) -> Option<I::Item> {
+        self.1 = self.1.saturating_sub(1);
+        self.0.next()
+    }
+
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        (self.1, Some(self.1))
+    }
+}
+
+impl<I: Iterator> ExactSizeIterator for WithLength<I> {}
 
 impl RoomState {
     /// Creates a room without occupants.
     pub fn new(jid: BareJid, stored: StoredRoom) -> Self {
-        let sizes = Sizes { row: sizes::row_bytes(&stored), ..Sizes::default() };
+        let (row, members) = (sizes::row_bytes(&stored), sizes::member_count(&stored));
+        let sizes = Sizes { row, members, ..Sizes::default() };
         Self {
             jid,
             steps: 0,
@@ -119,6 +145,7 @@ impl RoomState {
             fork: None,
             unreplicated: PreviousValues::default(),
             unreplicated_until: 0,
+            home: HomeState::default(),
         }
     }
 
@@ -133,6 +160,8 @@ impl RoomState {
             row: sizes::row_bytes(&self.stored),
             occupants: self.occupants.values().map(sizes::occupant_bytes).sum(),
             history: self.history.iter().map(sizes::history_message_bytes).sum(),
+            members: sizes::member_count(&self.stored),
+            departed: self.departed().count(),
         };
     }
 
@@ -189,18 +218,24 @@ impl RoomState {
 
     /// Whether the room exists: it has occupants or is persistent.
     pub fn exists(&self) -> bool {
-        self.stored.settings.is_persistent || !self.occupants.is_empty()
+        self.stored.settings.is_persistent || !self.nicks.is_empty()
     }
 
     /// Whether the room has neither occupants nor history. Its whole state then consists of the
     /// configuration, the affiliations and the subject.
     pub fn is_idle(&self) -> bool {
-        self.occupants.is_empty() && self.history.is_empty()
+        self.nicks.is_empty() && self.history.is_empty()
     }
 
     /// The occupants, ordered by nickname.
     pub fn occupants(&self) -> impl ExactSizeIterator<Item = &Occupant> {
-        self.occupants.values()
+        let present = self.occupants.values().filter(|occupant| !occupant.sessions.is_empty());
+        WithLength(present, self.occupants.len() - self.sizes.departed)
+    }
+
+    /// The removed occupants of whom the others have not heard yet (`departures`).
+    pub(super) fn departed(&self) -> impl Iterator<Item = &Occupant> {
+        self.occupants.values().filter(|occupant| occupant.sessions.is_empty())
     }
 
     /// The number of sessions of all occupants.
@@ -210,7 +245,7 @@ impl RoomState {
 
     /// The occupant with this nickname.
     pub fn occupant_by_nick(&self, nick: &str) -> Option<&Occupant> {
-        self.occupants.get(nick)
+        self.occupants.get(nick).filter(|occupant| !occupant.sessions.is_empty())
     }
 
     /// The occupant that has a session with the real address `jid`.
@@ -218,12 +253,31 @@ impl RoomState {
         self.occupants.get(self.nicks.get(jid)?)
     }
 
-    /// Returns the affiliation of an account. If the account has no entry of its own, the entry for
-    /// its domain applies (XEP-0045 §9.2).
+    /// The entry of an account or a domain. That of a member of a large room is known only if the
+    /// account is an occupant, or was learnt for the current stanza.
+    pub(super) fn entry(&self, account: &BareJid) -> Option<&AffiliationEntry> {
+        self.stored.affiliations.get(account).or_else(|| self.home.rows.member(account))
+    }
+
+    /// Returns the affiliation of an account, as far as it is known (see `entry`). If the account
+    /// has no entry of its own, the entry for its domain applies (XEP-0045 §9.2).
     pub fn affiliation(&self, account: &BareJid) -> Affiliation {
-        let of = |jid: &BareJid| self.stored.affiliations.get(jid).map(|entry| entry.affiliation);
-        let domain = || of(&BareJid::parse(account.domain()).ok()?);
-        of(account).or_else(domain).unwrap_or(Affiliation::None)
+        self.entry(account).map_or_else(|| self.stored.of_domain(account), |one| one.affiliation)
+    }
+
+    /// The number of accounts and domains with the affiliation `member`.
+    pub(super) fn member_count(&self) -> usize {
+        self.sizes.members + self.home.rows.count(Counted::Members)
+    }
+
+    /// Drops the cached rows of accounts that are not in the room, if there are many.
+    pub(super) fn forget_absent_accounts(&mut self) {
+        let cached = &mut self.home.rows.accounts;
+        if cached.len() > 2 * self.occupants.len() + ABSENT_CACHED_MAX {
+            let present =
+                self.occupants.values().filter_map(|one| cached.remove_entry(&one.account));
+            *cached = present.collect();
+        }
     }
 
     /// Whether `occupant` may see the real addresses of the others.
@@ -273,17 +327,23 @@ impl RoomState {
                 let sessions = occupant.sessions.iter();
                 self.nicks.extend(sessions.map(|session| (session.jid.clone(), nick.clone())));
                 self.sizes.occupants += sizes::occupant_bytes(&occupant);
+                self.sizes.departed += usize::from(occupant.sessions.is_empty());
                 self.occupants.insert(nick, occupant);
             }
             RoomChange::Left(nick) => self.remove_occupant(&nick),
             RoomChange::Affiliation(account, entry) => {
                 let size = |entry: &AffiliationEntry| sizes::affiliation_bytes(&account, entry);
+                let members =
+                    |one: &AffiliationEntry| (one.affiliation == Affiliation::Member).into();
+                self.home.affiliations_mark = None;
+                self.sizes.members += entry.as_ref().map_or(0, members);
                 self.sizes.row += entry.as_ref().map_or(0, size);
                 let before = match entry {
                     Some(entry) => self.stored.affiliations.insert(account.clone(), entry),
                     None => self.stored.affiliations.remove(&account),
                 };
                 self.sizes.row -= before.as_ref().map_or(0, size);
+                self.sizes.members -= before.as_ref().map_or(0, members);
             }
             RoomChange::Settings(settings) => {
                 self.sizes.row += sizes::settings_bytes(&settings);
@@ -338,6 +398,7 @@ impl RoomState {
     fn remove_occupant(&mut self, nick: &str) {
         let Some(before) = self.occupants.remove(nick) else { return };
         self.sizes.occupants -= sizes::occupant_bytes(&before);
+        self.sizes.departed -= usize::from(before.sessions.is_empty());
         for session in before.sessions {
             self.nicks.remove(&session.jid);
         }

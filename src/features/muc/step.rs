@@ -6,6 +6,8 @@
 use bytes::Bytes;
 use jabiru_router::archive::rooms::{ArchivedRoomMessage, SenderVisibility};
 use jabiru_session_manager::dedup::DedupId;
+use jabiru_store::change::DurableChange;
+use jabiru_xmpp::error::StanzaError;
 use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
 use jabiru_xmpp::stanza::Stanza;
 use serde::{Deserialize, Serialize};
@@ -120,6 +122,17 @@ pub struct RemovedOccupant {
     pub jids: Vec<Jid>,
 }
 
+/// A message that a room has sent to all occupants.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SaidMessage {
+    /// The real address of the author, or the room's own.
+    pub author: Jid,
+    /// The message as the occupants get it, without `to`.
+    pub message: Bytes,
+    /// Whether a person wants to hear of it: a text does, a receipt does not.
+    pub is_user_content: bool,
+}
+
 /// What happens to the room's row in the table of rooms after a [`RoomStep`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum RoomRowAction {
@@ -189,6 +202,19 @@ pub struct RoomStep {
     /// and successor room. Administrators of the service are exempt.
     #[serde(skip)]
     pub closed: Option<ClosedRoom>,
+    /// Rows that the room service has to store. A step with such rows contains nothing else: see
+    /// [`row_access`](crate::muc::row_access).
+    #[serde(skip)]
+    pub row_changes: Vec<DurableChange>,
+    /// The message that the step sends to all occupants.
+    #[serde(skip)]
+    pub said: Option<SaidMessage>,
+    /// The version of the list of affiliations (XEP-0463), for the session that enters.
+    #[serde(skip)]
+    pub list_version: Option<Box<str>>,
+    /// Why the room has refused an operator's request.
+    #[serde(skip)]
+    pub refusal: Option<StanzaError>,
 }
 
 impl RoomStep {

@@ -8,13 +8,18 @@ use bytes::Bytes;
 use crate::muc::stanzas;
 use crate::muc::state::{Listener, RoomState};
 use crate::muc::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
+use crate::muc::tables::Counted;
 
 /// The stanzas that one step sends, in order.
 #[derive(Debug)]
 pub struct StepStanzas {
     /// Serialised stanzas without a `to` attribute.
     pub stanzas: Vec<(RoomRecipients, Bytes)>,
-    audience: Arc<[Listener]>,
+    pub(super) audience: Arc<[Listener]>,
+    /// Whether the room is only for members.
+    pub(super) is_group: bool,
+    /// `false` if it is certain that no account has registered with the room.
+    pub(super) may_have_registrations: bool,
     number: u64,
     /// The approximate memory that this value holds, in bytes.
     pub bytes: usize,
@@ -41,8 +46,8 @@ impl StepStanzas {
                 RoomOutput::Welcome { jid, codes, id, history } => {
                     let to_session =
                         |stanza| (RoomRecipients::Addresses(vec![jid.clone()]), stanza);
-                    let welcome =
-                        state.welcome_stanzas((jid, number), codes, id.as_deref(), *history);
+                    let own = (&codes[..], id.as_deref(), step.list_version.as_deref());
+                    let welcome = state.welcome_stanzas((jid, number), own, *history);
                     all.extend(welcome.into_iter().map(to_session));
                 }
                 RoomOutput::Closed { occupants, payload } => {
@@ -59,7 +64,10 @@ impl StepStanzas {
         if step.changes.iter().any(|change| !matches!(change, RoomChange::HistoryMessage { .. })) {
             bytes += size_of_val(&*audience);
         }
-        Self { stanzas: all, audience, number, bytes }
+        let (is_group, rows) = (state.stored.settings.is_members_only, &state.home.rows);
+        let may_have_registrations =
+            rows.write_count.is_none() || rows.may_have(Counted::Registrations);
+        Self { stanzas: all, audience, is_group, may_have_registrations, number, bytes }
     }
 
     /// The sessions of occupants that `recipients` stands for. For [`RoomRecipients::Addresses`]

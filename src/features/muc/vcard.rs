@@ -90,7 +90,7 @@ impl RoomHandler<'_> {
             );
             return Ok(());
         }
-        if self.state.affiliation(&self.account()) != Affiliation::Owner {
+        if self.authority() != Affiliation::Owner {
             return Err(StanzaCondition::Forbidden.into());
         }
         let vcard = pieces(&self.input.stanza.payload).ok().and_then(|mut pieces| pieces.pop());

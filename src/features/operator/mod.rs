@@ -6,7 +6,7 @@
 //! |---|---|
 //! | `catalog` | declares actions |
 //! | `function` | the function of an action, and the parts of the node that it gets |
-//! | `command`, `text` | the command line and the control socket; tables for terminals |
+//! | `command`, `confirmation`, `text` | the command line and the control socket |
 //! | `endpoint`, `scope` | the HTTP API |
 //! | `ad_hoc`, `form` | ad-hoc commands of administrators' clients |
 //! | `import`, `import_elements` | data of other servers |
@@ -14,6 +14,7 @@
 pub mod ad_hoc;
 pub mod catalog;
 pub mod command;
+pub mod confirmation;
 pub mod endpoint;
 pub mod form;
 pub mod function;

@@ -41,7 +41,7 @@ impl PushNotifier {
         registration: &PushRegistration,
     ) -> Box<str> {
         let (number, pending) = (rand::random(), &self.pending_answers);
-        if pending.len() >= PENDING_ANSWERS_MAX {
+        if pending.len() >= PENDING_ANSWERS_MAX && self.answers_sweep.is_due() {
             pending.retain(|_, pending| pending.sent_at.elapsed() < ANSWER_TIME_MAX);
         }
         if pending.len() < PENDING_ANSWERS_MAX {

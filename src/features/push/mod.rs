@@ -8,6 +8,7 @@ mod notification;
 mod notifier;
 mod rate_limiter;
 mod registrations;
+mod rooms;
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -142,6 +143,16 @@ impl OfflineClientHooks for Push {
         messages: &mut dyn Iterator<Item = Cow<'_, Stanza>>,
     ) {
         self.notifier.notify_clients(router, account, place, messages);
+    }
+
+    fn room_messages_waiting(
+        &self,
+        router: &Arc<dyn RouterHandle>,
+        account: &BareJid,
+        present: &[Box<str>],
+        messages: usize,
+    ) {
+        self.notifier.notify_absent_clients(router, account, present, messages);
     }
 
     fn wants_archived_messages(&self, modules: &Modules, account: &BareJid) -> bool {

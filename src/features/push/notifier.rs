@@ -18,6 +18,7 @@ use jabiru_util::supervision::spawn;
 use jabiru_xmpp::jid::{BareJid, Domain};
 use jabiru_xmpp::kind::{IqType, Kind};
 use jabiru_xmpp::stanza::Stanza;
+use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use crate::push::filter::is_worth_push;
@@ -26,12 +27,12 @@ use crate::push::notification::notification_payload;
 use crate::push::rate_limiter::PushRateLimiter;
 use crate::push::registrations::{PushKey, PushRegistration, PushRegistrations};
 
-/// Maximum number of accounts for which this node keeps push rate limiters. That many take about 30
-/// MB (not measured).
+/// Maximum number of accounts for which this node keeps push rate limiters. That many take about 75
+/// MB (not measured), and are more than the members of the largest room by default.
 ///
 /// To make room for another account, the accounts without a scheduled notification are removed. If
 /// there is still no room, the new account gets no notification, and a metric counts this.
-const ACCOUNTS_MAX: usize = 100_000;
+const ACCOUNTS_MAX: usize = 250_000;
 
 /// Minimum delay of a push notification to a client that has lost its connection but still has a
 /// session. It gives the client time to reconnect by itself, for example over another network.
@@ -41,9 +42,27 @@ const RETURN_TIME: Duration = Duration::from_secs(1);
 /// State of push notifications on this node.
 #[derive(Debug, Default)]
 pub(super) struct PushNotifier {
-    registrations: PushRegistrations,
+    pub(super) registrations: PushRegistrations,
     rate_limiters: DashMap<BareJid, HashMap<PushKey, PushRateLimiter>>,
     pub(super) pending_answers: DashMap<u64, SentPushNotification>,
+    limiters_sweep: Sweep,
+    pub(super) answers_sweep: Sweep,
+}
+
+/// Lets a full map be searched for old entries only once a second. One message of a large room
+/// brings thousands of new entries, each of which would search it.
+#[derive(Debug, Default)]
+pub(super) struct Sweep(Mutex<Option<Instant>>);
+
+impl Sweep {
+    pub(super) fn is_due(&self) -> bool {
+        let mut last = self.0.lock();
+        let is_due = last.is_none_or(|last| last.elapsed() >= Duration::from_secs(1));
+        if is_due {
+            *last = Some(Instant::now());
+        }
+        is_due
+    }
 }
 
 /// A notification that the push service has not answered yet.
@@ -58,10 +77,17 @@ impl PushNotifier {
     /// Increases the count of messages that wait for a client by `messages`. Returns the delay
     /// after which the caller must send a notification. Returns `None` if a notification is already
     /// scheduled, or if this node cannot track another account (`ACCOUNTS_MAX`).
-    fn add_messages(&self, account: &BareJid, key: &PushKey, messages: usize) -> Option<Duration> {
+    pub(super) fn add_messages(
+        &self,
+        account: &BareJid,
+        key: &PushKey,
+        messages: usize,
+    ) -> Option<Duration> {
         if self.rate_limiters.len() >= ACCOUNTS_MAX && !self.rate_limiters.contains_key(account) {
-            self.rate_limiters
-                .retain(|_, limiters| limiters.values().any(PushRateLimiter::is_pending));
+            if self.limiters_sweep.is_due() {
+                self.rate_limiters
+                    .retain(|_, limiters| limiters.values().any(PushRateLimiter::is_pending));
+            }
             if self.rate_limiters.len() >= ACCOUNTS_MAX {
                 metrics::PUSH_NOTIFICATIONS.count("too many");
                 return None;

@@ -44,6 +44,11 @@ fn room_bans_and_settings_of_both_sides_hold() {
 }
 
 #[test]
+fn group_keeps_an_owner_and_the_members_of_both_sides() {
+    run_alone(async { rooms::owners_and_members() });
+}
+
+#[test]
 fn account_created_again_on_one_side_starts_empty() {
     run_alone(async { accounts::removed_and_created_again() });
 }

@@ -127,6 +127,43 @@ pub fn bans_and_settings() {
     }
 }
 
+/// Each side of a split removes the owner that the other keeps, and changes members that are rows of
+/// their own. The group has no occupants, so only its rows are merged.
+pub fn owners_and_members() {
+    let network = TestNetwork::build(3);
+    let mut nodes = Nodes::prepare_at(network.placements(), "");
+    nodes.list.iter_mut().for_each(Node::spawn);
+    nodes.list.iter_mut().for_each(Node::wait_until_serving);
+    nodes.wait_until_all_agree();
+    let room = room_with_home_nodes([0, 2], &nodes, "group");
+    let command = |at: usize, words: &str| {
+        nodes.list[at].jabiru(&Vec::from_iter(["room"].into_iter().chain(words.split(' '))), "")
+    };
+    let affiliate = |at, words: &str| command(at, &format!("affiliate {room} {words}"));
+    command(0, &format!("create {room} --members-only true"));
+    affiliate(0, "owner ann@far.example bob@far.example");
+    let members: Vec<String> = (100..200).map(|number| format!("m{number}@far.example")).collect();
+    affiliate(0, &format!("member {}", members.join(" ")));
+    nodes.wait_until_all_agree();
+    for other in [0, 1] {
+        network.cut(2, other);
+        network.cut(other, 2);
+    }
+    let views = || [0, 1, 2].map(|at| serving_node_count(&nodes.list[at]));
+    wait_for("n2 is isolated", || views() == [Some(2), Some(2), Some(1)]);
+    affiliate(0, "none ann@far.example m198@far.example");
+    affiliate(0, "member here@far.example");
+    affiliate(2, "none bob@far.example m199@far.example");
+    affiliate(2, "member there@far.example");
+    (0..3).for_each(|at| network.heal(at));
+    nodes.wait_until_all_agree();
+    wait_for("the group has the changes of both sides, and an owner", || {
+        let list = command(1, &format!("members {room}"));
+        ["bob@", "here@", "there@", "m197@"].iter().all(|kept| list.contains(kept))
+            && !["ann@", "m198@", "m199@"].iter().any(|removed| list.contains(removed))
+    });
+}
+
 /// A room whose home node is the first of three, with an occupant at each of the others, and 80 ms
 /// from one node to another.
 struct DistantRoom {

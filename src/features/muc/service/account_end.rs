@@ -1,4 +1,4 @@
-//! Removes the affiliations and reserved nicknames of an account that has ended, in all rooms, and
+//! Removes the affiliations, registrations and hats of an account that has ended, in all rooms, and
 //! tells their occupants. Bans stay. A room may lose its last owner this way: it then has none
 //! until an operator names one.
 
@@ -25,10 +25,17 @@ use crate::muc::closed_room::persistent_room;
 use crate::muc::handler::{finish_step, stanza_output};
 use crate::muc::merge::apply_merged_changes;
 use crate::muc::room_parts::StoredRoom;
+use crate::muc::row_access::{RowAccess, RowChanges};
 use crate::muc::service::MucService;
 use crate::muc::service::room_rows::scan_rooms;
 use crate::muc::state::RoomState;
 use crate::muc::step::{RoomChange, RoomRecipients, RoomRowAction, RoomStep};
+use crate::muc::tables::{
+    ACCOUNT_ROOMS, Counted, DETAILS, FORMER_OWNERS, MEMBERS, REGISTRATIONS, WORN_HATS,
+};
+
+/// The number of rooms that are listed, or removed from the index, at a time.
+const OWNERS_PER_PAGE: usize = 200;
 
 impl AccountEndListener for MucService {
     /// Finds the persistent rooms, loaded or not.
@@ -37,14 +44,24 @@ impl AccountEndListener for MucService {
         modules: Arc<Modules>,
         ended: Arc<EndedAccounts>,
     ) -> AccountEndFuture<Vec<BareJid>> {
-        Box::pin(search(move || {
-            let mut rooms = Vec::new();
-            scan_rooms(&modules.durable, "", |room, row| {
-                rooms.extend(row_names(row, &ended).then_some(room));
-                ControlFlow::Continue(())
-            })?;
-            Ok(rooms)
-        }))
+        Box::pin(async move {
+            let mut rooms = rooms_with_rows_of(&modules, &ended).await?;
+            for account in ended.unused(&modules, ended.accounts())? {
+                let indexed = modules.durable.load(account.as_str()).await?.all(&ACCOUNT_ROOMS)?;
+                for indexed in indexed.chunks(OWNERS_PER_PAGE) {
+                    let remove = |(room, ()): &_| ACCOUNT_ROOMS.remove(account.as_str(), room);
+                    modules.durable.change(indexed.iter().map(remove).collect::<Vec<_>>()).await?;
+                }
+            }
+            search(move || {
+                scan_rooms(&modules.durable, "", |room, row| {
+                    rooms.extend(row_names(row, &ended).then_some(room));
+                    ControlFlow::Continue(())
+                })?;
+                Ok(rooms.into_iter().collect())
+            })
+            .await
+        })
     }
 
     fn on_each_node(
@@ -82,6 +99,7 @@ impl MucService {
         room: BareJid,
         ended: Arc<EndedAccounts>,
     ) -> Result<(), ChangeError> {
+        let members = self.remove_rows(&room, &ended).await?;
         if self.node_of(&room) != self.router.me() {
             return self.end_affiliations_elsewhere(&room, &ended).await;
         }
@@ -89,7 +107,10 @@ impl MucService {
         opened.map_err(|error| ChangeError::Store(format!("{room}: {error}")))?;
         let accounts: Option<Vec<BareJid>> =
             self.read_room(&room, |state| affiliated(&state.stored, &ended).cloned().collect());
-        let accounts = ended.unused(&self.modules, &accounts.unwrap_or_default())?;
+        let mut accounts = ended.unused(&self.modules, &accounts.unwrap_or_default())?;
+        accounts.extend(members.into_iter().filter(|_| self.room_exists_here(&room)));
+        accounts.sort();
+        accounts.dedup();
         let outdated_row = self.row_to_change(&room, &ended).await?.map(|(row, _)| row);
         let step = self.update_room(&room, |state| {
             if !accounts.is_empty() {
@@ -115,6 +136,29 @@ impl MucService {
             Some(_) => Err(ChangeError::Store(format!("the room {room} cannot be stored"))),
             None => Ok(()),
         }
+    }
+
+    /// Removes the rows that a room has for ended accounts. Returns those that had one as members.
+    async fn remove_rows(
+        &self,
+        room: &BareJid,
+        ended: &EndedAccounts,
+    ) -> Result<Vec<BareJid>, ChangeError> {
+        let rows = self.modules.durable.load(room.as_str()).await?;
+        let (mut changes, mut members) = (RowChanges::new(room, RowAccess::of(&rows)), Vec::new());
+        for account in ended.unused(&self.modules, &named_in_rows(&self.modules, room, ended)?)? {
+            let (member, former) =
+                (rows.get(&MEMBERS, &account)?, rows.get(&FORMER_OWNERS, &account)?);
+            changes.set_member(&account, member.as_ref(), None)?;
+            changes.set((&FORMER_OWNERS, Counted::FormerOwners), &account, former.as_ref(), None);
+            changes.forget(&account)?;
+            members.extend(member.map(|_| account));
+        }
+        let changes = changes.finish()?;
+        if !changes.is_empty() {
+            self.store_rows(room, changes).await?;
+        }
+        Ok(members)
     }
 
     /// Changes a persistent room whose home node has just changed, by the commands of operators.
@@ -158,6 +202,41 @@ impl MucService {
         let accounts = ended.unused(&self.modules, affiliated(&stored, ended))?;
         Ok((!accounts.is_empty()).then_some((stored, accounts)))
     }
+}
+
+/// The ended accounts for which a loaded room has rows.
+fn named_in_rows(
+    modules: &Modules,
+    room: &BareJid,
+    ended: &EndedAccounts,
+) -> Result<BTreeSet<BareJid>, StoreError> {
+    let mut named = BTreeSet::from_iter(ended.named_in(modules, &MEMBERS, room)?);
+    named.extend(ended.named_in(modules, &REGISTRATIONS, room)?);
+    named.extend(ended.named_in(modules, &WORN_HATS, room)?);
+    named.extend(ended.named_in(modules, &FORMER_OWNERS, room)?);
+    Ok(named)
+}
+
+/// The rooms that have rows for ended accounts.
+async fn rooms_with_rows_of(
+    modules: &Arc<Modules>,
+    ended: &Arc<EndedAccounts>,
+) -> Result<BTreeSet<BareJid>, ChangeError> {
+    let (mut rooms, mut next) = (BTreeSet::new(), Some(Vec::new()));
+    while let Some(from) = next {
+        let page = modules.durable.scan_owners(&DETAILS, &from, OWNERS_PER_PAGE).await?;
+        let (modules, ended) = (Arc::clone(modules), Arc::clone(ended));
+        let found = search(move || {
+            let mut found = Vec::new();
+            for room in page.rows.iter().filter_map(|name| BareJid::parse(name).ok()) {
+                found.extend((!named_in_rows(&modules, &room, &ended)?.is_empty()).then_some(room));
+            }
+            Ok(found)
+        });
+        rooms.extend(found.await?);
+        next = page.next;
+    }
+    Ok(rooms)
 }
 
 /// The ended accounts that have an affiliation other than a ban.

@@ -16,16 +16,12 @@ use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 
 use crate::muc::actions::{RoomAdminAction, RoomAdminCommand, RoomAdminOutcome, RoomError};
-use crate::muc::affiliation::Affiliation;
 use crate::muc::closed_room::ClosedRoom;
-use crate::muc::fields::ROOMS;
 use crate::muc::merge::close_room;
-use crate::muc::operator::set_affiliation;
 use crate::muc::operator_message;
-use crate::muc::room_parts::{AffiliationEntry, StoredRoom};
+use crate::muc::room_parts::StoredRoom;
 use crate::muc::service::MucService;
 use crate::muc::service::room_rows::scan_rooms;
-use crate::muc::settings::RoomSettings;
 use crate::muc::state::RoomState;
 
 /// Maximum number of rooms in a page.
@@ -121,20 +117,21 @@ impl MucService {
         if self.node_of(room) != self.router.me() {
             return RoomAdminOutcome::Elsewhere;
         }
-        if let Err(error) = self.open_room(room).await {
-            return RoomAdminOutcome::Refused(RoomError::Unable(error.to_string()));
+        if let Err(error) = self.open_for_operator(room).await {
+            return RoomAdminOutcome::Refused(error);
         }
         let result = match (action, self.room_exists_here(room)) {
             (RoomAdminAction::Make { .. }, true) => Err(RoomError::Exists),
             (RoomAdminAction::Make { owner }, false) => {
-                self.create_room_here(room, owner.as_deref()).await
+                let owner = owner.and_then(|owner| BareJid::parse(&owner).ok());
+                self.create_room_here(room, owner, &Vec::new()).await
             }
             (RoomAdminAction::Close { reason }, true) => {
                 self.close_room_here(room, reason).await;
                 Ok(())
             }
             (RoomAdminAction::Affiliate { account, affiliation }, true) => {
-                self.set_affiliation_here(room, &account, affiliation).await
+                self.affiliate_here(room, &[account], affiliation, "").await
             }
             (RoomAdminAction::Say { payload, dedup_id }, true) => {
                 let input = operator_message::input(room, payload, dedup_id);
@@ -147,72 +144,13 @@ impl MucService {
         result.map_or_else(RoomAdminOutcome::Refused, |()| RoomAdminOutcome::Done)
     }
 
-    /// Creates a persistent room by writing it to disk. The room is not loaded into memory until
-    /// the first user enters.
-    async fn create_room_here(&self, room: &BareJid, owner: Option<&str>) -> Result<(), RoomError> {
-        if self.may_room_exist_elsewhere(room) {
-            let text = "a node that may have this room does not answer; try again in a minute";
-            return Err(RoomError::Unable(text.into()));
-        }
-        self.clear_room_data(room).await;
-        let entry = |owner: BareJid| {
-            let affiliation = Affiliation::Owner;
-            (owner, AffiliationEntry { affiliation, nick: "".into(), reason: "".into() })
-        };
-        let affiliations = owner.and_then(|owner| BareJid::parse(owner).ok()).map(entry);
-        let settings = RoomSettings { is_persistent: true, ..RoomSettings::default() };
-        let stored = StoredRoom {
-            settings,
-            affiliations: affiliations.into_iter().collect(),
-            ..StoredRoom::default()
-        };
-        let row = ROOMS.put(room.as_str(), &(), &stored.encode().into());
-        let result = self.modules.durable.change([row]).await;
-        result.map_err(|error| RoomError::Unable(error.to_string()))?;
-        self.stored_room_counts.record(room, Some(&stored));
-        info!(%room, "room created by an operator");
-        Ok(())
-    }
-
-    async fn close_room_here(&self, room: &BareJid, reason: String) {
+    pub(super) async fn close_room_here(&self, room: &BareJid, reason: String) {
         let closed = ClosedRoom::new(now_seconds(), Some(reason), None);
         let step = self.update_room(room, |state| close_room(state, &closed, rand::random()));
         let Some(step) = step else { return };
         self.carry_out_step(room, step).await;
         self.clear_room_data(room).await;
         info!(%room, "room closed by an operator");
-    }
-
-    async fn set_affiliation_here(
-        &self,
-        room: &BareJid,
-        account: &BareJid,
-        new: Affiliation,
-    ) -> Result<(), RoomError> {
-        let changed = self.update_room(room, |state| {
-            let step = set_affiliation(state, account, new, rand::random());
-            (step, state.stored.settings.is_persistent)
-        });
-        let (step, is_persistent) = changed.ok_or(RoomError::Missing)?;
-        let step = step.map_err(|error| {
-            RoomError::Conflict(error.text.unwrap_or("the room does not allow this").into())
-        })?;
-        self.carry_out_step(room, step).await;
-        if is_persistent && self.stored_affiliation(room, account).await != Some(new) {
-            // a room without occupants is only on the disk
-            let text = "the change may not be stored: check the disks, and repeat the command";
-            return Err(RoomError::Unable(text.into()));
-        }
-        info!(%room, %account, affiliation = new.word(), "affiliation changed by an operator");
-        Ok(())
-    }
-
-    /// Reads an account's affiliation in a persistent room from this node's disk. Returns `None` if
-    /// the room is not on the disk, or cannot be read.
-    async fn stored_affiliation(&self, room: &BareJid, account: &BareJid) -> Option<Affiliation> {
-        let stored = self.read_stored_room(room).await.ok()??;
-        let entry = stored.affiliations.get(account);
-        Some(entry.map_or(Affiliation::None, |entry| entry.affiliation))
     }
 
     /// Lists the requested rooms that this node holds in memory as their home node.

@@ -19,10 +19,12 @@ use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{sleep, timeout};
 
+use crate::muc::account_rooms::has_tables;
 use crate::muc::affiliation::Role;
-use crate::muc::handler::{self, RoomContext, RoomInput};
+use crate::muc::handler::{self, Origin, RoomContext, RoomInput};
 use crate::muc::retraction;
-use crate::muc::service::MucService;
+use crate::muc::row_access::RowAccess;
+use crate::muc::service::{MucService, unavailable};
 use crate::muc::state::RoomState;
 use crate::muc::step::RoomStep;
 
@@ -73,57 +75,59 @@ impl Default for ArchiveReadLimits {
 impl MucService {
     /// Passes a stanza to the room's handler, and returns the resulting state changes and the
     /// stanzas to send. A message that will be archived is assigned its position in the room's
-    /// archive. Returns `None` if this node is not the room's home node.
-    pub(super) fn compute_room_step(
+    /// archive. `is_stored`: the rows that an earlier pass has asked for are stored.
+    pub(super) async fn compute_room_step(
         &self,
         name: &BareJid,
         input: &RoomInput,
         room_context: RoomContext<'_>,
-    ) -> Option<RoomStep> {
+        (origin, is_stored): (Origin, bool),
+    ) -> Result<RoomStep, StanzaError> {
+        let rows = self.modules.durable.load(name.as_str()).await?;
+        let access =
+            RowAccess { rows: Some(&rows), is_writable: has_tables(&self.modules), is_stored };
         let mut step = None;
         self.router.archive().with_room_archive(name, &mut |archive| {
             let context = RoomContext { archive, ..room_context };
-            step = self.update_room(name, |state| handler::handle_stanza(state, input, context));
+            step = self.update_room(name, |state| {
+                handler::handle_with_rows(state, input, context, (access, origin))
+            });
             step.as_ref()?.archived_message().map(|message| message.position)
         });
-        step
+        step.ok_or_else(|| {
+            warn!(room = %name, "stanza for a room refused: the room was removed in the meantime");
+            unavailable()
+        })
     }
 
-    /// Turns the archive of a room on or off, as the owner asks in `request`. Returns the changes
-    /// to the room's state, and the stanzas to send.
-    ///
-    /// # Errors
-    /// The stanza error to send to the owner, if the setting could not be stored. The request then
-    /// has no effect.
-    pub(super) async fn change_archive_choice(
+    /// Turns the archive of a room on or off.
+    pub(super) async fn store_archive_choice(
         &self,
         name: &BareJid,
-        request: &RoomInput,
-        room_context: RoomContext<'_>,
         is_on: bool,
-    ) -> Result<RoomStep, StanzaError> {
+    ) -> Result<(), StanzaError> {
         if let Some(change) = self.router.archive().room_choice_change(name, is_on) {
             self.modules.durable.change([change]).await.inspect_err(|error| {
                 warn!(%error, room = %name, "cannot store whether a room has an archive");
             })?;
         }
-        let room_context = RoomContext { stored_archive_choice: Some(is_on), ..room_context };
-        let step = self.compute_room_step(name, request, room_context);
-        step.ok_or_else(|| StanzaCondition::ItemNotFound.into())
+        Ok(())
     }
 
-    /// Looks up the archived message that a moderator asks to retract. Returns `None` if `stanza`
-    /// is not a retraction request from a moderator, or if the message is not found. Only a
-    /// moderator's request causes a disk read.
+    /// Looks up the archived message that a moderator or its author asks to retract. Returns `None`
+    /// if `stanza` is no such request, or if the message is not found. The request of a user who can
+    /// be neither causes no disk read.
     pub(super) async fn find_retracted_message(
         &self,
         name: &BareJid,
         stanza: &Stanza,
     ) -> Option<Bytes> {
         let id = retraction::requested_id(stanza)?;
-        if !self.is_from_moderator(name, stanza) {
+        if !self.may_retract(name, stanza) {
             return None;
         }
+        // the message may be of a step that is still under way
+        self.replicas.drain(name.as_str()).await;
         // if the read times out, the message is retracted only in the history, not in the archive
         let found = timeout(DISK_TIME_MAX, self.router.archive().find_room_message(name, &id))
             .await
@@ -134,11 +138,18 @@ impl MucService {
         })
     }
 
-    /// Whether a moderator of a room has sent the stanza. Always false if this node is not the
-    /// room's home node.
-    fn is_from_moderator(&self, name: &BareJid, stanza: &Stanza) -> bool {
-        let role = |state: &RoomState| Some(state.occupant_by_jid(stanza.from.as_ref()?)?.role);
-        self.read_room(name, role).flatten() == Some(Role::Moderator)
+    /// Whether the sender of a retraction may be allowed to make it. Always false if this node is
+    /// not the room's home node.
+    fn may_retract(&self, name: &BareJid, stanza: &Stanza) -> bool {
+        let may = |state: &RoomState| {
+            let occupant = stanza.from.as_ref().and_then(|from| state.occupant_by_jid(from));
+            match (stanza.kind, occupant.map(|occupant| occupant.role)) {
+                (Kind::Message(_), Some(role)) => role >= Role::Participant,
+                (Kind::Message(_), None) => state.stored.settings.is_members_only,
+                (_, role) => role == Some(Role::Moderator),
+            }
+        };
+        self.read_room(name, may) == Some(true)
     }
 
     /// Replaces the retracted message `id` in the room's archive with a placeholder. XEP-0425 calls
@@ -200,7 +211,7 @@ impl MucService {
         else {
             debug!(room = %name, "refused an archive request: too many are waiting");
             let busy = StanzaError::from(StanzaCondition::ResourceConstraint);
-            return self.router.bounce(&request, busy.with_type(ErrorType::Wait));
+            return self.refuse(&request, busy.with_type(ErrorType::Wait));
         };
         spawn(async move {
             let reading_permit = service.archive_read_limits.reading.acquire().await;
@@ -210,7 +221,7 @@ impl MucService {
             let archive = Arc::clone(service.router.archive());
             match archive.answer_room_request(&name, &request, visibility).await {
                 Ok(stanzas) => service.answer_occupant(&request, stanzas),
-                Err(error) => service.router.bounce(&request, error),
+                Err(error) => service.refuse(&request, error),
             }
             drop((waiting_permit, reading_permit));
         });

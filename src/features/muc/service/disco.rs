@@ -6,30 +6,29 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use jabiru_cluster::services::{Codec, Service};
+use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_store::engine::StoreError;
 use jabiru_store::fields::without_field_times;
 use jabiru_util::supervision::spawn;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_util::{debug, warn};
 use jabiru_xml::element::Element;
-use jabiru_xmpp::error::StanzaCondition;
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::kind::{IqType, Kind};
 use jabiru_xmpp::namespaces::{CLIENT, DISCO_INFO, DISCO_ITEMS, PING};
 use jabiru_xmpp::stanza::Stanza;
+use serde::{Deserialize, Serialize};
 
 use crate::muc::closed_room::ClosedRoom;
 use crate::muc::disco;
 use crate::muc::fields::ROOMS;
+use crate::muc::pages::{PAGE_MAX, PagePlace, PageRequest, answer_set};
 use crate::muc::room_parts::StoredRoom;
 use crate::muc::service::MucService;
 use crate::muc::service::room_rows::scan_rooms;
 use crate::muc::state::RoomState;
-
-/// Maximum number of rooms in the list that a client receives. Further rooms are left out. This is
-/// an unmeasured default, chosen to be more than a user would read.
-const LISTED_MAX: usize = 1_000;
 
 /// Maximum size in bytes of the XML list of rooms that a client receives. The list must fit both
 /// into a response between nodes and into a stanza. This is an unmeasured default, enough for 1,000
@@ -39,6 +38,31 @@ const LISTED_BYTES_MAX: usize = 512 << 10;
 /// Asks a node for the public rooms of a domain that it runs.
 pub(super) const PUBLIC_ROOMS: Service<String, RoomNames> =
     Service::new(41, "public rooms", Codec::TEXT, Codec::POSTCARD);
+
+/// Asks a node for its part of a page of public rooms. The answer also has the number of all its
+/// temporary public rooms in that domain.
+pub(super) const PUBLIC_PAGE: Service<PublicPage, (RoomNames, usize)> =
+    Service::new(47, "page of public rooms", Codec::POSTCARD, Codec::POSTCARD).since(Protocol::V4);
+
+/// A page of the public rooms of a domain. Part of the protocol between nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct PublicPage {
+    pub(super) domain: String,
+    pub(super) place: PagePlace,
+    pub(super) limit: usize,
+}
+
+impl PublicPage {
+    /// Adds a room to `names`, which keeps only those of the page.
+    fn add(&self, names: &mut RoomNames, room: BareJid, name: Box<str>) {
+        if self.place.admits(room.as_str()) {
+            names.insert(room, name);
+        }
+        if names.len() > self.limit {
+            drop(if self.place.is_backward() { names.pop_first() } else { names.pop_last() });
+        }
+    }
+}
 
 /// Addresses and names of rooms.
 pub(super) type RoomNames = BTreeMap<BareJid, Box<str>>;
@@ -55,12 +79,12 @@ impl MucService {
             // the service ignores presence
             (Kind::Presence(_), _) => return,
             (Kind::Iq(IqType::Get), DISCO_INFO | DISCO_ITEMS) if has_node() => {
-                return self.router.bounce(&stanza, StanzaCondition::ItemNotFound.into());
+                return self.refuse(&stanza, StanzaCondition::ItemNotFound.into());
             }
             (Kind::Iq(IqType::Get), DISCO_INFO) => disco::service_info().to_bytes(CLIENT),
             (Kind::Iq(IqType::Get), DISCO_ITEMS) => return self.answer_disco_items(stanza),
             (Kind::Iq(IqType::Get), PING) => Bytes::new(),
-            _ => return self.router.bounce(&stanza, StanzaCondition::ServiceUnavailable.into()),
+            _ => return self.refuse(&stanza, StanzaCondition::ServiceUnavailable.into()),
         };
         if let Some(result) = stanza.result(payload) {
             self.router.route_with(result, Default::default());
@@ -69,53 +93,104 @@ impl MucService {
 
     /// Answers with the public rooms of all nodes that answer in time.
     fn answer_disco_items(&self, stanza: Stanza) {
-        let (Some(service), Some(to)) = (self.this.upgrade(), stanza.to.clone()) else { return };
+        let Some(service) = self.this.upgrade() else { return };
         spawn(async move {
-            let domain = to.domain().to_owned();
-            let answers = service.modules.cluster.call_all(PUBLIC_ROOMS, &domain).await;
-            let reader = Arc::clone(&service);
-            let read = tokio::task::spawn_blocking(move || reader.public_rooms_on_disk(&domain));
-            let Ok(Ok(mut names)) = read.await else {
-                return service.router.bounce(&stanza, StanzaCondition::InternalServerError.into());
-            };
-            names.extend(answers.into_iter().filter_map(|(_, answer)| answer.ok()).flatten());
-            let list = disco::room_items(limit_room_list(names.into_iter())).to_bytes(CLIENT);
-            if let Some(result) = stanza.result(list) {
-                service.router.route_with(result, Default::default());
+            match service.room_list(&stanza).await.map(|list| stanza.result(list)) {
+                Ok(Some(result)) => service.router.route_with(result, Default::default()),
+                Ok(None) => {}
+                Err(error) => service.refuse(&stanza, error),
             }
         });
     }
 
+    /// The requested page of rooms (XEP-0059), or the first one. The number of all rooms takes a
+    /// scan, so only a request for nothing else gets it.
+    async fn room_list(self: &Arc<Self>, stanza: &Stanza) -> Result<Bytes, StanzaError> {
+        let query = Element::parse(&stanza.payload, CLIENT);
+        let request = PageRequest::read(&query.map_err(|_| StanzaCondition::BadRequest)?)?;
+        let is_paged = request.is_some();
+        let PageRequest { place, max } = request.unwrap_or(PageRequest::first(PAGE_MAX));
+        let domain = stanza.to.as_ref().map(|to| to.domain().to_owned()).unwrap_or_default();
+        let (page, cluster) = (PublicPage { domain, place, limit: max + 1 }, &self.modules.cluster);
+        let (reader, own) = (Arc::clone(self), page.clone());
+        let read = tokio::task::spawn_blocking(move || reader.public_page_on_disk(&own, max == 0));
+        let (mut names, mut count) =
+            read.await.map_err(|_| StanzaCondition::InternalServerError)??;
+        for (node, answer) in cluster.call_all(PUBLIC_PAGE, &page).await {
+            let (more, temporary) = match answer {
+                Err(CallError::OlderVersion) => {
+                    (cluster.call(PUBLIC_ROOMS, node.id, &page.domain).await.unwrap_or_default(), 0)
+                }
+                answer => answer.unwrap_or_default(),
+            };
+            more.into_iter().for_each(|(room, name)| page.add(&mut names, room, name));
+            count += temporary;
+        }
+        let found = names.len();
+        let listed: RoomNames = match page.place.is_backward() {
+            true => limit_room_list(names.into_iter().rev().take(max)).collect(),
+            false => limit_room_list(names.into_iter().take(max)).collect(),
+        };
+        let ends = listed.keys().next().zip(listed.keys().next_back());
+        let ends = ends.map(|(first, last)| (first.as_str(), last.as_str()));
+        let set = answer_set(ends, (max == 0).then_some(count));
+        let set = (is_paged || listed.len() < found).then_some(set);
+        Ok(set.into_iter().fold(disco::room_items(listed), Element::child).to_bytes(CLIENT))
+    }
+
+    /// Answers a node of version 0.1.0, which has no pages.
     pub(super) fn public_rooms_here(&self, domain: String) -> RoomNames {
-        let mut names = RoomNames::new();
-        self.replicas.for_each(|state| {
-            if state.stored.settings.is_public && state.jid.domain() == domain {
-                add_to_first_rooms(&mut names, state.jid.clone(), state.title().into());
-            }
-        });
+        let PageRequest { place, max: limit } = PageRequest::first(PAGE_MAX);
+        let (names, _) = self.public_page_here(PublicPage { domain, place, limit });
         limit_room_list(names.into_iter()).collect()
     }
 
-    /// Reads the public persistent rooms of `domain` from disk, including those without occupants.
-    fn public_rooms_on_disk(&self, domain: &str) -> Result<RoomNames, StoreError> {
-        let (mut names, now) = (RoomNames::new(), now_seconds());
-        let scanned = scan_rooms(&self.modules.durable, "", |jid, row| {
+    pub(super) fn public_page_here(&self, page: PublicPage) -> (RoomNames, usize) {
+        let (mut names, mut temporary) = (RoomNames::new(), 0);
+        self.replicas.for_each(|state| {
+            let settings = &state.stored.settings;
+            if settings.is_public && state.exists() && state.jid.domain() == page.domain {
+                page.add(&mut names, state.jid.clone(), state.title().into());
+                temporary += usize::from(!settings.is_persistent);
+            }
+        });
+        (names, temporary)
+    }
+
+    /// Reads a page of public persistent rooms from disk, including those without occupants. If
+    /// `is_counted`, the second value is the number of all of them.
+    fn public_page_on_disk(
+        &self,
+        page: &PublicPage,
+        is_counted: bool,
+    ) -> Result<(RoomNames, usize), StoreError> {
+        let (mut names, mut count, now) = (RoomNames::new(), 0, now_seconds());
+        let from = match &page.place {
+            PagePlace::From(from) if !is_counted => from.as_str(),
+            _ => "",
+        };
+        let scanned = scan_rooms(&self.modules.durable, from, |jid, row| {
+            let is_past = match page.place.is_backward() {
+                true => !page.place.admits(jid.as_str()),
+                false => names.len() >= page.limit,
+            };
+            if is_past && !is_counted {
+                return ControlFlow::Break(());
+            }
             if ClosedRoom::is_expired_row(row, now) {
                 self.remove_expired_closed_room(jid);
             } else if let Some(settings) = StoredRoom::decode_settings(row)
                 && settings.is_public
-                && jid.domain() == domain
+                && jid.domain() == page.domain
             {
                 let state = RoomState::new(jid, StoredRoom { settings, ..StoredRoom::default() });
-                names.insert(state.jid.clone(), state.title().into());
+                page.add(&mut names, state.jid.clone(), state.title().into());
+                count += 1;
             }
-            match names.len() < LISTED_MAX {
-                true => ControlFlow::Continue(()),
-                false => ControlFlow::Break(()),
-            }
+            ControlFlow::Continue(())
         });
         scanned.inspect_err(|error| warn!(%error, "cannot read the rows of rooms"))?;
-        Ok(names)
+        Ok((names, count))
     }
 
     /// Deletes the expired record of a closed (destroyed) room, if this is its home node. The
@@ -137,15 +212,7 @@ impl MucService {
     }
 }
 
-/// Adds a room to `first`, of which the first [`LISTED_MAX`] by address are kept.
-fn add_to_first_rooms(first: &mut RoomNames, room: BareJid, name: Box<str>) {
-    first.insert(room, name);
-    if first.len() > LISTED_MAX {
-        first.pop_last();
-    }
-}
-
-/// Keeps the first rooms, as many as [`LISTED_MAX`] and [`LISTED_BYTES_MAX`] permit.
+/// Keeps the first rooms, as many as [`LISTED_BYTES_MAX`] permits.
 fn limit_room_list(
     rooms: impl Iterator<Item = (BareJid, Box<str>)>,
 ) -> impl Iterator<Item = (BareJid, Box<str>)> {
@@ -160,7 +227,7 @@ fn limit_room_list(
         bytes_left = rest.unwrap_or(0);
         rest.is_some()
     };
-    rooms.take(LISTED_MAX).take_while(fits)
+    rooms.take_while(fits)
 }
 
 #[cfg(test)]
@@ -168,15 +235,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn room_list_has_the_first_rooms_by_address() {
+    fn page_has_the_rooms_next_to_its_place() {
         let address = |number: usize| {
             BareJid::parse(&format!("room{number:04}@conference.im")).expect("an address")
         };
-        let mut first = RoomNames::new();
-        for number in (0..LISTED_MAX + 100).rev() {
-            add_to_first_rooms(&mut first, address(number), "".into());
+        let after = PagePlace::From(format!("{}\0", address(10)));
+        for (place, expected) in [
+            (PagePlace::From(String::new()), 0..5),
+            (after, 11..16),
+            (PagePlace::Before(Some(address(10).to_string())), 5..10),
+            (PagePlace::Before(None), 95..100),
+        ] {
+            let (page, mut names) =
+                (PublicPage { domain: String::new(), place, limit: 5 }, RoomNames::new());
+            (0..100).for_each(|number| page.add(&mut names, address(number * 37 % 100), "".into()));
+            assert_eq!(Vec::from_iter(names.into_keys()), Vec::from_iter(expected.map(address)));
         }
-        let listed: Vec<BareJid> = first.into_keys().collect();
-        assert_eq!(listed, (0..LISTED_MAX).map(address).collect::<Vec<_>>());
     }
 }

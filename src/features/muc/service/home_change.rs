@@ -21,7 +21,6 @@ use crate::muc::service::occupant_delivery::RoomEffect;
 use crate::muc::service::room_rows::KnownRoomRow;
 use crate::muc::state::RoomState;
 use crate::muc::step::RoomStep;
-use crate::muc::step_stanzas::StepStanzas;
 
 /// Pause before this node checks again whether an occupant's node is lost. Unmeasured default.
 ///
@@ -62,7 +61,7 @@ impl Replicated for MucService {
 
     /// Deduplication ensures that no session gets a stanza twice, and no message is archived twice.
     fn replay(&self, state: &RoomState, (number, step): (u64, &RoomStep), unfinished: Unfinished) {
-        let stanzas = StepStanzas::new(state, number, step);
+        let stanzas = self.stanzas_to_replay(state, number, step);
         let effect = RoomEffect::new(&state.jid, step, stanzas, DeliveryToken::default());
         self.deliver_effect(effect, unfinished);
     }
@@ -76,6 +75,7 @@ impl Replicated for MucService {
     }
 
     async fn merge(&self, room: &str, theirs: RoomState) {
+        self.learn_occupants(&theirs).await;
         let merged = self.replicas.update(room, |home| {
             (home.state.jid.clone(), merge_replicas(&mut home.state, theirs, rand::random()))
         });

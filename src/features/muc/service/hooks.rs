@@ -11,6 +11,8 @@ use jabiru_router::envelope::EnvelopeCommand;
 use jabiru_router::route_context::RouteContext;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::BoundSession;
+use jabiru_util::warn;
+use jabiru_xmpp::kind::{Kind, MessageType, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::muc::service::MucService;
@@ -24,6 +26,7 @@ impl MucService {
 impl DomainService for MucService {
     fn route(&self, stanza: Stanza, context: RouteContext) -> Option<(Stanza, RouteContext)> {
         if !self.is_addressee_of(&stanza) {
+            self.observe_registration(&stanza);
             return Some((stanza, context));
         }
         self.route_to_muc(stanza, None, context);
@@ -31,11 +34,23 @@ impl DomainService for MucService {
     }
 
     fn route_directed_presence(&self, session: &BoundSession, presence: Stanza) -> Option<Stanza> {
-        if !self.is_addressee_of(&presence) {
+        // a probe with a session is one of this node's own (`probe_rooms`)
+        if !self.is_addressee_of(&presence) || presence.kind == Kind::Presence(PresenceType::Probe)
+        {
             return Some(presence);
         }
         self.route_session_presence(session, presence, DeliveryToken::default());
         None
+    }
+
+    fn take_undeliverable(&self, stanza: &Stanza) -> bool {
+        stanza.kind == Kind::Message(MessageType::Groupchat)
+            && stanza.to.as_ref().is_some_and(|to| to.resource().is_none())
+            && self.take_remote_message(stanza).unwrap_or_else(|error| {
+                // no error is sent, because the room would stop telling the account
+                warn!(%error, "cannot read whether an account knows a room");
+                true
+            })
     }
 
     fn has_command(&self, command: &EnvelopeCommand) -> bool {
@@ -87,6 +102,6 @@ impl DomainService for MucService {
     }
 
     fn add_unfinished_work(&self, work: &mut UnfinishedWork) {
-        work.chat_rooms += self.replicas.unfinished_count();
+        work.chat_rooms += self.replicas.unfinished_count() + self.wakes.unfinished_count();
     }
 }

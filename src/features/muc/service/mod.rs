@@ -7,21 +7,27 @@
 //! The holder of a stanza's delivery token is responsible for the stanza, until a client, another
 //! node or a store has taken it over.
 
+mod absent_members;
 mod account_end;
 pub mod admin;
 mod archive;
+mod bookmark;
 mod disco;
+mod further_rows;
 mod home_change;
 mod hooks;
 mod occupant_delivery;
+mod operator_requests;
+mod remote_rooms;
 mod room_rows;
 mod stored_room_counts;
+mod upkeep;
 mod vcard;
 
 #[cfg(test)]
 mod wire_format;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
@@ -47,7 +53,7 @@ use jabiru_util::account_queues::AccountQueueFull;
 use jabiru_util::flow_order::{FlowGuard, FlowOrder};
 use jabiru_util::log_rate_limiter::LogRateLimiter;
 use jabiru_util::supervision::spawn;
-use jabiru_util::{debug, warn};
+use jabiru_util::{debug, info, warn};
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, Domain, Jid};
 use jabiru_xmpp::kind::{Kind, PresenceType};
@@ -58,13 +64,17 @@ use tokio::sync::oneshot;
 use crate::muc::actions;
 use crate::muc::affiliation::Affiliation;
 use crate::muc::config::Config;
-use crate::muc::handler::{RoomContext, RoomInput};
+use crate::muc::handler::{Origin, RoomContext, RoomInput};
 use crate::muc::metrics;
+use crate::muc::requests::ROOM_REQUEST;
+use crate::muc::row_refresh::restore_owner;
+use crate::muc::service::absent_members::{WAKE, Wakes};
 use crate::muc::service::archive::ArchiveReadLimits;
 use crate::muc::service::occupant_delivery::RoomEffect;
 use crate::muc::service::stored_room_counts::{RoomCount, StoredRoomCounts};
+use crate::muc::stanzas::error_by;
 use crate::muc::state::RoomState;
-use crate::muc::step::RoomStep;
+use crate::muc::step::{RoomRowAction, RoomStep};
 use crate::muc::step_stanzas::StepStanzas;
 use crate::muc::vcard::needs_vcard;
 
@@ -94,8 +104,8 @@ pub struct MucService {
     modules: Arc<Modules>,
     config: Config,
     domains: BTreeSet<Box<str>>,
-    /// The server's administrators. Unlike other users, they may recreate a persistent room soon
-    /// after it was destroyed.
+    /// The server's administrators. They may do in each room what its owner may, and recreate a
+    /// persistent room soon after it was destroyed.
     admins: BTreeSet<BareJid>,
     secret: Arc<ClusterSecret>,
     replicas: Replicas<Self>,
@@ -108,6 +118,9 @@ pub struct MucService {
     stored_room_counts: StoredRoomCounts,
     /// Rate-limits the warning that no more rooms can be created.
     rooms_max_warning: Mutex<LogRateLimiter>,
+    wakes: Wakes,
+    /// The rooms for which a job of `upkeep` is waiting.
+    planned_upkeep: Mutex<HashSet<BareJid>>,
 }
 
 /// The state that the sending node keeps until a room's home node has processed a stanza.
@@ -168,9 +181,16 @@ impl MucService {
             archive_read_limits: ArchiveReadLimits::default(),
             stored_room_counts: StoredRoomCounts::default(),
             rooms_max_warning: Mutex::default(),
+            wakes: Wakes::default(),
+            planned_upkeep: Mutex::default(),
         });
         network.serve(&service);
         cluster.serve_now(disco::PUBLIC_ROOMS, &service, Self::public_rooms_here);
+        cluster.serve_now(disco::PUBLIC_PAGE, &service, Self::public_page_here);
+        cluster.serve_async(ROOM_REQUEST, &service, Self::answer_operator);
+        cluster.serve_async(WAKE, &service, |service: Arc<Self>, request| async move {
+            service.wake_here(request).await;
+        });
         cluster.serve_now(admin::ROOM_PAGE, &service, Self::rooms_in_memory);
         cluster.serve_in_queue(
             actions::ROOM_COMMAND,
@@ -184,6 +204,20 @@ impl MucService {
     /// Whether a domain has chat rooms.
     fn serves(&self, domain: &str) -> bool {
         self.domains.contains(domain)
+    }
+
+    pub(super) fn modules(&self) -> &Modules {
+        &self.modules
+    }
+
+    /// The configuration that applies to a room.
+    fn config_of(&self, _room: &BareJid) -> &Config {
+        &self.config
+    }
+
+    /// Whether `user` administers the service that has `room`.
+    fn is_administrator(&self, user: &BareJid, _room: &BareJid) -> bool {
+        self.admins.contains(user)
     }
 
     /// Sends directed presence to a room, and tells the room which session of this node has sent
@@ -359,85 +393,122 @@ impl MucService {
         if home != self.router.me() && context.hops < HOPS_MAX {
             return self.send_to_room_node(home, input, context, None);
         }
-        if self.open_room(name).await.is_err() {
-            return self.refuse_unreadable(&input.stanza, context.token);
+        let step = match self.open_room(name).await {
+            Ok(()) => self.compute_step(name, &input, Origin::User).await,
+            Err(LoadFailed) => Err(unavailable()),
+        };
+        match step {
+            Ok(step) => {
+                let query = step.archive_access.map(|visibility| (input.stanza, visibility));
+                self.conclude_step(name, step, context.token, query).await;
+            }
+            Err(error) => {
+                self.refuse(&input.stanza, error);
+                context.token.returned();
+                self.finish_changes(name).await;
+            }
         }
+    }
+
+    /// Lets an open room handle a stanza. Stores what the room needs to have on disk before it
+    /// changes, and gives it the stanza again then.
+    ///
+    /// # Errors
+    /// The error for the sender, if rows cannot be read or written. The room is unchanged.
+    async fn compute_step(
+        &self,
+        name: &BareJid,
+        input: &RoomInput,
+        origin: Origin,
+    ) -> Result<RoomStep, StanzaError> {
         let is_entering = input.stanza.kind == Kind::Presence(PresenceType::Available);
         let mut creation_error = None;
         if is_entering && !self.room_exists_here(name) {
             creation_error = self.room_creation_error(name, &input.stanza);
-            self.clear_room_data(name).await;
+            // the rows of a room that is only out of reach must stay
+            if creation_error.is_none() {
+                self.clear_for_creation(name).await?;
+            }
         }
-        let secret = if is_entering { self.occupant_id_key() } else { Vec::new() };
-        let (config, now) = (&self.config, SystemTime::now());
-        let from = input.stanza.from.as_ref().map(Jid::bare);
-        let is_admin = is_entering && from.is_some_and(|from| self.admins.contains(&from));
-        let archive = RoomArchiveState::Unavailable;
         let archived_message = self.find_retracted_message(name, &input.stanza).await;
-        let vcard = match needs_vcard(&input.stanza) {
-            true => self.read_vcard(name).await,
-            false => Ok(None),
-        };
-        let Ok(vcard) = vcard else {
-            self.refuse_unreadable(&input.stanza, context.token);
-            return self.finish_changes(name).await;
-        };
-        let room_context = RoomContext {
-            config,
+        let vcard = if needs_vcard(&input.stanza) { self.read_vcard(name).await? } else { None };
+        let from = input.stanza.from.as_ref().map(Jid::bare);
+        let secret = self.occupant_id_key();
+        let mut context = RoomContext {
+            config: self.config_of(name),
             secret: &secret,
-            now,
+            now: SystemTime::now(),
             creation_error,
-            is_admin,
-            archive,
+            is_admin: from.is_some_and(|from| self.is_administrator(&from, name)),
+            archive: RoomArchiveState::Unavailable,
             stored_archive_choice: None,
             archived_message: archived_message.as_ref(),
             vcard: vcard.as_ref(),
         };
-        let Some(step) = self.compute_room_step(name, &input, room_context) else {
-            warn!(room = %name, "stanza for a room dropped: the room was removed in the meantime");
-            return context.token.returned();
-        };
-        let step = match (&step.vcard_change, step.archive_choice) {
-            (Some(vcard), _) => self.change_vcard(name, &input, vcard).await,
-            (None, Some(is_on)) => {
-                self.change_archive_choice(name, &input, room_context, is_on).await
+        let mut is_stored = false;
+        loop {
+            let step = self.compute_room_step(name, input, context, (origin, is_stored)).await?;
+            if let Some(vcard) = &step.vcard_change {
+                return self.change_vcard(name, input, vcard).await;
+            } else if let Some(is_on) = step.archive_choice {
+                self.store_archive_choice(name, is_on).await?;
+                context.stored_archive_choice = Some(is_on);
+            } else if step.row_changes.is_empty() {
+                return Ok(step);
+            } else {
+                self.store_rows(name, step.row_changes).await?;
+                is_stored = true;
             }
-            (None, None) => Ok(step),
-        };
-        let step = step.unwrap_or_else(|error| {
-            self.router.bounce(&input.stanza, error);
-            RoomStep::default()
-        });
+        }
+    }
+
+    /// As [`Self::commit_step`], and deletes the data of a room that has ended.
+    async fn conclude_step(
+        &self,
+        name: &BareJid,
+        step: RoomStep,
+        token: DeliveryToken,
+        archive_query: Option<(Stanza, SenderVisibility)>,
+    ) -> bool {
         let has_ended = step.has_room_ended && step.is_replicated();
-        let archive_query = step.archive_access.map(|visibility| (input.stanza, visibility));
-        self.commit_step(name, step, context.token, archive_query).await;
+        let is_stored = self.commit_step(name, step, token, archive_query).await;
         // A room that is empty only because nodes were lost may still exist on the other side of a
         // network split. The archive on that side is deleted when another room gets the same name,
         // or when it expires.
         if has_ended {
             self.clear_room_data(name).await;
         }
+        is_stored
     }
 
-    /// Refuses a stanza for which a row of its room cannot be read.
-    fn refuse_unreadable(&self, stanza: &Stanza, token: DeliveryToken) {
-        let error = StanzaError::from(StanzaCondition::InternalServerError);
-        self.router.bounce(stanza, error.with_type(ErrorType::Wait));
-        token.returned();
+    /// Answers a stanza with an error of the room or of the service.
+    fn refuse(&self, stanza: &Stanza, error: StanzaError) {
+        if let Some(answer) = error_by(stanza, error) {
+            self.router.route_with(answer, RouteContext::default());
+        }
     }
 
-    /// Makes this node run a room, with all changes that other nodes have made to its row. Must run
-    /// in the room's queue.
+    /// Makes this node run a room, with all changes that other nodes have made to its rows. Must
+    /// run in the room's queue.
     async fn open_room(&self, name: &BareJid) -> Result<(), LoadFailed> {
-        // the row may say that the other side of a network split has closed the room; then this
-        // node sets the room up again
-        for _ in 0..2 {
+        // the rows may say that the other side of a network split has closed the room or removed
+        // its last occupant; then this node sets the room up again
+        for round in 0..3 {
             // the home node need not wait: it has the latest state of the room
             if !self.replicas.is_home(name.as_str()) {
                 self.router.wait_for_lost_node_changes().await;
                 self.replicas.become_home(name.as_str()).await?;
             }
             self.apply_stored_row(name).await;
+            let repair = |state: &mut RoomState| match state.home.rows.write_count {
+                Some(_) if round > 0 => Ok(None),
+                Some(_) => Ok(restore_owner(state, rand::random())),
+                None => Err(LoadFailed),
+            };
+            if let Some(step) = self.update_room(name, repair).transpose()?.flatten() {
+                info!(room = %name, "a network split has left a room without an owner: one is back");
+                self.carry_out_step(name, step).await;
+            }
             if self.replicas.is_home(name.as_str()) {
                 break;
             }
@@ -451,21 +522,31 @@ impl MucService {
     }
 
     /// Stores the changes of `step`, the room's latest, and sends it to the backup node. Its stanzas
-    /// follow when that node has it.
+    /// follow when that node has it. Returns `false` if the room's row could not be written.
     async fn commit_step(
         &self,
         name: &BareJid,
         step: RoomStep,
         token: DeliveryToken,
         archive_query: Option<(Stanza, SenderVisibility)>,
-    ) {
-        self.store_room_row(name, &step).await;
+    ) -> bool {
+        let is_stored = self.store_room_row(name, &step).await;
         if let Some((id, tombstone)) = &step.tombstone {
             self.store_tombstone(name, id, tombstone).await;
         }
-        let latest = |state: &RoomState| (StepStanzas::of_latest(state, &step), is_unused(state));
-        let Some((stanzas, is_unused)) = self.read_room(name, latest) else {
-            return token.returned();
+        let latest = |state: &mut RoomState| {
+            if step.is_replicated() {
+                self.record_use(state);
+            }
+            let is_written = step.row_action == RoomRowAction::Write;
+            if state.sizes().departed > 0 || is_written && self.has_surplus_members(state) {
+                self.plan_upkeep(name);
+            }
+            (StepStanzas::of_latest(state, &step), is_unused(state))
+        };
+        let Some((stanzas, is_unused)) = self.update_room(name, latest) else {
+            token.returned();
+            return is_stored;
         };
         let mut effect = RoomEffect::new(name, &step, stanzas, token);
         let (on_stored, stored) = step.archived_message().map(|_| oneshot::channel()).unzip();
@@ -477,6 +558,7 @@ impl MucService {
         if is_unused {
             self.replicas.unload(name.as_str()).await;
         }
+        is_stored
     }
 
     /// Waits until the occupants were sent all changes of a room, and unloads it if it is unused.
@@ -491,8 +573,10 @@ impl MucService {
     /// `None` if creation is allowed.
     fn room_creation_error(&self, name: &BareJid, stanza: &Stanza) -> Option<StanzaError> {
         let from = stanza.from.as_ref()?;
-        let config = &self.config;
-        if !self.modules.serves(from.domain()) && !config.creation_by_others {
+        let (config, account) = (self.config_of(name), from.bare());
+        if !config.allows_creation(&account, self.modules.serves(from.domain()), name)
+            && !self.is_administrator(&account, name)
+        {
             return Some(StanzaCondition::NotAllowed.into());
         }
         let limit_error = |text| {
@@ -505,7 +589,7 @@ impl MucService {
                 "the room cannot be created now: a cluster node does not answer; try again in a minute",
             ));
         }
-        let RoomCount { total, owned } = self.count_rooms(&from.bare());
+        let RoomCount { total, owned } = self.count_rooms(&account);
         if total >= config.rooms_max {
             let mut warning = self.rooms_max_warning.lock();
             if let Some(refused) = warning.record_event() {
@@ -580,6 +664,11 @@ impl MucService {
     fn room_exists_here(&self, name: &BareJid) -> bool {
         self.read_room(name, RoomState::exists) == Some(true)
     }
+}
+
+/// The error for a stanza whose room cannot be opened.
+fn unavailable() -> StanzaError {
+    StanzaError::from(StanzaCondition::InternalServerError).with_type(ErrorType::Wait)
 }
 
 /// Whether a room need not be in memory: it does not exist, or all of it is on disk.

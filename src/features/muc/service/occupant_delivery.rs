@@ -32,9 +32,10 @@ use jabiru_xmpp::stanza::Stanza;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
+use crate::muc::messages::is_text;
 use crate::muc::service::MucService;
 use crate::muc::stanzas::without_recipient;
-use crate::muc::step::{RoomRecipients, RoomStep};
+use crate::muc::step::{RoomRecipients, RoomStep, SaidMessage};
 use crate::muc::step_stanzas::StepStanzas;
 
 /// Target size of an envelope in bytes. A stanza that does not fit starts the next envelope. An
@@ -63,6 +64,8 @@ pub struct RoomEffect {
     /// Dropped when the archive is done with `archived_message`.
     pub(super) on_stored: Option<oneshot::Sender<()>>,
     private_message: Option<Stanza>,
+    /// The message to all occupants. After a failover it is known only if it is archived.
+    said: Option<SaidMessage>,
     /// A query of the archive, whose answer must include the messages of all earlier steps.
     pub(super) archive_query: Option<(Stanza, SenderVisibility)>,
     /// The token of the stanza that has caused the step.
@@ -80,6 +83,12 @@ impl RoomEffect {
         token: DeliveryToken,
     ) -> Self {
         let archived_message = step.archived_message().cloned();
+        let said = step.said.clone().or_else(|| {
+            let ArchivedRoomMessage { sender, message, .. } = archived_message.clone()?;
+            let is_user_content =
+                Stanza::parse_bytes(message.clone()).is_ok_and(|one| is_text(&one));
+            Some(SaidMessage { author: sender, message, is_user_content })
+        });
         Self {
             room: room.clone(),
             dedup_id: step.dedup_id,
@@ -88,6 +97,7 @@ impl RoomEffect {
             archived_message,
             on_stored: None,
             private_message: step.private_message.clone(),
+            said,
             archive_query: None,
             token,
         }
@@ -198,6 +208,9 @@ impl MucService {
             && let Some(archive) = self.router.archive_routing()
         {
             archive.archive_room_message(&self.router, message);
+        }
+        if let Some(said) = &effect.said {
+            self.tell_absent_members(&room, said, &stanzas);
         }
         token.delivered();
         delivery_token.forwarded();

@@ -1,6 +1,7 @@
 //! Rows of persistent rooms in the durable table [`ROOMS`]. They are written after each
 //! change, and read again if the other side of a network split has written them too.
 
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
@@ -86,6 +87,17 @@ fn decode_row(row: &[u8]) -> (Option<ClosedRoom>, Option<StoredRoom>) {
     (closed, room)
 }
 
+/// The accounts that are at least members only in `after`, and those that are only in `before`.
+fn affiliation_changes(
+    before: Option<&StoredRoom>,
+    after: Option<&StoredRoom>,
+) -> (Vec<BareJid>, Vec<BareJid>) {
+    let [before, after]: [BTreeSet<&BareJid>; 2] =
+        [before, after].map(|room| room.into_iter().flat_map(StoredRoom::affiliated).collect());
+    let added = after.difference(&before).copied().cloned().collect();
+    (added, before.difference(&after).copied().cloned().collect())
+}
+
 /// Passes the rows of rooms to `visit` in the order of their addresses, beginning at `from`, until
 /// it breaks. The rows are without the times of their fields. Blocks the thread.
 pub(super) fn scan_rooms(
@@ -140,11 +152,12 @@ impl MucService {
     }
 
     /// Writes or removes the row of a persistent room after an event in the room. `step` is the
-    /// result of the event. Does nothing if `step` does not affect the row.
-    pub(super) async fn store_room_row(&self, name: &BareJid, step: &RoomStep) {
+    /// result of the event. Does nothing if `step` does not affect the row. Returns `false` if
+    /// the write has failed.
+    pub(super) async fn store_room_row(&self, name: &BareJid, step: &RoomStep) -> bool {
         let (mut written, mut known) = (None, None);
         let change = match (step.row_action, &step.closed) {
-            (RoomRowAction::Keep, _) => return,
+            (RoomRowAction::Keep, _) => return true,
             (RoomRowAction::Remove, Some(closed)) => {
                 ROOMS.put(name.as_str(), &(), &closed.encode().into())
             }
@@ -155,7 +168,7 @@ impl MucService {
                     known = before.map(StoredRoom::encode);
                     home.state.stored.clone()
                 });
-                let Some(room) = room else { return };
+                let Some(room) = room else { return false };
                 let room = written.insert(room);
                 ROOMS.put(name.as_str(), &(), &room.encode().into())
             }
@@ -165,7 +178,8 @@ impl MucService {
         self.stored_room_counts.record(name, written.as_ref());
         if let Err(error) = result {
             // two nodes have the room in memory, and its row is written with the next change
-            return warn!(%error, room = %name, "cannot store a room's row");
+            warn!(%error, room = %name, "cannot store a room's row");
+            return false;
         }
         let stored = self.read_row(name).await;
         // a newer version may have appended fields
@@ -173,10 +187,18 @@ impl MucService {
         // without a timestamp, the row is read and compared again
         let stamp = stored.ok().flatten().filter(|(_, row)| is_as_written(row));
         let stamp = stamp.map(|(stamp, _)| stamp);
-        self.replicas.update(name.as_str(), |home| match written {
-            Some(room) => home.local.row.record_written(room, stamp),
-            None => home.local.row = KnownRoomRow::default(),
+        let changed = self.replicas.update(name.as_str(), |home| {
+            let changed = affiliation_changes(home.local.row.content.as_ref(), written.as_ref());
+            home.state.home.affiliations_mark = stamp.map(|stamp| stamp.time);
+            match written {
+                Some(room) => home.local.row.record_written(room, stamp),
+                None => home.local.row = KnownRoomRow::default(),
+            }
+            changed
         });
+        let (added, removed) = changed.unwrap_or_default();
+        self.update_index(name, added, removed).await;
+        true
     }
 
     /// Writes or removes a room's row.
@@ -209,6 +231,10 @@ impl MucService {
     /// temporary room. This function then turns the temporary room into the imported room. If the
     /// room stayed temporary, the imported archive would be deleted when the room ends.
     pub(super) async fn apply_stored_row(&self, name: &BareJid) {
+        // first, because a member may have moved from the room's row into one of its own
+        if self.refresh_rows(name).await.is_err() {
+            return;
+        }
         let count = self.modules.durable.load(name.as_str()).await;
         let count = count.map(|rows| rows.write_count(&ROOMS)).ok();
         let before = self.replicas.update(name.as_str(), |home| {
@@ -236,6 +262,9 @@ impl MucService {
                 (Some(closed), _) => is_persistent.then(|| close_room(state, &closed, dedup_id)),
                 (None, Some(room)) => {
                     let known = home.local.row.update_from_disk(stamp, &room)?;
+                    if state.stored == room {
+                        state.home.affiliations_mark = Some(stamp.time);
+                    }
                     if !is_persistent {
                         return Some(become_stored_room(state, &room, dedup_id));
                     }

@@ -52,7 +52,7 @@ impl MucService {
     ///
     /// Called when a room is removed. Also called before a room is created, because an earlier room
     /// with the same name may have left data behind.
-    pub(super) async fn clear_room_data(&self, name: &BareJid) {
+    pub(super) async fn clear_archive_and_vcard(&self, name: &BareJid) {
         self.clear_archive(name).await;
         if !matches!(self.read_vcard(name).await, Ok(None)) {
             // after a failure, the vCard is deleted when a new room gets this name

@@ -18,10 +18,14 @@ use serde::{Deserialize, Serialize};
 use crate::muc::affiliation::{Affiliation, Role};
 use crate::muc::fields::ROOMS;
 use crate::muc::fork::Fork;
+use crate::muc::nickname::FoldedNick;
+use crate::muc::pages::PagePlace;
+use crate::muc::requests::RoomRequest;
 use crate::muc::room_parts::{
     AffiliationEntry, HistoryMessage, Occupant, OccupantSession, StoredRoom,
 };
-use crate::muc::service::disco::{PUBLIC_ROOMS, RoomNames};
+use crate::muc::service::absent_members::{AbsentMember, WakeRequest};
+use crate::muc::service::disco::{PUBLIC_ROOMS, PublicPage, RoomNames};
 use crate::muc::service::occupant_delivery::OccupantStanza;
 use crate::muc::service::{REPLICA, REPLICA_PART};
 use crate::muc::settings::{RoomSettings, Whois};
@@ -29,6 +33,7 @@ use crate::muc::state::RoomState;
 use crate::muc::step::{
     HistoryRequest, RemovedOccupant, RoomChange, RoomOutput, RoomRecipients, RoomStep,
 };
+use crate::muc::tables::{Detail, FormerOwner, Hat, NickHolder, Registration, WornHats};
 
 const NODE: NodeId = NodeId { generation: 300, random: 2 };
 const MESSAGE: Bytes = Bytes::from_static(b"<message/>");
@@ -205,4 +210,31 @@ fn format_of_room_rows_is_stable() {
         Some(stored_room()),
         "fields of later versions are ignored"
     );
+}
+
+#[test]
+fn formats_of_groups_are_stable() {
+    let mut wire_format = WireFormatTest::load("router", "groups");
+    let account = romeo().bare();
+    let registration =
+        Registration { nick: "romeo".into(), wants_messages: Some(true), password_hash: 300 };
+    let former = FormerOwner { removed_micros: 1_790_000_000_000_000, remaining: account.clone() };
+    let hat = Hat { id: 300, title: "Host".into(), hue: "7".into() };
+    check_postcard(&mut wire_format, "a member", &affiliation_entry());
+    check_postcard(&mut wire_format, "a registration", &registration);
+    check_postcard(&mut wire_format, "a holder", &NickHolder(account.clone()));
+    wire_format.check_encoding("the key of a nickname", &FoldedNick::of("Romeo").key());
+    check_postcard(&mut wire_format, "a detail", &Detail("300".into()));
+    check_postcard(&mut wire_format, "a hat", &hat);
+    check_postcard(&mut wire_format, "worn hats", &WornHats(vec![300, 7]));
+    check_postcard(&mut wire_format, "a former owner", &former);
+    let member =
+        AbsentMember { account, messages: 300, present: vec!["pc".into()], has_asked: true };
+    check_postcard(&mut wire_format, "wake", &WakeRequest { room: room(), members: vec![member] });
+    let place = PagePlace::Before(Some("hall".into()));
+    let page = PublicPage { domain: "example.org".into(), place, limit: 300 };
+    check_postcard(&mut wire_format, "page of public rooms", &page);
+    let request = (room(), RoomRequest::Kick { nick: "romeo".into(), reason: "love".into() });
+    wire_format.check_encoding("request", &serde_json::to_vec(&request).expect("plain"));
+    wire_format.finish();
 }

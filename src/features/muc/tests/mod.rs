@@ -6,6 +6,7 @@ mod archive;
 mod costs;
 mod entry;
 mod forms;
+mod groups;
 mod interoperability;
 mod limits;
 mod merge;
@@ -31,8 +32,9 @@ use jabiru_xmpp::namespaces::{CLIENT, DELAY, MUC_USER};
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::muc::config::Config;
-use crate::muc::handler::{RoomContext, RoomInput, handle_stanza};
+use crate::muc::handler::{Origin, RoomContext, RoomInput, handle_with_rows};
 use crate::muc::room_parts::StoredRoom;
+use crate::muc::row_access::RowAccess;
 use crate::muc::state::RoomState;
 use crate::muc::step::{RoomOutput, RoomRecipients, RoomStep};
 use crate::muc::step_stanzas::StepStanzas;
@@ -48,6 +50,9 @@ struct RoomScenario {
     dedup_id: u64,
     creation_error: Option<StanzaError>,
     is_admin: bool,
+    origin: Origin,
+    /// Whether all nodes are upgraded. The room has no further rows all the same.
+    is_upgraded: bool,
     archive: RoomArchiveState,
     stored_archive_choice: Option<bool>,
     archived_message: Option<Bytes>,
@@ -84,6 +89,8 @@ impl RoomScenario {
             dedup_id: 0,
             creation_error: None,
             is_admin: false,
+            origin: Origin::User,
+            is_upgraded: false,
             archive: RoomArchiveState::Unavailable,
             stored_archive_choice: None,
             archived_message: None,
@@ -133,7 +140,12 @@ impl RoomScenario {
             archived_message,
             vcard,
         };
-        let step = handle_stanza(&mut self.state, &input, context);
+        let access = RowAccess { is_writable: self.is_upgraded, ..RowAccess::default() };
+        let mut step = handle_with_rows(&mut self.state, &input, context, (access, self.origin));
+        if !step.row_changes.is_empty() {
+            let access = RowAccess { is_stored: true, ..access };
+            step = handle_with_rows(&mut self.state, &input, context, (access, self.origin));
+        }
         if let Some(message) = step.archived_message() {
             self.archived.push((self.dedup_id, message.clone()));
             let ArchivePosition { micros, number } = message.position;

@@ -4,7 +4,7 @@ use jabiru_xmpp::jid::{BareJid, FullJid};
 
 use super::{RoomScenario, check};
 use crate::muc::affiliation::Affiliation;
-use crate::muc::operator::set_affiliation;
+use crate::muc::handler::Origin;
 use crate::muc::room_parts::Occupant;
 use crate::muc::step::{RoomChange, RoomRowAction};
 
@@ -191,15 +191,12 @@ fn visitor_requests_voice() {
 #[test]
 fn operators_change_affiliations_without_being_in_the_room() {
     let mut scenario = RoomScenario::with_occupants("persistentroom=1", &["ann", "bob", "cyd"]);
-    let account = |name: &str| BareJid::parse(&format!("{name}@im")).expect("an address");
-    let refused = set_affiliation(&mut scenario.state, &account("ann"), Affiliation::Admin, 5_000);
-    let text = refused.expect_err("she is the only owner").text.expect("it says why");
+    scenario.origin = Origin::Operator;
+    check(scenario.administer("operator", "jid='ann@im' affiliation='admin'"), &[]);
+    let text = scenario.last.refusal.expect("she is the only owner").text.expect("it says why");
     assert!(text.contains("only owner"), "{text}");
-    let owner = set_affiliation(&mut scenario.state, &account("bob"), Affiliation::Owner, 5_001);
-    let step = owner.expect("the room is not full");
-    assert_eq!(step.row_action, RoomRowAction::Write);
     check(
-        scenario.deliver(&step),
+        scenario.administer("operator", "jid='bob@im' affiliation='owner'"),
         &[
             "bob: +bob moderator bob@im/x 110",
             "ann: +bob moderator bob@im/x",
@@ -208,18 +205,18 @@ fn operators_change_affiliations_without_being_in_the_room() {
             "bob: +cyd participant cyd@im/x",
         ],
     );
+    assert_eq!(scenario.last.row_action, RoomRowAction::Write);
     // a moderator who has the role only for this visit keeps it
     scenario.administer("ann", "nick='cyd' role='moderator'");
-    let member = set_affiliation(&mut scenario.state, &account("cyd"), Affiliation::Member, 5_003);
     check(
-        scenario.deliver(&member.expect("the room is not full")),
+        scenario.administer("operator", "jid='cyd@im' affiliation='member'"),
         &[
             "cyd: +cyd moderator cyd@im/x 110",
             "ann: +cyd moderator cyd@im/x",
             "bob: +cyd moderator cyd@im/x",
         ],
     );
-    let none = set_affiliation(&mut scenario.state, &account("ann"), Affiliation::None, 5_002);
-    scenario.deliver(&none.expect("bob owns the room as well"));
-    assert_eq!(scenario.state.affiliation(&account("ann")), Affiliation::None);
+    scenario.administer("operator", "jid='ann@im' affiliation='none'");
+    let ann = BareJid::parse("ann@im").expect("an address");
+    assert_eq!(scenario.state.affiliation(&ann), Affiliation::None);
 }

@@ -4,11 +4,11 @@ use std::io::{self, IsTerminal};
 
 use clap::Args;
 
-use crate::cli::Exit;
+use crate::operator::command::Exit;
 
 /// The argument of commands that ask before they delete.
 #[derive(Debug, Args)]
-pub(super) struct ConfirmationArgs {
+pub struct ConfirmationArgs {
     /// Delete without asking. The command asks only at a terminal.
     #[arg(short, long, global = true)]
     yes: bool,
@@ -16,7 +16,7 @@ pub(super) struct ConfirmationArgs {
 
 impl ConfirmationArgs {
     /// Whether to ask. Scripts are not asked: a person must both see the question and type.
-    pub(super) fn is_needed(&self) -> bool {
+    pub fn is_needed(&self) -> bool {
         !self.yes && io::stdin().is_terminal() && io::stderr().is_terminal()
     }
 }
@@ -25,7 +25,7 @@ impl ConfirmationArgs {
 ///
 /// # Errors
 /// [`Exit::Failed`] after any answer but yes.
-pub(super) fn confirm_deletion(what: &str) -> Result<(), Exit> {
+pub fn confirm_deletion(what: &str) -> Result<(), Exit> {
     eprint!("Delete {what}? This cannot be undone. [y/N] ");
     let mut answer = String::new();
     let is_read = io::stdin().read_line(&mut answer).is_ok();

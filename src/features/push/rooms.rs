@@ -1,0 +1,30 @@
+//! Notifications about the messages of a chat room, for devices that are not in it. The messages
+//! wait in the room's archive.
+
+use std::sync::Arc;
+
+use jabiru_router::extension::RouterHandle;
+use jabiru_xmpp::jid::BareJid;
+
+use crate::push::notifier::PushNotifier;
+
+impl PushNotifier {
+    /// Notifies each device of `account` whose resource is not in `present`.
+    pub(super) fn notify_absent_clients(
+        self: &Arc<Self>,
+        router: &Arc<dyn RouterHandle>,
+        account: &BareJid,
+        present: &[Box<str>],
+        messages: usize,
+    ) {
+        let Some(registrations) = self.registrations.of(&router.modules().durable, account) else {
+            return;
+        };
+        for registration in registrations.iter().filter(|one| !present.contains(&one.stored.client))
+        {
+            if let Some(wait) = self.add_messages(account, &registration.key, messages) {
+                self.send_push_after(router, wait, account.clone(), registration.key.clone());
+            }
+        }
+    }
+}
