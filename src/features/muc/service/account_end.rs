@@ -108,9 +108,12 @@ impl MucService {
         let accounts: Option<Vec<BareJid>> =
             self.read_room(&room, |state| affiliated(&state.stored, &ended).cloned().collect());
         let mut accounts = ended.unused(&self.modules, &accounts.unwrap_or_default())?;
-        accounts.extend(members.into_iter().filter(|_| self.room_exists_here(&room)));
-        accounts.sort();
-        accounts.dedup();
+        // an entry in the room's own row is among `accounts` already, or is a ban
+        let has_no_entry = |member: &BareJid| {
+            let is_absent = |state: &RoomState| !state.stored.affiliations.contains_key(member);
+            self.read_room(&room, |state| state.exists() && is_absent(state)) == Some(true)
+        };
+        accounts.extend(members.into_iter().filter(has_no_entry));
         let outdated_row = self.row_to_change(&room, &ended).await?.map(|(row, _)| row);
         let step = self.update_room(&room, |state| {
             if !accounts.is_empty() {

@@ -213,7 +213,10 @@ impl MucService {
 
     /// Deletes all that an earlier room of this name has left, before a room is created.
     pub(super) async fn clear_for_creation(&self, name: &BareJid) -> Result<(), ChangeError> {
-        while !self.clear_some_rows(name).await? {}
+        while !self.clear_some_rows(name).await? {
+            // a failing disk would show the same rows again and again
+            self.modules.durable.store_error().map_or(Ok(()), Err)?;
+        }
         self.clear_archive_and_vcard(name).await;
         Ok(self.refresh_rows(name).await?)
     }

@@ -12,7 +12,7 @@ use jabiru_router::route_context::RouteContext;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::BoundSession;
 use jabiru_util::warn;
-use jabiru_xmpp::kind::{Kind, MessageType, PresenceType};
+use jabiru_xmpp::kind::{Kind, MessageType};
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::muc::service::MucService;
@@ -34,9 +34,7 @@ impl DomainService for MucService {
     }
 
     fn route_directed_presence(&self, session: &BoundSession, presence: Stanza) -> Option<Stanza> {
-        // a probe with a session is one of this node's own (`probe_rooms`)
-        if !self.is_addressee_of(&presence) || presence.kind == Kind::Presence(PresenceType::Probe)
-        {
+        if !self.is_addressee_of(&presence) {
             return Some(presence);
         }
         self.route_session_presence(session, presence, DeliveryToken::default());

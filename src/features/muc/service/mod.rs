@@ -422,24 +422,26 @@ impl MucService {
         origin: Origin,
     ) -> Result<RoomStep, StanzaError> {
         let is_entering = input.stanza.kind == Kind::Presence(PresenceType::Available);
+        let from = input.stanza.from.as_ref().map(Jid::bare);
+        let is_admin = from.is_some_and(|from| self.is_administrator(&from, name));
         let mut creation_error = None;
         if is_entering && !self.room_exists_here(name) {
             creation_error = self.room_creation_error(name, &input.stanza);
+            let is_closed = self.read_room(name, |state| state.closed.is_some()) == Some(true);
             // the rows of a room that is only out of reach must stay
-            if creation_error.is_none() {
+            if creation_error.is_none() && (is_admin || !is_closed) {
                 self.clear_for_creation(name).await?;
             }
         }
         let archived_message = self.find_retracted_message(name, &input.stanza).await;
         let vcard = if needs_vcard(&input.stanza) { self.read_vcard(name).await? } else { None };
-        let from = input.stanza.from.as_ref().map(Jid::bare);
         let secret = self.occupant_id_key();
         let mut context = RoomContext {
             config: self.config_of(name),
             secret: &secret,
             now: SystemTime::now(),
             creation_error,
-            is_admin: from.is_some_and(|from| self.is_administrator(&from, name)),
+            is_admin,
             archive: RoomArchiveState::Unavailable,
             stored_archive_choice: None,
             archived_message: archived_message.as_ref(),

@@ -377,6 +377,9 @@ impl MucService {
 
     /// The id of the last message in a room's archive.
     async fn newest_message(&self, room: &BareJid) -> Result<Option<ArchiveId>, RoomError> {
+        if !self.router.archive().is_on() {
+            return Ok(None);
+        }
         let request = request_to(room, IqType::Get, &Element::new("metadata", MAM));
         let archive = Arc::clone(self.router.archive());
         let answer =
