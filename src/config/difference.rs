@@ -35,7 +35,11 @@ fn secrets(config: &Config) -> Vec<(&str, Option<&SecretText>)> {
 fn compare(section: &str, one: &Table, other: &Table, keys: &mut Vec<String>) {
     let names: BTreeSet<&String> = one.keys().chain(other.keys()).collect();
     for name in names {
-        let key = if section.is_empty() { name.clone() } else { format!("{section}.{name}") };
+        let key = match section {
+            "" => name.clone(),
+            "domain" => format!("domain.\"{name}\""),
+            _ => format!("{section}.{name}"),
+        };
         match (one.get(name), other.get(name)) {
             (one, other) if one == other => {}
             (Some(Value::Table(one)), Some(Value::Table(other))) => {

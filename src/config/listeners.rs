@@ -24,7 +24,7 @@ fn configured_listeners(config: &Config) -> Vec<(&'static str, SocketAddr)> {
         ("admin.http_listen", &admin.http_listen),
         ("acme.listen", config.acme.listen_addresses()),
     ];
-    if config.s2s_manager.enabled {
+    if config.has_federation() {
         keys.extend([
             ("s2s.listen", &s2s.listen[..]),
             ("s2s.direct_tls_listen", &s2s.direct_tls_listen),

@@ -7,11 +7,12 @@
 mod bounds;
 mod components;
 pub mod difference;
+pub mod domains;
 mod listeners;
 mod muc_domains;
 pub mod source;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use jabiru_cluster::hash::stable_hash;
@@ -25,11 +26,12 @@ use jabiru_sasl::mechanism::Mechanism;
 use jabiru_session_manager::auth::config as auth;
 use jabiru_util::child_process;
 use jabiru_util::units::Span;
-use jabiru_xmpp::jid::{BareJid, Domain};
+use jabiru_xmpp::jid::Domain;
 use serde::{Deserialize, Serialize};
 
 use crate::config::source::{
-    ConfigError, ConfigSourceText, error_at_key, key_as_toml, merge, parse, read_file,
+    ConfigError, ConfigSourceText, error_at_key, error_in_domain, key_as_toml, merge, parse,
+    read_file,
 };
 
 /// Prefix of environment variables that set keys: `JABIRU_C2S__REQUIRE_TLS` sets `require_tls` in
@@ -43,6 +45,8 @@ const VARIABLE_DIVIDER: &str = "__";
 pub struct Config {
     /// Domains, data directory and shutdown.
     pub server: ServerSection,
+    /// What differs for single domains.
+    pub domain: domains::DomainSections,
     /// Level and format of the log.
     pub log: LogSection,
     /// Files with the certificates of this server and their keys.
@@ -250,6 +254,12 @@ impl Config {
         if !errors.is_empty() {
             return Err(errors);
         }
+        let faults = domains::faults(&config).into_iter();
+        let errors = faults.map(|one| error_in_domain(&sources, &one.domain, one.key, one.message));
+        let errors = Vec::from_iter(errors);
+        if !errors.is_empty() {
+            return Err(errors);
+        }
         for seed in &mut config.cluster.seeds {
             *seed = seeds::parse_seed(seed).unwrap_or_default();
         }
@@ -262,7 +272,13 @@ impl Config {
     /// Returns warnings about unsafe values, and about values that the server caps because they are
     /// too high. These warnings do not prevent the server from starting.
     pub fn warnings(&self) -> Vec<String> {
-        bounds::limit_warnings(self)
+        let mut warnings = bounds::limit_warnings(self);
+        for (domain, own) in self.by_domain(|_, own| bounds::limit_warnings(own)) {
+            let new = own.iter().filter(|warning| !warnings.contains(warning));
+            let new = Vec::from_iter(new.map(|warning| format!("domain.\"{domain}\".{warning}")));
+            warnings.extend(new);
+        }
+        warnings
     }
 
     /// Hashes the settings that must be the same on all nodes. Returns one hash for each such
@@ -282,11 +298,13 @@ impl Config {
         let xep = xep.replace(",\"outage_status_urls\":[]", "");
         let register = serde_json::to_string(&self.register).unwrap_or_default();
         let register = register.replace(",\"approval\":false", "");
+        let register = register.replace(",\"welcome\":\"\"", "");
         let usual =
             serde_json::to_string(&jabiru_util::units::Span::seconds(0)).unwrap_or_default();
         let register = register.replace(&format!(",\"removed_names_kept\":{usual}"), "");
         let hashes = [
             ("server.domains", hash(&self.server.domains)),
+            ("domain", hash(&self.domain)),
             ("acme", hash(&self.acme.shared())),
             ("sasl", stable_hash(sasl.as_bytes())),
             ("auth", hash(&self.auth.iter().map(auth::shared).collect::<Vec<_>>())),
@@ -336,15 +354,12 @@ impl Config {
             faults.push(("tls", format!("no certificate, but c2s.require_tls is on; {advice}")));
         }
         let servers = &self.s2s_manager;
-        if has_no_certificate && servers.enabled && servers.require_tls {
+        if has_no_certificate && self.has_federation() && servers.require_tls {
             let advice = "give one, or set s2s_manager.enabled to false";
             faults.push((
                 "tls",
                 format!("no certificate, but s2s_manager.require_tls is on; {advice}"),
             ));
-        }
-        if let Err((key, text)) = servers.clone().normalised() {
-            faults.push((key, format!("{text:?} is not a domain")));
         }
         let (proxy, web) = (&self.c2s.proxy_protocol, &self.c2s.websocket);
         for (key, listen) in [
@@ -374,17 +389,6 @@ impl Config {
             let text = format!("this version speaks protocols {oldest} to {newest}");
             faults.push(("cluster.protocol_max", text));
         }
-        for admin in &self.admin.admins {
-            let jid = BareJid::parse(admin).ok().filter(|jid| jid.local().is_some());
-            let is_local =
-                |jid: BareJid| self.domains().iter().any(|domain| domain.as_str() == jid.domain());
-            if !jid.is_some_and(is_local) {
-                faults.push((
-                    "admin.admins",
-                    format!("{admin:?} is not an account of a domain in server.domains"),
-                ));
-            }
-        }
         for seed in &self.cluster.seeds {
             if let Err(error) = seeds::parse_seed(seed) {
                 faults.push(("cluster.seeds", format!("{seed:?}: {error}")));
@@ -399,14 +403,13 @@ impl Config {
         }
         let is_plain_allowed = mechanisms.contains(&Mechanism::Plain);
         faults.extend(auth::faults(&self.auth, &self.domains(), is_plain_allowed));
-        faults.extend(self.abuse.faults());
         faults.extend(listeners::faults(self));
         faults.extend(components::faults(self));
         faults.extend(muc_domains::faults(self));
         let groups = shared_groups::config::faults(&self.group, &self.domains());
         faults.extend(groups.into_iter().map(|fault| ("group", fault)));
         faults.extend(self.directory_groups.faults(&self.auth, &self.domains()));
-        faults.extend(bounds::faults(self));
+        faults.extend(domains::value_faults(self, &BTreeSet::from_iter(self.domains())));
         if tracing_subscriber::EnvFilter::try_new(&self.log.level).is_err() {
             faults.push(("log.level", format!("{:?} is not a valid log level", self.log.level)));
         }
@@ -570,6 +573,49 @@ mod tests {
         );
         let broken = load("[server", &[], &[]).expect_err("broken");
         assert!(broken.starts_with("jabiru.toml:1: "), "{broken}");
+    }
+
+    #[test]
+    fn mistake_in_the_section_of_a_domain_is_named_with_its_line() {
+        let starts = |lines: &str, expected: &str| {
+            let errors = load(&format!("{GOOD}{lines}"), &[], &[]).expect_err("an error");
+            assert!(errors.starts_with(expected), "{errors}");
+        };
+        starts(
+            "[domain.\"im\".register]\nenabled = true\nopen = true",
+            "jabiru.toml:9: domain.\"im\".register.open: unknown field `open`, expected one of `enabled`,",
+        );
+        starts(
+            "[domain.im.upload]\nkeep = '1d'",
+            "jabiru.toml:8: domain.im.upload.keep: `keep` cannot differ by domain; these can: `enabled`,",
+        );
+        starts("[domain.im.c2s]", "jabiru.toml:7: domain.im.c2s: `c2s` cannot differ by domain");
+        starts(
+            "[domain.im.example.muc]",
+            "jabiru.toml:7: domain.im.example.muc: unknown section `example`",
+        );
+        check(
+            "[domain.im.muc]\nenabled = 'no'",
+            "jabiru.toml:8: domain.im.muc.enabled: invalid type: string \"no\", expected a boolean",
+        );
+        check(
+            "[domain.'IM'.archive]\nrooms = false\nmessages_max = 0",
+            "jabiru.toml:9: domain.\"im\".archive.messages_max: 0 is not between 1 and 10000000",
+        );
+        check(
+            "[domain.im]\nadmin = { admins = ['a@b'] }",
+            "jabiru.toml:8: domain.\"im\".admin.admins: \"a@b\" is not an account of a domain in server.domains",
+        );
+        check(
+            "[domain.im.muc]\ndomains = ['im']",
+            "jabiru.toml:8: domain.\"im\".muc.domains: im is already a domain of accounts, rooms or a component",
+        );
+        check(
+            "[domain.'b.im'.register]\nenabled = true",
+            "jabiru.toml:7: domain.\"b.im\": b.im is not in server.domains",
+        );
+        let twice = load(&format!("{GOOD}[domain.im]\n[domain.IM]"), &[], &[]).expect_err("twice");
+        assert!(twice.contains("im is written in two ways"), "{twice}");
     }
 
     #[cfg(feature = "acme")]

@@ -14,17 +14,29 @@ const DEFAULT_PREFIX: &str = "conference.";
 impl Config {
     /// The domains of chat rooms; empty if chat rooms are turned off.
     pub fn muc_domains(&self) -> Vec<Domain> {
-        if !self.muc.enabled {
-            return Vec::new();
-        }
-        if !self.muc.domains.is_empty() {
-            return self.muc.domains.clone();
-        }
-        let reserved = reserved_domains(self);
-        let with_prefix =
-            |domain: &Domain| Domain::parse(&[DEFAULT_PREFIX, domain.as_str()].concat()).ok();
-        let domains = self.domains();
-        domains.iter().filter_map(with_prefix).filter(|domain| !reserved.contains(domain)).collect()
+        let mut seen = BTreeSet::new();
+        let all = self.muc_domains_by_domain().into_iter().flat_map(|(_, rooms)| rooms);
+        all.filter(|rooms| seen.insert(rooms.clone())).collect()
+    }
+
+    /// Each domain in `[server] domains`, with the domains of chat rooms that its settings give.
+    pub fn muc_domains_by_domain(&self) -> Vec<(Domain, Vec<Domain>)> {
+        let configured = |config: &Self| config.muc.enabled.then(|| config.muc.domains.clone());
+        let (general, own) = (configured(self), self.by_domain(|_, own| configured(own)));
+        let mut reserved = reserved_domains(self);
+        reserved.extend(own.values().flatten().flatten().cloned());
+        let with_rooms = |domain: Domain| {
+            let rooms = match own.get(&domain).unwrap_or(&general) {
+                None => Vec::new(),
+                Some(rooms) if !rooms.is_empty() => rooms.clone(),
+                Some(_) => {
+                    let usual = Domain::parse(&[DEFAULT_PREFIX, domain.as_str()].concat());
+                    usual.into_iter().filter(|rooms| !reserved.contains(rooms)).collect()
+                }
+            };
+            (domain, rooms)
+        };
+        self.domains().into_iter().map(with_rooms).collect()
     }
 }
 
@@ -36,7 +48,8 @@ fn reserved_domains(config: &Config) -> BTreeSet<Domain> {
 
 pub(super) fn faults(config: &Config) -> Vec<(&'static str, String)> {
     let reserved = reserved_domains(config);
-    let configured = config.muc.domains.iter().filter(|_| config.muc.enabled);
+    let is_used = config.muc.enabled || config.domain.turning_on("muc.enabled").next().is_some();
+    let configured = config.muc.domains.iter().filter(|_| is_used);
     let conflicts = configured.filter(|domain| reserved.contains(domain));
     conflicts
         .map(|domain| {
@@ -66,6 +79,9 @@ mod tests {
         check("[muc]\ndomains = ['rooms.im']", &["rooms.im"], false);
         check("[muc]\ndomains = ['im']", &["im"], true);
         check("[muc]\nenabled = false\ndomains = ['im']", &[], false);
+        check("domain.im.muc.enabled = false", &["conference.example.org"], false);
+        check("muc.enabled = false\ndomain.im.muc.enabled = true", &["conference.im"], false);
+        check("muc.domains = ['all']\ndomain.im.muc.domains = ['own']", &["own", "all"], false);
         let component = "[component.domains.'conference.im']\nsecret = 'x'\n";
         check(component, &["conference.example.org"], false);
         check(&format!("{component}[muc]\ndomains = ['conference.im']"), &["conference.im"], true);

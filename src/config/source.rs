@@ -5,6 +5,7 @@ use std::fmt;
 use std::path::Path;
 
 use jabiru_util::units::utf8;
+use jabiru_xmpp::jid::Domain;
 
 use crate::config::Config;
 
@@ -127,6 +128,35 @@ pub(super) fn error_at_key(
         None => (sources.first().map_or("config", |first| &first.name).to_owned(), None),
     };
     ConfigError { source_name, line, key: Some(key.to_owned()), message }
+}
+
+/// Creates an error about `key` in the section of a domain, or about the section if `key` is empty.
+/// It has the line of the key, or else the first one of the closest table around the key.
+pub(super) fn error_in_domain(
+    sources: &[ConfigSourceText],
+    domain: &Domain,
+    key: &str,
+    message: String,
+) -> ConfigError {
+    let with_key = |section: String| format!("{section}.{key}").trim_end_matches('.').to_owned();
+    let (section, path) = (format!("domain.{domain}"), with_key(format!("domain.{domain}")));
+    let tables = std::iter::successors(Some(&*path), |path| Some(path.rsplit_once('.')?.0));
+    let found = tables.take_while(|path| path.len() >= section.len()).find_map(|path| {
+        let is_within = |written: String| {
+            let written = written.replace(['"', '\'', ' '], "").to_lowercase();
+            written.strip_prefix(path).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+        };
+        sources.iter().rev().find_map(|source| {
+            let starts = source.text.match_indices('\n').map(|(offset, _)| offset + 1);
+            let mut starts = std::iter::once(0).chain(starts);
+            let offset = starts.find(|at| key_at(&source.text, *at).is_some_and(is_within))?;
+            Some((source, source.line_at(offset)))
+        })
+    });
+    let (source, line) =
+        found.map_or((sources.first(), None), |(source, line)| (Some(source), line));
+    let source_name = source.map_or("config", |source| &source.name).to_owned();
+    ConfigError { source_name, line, key: Some(with_key(format!("domain.\"{domain}\""))), message }
 }
 
 fn line_of(text: &str, offset: usize) -> usize {

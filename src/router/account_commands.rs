@@ -107,6 +107,7 @@ impl AccountCommands {
         self.router.removal.free_name(account).await?;
         let confirmation = self.modules.accounts.add(account, credentials).await?;
         info!(%account, "account added");
+        self.router.hooks.welcome_account(account);
         Ok(confirmation)
     }
 

@@ -339,6 +339,7 @@ impl Router {
         for effect in effects {
             match effect {
                 Effect::Route(stanza) => self.route_with(stanza, RouteContext::default()),
+                Effect::SendMessage(message) => self.route(message),
                 Effect::Write(session_refs, stanza) => {
                     self.deliver(
                         &stanza,

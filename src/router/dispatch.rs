@@ -160,11 +160,11 @@ impl Router {
     ) {
         let OutboxItem { bytes, token } = item;
         fault("write", &bytes);
-        if bytes.starts_with(b"<presence") {
+        if self.hooks.is_refused_for_session(session_ref, &bytes) {
+            return token.returned();
+        } else if bytes.starts_with(b"<presence") {
             self.presence.note_sender(session_ref, &bytes);
-        } else if self.refuse_unpermitted_iq(session_ref, &bytes)
-            || self.hooks.is_refused_for_session(session_ref, &bytes)
-        {
+        } else if self.refuse_unpermitted_iq(session_ref, &bytes) {
             return token.returned();
         }
         match self.modules.sessions.write(session_ref.number, bytes, token, context.dedup_id) {

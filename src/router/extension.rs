@@ -24,6 +24,7 @@ use jabiru_session_manager::accounts::AccountStore;
 use jabiru_session_manager::contacts::ContactStore;
 use jabiru_session_manager::last_activity::LastSeen;
 use jabiru_session_manager::offline::OfflineStore;
+use jabiru_session_manager::per_domain::{DomainSet, PerDomain};
 use jabiru_session_manager::session::{BoundSession, SessionRef};
 use jabiru_session_manager::sessions::SessionRegistry;
 use jabiru_store::DurableTables;
@@ -38,6 +39,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::archive::MessageArchive;
 use crate::archive::routing::ArchiveRouting;
+use crate::domains::{Administrators, DomainOwner};
 
 /// Description of an extension, for service discovery and for `docs/protocols.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -89,13 +91,15 @@ pub enum IqAddressee {
 #[derive(Debug)]
 pub struct Modules {
     /// Domains whose accounts this server hosts (`[server] domains`).
-    pub domains: BTreeSet<Box<str>>,
+    pub domains: DomainSet,
     /// The domains of chat rooms.
-    pub muc_domains: BTreeSet<Box<str>>,
+    pub muc_domains: DomainSet,
     /// All domains to which the configuration refers: those of this server, of chat rooms, of
     /// components and of other servers. If an extension asks for one of them as its subdomain, it
     /// does not get that subdomain.
-    pub reserved_domains: BTreeSet<Box<str>>,
+    pub reserved_domains: DomainSet,
+    /// The accounts that administer the server or its domains.
+    pub administrators: Administrators,
     /// The domains of components that may upload files.
     pub uploading_domains: BTreeSet<Box<str>>,
     /// This node's data directory.
@@ -162,6 +166,8 @@ pub struct IqContext<'a> {
 pub enum Effect {
     /// Routes this stanza like any other.
     Route(Stanza),
+    /// Routes a new message as if a client had sent it: the recipient's archive gets it too.
+    SendMessage(Stanza),
     /// Writes this stanza to these sessions, unchanged and without routing it.
     Write(Vec<SessionRef>, Stanza),
     /// Sends the presence of all sessions of `account` to `viewer`.
@@ -325,6 +331,31 @@ impl Modules {
         self.domains.contains(domain)
     }
 
+    /// The settings of the type `T` for all domains.
+    ///
+    /// # Panics
+    /// If `server/domains` publishes no such settings.
+    pub fn per_domain<T: Send + Sync + 'static>(&self) -> &PerDomain<T> {
+        self.shared.get().expect("the server publishes these settings when it starts")
+    }
+
+    /// The settings of the type `T` for a domain of accounts, or for one of its services.
+    pub fn settings<T: Send + Sync + 'static>(&self, domain: &str) -> &T {
+        self.per_domain().get(domain)
+    }
+
+    /// The domain of accounts to which a name of this server belongs: the name itself, the domain
+    /// that has it in its own `[muc] domains`, or its closest parent. `None` for a service that all
+    /// domains share.
+    pub fn owner_of(&self, name: &str) -> Option<&str> {
+        self.settings::<DomainOwner>(name).name.as_deref()
+    }
+
+    /// Whether a service of this server belongs to `domain`, or to all domains.
+    pub fn is_service_of(&self, service: &str, domain: &str) -> bool {
+        self.owner_of(service).is_none_or(|owner| owner == domain)
+    }
+
     /// Whether an account has an available session on any node.
     pub fn is_online(&self, account: &BareJid) -> bool {
         let entries = self.sessions.of(account.as_str());
@@ -348,9 +379,27 @@ pub trait Extension: fmt::Debug + Send + Sync {
     /// requests that it answers.
     fn about(&self) -> ExtensionInfo;
 
+    /// Whether a domain has this extension. If not, the domain neither lists its features and its
+    /// subdomain, nor answers its requests. The hooks are called in any case.
+    fn is_offered(&self, modules: &Modules, domain: &str) -> bool {
+        let _ = (modules, domain);
+        true
+    }
+
     /// A data form that the extension adds to disco#info of the server (XEP-0128), if it has one.
     fn disco_form(&self) -> Option<Element> {
         None
+    }
+
+    /// Like [`Self::disco_form`], for a form that depends on the settings of the domain.
+    fn disco_form_at(&self, modules: &Modules, domain: &str) -> Option<Element> {
+        let _ = (modules, domain);
+        self.disco_form()
+    }
+
+    /// Called at the home node of an account that was just created, but not for imported ones.
+    fn welcome_account(&self, router: &Arc<dyn RouterHandle>, account: &BareJid) {
+        let _ = (router, account);
     }
 
     /// Answers a request to the server or to an account, in one of the namespaces of
@@ -489,8 +538,8 @@ pub trait StanzaHooks: fmt::Debug + Send + Sync {
         HookVerdict::Pass
     }
 
-    /// Inspects an encoded message just before it is written to a session of this node. Only this
-    /// node knows the session's state, such as the rooms that it has entered.
+    /// Inspects an encoded message or directed presence just before it is written to a session of
+    /// this node. Only this node knows the session's state, such as the rooms that it has entered.
     fn filter_for_session(
         &self,
         modules: &Modules,

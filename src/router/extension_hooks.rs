@@ -81,7 +81,7 @@ impl ExtensionHooks {
     /// Whether an extension keeps a stanza from a session of this node. If so, its sender has been
     /// sent the extension's error.
     pub(super) fn is_refused_for_session(&self, session: SessionRef, bytes: &Bytes) -> bool {
-        if !bytes.starts_with(b"<message") {
+        if bytes.starts_with(b"<iq") {
             return false;
         }
         let verdict = self.router.local_router.filter_for_session(session, bytes);
@@ -96,6 +96,14 @@ impl ExtensionHooks {
     /// Starts the tasks of the extensions. Called once, when the server starts.
     pub fn start_extensions(&self) {
         self.router.local_router.start(&self.router.handle());
+    }
+
+    /// Tells the extensions that this node has created an account.
+    pub(super) fn welcome_account(&self, account: &BareJid) {
+        let router = self.router.handle();
+        for extension in self.router.local_router.extensions() {
+            extension.welcome_account(&router, account);
+        }
     }
 
     fn for_each_presence_hook(&self, call: impl Fn(&Arc<dyn RouterHandle>, &dyn PresenceHooks)) {

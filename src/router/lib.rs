@@ -16,6 +16,7 @@ pub mod cluster_backpressure;
 pub mod dispatch;
 pub mod domain_flow_control;
 pub mod domain_service;
+pub mod domains;
 pub mod envelope;
 pub mod envelope_flow;
 pub mod extension;

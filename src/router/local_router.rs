@@ -97,6 +97,11 @@ impl LocalRouter {
         self.extensions.iter().for_each(|extension| extension.start(router));
     }
 
+    /// All extensions, also those that some domains do not offer.
+    pub fn extensions(&self) -> &[Box<dyn Extension>] {
+        &self.extensions
+    }
+
     /// The message archives, or [`NoArchive`] if no extension provides them.
     pub fn archive(&self) -> &Arc<dyn MessageArchive> {
         &self.archive
@@ -133,6 +138,9 @@ impl LocalRouter {
             }
             (cx.domain, cx.extensions) = (domain, service);
         }
+        if !extension.is_offered(&self.modules, cx.domain) {
+            return Err(unavailable.into());
+        }
         extension.answer(&cx, request, child).await
     }
 
@@ -150,7 +158,8 @@ impl LocalRouter {
         let (label, domain) = name.split_once('.')?;
         let index = *self.by_subdomain.get(label)?;
         let is_reserved = self.modules.reserved_domains.contains(name);
-        let is_served = self.modules.serves(domain) && !is_reserved;
+        let is_offered = || self.extensions[index].is_offered(&self.modules, domain);
+        let is_served = self.modules.serves(domain) && !is_reserved && is_offered();
         Some((domain, self.extensions.get(index..=index)?)).filter(|_| is_served)
     }
 
@@ -193,7 +202,7 @@ impl LocalRouter {
         self.first_objection(|hooks| hooks.filter_arriving(&self.modules, stanza))
     }
 
-    /// Runs the hooks for a message that is about to be written to a session of this node.
+    /// Runs the hooks for a stanza that is about to be written to a session of this node.
     pub fn filter_for_session(&self, session: SessionRef, message: &bytes::Bytes) -> HookVerdict {
         self.first_objection(|hooks| hooks.filter_for_session(&self.modules, session, message))
     }

@@ -10,7 +10,7 @@
 //! `net::outbox` has the queue, `c2s::stream::client_flow_control` slows clients, and
 //! `net::throttled_domains` slows servers and components.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -33,6 +33,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use crate::csi::carbon_original;
+use crate::per_domain::DomainSet;
 use crate::session::{SessionNumber, SessionRef};
 
 /// Tells a node to slow down or release one of its clients. A lost notice does no harm: the sender's
@@ -100,7 +101,7 @@ pub struct Congestion {
     /// - A client from one of these domains is slowed individually.
     /// - A chat room from one of these domains is never slowed.
     /// - For a sender from any other domain, the whole domain is slowed.
-    own_domains: BTreeSet<Box<str>>,
+    own_domains: DomainSet,
     /// For each crowded outbox, the senders that are filling it. The key is the number of the
     /// session or server link that owns the outbox. Sessions and links never share a number.
     crowded_outboxes: DashMap<u64, Arc<OutboxSenders>, DefaultHashBuilder>,
@@ -244,7 +245,7 @@ impl OutboxSenders {
 impl Congestion {
     /// Creates the flow control, and starts the task that releases clients whose wait has expired.
     /// `own_domains` are all domains of this server, including those of chat rooms.
-    pub fn new(cluster: Arc<Cluster>, own_domains: BTreeSet<Box<str>>) -> Arc<Self> {
+    pub fn new(cluster: Arc<Cluster>, own_domains: DomainSet) -> Arc<Self> {
         let (crowded_outboxes, throttled, slowed) =
             (DashMap::default(), DashMap::default(), Arc::default());
         let congestion = Arc::new(Self {

@@ -31,6 +31,7 @@ pub mod offline_delivery;
 pub mod offline_quota;
 pub mod offline_rules;
 pub mod pep_interests;
+pub mod per_domain;
 pub mod recovery;
 pub mod roster_summary;
 pub mod row_cache;

@@ -39,21 +39,14 @@ const BATCH_ROWS_MAX: usize = 256;
 pub struct Sha1Accounts {
     durable: Arc<DurableTables>,
     accounts: Arc<AccountStore>,
-    /// The domains of this server.
-    domains: Vec<Domain>,
     /// The result of [`Self::domains`].
     cache: ValueCache<Arc<[Domain]>>,
 }
 
 impl Sha1Accounts {
-    /// Creates the tracker. `domains` are all domains of this server. Nothing is read from the
-    /// store until [`Self::domains`] is called.
-    pub fn new(
-        durable: Arc<DurableTables>,
-        accounts: Arc<AccountStore>,
-        domains: Vec<Domain>,
-    ) -> Self {
-        Self { durable, accounts, domains, cache: ValueCache::default() }
+    /// Creates the tracker. Nothing is read from the store until [`Self::domains`] is called.
+    pub fn new(durable: Arc<DurableTables>, accounts: Arc<AccountStore>) -> Self {
+        Self { durable, accounts, cache: ValueCache::default() }
     }
 
     /// Returns a change to the durable tables that marks `account` as having only SCRAM-SHA-1 keys.
@@ -69,10 +62,15 @@ impl Sha1Accounts {
     }
 
     fn find_domains(&self) -> Result<Arc<[Domain]>, StoreError> {
-        let mut found = Vec::new();
-        for domain in &self.domains {
-            if self.durable.global().has_any(&MARKS, format!("{}\0", domain.as_str()).as_bytes())? {
-                found.push(domain.clone());
+        let (mut found, mut from) = (Vec::new(), Some(Vec::new()));
+        while let Some(start) = from {
+            let page = self.durable.global().page(&MARKS, &start, 1)?;
+            from = page.next;
+            if let Some((domain, _)) = page.rows.first().and_then(|(key, ())| key.split_once('\0'))
+            {
+                found.extend(Domain::parse(domain));
+                // skips the other accounts of the domain
+                from = Some(format!("{domain}\u{1}").into_bytes());
             }
         }
         Ok(found.into())

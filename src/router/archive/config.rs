@@ -60,6 +60,11 @@ impl Default for Config {
 }
 
 impl Config {
+    /// `keep` in microseconds.
+    pub fn keep_micros(&self) -> u64 {
+        u64::try_from(self.keep.get().as_micros()).unwrap_or(u64::MAX)
+    }
+
     /// The settings that must be the same on all nodes, in the form that nodes compare. Keys that
     /// older versions lack are left out while they have their defaults.
     pub fn shared_json(&self) -> String {

@@ -1,0 +1,78 @@
+//! What differs between the domains of this server: their settings, their services and their
+//! administrators. All of it follows a reload of the configuration.
+
+use jabiru_session_manager::per_domain::{DomainSet, PerDomain};
+use jabiru_xmpp::jid::BareJid;
+
+/// A domain of accounts, as its services and other names below it see it. The general value, for
+/// names that belong to no such domain, is empty.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DomainOwner {
+    /// The domain of accounts.
+    pub name: Option<Box<str>>,
+    /// The domains of the chat rooms that it lists.
+    pub muc_domains: Vec<Box<str>>,
+}
+
+/// The accounts that administer the server, or some of its domains.
+#[derive(Debug, Clone, Default)]
+pub struct Administrators {
+    /// The administrators of the server as the general value. That of a domain begins with them.
+    pub by_domain: PerDomain<Vec<BareJid>>,
+    /// The addresses of all.
+    pub all: DomainSet,
+}
+
+impl Administrators {
+    /// Whether an account administers the server or any domain.
+    pub fn contains(&self, account: &BareJid) -> bool {
+        self.all.contains(account.as_str())
+    }
+
+    /// Whether an account administers the whole server.
+    pub fn is_of_server(&self, account: &BareJid) -> bool {
+        self.by_domain.general().contains(account)
+    }
+
+    /// Whether an account administers the server, or the domain to which `domain` belongs.
+    pub fn administers(&self, account: &BareJid, domain: &str) -> bool {
+        self.of(domain).contains(account)
+    }
+
+    /// The administrators of the server, and those of the domain to which `domain` belongs.
+    pub fn of(&self, domain: &str) -> &[BareJid] {
+        self.by_domain.get(domain)
+    }
+
+    /// Whether `user` administers all that `other` does. Otherwise it must not get hold of that
+    /// account, for example by setting its password.
+    pub fn includes(&self, user: &BareJid, other: &BareJid) -> bool {
+        self.by_domain.values().all(|admins| !admins.contains(other) || admins.contains(user))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn administrator_of_a_domain_includes_only_those_with_no_more_domains() {
+        let [root, both, one, user] = ["root@a", "both@a", "one@a", "user@a"]
+            .map(|text| BareJid::parse(text).expect("an address"));
+        let administrators = Administrators::default();
+        let (of_a, of_b) =
+            (vec![root.clone(), both.clone(), one.clone()], vec![root.clone(), both.clone()]);
+        administrators
+            .by_domain
+            .replace(vec![root.clone()], [("a", Some(of_a)), ("b", Some(of_b))]);
+        assert!(
+            administrators.administers(&one, "rooms.a") && !administrators.administers(&one, "b")
+        );
+        assert!(administrators.is_of_server(&root) && !administrators.is_of_server(&both));
+        let included =
+            |by| [&root, &both, &one, &user].map(|other| administrators.includes(by, other));
+        assert_eq!(included(&root), [true; 4]);
+        assert_eq!(included(&both), [false, true, true, true]);
+        assert_eq!(included(&one), [false, false, true, true]);
+    }
+}
