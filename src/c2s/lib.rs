@@ -4,6 +4,7 @@ mod bosh;
 pub mod client_certificates;
 pub mod config;
 mod connection;
+pub mod domain_settings;
 pub mod fuzzing;
 pub mod listener;
 mod login_state;

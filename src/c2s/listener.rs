@@ -52,11 +52,10 @@ const REFUSALS_MAX: usize = 64;
 pub struct C2sListener {
     pub(super) config: Config,
     /// Settings for negotiating new streams. They are refreshed whenever a client connects, because
-    /// three of them can change at run time:
+    /// two of them can change at run time:
     ///
     /// - the secret for decoy accounts ([`C2sModules::cluster_secret`]);
-    /// - the domains in which some accounts have keys for SCRAM-SHA-1 only;
-    /// - the registration mode.
+    /// - the domains in which some accounts have keys for SCRAM-SHA-1 only.
     negotiation_settings: Mutex<Arc<ClientStreamSettings>>,
     sha1_accounts: Arc<Sha1Accounts>,
     cluster_secret: Arc<ClusterSecret>,
@@ -76,8 +75,8 @@ pub struct C2sListener {
     pub(super) resumption_table: Arc<ResumptionTable<BareJid, SuspendedC2sStream>>,
     /// Streams of this node that were recently resumed at other nodes.
     pub(super) moved_streams: MovedStreams,
-    /// TLS configuration for STARTTLS, for each local domain.
-    pub(super) starttls: HashMap<String, Arc<ServerConfig>>,
+    /// TLS configuration for STARTTLS, for each local domain for which a client has started it.
+    starttls: Mutex<HashMap<String, Arc<ServerConfig>>>,
     pub(super) direct_tls: Arc<ServerConfig>,
     pub(super) websocket_tls: Arc<ServerConfig>,
     /// Sessions of clients that connect by BOSH.
@@ -123,6 +122,15 @@ pub struct C2sModules {
     pub uploads: Arc<Uploads>,
 }
 
+/// A certificate that is not accepted does not end the connection: the client can log in with
+/// another mechanism.
+fn client_verifier(authorities: Option<&ClientAuthorities>) -> Arc<dyn ClientCertVerifier> {
+    match authorities {
+        Some(_) => AnyCertificateVerifier::new(),
+        None => WebPkiClientVerifier::no_client_auth(),
+    }
+}
+
 impl C2sListener {
     /// Creates the data that all client connections share. The caller opens the listening sockets.
     ///
@@ -146,21 +154,8 @@ impl C2sListener {
             client_authorities,
             uploads,
         } = modules;
-        // a certificate that is not accepted does not end the connection: the client can log in
-        // with another mechanism
-        let verifier = || -> Arc<dyn ClientCertVerifier> {
-            match &client_authorities {
-                Some(_) => AnyCertificateVerifier::new(),
-                None => WebPkiClientVerifier::no_client_auth(),
-            }
-        };
-        let mut starttls = HashMap::new();
-        for domain in &negotiation_settings.domains {
-            let name = domain.as_str();
-            let tls = certificates.server_config_with(Some(name), &[], verifier())?;
-            starttls.insert(name.to_owned(), tls);
-        }
-        let direct_tls = certificates.server_config_with(None, &[ALPN], verifier())?;
+        let verifier = client_verifier(client_authorities.as_ref());
+        let direct_tls = certificates.server_config_with(None, &[ALPN], verifier)?;
         let websocket_tls = certificates.server_config(None, &[WEB_ALPN])?;
         let negotiation_settings = Mutex::new(Arc::new(negotiation_settings));
         Ok(Self {
@@ -180,7 +175,7 @@ impl C2sListener {
             draining,
             addresses: Arc::new(addresses),
             uploads,
-            starttls,
+            starttls: Mutex::default(),
             direct_tls,
             websocket_tls,
             rates: TrafficMeters::default(),
@@ -195,7 +190,6 @@ impl C2sListener {
     pub(super) fn negotiation_settings(&self) -> Arc<ClientStreamSettings> {
         let secret = *self.cluster_secret.secret();
         let sha1_only_domains = self.sha1_accounts.domains();
-        let invitations = self.registration_mode();
         let mut settings = self.negotiation_settings.lock();
         if settings.decoy_secret != secret || settings.sha1_only_domains != sha1_only_domains {
             *settings = Arc::new(ClientStreamSettings {
@@ -204,15 +198,18 @@ impl C2sListener {
                 ..(**settings).clone()
             });
         }
-        if settings.invitations != invitations {
-            let registration = self.registration_rules(invitations);
-            *settings = Arc::new(ClientStreamSettings {
-                registration,
-                invitations,
-                ..(**settings).clone()
-            });
-        }
         Arc::clone(&settings)
+    }
+
+    /// The TLS configuration for STARTTLS with a local domain.
+    pub(super) fn starttls(&self, domain: &str) -> Option<Arc<ServerConfig>> {
+        let mut configs = self.starttls.lock();
+        if !configs.contains_key(domain) {
+            let verifier = client_verifier(self.client_authorities.as_ref());
+            let config = self.certificates.server_config_with(Some(domain), &[], verifier).ok()?;
+            configs.insert(domain.to_owned(), config);
+        }
+        configs.get(domain).cloned()
     }
 
     /// Registers the services for other nodes: resumption, BOSH and the list of failed logins.

@@ -502,13 +502,13 @@ impl PendingClient<'_> {
 }
 
 impl C2sListener {
-    /// TLS configuration with the certificate of `domain`. If `domain` is `None` or not a local
-    /// domain, the certificate is chosen by SNI.
+    /// TLS configuration with the certificate of `domain`. If `domain` is `None`, the certificate
+    /// is chosen by SNI.
     fn tls_config(&self, transport: C2sTransport, domain: Option<&str>) -> Arc<ServerConfig> {
-        let domain_config = domain.and_then(|domain| self.starttls.get(domain));
+        let domain_config = domain.and_then(|domain| self.starttls(domain));
         let default_config =
             if transport == C2sTransport::Web { &self.websocket_tls } else { &self.direct_tls };
-        Arc::clone(domain_config.unwrap_or(default_config))
+        domain_config.unwrap_or_else(|| Arc::clone(default_config))
     }
 }
 

@@ -8,7 +8,7 @@ use jabiru_features::invitations::registration::{RegistrationOutcome, needs_appr
 use jabiru_features::register::request::{
     InvitationRequirement, NewAccountRequest, RegistrationRules,
 };
-use jabiru_router::extension::RouterHandle;
+use jabiru_router::extension::{Modules, RouterHandle};
 use jabiru_sasl::credentials::Credentials;
 use jabiru_store::engine::StoreError;
 use jabiru_xmpp::error::StanzaError;
@@ -16,6 +16,16 @@ use jabiru_xmpp::jid::{BareJid, Domain};
 
 use crate::listener::C2sListener;
 use crate::pending_client::PendingClient;
+
+/// Whether registration at a domain currently accepts or requires an invitation, and the rules for
+/// new accounts; `None` if no client can register.
+pub(super) fn offer(
+    modules: &Modules,
+    domain: &Domain,
+) -> (InvitationRequirement, Option<RegistrationRules>) {
+    let mode = Invites::of(modules).registration_mode(domain.as_str());
+    (mode, Invites::of(modules).rules(domain.as_str(), mode))
+}
 
 impl PendingClient<'_> {
     /// Checks an invitation that the client presents, and fails if it is not valid. Returns the
@@ -47,19 +57,6 @@ impl C2sListener {
     /// What features get to know of a client that has not logged in.
     pub(super) fn client_context(&self, address: IpAddr) -> ClientContext<'_> {
         ClientContext { address, limiter: &self.addresses, router: &self.router }
-    }
-
-    /// Whether registration currently accepts or requires an invitation.
-    pub(super) fn registration_mode(&self) -> InvitationRequirement {
-        self.invites().registration_mode()
-    }
-
-    /// The rules for new accounts in this mode; `None` if no client can register.
-    pub(super) fn registration_rules(
-        &self,
-        mode: InvitationRequirement,
-    ) -> Option<RegistrationRules> {
-        self.invites().rules(mode)
     }
 
     /// The credentials of an account that waits for an administrator's approval.

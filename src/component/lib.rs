@@ -106,7 +106,7 @@ impl ComponentListener {
     }
 
     fn is_local_domain(&self, domain: &str) -> bool {
-        self.negotiation_settings.local_domains.iter().any(|local| local.as_str() == domain)
+        self.router.modules.serves(domain)
     }
 
     fn unauthenticated_limits(&self) -> Limits {

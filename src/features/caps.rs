@@ -15,7 +15,7 @@ use memchr::memmem;
 use sha1::{Digest, Sha1};
 use sha2::Sha256;
 
-use crate::disco;
+use crate::disco::{self, DomainOffer};
 
 /// URI that identifies this software (§4).
 const NODE: &str = "urn:jabiru:server";
@@ -123,18 +123,18 @@ impl Extension for Caps {
         if ns != DISCO_INFO || cx.addressee != IqAddressee::Host || !node.starts_with(NODE) {
             return None;
         }
-        let host = disco::host_info(cx.extensions);
+        let host = disco::host_info(&DomainOffer::of(cx));
         let is_current = node == format!("{NODE}#{}", verification_string(&host));
         is_current.then(|| Ok(host.attr("node", node).to_bytes(CLIENT).into()))
     }
 }
 
 /// The element that announces the server's capabilities in the stream features (§6.3), as XML.
-pub fn stream_feature(extensions: &[Box<dyn Extension>]) -> String {
+pub fn stream_feature(offer: &DomainOffer<'_>) -> String {
     let caps = Element::new("c", CAPS)
         .attr("hash", "sha-1")
         .attr("node", NODE)
-        .attr("ver", verification_string(&disco::host_info(extensions)));
+        .attr("ver", verification_string(&disco::host_info(offer)));
     String::from_utf8_lossy(&caps.to_bytes(CLIENT)).into_owned()
 }
 

@@ -1,6 +1,6 @@
 //! Contact addresses of this server (XEP-0157), in its service discovery information.
 
-use jabiru_router::extension::{Extension, ExtensionInfo};
+use jabiru_router::extension::{Extension, ExtensionInfo, Modules};
 use jabiru_xml::element::Element;
 use jabiru_xmpp::data_form::{Field, FieldType, Form};
 use jabiru_xmpp::namespaces::SERVER_INFO;
@@ -32,10 +32,7 @@ impl Setting for ContactUris {}
 
 /// Announces the contact addresses of this server.
 #[derive(Debug)]
-pub struct ContactAddresses {
-    /// The addresses by purpose.
-    pub contacts: ContactUris,
-}
+pub struct ContactAddresses;
 
 impl Extension for ContactAddresses {
     fn about(&self) -> ExtensionInfo {
@@ -45,17 +42,22 @@ impl Extension for ContactAddresses {
         }
     }
 
+    fn disco_form_at(&self, modules: &Modules, domain: &str) -> Option<Element> {
+        modules.settings::<ContactUris>(domain).form()
+    }
+}
+
+impl ContactUris {
     /// The form with the addresses; `None` if there are none.
-    fn disco_form(&self) -> Option<Element> {
-        let contacts = &self.contacts;
+    fn form(&self) -> Option<Element> {
         let addresses = [
-            ("abuse-addresses", &contacts.abuse),
-            ("admin-addresses", &contacts.admin),
-            ("feedback-addresses", &contacts.feedback),
-            ("sales-addresses", &contacts.sales),
-            ("security-addresses", &contacts.security),
-            ("status-addresses", &contacts.status),
-            ("support-addresses", &contacts.support),
+            ("abuse-addresses", &self.abuse),
+            ("admin-addresses", &self.admin),
+            ("feedback-addresses", &self.feedback),
+            ("sales-addresses", &self.sales),
+            ("security-addresses", &self.security),
+            ("status-addresses", &self.status),
+            ("support-addresses", &self.support),
         ];
         let mut published = addresses.into_iter().filter(|(_, uris)| !uris.is_empty()).peekable();
         published.peek()?;
@@ -72,11 +74,10 @@ mod tests {
 
     #[test]
     fn only_configured_addresses_are_published() {
-        let empty = ContactAddresses { contacts: ContactUris::default() };
-        assert_eq!(empty.disco_form(), None);
+        assert_eq!(ContactUris::default().form(), None);
         let admin = vec!["mailto:a@b?subject=<x>".into(), "xmpp:a@b".into()];
         let contacts = ContactUris { admin, ..ContactUris::default() };
-        let form = ContactAddresses { contacts }.disco_form().expect("an address is configured");
+        let form = contacts.form().expect("an address is configured");
         assert_eq!(
             String::from_utf8_lossy(&form.to_bytes("")),
             "<x xmlns='jabber:x:data' type='result'><field var='FORM_TYPE' type='hidden'>\

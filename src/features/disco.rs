@@ -3,7 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use jabiru_router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
+use jabiru_router::domains::DomainOwner;
+use jabiru_router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext, Modules};
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::kind::{IqType, Kind};
@@ -13,6 +14,31 @@ use jabiru_xmpp::stanza::{ChildName, Stanza};
 /// Answers service discovery queries.
 #[derive(Debug)]
 pub struct Disco;
+
+/// The extensions that one domain has.
+#[derive(Debug)]
+pub struct DomainOffer<'a> {
+    pub(crate) extensions: Vec<&'a dyn Extension>,
+    modules: &'a Modules,
+    domain: &'a str,
+}
+
+impl<'a> DomainOffer<'a> {
+    /// Selects those of `all` that `domain` offers.
+    pub fn new(all: &'a [Box<dyn Extension>], modules: &'a Modules, domain: &'a str) -> Self {
+        let offered = all.iter().filter(|extension| extension.is_offered(modules, domain));
+        Self { extensions: offered.map(Box::as_ref).collect(), modules, domain }
+    }
+
+    /// The offer of the domain to which a request is addressed.
+    pub fn of(cx: &IqContext<'a>) -> Self {
+        Self::new(cx.extensions, cx.modules, cx.domain)
+    }
+
+    fn forms(&self) -> impl Iterator<Item = Element> {
+        self.extensions.iter().filter_map(|one| one.disco_form_at(self.modules, self.domain))
+    }
+}
 
 impl Extension for Disco {
     fn about(&self) -> ExtensionInfo {
@@ -35,8 +61,9 @@ impl Extension for Disco {
             let is_query = request.kind == Kind::Iq(IqType::Get) && &*child.name == "query";
             let query = Element::parse(&request.payload, CLIENT).ok().filter(|_| is_query);
             let query = query.ok_or(StanzaCondition::BadRequest)?;
+            let offer = DomainOffer::of(cx);
             if let Some(node) = query.attribute("node").filter(|node| !node.is_empty()) {
-                let extensions = cx.extensions.iter();
+                let extensions = offer.extensions.iter();
                 let mut answers = extensions.filter_map(|extension| {
                     extension.answer_disco_node(cx, request, &child.ns, node)
                 });
@@ -48,20 +75,20 @@ impl Extension for Disco {
             }
             let answer = match (&*child.ns, cx.addressee) {
                 (DISCO_INFO, IqAddressee::Host) if cx.is_for_subdomain(request) => {
-                    subdomain_info(cx.extensions)
+                    subdomain_info(&offer)
                 }
                 (_, IqAddressee::Host) if cx.is_for_subdomain(request) => {
                     Element::new("query", DISCO_ITEMS)
                 }
                 (DISCO_INFO, IqAddressee::Host) => {
-                    with_delegated_features(cx, host_info(cx.extensions), 'h')
+                    with_delegated_features(cx, host_info(&offer), 'h')
                 }
                 (DISCO_INFO, IqAddressee::Account) => {
-                    with_delegated_features(cx, account_info(cx.extensions), 'a')
+                    with_delegated_features(cx, account_info(&offer.extensions), 'a')
                 }
-                (_, IqAddressee::Host) => host_items(cx),
+                (_, IqAddressee::Host) => host_items(cx, &offer),
                 _ => {
-                    let items = cx
+                    let items = offer
                         .extensions
                         .iter()
                         .flat_map(|extension| extension.disco_items(cx, request));
@@ -79,7 +106,8 @@ fn may_see_presence(cx: &IqContext<'_>, request: &Stanza) -> Result<bool, Stanza
 }
 
 /// Service discovery information of the server.
-pub fn host_info(extensions: &[Box<dyn Extension>]) -> Element {
+pub fn host_info(offer: &DomainOffer<'_>) -> Element {
+    let extensions = &offer.extensions;
     let info = info("server", "im", extensions, |about| about.host_features);
     let identities = extensions.iter().filter_map(|extension| extension.about().host_identity);
     let info = identities.fold(info, |info, (category, kind)| {
@@ -87,7 +115,7 @@ pub fn host_info(extensions: &[Box<dyn Extension>]) -> Element {
         info.child(identity.attr("category", category).attr("type", kind))
     });
     let mut forms: Vec<Element> = Vec::new();
-    for form in extensions.iter().filter_map(|extension| extension.disco_form()) {
+    for form in offer.forms() {
         // an answer may contain only one form of each type (XEP-0115 §5.4)
         match forms.iter_mut().find(|other| form_type(other) == form_type(&form)) {
             Some(other) => {
@@ -103,9 +131,9 @@ pub fn host_info(extensions: &[Box<dyn Extension>]) -> Element {
 ///
 /// The answer has the extension's identity but not the server's, because some clients read only the
 /// first identity.
-fn subdomain_info(extensions: &[Box<dyn Extension>]) -> Element {
+fn subdomain_info(offer: &DomainOffer<'_>) -> Element {
     let mut info = Element::new("query", DISCO_INFO);
-    for about in extensions.iter().map(|extension| extension.about()) {
+    for about in offer.extensions.iter().map(|extension| extension.about()) {
         if let (Some((category, kind)), Some((_, name))) = (about.host_identity, about.subdomain) {
             let identity = Element::new("identity", DISCO_INFO).attr("category", category);
             info = info.child(identity.attr("type", kind).attr("name", name));
@@ -115,7 +143,7 @@ fn subdomain_info(extensions: &[Box<dyn Extension>]) -> Element {
             info.child(Element::new("feature", DISCO_INFO).attr("var", *feature))
         });
     }
-    extensions.iter().filter_map(|extension| extension.disco_form()).fold(info, Element::child)
+    offer.forms().fold(info, Element::child)
 }
 
 /// The first field of a form, which is its `FORM_TYPE`.
@@ -158,11 +186,11 @@ fn with_delegated_features(cx: &IqContext<'_>, info: Element, prefix: char) -> E
 ///
 /// The answer lists:
 ///
-/// - the components that are connected anywhere in the cluster,
-/// - the chat room domains,
+/// - the components that are connected anywhere in the cluster, except those of other domains,
+/// - the domain's chat room domains,
 /// - the subdomains that extensions serve. If another service already has an extension's subdomain,
 ///   the extension is listed under the server's own domain instead.
-fn host_items(cx: &IqContext<'_>) -> Element {
+fn host_items(cx: &IqContext<'_>, offer: &DomainOffer<'_>) -> Element {
     let mut names: BTreeMap<Box<str>, Box<str>> = BTreeMap::new();
     cx.modules.cluster.tables().components.for_each(|entry| {
         let name = names.entry(entry.row.domain).or_default();
@@ -170,10 +198,11 @@ fn host_items(cx: &IqContext<'_>) -> Element {
             *name = entry.row.title;
         }
     });
-    for domain in &cx.modules.muc_domains {
+    names.retain(|name, _| cx.modules.is_service_of(name, cx.domain));
+    for domain in &cx.modules.settings::<DomainOwner>(cx.domain).muc_domains {
         names.insert(domain.clone(), "Chat rooms".into());
     }
-    for (label, name) in cx.extensions.iter().filter_map(|extension| extension.about().subdomain) {
+    for (label, name) in offer.extensions.iter().filter_map(|one| one.about().subdomain) {
         let address = format!("{label}.{}", cx.domain).into_boxed_str();
         let is_taken =
             cx.modules.reserved_domains.contains(&address) || names.contains_key(&address);
@@ -186,7 +215,7 @@ fn host_items(cx: &IqContext<'_>) -> Element {
 }
 
 /// Service discovery information of an account.
-fn account_info(extensions: &[Box<dyn Extension>]) -> Element {
+fn account_info(extensions: &[&dyn Extension]) -> Element {
     let info = info("account", "registered", extensions, |about| about.account_features);
     let identities = extensions.iter().filter_map(|extension| extension.about().account_identity);
     identities.fold(info, |info, (category, kind)| {
@@ -198,7 +227,7 @@ fn account_info(extensions: &[Box<dyn Extension>]) -> Element {
 fn info(
     category: &str,
     kind: &str,
-    extensions: &[Box<dyn Extension>],
+    extensions: &[&dyn Extension],
     features: impl Fn(&ExtensionInfo) -> &'static [&'static str],
 ) -> Element {
     let identity = Element::new("identity", DISCO_INFO)

@@ -11,6 +11,7 @@ pub mod carbons;
 pub mod config;
 pub mod contact_addresses;
 pub mod disco;
+pub mod external_service;
 pub mod external_services;
 pub mod feature;
 pub mod invitations;
@@ -19,6 +20,7 @@ pub mod muc;
 pub mod offline;
 pub mod operator;
 pub mod outage_status;
+pub mod password_reset;
 pub mod pep;
 pub mod ping;
 pub mod private;
@@ -27,15 +29,17 @@ pub mod register;
 pub mod server_info;
 pub mod session_establishment;
 pub mod shared_groups;
+pub mod stored_announcements;
 pub mod stream_management;
 pub mod time;
 pub mod upload;
 pub mod vcard;
 pub mod vcard4;
 pub mod version;
+mod web_page;
 
 use jabiru_router::archive::config::Config as ArchiveConfig;
-use jabiru_router::extension::Extension;
+use jabiru_router::extension::{Extension, Modules};
 use jabiru_xml::head::Raw;
 use jabiru_xml::pieces::pieces;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
@@ -44,8 +48,14 @@ use jabiru_xmpp::stanza::Stanza;
 use crate::feature::Feature;
 
 /// The features that have more than protocol extensions.
-pub const REGISTERED: &[Feature] =
-    &[invitations::FEATURE, shared_groups::FEATURE, abuse::FEATURE, muc::operator_actions::FEATURE];
+pub const REGISTERED: &[Feature] = &[
+    invitations::FEATURE,
+    password_reset::FEATURE,
+    stored_announcements::FEATURE,
+    shared_groups::FEATURE,
+    abuse::FEATURE,
+    muc::operator_actions::FEATURE,
+];
 
 // Nodes compare a hash of this section, which depends on the order of its keys.
 config::section! {
@@ -58,7 +68,7 @@ config::section! {
     server_info: server_info::IsPublished,
     outage_status_urls: outage_status::OutageStatusUrls,
     contacts: contact_addresses::ContactUris,
-    external_services: Vec<external_services::ExternalService>,
+    external_services: external_services::ServiceList,
 }
 
 /// Creates the extensions that are configured only by the sections `[xep]` and `[archive]`, in the
@@ -76,11 +86,12 @@ pub fn all(config: &Config, archive_config: &ArchiveConfig) -> Vec<Box<dyn Exten
         Box::new(offline::OfflineMessageFeature),
         Box::new(caps::Caps),
         Box::new(stream_management::StreamManagement),
-        Box::new(contact_addresses::ContactAddresses { contacts: config.contacts.clone() }),
+        Box::new(contact_addresses::ContactAddresses),
         Box::new(outage_status::OutageStatus { urls: config.outage_status_urls.clone() }),
         Box::new(external_services::ExternalServices::new(&config.external_services)),
         Box::new(blocking::Blocking::new(config.blocked_max)),
         Box::new(abuse::reporting::Reporting),
+        Box::new(stored_announcements::AnnouncementDelivery::default()),
         Box::new(carbons::Carbons),
         Box::new(vcard::Vcard { bytes_max: config.vcard_bytes_max.0.bytes() }),
         Box::new(private::PrivateXmlStorage {
@@ -117,10 +128,15 @@ pub fn tables() -> Vec<jabiru_store::schema::TableSchema> {
     tables.iter().copied().chain(registered).collect::<Vec<_>>().concat()
 }
 
-/// Stream features that these extensions announce to clients, as XML.
-pub fn stream_features(extensions: &[Box<dyn Extension>]) -> String {
-    let features = extensions.iter().map(|extension| extension.about().stream_feature);
-    features.chain([&*caps::stream_feature(extensions)]).collect()
+/// Stream features that these extensions announce to the clients of a domain, as XML.
+pub fn stream_features(
+    extensions: &[Box<dyn Extension>],
+    modules: &Modules,
+    domain: &str,
+) -> String {
+    let offer = disco::DomainOffer::new(extensions, modules, domain);
+    let features = offer.extensions.iter().map(|extension| extension.about().stream_feature);
+    features.chain([&*caps::stream_feature(&offer)]).collect()
 }
 
 /// The child element of a request, as XML that can be parsed by itself.

@@ -424,7 +424,7 @@ impl<'a> S2sConnection<'a> {
     }
 
     pub(super) fn route(&mut self, stanza: Stanza) {
-        self.listener.modules.router.route_external(stanza);
+        crate::link_input::route_received(&self.listener.modules.router, stanza);
     }
 }
 

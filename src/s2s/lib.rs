@@ -37,6 +37,7 @@ use jabiru_util::metrics;
 use jabiru_xml::limits::Limits;
 use jabiru_xmpp::domain_pair::DomainPair;
 use jabiru_xmpp::jid::Domain;
+use parking_lot::Mutex;
 use rustls::ServerConfig;
 use tokio::net::TcpStream;
 
@@ -63,8 +64,9 @@ pub struct S2sListener {
     /// wants to reach.
     pub(crate) default_domain: String,
     addresses: Arc<AddressLimiter>,
-    /// TLS configuration for STARTTLS, for each local domain.
-    starttls: HashMap<String, Arc<ServerConfig>>,
+    certificates: Arc<Certificates>,
+    /// TLS configuration for STARTTLS, for each local domain for which a server has started it.
+    starttls: Mutex<HashMap<String, Arc<ServerConfig>>>,
     direct_tls: Arc<ServerConfig>,
     refused_connections: RefusedConnections,
     resumption_table: Arc<ResumptionTable<DomainPair, SuspendedS2sStream>>,
@@ -99,19 +101,14 @@ impl S2sListener {
         certificates: &Arc<Certificates>,
         modules: S2sModules,
     ) -> Result<Self, rustls::Error> {
-        let mut starttls = HashMap::new();
-        for domain in domains {
-            let name = domain.as_str();
-            let tls = peer_tls::server_config(certificates, Some(name), &[])?;
-            starttls.insert(name.to_owned(), tls);
-        }
         let direct_tls = peer_tls::server_config(certificates, None, &[ALPN])?;
         Ok(Self {
             default_domain: domains.first().map_or("", Domain::as_str).to_owned(),
             addresses: Arc::new(AddressLimiter::new(&config.per_address, NO_REGISTRATIONS)),
             config,
             modules,
-            starttls,
+            certificates: Arc::clone(certificates),
+            starttls: Mutex::default(),
             direct_tls,
             resumption_table: ResumptionTable::new(RESUMABLE_STREAMS_MAX),
             refused_connections: RefusedConnections::new("other servers", metrics::S2S_REFUSED),
@@ -129,11 +126,18 @@ impl S2sListener {
     /// the certificate by the peer's SNI first, and then by `domain`.
     ///
     /// `domain` is `None` for direct TLS, where the handshake comes before the stream header. If
-    /// `domain` is `None` or unknown, the configuration for direct TLS is returned. That
+    /// `domain` is `None`, the configuration for direct TLS is returned. That
     /// configuration chooses the certificate by SNI, or else uses the default certificate.
     pub(crate) fn tls_config(&self, domain: Option<&str>) -> Arc<ServerConfig> {
-        let starttls = domain.and_then(|domain| self.starttls.get(domain));
-        Arc::clone(starttls.unwrap_or(&self.direct_tls))
+        let starttls = domain.and_then(|domain| {
+            let mut configs = self.starttls.lock();
+            if !configs.contains_key(domain) {
+                let config = peer_tls::server_config(&self.certificates, Some(domain), &[]).ok()?;
+                configs.insert(domain.to_owned(), config);
+            }
+            configs.get(domain).cloned()
+        });
+        starttls.unwrap_or_else(|| Arc::clone(&self.direct_tls))
     }
 
     pub(crate) fn unauthenticated_limits(&self) -> Limits {

@@ -12,9 +12,12 @@ use jabiru_util::log::Instrument;
 use jabiru_util::metrics;
 use jabiru_util::supervision::{catch_panic, spawn};
 use jabiru_util::{debug, debug_span};
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::stanza::Stanza;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
+use crate::manager::federation_rules::FederationRules;
 use crate::manager::received_stanza::{ReceivedS2sStanza, ReceivedS2sStanzas};
 
 /// Longest pause that the routing task of a link makes after a stanza, to let other nodes catch up.
@@ -32,6 +35,20 @@ pub async fn route_links(router: Arc<Router>, mut channels: mpsc::Receiver<Recei
     }
 }
 
+/// Routes a stanza from another server, unless the recipient's domain refuses that server. No stream
+/// is accepted for such a pair, so this only happens while a reload closes one.
+pub(crate) fn route_received(router: &Router, stanza: Stanza) {
+    let rules = router.modules.per_domain::<FederationRules>();
+    let [ours, theirs] = [&stanza.to, &stanza.from].map(|jid| jid.as_ref().map_or("", Jid::domain));
+    if rules.has_overrides() && !rules.get(ours).allows(theirs) {
+        return debug!(
+            ours,
+            theirs, "stanza dropped: the domain does not federate with its sender"
+        );
+    }
+    router.route_external(stanza);
+}
+
 /// Routes the stanzas that arrive on one link, until the link ends.
 async fn route_link(router: Arc<Router>, mut channel: ReceivedS2sStanzas) {
     let stanzas = ::metrics::counter!(metrics::S2S_STANZAS_IN);
@@ -44,7 +61,7 @@ async fn route_link(router: Arc<Router>, mut channel: ReceivedS2sStanzas) {
         catch_panic(|| match *received {
             ReceivedS2sStanza::Stanza(stanza) => {
                 stanzas.increment(1);
-                router.route_external(stanza);
+                route_received(&router, stanza);
             }
             ReceivedS2sStanza::ErrorReply(stanza) => router.route(stanza),
         });

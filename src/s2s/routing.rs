@@ -96,6 +96,15 @@ impl RemoteServers {
                 StanzaCondition::JidMalformed.into(),
             );
         };
+        // if the rules are the same for all domains, no link is opened
+        let rules = self.links.trust().rules();
+        let own = rules.get(pair.ours.as_str());
+        if rules.has_overrides() && !own.allows(pair.theirs.as_str()) {
+            let kind =
+                if own.enabled { S2sLinkErrorKind::Forbidden } else { S2sLinkErrorKind::NotFound };
+            metrics::count(metrics::S2S_RETURNED, kind.word());
+            return self.router.return_to_sender(&stanza, context, kind.stanza_error());
+        }
         // answers are sent even to a blocked account, to tell it why its stanzas are refused
         let refusal = stanza.to.as_ref().and_then(|to| self.blocks.refusal(to));
         if let Some(error) = refusal.filter(|_| !stanza.kind.is_answer()) {

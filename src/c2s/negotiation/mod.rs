@@ -3,6 +3,7 @@
 //! [`ClientStreamAction`], and receives the result as a [`ClientStreamEvent`].
 
 pub mod authentication;
+pub mod domain_settings;
 pub mod header;
 pub mod messages;
 pub mod registration;
@@ -34,12 +35,14 @@ use zeroize::Zeroizing;
 /// Text of the error with which binding fails if the client's authentication is not valid any more.
 pub const LOGIN_OUTDATED: &str = "the account or its password has changed: log in again";
 
-/// Settings for the negotiation of clients' streams, the same for all clients.
+/// Settings for the negotiation of clients' streams.
 #[derive(Clone)]
 pub struct ClientStreamSettings {
     /// The domains that this server serves. Stream errors are sent in the name of the first one
     /// until the client's stream header is accepted.
     pub domains: Vec<Domain>,
+    /// Finds further domains, and their settings.
+    pub lookup: domain_settings::DomainLookup,
     /// Whether TLS is required before authentication.
     pub require_tls: bool,
     /// The mechanisms that may be offered, in any order.
@@ -311,6 +314,7 @@ impl ClientStreamSettings {
     pub fn new(domains: Vec<Domain>, decoy_secret: [u8; 32]) -> Self {
         Self {
             domains,
+            lookup: domain_settings::DomainLookup::Fixed,
             require_tls: true,
             mechanisms: Mechanism::DEFAULT.to_vec(),
             has_sha512_keys: false,
@@ -396,6 +400,9 @@ impl ClientStreamMachine {
         random: &mut dyn RngCore,
         out: &mut Vec<ClientStreamAction>,
     ) {
+        if let Err(error) = domain_settings::follow(&mut self.settings, &event) {
+            return out.push(ClientStreamAction::Close(self.fail(error.clone(), random), error));
+        }
         let state = std::mem::replace(&mut self.state, states::State::Over);
         let mut cx = states::ClientStreamContext { settings: &self.settings, random, actions: out };
         self.state = match state.handle(event, &mut cx) {

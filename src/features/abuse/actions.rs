@@ -103,6 +103,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
         .ad_hoc("block", "Block Server, Account or Address", |request| {
             Box::pin(block_form(request))
         })
+        .for_server_admins()
         .form(
             "Block another server, an account on another server, or the address of clients",
             &[TARGET, DURATION, REASON],
@@ -111,8 +112,11 @@ pub(super) fn declare(catalog: &mut Catalog) {
         .ad_hoc("unblock", "Unblock Server, Account or Address", |request| {
             Box::pin(unblock_form(request))
         })
+        .for_server_admins()
         .form("Lift a block", &[TARGET]);
-    catalog.ad_hoc("blocks", "Get List of Blocks", |request| Box::pin(blocks_form(request)));
+    catalog
+        .ad_hoc("blocks", "Get List of Blocks", |request| Box::pin(blocks_form(request)))
+        .for_server_admins();
 }
 
 /// Arguments of `jabiru block`.
@@ -255,7 +259,12 @@ async fn reason_not_blockable(modules: &Modules, target: &BlockTarget) -> Option
                     "{network} contains load balancers ({proxy}), which connect for all clients"
                 ));
             }
-            let sessions = own.admins.iter().flat_map(|admin| modules.sessions.of(admin.as_str()));
+            let sessions = own
+                .admins
+                .by_domain
+                .general()
+                .iter()
+                .flat_map(|admin| modules.sessions.of(admin.as_str()));
             let session_refs =
                 sessions.map(|session| SessionRef { owner: session.owner, number: session.number });
             let session_refs: Vec<SessionRef> = session_refs.collect();
@@ -347,11 +356,12 @@ async fn blocks(filter: &AbuseFilter, _: NoInput) -> ActionResult<BlockList> {
         until: block.until.map(format_timestamp),
         reason: block.reason,
     };
-    Ok(BlockList { blocks: filter.blocks.all().into_iter().map(info).collect() })
+    Ok(BlockList { blocks: filter.blocks.all()?.into_iter().map(info).collect() })
 }
 
 async fn blocks_form(request: AdHocRequest<'_>) -> AdHocResult {
-    let blocks = AbuseFilter::of(request.modules).blocks.all().into_iter().take(LISTED_MAX);
+    let blocks = AbuseFilter::of(request.modules).blocks.all().map_err(ActionError::from)?;
+    let blocks = blocks.into_iter().take(LISTED_MAX);
     let targets: Vec<String> = blocks.map(|(target, _)| target.to_string()).collect();
     let outcome = AdHocOutcome::note(format!("{} blocked", targets.len()));
     Ok(match targets.is_empty() {

@@ -15,6 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use jabiru_store::DurableTables;
 use jabiru_store::change::{ChangeConfirmation, ChangeError, DurableChange};
+use jabiru_store::engine::StoreError;
 use jabiru_store::schema::Place;
 use jabiru_store::table::GlobalTable;
 use jabiru_store::value_cache::ValueCache;
@@ -52,7 +53,8 @@ pub struct BlockRow {
 pub struct BlockTable {
     durable: Arc<DurableTables>,
     table: &'static GlobalTable<str, Bytes>,
-    cache: ValueCache<Arc<BlockRows>>,
+    /// Holds `None` until the table has been read once.
+    cache: ValueCache<Option<Arc<BlockRows>>>,
 }
 
 /// The stored blocks, keyed by the blocked server, account or network. Expired blocks are included
@@ -72,22 +74,37 @@ impl BlockTable {
         Self { durable, table: &ADDRESSES, cache: ValueCache::default() }
     }
 
-    /// Whether the server, account or network that `address` names is blocked.
+    /// Whether the server, account or network that `address` names is blocked. Until the table has
+    /// been read once, all count as blocked.
     pub fn is_blocked(&self, address: &str) -> bool {
-        self.all().get(address).is_some_and(|block| block.is_in_force(now_seconds()))
+        let is_in_force = |block: &BlockRow| block.is_in_force(now_seconds());
+        self.last_read().is_none_or(|rows| rows.get(address).is_some_and(is_in_force))
     }
 
     /// Returns all blocks, including expired ones. If the table cannot be read, returns the result
     /// of the last successful read.
     pub fn all(&self) -> Arc<BlockRows> {
+        self.last_read().unwrap_or_default()
+    }
+
+    /// Like [`Self::all`]; `None` if no read has succeeded yet.
+    pub(super) fn last_read(&self) -> Option<Arc<BlockRows>> {
+        self.cache.get_or_last(self.durable.global().write_count(self.table), || self.read())
+    }
+
+    /// Like [`Self::all`], for a list that must be current.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn current(&self) -> Result<Arc<BlockRows>, StoreError> {
         let changes = self.durable.global().write_count(self.table);
-        self.cache.get_or_last(changes, || {
-            let rows = self.durable.global().all(self.table)?;
-            let rows = rows
-                .into_iter()
-                .filter_map(|(address, row)| Some((address, BlockRow::decode(&row)?)));
-            Ok(Arc::new(rows.collect()))
-        })
+        Ok(self.cache.get(changes, || self.read())?.unwrap_or_default())
+    }
+
+    fn read(&self) -> Result<Option<Arc<BlockRows>>, StoreError> {
+        let rows = self.durable.global().all(self.table)?.into_iter();
+        let rows = rows.filter_map(|(address, row)| Some((address, BlockRow::decode(&row)?)));
+        Ok(Some(Arc::new(rows.collect())))
     }
 
     /// Blocks the server, account or network that `address` names. The block lasts for `duration`.

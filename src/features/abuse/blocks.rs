@@ -16,10 +16,12 @@ use std::time::Duration;
 use jabiru_net::network::Network;
 use jabiru_store::DurableTables;
 use jabiru_store::change::{ChangeConfirmation, ChangeError};
+use jabiru_store::engine::StoreError;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_xmpp::jid::{BareJid, Domain, Jid};
 use parking_lot::{Mutex, RwLock};
 
+use crate::abuse::AbuseRefusal;
 use crate::abuse::block_table::{BlockRow, BlockRows as Rows, BlockTable};
 
 /// Maximum number of blocked accounts and networks. Attempts to block more are refused. Note that
@@ -68,6 +70,8 @@ pub struct OperatorBlocks {
     /// Whether any account or network is blocked. If not, checks skip `index` and avoid taking its
     /// lock.
     has_any: AtomicBool,
+    /// Whether both tables have been read once. Until then, all accounts and addresses are refused.
+    is_known: AtomicBool,
 }
 
 /// In-memory index of the blocked accounts and networks, which is searched for each stanza and each
@@ -138,13 +142,29 @@ impl OperatorBlocks {
             indexed_rows: Mutex::default(),
             index: RwLock::default(),
             has_any: AtomicBool::new(false),
+            is_known: AtomicBool::new(false),
         };
         blocks.refresh();
         blocks
     }
 
-    /// Whether an account on another server is blocked.
-    pub fn has_account(&self, jid: &Jid) -> bool {
+    /// Why no stanzas are exchanged with an account on another server, if that is so.
+    pub(super) fn refusal(&self, jid: &Jid) -> Option<AbuseRefusal> {
+        match self.is_known() {
+            true => self.has_account(jid).then_some(AbuseRefusal::Blocked),
+            false => Some(AbuseRefusal::Unreadable),
+        }
+    }
+
+    /// Whether the blocks have been read. If not, tries it again first.
+    fn is_known(&self) -> bool {
+        if !self.is_known.load(Ordering::Acquire) {
+            self.refresh();
+        }
+        self.is_known.load(Ordering::Acquire)
+    }
+
+    fn has_account(&self, jid: &Jid) -> bool {
         self.has_any.load(Ordering::Acquire) && {
             let index = self.index.read();
             index.accounts.get(jid.bare_str()).is_some_and(|until| is_in_force(*until))
@@ -153,6 +173,9 @@ impl OperatorBlocks {
 
     /// Whether the address of a client is blocked.
     pub fn has_address(&self, address: IpAddr) -> bool {
+        if !self.is_known() {
+            return true;
+        }
         self.has_any.load(Ordering::Acquire) && {
             let index = self.index.read();
             index
@@ -166,15 +189,15 @@ impl OperatorBlocks {
     /// changed a block. Called every second.
     pub(super) fn refresh(&self) {
         let mut indexed_rows = self.indexed_rows.lock();
-        let rows = self.others.all();
-        if *indexed_rows == rows {
-            return;
+        let Some(rows) = self.others.last_read() else { return };
+        if *indexed_rows != rows {
+            let index = BlockIndex::from_rows(&rows);
+            let has_any = !index.is_empty();
+            *self.index.write() = index;
+            self.has_any.store(has_any, Ordering::Release);
+            *indexed_rows = rows;
         }
-        let index = BlockIndex::from_rows(&rows);
-        let has_any = !index.is_empty();
-        *self.index.write() = index;
-        self.has_any.store(has_any, Ordering::Release);
-        *indexed_rows = rows;
+        self.is_known.store(self.servers.last_read().is_some(), Ordering::Release);
     }
 
     /// Returns the blocked accounts and networks as of the last [`Self::refresh`]. The maintenance
@@ -185,8 +208,11 @@ impl OperatorBlocks {
 
     /// All blocks that have not expired, each with its target and its stored row: servers first,
     /// then accounts, then networks.
-    pub fn all(&self) -> Vec<(BlockTarget, BlockRow)> {
-        let (servers, others) = (self.servers.all(), self.others.all());
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn all(&self) -> Result<Vec<(BlockTarget, BlockRow)>, StoreError> {
+        let (servers, others) = (self.servers.current()?, self.others.current()?);
         let target = |(address, block): (&String, &BlockRow)| {
             Some((address.parse().ok()?, block.clone()))
                 .filter(|(_, block)| block.is_in_force(now_seconds()))
@@ -198,7 +224,7 @@ impl OperatorBlocks {
         let servers = servers.filter(|(_, block)| block.is_in_force(now_seconds()));
         let mut others: Vec<(BlockTarget, BlockRow)> = others.iter().filter_map(target).collect();
         others.sort_by(|(a, _), (b, _)| a.cmp(b));
-        servers.chain(others).collect()
+        Ok(servers.chain(others).collect())
     }
 
     /// Blocks a target for `duration`, or until an operator unblocks it if `duration` is `None`.

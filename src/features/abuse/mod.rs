@@ -14,6 +14,7 @@ mod content;
 mod metrics;
 pub mod reporting;
 pub mod reports;
+pub mod rules;
 mod spammer_file;
 mod spammer_lists;
 pub mod spammers;
@@ -28,9 +29,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use jabiru_net::connections::address_limiter::BlockedAddresses;
 use jabiru_net::network::Network;
+use jabiru_router::domains::Administrators;
 use jabiru_router::extension::Modules;
 use jabiru_session_manager::contact::Contact;
 use jabiru_session_manager::contacts::ContactStore;
+use jabiru_session_manager::per_domain::{DomainSet, PerDomain};
 use jabiru_session_manager::session::SessionNumber;
 use jabiru_session_manager::sessions::SessionRegistry;
 use jabiru_store::DurableTables;
@@ -51,6 +54,7 @@ use crate::abuse::blocks::OperatorBlocks;
 use crate::abuse::config::{Config, SpammerList};
 use crate::abuse::contacted::ContactedAddresses;
 use crate::abuse::reports::AbuseReports;
+use crate::abuse::rules::{StrangerRules, strictest};
 use crate::abuse::spammers::{ProtectedAddresses, Spammers};
 use crate::abuse::strangers::{CheckedStanza, StrangerLimits, is_answer};
 use crate::feature::{Feature, RemoteBlocks};
@@ -70,13 +74,13 @@ const REPORT_CLEANUP_INTERVAL: Duration = Duration::from_secs(3_600);
 #[derive(Debug, Default)]
 pub struct LocalEntities {
     /// Domains whose accounts this server hosts (`[server] domains`).
-    pub domains: BTreeSet<Box<str>>,
+    pub domains: DomainSet,
     /// Domains of this server's chat rooms.
-    pub conferences: BTreeSet<Box<str>>,
+    pub conferences: DomainSet,
     /// Domains of this server's components.
     pub components: BTreeSet<Box<str>>,
     /// The accounts of administrators.
-    pub admins: BTreeSet<BareJid>,
+    pub admins: Administrators,
     /// Networks of the load balancers and reverse proxies through which clients connect.
     pub proxies: Vec<Network>,
 }
@@ -105,27 +109,17 @@ pub struct AbuseFilter {
     strangers: StrangerLimits,
     contacted: ContactedAddresses,
     rules: RwLock<Arc<AbuseRules>>,
-    /// Whether any limit for strangers is configured.
-    limits_strangers: AtomicBool,
-    /// Whether strangers may not send links, or may not send files.
+    by_domain: PerDomain<StrangerRules>,
+    /// Whether any domain forbids strangers to send links or files.
     forbids_content: AtomicBool,
-    /// Whether the limits for strangers also apply when the sender is an account of this server.
-    limits_local_accounts: AtomicBool,
-    /// Whether the server records the addresses that each account writes to, so that they no longer
-    /// count as strangers to that account.
-    records_contacted: AtomicBool,
     tables: AbuseTables,
 }
 
-/// The configuration section `[abuse]`, with two sets of addresses that are prepared for lookups:
-/// - `exempt` has the addresses that the operator has exempted. Stanzas from or to them are not
-///   checked against the limits for strangers or the lists of spammers.
-/// - `protected` has the exempt addresses, and this server's domains and administrators. When a
-///   list of spammers is loaded, entries for these addresses are left out.
+/// The general section `[abuse]`. `protected` has its exempt addresses, and this server's domains
+/// and administrators. When a list of spammers is loaded, entries for these addresses are left out.
 #[derive(Debug)]
 struct AbuseRules {
     config: Config,
-    exempt: BTreeSet<Box<str>>,
     protected: ProtectedAddresses,
 }
 
@@ -168,7 +162,7 @@ pub enum AbuseRefusal {
     Accounts,
     /// Too many strangers have written to the recipient.
     Strangers,
-    /// The store cannot say whether the recipient knows the sender.
+    /// The store cannot say whether the recipient knows the sender, or what operators have blocked.
     Unreadable,
 }
 
@@ -225,16 +219,9 @@ impl AbuseRefusal {
 
 impl AbuseRules {
     fn new(config: Config, local: &LocalEntities) -> Arc<Self> {
-        let exempt = config.exempt();
-        let domains = [&local.domains, &local.conferences, &local.components].into_iter().flatten();
-        let admins = local.admins.iter().map(|admin| admin.as_str().into());
-        let protected = domains.cloned().chain(admins).chain(exempt.iter().cloned()).collect();
-        Arc::new(Self { config, exempt, protected: ProtectedAddresses::new(protected) })
-    }
-
-    fn exempts(&self, jid: &Jid) -> bool {
-        !self.exempt.is_empty()
-            && (self.exempt.contains(jid.bare_str()) || self.exempt.contains(jid.domain()))
+        let own = [&local.domains, &local.conferences, &local.admins.all].into_iter().flatten();
+        let protected = own.chain(&local.components).cloned().chain(config.exempt()).collect();
+        Arc::new(Self { config, protected: ProtectedAddresses::new(protected) })
     }
 }
 
@@ -250,7 +237,7 @@ impl RemoteBlocks for AbuseFilter {
     }
 
     fn refusal(&self, to: &Jid) -> Option<StanzaError> {
-        self.blocks.has_account(to).then(|| AbuseRefusal::Blocked.error())
+        self.blocks.refusal(to).map(AbuseRefusal::error)
     }
 }
 
@@ -264,7 +251,11 @@ impl AbuseFilter {
     }
 
     /// Creates the filter, and starts its tasks. Must be called within a Tokio runtime.
-    pub fn new(config: Config, local: LocalEntities, tables: AbuseTables) -> Arc<Self> {
+    pub fn new(
+        by_domain: PerDomain<StrangerRules>,
+        local: LocalEntities,
+        tables: AbuseTables,
+    ) -> Arc<Self> {
         let (contacted, mut queue) = ContactedAddresses::new(Arc::clone(&tables.durable));
         let filter = Arc::new(Self {
             blocks: OperatorBlocks::new(&tables.durable),
@@ -272,15 +263,13 @@ impl AbuseFilter {
             spammers: Spammers::default(),
             strangers: StrangerLimits::new(Instant::now()),
             contacted,
-            rules: RwLock::new(AbuseRules::new(config.clone(), &local)),
-            limits_strangers: AtomicBool::default(),
+            rules: RwLock::new(AbuseRules::new(by_domain.general().config.clone(), &local)),
+            by_domain,
             forbids_content: AtomicBool::default(),
-            limits_local_accounts: AtomicBool::default(),
-            records_contacted: AtomicBool::default(),
             local,
             tables,
         });
-        filter.set_config(config);
+        filter.apply_settings();
         let worker = Arc::clone(&filter);
         spawn_critical("contacted addresses", async move {
             while let Some((account, other)) = queue.recv().await {
@@ -293,15 +282,11 @@ impl AbuseFilter {
         filter
     }
 
-    /// Applies a changed configuration section `[abuse]`.
-    pub fn set_config(&self, config: Config) {
-        let is_on = config.limits_strangers();
-        self.limits_local_accounts.store(is_on && config.own_accounts, Ordering::Release);
-        self.records_contacted.store(config.needs_contacted_addresses(), Ordering::Release);
-        self.forbids_content.store(config.forbids_content(), Ordering::Release);
-        let rules = AbuseRules::new(config, &self.local);
-        *self.rules.write() = rules;
-        self.limits_strangers.store(is_on, Ordering::Release);
+    /// Must be called after a reload has changed the settings or the domains.
+    pub fn apply_settings(&self) {
+        let forbids_content = self.by_domain.values().any(|rules| rules.config.forbids_content());
+        self.forbids_content.store(forbids_content, Ordering::Release);
+        *self.rules.write() = AbuseRules::new(self.by_domain.general().config.clone(), &self.local);
     }
 
     fn rules(&self) -> Arc<AbuseRules> {
@@ -316,10 +301,13 @@ impl AbuseFilter {
     /// Decides what happens to a stanza from another server or a component.
     pub fn check_incoming(&self, stanza: &Stanza) -> AbuseVerdict {
         let (Some(from), Some(to)) = (&stanza.from, &stanza.to) else { return AbuseVerdict::Pass };
-        if self.blocks.has_account(from) {
-            return self.refuse(stanza, to, AbuseRefusal::Blocked);
+        if let Some(refusal) = self.blocks.refusal(from) {
+            return self.refuse(stanza, to, refusal);
         }
-        let limits_strangers = self.limits_strangers.load(Ordering::Acquire);
+        let rules = self.by_domain.get(to.domain());
+        // an invitation that a room passes on may be for an account of any domain
+        let limits_strangers =
+            rules.config.limits_strangers() || self.forbids_content.load(Ordering::Acquire);
         let is_for_room = self.local.conferences.contains(to.domain());
         let is_checked = match stanza.kind {
             Kind::Message(MessageType::Chat | MessageType::Normal | MessageType::Headline) => true,
@@ -337,8 +325,7 @@ impl AbuseFilter {
         {
             return AbuseVerdict::Pass;
         }
-        let rules = self.rules();
-        if rules.exempts(from) || rules.exempts(to) {
+        if rules.exempts(from, to) {
             return AbuseVerdict::Pass;
         }
         if self.spammers.has(from) {
@@ -351,7 +338,7 @@ impl AbuseFilter {
         if is_for_room {
             return self.check_invitations(stanza, from, to);
         }
-        if !limits_strangers || matches!(stanza.kind, Kind::Iq(_)) {
+        if !rules.config.limits_strangers() || matches!(stanza.kind, Kind::Iq(_)) {
             return AbuseVerdict::Pass;
         }
         let checked = CheckedStanza { stanza, from, to, is_recipient_local: true };
@@ -366,12 +353,11 @@ impl AbuseFilter {
     /// account has written to the recipient, so that the recipient's replies are not treated as
     /// coming from a stranger.
     pub fn check_outgoing(&self, stanza: &Stanza) -> AbuseVerdict {
-        if !self.records_contacted.load(Ordering::Acquire) {
-            return AbuseVerdict::Pass;
-        }
         let (Some(from), Some(to)) = (&stanza.from, &stanza.to) else { return AbuseVerdict::Pass };
         let is_recipient_local = self.local.domains.contains(to.domain());
-        let limits_local_accounts = self.limits_local_accounts.load(Ordering::Acquire);
+        let sender = self.by_domain.get(from.domain());
+        let recipient = if is_recipient_local { self.by_domain.get(to.domain()) } else { sender };
+        let limits_local_accounts = sender.limits_own_accounts() || recipient.limits_own_accounts();
         if is_recipient_local && !limits_local_accounts {
             return AbuseVerdict::Pass;
         }
@@ -381,15 +367,14 @@ impl AbuseFilter {
             Kind::Presence(PresenceType::Subscribe) => (false, true),
             _ => return AbuseVerdict::Pass,
         };
-        if limits_local_accounts && self.local.conferences.contains(to.domain()) {
+        if self.local.conferences.contains(to.domain()) {
             return self.check_invitations(stanza, from, to);
         }
         let is_own_service = !is_recipient_local && self.is_local_domain(to.domain());
         if is_own_service || to.local().is_none() || from.bare_str() == to.bare_str() {
             return AbuseVerdict::Pass;
         }
-        if limits_local_accounts && is_limited && !self.local.admins.contains(&from.bare()) {
-            let rules = self.rules();
+        if is_limited && let Some(limits) = self.limits_between(from, to) {
             let knows = || match is_recipient_local {
                 true => self.knows(to, from),
                 // an answer is always allowed
@@ -397,48 +382,63 @@ impl AbuseFilter {
                 false => self.is_known_to_remote(from, to),
             };
             let checked = CheckedStanza { stanza, from, to, is_recipient_local };
-            let is_exempt = rules.exempts(from) || rules.exempts(to);
-            let check = || self.strangers.check(&rules.config, checked, knows, Instant::now());
-            if !is_exempt && let Err(refusal) = check() {
+            if let Err(refusal) = self.strangers.check(&limits, checked, knows, Instant::now()) {
                 return self.refuse(stanza, to, refusal);
             }
         }
-        if is_message && !self.contacted.is_cached(from, to) && is_answer(stanza) {
+        let is_recorded = is_recipient_local || sender.config.needs_contacted_addresses();
+        if is_recorded && is_message && !self.contacted.is_cached(from, to) && is_answer(stanza) {
             self.contacted.record(from, to);
         }
         AbuseVerdict::Pass
     }
 
-    /// Decides whether a message may be written to a session of this node.
+    /// Decides whether a message or directed presence may be written to a session of this node.
     ///
-    /// A message of type `groupchat` passes the other checks, because a room is a stranger to its
-    /// occupants. Only the session's node knows whether the session has entered such a room.
-    pub fn check_for_session(&self, session: SessionNumber, message: &Bytes) -> AbuseVerdict {
+    /// Presence and messages of type `groupchat` pass the other checks, because a room is a stranger
+    /// to its occupants. Only the session's node knows whether the session has entered such a room.
+    pub fn check_for_session(&self, session: SessionNumber, bytes: &Bytes) -> AbuseVerdict {
         if !self.forbids_content.load(Ordering::Acquire)
-            || memchr::memmem::find(message, b"groupchat").is_none()
+            || !bytes.starts_with(b"<presence")
+                && memchr::memmem::find(bytes, b"groupchat").is_none()
         {
             return AbuseVerdict::Pass;
         }
-        let stanza = Stanza::parse_bytes(message.clone()).ok();
-        let stanza = stanza.filter(|stanza| stanza.kind == Kind::Message(MessageType::Groupchat));
+        let stanza = Stanza::parse_bytes(bytes.clone()).ok().filter(|stanza| {
+            matches!(
+                stanza.kind,
+                Kind::Message(MessageType::Groupchat)
+                    | Kind::Presence(PresenceType::Available | PresenceType::Unavailable)
+            )
+        });
         let (Some(stanza), Some(session)) = (stanza, self.tables.sessions.local(session)) else {
             return AbuseVerdict::Pass;
         };
-        let Some(from) = stanza.from.as_ref().filter(|from| self.may_be_stranger(from)) else {
+        let (Some(from), to) = (&stanza.from, session.jid.as_jid()) else {
             return AbuseVerdict::Pass;
         };
-        let has_entered =
-            session.sent_presence().directed_to.iter().any(|to| to.bare_str() == from.bare_str());
-        if has_entered {
+        // a local sender may hold the same lock of its own session, and is no room anyway
+        let has_entered = || {
+            !self.local.domains.contains(from.domain())
+                && session
+                    .sent_presence()
+                    .directed_to
+                    .iter()
+                    .any(|to| to.bare_str() == from.bare_str())
+        };
+        if self.limits_between(from, to).is_none() || has_entered() {
             return AbuseVerdict::Pass;
         }
         let elements = stanza.elements().unwrap_or_default();
-        match self.forbidden_content(&elements, from, session.jid.as_jid()) {
-            Some(refusal) => {
-                metrics::ABUSE_REFUSED.count(refusal.metric_label());
-                AbuseVerdict::Refuse(refusal)
-            }
-            None => AbuseVerdict::Pass,
+        let is_exit = stanza.kind == Kind::Presence(PresenceType::Unavailable)
+            && elements.iter().any(is_own_occupant);
+        let Some(refusal) = self.forbidden_content(&elements, from, to).filter(|_| !is_exit) else {
+            return AbuseVerdict::Pass;
+        };
+        metrics::ABUSE_REFUSED.count(refusal.metric_label());
+        match stanza.kind {
+            Kind::Presence(_) => AbuseVerdict::Drop,
+            _ => AbuseVerdict::Refuse(refusal),
         }
     }
 
@@ -447,7 +447,6 @@ impl AbuseFilter {
     fn check_invitations(&self, stanza: &Stanza, from: &Jid, room: &Jid) -> AbuseVerdict {
         if !self.forbids_content.load(Ordering::Acquire)
             || !matches!(stanza.kind, Kind::Message(kind) if kind != MessageType::Groupchat)
-            || !self.may_be_stranger(from)
         {
             return AbuseVerdict::Pass;
         }
@@ -461,16 +460,31 @@ impl AbuseFilter {
         refusal.map_or(AbuseVerdict::Pass, |refusal| self.refuse(stanza, room, refusal))
     }
 
-    /// Whether the rules for strangers apply to this sender at all.
-    fn may_be_stranger(&self, sender: &Jid) -> bool {
-        match self.local.domains.contains(sender.domain()) {
+    /// The limits for what `from` sends to `to` as a stranger; `None` if there are none.
+    ///
+    /// A sender on another server has those of the recipient's domain. An account of this server
+    /// has those of its own domain and of the recipient's, as far as each has `own_accounts`.
+    fn limits_between(&self, from: &Jid, to: &Jid) -> Option<Config> {
+        let is_local_sender = self.local.domains.contains(from.domain());
+        let of = |jid: &Jid| {
+            let rules = self.by_domain.get(jid.domain());
+            let applies = (!is_local_sender || rules.limits_own_accounts())
+                && self.local.domains.contains(jid.domain())
+                && !rules.exempts(from, to);
+            applies.then_some(&rules.config)
+        };
+        let (sender, recipient) = (of(from), of(to));
+        let limits = strictest(sender.or(recipient)?, recipient.or(sender)?);
+        let is_trusted = match is_local_sender {
             true => {
-                self.limits_local_accounts.load(Ordering::Acquire)
-                    && sender.local().is_some()
-                    && !self.local.admins.contains(&sender.bare())
+                let admins = &self.local.admins;
+                let is_local_recipient = self.local.domains.contains(to.domain());
+                let domain = if is_local_recipient { to.domain() } else { from.domain() };
+                from.local().is_none() || admins.administers(&from.bare(), domain)
             }
-            false => !self.is_local_domain(sender.domain()),
-        }
+            false => self.is_local_domain(from.domain()),
+        };
+        (!is_trusted).then_some(limits)
     }
 
     /// The reason why `from` may not send these elements to the account `to`, if there is one.
@@ -480,9 +494,8 @@ impl AbuseFilter {
         from: &Jid,
         to: &Jid,
     ) -> Option<AbuseRefusal> {
-        let rules = self.rules();
-        let refusal = content::check(&rules.config, elements).err()?;
-        if from.bare_str() == to.bare_str() || rules.exempts(from) || rules.exempts(to) {
+        let refusal = content::check(&self.limits_between(from, to)?, elements).err()?;
+        if from.bare_str() == to.bare_str() {
             return None;
         }
         self.knows(to, from).map_or_else(Some, |knows| (!knows).then_some(refusal))
@@ -491,7 +504,7 @@ impl AbuseFilter {
     /// Whether this server uses `domain` for accounts, chat rooms or a component.
     pub fn is_local_domain(&self, domain: &str) -> bool {
         let LocalEntities { domains, conferences, components, .. } = &self.local;
-        [domains, conferences, components].iter().any(|names| names.contains(domain))
+        domains.contains(domain) || conferences.contains(domain) || components.contains(domain)
     }
 
     fn refuse(&self, stanza: &Stanza, to: &Jid, refusal: AbuseRefusal) -> AbuseVerdict {
@@ -619,6 +632,13 @@ impl AbuseFilter {
             }
         }
     }
+}
+
+/// Whether this part of a presence is a room's notice about the recipient itself (XEP-0045 §7.14).
+/// The last one arrives when the session has left the room.
+fn is_own_occupant(element: &Element) -> bool {
+    element.is("x", MUC_USER)
+        && element.elements().any(|status| status.attribute("code") == Some("110"))
 }
 
 fn unreadable(error: StoreError) -> AbuseRefusal {

@@ -112,7 +112,7 @@ pub async fn store_reports(modules: &Modules, account: &BareJid, block: &Element
                 let (reported, reason) = (&report.reported, report.reason_word());
                 info!(reporter = %account, %reported, reason, "abuse reported");
                 if AbuseFilter::of(modules).reports.should_notify(&report, Instant::now()) {
-                    let admins = AbuseFilter::of(modules).local.admins.iter();
+                    let admins = modules.administrators.of(account.domain()).iter();
                     notifications
                         .extend(admins.filter_map(|admin| admin_message(account, &report, admin)));
                 }

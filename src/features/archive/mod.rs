@@ -32,7 +32,6 @@ use jabiru_xmpp::kind::{IqType, Kind};
 use jabiru_xmpp::namespaces::{CLIENT, MAM, MAM_EXTENDED, RESULT_SET, STANZA_ID};
 use jabiru_xmpp::stanza::{ChildName, Stanza};
 
-use crate::announcements::FeatureAnnouncement;
 use crate::archive::mam_request::MamQuery;
 use crate::archive::quota::ArchiveQuota;
 use crate::archive::routing::ArchiveRouter;
@@ -63,7 +62,7 @@ pub fn all(config: &Config) -> Vec<Box<dyn Extension>> {
         let features: &[&str] = if config.enabled { features } else { &[] };
         let info =
             ExtensionInfo { specification, account_features: features, ..ExtensionInfo::default() };
-        Box::new(FeatureAnnouncement::new(info)) as Box<dyn Extension>
+        Box::new(ArchiveAnnouncement(info)) as Box<dyn Extension>
     };
     vec![
         Box::new(MessageArchiveManagement {
@@ -75,6 +74,20 @@ pub fn all(config: &Config) -> Vec<Box<dyn Extension>> {
         announcement("XEP-0059: Result Set Management", &[RESULT_SET]),
         announcement("XEP-0441: Message Archive Management Preferences", &[]),
     ]
+}
+
+/// Announces a part of the archives at the domains that have them.
+#[derive(Debug)]
+struct ArchiveAnnouncement(ExtensionInfo);
+
+impl Extension for ArchiveAnnouncement {
+    fn about(&self) -> ExtensionInfo {
+        self.0
+    }
+
+    fn is_offered(&self, modules: &Modules, domain: &str) -> bool {
+        modules.settings::<Config>(domain).enabled
+    }
 }
 
 impl MessageArchiveManagement {
@@ -96,6 +109,10 @@ impl Extension for MessageArchiveManagement {
             }
             false => info,
         }
+    }
+
+    fn is_offered(&self, modules: &Modules, domain: &str) -> bool {
+        modules.settings::<Config>(domain).enabled
     }
 
     fn answer<'a>(

@@ -194,11 +194,14 @@ impl ArchiveQuota {
             return HookVerdict::Pass;
         };
         let is_for_room = || modules.muc_domains.contains(to.domain());
+        let settings = modules.per_domain::<Config>();
+        let (of_sender, of_recipient) = (settings.get(from.domain()), settings.get(to.domain()));
         let archives = match kind {
-            MessageType::Groupchat => usize::from(is_for_room()),
+            MessageType::Groupchat => usize::from(is_for_room() && of_recipient.enabled),
             _ if is_conversation(stanza.kind) => {
                 let is_for_here = modules.serves(to.domain()) || is_for_room();
-                usize::from(is_from_account) + usize::from(is_for_here)
+                usize::from(is_from_account && of_sender.enabled)
+                    + usize::from(is_for_here && of_recipient.enabled)
             }
             _ => 0,
         };
@@ -213,7 +216,8 @@ impl ArchiveQuota {
         if self.is_disk_low.load(Ordering::Relaxed) {
             result = self.count_on_low_disk(from, is_from_account, bytes as u64, counted);
         }
-        let Err(limit) = result.and_then(|()| self.count(from, counted)) else {
+        let config = if is_from_account { of_sender } else { of_recipient };
+        let Err(limit) = result.and_then(|()| self.count(config, from, counted)) else {
             return HookVerdict::Pass;
         };
         if !self.is_archived(stanza, to) {
@@ -244,14 +248,14 @@ impl ArchiveQuota {
         }
     }
 
-    fn is_exempt(&self, sender: &Jid) -> bool {
-        let mut exempt = self.config.exempt.iter().map(BareJid::as_str);
+    fn is_exempt(config: &Config, sender: &Jid) -> bool {
+        let mut exempt = config.exempt.iter().map(BareJid::as_str);
         exempt.any(|entry| entry == sender.bare_str() || entry == sender.domain())
     }
 
-    fn count(&self, from: &Jid, bytes: u64) -> Result<(), Limit> {
-        let bytes_max = self.config.sender_bytes_max.bytes() as u64;
-        if bytes_max == 0 || self.is_exempt(from) {
+    fn count(&self, config: &Config, from: &Jid, bytes: u64) -> Result<(), Limit> {
+        let bytes_max = config.sender_bytes_max.bytes() as u64;
+        if bytes_max == 0 || Self::is_exempt(config, from) {
             return Ok(());
         }
         let (sender, now) = (from.bare_str(), self.now.load(Ordering::Relaxed));
@@ -261,7 +265,7 @@ impl ArchiveQuota {
         };
         let is_within = counter.here.total(now) + counter.elsewhere + bytes <= bytes_max;
         if is_within {
-            counter.here.add(bytes, now, self.config.keep.get().as_secs());
+            counter.here.add(bytes, now, config.keep.get().as_secs());
             counter.unstored_bytes += bytes;
         }
         let unstored_max = if is_within { bytes_max / STORED_PARTS } else { 0 };
@@ -464,7 +468,11 @@ mod tests {
             (800, "a@im/1", 100, Err(Limit::Quota)),
         ] {
             quota.now.store(now, Ordering::Relaxed);
-            assert_eq!(quota.count(&jid(sender), bytes), expected, "{sender} at {now}");
+            assert_eq!(
+                quota.count(&quota.config, &jid(sender), bytes),
+                expected,
+                "{sender} at {now}"
+            );
         }
     }
 

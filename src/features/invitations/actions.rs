@@ -3,6 +3,7 @@
 use std::time::SystemTime;
 
 use clap::{Args, Subcommand};
+use jabiru_router::extension::Modules;
 use jabiru_util::units::Span;
 use jabiru_xmpp::date::utc;
 use jabiru_xmpp::jid::{BareJid, Domain};
@@ -223,25 +224,33 @@ struct InvitationOptions {
     valid_seconds: Option<u32>,
 }
 
-/// An application may not create an invitation for the username of an administrator, on any domain.
+/// An application may not create an invitation for the username of an administrator.
 async fn invite_for_application(
-    invites: &Invites,
+    modules: &Modules,
     input: InvitationOptions,
 ) -> ActionResult<NewInvitation> {
     let InvitationOptions { domain, account, contact, is_reusable, valid_seconds } = input;
     let name = account.as_deref().and_then(|account| account.split('@').next());
-    let has_name = |admin: &BareJid| {
+    let has_name = |admin: BareJid| {
         let wanted = name.zip(Domain::parse(admin.domain()).ok());
         wanted
-            .is_some_and(|(name, domain)| BareJid::of_account(name, &domain).as_ref() == Ok(admin))
+            .is_some_and(|(name, domain)| BareJid::of_account(name, &domain).as_ref() == Ok(&admin))
     };
-    if invites.policy().administrators.iter().any(has_name) {
+    let admins = modules.administrators.all.iter().filter_map(|admin| BareJid::parse(admin).ok());
+    // the name of another domain's administrator is an ordinary one
+    let named = account.as_deref().and_then(|account| Some(account.split_once('@')?.1));
+    let named = named.or(domain.as_deref()).and_then(|domain| Domain::parse(domain).ok());
+    let counts = |admin: &BareJid| {
+        named.as_ref().is_none_or(|named| named.as_str() == admin.domain())
+            || modules.administrators.is_of_server(admin)
+    };
+    if admins.filter(counts).any(has_name) {
         let message = "the account of an administrator cannot be created through the API";
         return Err(ActionError::Refused(message.into()));
     }
     let life = valid_seconds.map(|seconds| Span::seconds(seconds.into()));
     let input = OperatorInvitation { domain, account, contact, is_reusable, life };
-    Ok(invite(invites, input).await?.invitation)
+    Ok(invite(Invites::of(modules), input).await?.invitation)
 }
 
 impl From<InviteError> for ActionError {

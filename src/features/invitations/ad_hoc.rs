@@ -70,16 +70,22 @@ pub(super) fn declare(catalog: &mut Catalog) {
 async fn registrations(request: AdHocRequest<'_>) -> AdHocResult {
     let waiting =
         Invites::of(request.modules).pending_registrations().map_err(StanzaError::from)?;
-    let count = waiting.len();
-    let names = waiting.into_iter().map(|registration| registration.account).collect();
+    let names = waiting.into_iter().map(|registration| registration.account);
+    let names = Vec::from_iter(names.filter(|account| request.reaches(account).is_ok()));
+    let count = names.len();
     Ok(AdHocOutcome::list("registrationjids", names, count))
 }
 
 /// Whether this user may invite people to create an account.
 fn may_invite_to_register(user: &AdHocUser, modules: &Modules) -> bool {
-    match user.is_admin {
-        true => Invites::of(modules).may_admins_invite(),
-        false => Invites::of(modules).may_users_invite(),
+    may_invite_at(user, modules, &user.domain)
+}
+
+fn may_invite_at(user: &AdHocUser, modules: &Modules, domain: &str) -> bool {
+    let policy = Invites::of(modules).policy(domain);
+    match modules.administrators.administers(&user.account, domain) {
+        true => policy.may_admins_invite(),
+        false => policy.may_users_invite(),
     }
 }
 
@@ -90,12 +96,17 @@ async fn invite(request: AdHocRequest<'_>, purpose: AdHocInvitation) -> AdHocRes
     let is_for_contact = purpose == AdHocInvitation::Contact;
     let name = request.value(USERNAME.var).trim();
     let wants_contact = matches!(request.value(SUBSCRIPTION.var), "1" | "true");
+    let domain = if is_for_contact { user.account.domain() } else { domain };
+    let is_by_operator = modules.administrators.administers(&user.account, domain);
+    if is_by_operator && !name.is_empty() {
+        request.reaches(&format!("{name}@{domain}"))?;
+    }
     let options = InviteOptions {
-        is_by_operator: user.is_admin,
-        domain: if is_for_contact { String::new() } else { domain.to_owned() },
+        is_by_operator,
+        domain: domain.to_owned(),
         inviter: Some(user.account.clone()),
         is_for_contact,
-        allows_registration: may_invite_to_register(user, modules),
+        allows_registration: may_invite_at(user, modules, domain),
         username: Some(name.to_owned()).filter(|name| !name.is_empty()),
         adds_contact: is_for_contact || wants_contact,
         ..InviteOptions::default()

@@ -65,7 +65,7 @@ impl Invites {
         let subject = Element::new("subject", CLIENT).text("New registration");
         let body = Element::new("body", CLIENT).text(text);
         let payload = [subject.to_bytes(CLIENT), body.to_bytes(CLIENT)].concat();
-        for admin in &self.policy().administrators {
+        for admin in router.modules.administrators.of(account.domain()) {
             let kind = Kind::Message(MessageType::Normal);
             let to = admin.clone().into();
             let payload = payload.clone().into();

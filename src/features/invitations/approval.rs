@@ -165,7 +165,7 @@ impl Invites {
         &self,
         account: &BareJid,
     ) -> Result<Option<Credentials>, StoreError> {
-        if !self.policy().needs_approval {
+        if !self.policy(account.domain()).needs_approval {
             return Ok(None);
         }
         Ok(self

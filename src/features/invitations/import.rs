@@ -6,7 +6,6 @@ use jabiru_util::unix_time::now_seconds;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::jid::{BareJid, Domain};
 
-use crate::invitations::config::Inviters;
 use crate::invitations::invitation::{Invitation, InvitationToken, LinkPurpose};
 use crate::invitations::{INVITATIONS, Invites, LIFETIME_MAX};
 use crate::operator::import::{DomainImport, Importer};
@@ -39,7 +38,7 @@ impl Invites {
             return Err("it has expired");
         }
         let allows_registration = text("registers") == "true";
-        if allows_registration && self.policy.config.accounts == Inviters::Nobody {
+        if allows_registration && !self.policy(domain.as_str()).may_admins_invite() {
             return Err("invitations to create accounts are turned off ([invitations] accounts)");
         }
         let account = Some(text("username")).filter(|name| !name.is_empty());

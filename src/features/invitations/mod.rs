@@ -5,6 +5,7 @@
 //! | file | |
 //! |---|---|
 //! | `invitation` | an invitation as it is stored, its token and its links |
+//! | `policy` | who may register at a domain |
 //! | `registration` | creates accounts, with an invitation, with approval, or freely |
 //! | `uses` | makes sure that an invitation is used once |
 //! | `approval` | registrations that wait for an administrator |
@@ -27,11 +28,12 @@ pub mod config;
 mod import;
 pub mod invitation;
 pub mod page;
+pub mod policy;
 pub mod registration;
 mod uses;
 mod web;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -39,6 +41,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use jabiru_router::extension::{Modules, Preapprovals};
 use jabiru_session_manager::accounts::AccountStore;
+use jabiru_session_manager::per_domain::{DomainSet, PerDomain};
 use jabiru_store::DurableTables;
 use jabiru_store::change::{ChangeError, Precondition};
 use jabiru_store::engine::StoreError;
@@ -52,8 +55,8 @@ use jabiru_util::unix_time::now_seconds;
 use jabiru_xmpp::jid::{BareJid, Domain};
 
 use crate::feature::{Feature, LoginObstacle, WebPages};
-use crate::invitations::config::{Config, Inviters};
 use crate::invitations::invitation::{Invitation, InvitationToken, LinkPurpose};
+use crate::invitations::policy::RegistrationPolicy;
 use crate::register::request::{InvitationRequirement, RegistrationRules};
 
 pub(crate) const FEATURE: Feature = Feature {
@@ -114,30 +117,11 @@ const REPEATABLE_SECONDS: u64 = 3_600;
 /// a stored row may be.
 const CLOCK_SKEW_SECONDS_MAX: u64 = 300;
 
-/// Rules for registration; the same on all nodes.
-#[derive(Debug, Clone)]
-pub struct RegistrationPolicy {
-    /// The configuration section `[invitations]`.
-    pub config: Config,
-    /// Whether anyone may register without an invitation.
-    pub is_open: bool,
-    /// Whether an administrator has to approve accounts that are created without an invitation.
-    pub needs_approval: bool,
-    /// Rules for names and passwords.
-    pub rules: RegistrationRules,
-    /// The accounts that administer the server.
-    pub administrators: Vec<BareJid>,
-    /// Domains whose accounts this server hosts (`[server] domains`).
-    pub domains: BTreeSet<String>,
-    /// Base URL of the invitations' web pages, by domain. A domain has no entry if browsers cannot
-    /// reach its pages.
-    pub pages: BTreeMap<String, String>,
-}
-
 /// Creates, finds and uses invitations.
 #[derive(Debug)]
 pub struct Invites {
-    policy: RegistrationPolicy,
+    domains: DomainSet,
+    policies: PerDomain<RegistrationPolicy>,
     durable: Arc<DurableTables>,
     accounts: Arc<AccountStore>,
     cache: ValueCache<InvitationCache>,
@@ -150,9 +134,9 @@ pub type InvitationsById = BTreeMap<String, Invitation>;
 #[derive(Debug, Clone, Default)]
 struct InvitationCache {
     all: Arc<InvitationsById>,
-    /// The latest expiry time among the invitations that allow creating an account, in seconds
-    /// since 1970. It is 0 if there is no such invitation.
-    registers_until: u64,
+    /// For each domain, the latest expiry time among the invitations that allow creating an account
+    /// there, in seconds since 1970.
+    registers_until: Arc<BTreeMap<String, u64>>,
 }
 
 /// Details of a new invitation.
@@ -300,51 +284,50 @@ impl Invites {
 
     /// Creates the service that manages the invitations stored in `durable`.
     pub fn new(
-        policy: RegistrationPolicy,
+        (domains, policies): (DomainSet, PerDomain<RegistrationPolicy>),
         durable: Arc<DurableTables>,
         accounts: Arc<AccountStore>,
     ) -> Self {
-        Self { policy, durable, accounts, cache: ValueCache::default() }
+        Self { domains, policies, durable, accounts, cache: ValueCache::default() }
     }
 
-    /// The rules for registration.
-    pub fn policy(&self) -> &RegistrationPolicy {
-        &self.policy
+    /// The rules for registration at a domain.
+    pub fn policy(&self, domain: &str) -> &RegistrationPolicy {
+        self.policies.get(domain)
     }
 
-    /// Returns whether registration currently accepts or requires an invitation.
+    /// Returns whether registration at a domain currently accepts or requires an invitation.
     ///
     /// - `Off`: invitations for new accounts are turned off, or no unexpired one exists.
     ///   Registration without an invitation may still be open.
     /// - `Optional`: people can register with or without an invitation.
     /// - `Required`: people can register only with an invitation.
-    pub fn registration_mode(&self) -> InvitationRequirement {
-        let registers = self.policy.config.accounts != Inviters::Nobody
-            && self.cached().registers_until > now_seconds();
-        match (registers, self.policy.is_open) {
+    pub fn registration_mode(&self, domain: &str) -> InvitationRequirement {
+        let policy = self.policy(domain);
+        let registers = policy.may_admins_invite()
+            && self
+                .cached()
+                .registers_until
+                .get(domain)
+                .is_some_and(|until| *until > now_seconds());
+        match (registers, policy.is_open) {
             (false, _) => InvitationRequirement::Off,
             (true, true) => InvitationRequirement::Optional,
             (true, false) => InvitationRequirement::Required,
         }
     }
 
-    /// Returns the rules for the names and passwords of new accounts, or `None` if registration is
-    /// impossible even with an invitation.
+    /// Returns the rules for the names and passwords of new accounts of a domain, or `None` if
+    /// registration is impossible even with an invitation.
     ///
     /// Pass the result of [`Self::registration_mode`] as `invitations`.
-    pub fn rules(&self, invitations: InvitationRequirement) -> Option<RegistrationRules> {
-        let is_possible = self.policy.is_open || invitations != InvitationRequirement::Off;
-        is_possible.then(|| self.policy.rules.clone())
-    }
-
-    /// Whether administrators may invite people to create an account.
-    pub fn may_admins_invite(&self) -> bool {
-        self.policy.config.accounts != Inviters::Nobody
-    }
-
-    /// Whether a user who is not an administrator may invite people to create an account.
-    pub fn may_users_invite(&self) -> bool {
-        self.policy.config.accounts == Inviters::Users
+    pub fn rules(
+        &self,
+        domain: &str,
+        invitations: InvitationRequirement,
+    ) -> Option<RegistrationRules> {
+        let policy = self.policy(domain);
+        (policy.is_open || invitations != InvitationRequirement::Off).then(|| policy.rules.clone())
     }
 
     /// Returns all invitations, including expired ones. If the store cannot be read, returns the
@@ -359,10 +342,12 @@ impl Invites {
             let rows = self.durable.global().all(&INVITATIONS)?.into_iter();
             let rows = rows.filter_map(|(id, row)| Some((id, Invitation::decode(&row)?)));
             let all: InvitationsById = rows.collect();
-            let registering = all.values().filter(|invitation| invitation.allows_registration);
-            let registers_until =
-                registering.map(|invitation| invitation.expires_at).max().unwrap_or_default();
-            Ok(InvitationCache { all: Arc::new(all), registers_until })
+            let mut registers_until = BTreeMap::new();
+            for invitation in all.values().filter(|invitation| invitation.allows_registration) {
+                let until = registers_until.entry(invitation.domain.clone()).or_insert(0);
+                *until = invitation.expires_at.max(*until);
+            }
+            Ok(InvitationCache { all: Arc::new(all), registers_until: Arc::new(registers_until) })
         })
     }
 
@@ -387,14 +372,16 @@ impl Invites {
     /// # Errors
     /// [`InviteError`].
     pub async fn create(&self, options: InviteOptions) -> Result<CreatedInvitation, InviteError> {
-        let lifetime = options.lifetime.unwrap_or(self.policy.config.keep.get());
+        let domain = self.resolve_domain(&options);
+        let policy = self.policy(domain.as_ref().map_or("", Domain::as_str));
+        let lifetime = options.lifetime.unwrap_or(policy.config.keep.get());
         if lifetime < Duration::from_secs(60) || lifetime > LIFETIME_MAX {
             return Err(InviteError::Lifetime);
         }
-        if options.allows_registration && self.policy.config.accounts == Inviters::Nobody {
+        if options.allows_registration && !policy.may_admins_invite() {
             return Err(InviteError::Off);
         }
-        let domain = self.resolve_domain(&options)?;
+        let domain = domain?;
         let account =
             options.username.as_ref().map(|name| self.check_username(name, &domain, &options));
         let account = account.transpose()?;
@@ -411,7 +398,7 @@ impl Invites {
                 .count()
         };
         let is_over_user_limit =
-            !options.is_by_operator && own_count() >= self.policy.config.per_user_max;
+            !options.is_by_operator && own_count() >= policy.config.per_user_max;
         // the invitations of users must not keep operators from inviting
         let invitations_max =
             if options.is_by_operator { 2 * INVITATIONS_MAX } else { INVITATIONS_MAX };
@@ -446,15 +433,15 @@ impl Invites {
     }
 
     fn resolve_domain(&self, options: &InviteOptions) -> Result<Domain, InviteError> {
-        let mut all = self.policy.domains.iter();
-        let name = match (options.domain.as_str(), &options.inviter, all.next(), all.next()) {
-            ("", Some(inviter), ..) => inviter.domain(),
-            ("", None, Some(only), None) => only,
+        let only = self.domains.first().filter(|_| self.domains.len() == 1);
+        let name = match (options.domain.as_str(), &options.inviter, only) {
+            ("", Some(inviter), _) => inviter.domain(),
+            ("", None, Some(only)) => only,
             ("", ..) => return Err(InviteError::WhichDomain),
             (name, ..) => name,
         };
         let domain = Domain::parse(name).ok();
-        let domain = domain.filter(|domain| self.policy.domains.contains(domain.as_str()));
+        let domain = domain.filter(|domain| self.domains.contains(domain.as_str()));
         domain.ok_or_else(|| InviteError::Domain(name.to_owned()))
     }
 
@@ -473,7 +460,9 @@ impl Invites {
         let invalid = || InviteError::Name(name.to_owned());
         let account = BareJid::of_account(name, domain).map_err(|_| invalid())?;
         match options.is_by_operator {
-            false if self.policy.rules.is_reserved(&account) => return Err(invalid()),
+            false if self.policy(domain.as_str()).rules.is_reserved(&account) => {
+                return Err(invalid());
+            }
             true if self.accounts.exists(&account)? => return Err(InviteError::Exists(account)),
             true if self.accounts.is_name_kept(&account)? => {
                 return Err(InviteError::Kept(account));
@@ -497,7 +486,7 @@ impl Invites {
     /// Returns the URL of an invitation's web page. Returns `None` if the server offers no web
     /// pages for the invitation's domain.
     pub fn page_url(&self, invitation: &Invitation, token: &InvitationToken) -> Option<String> {
-        let base = self.policy.pages.get(&invitation.domain)?;
+        let base = self.policy(&invitation.domain).pages.as_ref()?.url(&invitation.domain);
         Some(format!("{base}{}{}", page::PATH, token.as_str()))
     }
 
@@ -540,7 +529,8 @@ impl Invites {
         let invitation = stored.and_then(|stored| Invitation::decode(&stored));
         let mut invitation = invitation.filter(|invitation| invitation.matches(token));
         if let Some(invitation) = &mut invitation {
-            invitation.allows_registration &= self.policy.config.accounts != Inviters::Nobody;
+            invitation.allows_registration &= self.domains.contains(&invitation.domain)
+                && self.policy(&invitation.domain).may_admins_invite();
         }
         Ok(invitation)
     }

@@ -4,15 +4,13 @@
 
 use std::fmt::Write as _;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use jabiru_sasl::hash::HashFunction;
 use qrcodegen::{QrCode, QrCodeEcc};
 use time::OffsetDateTime;
 
 use crate::invitations::Invites;
 use crate::invitations::apps::{App, System};
 use crate::invitations::invitation::{Invitation, InvitationToken, LinkPurpose};
+use crate::web_page::{escape_html, html_page};
 
 /// URL path of the invitation pages; the token follows.
 pub const PATH: &str = "/invite/";
@@ -30,37 +28,6 @@ pub const REPEATED: &str = "repeated";
 /// ISO/IEC 18004).
 const QR_BORDER: i32 = 4;
 
-/// Style sheet of the pages. All text has a contrast of at least 4.5:1 to its background, in light
-/// and in dark mode.
-const STYLE: &str = "\
-:root{color-scheme:light dark;--ink:#1c2128;--soft:#57606a;--paper:#f4f5f7;--card:#fff;--line:#d0d7de;\
---accent:#1a5fb4;--on-accent:#fff;--wrong:#b3261e}\
-@media(prefers-color-scheme:dark){:root{--ink:#e8eaed;--soft:#a8b0ba;--paper:#15181c;--card:#1f2329;\
---line:#3a414a;--accent:#8ab8f5;--on-accent:#10233c;--wrong:#f2b8b5}}\
-*{box-sizing:border-box}\
-body{margin:0;background:var(--paper);color:var(--ink);font:1.0625rem/1.5 system-ui,sans-serif}\
-main{max-width:36rem;margin:0 auto;padding:1.5rem 1rem 3rem}\
-h1{font-size:1.625rem;line-height:1.25;margin:0 0 .5rem;overflow-wrap:anywhere}\
-h2{font-size:1.125rem;margin:0 0 .5rem}\
-p{margin:0 0 .75rem}\
-section{background:var(--card);border:1px solid var(--line);border-radius:.75rem;padding:1rem;margin:1rem 0}\
-section>:last-child{margin-bottom:0}\
-a{color:var(--accent)}\
-ul{margin:0 0 .75rem;padding-left:1.25rem}\
-li{padding:.25rem 0}\
-.soft{color:var(--soft);font-size:.9375rem}\
-.wrong{color:var(--wrong);font-weight:600}\
-.go,button{display:block;width:100%;padding:.75rem 1rem;border:0;border-radius:.5rem;\
-background:var(--accent);color:var(--on-accent);font:inherit;font-weight:600;text-align:center;\
-text-decoration:none;cursor:pointer;margin:0 0 .75rem}\
-:focus-visible{outline:3px solid var(--accent);outline-offset:2px}\
-summary{cursor:pointer;padding:.25rem 0}\
-label{display:block;margin:0 0 .75rem}\
-input{display:block;width:100%;padding:.625rem;border:1px solid var(--soft);border-radius:.5rem;\
-background:var(--paper);color:var(--ink);font:inherit}\
-code{overflow-wrap:anywhere;user-select:all}\
-svg{display:block;width:100%;max-width:13rem;margin:0 auto .75rem;border-radius:.5rem}";
-
 /// What the server knows about the visitor of an invitation's page.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Visitor<'a> {
@@ -70,22 +37,6 @@ pub struct Visitor<'a> {
     pub username: &'a str,
     /// Why the account could not be created; empty before the first attempt.
     pub error: &'a str,
-}
-
-/// The value of the `Content-Security-Policy` header. The policy allows only the style sheet
-/// `STYLE`, and lets forms be submitted only to this server.
-pub fn content_security_policy() -> String {
-    let hash = STANDARD.encode(HashFunction::Sha256.digest(STYLE.as_bytes()));
-    format!(
-        "default-src 'none'; style-src 'sha256-{hash}'; form-action 'self'; base-uri 'none'; \
-         frame-ancestors 'none'"
-    )
-}
-
-/// Renders an error page, for example for an unusable invitation: a heading and an explanation.
-pub fn error_page(title: &str, text: &str) -> String {
-    let title = escape_html(title);
-    html_page(&title, &format!("<h1>{title}</h1><p>{}</p>", escape_html(text)))
 }
 
 /// The page that is shown after a visitor has created an account in the browser.
@@ -177,7 +128,7 @@ impl Invites {
             "" => format!("value=\"{}\"", escape_html(visitor.username)),
             fixed => format!("value=\"{}\" readonly", escape_html(fixed)),
         };
-        let shortest = self.policy().rules.password_characters_min;
+        let shortest = self.policy(&invitation.domain).rules.password_characters_min;
         let password = "type=\"password\" autocomplete=\"new-password\" required";
         format!(
             "<p>Create your account here, then log in with the app.</p>{error}\
@@ -253,44 +204,9 @@ fn qr_code(text: &str) -> Option<String> {
     ))
 }
 
-/// A whole page. `title` and `content` are HTML.
-fn html_page(title: &str, content: &str) -> String {
-    format!(
-        "<!DOCTYPE html><html lang=\"en\"><head><meta charset=\"utf-8\">\
-         <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\
-         <meta name=\"robots\" content=\"noindex\">\
-         <title>{title}</title><style>{STYLE}</style></head><body><main>{content}</main></body>\
-         </html>"
-    )
-}
-
-/// Escapes a text for HTML content and attributes.
-fn escape_html(text: &str) -> String {
-    let mut out = Vec::with_capacity(text.len());
-    jabiru_xml::escape::escape_attribute(text, &mut out);
-    String::from_utf8_lossy(&out).into_owned()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn html_is_escaped() {
-        assert_eq!(escape_html("<a b='c\" & d>"), "&lt;a b=&apos;c&quot; &amp; d&gt;");
-        let page = error_page("<script>", "\"");
-        assert!(!page.contains("<script") && page.contains("<title>&lt;script&gt;"), "{page}");
-    }
-
-    #[test]
-    fn the_style_sheet_is_the_one_that_the_policy_allows() {
-        let page = error_page("a", "b");
-        let style = page.split("<style>").nth(1).and_then(|rest| rest.split("</style>").next());
-        let hash =
-            STANDARD.encode(HashFunction::Sha256.digest(style.expect("a style sheet").as_bytes()));
-        assert!(content_security_policy().contains(&format!("style-src 'sha256-{hash}'")));
-        assert!(!page.contains(" style="), "the policy allows no other style");
-    }
 
     #[test]
     fn apps_of_the_own_system_come_first() {

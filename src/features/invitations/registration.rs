@@ -225,7 +225,7 @@ impl Invites {
         &self,
         applicant: Applicant<'_>,
     ) -> Result<RegistrationOutcome, RegisterError> {
-        let policy = self.policy();
+        let policy = self.policy(applicant.account.domain());
         let is_outside = self.accounts.auth_service(applicant.account).is_some();
         if is_outside && (applicant.invitation.is_some() || policy.needs_approval) {
             return Err(RegisterError::Outside);

@@ -1,12 +1,9 @@
 //! The web pages of invitations (module `page`): shows them, and creates accounts
 //! from their forms.
 
-use axum::body::{Body, to_bytes};
-use axum::http::header::{
-    ALLOW, CACHE_CONTROL, CONNECTION, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY,
-    USER_AGENT, X_CONTENT_TYPE_OPTIONS,
-};
-use axum::http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
+use axum::body::Body;
+use axum::http::header::USER_AGENT;
+use axum::http::{Method, Request, Response, StatusCode};
 use jabiru_router::extension::RouterHandle;
 use jabiru_util::warn;
 use jabiru_xmpp::error::StanzaError;
@@ -21,24 +18,7 @@ use crate::invitations::invitation::{Invitation, InvitationToken};
 use crate::invitations::page::{self, Visitor};
 use crate::invitations::registration::RegisterError;
 use crate::register::request::{NewAccountRequest, PresentedInvitation};
-
-/// Maximum size of a submitted form. It is enough for a username and two passwords of 1 KiB each,
-/// even if every byte is percent-encoded.
-const FORM_BYTES_MAX: usize = 12 << 10;
-
-/// HTTP headers of every page. A page's URL contains a secret, so `Referrer-Policy` keeps browsers
-/// from sending the URL to other sites.
-const COMMON_HEADERS: [(HeaderName, &str); 5] = [
-    (CONNECTION, "close"),
-    (CONTENT_TYPE, "text/html; charset=utf-8"),
-    (CACHE_CONTROL, "no-store"),
-    (REFERRER_POLICY, "same-origin"),
-    (X_CONTENT_TYPE_OPTIONS, "nosniff"),
-];
-
-/// Header in which browsers say whether a form was sent from a page of the same origin. Forms from
-/// other origins are refused.
-const FETCH_SITE: &str = "sec-fetch-site";
+use crate::web_page::{self, error_page, sentence};
 
 /// The HTTP status and the page of an answer.
 type InvitationPageResponse = (StatusCode, String);
@@ -67,21 +47,9 @@ pub(super) async fn answer(client: ClientContext<'_>, request: Request<Body>) ->
             (Err(response), _) => response,
             (Ok(_), None) => unknown_page(),
         },
-        _ => (StatusCode::METHOD_NOT_ALLOWED, page::error_page("This does not work", "")),
+        _ => (StatusCode::METHOD_NOT_ALLOWED, error_page("This does not work", "")),
     };
-    let mut answer = Response::new(Body::from(page));
-    *answer.status_mut() = status;
-    let headers = answer.headers_mut();
-    for (name, value) in COMMON_HEADERS {
-        headers.insert(name, HeaderValue::from_static(value));
-    }
-    if let Ok(policy) = HeaderValue::from_str(&page::content_security_policy()) {
-        headers.insert(CONTENT_SECURITY_POLICY, policy);
-    }
-    if status == StatusCode::METHOD_NOT_ALLOWED {
-        headers.insert(ALLOW, HeaderValue::from_static("GET, HEAD, POST"));
-    }
-    answer
+    web_page::response((status, page))
 }
 
 fn show(
@@ -115,7 +83,7 @@ fn find_invitation(
         Ok(InvitationLookup::Used(invitation)) => Ok((invitation, false)),
         Ok(InvitationLookup::Expired) => Err((
             StatusCode::GONE,
-            page::error_page(
+            error_page(
                 "This invitation has expired",
                 "Ask the person who has sent it for a new one.",
             ),
@@ -124,20 +92,20 @@ fn find_invitation(
         Err(error) => {
             warn!(%error, "cannot read an invitation");
             let text = "The server has a problem. Try again in a few minutes.";
-            Err((StatusCode::SERVICE_UNAVAILABLE, page::error_page("Not now", text)))
+            Err((StatusCode::SERVICE_UNAVAILABLE, error_page("Not now", text)))
         }
     }
 }
 
 fn unknown_page() -> InvitationPageResponse {
     let text = "Is the link complete? If it is, the invitation was withdrawn, or expired long ago.";
-    (StatusCode::NOT_FOUND, page::error_page("There is no such invitation", text))
+    (StatusCode::NOT_FOUND, error_page("There is no such invitation", text))
 }
 
 fn used_page() -> InvitationPageResponse {
     let text = "If it was you, log in with your app. If not, ask the person who has sent it for a \
                 new one.";
-    (StatusCode::GONE, page::error_page("This invitation was used", text))
+    (StatusCode::GONE, error_page("This invitation was used", text))
 }
 
 async fn register(
@@ -147,16 +115,9 @@ async fn register(
     (invitation, token): (&Invitation, &InvitationToken),
     system: Option<System>,
 ) -> InvitationPageResponse {
-    let site = request.headers().get(FETCH_SITE);
-    if site.is_some_and(|site| site != "same-origin") {
-        let text = "Open the invitation again, and fill in the form there.";
-        return (
-            StatusCode::FORBIDDEN,
-            page::error_page("This form was sent from another site", text),
-        );
-    }
-    let Ok(body) = to_bytes(request.into_body(), FORM_BYTES_MAX).await else {
-        return (StatusCode::PAYLOAD_TOO_LARGE, page::error_page("This is too long", ""));
+    let body = match web_page::read_form(request, "invitation").await {
+        Ok(body) => body,
+        Err(refusal) => return refusal,
     };
     let form = InvitationForm::read(&body);
     let result = match read_registration(invites, &form, invitation, token) {
@@ -192,21 +153,13 @@ fn read_registration(
     if form.password != form.repeated {
         return Err("the passwords differ".into());
     }
-    let rules = &invites.policy().rules;
+    let rules = &invites.policy(&invitation.domain).rules;
     let error_text = |error: StanzaError| error.text.unwrap_or("this is not possible").to_owned();
     let domain = Domain::parse(&invitation.domain).map_err(|error| error.to_string())?;
     let account = rules.account(&form.username, &domain).map_err(error_text)?;
     rules.check_password(&account, &form.password).map_err(error_text)?;
     let invitation = Some(PresentedInvitation::new(token.as_str()));
     Ok(NewAccountRequest { account, password: form.password.clone(), invitation })
-}
-
-/// Turns an error text into a sentence for a web page: capitalises the first letter and appends a
-/// full stop.
-fn sentence(text: &str) -> String {
-    let mut characters = text.chars();
-    let first = characters.next().into_iter().flat_map(char::to_uppercase);
-    first.chain(characters).chain(['.']).collect()
 }
 
 impl InvitationForm {
@@ -235,10 +188,5 @@ mod tests {
         assert_eq!((form.username.as_str(), form.password.as_str()), ("J\u{fc}rgen", "a b&c"));
         assert_eq!(form.repeated.as_str(), "x");
         assert_eq!(InvitationForm::read(b"&&=%").username, "");
-    }
-
-    #[test]
-    fn error_text_becomes_a_sentence() {
-        assert_eq!(sentence("the passwords differ"), "The passwords differ.");
     }
 }

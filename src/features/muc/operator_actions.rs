@@ -171,6 +171,7 @@ async fn set_affiliation(modules: &Modules, new: NewAffiliation) -> ActionResult
 
 async fn affiliation_form(request: AdHocRequest<'_>) -> AdHocResult {
     let (room, account) = (request.value(ROOM.var), request.value(ACCOUNT.var));
+    request.reaches(room)?;
     let word = request.value(AFFILIATION.var);
     let affiliation = RoomAffiliation::read(word).ok_or_else(bad_payload)?;
     let jid = parse_account(account).map_err(|_| bad_payload())?;

@@ -1,14 +1,13 @@
 //! Ad-hoc commands (XEP-0050) that features declare: their forms, and their outcomes as users see
 //! them. They call the same functions as the actions.
 
-use std::collections::BTreeSet;
 use std::pin::Pin;
 
 use jabiru_router::archive::MessageArchive;
 use jabiru_router::extension::Modules;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
-use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::namespaces::COMMANDS;
 
 use crate::operator::form::{self, DataForm, FormField, FormFieldType, FormValues};
@@ -51,6 +50,12 @@ pub struct AdHocCommand {
 }
 
 impl AdHocCommand {
+    /// Keeps the command from the administrators of single domains, because it concerns all.
+    pub fn for_server_admins(&mut self) -> &mut Self {
+        self.is_for = |user, modules| modules.administrators.is_of_server(&user.account);
+        self
+    }
+
     /// Gives the command a form of the type [`ADMIN`].
     pub fn form(&mut self, title: &'static str, fields: &[FormField]) {
         self.form = Some(DataForm { form_type: ADMIN, title, fields: fields.to_vec() });
@@ -63,7 +68,9 @@ impl AdHocCommand {
 pub struct AdHocUser {
     /// The user's account.
     pub account: BareJid,
-    /// Whether the account administers the server.
+    /// The local domain to which the command was sent.
+    pub domain: String,
+    /// Whether the account administers that domain, or the whole server.
     pub is_admin: bool,
 }
 
@@ -78,8 +85,6 @@ pub struct AdHocRequest<'a> {
     pub domain: &'a str,
     /// The user.
     pub user: &'a AdHocUser,
-    /// The accounts of all administrators.
-    pub admins: &'a BTreeSet<BareJid>,
     /// The values of the submitted form.
     pub values: &'a FormValues,
 }
@@ -95,6 +100,24 @@ impl<'a> AdHocRequest<'a> {
         form::values_of(self.values, var)
     }
 
+    /// Checks that the user administers an account or a room. A command must call this for each one
+    /// that its form names.
+    ///
+    /// # Errors
+    /// [`ActionError::Forbidden`] if it belongs to another domain, or is the account of an
+    /// administrator with further domains.
+    pub fn reaches(&self, address: &str) -> ActionResult<()> {
+        let (administrators, user) = (&self.modules.administrators, &self.user.account);
+        let is_reached = |jid: Jid| {
+            administrators.administers(user, jid.domain())
+                && administrators.includes(user, &jid.bare())
+        };
+        match administrators.is_of_server(user) || Jid::parse(address).is_ok_and(is_reached) {
+            true => Ok(()),
+            false => Err(ActionError::Forbidden(format!("{address}: you do not administer it"))),
+        }
+    }
+
     /// Applies `task` to each account in the field [`ACCOUNTS`]. The outcome is a note such as "3
     /// users deleted", followed by the error of each failure. `verb` is `deleted` in this example.
     ///
@@ -107,6 +130,10 @@ impl<'a> AdHocRequest<'a> {
     ) -> AdHocResult {
         let (mut done, mut faults) = (0, Vec::new());
         for account in self.all_values(ACCOUNTS.var) {
+            if let Err(refusal) = self.reaches(account) {
+                faults.push(refusal.to_string());
+                continue;
+            }
             match task(self.modules, account).await {
                 Ok(_) => done += 1,
                 Err(fault) => faults.push(fault.to_string()),

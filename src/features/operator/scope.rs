@@ -51,6 +51,10 @@ scopes! {
     GroupsWrite = "groups:write",
     /// Delete old messages.
     MessagesDelete = "messages:delete",
+    /// List the announcements that wait for users who are offline.
+    AnnouncementsRead = "announcements:read",
+    /// Send announcements to all users, and withdraw them.
+    AnnouncementsWrite = "announcements:write",
     /// List blocked servers.
     ServersRead = "servers:read",
     /// Block and unblock servers.

@@ -3,6 +3,7 @@
 use jabiru_util::units::Span;
 use serde::{Deserialize, Serialize};
 
+use crate::operator::check_text;
 use crate::register::request::RegistrationRules;
 
 /// The section `[register]`.
@@ -28,6 +29,9 @@ pub struct Config {
     pub per_address_interval: Span,
     /// For how long clients cannot register the name of a removed account, even with an invitation.
     pub removed_names_kept: Span,
+    /// The text that each new account gets from its domain. `{user}` and `{domain}` stand for the
+    /// two parts of its address. Empty: no message.
+    pub welcome: String,
 }
 
 impl Default for Config {
@@ -58,11 +62,18 @@ impl Default for Config {
             per_address_max: 5,
             per_address_interval: Span::seconds(3_600),
             removed_names_kept: Span::seconds(0),
+            welcome: String::new(),
         }
     }
 }
 
 impl Config {
+    /// The key and the message for a value that is not allowed.
+    pub fn faults(&self) -> Option<(&'static str, String)> {
+        let error = check_text(&self.welcome).err().filter(|_| !self.welcome.is_empty())?;
+        Some(("register.welcome", error.to_string()))
+    }
+
     /// The rules for user names and passwords that this section sets.
     pub fn rules(&self) -> RegistrationRules {
         RegistrationRules {

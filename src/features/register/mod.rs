@@ -4,33 +4,28 @@
 pub mod config;
 pub mod request;
 
+use std::sync::Arc;
+
 use jabiru_router::extension::{
-    Answer, Effect, Extension, ExtensionInfo, IqAddressee, IqContext, IqReply,
+    Answer, Effect, Extension, ExtensionInfo, IqAddressee, IqContext, IqReply, RouterHandle,
 };
 use jabiru_session_manager::accounts::HashError;
 use jabiru_session_manager::auth::AuthOperation;
 use jabiru_util::info;
+use jabiru_util::random_id::random_id;
+use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, Domain, Jid};
-use jabiru_xmpp::namespaces::REGISTER;
+use jabiru_xmpp::kind::{Kind, MessageType};
+use jabiru_xmpp::namespaces::{CLIENT, REGISTER};
 use jabiru_xmpp::stanza::{ChildName, Stanza};
 
 use crate::register::config::Config;
-use crate::register::request::{RegisterQuery, RegistrationRules, registered_fields};
+use crate::register::request::{RegisterQuery, registered_fields};
 
-/// Answers registration requests of logged-in users.
+/// Answers registration requests of logged-in users, and welcomes new accounts.
 #[derive(Debug)]
-pub struct Register {
-    config: Config,
-    rules: RegistrationRules,
-}
-
-impl Register {
-    /// Creates the extension from the section `[register]` of the configuration.
-    pub fn new(config: Config) -> Self {
-        Self { rules: config.rules(), config }
-    }
-}
+pub struct Register;
 
 impl Extension for Register {
     fn about(&self) -> ExtensionInfo {
@@ -41,6 +36,20 @@ impl Extension for Register {
             sender_account_requests: &[REGISTER],
             ..ExtensionInfo::default()
         }
+    }
+
+    fn welcome_account(&self, router: &Arc<dyn RouterHandle>, account: &BareJid) {
+        let text = &router.modules().settings::<Config>(account.domain()).welcome;
+        if text.is_empty() {
+            return;
+        }
+        let text = text.replace("{domain}", account.domain());
+        let text = text.replace("{user}", account.local().unwrap_or_default());
+        let body = Element::new("body", CLIENT).text(text).to_bytes(CLIENT);
+        let (from, to) = (Jid::parse(account.domain()).ok(), Some(account.clone().into()));
+        let message = Stanza::new(Kind::Message(MessageType::Chat), from, to, body);
+        let id = Some(random_id(&mut rand::rng()).into());
+        router.apply_effects(vec![Effect::SendMessage(Stanza { id, ..message })]);
     }
 
     fn answer<'a>(
@@ -57,11 +66,10 @@ impl Extension for Register {
             if !cx.modules.accounts.exists(&account)? {
                 return Err(StanzaCondition::RegistrationRequired.into());
             }
+            let config = cx.modules.settings::<Config>(account.domain());
             match RegisterQuery::read(request)? {
                 RegisterQuery::Fields => Ok(registered_fields(account.local()).into()),
-                RegisterQuery::Remove if !self.config.removal => {
-                    Err(StanzaCondition::NotAllowed.into())
-                }
+                RegisterQuery::Remove if !config.removal => Err(StanzaCondition::NotAllowed.into()),
                 RegisterQuery::Remove => {
                     if let Some(removed) =
                         cx.modules.accounts.forward(&account, AuthOperation::Remove).await
@@ -75,7 +83,7 @@ impl Extension for Register {
                         ..IqReply::default()
                     })
                 }
-                RegisterQuery::Set { .. } if !self.config.password_change => {
+                RegisterQuery::Set { .. } if !config.password_change => {
                     Err(StanzaCondition::NotAllowed.into())
                 }
                 RegisterQuery::Set { username, password, .. } => {
@@ -83,7 +91,7 @@ impl Extension for Register {
                     if !is_named(&account, &username) {
                         return Err(StanzaCondition::Forbidden.into());
                     }
-                    self.rules.check_password(&account, &password)?;
+                    config.rules().check_password(&account, &password)?;
                     let operation = AuthOperation::SetPassword(&password);
                     if let Some(changed) = cx.modules.accounts.forward(&account, operation).await {
                         changed?;

@@ -94,16 +94,20 @@ pub(super) fn declare(catalog: &mut Catalog) {
         .summary("Shows a group with its members.")
         .status(200, "the group")
         .missing("there is no such group");
-    catalog.ad_hoc("groups", "Get List of Shared Groups", |request| Box::pin(list_form(request)));
+    catalog
+        .ad_hoc("groups", "Get List of Shared Groups", |request| Box::pin(list_form(request)))
+        .for_server_admins();
     catalog
         .ad_hoc("add-group-members", "Add Members to a Shared Group", |request| {
             Box::pin(join_form(request))
         })
+        .for_server_admins()
         .form("Add members to a shared group; a new one if there is none", &[GROUP, MEMBERS]);
     catalog
         .ad_hoc("remove-group-members", "Remove Members from a Shared Group", |request| {
             Box::pin(leave_form(request))
         })
+        .for_server_admins()
         .form("Remove members from a shared group", &[GROUP, MEMBERS]);
 }
 

@@ -57,6 +57,28 @@ pub enum DomainBaseUrl {
     DomainPort(u16),
 }
 
+/// What one account may upload, in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct UploadLimits {
+    pub(super) bytes_per_day_max: u64,
+    /// Maximum total size of its stored files.
+    pub(super) account_bytes_max: u64,
+}
+
+impl UploadLimits {
+    /// `account_bytes_max` limits the total size of one account's files. If it is 0, the limit is
+    /// the larger of two values: a quarter of `[upload] bytes_max`, and the daily upload limit.
+    pub fn new(config: &Config, account_bytes_max: u64) -> Self {
+        let bytes_per_day_max = config.account_bytes_per_day_max.bytes() as u64;
+        let account_bytes_max = match account_bytes_max {
+            // a quarter, so that one account cannot displace the files of all others
+            0 => bytes_per_day_max.max(config.bytes_max.bytes() as u64 / 4),
+            bytes_max => bytes_max,
+        };
+        Self { bytes_per_day_max, account_bytes_max }
+    }
+}
+
 impl TryFrom<String> for HttpsBaseUrl {
     type Error = InvalidHttpsBaseUrl;
 

@@ -29,6 +29,7 @@ use std::time::Duration;
 
 use jabiru_cluster::handle::Cluster;
 use jabiru_session_manager::cluster_secret::ClusterSecret;
+use jabiru_session_manager::per_domain::PerDomain;
 use jabiru_store::DurableTables;
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
@@ -45,7 +46,7 @@ use tokio::task::spawn_blocking;
 use crate::upload::account_files::{
     AccountFile, AccountFiles, BATCH_ROWS_MAX, UPLOADS, check_quota,
 };
-use crate::upload::config::Config;
+use crate::upload::config::{Config, UploadLimits};
 use crate::upload::daily_uploads::DailyUploads;
 use crate::upload::disk_space::{DiskSpace, FileOrigin};
 use crate::upload::files::{PartialFile, UploadFiles};
@@ -87,10 +88,9 @@ const UNUSED_AFTER: Range<u64> =
 /// Accepts, stores and serves uploaded files on this node.
 #[derive(Debug)]
 pub struct Uploads {
-    config: Config,
+    /// The limits of accounts. The server fills it.
+    pub limits: PerDomain<UploadLimits>,
     retention: Retention,
-    /// Maximum total size of the stored files of one account, in bytes.
-    account_bytes_max: u64,
     cluster: Arc<Cluster>,
     durable: Arc<DurableTables>,
     cluster_secret: Arc<ClusterSecret>,
@@ -136,9 +136,7 @@ impl From<io::Error> for PutError {
 impl Uploads {
     /// Opens the file storage in `folder`, and serves other nodes.
     ///
-    /// `account_bytes_max` limits the total size of one
-    /// account's files. If it is 0, the limit is the larger of two values: a quarter of
-    /// `[upload] bytes_max`, and the account's daily upload limit.
+    /// `account_bytes_max` is as for [`UploadLimits::new`].
     ///
     /// # Errors
     /// The folder cannot be used.
@@ -149,18 +147,12 @@ impl Uploads {
         cluster_secret: Arc<ClusterSecret>,
     ) -> io::Result<Arc<Self>> {
         let bytes = |size: Size| size.bytes() as u64;
-        let account_bytes_max = match account_bytes_max {
-            // a quarter, so that one account cannot displace the files of all others
-            0 => bytes(config.account_bytes_per_day_max).max(bytes(config.bytes_max) / 4),
-            bytes_max => bytes_max,
-        };
         let disk_space = DiskSpace::new(folder.clone(), config.free_bytes_min.map_or(0, bytes));
         let retention = Retention::new(config);
         let files = UploadFiles::new(folder, retention, config.bytes_max.bytes() as u64)?;
         let uploads = Arc::new(Self {
-            config: config.clone(),
+            limits: PerDomain::new(UploadLimits::new(config, account_bytes_max)),
             retention,
-            account_bytes_max,
             cluster,
             durable: Arc::clone(&durable),
             cluster_secret,
@@ -267,8 +259,9 @@ impl Uploads {
         let UploadSlotRequest { account, size, media_type } = request;
         let files = self.account_files.of(account).await?;
         let now = now_seconds();
+        let limits = self.limits.of_address(account);
         if let Err(expires_at) =
-            check_quota(&files, (*size, self.account_bytes_max), self.retention, now)
+            check_quota(&files, (*size, limits.account_bytes_max), self.retention, now)
         {
             return Ok(Err(expires_at + 1));
         }
@@ -284,7 +277,7 @@ impl Uploads {
             true => purpose,
             false => FilePurpose::Message,
         };
-        let bytes_max = self.config.account_bytes_per_day_max.bytes() as u64;
+        let bytes_max = limits.bytes_per_day_max;
         if let Err(later) = self.daily_uploads.lock().count_upload(account, *size, bytes_max, now) {
             return Ok(Err(later));
         }

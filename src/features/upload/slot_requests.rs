@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use jabiru_router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
+use jabiru_router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext, Modules};
 use jabiru_xml::element::Element;
 use jabiru_xmpp::application::Application;
 use jabiru_xmpp::data_form::{Field, Form};
@@ -24,12 +24,21 @@ const PROFILE_FEATURE: &str = "urn:xmpp:http:upload:purpose:0#profile";
 /// Answers requests for upload slots.
 #[derive(Debug)]
 pub struct Upload {
+    /// Tells whether this node's disk has space for another file.
+    pub disk_space: Arc<DiskSpace>,
+}
+
+/// The settings of a domain whose users may upload files.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UploadOffer {
     /// Base URL of uploads and downloads.
     pub base_url: DomainBaseUrl,
     /// Maximum size of a file in bytes.
     pub bytes_max: u64,
-    /// Tells whether this node's disk has space for another file.
-    pub disk_space: Arc<DiskSpace>,
+}
+
+fn offer_of<'a>(modules: &'a Modules, domain: &str) -> Option<&'a UploadOffer> {
+    modules.settings::<Option<UploadOffer>>(domain).as_ref()
 }
 
 impl Extension for Upload {
@@ -44,9 +53,14 @@ impl Extension for Upload {
         }
     }
 
+    fn is_offered(&self, modules: &Modules, domain: &str) -> bool {
+        offer_of(modules, domain).is_some()
+    }
+
     /// Announces the maximum file size (§3).
-    fn disco_form(&self) -> Option<Element> {
-        let size = Field::untyped("max-file-size").value(self.bytes_max.to_string());
+    fn disco_form_at(&self, modules: &Modules, domain: &str) -> Option<Element> {
+        let size = offer_of(modules, domain)?.bytes_max;
+        let size = Field::untyped("max-file-size").value(size.to_string());
         Some(Form::result().form_type(UPLOAD).field(size).into())
     }
 
@@ -68,6 +82,14 @@ impl Extension for Upload {
             } else {
                 return Err(StanzaCondition::NotAllowed.into());
             };
+            let offer =
+                offer_of(cx.modules, cx.domain).ok_or(StanzaCondition::ServiceUnavailable)?;
+            // an account keeps the limits of its own domain at the service of another
+            let own = match cx.modules.serves(from.domain()) {
+                true => offer_of(cx.modules, from.domain()).ok_or(StanzaCondition::NotAllowed)?,
+                false => offer,
+            };
+            let bytes_max = offer.bytes_max.min(own.bytes_max);
             let is_slot_request =
                 request.kind == Kind::Iq(IqType::Get) && &*child.name == "request";
             let element = Element::parse(&request.payload, CLIENT).ok().filter(|_| is_slot_request);
@@ -76,8 +98,8 @@ impl Extension for Upload {
             let (Some(size @ 1..), Some(name)) = (size, element.attribute("filename")) else {
                 return Err(StanzaCondition::BadRequest.into());
             };
-            if size > self.bytes_max {
-                let application = Some(Application::FileTooLarge(self.bytes_max));
+            if size > bytes_max {
+                let application = Some(Application::FileTooLarge(bytes_max));
                 let error = StanzaError::from(StanzaCondition::NotAcceptable);
                 return Err(StanzaError {
                     application,
@@ -98,7 +120,7 @@ impl Extension for Upload {
             let token = token.ok_or(StanzaCondition::ResourceConstraint)?.map_err(quota_error)?;
             let url = format!(
                 "{}{URL_PATH}{token}/{}",
-                self.base_url.url(cx.domain),
+                offer.base_url.url(cx.domain),
                 slot::url_file_name(name)
             );
             let link = |name| Element::new(name, UPLOAD).attr("url", url.as_str());

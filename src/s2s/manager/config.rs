@@ -12,6 +12,7 @@ use jabiru_xmpp::jid::Domain;
 use serde::{Deserialize, Serialize};
 
 use crate::manager::endpoint::S2sEndpoint;
+use crate::manager::federation_rules::FederationRules;
 use crate::negotiation::S2sPolicy;
 
 /// Permitted values of `burst` in a rate limit, in milliseconds. The bounds are unmeasured
@@ -161,21 +162,32 @@ impl Config {
     /// Returns the rules for links to the server of `theirs`, or `None` if such links are not
     /// allowed.
     pub fn policy(&self, theirs: &Domain) -> Option<S2sPolicy> {
-        let is_named =
-            |list: &[String]| list.iter().any(|entry| matches_domain(entry, theirs.as_str()));
-        let is_allowed = self.allow.is_empty() || is_named(&self.allow);
-        if !self.enabled || !is_allowed || is_named(&self.block) {
-            return None;
+        self.federation_rules().allows(theirs.as_str()).then(|| self.requirements(theirs))
+    }
+
+    /// The keys that say with which servers stanzas are exchanged. If a list has an invalid name,
+    /// they allow none.
+    pub fn federation_rules(&self) -> FederationRules {
+        let (allow, block) = (self.allow.clone(), self.block.clone());
+        match (Self { allow, block, ..Self::default() }).normalised() {
+            Ok(Self { allow, block, .. }) => {
+                FederationRules { enabled: self.enabled, allow, block }
+            }
+            Err(_) => FederationRules { enabled: false, allow: Vec::new(), block: Vec::new() },
         }
+    }
+
+    /// How the server of `theirs` has to authenticate.
+    pub fn requirements(&self, theirs: &Domain) -> S2sPolicy {
         let overrides = self.domains.get(theirs.as_str()).copied().unwrap_or_default();
         let require_valid_certificate =
             overrides.require_valid_certificate.unwrap_or(self.require_valid_certificate);
-        Some(S2sPolicy {
+        S2sPolicy {
             require_tls: overrides.require_tls.unwrap_or(self.require_tls),
             require_valid_certificate,
             dialback: overrides.dialback.unwrap_or(self.dialback),
             bidirectional: self.bidirectional,
-        })
+        }
     }
 
     /// The limit for the rate at which this node reads from a server.
@@ -260,17 +272,6 @@ impl Config {
             (self.allow.clone(), self.block.clone(), self.domains.clone()),
             self.links_per_pair_max,
         )
-    }
-}
-
-/// Whether an entry of `allow` or `block` matches a domain. An entry that begins with `*.` matches
-/// all subdomains.
-fn matches_domain(entry: &str, domain: &str) -> bool {
-    match entry.strip_prefix("*.") {
-        Some(parent) => {
-            domain.strip_suffix(parent).is_some_and(|subdomain| subdomain.ends_with('.'))
-        }
-        None => entry == domain,
     }
 }
 

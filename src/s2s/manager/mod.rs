@@ -7,6 +7,7 @@ pub mod config;
 pub mod connector;
 pub mod dane;
 pub mod endpoint;
+pub mod federation_rules;
 pub mod flow_queues;
 pub mod incoming_streams;
 pub mod link;

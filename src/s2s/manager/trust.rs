@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use jabiru_cluster::keyring::Keyring;
@@ -11,8 +11,9 @@ use jabiru_features::feature::RemoteBlocks;
 use jabiru_net::peer_certificate::{self, Roots, S2sCertificateError};
 use jabiru_net::peer_tls::{self, PeerTlsInfo};
 use jabiru_net::tls::Certificates;
+use jabiru_session_manager::per_domain::PerDomain;
 use jabiru_xmpp::jid::Domain;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 use rand::TryRngCore;
 use rustls::ClientConfig;
 use rustls::pki_types::UnixTime;
@@ -20,6 +21,7 @@ use rustls::pki_types::UnixTime;
 use crate::manager::config::Config;
 use crate::manager::dane::{self, DaneResult, PresentedCertificate, Tlsa};
 use crate::manager::endpoint::S2sTlsMode;
+use crate::manager::federation_rules::FederationRules;
 use crate::negotiation::dialback_key::DialbackSecrets;
 use crate::negotiation::{S2sEnvironment, S2sPolicy};
 
@@ -37,8 +39,8 @@ pub struct Trust {
     /// The configuration as it was when this server started, with normalised domains. The lists of
     /// allowed and blocked domains can change later: see [`Trust::policy`].
     pub config: Config,
-    /// The configuration with the current lists of allowed and blocked domains.
-    current_config: RwLock<Arc<Config>>,
+    /// The current rules of the local domains. Without them, those of `config` hold for all.
+    rules: OnceLock<PerDomain<FederationRules>>,
     certificates: Arc<Certificates>,
     keyring: Arc<Keyring>,
     roots: Roots,
@@ -75,10 +77,9 @@ impl Trust {
         blocked_servers: Option<Arc<dyn RemoteBlocks>>,
     ) -> Arc<Self> {
         let client_configs = Mutex::default();
-        let current_config = RwLock::new(Arc::new(config.clone()));
         Arc::new(Self {
             config,
-            current_config,
+            rules: OnceLock::new(),
             certificates,
             keyring,
             roots,
@@ -89,21 +90,27 @@ impl Trust {
         })
     }
 
-    /// The current authentication rules for another server; `None` if connections with that server
-    /// are not allowed.
+    /// The current authentication rules for another server; `None` if no local domain may have
+    /// connections with that server.
     pub fn policy(&self, theirs: &Domain) -> Option<S2sPolicy> {
         let is_blocked = self
             .blocked_servers
             .as_ref()
             .is_some_and(|blocked| blocked.has_server(theirs.as_str()));
-        let config = self.current_config.read();
-        config.policy(theirs).filter(|_| !is_blocked)
+        let allows = |rules: &FederationRules| rules.allows(theirs.as_str());
+        let is_allowed = allows(self.rules().general()) || self.rules().values().any(allows);
+        (self.config.enabled && is_allowed && !is_blocked).then(|| self.config.requirements(theirs))
     }
 
-    /// Replaces the lists of allowed and blocked domains, which must be normalised.
-    pub fn set_lists(&self, allow: Vec<String>, block: Vec<String>) {
-        let config = Arc::new(Config { allow, block, ..self.config.clone() });
-        *self.current_config.write() = config;
+    /// Makes the rules of the local domains replace those of `config`. Must be called before the
+    /// first connection.
+    pub fn follow(&self, rules: &PerDomain<FederationRules>) {
+        self.rules.get_or_init(|| rules.clone());
+    }
+
+    /// With which servers each local domain exchanges stanzas.
+    pub fn rules(&self) -> &PerDomain<FederationRules> {
+        self.rules.get_or_init(|| PerDomain::new(self.config.federation_rules()))
     }
 
     /// Checks whether the peer's certificate is valid for a domain at the moment.
@@ -203,6 +210,10 @@ impl S2sEnvironment for S2sPeerTrust {
 
     fn policy(&self, theirs: &Domain) -> Option<S2sPolicy> {
         self.trust.policy(theirs)
+    }
+
+    fn allows(&self, ours: &Domain, theirs: &Domain) -> bool {
+        self.trust.rules().get(ours.as_str()).allows(theirs.as_str())
     }
 
     fn has_valid_certificate(&self, theirs: &Domain) -> bool {

@@ -256,7 +256,9 @@ impl ExpectS2sHeader {
             return Err(refuse(StreamCondition::InvalidFrom.into()));
         }
         let theirs = theirs.or_else(|| known.cloned());
-        let policy = theirs.as_ref().map(|theirs| environment.policy(theirs));
+        let policy = theirs
+            .as_ref()
+            .map(|theirs| environment.policy(theirs).filter(|_| environment.allows(&ours, theirs)));
         if policy == Some(None) {
             let text = "this server does not federate with yours";
             return Err(refuse(StreamError::new(StreamCondition::PolicyViolation, text)));

@@ -67,6 +67,10 @@ pub trait S2sEnvironment {
     fn serves(&self, domain: &str) -> bool;
     /// Returns the requirements for the server of `theirs`, or `None` if that server is blocked.
     fn policy(&self, theirs: &Domain) -> Option<S2sPolicy>;
+    /// Whether the settings of our domain allow a server that [`Self::policy`] allows.
+    fn allows(&self, _ours: &Domain, _theirs: &Domain) -> bool {
+        true
+    }
     /// Whether the certificate of this connection's peer is valid for this domain now.
     fn has_valid_certificate(&self, theirs: &Domain) -> bool;
     /// The secrets for our dialback keys.

@@ -84,7 +84,7 @@ impl ArchiveStore {
         result: &Element,
         last: &mut ArchivePosition,
     ) -> Result<DurableChange, &'static str> {
-        if !self.is_on() {
+        if !self.is_on_for(owner) {
             return Err("archives are turned off here ([archive] enabled)");
         }
         let forwarded = result.find("forwarded", FORWARD).filter(|_| result.is("result", MAM));

@@ -12,6 +12,7 @@ use std::collections::HashSet;
 
 use bytes::Bytes;
 use jabiru_cluster::hash::stable_hash;
+use jabiru_router::archive::config::Config;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::preferences::BACKUP;
 use jabiru_store::DurableTables;
@@ -162,7 +163,7 @@ impl ArchiveStore {
 
     /// Removes those index rows of this node's archives whose messages have all expired.
     pub(super) async fn remove_expired_index_rows(&self) -> Result<(), ChangeError> {
-        let kept = u64::try_from(self.config.keep.get().as_micros()).unwrap_or(u64::MAX);
+        let kept = self.by_domain.values().map(Config::keep_micros).max().unwrap_or_default();
         let (since, mut from) = (self.now_micros().saturating_sub(kept), Some(Vec::new()));
         while let Some(start) = from {
             let owners = self.durable.scan_owners(&INDEX, &start, READ_ROWS).await?;

@@ -36,6 +36,7 @@ use jabiru_session_manager::contacts::ContactStore;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::offline::OfflineStore;
+use jabiru_session_manager::per_domain::PerDomain;
 use jabiru_session_manager::row_cache::AccountRowCache;
 use jabiru_store::DurableTables;
 use jabiru_store::change::{ChangeConfirmation, ChangeError};
@@ -95,6 +96,7 @@ const STORED_TIME_MAX: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub struct ArchiveStore {
     config: Config,
+    by_domain: PerDomain<Config>,
     durable: Arc<DurableTables>,
     pub(super) storage: Arc<ArchiveStorage>,
     /// The channel that reports log records received from other nodes. `None` if there is no log,
@@ -200,10 +202,10 @@ impl ArchiveStore {
     /// Creates the store, and opens the log in the data directory if archives are turned on. In
     /// that case, it must be called within a Tokio runtime.
     pub fn new(modules: &Modules, config: Config) -> Self {
-        let kept = u64::try_from(config.keep.get().as_micros()).unwrap_or(u64::MAX);
-        let (storage, received) = ArchiveStorage::open(modules, config.enabled, kept);
+        let (storage, received) = ArchiveStorage::open(modules, config.enabled);
         Self {
             config,
+            by_domain: modules.per_domain().clone(),
             durable: Arc::clone(&modules.durable),
             storage,
             received: Mutex::new(received),
@@ -240,6 +242,16 @@ impl ArchiveStore {
         self.config.enabled
     }
 
+    /// The section `[archive]` as it holds for an account or a room.
+    pub fn config_of(&self, owner: &str) -> &Config {
+        self.by_domain.of_address(owner)
+    }
+
+    /// Whether the domain of an account or a room has archives.
+    pub fn is_on_for(&self, owner: &BareJid) -> bool {
+        self.is_on() && self.by_domain.get(owner.domain()).enabled
+    }
+
     /// Runs `act` with the archive's tail locked. Call this only on a node that adds messages to
     /// the archive, usually the home node. `act` must not call `with_tail` again, or it will
     /// deadlock.
@@ -262,7 +274,7 @@ impl ArchiveStore {
         message: &Stanza,
         (dedup_id, token): (DedupId, DeliveryToken),
     ) -> Option<ArchiveId> {
-        if !self.is_on() || !is_archivable(message) {
+        if !self.is_on_for(conversation.account) || !is_archivable(message) {
             token.returned();
             return None;
         }
@@ -311,8 +323,8 @@ impl ArchiveStore {
     }
 
     /// The maximum size of the archive of an account or a room, in bytes.
-    fn bytes_max(&self) -> usize {
-        self.config.messages_max.saturating_mul(MESSAGE_BYTES)
+    fn bytes_max(&self, owner: &str) -> usize {
+        self.config_of(owner).messages_max.saturating_mul(MESSAGE_BYTES)
     }
 
     /// The number of messages that wait to be written to disk.
@@ -376,7 +388,8 @@ impl ArchiveStore {
     /// [`StoreError`].
     pub async fn preferences(&self, account: &BareJid) -> Result<ArchivePreferences, StoreError> {
         let stored = self.durable.load(account.as_str()).await?.get(&PREFERENCES, &())?;
-        Ok(stored.unwrap_or_else(|| ArchivePreferences::of(self.config.default)))
+        Ok(stored
+            .unwrap_or_else(|| ArchivePreferences::of(self.config_of(account.as_str()).default)))
     }
 
     /// Returns the cached settings of an account or a room: its archiving preferences and its
@@ -423,7 +436,8 @@ impl ArchiveStore {
         match preferences {
             Some(preferences) => preferences.allows(conversation.with, is_contact),
             None => {
-                ArchivePreferences::of(self.config.default).allows(conversation.with, is_contact)
+                let default = self.config_of(conversation.account.as_str()).default;
+                ArchivePreferences::of(default).allows(conversation.with, is_contact)
             }
         }
     }

@@ -153,6 +153,7 @@ impl ArchiveStore {
     /// Removes the oldest messages until the archive is within `archive.messages_max` and
     /// [`Self::bytes_max`], and returns their number.
     async fn shorten(self: &Arc<Self>, owner: &str) -> Result<u64, ChangeError> {
+        self.storage.remove_expired_early(owner).await?;
         let (store, name) = (Arc::clone(self), owner.to_owned());
         let excess = self.storage.page(owner, move |reader| store.find_excess(&name, reader));
         let Some((first_kept, count)) = excess.await? else { return Ok(0) };
@@ -170,8 +171,8 @@ impl ArchiveStore {
     ) -> Result<Option<(u64, u64)>, StoreError> {
         let Some((first, last)) = reader.first_and_last()? else { return Ok(None) };
         // this sum counts duplicates too, so if it is too large, the messages are read and measured
-        let is_large = reader.bytes_from(first.id)? > self.bytes_max() as u64;
-        let kept = if is_large { find_first_within(reader, self.bytes_max())? } else { None };
+        let is_large = reader.bytes_from(first.id)? > self.bytes_max(owner) as u64;
+        let kept = if is_large { find_first_within(reader, self.bytes_max(owner))? } else { None };
         let by_size = kept
             .filter(|kept| kept.id > first.id)
             .map(|kept| (kept.id.micros, kept.record.number.saturating_sub(first.record.number)));
@@ -184,7 +185,7 @@ impl ArchiveStore {
         reader: &impl ArchiveEntries,
         (first, last): (ArchiveEntry, ArchiveEntry),
     ) -> Result<Option<(u64, u64)>, StoreError> {
-        let messages_max = u64::try_from(self.config.messages_max).unwrap_or(u64::MAX);
+        let messages_max = u64::try_from(self.config_of(owner).messages_max).unwrap_or(u64::MAX);
         let number = (last.record.number + 1).saturating_sub(messages_max);
         let is_in_order = first.record.number <= last.record.number;
         // if the numbers are out of order, the numbering has restarted at 1

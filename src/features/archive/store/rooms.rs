@@ -40,7 +40,7 @@ impl ArchiveStore {
     /// Whether a room is archived. If the room's owner has made no choice, the configured default
     /// applies.
     pub fn is_room_archived(&self, room: &BareJid) -> bool {
-        self.room_choice(room).unwrap_or(self.config.rooms)
+        self.room_choice(room).unwrap_or(self.config_of(room.as_str()).rooms)
     }
 
     /// Whether the room's owner has turned its archive on (`true`) or off (`false`). Returns `None`
@@ -65,7 +65,7 @@ impl ArchiveStore {
         room: &BareJid,
         handle: impl FnOnce(RoomArchiveState) -> Option<ArchivePosition>,
     ) {
-        if !self.is_on() {
+        if !self.is_on_for(room) {
             handle(RoomArchiveState::Unavailable);
         } else if !self.is_room_archived(room) {
             handle(RoomArchiveState::Off);

@@ -150,7 +150,8 @@ impl ArchiveStore {
         writes: &mut [ArchiveWrite],
         is_forced: bool,
     ) -> bool {
-        let count_max = self.config.messages_max + self.config.messages_max / 10;
+        let messages_max = self.config_of(owner.as_str()).messages_max;
+        let count_max = messages_max + messages_max / 10;
         let is_oversized = self.with_tail(owner, |tail| {
             if !tail.is_numbered && !is_forced {
                 return None;
@@ -161,7 +162,7 @@ impl ArchiveStore {
                     write.record.number = tail.assign_number();
                 }
             }
-            let has_many_bytes = tail.unchecked_bytes > self.bytes_max() / 10;
+            let has_many_bytes = tail.unchecked_bytes > self.bytes_max(owner.as_str()) / 10;
             if has_many_bytes {
                 tail.unchecked_bytes = 0;
             }

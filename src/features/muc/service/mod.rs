@@ -21,7 +21,6 @@ mod vcard;
 #[cfg(test)]
 mod wire_format;
 
-use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
@@ -49,7 +48,7 @@ use jabiru_util::log_rate_limiter::LogRateLimiter;
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, warn};
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
-use jabiru_xmpp::jid::{BareJid, Domain, Jid};
+use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{Kind, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
@@ -92,11 +91,6 @@ pub struct MucService {
     this: Weak<Self>,
     router: Arc<Router>,
     modules: Arc<Modules>,
-    config: Config,
-    domains: BTreeSet<Box<str>>,
-    /// The server's administrators. Unlike other users, they may recreate a persistent room soon
-    /// after it was destroyed.
-    admins: BTreeSet<BareJid>,
     secret: Arc<ClusterSecret>,
     replicas: Replicas<Self>,
     /// For each room with stanzas in transit, the node to which they were sent. Later stanzas go to
@@ -141,16 +135,8 @@ impl MucService {
         metrics::MUC_ROOMS.set(rooms);
     }
 
-    /// Creates the chat room service for `domains`, and registers its services. `admins` are the
-    /// administrators of the whole server.
-    pub fn new(
-        router: &Arc<Router>,
-        config: Config,
-        domains: &[Domain],
-        admins: BTreeSet<BareJid>,
-        secret: Arc<ClusterSecret>,
-    ) -> Arc<Self> {
-        let domains = domains.iter().map(|domain| domain.as_str().into()).collect();
+    /// Creates the chat room service, and registers its services.
+    pub fn new(router: &Arc<Router>, secret: Arc<ClusterSecret>) -> Arc<Self> {
         let cluster = &router.modules.cluster;
         let header = EnvelopeHeader::new(EnvelopeCommand::RoomReplica, 1).pack(&Bytes::new());
         let network = ClusterNetwork::new(Arc::clone(cluster), header, REPLICA, REPLICA_PART);
@@ -158,9 +144,6 @@ impl MucService {
             this: Weak::clone(this),
             router: Arc::clone(router),
             modules: Arc::clone(&router.modules),
-            config,
-            domains,
-            admins,
             secret,
             replicas: Replicas::new(Weak::clone(this), network.clone()),
             routes: Arc::default(),
@@ -183,7 +166,18 @@ impl MucService {
 
     /// Whether a domain has chat rooms.
     fn serves(&self, domain: &str) -> bool {
-        self.domains.contains(domain)
+        self.modules.muc_domains.contains(domain)
+    }
+
+    /// The section `[muc]` as it holds for a room.
+    fn config_of(&self, room: &BareJid) -> &Config {
+        self.modules.settings(room.domain())
+    }
+
+    /// Whether an account administers the server, or the domain of a room. Unlike other users, it
+    /// may recreate a persistent room soon after it was destroyed.
+    fn is_admin(&self, room: &BareJid, account: &BareJid) -> bool {
+        self.modules.administrators.administers(account, room.domain())
     }
 
     /// Sends directed presence to a room, and tells the room which session of this node has sent
@@ -369,9 +363,9 @@ impl MucService {
             self.clear_room_data(name).await;
         }
         let secret = if is_entering { self.occupant_id_key() } else { Vec::new() };
-        let (config, now) = (&self.config, SystemTime::now());
+        let (config, now) = (self.config_of(name), SystemTime::now());
         let from = input.stanza.from.as_ref().map(Jid::bare);
-        let is_admin = is_entering && from.is_some_and(|from| self.admins.contains(&from));
+        let is_admin = is_entering && from.is_some_and(|from| self.is_admin(name, &from));
         let archive = RoomArchiveState::Unavailable;
         let archived_message = self.find_retracted_message(name, &input.stanza).await;
         let vcard = match needs_vcard(&input.stanza) {
@@ -491,7 +485,7 @@ impl MucService {
     /// `None` if creation is allowed.
     fn room_creation_error(&self, name: &BareJid, stanza: &Stanza) -> Option<StanzaError> {
         let from = stanza.from.as_ref()?;
-        let config = &self.config;
+        let config = self.config_of(name);
         if !self.modules.serves(from.domain()) && !config.creation_by_others {
             return Some(StanzaCondition::NotAllowed.into());
         }

@@ -94,6 +94,7 @@ impl AcceptedS2sStream {
         };
         if environment.serves(theirs.as_str())
             || environment.policy(&theirs).is_none()
+            || !environment.allows(&self.ours, &theirs)
             || !environment.has_valid_certificate(&theirs)
         {
             return fail(self, SaslFailure::NotAuthorized);
@@ -125,6 +126,12 @@ impl AcceptedS2sStream {
             |verdict| out.push(IncomingS2sAction::Send(messages::result_answer(&pair, verdict)));
         if !environment.serves(pair.ours.as_str()) {
             send(Err(StanzaCondition::ItemNotFound));
+            return Ok(());
+        }
+        if environment.policy(&pair.theirs).is_some()
+            && !environment.allows(&pair.ours, &pair.theirs)
+        {
+            send(Err(StanzaCondition::NotAllowed));
             return Ok(());
         }
         let has_valid_certificate =

@@ -13,9 +13,12 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_router::archive::config::Config;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::preferences::BACKUP;
+use jabiru_router::extension::Modules;
 use jabiru_session_manager::accounts::ACCOUNTS;
+use jabiru_session_manager::per_domain::PerDomain;
 use jabiru_store::DurableTables;
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
@@ -51,8 +54,8 @@ const READ_ROWS: usize = 2;
 #[derive(Debug)]
 pub(super) struct DeletionMarks {
     durable: Arc<DurableTables>,
-    /// How long messages are kept, in microseconds.
-    kept: u64,
+    /// Says how long messages are kept. The log keeps them for the longest time of all domains.
+    settings: PerDomain<Config>,
     /// For each owner, the first id to keep, as far as this node knows. There are two kinds of
     /// entries:
     /// - The id in a mark. The last periodic scan of the table found the mark, or this node has
@@ -109,8 +112,9 @@ impl ArchiveView {
 }
 
 impl DeletionMarks {
-    pub(super) fn new(durable: Arc<DurableTables>, kept: u64) -> Self {
-        Self { durable, kept, known: RwLock::default() }
+    pub(super) fn new(modules: &Modules) -> Self {
+        let (durable, settings) = (Arc::clone(&modules.durable), modules.per_domain().clone());
+        Self { durable, settings, known: RwLock::default() }
     }
 
     pub(super) fn view(&self, owner: &str) -> Result<ArchiveView, StoreError> {
@@ -163,7 +167,12 @@ impl DeletionMarks {
 
     /// Messages before this id have expired.
     pub(super) fn first_unexpired(&self) -> RecordId {
-        RecordId::first_at(self.now().saturating_sub(self.kept))
+        RecordId::first_at(self.now().saturating_sub(self.kept()))
+    }
+
+    /// Like [`Self::first_unexpired`], by the time that the domain of `owner` sets.
+    pub(super) fn first_unexpired_of(&self, owner: &str) -> RecordId {
+        RecordId::first_at(self.now().saturating_sub(self.settings.of_address(owner).keep_micros()))
     }
 
     pub(super) fn last_known(&self, owner: &str) -> RecordId {
@@ -183,7 +192,7 @@ impl RetentionPolicy for DeletionMarks {
     }
 
     fn kept(&self) -> u64 {
-        self.kept
+        self.settings.values().map(Config::keep_micros).max().unwrap_or(u64::MAX)
     }
 
     fn first_kept(&self, owner: &str) -> RecordId {

@@ -48,6 +48,7 @@ impl ArchiveStorage {
             return self.page(owner, move |reader| reader.after(after, READ_MAX)).await;
         }
         let mut from = after.map_or(Some(RecordId::MIN), |after| record_id(after).next());
+        from = from.map(|from| from.max(self.deletions.first_unexpired_of(owner)));
         while let Some(start) = from {
             let (records, next) = log.export_owner(owner, start).await?;
             let entries: Vec<_> =

@@ -59,14 +59,12 @@ fn storage_error(reason: impl ToString) -> StoreError {
 }
 
 impl ArchiveStorage {
-    /// Opens the storage, with its log if `is_on`. `kept` is how long messages are kept, in
-    /// microseconds. The channel reports the messages that arrive from other nodes.
+    /// Opens the storage, with its log if `is_on`. The channel reports the messages that arrive from other nodes.
     pub(crate) fn open(
         modules: &Modules,
         is_on: bool,
-        kept: u64,
     ) -> (Arc<Self>, Option<mpsc::Receiver<ReceivedRecords>>) {
-        let deletions = Arc::new(DeletionMarks::new(Arc::clone(&modules.durable), kept));
+        let deletions = Arc::new(DeletionMarks::new(modules));
         let folder = modules.data_dir.join(LOG_FOLDER);
         let opened = is_on.then(|| {
             let policy = Arc::<DeletionMarks>::clone(&deletions);

@@ -29,7 +29,7 @@ impl ArchiveStorage {
     /// Returns a reader, whose methods may block.
     pub(crate) fn reader<'a>(&'a self, owner: &'a str) -> Result<ArchiveReader<'a>, StoreError> {
         let (log, view) = (self.open_log()?.log(), self.deletions.view(owner)?);
-        let first_id = view.first_id().max(self.deletions.first_unexpired());
+        let first_id = view.first_id().max(self.deletions.first_unexpired_of(owner));
         Ok(ArchiveReader { log, owner, view, first_id })
     }
 

@@ -46,6 +46,20 @@ impl ArchiveStorage {
         Ok(rows)
     }
 
+    /// Removes the expired messages of an owner whose domain keeps them for a shorter time than
+    /// others do. The log would keep them until their files expire.
+    pub(crate) async fn remove_expired_early(
+        self: &Arc<Self>,
+        owner: &str,
+    ) -> Result<(), ChangeError> {
+        // read first, so that it is not the later one if the domain has the longest time
+        let end = self.deletions.first_unexpired_of(owner);
+        if end > self.deletions.first_unexpired() {
+            self.remove_before(owner, end.micros()).await?;
+        }
+        Ok(())
+    }
+
     /// Removes all messages of a closed room, even while archives are turned off.
     pub(crate) async fn clear(self: &Arc<Self>, room: &str) -> Result<(), ChangeError> {
         self.remove_rows(room, RecordId::MAX).await?;

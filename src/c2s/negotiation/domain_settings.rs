@@ -1,0 +1,68 @@
+//! Gives a stream the settings of the domain that its header names. Domains come and go with a
+//! reload of the configuration, so they are looked up for each stream.
+
+use std::sync::Arc;
+
+use jabiru_xmpp::error::{StreamCondition, StreamError};
+use jabiru_xmpp::jid::Domain;
+
+use crate::negotiation::{ClientStreamEvent, ClientStreamSettings};
+
+/// Knows the domains at which clients may log in, and their settings.
+pub trait DomainSource: Send + Sync {
+    /// Whether clients may log in at a domain.
+    fn is_open(&self, domain: &Domain) -> bool;
+
+    /// Sets those of `settings` that differ by domain.
+    fn fill(&self, domain: &Domain, settings: &mut ClientStreamSettings);
+}
+
+/// Where the settings of a stream come from.
+#[derive(Clone, Default)]
+pub enum DomainLookup {
+    /// They are complete, for all of [`ClientStreamSettings::domains`].
+    #[default]
+    Fixed,
+    /// The stream has not named a domain yet.
+    Pending(Arc<dyn DomainSource>),
+    /// They are those of the one domain in [`ClientStreamSettings::domains`].
+    Done(Arc<dyn DomainSource>),
+}
+
+/// Replaces `settings` if `event` is a header that names another domain.
+///
+/// # Errors
+/// If the domain of the stream was removed.
+pub(super) fn follow(
+    settings: &mut Arc<ClientStreamSettings>,
+    event: &ClientStreamEvent<'_>,
+) -> Result<(), StreamError> {
+    let (source, known) = match &settings.lookup {
+        DomainLookup::Fixed => return Ok(()),
+        DomainLookup::Pending(source) => (source, None),
+        DomainLookup::Done(source) => (source, settings.domains.first()),
+    };
+    let named = match event {
+        ClientStreamEvent::Opened(header) => header.to.as_deref().map(Domain::parse),
+        ClientStreamEvent::Element(_) => None,
+        _ => return Ok(()),
+    };
+    if known.is_some_and(|known| !source.is_open(known)) {
+        return Err(StreamCondition::HostGone.into());
+    }
+    let Some(domain) = named.and_then(Result::ok).filter(|named| Some(named) != known) else {
+        return Ok(());
+    };
+    if !source.is_open(&domain) {
+        // `header::check` refuses other domains, after it has looked for other mistakes
+        return match settings.domains.contains(&domain) {
+            true => Err(StreamCondition::HostUnknown.into()),
+            false => Ok(()),
+        };
+    }
+    let mut own = (**settings).clone();
+    source.fill(&domain, &mut own);
+    (own.domains, own.lookup) = (vec![domain], DomainLookup::Done(Arc::clone(source)));
+    *settings = Arc::new(own);
+    Ok(())
+}
