@@ -6,6 +6,7 @@ mod admission;
 pub mod cluster_events;
 mod components;
 pub mod data_directory;
+mod domains;
 mod durable_settings;
 pub mod errors;
 mod feature_state;
@@ -33,7 +34,9 @@ use jabiru_admin::reload::ReloadQueue;
 use jabiru_admin::servers::watch_blocked;
 use jabiru_admin::{Admin, gone_nodes, report, socket};
 use jabiru_c2s::client_certificates::ClientAuthorities;
+use jabiru_c2s::domain_settings::ClientDomains;
 use jabiru_c2s::listener::{C2sListener, C2sModules};
+use jabiru_c2s::negotiation::domain_settings::DomainLookup;
 use jabiru_c2s::negotiation::{ClientStreamSettings, ExternalAccountDomain};
 use jabiru_cluster::driver::{self, ClusterThread};
 use jabiru_cluster::handle::Cluster;
@@ -43,7 +46,6 @@ use jabiru_component::delivery::ComponentService;
 use jabiru_features as features;
 use jabiru_features::muc::service::MucService;
 use jabiru_net::connections::address_limiter::AddressLimiter;
-use jabiru_net::stanza_limit;
 use jabiru_net::tls::Certificates;
 use jabiru_router::Router;
 use jabiru_router::extension::{self, AccountEndListener, Extension, RouterHandle};
@@ -79,12 +81,11 @@ use tracing::info;
 use crate::config::{Config, ConfigOrigin};
 use crate::server::admission::{AdmittedStartup, StartupContext};
 use crate::server::data_directory::{create_data_directory, next_node_id, open_uploads};
+use crate::server::domains::{DomainLayout, ServedDomains};
 use crate::server::errors::ServerStartError;
 use crate::server::feature_state::FeatureState;
 use crate::server::federation::Federation;
-use crate::server::operator_settings::{
-    admins, operator_extensions, registration_rules, reserved_domains,
-};
+use crate::server::operator_settings::operator_extensions;
 use crate::server::reload::SetLogLevel;
 use crate::server::startup_checks::{
     client_endpoint, node_name, read_component_secrets, read_keyring,
@@ -107,6 +108,7 @@ struct RunningServer {
     /// settings that it can apply. So a change that needs a restart is reported at every reload.
     configured: Config,
     origin: ConfigOrigin,
+    domains: ServedDomains,
     set_log_level: SetLogLevel,
     cluster: Arc<Cluster>,
     cluster_thread: ClusterThread,
@@ -130,7 +132,7 @@ pub async fn serve(
     // without a handler this signal would end the process
     let hang_up = signal(SignalKind::hangup()).map_err(ServerStartError::Signal)?;
     let configured = config.clone();
-    let features = features::all(&config.xep, &config.archive);
+    let features = features::all(&config.xep, &config.node_archive());
     // the metrics are exported while the node waits to be admitted to the cluster
     features.iter().flat_map(|feature| feature.about().metrics).for_each(Metric::describe);
     let keyring = read_keyring(&config)?;
@@ -190,27 +192,29 @@ pub async fn serve(
         .with_services(ExternalAccounts::new(services));
     let accounts = Arc::new(accounts);
     let cluster_secret = Arc::new(ClusterSecret::new(Arc::clone(&durable), Arc::clone(&keyring)));
-    let sha1_accounts =
-        Arc::new(Sha1Accounts::new(Arc::clone(&durable), Arc::clone(&accounts), config.domains()));
+    let sha1_accounts = Arc::new(Sha1Accounts::new(Arc::clone(&durable), Arc::clone(&accounts)));
     let uploads = open_uploads(&config, (&cluster, &durable), &cluster_secret)?;
-    let (domains, muc_domains) =
-        (domain_names(&config.domains()), domain_names(&config.muc_domains()));
+    let (mut domains, layout) = (ServedDomains::default(), DomainLayout::new(&configured));
+    domains.publish_settings(&layout);
+    feature_state::publish_settings(&layout, &mut domains);
+    domains.publish_domains(&layout);
     let sessions = Arc::new(SessionRegistry::new(
         Arc::clone(&cluster),
         Arc::clone(&accounts),
-        Congestion::new(Arc::clone(&cluster), &domains | &muc_domains),
+        Congestion::new(Arc::clone(&cluster), domains.own.clone()),
         config.session_manager.clone(),
     ));
     let (recovery, abandoned) = recovery_channel();
     let FeatureState { mut shared, contacts, preapprovals, blocked_addresses, remote_blocks } =
-        FeatureState::new(&config, &durable, &accounts, &sessions);
+        FeatureState::new((&config, &domains), &durable, &accounts, &sessions);
     let tables = (&cluster, &durable, &contacts);
     let offline = OfflineStore::new(tables, &config.session_manager, recovery);
     shared.insert(Arc::clone(&cluster_secret));
     let modules = Arc::new(extension::Modules {
-        domains,
-        muc_domains,
-        reserved_domains: reserved_domains(&config),
+        domains: domains.accounts.clone(),
+        muc_domains: domains.rooms.clone(),
+        reserved_domains: domains.reserved.clone(),
+        administrators: domains.administrators.clone(),
         uploading_domains: config.component.uploading_domains(),
         data_dir: data_dir.clone(),
         roster_items_max: config.im.roster_items_max,
@@ -229,7 +233,6 @@ pub async fn serve(
         .chain(features)
         .chain(operator_extensions(&config, &uploads.disk_space))
         .collect();
-    let features = features::stream_features(&extensions);
     let local_router = LocalRouter::new(extensions, Arc::clone(&modules));
     let components = components::new_registry(&config, &cluster, &cluster_secret);
     let blocks = Arc::clone(&remote_blocks);
@@ -238,13 +241,7 @@ pub async fn serve(
     let (s2s_links, incoming_s2s) =
         (Arc::clone(&federation.links), Arc::clone(&federation.incoming_streams));
     let router = Router::new(Arc::clone(&modules), local_router, config.im.clone());
-    let rooms = MucService::new(
-        &router,
-        config.muc.clone(),
-        &config.muc_domains(),
-        admins(&config).collect(),
-        Arc::clone(&cluster_secret),
-    );
+    let rooms = MucService::new(&router, Arc::clone(&cluster_secret));
     let component_service = ComponentService::new(&router, Arc::clone(&components));
     let remote_servers = RemoteServers::new(&router, Arc::clone(&s2s_links), remote_blocks);
     router.attach_services(vec![
@@ -284,8 +281,7 @@ pub async fn serve(
         settings_hashes: RwLock::new(config.shared_hashes()),
         leave_lock: tokio::sync::Mutex::default(),
         roster_limits: config.im.clone(),
-        archive_limits: config.archive.clone(),
-        administrators: admins(&config).collect(),
+        administrators: domains.administrators.clone(),
         uploads: Arc::clone(&uploads),
         started,
         s2s_links,
@@ -303,10 +299,12 @@ pub async fn serve(
         process_stop: ProcessStop::default(),
         reload_queue: ReloadQueue::default(),
     });
+    domains.publish_to_services(&layout, &admin);
+    drop(layout);
     admin.serve_nodes();
     let c2s = Arc::new(C2sListener::new(
         config.c2s.clone(),
-        client_stream_settings(&config, &cluster_secret, &accounts, features),
+        client_stream_settings(&config, &cluster_secret, &admin.modules, &domains),
         C2sModules {
             client_authorities: ClientAuthorities::read(
                 &config.c2s.client_certificate_authorities,
@@ -391,6 +389,7 @@ pub async fn serve(
         config,
         configured,
         origin,
+        domains,
         set_log_level,
         cluster,
         cluster_thread,
@@ -420,11 +419,11 @@ impl RunningServer {
         let end = loop {
             tokio::select! {
                 _ = hang_up.recv() => {
-                    self.reload();
+                    self.reload().await;
                     self.reload_cookies(&mut last_cookie_error);
                 }
                 Some(response_sender) = self.admin.reload_queue.next_request() => {
-                    let response = self.reload();
+                    let response = self.reload().await;
                     self.reload_cookies(&mut last_cookie_error);
                     // the command that requested the reload may have been interrupted
                     let _ = response_sender.send(response);
@@ -469,10 +468,13 @@ fn bind_error(address: impl ToString, source: std::io::Error) -> ServerStartErro
 fn client_stream_settings(
     config: &Config,
     cluster_secret: &ClusterSecret,
-    accounts: &AccountStore,
-    mut features: String,
+    modules: &Arc<extension::Modules>,
+    domains: &ServedDomains,
 ) -> ClientStreamSettings {
-    features += &stanza_limit::write(config.c2s.stanza_bytes_max.bytes());
+    let (open, features) = (domains.open.clone(), domains.stream_features.clone());
+    let source = ClientDomains { open, features, modules: Arc::clone(modules) };
+    let accounts = &modules.accounts;
+    let first_domain = config.domains().into_iter().take(1).collect();
     let external_domains = accounts.auth_services().domains().filter_map(|(domain, directory)| {
         let Abilities { registers: can_register, takes_tokens: accepts_tokens } =
             directory.abilities();
@@ -488,10 +490,9 @@ fn client_stream_settings(
         has_sha512_keys: config.sasl.has_sha512_keys(),
         attempts_max: config.c2s.authentication_attempts_max,
         iterations: config.sasl.iterations,
-        features: features.into(),
+        lookup: DomainLookup::Pending(Arc::new(source)),
         external_domains: external_domains.collect(),
-        registration: config.register.enabled.then(|| registration_rules(config)),
         has_tokens: !config.c2s.token_time_max.get().is_zero(),
-        ..ClientStreamSettings::new(config.domains(), *cluster_secret.secret())
+        ..ClientStreamSettings::new(first_domain, *cluster_secret.secret())
     }
 }

@@ -217,6 +217,10 @@ struct AccountSelection {
     /// Only accounts of this domain.
     #[arg(long)]
     domain: Option<String>,
+    /// Only accounts whose address contains this text.
+    #[arg(long, value_name = "TEXT")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    search: Option<String>,
     /// Only accounts that have not been online for at least this long, for example 90d.
     #[arg(long, value_name = "TIME")]
     inactive: Option<Span>,
@@ -228,7 +232,11 @@ struct AccountSelection {
 impl From<AccountSelection> for AccountFilter {
     fn from(selection: AccountSelection) -> Self {
         let filter = Self::inactive(selection.domain, selection.inactive.map(Span::get));
-        Self { lacks_sha512_keys: selection.without_scram_sha_512, ..filter }
+        Self {
+            lacks_sha512_keys: selection.without_scram_sha_512,
+            search: selection.search,
+            ..filter
+        }
     }
 }
 
@@ -276,6 +284,8 @@ async fn list(modules: &Modules, page: AccountPageRequest) -> ActionResult<Accou
 struct AccountListQuery {
     /// Only accounts of this domain.
     domain: Option<String>,
+    /// Only accounts whose address contains this text, in upper or lower case.
+    search: Option<String>,
     /// Only accounts that have been offline for at least this many days. For an account that was
     /// never used, the days are counted from its creation.
     #[schema(minimum = 0, maximum = 36500)]
@@ -290,6 +300,7 @@ struct AccountListQuery {
 async fn list_page(modules: &Modules, query: AccountListQuery) -> ActionResult<AccountList> {
     let inactive = query.inactive_days.map(|days| days_to_duration("inactive_days", days));
     let filter = AccountFilter::inactive(query.domain, inactive.transpose()?);
+    let filter = AccountFilter { search: query.search, ..filter };
     let (from, limit) = (query.from.unwrap_or_default(), parse_limit(query.limit)?);
     let (accounts, next) = accounts::list(modules, filter, from, limit).await?;
     Ok(AccountList { accounts, next })

@@ -55,7 +55,7 @@ pub struct CertificateFault {
 #[derive(Debug)]
 pub struct CertificateWatch {
     certificates: Arc<Certificates>,
-    domains: Vec<Domain>,
+    domains: Mutex<Arc<[Domain]>>,
     /// Trusted certificate authorities of this system; read at the first use.
     roots: OnceLock<Roots>,
     /// The certificate files that currently have a metric for their expiry time. When a file is no
@@ -74,7 +74,17 @@ impl CertificateWatch {
     /// Creates a checker for `certificates`. `domains` are this server's domains, which the
     /// certificates must cover.
     pub fn new(certificates: Arc<Certificates>, domains: Vec<Domain>) -> Self {
+        let domains = Mutex::new(domains.into());
         Self { certificates, domains, roots: OnceLock::new(), files_in_metric: Mutex::default() }
+    }
+
+    /// Replaces the domains after a reload.
+    pub fn set_domains(&self, domains: Vec<Domain>) {
+        *self.domains.lock() = domains.into();
+    }
+
+    fn domains(&self) -> Arc<[Domain]> {
+        Arc::clone(&self.domains.lock())
     }
 
     /// All current faults, sorted by file.
@@ -167,7 +177,8 @@ impl CertificateWatch {
         }
         let roots =
             self.roots.get_or_init(|| Roots::read(Path::new("")).unwrap_or_else(|_| Roots::none()));
-        let Some(domain) = self.domains.first() else { return false };
+        let domains = self.domains();
+        let Some(domain) = domains.first() else { return false };
         // without trusted roots nothing can be concluded
         roots.count() > 0
             && roots.verify_domain(chain, domain, UnixTime::since_unix_epoch(since_1970(at)))
@@ -177,8 +188,9 @@ impl CertificateWatch {
     /// Finds the domains that are served with a certificate that does not cover them. Returns one
     /// fault for each such certificate.
     fn uncovered_domains(&self) -> Vec<CertificateFault> {
+        let domains = self.domains();
         let mut uncovered: BTreeMap<PathBuf, Vec<&str>> = BTreeMap::new();
-        for domain in &self.domains {
+        for domain in domains.iter() {
             if let Some((path, certificate)) = self.certificates.certificate_for(domain.as_str())
                 && !names_domain(&certificate, domain)
             {

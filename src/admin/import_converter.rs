@@ -19,6 +19,7 @@ use jabiru_features::operator::import::Remarks;
 use jabiru_features::pep::options::PepNodeOptions;
 use jabiru_features::private;
 use jabiru_router::archive::ArchivePosition;
+use jabiru_router::archive::config::Config as ArchiveConfig;
 use jabiru_session_manager::accounts::AccountBan;
 use jabiru_session_manager::contact::{Contact, RosterItem};
 use jabiru_session_manager::contacts::ContactStore;
@@ -421,8 +422,8 @@ impl<'a> ImportConverter<'a> {
         };
         // The message has taken its position even if it is too old. So the other messages get the
         // same positions when the import is repeated with a longer time.
-        let (keep, messages_max) =
-            (self.admin.archive_limits.keep, self.admin.archive_limits.messages_max);
+        let ArchiveConfig { keep, messages_max, .. } =
+            *self.admin.modules.settings::<ArchiveConfig>(self.account.domain());
         if time / 1_000_000 < now_seconds().saturating_sub(keep.get().as_secs()) {
             self.remarks.warn(format!(
                 "the files have archived messages that are older than [archive] keep = \"{keep}\", \

@@ -15,10 +15,12 @@ pub mod api_tokens;
 pub mod certificates;
 mod cluster_actions;
 mod cluster_faults;
+pub mod cluster_reload;
 pub mod components;
 pub mod config;
 pub mod control_protocol;
 pub mod ctl;
+mod domains;
 pub mod export;
 pub mod gone_nodes;
 mod hashing_queue;
@@ -45,7 +47,7 @@ pub mod session_history;
 pub mod sessions;
 pub mod socket;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
@@ -61,6 +63,7 @@ use jabiru_features::operator::function::NodeParts;
 pub use jabiru_features::operator::import_elements;
 use jabiru_features::upload::Uploads;
 use jabiru_router::Router;
+use jabiru_router::domains::Administrators;
 use jabiru_router::extension::Modules;
 use jabiru_router::im;
 use jabiru_s2s::manager::incoming_streams::IncomingStreamTable;
@@ -71,7 +74,6 @@ use jabiru_session_manager::sessions::SessionRegistry;
 use jabiru_store::DurableTables;
 use jabiru_store::engine::StoreError;
 use jabiru_store::node_registry::NodeRegistry;
-use jabiru_xmpp::jid::BareJid;
 use parking_lot::RwLock;
 
 use crate::acme::Acme;
@@ -99,6 +101,7 @@ pub fn catalog() -> &'static Catalog {
     static CATALOG: LazyLock<Catalog> = LazyLock::new(|| {
         let own = [
             accounts::declare,
+            domains::declare,
             account_data::declare,
             sessions::declare,
             messages::declare,
@@ -108,6 +111,7 @@ pub fn catalog() -> &'static Catalog {
             components::declare,
             api_tokens::declare,
             cluster_actions::declare,
+            cluster_reload::declare,
             ad_hoc_commands::declare,
         ];
         let mut catalog = Catalog::default();
@@ -149,10 +153,8 @@ pub struct Admin {
     pub leave_lock: tokio::sync::Mutex<()>,
     /// Limits for rosters (`[im]`).
     pub roster_limits: im::config::Config,
-    /// Limits for archives (`[archive]`).
-    pub archive_limits: jabiru_router::archive::config::Config,
-    /// Accounts that can administer the server from their clients.
-    pub administrators: BTreeSet<BareJid>,
+    /// Accounts that can administer the server or its domains from their clients.
+    pub administrators: Administrators,
     /// The files that people have uploaded.
     pub uploads: Arc<Uploads>,
     /// When the process of this node started.
@@ -201,6 +203,7 @@ impl Admin {
         node_report::serve(self);
         membership::serve(self);
         lifecycle::serve(self);
+        cluster_reload::serve(self);
         components::serve(self);
         servers::serve(self);
     }

@@ -7,8 +7,12 @@ use jabiru_features::operator::catalog::Catalog;
 use jabiru_features::operator::command::ActionName;
 use jabiru_features::operator::text::counted;
 use jabiru_features::operator::{ActionError, ActionResult, Done, check_text, done};
+use jabiru_features::stored_announcements::actions::{
+    self as stored_announcements, AnnouncementInfo, NewAnnouncement,
+};
 use jabiru_router::extension::Modules;
 use jabiru_session_manager::all_nodes::AllNodesResult;
+use jabiru_util::units::Span;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::jid::{Domain, Jid};
 use jabiru_xmpp::kind::{Kind, MessageType};
@@ -29,7 +33,10 @@ pub const SEND_STANZA: ActionName<WholeStanza, Done> = ActionName::new("send-sta
 pub(super) fn declare(catalog: &mut Catalog) {
     catalog.action(send_text).on_socket(SEND);
     catalog.action(send_stanza).on_socket(SEND_STANZA);
-    catalog.action(announce).command("announce", "Send a message to all users who are online.");
+    catalog.action(announce).command(
+        "announce",
+        "Send a message to all users who are online, or with --offline to all users.",
+    );
 }
 
 /// Type of a message.
@@ -190,11 +197,26 @@ struct Announcement {
     /// The subject of the message.
     #[arg(long, value_name = "TEXT")]
     subject: Option<String>,
+    /// Also send it to users who are offline, when they next log in.
+    #[arg(long)]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    offline: bool,
+    /// How long the message waits for them: 12h, 30d. Default: 7d.
+    #[arg(long = "for", value_name = "TIME", requires = "offline")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    life: Option<Span>,
     /// The text of the message.
     text: String,
 }
 
 async fn announce(modules: &Modules, input: Announcement) -> ActionResult {
+    if input.offline {
+        let Announcement { domain, subject, text, life, .. } = input;
+        let valid_seconds = life.map(|life| life.get().as_secs());
+        let new = NewAnnouncement { domain, subject, text, valid_seconds };
+        let AnnouncementInfo { id, ends, .. } = stored_announcements::add(modules, new).await?;
+        return done(format!("announcement {id} goes to all who are online until {ends}"));
+    }
     let (domain, subject) = (input.domain.as_deref(), input.subject.unwrap_or_default());
     let AllNodesResult { sessions, silent_nodes } =
         messages::announce(modules, domain, &subject, &input.text).await?;

@@ -74,7 +74,7 @@ pub(super) async fn run(admin: &Admin, request: PurgeRequest) -> ActionResult<Pu
     let before = SystemTime::now().checked_sub(age.get()).unwrap_or(UNIX_EPOCH);
     let options = PurgeOptions { before, domain, is_dry_run: is_dry, from };
     match messages {
-        None => purge::purge_accounts(&admin.modules, options, &admin.administrators).await,
+        None => purge::purge_accounts(&admin.modules, options).await,
         Some(kind) => {
             purge::purge_messages(&admin.modules, &**admin.router.archive(), kind, options).await
         }

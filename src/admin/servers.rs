@@ -334,7 +334,7 @@ async fn list_blocked(filter: &AbuseFilter, _: NoInput) -> ActionResult<BlockedS
         until: block.until.map(format_timestamp),
         reason: block.reason.clone(),
     };
-    let all = filter.blocks.servers.all();
+    let all = filter.blocks.servers.current()?;
     let in_force = all.iter().filter(|(_, block)| block.is_in_force(now_seconds()));
     Ok(BlockedServerList { servers: in_force.map(info).collect() })
 }
@@ -384,12 +384,16 @@ fn close_local(admin: &Admin, domain: &str) -> usize {
 /// Closes this node's streams from and to remote domains that are no longer allowed. Called after a
 /// server is blocked or the configuration changes.
 pub fn close_refused(admin: &Admin) {
+    close_where(admin, |domain| admin.s2s_links.trust().policy(domain).is_none());
+}
+
+/// Closes this node's streams from and to the remote domains that `refused` selects.
+pub fn close_where(admin: &Admin, refused: impl Fn(&Domain) -> bool) {
     let links = admin.s2s_links.all();
     let incoming = admin.incoming_s2s.all();
     let authenticated =
         incoming.iter().flat_map(|stream| stream.authenticated_domains()).map(|(domain, _)| domain);
     let theirs = links.iter().map(|link| link.pair.theirs.clone()).chain(authenticated);
-    let refused = |domain: &Domain| admin.s2s_links.trust().policy(domain).is_none();
     for domain in theirs.filter(refused).collect::<BTreeSet<Domain>>() {
         close_local(admin, domain.as_str());
     }

@@ -14,14 +14,14 @@ const JSON: &str = "json";
 const HELP_ORDER: [(&str, &str); 2] = [
     (
         "",
-        "serve check init cookie cert status top sessions user invite kick backup restore \
+        "serve check init cookie cert status top sessions domains user invite kick backup restore \
          import import-files export ban unban block unblock reports roster group purge offline \
-         vcard send announce components component s2s api ctl nodes events join bootstrap leave \
+         vcard send announce announcements components component s2s api ctl nodes events join bootstrap leave \
          ready drain undrain stop reload acme completions man",
     ),
     (
         "user",
-        "add remove password status list requests count show accept refuse check reset-identity",
+        "add remove password reset-link status list requests count show accept refuse check reset-identity",
     ),
 ];
 

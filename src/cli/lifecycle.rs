@@ -5,7 +5,9 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use jabiru_admin::cluster_reload::RELOAD_ALL;
 use jabiru_admin::control_protocol::{ControlRequest, ControlResponse, NO_SUCH_COMMAND};
+use jabiru_features::operator::NoInput;
 use jabiru_util::units::Span;
 
 use crate::cli::Exit;
@@ -105,9 +107,24 @@ pub fn undrain(args: &SocketArgs, load: impl Fn() -> Result<Config, Exit>) -> Ex
     send_request(args, &load, &ControlRequest::Undrain).map_or_else(|exit| exit, print_response)
 }
 
-/// Tells the node to reload its configuration.
-pub fn reload(args: &SocketArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
-    send_request(args, &load, &ControlRequest::Reload).map_or_else(|exit| exit, print_response)
+/// Arguments of `jabiru reload`.
+#[derive(Debug, Args)]
+pub struct ReloadArgs {
+    #[command(flatten)]
+    socket: SocketArgs,
+    /// Reload on all running nodes. Each reads its own files.
+    #[arg(long)]
+    all: bool,
+}
+
+/// Tells the node, or all nodes, to reload the configuration.
+pub fn reload(args: &ReloadArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
+    if args.all {
+        let shown = args.socket.terminal(&load).show(RELOAD_ALL, &NoInput {}, false);
+        return shown.err().unwrap_or(Exit::Done);
+    }
+    send_request(&args.socket, &load, &ControlRequest::Reload)
+        .map_or_else(|exit| exit, print_response)
 }
 
 /// Stops the node.

@@ -8,6 +8,7 @@ mod output;
 
 pub mod account_data;
 pub mod check;
+pub mod check_turn;
 #[cfg(test)]
 mod compatibility;
 mod confirmation;
@@ -152,7 +153,7 @@ enum CliCommand {
     Stop(control_socket::SocketArgs),
     /// Reload the configuration of the running node, and show what has changed and what needs a
     /// restart. If the configuration has a mistake, nothing changes.
-    Reload(control_socket::SocketArgs),
+    Reload(lifecycle::ReloadArgs),
     /// Print completions for a shell.
     Completions {
         /// The shell that the completions are for.

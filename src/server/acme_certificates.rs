@@ -37,7 +37,7 @@ fn is_federated(config: &Config) -> bool {
         &proxy_protocol.listen,
         &proxy_protocol.direct_tls_listen,
     ];
-    config.s2s_manager.enabled && listeners.iter().any(|addresses| !addresses.is_empty())
+    config.has_federation() && listeners.iter().any(|addresses| !addresses.is_empty())
 }
 
 /// Returns the domains whose certificates are monitored for problems by `CertificateWatch`. These
@@ -72,7 +72,10 @@ pub fn acme_domains(config: &Config) -> Vec<Domain> {
         config.c2s.bosh.service_url.clone().map(String::from),
         config.upload.url.clone().map(String::from),
     ];
-    domains.extend(urls.into_iter().flatten().filter_map(|url| {
+    let own_urls = config
+        .by_domain(|_, own| own.upload.url.clone().filter(|_| own.upload.url != config.upload.url));
+    let urls = urls.into_iter().chain(own_urls.into_values().map(|url| url.map(String::from)));
+    domains.extend(urls.flatten().filter_map(|url| {
         let uri: Uri = url.parse().ok()?;
         // if the URL has a port that this node does not listen on, a load balancer or a proxy with
         // a certificate of its own may answer there

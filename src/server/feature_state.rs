@@ -1,14 +1,19 @@
 //! Creates the state of the registered features from the configuration, and applies a reloaded one.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use hyper::http::Extensions;
+use jabiru_features::abuse::rules::StrangerRules;
 use jabiru_features::abuse::{AbuseFilter, AbuseTables, LocalEntities};
 use jabiru_features::feature::RemoteBlocks;
-use jabiru_features::invitations::{Invites, RegistrationPolicy};
+use jabiru_features::invitations::Invites;
+use jabiru_features::invitations::policy::RegistrationPolicy;
+use jabiru_features::password_reset::ResetPages;
 use jabiru_features::shared_groups::{self, SharedGroups};
 use jabiru_features::upload::config::DomainBaseUrl;
 use jabiru_net::connections::address_limiter::BlockedAddresses;
+use jabiru_router::domains::Administrators;
 use jabiru_router::extension::{Modules, Preapprovals};
 use jabiru_session_manager::accounts::AccountStore;
 use jabiru_session_manager::contacts::ContactStore;
@@ -16,8 +21,8 @@ use jabiru_session_manager::sessions::SessionRegistry;
 use jabiru_store::DurableTables;
 
 use crate::config::Config;
-use crate::server::domain_names;
-use crate::server::operator_settings::{admins, registration_rules, web_base_url};
+use crate::server::domains::{DomainLayout, ServedDomains};
+use crate::server::operator_settings::web_base_url;
 
 /// The state of the features, and the hooks by which lower layers use it.
 pub(super) struct FeatureState {
@@ -31,7 +36,7 @@ pub(super) struct FeatureState {
 
 impl FeatureState {
     pub(super) fn new(
-        config: &Config,
+        (config, domains): (&Config, &ServedDomains),
         durable: &Arc<DurableTables>,
         accounts: &Arc<AccountStore>,
         sessions: &Arc<SessionRegistry>,
@@ -41,10 +46,10 @@ impl FeatureState {
         let groups = Arc::new(groups.with_directory(config.directory_groups.clone()));
         let contacts = ContactStore::new(Arc::clone(durable), Arc::<SharedGroups>::clone(&groups));
         let contacts = Arc::new(contacts);
-        let policy = invitation_policy(config);
-        let invites = Arc::new(Invites::new(policy, Arc::clone(durable), Arc::clone(accounts)));
-        let abuse = new_abuse(config, (durable, &contacts, sessions));
-        let mut shared = Extensions::new();
+        let policies = (domains.accounts.clone(), domains.table());
+        let invites = Arc::new(Invites::new(policies, Arc::clone(durable), Arc::clone(accounts)));
+        let abuse = new_abuse((config, domains), (durable, &contacts, sessions));
+        let mut shared = domains.settings.clone();
         shared.insert(groups);
         shared.insert(Arc::clone(&invites));
         shared.insert(Arc::clone(&abuse));
@@ -67,21 +72,44 @@ pub(super) fn is_reloadable(key: &str) -> bool {
 pub(super) fn reload(modules: &Modules, configured: &mut Config, new: &Config) {
     SharedGroups::of(modules).configure(shared_groups::config::definitions(&new.group));
     configured.group.clone_from(&new.group);
-    AbuseFilter::of(modules).set_config(new.abuse.clone());
     configured.abuse.clone_from(&new.abuse);
+}
+
+/// Publishes the settings of the features that differ by domain.
+pub(super) fn publish_settings(layout: &DomainLayout<'_>, domains: &mut ServedDomains) {
+    layout.publish(&mut domains.settings, |config| StrangerRules::new(&config.abuse));
+    layout.publish(&mut domains.settings, |config| ResetPages(pages_base_url(config)));
+    // the names of administrators are reserved: otherwise anyone could register one and become
+    // administrator
+    let mut names: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    let Administrators { by_domain, .. } = &domains.administrators;
+    for admin in BTreeSet::from_iter(by_domain.values().flatten()) {
+        let domain = if by_domain.general().contains(admin) { "" } else { admin.domain() };
+        names.entry(domain).or_default().extend(admin.local().map(str::to_owned));
+    }
+    let policy = |domain: &str, config: &Config| {
+        let reserved = ["", domain].into_iter().filter_map(|domain| names.get(domain));
+        registration_policy(config, reserved.flatten())
+    };
+    layout.publish_for(&mut domains.settings, names.keys().copied(), policy);
+}
+
+/// Tells the features that a reload has published the settings and the domains.
+pub(super) fn settings_changed(modules: &Modules) {
+    AbuseFilter::of(modules).apply_settings();
 }
 
 /// Creates the filter that applies the rules in `[abuse]`.
 fn new_abuse(
-    config: &Config,
+    (config, domains): (&Config, &ServedDomains),
     (durable, contacts, sessions): (&Arc<DurableTables>, &Arc<ContactStore>, &Arc<SessionRegistry>),
 ) -> Arc<AbuseFilter> {
     let components = config.component.all_domains();
     let local_entities = LocalEntities {
-        domains: domain_names(&config.domains()),
-        conferences: domain_names(&config.muc_domains()),
+        domains: domains.accounts.clone(),
+        conferences: domains.rooms.clone(),
         components: components.map(|(domain, _)| domain.as_str().into()).collect(),
-        admins: admins(config).collect(),
+        admins: domains.administrators.clone(),
         proxies: config.c2s.proxy_protocol.trusted.clone(),
     };
     let tables = AbuseTables {
@@ -89,25 +117,26 @@ fn new_abuse(
         contacts: Arc::clone(contacts),
         sessions: Arc::clone(sessions),
     };
-    AbuseFilter::new(config.abuse.clone(), local_entities, tables)
+    AbuseFilter::new(domains.table(), local_entities, tables)
 }
 
-/// The policy for registration and invitations, with the URLs of the invitation pages.
-fn invitation_policy(config: &Config) -> RegistrationPolicy {
-    let base_url =
-        config.invitations.url.clone().map(DomainBaseUrl::Fixed).or_else(|| web_base_url(config));
-    let domains = || config.domains().into_iter().map(|domain| domain.as_str().to_owned());
-    let page = |domain: String| {
-        let url = base_url.as_ref()?.url(&domain);
-        Some((domain, url))
-    };
+/// The base URL of the pages of invitations, and of links that reset passwords.
+fn pages_base_url(config: &Config) -> Option<DomainBaseUrl> {
+    config.invitations.url.clone().map(DomainBaseUrl::Fixed).or_else(|| web_base_url(config))
+}
+
+/// The policy for registration and invitations. `reserved` are further reserved names.
+fn registration_policy<'a>(
+    config: &Config,
+    reserved: impl Iterator<Item = &'a String>,
+) -> RegistrationPolicy {
+    let mut rules = config.register.rules();
+    rules.reserved.extend(reserved.cloned());
     RegistrationPolicy {
         config: config.invitations.clone(),
         is_open: config.register.enabled,
         needs_approval: config.register.approval,
-        rules: registration_rules(config),
-        administrators: admins(config).collect(),
-        pages: domains().filter_map(page).collect(),
-        domains: domains().collect(),
+        rules,
+        pages: pages_base_url(config),
     }
 }

@@ -47,7 +47,7 @@ impl Federation {
         components: &Arc<Components>,
         blocked: Arc<dyn RemoteBlocks>,
     ) -> Result<Self, ServerStartError> {
-        let roots = match config.s2s_manager.enabled {
+        let roots = match config.has_federation() {
             true => Roots::read(&config.s2s_manager.roots)?,
             false => Roots::none(),
         };
@@ -60,12 +60,14 @@ impl Federation {
                 || local_modules.muc_domains.contains(domain)
         });
         // cannot fail: invalid domains were refused when the configuration was read
-        let rules = config.s2s_manager.clone().normalised().unwrap_or_default();
+        let mut rules = config.s2s_manager.clone().normalised().unwrap_or_default();
+        rules.enabled = config.has_federation();
         let resolver = Arc::new(S2sResolver::new(&rules).map_err(ServerStartError::Resolver)?);
         let limits = config.s2s.limits();
         let bytes_max = limits.stanza_bytes_max;
         let trust =
             Trust::new(rules, certificates, keyring, roots, serves, bytes_max, Some(blocked));
+        trust.follow(modules.per_domain());
         let (channels, received_stanzas) = mpsc::channel(CHANNELS_MAX);
         let slowed = Arc::clone(&modules.sessions.congestion.throttled_domains);
         let sink = S2sStanzaSink { channels, limits, slowed };
@@ -91,9 +93,7 @@ impl Federation {
             s2s::link_input::route_links(Arc::clone(router), received_stanzas),
         );
         let modules = s2s::S2sModules { router: Arc::clone(router), links, incoming_streams };
-        let mut domains = config.domains();
-        domains.extend(config.component.all_domains().map(|(domain, _)| domain.clone()));
-        domains.extend(config.muc_domains());
+        let domains = config.domains();
         Ok(Arc::new(S2sListener::new(config.s2s.clone(), &domains, certificates, modules)?))
     }
 }

@@ -69,7 +69,7 @@ pub(super) fn bind(config: &Config) -> Result<BoundListeners, ListenError> {
         }
     }
     let s2s = &config.s2s;
-    let servers = match config.s2s_manager.enabled {
+    let servers = match config.has_federation() {
         true => {
             let addresses = (&s2s.listen, &s2s.direct_tls_listen);
             bind_stream_listeners(addresses, &s2s.proxy_protocol, s2s.connections_max)?

@@ -6,13 +6,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use jabiru_admin::ad_hoc_commands::Commands;
-use jabiru_admin::{Admin, api, http};
+use jabiru_admin::{Admin, api, http, page};
 use jabiru_features::register::Register;
-use jabiru_features::register::request::RegistrationRules;
 use jabiru_features::server_info::ServerInfo;
 use jabiru_features::upload::config::{DomainBaseUrl, HttpsBaseUrl};
 use jabiru_features::upload::disk_space::DiskSpace;
-use jabiru_features::upload::slot_requests::Upload;
+use jabiru_features::upload::slot_requests::{Upload, UploadOffer};
 use jabiru_net::tls::Certificates;
 use jabiru_router::extension::Extension;
 use jabiru_util::supervision::spawn_critical;
@@ -29,23 +28,24 @@ pub fn operator_extensions(
     config: &Config,
     disk_space: &Arc<DiskSpace>,
 ) -> Vec<Box<dyn Extension>> {
-    let register = Register::new(config.register.clone());
-    let mut extensions: Vec<Box<dyn Extension>> =
-        vec![Box::new(register), Box::new(Commands::new(admins(config)))];
-    if let Some(base_url) = upload_base_url(config).filter(|_| config.upload.enabled) {
-        let account_bytes_max = config.c2s.per_account.files_bytes_max.bytes() as u64;
-        let bytes_max = config.upload.file_bytes_max.bytes() as u64;
-        let bytes_max =
-            if account_bytes_max == 0 { bytes_max } else { bytes_max.min(account_bytes_max) };
-        extensions.push(Box::new(Upload {
-            base_url,
-            bytes_max,
-            disk_space: Arc::clone(disk_space),
-        }));
-    }
     let domain = config.domains().into_iter().next().filter(|_| config.xep.server_info);
-    extensions.push(Box::new(ServerInfo::new(domain)));
-    extensions
+    vec![
+        Box::new(Register),
+        Box::new(Commands::default()),
+        Box::new(Upload { disk_space: Arc::clone(disk_space) }),
+        Box::new(ServerInfo::new(domain)),
+    ]
+}
+
+/// The settings for uploads; `None` if they are turned off, or if clients cannot reach this server
+/// by HTTPS.
+pub(super) fn upload_offer(config: &Config) -> Option<UploadOffer> {
+    let base_url = upload_base_url(config).filter(|_| config.upload.enabled)?;
+    let account_bytes_max = config.c2s.per_account.files_bytes_max.bytes() as u64;
+    let bytes_max = config.upload.file_bytes_max.bytes() as u64;
+    let bytes_max =
+        if account_bytes_max == 0 { bytes_max } else { bytes_max.min(account_bytes_max) };
+    Some(UploadOffer { base_url, bytes_max })
 }
 
 /// Returns the domains that the configuration assigns to accounts, chat rooms, components or other
@@ -86,17 +86,9 @@ pub(super) fn web_base_url(config: &Config) -> Option<DomainBaseUrl> {
     tls_listener.map(|address| address.port()).or(proxied_port).map(DomainBaseUrl::DomainPort)
 }
 
-/// The accounts that administer the server.
+/// The accounts in `[admin] admins`.
 pub(super) fn admins(config: &Config) -> impl Iterator<Item = BareJid> {
     config.admin.admins.iter().filter_map(|text| BareJid::parse(text).ok())
-}
-
-/// The rules for registration. The names of administrators are reserved: otherwise anyone could
-/// register one and become administrator.
-pub(super) fn registration_rules(config: &Config) -> RegistrationRules {
-    let mut rules = config.register.rules();
-    rules.reserved.extend(admins(config).filter_map(|admin| admin.local().map(str::to_owned)));
-    rules
 }
 
 /// Binds the ports of the HTTP API. Each listener is returned with a flag that is `true` if the
@@ -136,7 +128,7 @@ pub(super) fn serve_api(
     config: &Config,
     certificates: &Arc<Certificates>,
 ) -> Result<(), ServerStartError> {
-    let routes = api::routes(admin, &config.api);
+    let routes = page::with_desk(api::routes(admin, &config.api), config.admin.page);
     for (listener, is_secure) in listeners {
         let tls =
             is_secure.then(|| certificates.server_config(None, &[b"http/1.1"])).transpose()?;

@@ -1,22 +1,28 @@
 //! Reloads the configuration, certificates and the cluster's cookies (the secrets that all nodes
 //! share) while the server runs.
 
+use std::collections::BTreeSet;
+
 use jabiru_admin::control_protocol::{ControlResponse, NEEDS_RESTART, done, failed};
-use jabiru_admin::servers::close_refused;
+use jabiru_admin::servers::{close_refused, close_where};
 use jabiru_cluster::cookie::COOKIE_VARIABLE;
 use jabiru_cluster::history::ClusterHistoryEvent;
 use jabiru_util::error_chain::error_chain;
+use jabiru_xmpp::jid::Domain;
 use tracing::{debug, error, info, warn};
 
-use crate::config::Config;
 use crate::config::difference::differing_keys;
+use crate::config::{Config, domains};
+use crate::server::domains::DomainLayout;
 use crate::server::startup_checks::check;
 use crate::server::{RunningServer, feature_state};
 
 /// The configuration keys that a reload applies without a restart, besides those of
-/// `feature_state`. All other keys need a restart.
-const RELOADABLE_KEYS: [&str; 5] =
-    ["log.level", "s2s_manager.allow", "s2s_manager.block", "server.stop_time_max", "tls"];
+/// `feature_state` and those that may differ by domain. All other keys need a restart.
+const RELOADABLE_KEYS: [&str; 4] = ["log.level", "server.domains", "server.stop_time_max", "tls"];
+
+/// Maximum number of keys that one list in a message names.
+const NAMED_KEYS_MAX: usize = 20;
 
 /// Sets the log level. The argument has the format of `[log] level`.
 pub type SetLogLevel = Box<dyn Fn(&str) -> Result<(), String> + Send + Sync>;
@@ -34,7 +40,10 @@ impl ReloadSummary {
     /// Finds the keys that differ between the configuration in effect and the new one.
     fn between(old: &Config, new: &Config) -> Self {
         let is_reloadable = |key: &String| {
-            RELOADABLE_KEYS.contains(&key.as_str()) || feature_state::is_reloadable(key)
+            RELOADABLE_KEYS.contains(&key.as_str())
+                || key.starts_with("domain.")
+                || domains::is_reloadable(key)
+                || feature_state::is_reloadable(key)
         };
         let (changed, needs_restart) =
             differing_keys(old, new).into_iter().partition(is_reloadable);
@@ -45,23 +54,30 @@ impl ReloadSummary {
     fn message(&self) -> String {
         let mut message = match self.changed.is_empty() {
             true => "configuration read again, no change holds at once".to_owned(),
-            false => format!("configuration read again, changed: {}", self.changed.join(", ")),
+            false => format!("configuration read again, changed: {}", join_keys(&self.changed)),
         };
         if self.changed.is_empty() && self.needs_restart.is_empty() {
             message = "configuration read again, nothing has changed".into();
         }
         if !self.needs_restart.is_empty() {
-            message += &format!("; {NEEDS_RESTART}: {}", self.needs_restart.join(", "));
+            message += &format!("; {NEEDS_RESTART}: {}", join_keys(&self.needs_restart));
         }
         message
+    }
+}
+
+fn join_keys(keys: &[String]) -> String {
+    match keys.split_at_checked(NAMED_KEYS_MAX) {
+        Some((named, more @ [_, ..])) => format!("{} and {} more", named.join(", "), more.len()),
+        _ => keys.join(", "),
     }
 }
 
 impl RunningServer {
     /// Reloads the configuration and all files that it names. If any of them is invalid, the
     /// running configuration stays unchanged.
-    pub(super) fn reload(&mut self) -> ControlResponse {
-        match self.reload_config() {
+    pub(super) async fn reload(&mut self) -> ControlResponse {
+        match self.reload_config().await {
             Ok(reloaded) => {
                 let message = reloaded.message();
                 info!("{message}");
@@ -79,7 +95,7 @@ impl RunningServer {
         }
     }
 
-    fn reload_config(&mut self) -> Result<ReloadSummary, Vec<String>> {
+    async fn reload_config(&mut self) -> Result<ReloadSummary, Vec<String>> {
         let to_strings =
             |errors: Vec<_>| errors.iter().map(ToString::to_string).collect::<Vec<_>>();
         let mut new = self.origin.load().map_err(to_strings)?;
@@ -94,7 +110,9 @@ impl RunningServer {
         };
         replaced.map_err(|error| vec![error_chain(&error)])?;
         info!("certificates read again");
-        let reloaded = ReloadSummary::between(&self.configured, &new);
+        let deferred = self.defer_domains(&mut new);
+        let mut reloaded = ReloadSummary::between(&self.configured, &new);
+        reloaded.needs_restart.extend(deferred);
         if new.log.level != self.configured.log.level
             && let Err(error) = (self.set_log_level)(&new.log.level)
         {
@@ -104,19 +122,72 @@ impl RunningServer {
             warn!("{warning}");
         }
         self.config.server.stop_time_max = new.server.stop_time_max;
-        if let Ok(rules) = new.s2s_manager.clone().normalised() {
-            self.admin.s2s_links.trust().set_lists(rules.allow, rules.block);
-            close_refused(&self.admin);
-        }
         feature_state::reload(&self.admin.modules, &mut self.configured, &new);
+        self.configured.take_domains_from(&new);
+        self.apply_domains().await;
         // copy only the keys that took effect, so that the next reload reports the others again
         self.configured.log.level = new.log.level;
         self.configured.server.stop_time_max = new.server.stop_time_max;
-        self.configured.s2s_manager.allow = new.s2s_manager.allow;
-        self.configured.s2s_manager.block = new.s2s_manager.block;
         self.configured.tls = new.tls;
         self.admin.set_settings_hashes(self.configured.shared_hashes());
         Ok(reloaded)
+    }
+
+    /// Takes out of `new` the domains that need a restart, because a service that this node has not
+    /// started has their accounts, or because they are still components. Returns them, and the keys
+    /// of domains that turn on what this node has not started.
+    fn defer_domains(&self, new: &mut Config) -> Vec<String> {
+        let (modules, served) = (&self.admin.modules, new.domains());
+        let outside = new.auth.iter().flat_map(|section| section.domains(&served, &new.auth));
+        let mut outside = BTreeSet::from_iter(outside.map(Domain::as_str));
+        modules
+            .accounts
+            .auth_services()
+            .domains()
+            .for_each(|(started, _)| _ = outside.remove(started));
+        let must_wait = |domain: &&Domain| {
+            let name = domain.as_str();
+            !modules.serves(name) && (outside.contains(name) || self.admin.components.serves(name))
+        };
+        let waiting = BTreeSet::from_iter(served.iter().filter(must_wait));
+        new.server
+            .domains
+            .retain(|name| !Domain::parse(name).is_ok_and(|name| waiting.contains(&name)));
+        waiting.iter().for_each(|domain| new.domain.remove(domain));
+        let mut deferred =
+            Vec::from_iter(waiting.iter().map(|domain| format!("the domain {domain}")));
+        for (key, is_started) in [
+            ("archive.enabled", self.config.node_archive().enabled),
+            ("s2s_manager.enabled", self.config.has_federation()),
+        ] {
+            let domains = new.domain.turning_on(key).filter(|_| !is_started);
+            deferred.extend(domains.map(|domain| format!("domain.\"{domain}\".{key}")));
+        }
+        deferred
+    }
+
+    /// Brings the domains and their settings to the state of `configured`.
+    async fn apply_domains(&mut self) {
+        let layout = DomainLayout::new(&self.configured);
+        self.domains.close_removed(&layout, &self.sessions).await;
+        let rules = self.admin.s2s_links.trust().rules();
+        let former = Vec::from_iter(
+            self.domains.accounts.iter().map(|name| (name.clone(), rules.get(name))),
+        );
+        self.domains.publish_settings(&layout);
+        feature_state::publish_settings(&layout, &mut self.domains);
+        self.domains.publish_to_services(&layout, &self.admin);
+        self.domains.publish_domains(&layout);
+        feature_state::settings_changed(&self.admin.modules);
+        close_refused(&self.admin);
+        // a server that only some domains refuse connects again, for the others
+        let changed = former.iter().map(|(name, former)| (*former, rules.get(name)));
+        let changed = Vec::from_iter(changed.filter(|(former, new)| former != new));
+        close_where(&self.admin, |theirs| {
+            changed
+                .iter()
+                .any(|(former, new)| former.allows(theirs.as_str()) && !new.allows(theirs.as_str()))
+        });
     }
 
     /// Reloads the certificate files after they have changed. If that fails, the old certificates
@@ -168,6 +239,8 @@ mod tests {
         };
         check("", "nothing has changed");
         check("log.level = 'debug'", "changed: log.level");
+        check("register.enabled = true", "changed: register.enabled");
+        check("domain.'a.b'.muc.enabled = false", "changed: domain.\"a.b\"");
         check("muc.enabled = false", "no change holds at once; needs a restart: muc.enabled");
         check(
             "log.level = 'debug'\nmuc.enabled = false",

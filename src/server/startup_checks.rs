@@ -13,6 +13,7 @@ use jabiru_cluster::keyring::Keyring;
 use jabiru_cluster::node::NodeName;
 use jabiru_component::negotiation::ComponentSecret;
 use jabiru_net::peer_certificate::Roots;
+use jabiru_s2s::manager;
 use jabiru_s2s::manager::resolver::S2sResolver;
 use jabiru_session_manager::auth::AuthServices;
 use jabiru_session_manager::node_drain::ClientEndpoint;
@@ -41,12 +42,15 @@ pub fn check(config: &Config) -> Result<(), Vec<ServerStartError>> {
     errors.extend(services.err().map(ServerStartError::from));
     let authorities = ClientAuthorities::read(&config.c2s.client_certificate_authorities);
     errors.extend(authorities.err().map(ServerStartError::from));
-    if config.s2s_manager.enabled {
+    if config.has_federation() {
         errors.extend(Roots::read(&config.s2s_manager.roots).err().map(ServerStartError::from));
     }
     // only with DANE does the resolver read a file that the configuration names
     if config.s2s_manager.dane {
-        let resolver = S2sResolver::new(&config.s2s_manager);
+        let resolver = S2sResolver::new(&manager::config::Config {
+            enabled: config.has_federation(),
+            ..config.s2s_manager.clone()
+        });
         errors.extend(resolver.err().map(ServerStartError::Resolver));
     }
     if errors.is_empty() { Ok(()) } else { Err(errors) }
@@ -128,7 +132,6 @@ pub(super) fn node_name(config: &Config) -> Result<NodeName, ServerStartError> {
 
 #[cfg(test)]
 mod tests {
-    use jabiru_s2s::manager;
     use jabiru_util::error_chain::error_chain;
 
     use super::*;

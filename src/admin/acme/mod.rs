@@ -166,7 +166,7 @@ pub struct Acme {
     config: Config,
     /// One entry per certificate. The key is the parent domain, and the value holds that domain and
     /// its subdomains (see [`certificates_for`]).
-    certificate_names: BTreeMap<String, BTreeSet<String>>,
+    certificate_names: parking_lot::Mutex<Arc<BTreeMap<String, BTreeSet<String>>>>,
     folder: PathBuf,
     certificates: Arc<Certificates>,
     durable: Arc<DurableTables>,
@@ -184,14 +184,26 @@ impl Acme {
         certificates: Arc<Certificates>,
         (durable, keyring): (Arc<DurableTables>, Arc<Keyring>),
     ) -> Arc<Self> {
-        let domains = if config.domains.is_empty() { domains } else { &config.domains };
-        let certificate_names =
-            if config.enabled { certificates_for(domains) } else { BTreeMap::new() };
+        let certificate_names = parking_lot::Mutex::default();
         let (config, folder) = (config.clone(), data_dir.join(FOLDER));
         durable.cluster().serve_now(CHALLENGES, &certificates, |certificates, challenges| {
             certificates.challenges().add(challenges, Instant::now());
         });
-        Arc::new(Self { config, certificate_names, folder, certificates, durable, keyring })
+        let acme = Self { config, certificate_names, folder, certificates, durable, keyring };
+        acme.set_domains(domains);
+        Arc::new(acme)
+    }
+
+    /// Replaces the `domains` of [`Self::new`]. New ones get their certificates like the others.
+    pub fn set_domains(&self, domains: &[Domain]) {
+        let domains = if self.config.domains.is_empty() { domains } else { &self.config.domains };
+        if self.config.enabled {
+            *self.certificate_names.lock() = Arc::new(certificates_for(domains));
+        }
+    }
+
+    fn certificate_names(&self) -> Arc<BTreeMap<String, BTreeSet<String>>> {
+        Arc::clone(&self.certificate_names.lock())
     }
 
     /// Whether the configuration turns ACME on.
@@ -204,7 +216,7 @@ impl Acme {
     /// # Errors
     /// [`StoreError`].
     pub fn statuses(&self) -> Result<Vec<CertificateStatus>, StoreError> {
-        if self.certificate_names.is_empty() {
+        if self.certificate_names().is_empty() {
             return Ok(Vec::new());
         }
         let rows = AcmeRows::load(&self.durable)?;
@@ -224,7 +236,7 @@ impl Acme {
                     .map(|attempt| attempt.retry_at),
             }
         };
-        Ok(self.certificate_names.iter().map(state).collect())
+        Ok(self.certificate_names().iter().map(state).collect())
     }
 
     /// Requests a new certificate for `domain`, or for all domains if `domain` is `None`. The
@@ -240,7 +252,7 @@ impl Acme {
         }
         let is_selected = |known: &&String| domain.is_none_or(|domain| domain == known.as_str());
         let domains: Vec<String> =
-            self.certificate_names.keys().filter(is_selected).cloned().collect();
+            self.certificate_names().keys().filter(is_selected).cloned().collect();
         if let Some(domain) = domain.filter(|_| domains.is_empty()) {
             return Err(RenewError::Unknown(domain.to_owned()));
         }
@@ -294,17 +306,18 @@ impl Acme {
     /// Writes new certificates into their files, and removes obsolete files. Returns `false` if an
     /// issued certificate could not be decrypted or written.
     fn write_files(&self, rows: &AcmeRows) -> bool {
-        let failing = self.certificate_names.keys().filter_map(|domain| rows.attempts.get(domain));
+        let certificate_names = self.certificate_names();
+        let failing = certificate_names.keys().filter_map(|domain| rows.attempts.get(domain));
         let failing = failing.filter(|attempt| !attempt.error.is_empty()).count();
         metrics::set(metrics::ACME_FAILING, failing);
         let mut missing =
-            self.certificate_names.keys().filter(|domain| !rows.issued.contains_key(*domain));
+            certificate_names.keys().filter(|domain| !rows.issued.contains_key(*domain));
         let is_complete = missing.next().is_none();
         let (mut changed, mut is_done) = (Vec::new(), true);
         // each file with its name and the domain of its certificate; former certificates come first,
         // so that their names have a certificate at all times
         let mut files = Vec::new();
-        for domain in self.certificate_names.keys() {
+        for domain in certificate_names.keys() {
             let is_valid = |(_, former): &(&String, &IssuedCertificate)| {
                 LeafCertificate::parse(former).is_some_and(|leaf| leaf.not_after > now_seconds())
             };

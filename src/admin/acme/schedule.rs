@@ -120,7 +120,7 @@ impl Acme {
                     }
                 }
             }
-            for (domain, names) in &self.certificate_names {
+            for (domain, names) in self.certificate_names().iter() {
                 let (leaf, attempt) = (leaves.get(domain), rows.attempts.get(domain));
                 let issued = rows.issued.get(domain).filter(|_| leaf.is_some());
                 let is_responsible =

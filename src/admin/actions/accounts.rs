@@ -48,6 +48,8 @@ pub struct AccountFilter {
     pub inactive_since: Option<SystemTime>,
     /// Only accounts without keys for SCRAM-SHA-512.
     pub lacks_sha512_keys: bool,
+    /// Only accounts whose address contains this text, in upper or lower case.
+    pub search: Option<String>,
 }
 
 /// Parses the address of an existing account.
@@ -247,6 +249,7 @@ async fn scan<T: Send + 'static>(
         Arc::clone(&modules.last_activity),
         Arc::clone(&modules.sessions),
     );
+    let filter = AccountFilter { search: filter.search.map(|text| text.to_lowercase()), ..filter };
     let scanning = move || -> Result<T, StoreError> {
         let mut from = Some(from);
         while let Some(at) = from {
@@ -291,7 +294,9 @@ impl AccountFilter {
         account: &str,
     ) -> Result<bool, StoreError> {
         let domain = account.split_once('@').map_or(account, |(_, domain)| domain);
-        if self.domain.as_deref().is_some_and(|wanted| wanted != domain) {
+        if self.domain.as_deref().is_some_and(|wanted| wanted != domain)
+            || self.search.as_deref().is_some_and(|text| !account.contains(text))
+        {
             return Ok(false);
         }
         if self.lacks_sha512_keys

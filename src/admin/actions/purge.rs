@@ -4,7 +4,6 @@
 //! at which the next call continues. This keeps callers from timing out, and lets them resume an
 //! interrupted purge.
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime};
 
 use jabiru_features::operator::ActionError;
@@ -79,8 +78,7 @@ pub struct PurgeResult {
 }
 
 /// Deletes the accounts that have been offline since before the cutoff time, `options.before`. An
-/// account that never had a session counts as offline since its creation. The accounts in `spared`
-/// are kept.
+/// account that never had a session counts as offline since its creation. Administrators are kept.
 ///
 /// # Errors
 ///
@@ -88,7 +86,6 @@ pub struct PurgeResult {
 pub async fn purge_accounts(
     modules: &Modules,
     options: PurgeOptions,
-    spared: &BTreeSet<BareJid>,
 ) -> Result<PurgeResult, ActionError> {
     let started = Instant::now();
     let (domain, inactive_since) = (options.domain, Some(options.before));
@@ -98,7 +95,7 @@ pub async fn purge_accounts(
         let (accounts, next) = accounts::list(modules, filter.clone(), at, BATCH_MAX).await?;
         let mut accounts = accounts.into_iter().peekable();
         while let Some(account) = accounts.next() {
-            let is_spared = spared.iter().any(|jid| jid.as_str() == account);
+            let is_spared = modules.administrators.all.contains(&account);
             if !is_spared
                 && (options.is_dry_run || remove_if_unused(modules, &filter, &account).await?)
             {

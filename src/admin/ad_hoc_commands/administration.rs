@@ -113,12 +113,14 @@ async fn add(request: AdHocRequest<'_>) -> AdHocResult {
     if password != request.value(REPEATED.var) {
         return Err(AdHocError::Note("the passwords differ".into()));
     }
+    request.reaches(account)?;
     accounts::add(request.modules, account, password).await.map_err(account_error)?;
     Ok(AdHocOutcome::note(format!("{account} added")))
 }
 
 async fn set_password(request: AdHocRequest<'_>) -> AdHocResult {
     let (account, password) = (request.value(ACCOUNT.var), request.value(PASSWORD.var));
+    request.reaches(account)?;
     accounts::set_password(request.modules, account, password).await.map_err(account_error)?;
     Ok(AdHocOutcome::note(format!("{account} has a new password")))
 }
@@ -147,6 +149,7 @@ async fn end_sessions(modules: &Modules, text: &str) -> ActionResult<()> {
 
 async fn check_password(request: AdHocRequest<'_>) -> AdHocResult {
     let (account, password) = (request.value(ACCOUNT.var), request.value(PASSWORD.var));
+    request.reaches(account)?;
     match accounts::check_password(request.modules, account, password).await.map_err(read_error)? {
         true => Ok(AdHocOutcome::note("the password is right")),
         false => Err(AdHocError::Note("the user cannot log in with this password".into())),
@@ -155,6 +158,7 @@ async fn check_password(request: AdHocRequest<'_>) -> AdHocResult {
 
 async fn last_login(request: AdHocRequest<'_>) -> AdHocResult {
     let account = request.value(ACCOUNT.var);
+    request.reaches(account)?;
     let details = accounts::details(request.modules, account)?;
     let last = match (details.is_online, details.last_activity) {
         (true, _) => utc(SystemTime::now()),

@@ -4,7 +4,6 @@ mod administration;
 mod purge;
 mod sessions;
 
-use std::collections::BTreeSet;
 use std::time::Instant;
 
 use jabiru_features::operator::ad_hoc::{
@@ -18,7 +17,7 @@ use jabiru_router::extension::{
 use jabiru_util::info;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
-use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::kind::{IqType, Kind};
 use jabiru_xmpp::namespaces::{CLIENT, COMMANDS, DATA, DISCO_INFO, DISCO_ITEMS};
 use jabiru_xmpp::stanza::{ChildName, Stanza};
@@ -26,9 +25,8 @@ use jabiru_xmpp::stanza::{ChildName, Stanza};
 use crate::ad_hoc_commands::sessions::{AdHocSessionError, AdHocSessions};
 
 /// Answers ad-hoc commands.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Commands {
-    admins: BTreeSet<BareJid>,
     sessions: AdHocSessions,
 }
 
@@ -49,20 +47,17 @@ pub(super) fn declare(catalog: &mut Catalog) {
 }
 
 impl Commands {
-    /// Creates the handler for ad-hoc commands. Only the accounts in `admins` may run the
-    /// administrative commands.
-    pub fn new(admins: impl IntoIterator<Item = BareJid>) -> Self {
-        Self { admins: admins.into_iter().collect(), sessions: AdHocSessions::default() }
-    }
-
     /// Identifies the user who sent `request`. Returns `None` if the sender is not allowed to use
     /// any command.
     fn authorized_user(&self, cx: &IqContext<'_>, request: &Stanza) -> Option<AdHocUser> {
         let (account, host) = (request.from.as_ref()?.bare(), request.to.as_ref()?.domain());
-        let is_admin = self.admins.contains(&account);
+        let is_admin = cx.modules.administrators.administers(&account, host);
         let is_local_user = account.local().is_some() && account.domain() == host;
-        (is_admin || is_local_user && cx.modules.serves(host))
-            .then_some(AdHocUser { account, is_admin })
+        (is_admin || is_local_user && cx.modules.serves(host)).then(|| AdHocUser {
+            account,
+            domain: host.to_owned(),
+            is_admin,
+        })
     }
 
     async fn run_command(
@@ -77,8 +72,8 @@ impl Commands {
         if user.is_admin {
             info!(jid = %from, command = command.node, "ad-hoc command of an administrator");
         }
-        let (modules, archive, admins, values) = (cx.modules, cx.archive, &self.admins, &values);
-        let call = AdHocRequest { modules, archive, domain, user, admins, values };
+        let (modules, archive, values) = (cx.modules, cx.archive, &values);
+        let call = AdHocRequest { modules, archive, domain, user, values };
         let outcome = (command.run)(call).await.or_else(|error| match error {
             AdHocError::Stanza(error) => Err(error),
             AdHocError::Note(note) => {

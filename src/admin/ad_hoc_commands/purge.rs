@@ -7,7 +7,6 @@
 //! The command `purge-messages` divides its work into parts. A part is one kind of stored message
 //! (such as offline messages) in one domain.
 
-use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use jabiru_features::operator::ActionError;
@@ -60,15 +59,14 @@ pub(super) fn declare(catalog: &mut Catalog) {
 
 async fn of_accounts(request: AdHocRequest<'_>) -> AdHocResult {
     let options = purge_selection(request.domain, request.values)?;
-    let purged = purge::purge_accounts(request.modules, options, request.admins).await?;
+    let purged = purge::purge_accounts(request.modules, options).await?;
     Ok(purge_outcome((purged, 0), request.values, "accounts"))
 }
 
 async fn of_messages(request: AdHocRequest<'_>) -> AdHocResult {
     let AdHocRequest { modules, archive, domain, values, .. } = request;
     let options = purge_selection(domain, values)?;
-    let room_domains = room_domains(domain, &modules.domains, &modules.muc_domains);
-    let parts = purge_parts(value_of(values, "messages"), domain, room_domains);
+    let parts = purge_parts(value_of(values, "messages"), domain, room_domains(request));
     let first_part = number_of(values, NEXT_PART);
     let purged = purge_messages((modules, archive), parts, first_part, options).await?;
     Ok(purge_outcome(purged, values, "messages"))
@@ -97,24 +95,15 @@ fn number_of(values: &FormValues, var: &str) -> usize {
     value_of(values, var).parse().unwrap_or(0)
 }
 
-/// Returns the chat room domains that belong to the account domain `domain`. A command sent to
-/// `domain` covers them too. `served` holds all account domains, and `muc_domains` holds all room
-/// domains.
-///
-/// A room domain belongs to its closest parent among the account domains: `rooms.example.org`
-/// belongs to `example.org`. A room domain without such a parent belongs to every account domain.
-fn room_domains<'a>(
-    domain: &str,
-    served: &BTreeSet<Box<str>>,
-    muc_domains: &'a BTreeSet<Box<str>>,
-) -> Vec<&'a str> {
-    let parent = |name: &str| {
-        let is_parent =
-            |served: &&str| name.strip_suffix(*served).is_some_and(|rest| rest.ends_with('.'));
-        served.iter().map(|served| &**served).filter(is_parent).max_by_key(|served| served.len())
+/// Returns the chat room domains that a command covers besides the domain to which it was sent: its
+/// own, and for an administrator of the server also those that all domains share.
+fn room_domains<'a>(request: AdHocRequest<'a>) -> Vec<&'a str> {
+    let AdHocRequest { modules, domain, user, .. } = request;
+    let is_covered = |name: &&str| {
+        modules.is_service_of(name, domain)
+            && modules.administrators.administers(&user.account, name)
     };
-    let belongs = |name: &&str| parent(name).is_none_or(|parent| parent == domain);
-    muc_domains.iter().map(|name| &**name).filter(belongs).collect()
+    modules.muc_domains.iter().map(|name| &**name).filter(is_covered).collect()
 }
 
 /// Divides the work of the command `purge-messages` into parts.
@@ -237,37 +226,15 @@ mod tests {
 
     #[test]
     fn purge_messages_stays_in_the_addressed_domain() {
-        let set = |names: &[&str]| -> BTreeSet<Box<str>> {
-            names.iter().map(|name| Box::from(*name)).collect()
-        };
-        let served = set(&["a.example", "b.example", "im.b.example"]);
-        let muc_domains = set(&[
-            "conference.a.example",
-            "conference.im.b.example",
-            "rooms.b.example",
-            "talk.net",
-        ]);
-        let check = |messages: &str, domain: &str, expected: &[&str]| {
-            let room_domains = room_domains(domain, &served, &muc_domains);
-            let parts = purge_parts(messages, domain, room_domains).into_iter();
+        let check = |messages: &str, expected: &[&str]| {
+            let parts = purge_parts(messages, "im", vec!["rooms.im", "talk.net"]).into_iter();
             let parts: Vec<String> = parts.map(|(kind, name)| format!("{kind:?} {name}")).collect();
-            assert_eq!(parts, expected, "{messages} of {domain}");
+            assert_eq!(parts, expected, "{messages}");
         };
-        check("offline", "a.example", &["Offline a.example"]);
-        check("account-archives", "a.example", &["AccountArchives a.example"]);
-        check(
-            "archives",
-            "a.example",
-            &[
-                "AccountArchives a.example",
-                "RoomArchives conference.a.example",
-                "RoomArchives talk.net",
-            ],
-        );
-        check(
-            "room-archives",
-            "b.example",
-            &["RoomArchives rooms.b.example", "RoomArchives talk.net"],
-        );
+        let rooms = ["RoomArchives rooms.im", "RoomArchives talk.net"];
+        check("offline", &["Offline im"]);
+        check("account-archives", &["AccountArchives im"]);
+        check("archives", &["AccountArchives im", rooms[0], rooms[1]]);
+        check("room-archives", &rooms);
     }
 }

@@ -58,6 +58,10 @@ const PAGE_SCOPES: [Scope; 5] = [
     Scope::ClusterWrite,
 ];
 
+/// Replaces [`PAGE_SCOPES`] for a request of another page.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PageScopes(pub(super) &'static [Scope]);
+
 /// Maximum number of API requests per second from status pages. Requests with a valid token are
 /// counted per token, and requests that need no token under `LOCAL_TOKEN_ID`. All others are
 /// counted per IP address.
@@ -146,7 +150,8 @@ fn authorize(state: &ApiState, scope: Scope, request: &Request) -> Result<(), Pr
         },
     };
     if let (Some(holder), Some(_)) = (&mut holder, state.page_access) {
-        holder.scopes.retain(|scope| PAGE_SCOPES.contains(scope));
+        let allowed = request.extensions().get().map_or(&PAGE_SCOPES[..], |PageScopes(own)| own);
+        holder.scopes.retain(|scope| allowed.contains(scope));
     }
     let client = request.extensions().get::<ClientIp>().map(|client| network::client_key(client.0));
     let client_key = match &holder {

@@ -1,0 +1,252 @@
+//! Publishes the domains and their settings to the modules, at the start and at each reload.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::http::Extensions;
+use jabiru_admin::Admin;
+use jabiru_features::upload::config::UploadLimits;
+use jabiru_net::stanza_limit;
+use jabiru_router::domains::{Administrators, DomainOwner};
+use jabiru_session_manager::per_domain::{DomainSet, PerDomain};
+use jabiru_session_manager::sessions::SessionRegistry;
+use jabiru_xmpp::error::{StreamCondition, StreamError};
+use jabiru_xmpp::jid::{BareJid, Domain};
+use tokio::time::{Instant, sleep};
+use tracing::warn;
+
+use crate::config::Config;
+use crate::server::acme_certificates::{acme_domains, certificate_domains};
+use crate::server::operator_settings::{admins, reserved_domains, upload_offer};
+
+/// How long a reload waits for the sessions of a removed domain to end. Until then the domain is
+/// served, so that messages which its clients have not acknowledged are stored.
+const CLOSE_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// How often it looks whether they have ended.
+const CLOSE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The sets and tables that the modules read. This type writes them.
+#[derive(Debug, Default)]
+pub(super) struct ServedDomains {
+    /// The domains of accounts.
+    pub(super) accounts: DomainSet,
+    /// Those of them at which clients may log in.
+    pub(super) open: DomainSet,
+    pub(super) rooms: DomainSet,
+    /// The domains of accounts and of rooms.
+    pub(super) own: DomainSet,
+    pub(super) reserved: DomainSet,
+    pub(super) administrators: Administrators,
+    pub(super) stream_features: PerDomain<Bytes>,
+    /// A [`PerDomain`] for each type of settings, for `Modules::settings`.
+    pub(super) settings: Extensions,
+}
+
+/// A configuration, with the domain of accounts to which each name of the server belongs.
+pub(super) struct DomainLayout<'a> {
+    config: &'a Config,
+    /// Each domain of accounts, with the domains of rooms that its settings give.
+    domains: Vec<(Domain, Vec<Domain>)>,
+    /// The domains of rooms that the section of a domain names, each with that domain.
+    own_rooms: BTreeMap<Domain, Domain>,
+}
+
+impl<'a> DomainLayout<'a> {
+    pub(super) fn new(config: &'a Config) -> Self {
+        let domains = config.muc_domains_by_domain();
+        let naming =
+            domains.iter().filter(|(domain, _)| config.domain.has_key(domain, "muc.domains"));
+        let own_rooms = naming
+            .flat_map(|(domain, rooms)| rooms.iter().map(|rooms| (rooms.clone(), domain.clone())))
+            .collect();
+        Self { config, domains, own_rooms }
+    }
+
+    /// Each name that has settings of its own, with the domain of accounts that they come from.
+    fn names(&self) -> impl Iterator<Item = (&Domain, &Domain)> {
+        self.domains.iter().map(|(domain, _)| (domain, domain)).chain(&self.own_rooms)
+    }
+
+    /// Fills `table` with what `read` takes from the configuration, as it holds for each domain.
+    fn fill<T: Clone + PartialEq>(&self, table: &PerDomain<T>, read: impl Fn(&Config) -> T) {
+        self.fill_for(table, [], |_, config| read(config));
+    }
+
+    /// Like [`Self::fill`]. `read` also gets the domain, which is empty for the general value. It is
+    /// called for the domains that have a section, and for those in `further`.
+    fn fill_for<'b, T: Clone + PartialEq>(
+        &self,
+        table: &PerDomain<T>,
+        further: impl IntoIterator<Item = &'b str>,
+        read: impl Fn(&str, &Config) -> T,
+    ) {
+        let further = BTreeSet::from_iter(further);
+        let own = self.config.by_domain(|domain, config| read(domain.as_str(), config));
+        let value = |owner: &Domain| {
+            let of_further = || further.get(owner.as_str()).map(|name| read(name, self.config));
+            own.get(owner).cloned().or_else(of_further)
+        };
+        let values = self.names().map(|(name, owner)| (name.as_str(), value(owner)));
+        table.replace(read("", self.config), values);
+    }
+
+    /// Like [`Self::fill`], for the table of the type `T` in `settings`. Adds it if there is none.
+    pub(super) fn publish<T: Clone + PartialEq + Send + Sync + 'static>(
+        &self,
+        settings: &mut Extensions,
+        read: impl Fn(&Config) -> T,
+    ) {
+        self.publish_for(settings, [], |_, config| read(config));
+    }
+
+    /// Like [`Self::publish`], with the arguments of [`Self::fill_for`].
+    pub(super) fn publish_for<'b, T: Clone + PartialEq + Send + Sync + 'static>(
+        &self,
+        settings: &mut Extensions,
+        further: impl IntoIterator<Item = &'b str>,
+        read: impl Fn(&str, &Config) -> T,
+    ) {
+        let table = settings.get_or_insert_with(|| PerDomain::new(read("", self.config)));
+        self.fill_for(table, further, &read);
+    }
+
+    fn fill_owners(&self, table: &PerDomain<DomainOwner>) {
+        let served = BTreeSet::from_iter(self.domains.iter().map(|(domain, _)| domain.as_str()));
+        let owner = |(domain, rooms): &(Domain, Vec<Domain>)| {
+            let is_own = |rooms: &&Domain| {
+                let mut parents = std::iter::successors(Some(rooms.as_str()), |name| {
+                    Some(name.split_once('.')?.1)
+                });
+                self.own_rooms.contains_key(*rooms)
+                    || parents
+                        .find(|name| served.contains(name))
+                        .is_none_or(|name| name == domain.as_str())
+            };
+            // `[muc] domains` may give all domains one service, whose name is below one of them
+            let has_own = rooms.iter().any(|rooms| is_own(&rooms));
+            let listed = rooms.iter().filter(|rooms| !has_own || is_own(rooms));
+            let muc_domains = listed.map(|rooms| rooms.as_str().into()).collect();
+            DomainOwner { name: Some(domain.as_str().into()), muc_domains }
+        };
+        let owners = BTreeMap::from_iter(self.domains.iter().map(|one| (&one.0, owner(one))));
+        let values = self.names().map(|(name, owner)| (name.as_str(), owners.get(owner).cloned()));
+        table.replace(DomainOwner::default(), values);
+    }
+
+    fn account_domains(&self) -> impl Iterator<Item = &str> {
+        self.domains.iter().map(|(domain, _)| domain.as_str())
+    }
+
+    fn room_domains(&self) -> impl Iterator<Item = &str> {
+        self.domains.iter().flat_map(|(_, rooms)| rooms).map(Domain::as_str)
+    }
+}
+
+impl ServedDomains {
+    /// The table of the settings of the type `T`.
+    pub(super) fn table<T: Send + Sync + 'static>(&self) -> PerDomain<T> {
+        self.settings.get().cloned().expect("the settings are published before they are used")
+    }
+
+    /// Publishes the settings that modules find through `Modules`. They come before the domains,
+    /// so that a new domain is never served with the general ones.
+    pub(super) fn publish_settings(&mut self, layout: &DomainLayout<'_>) {
+        let settings = &mut self.settings;
+        layout.fill_owners(settings.get_or_insert_default());
+        layout.publish(settings, |config| config.register.clone());
+        layout.publish(settings, |config| config.archive.clone());
+        layout.publish(settings, upload_offer);
+        layout.publish(settings, |config| config.muc.clone());
+        layout.publish(settings, |config| config.s2s_manager.federation_rules());
+        layout.publish(settings, |config| config.xep.contacts.clone());
+        let of_server = Vec::from_iter(admins(layout.config));
+        let Administrators { by_domain, all } = &self.administrators;
+        layout.fill(by_domain, |config| {
+            let own = admins(config).filter(|admin| !of_server.contains(admin));
+            of_server.iter().cloned().chain(own).collect()
+        });
+        all.replace(by_domain.values().flatten().map(BareJid::as_str));
+    }
+
+    /// Publishes the settings of the modules that are created after `Modules`.
+    pub(super) fn publish_to_services(&self, layout: &DomainLayout<'_>, admin: &Admin) {
+        let config = layout.config;
+        let account_bytes_max = config.c2s.per_account.files_bytes_max.bytes() as u64;
+        layout.fill(&admin.uploads.limits, |own| UploadLimits::new(&own.upload, account_bytes_max));
+        let extensions = admin.router.local_router.extensions();
+        let limit = stanza_limit::write(config.c2s.stanza_bytes_max.bytes());
+        layout.fill_for(&self.stream_features, [], |domain, _| {
+            (jabiru_features::stream_features(extensions, &admin.modules, domain) + &limit).into()
+        });
+        admin.certificates.set_domains(certificate_domains(config));
+        admin.acme.set_domains(&acme_domains(config));
+    }
+
+    /// Begins to serve the new domains, and ends serving those that `layout` lacks.
+    pub(super) fn publish_domains(&self, layout: &DomainLayout<'_>) {
+        self.reserved.replace(reserved_domains(layout.config).iter().map(|name| &**name));
+        self.own.replace(layout.account_domains().chain(layout.room_domains()));
+        self.rooms.replace(layout.room_domains());
+        self.accounts.replace(layout.account_domains());
+        self.open.replace(layout.account_domains());
+    }
+
+    /// Refuses logins at the domains that `layout` lacks, and closes their sessions.
+    pub(super) async fn close_removed(
+        &self,
+        layout: &DomainLayout<'_>,
+        sessions: &SessionRegistry,
+    ) {
+        let staying = layout.account_domains().filter(|domain| self.accounts.contains(domain));
+        self.open.replace(staying);
+        if self.open.len() == self.accounts.len() {
+            return;
+        }
+        let error = StreamError::new(StreamCondition::HostGone, "this domain was removed");
+        let deadline = Instant::now() + CLOSE_TIME_MAX;
+        loop {
+            let accounts = sessions.all_local().into_iter().map(|session| session.jid.bare());
+            let removed = accounts.filter(|account| !self.open.contains(account.domain()));
+            let removed = BTreeSet::from_iter(removed);
+            removed.iter().for_each(|account| _ = sessions.end(account, None, &error));
+            // a session that has left the registry still has to store its messages
+            sleep(CLOSE_CHECK_INTERVAL).await;
+            if removed.is_empty() {
+                return;
+            }
+            if Instant::now() >= deadline {
+                return warn!(
+                    accounts = removed.len(),
+                    "sessions of a removed domain have not ended"
+                );
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn domain_lists_its_own_rooms_or_else_the_shared_ones() {
+        let check = |keys: &str, expected: [&str; 2], owner_of_talk: Option<&str>| {
+            let text = format!("server.domains = ['a.org', 'b.org']\n{keys}");
+            let config: Config = toml::from_str(&text).expect("a configuration");
+            let table = PerDomain::default();
+            DomainLayout::new(&config).fill_owners(&table);
+            let listed = ["a.org", "b.org"].map(|name| table.get(name).muc_domains.join(" "));
+            assert_eq!(listed, expected, "{keys}");
+            assert_eq!(table.get("talk.net").name.as_deref(), owner_of_talk, "{keys}");
+        };
+        check("", ["conference.a.org", "conference.b.org"], None);
+        check("domain.'a.org'.muc.enabled = false", ["", "conference.b.org"], None);
+        check("muc.domains = ['c.a.org']", ["c.a.org", "c.a.org"], None);
+        let general = "muc.domains = ['c.a.org', 'c.b.org', 'talk.net']";
+        check(general, ["c.a.org talk.net", "c.b.org talk.net"], None);
+        let own = "domain.'b.org'.muc.domains = ['talk.net']";
+        check(own, ["conference.a.org", "talk.net"], Some("b.org"));
+    }
+}
