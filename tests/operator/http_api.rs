@@ -25,6 +25,8 @@ pub(super) const ALL_SCOPES: &[&str] = &[
     "messages:delete",
     "servers:read",
     "servers:write",
+    "announcements:read",
+    "announcements:write",
     "invitations:read",
     "invitations:write",
     "blocks:read",

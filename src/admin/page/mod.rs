@@ -1,24 +1,23 @@
 //! Status page for browsers, served on the monitoring port. The page is a single self-contained
 //! file. It gets its data from a subset of the HTTP API, which is served under `/page`.
+//! The help desk (`desk`) is served beside it.
+
+mod desk;
+mod document;
 
 use std::sync::{Arc, LazyLock, OnceLock};
 
 use axum::Router;
 use axum::extract::Request;
-use axum::http::header::{
-    CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
-    X_FRAME_OPTIONS,
-};
-use axum::http::{HeaderName, HeaderValue, Method, StatusCode, Uri};
-use axum::response::{IntoResponse, Response};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+use axum::http::{Method, StatusCode, Uri};
+use axum::response::{IntoResponse, Redirect, Response};
+use axum::routing::get;
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
-use jabiru_sasl::hash::HashFunction;
 
 use crate::Admin;
-use crate::api;
+use crate::api::{self, PageScopes};
+use crate::page::document::{HEADERS, PageDocument};
 use crate::page_access::{self, PageAccess};
 
 /// Start of the URL paths at which the page requests its data. The rest of the path is as in the
@@ -29,19 +28,6 @@ const PREFIX: &str = "/page/";
 /// its path is replaced with this prefix.
 const API: &str = "/api/v1/";
 
-/// Headers added to every response. They forbid other sites to show the page in a frame or to read
-/// its data, and forbid the browser to cache responses.
-const HEADERS: [(HeaderName, HeaderValue); 5] = [
-    (X_FRAME_OPTIONS, HeaderValue::from_static("DENY")),
-    (X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff")),
-    (REFERRER_POLICY, HeaderValue::from_static("no-referrer")),
-    (CACHE_CONTROL, HeaderValue::from_static("no-store")),
-    (
-        HeaderName::from_static("cross-origin-resource-policy"),
-        HeaderValue::from_static("same-origin"),
-    ),
-];
-
 /// The status page of this node.
 #[derive(Debug)]
 pub(super) struct StatusPage {
@@ -49,35 +35,28 @@ pub(super) struct StatusPage {
     /// Routes of the HTTP API, from which the page gets its data. They are built at the first
     /// request for data after the node has started.
     api: OnceLock<Router>,
-}
-
-/// The HTML file of the page, and its `Content-Security-Policy`. The policy allows only the style
-/// sheet and the script that are embedded in the file.
-struct PageDocument {
-    text: String,
-    policy: HeaderValue,
+    /// The same for the help desk, whose users always need a token.
+    desk_api: OnceLock<Router>,
 }
 
 static DOCUMENT: LazyLock<PageDocument> = LazyLock::new(|| {
-    let (style, script) = (include_str!("page.css"), include_str!("page.js"));
-    let text = include_str!("page.html");
-    let text = text.replace("/* page.css */", style).replace("/* page.js */", script);
-    let hash = |part: &str| STANDARD.encode(HashFunction::Sha256.digest(part.as_bytes()));
-    let policy = format!(
-        "default-src 'none'; style-src 'sha256-{}'; script-src 'sha256-{}'; connect-src 'self'; \
-         img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
-         require-trusted-types-for 'script'; trusted-types 'none'",
-        hash(style),
-        hash(script)
-    );
-    let policy = HeaderValue::from_str(&policy).expect("it is ASCII");
-    PageDocument { text, policy }
+    PageDocument::new(include_str!("page.html"), include_str!("page.css"), include_str!("page.js"))
 });
+
+/// Adds the help desk to the routes of the API's ports, unless `access` turns the pages off.
+pub fn with_desk(routes: Router, access: PageAccess) -> Router {
+    let page = async |method: Method| desk::FOR_API.response(&method, StatusCode::OK);
+    if access == PageAccess::Off { routes } else { routes.route(desk::PATH, get(page)) }
+}
 
 impl StatusPage {
     /// The status page. `None` if `access` turns it off.
     pub(super) fn new(access: PageAccess) -> Option<Self> {
-        (access != PageAccess::Off).then(|| Self { access, api: OnceLock::new() })
+        (access != PageAccess::Off).then(|| Self {
+            access,
+            api: OnceLock::new(),
+            desk_api: OnceLock::new(),
+        })
     }
 
     /// Answers a request for the page or its data. Returns `None` if the path does not belong to
@@ -87,13 +66,27 @@ impl StatusPage {
     /// not running, and requests for data are answered with that reason.
     pub(super) async fn answer(
         &self,
-        request: Request,
+        mut request: Request,
         admin: Result<&Arc<Admin>, String>,
     ) -> Option<Response> {
         let mut response = match request.uri().path() {
             "/" => self.answer_document(&request),
             path if path.starts_with(PREFIX) => match admin {
-                Ok(admin) => self.answer_data(request, admin).await,
+                Ok(admin) => {
+                    let api = self.api.get_or_init(|| api::page_routes(admin, self.access));
+                    answer_data(request, PREFIX, api).await
+                }
+                Err(why) => api::not_started(&why),
+            },
+            desk::PATH => desk::FOR_MONITORING.response(request.method(), StatusCode::OK),
+            desk::PREFIX => Redirect::temporary("../desk").into_response(),
+            path if path.starts_with(desk::PREFIX) => match admin {
+                Ok(admin) => {
+                    let api =
+                        self.desk_api.get_or_init(|| api::page_routes(admin, PageAccess::Token));
+                    request.extensions_mut().insert(PageScopes(desk::SCOPES));
+                    answer_data(request, desk::PREFIX, api).await
+                }
                 Err(why) => api::not_started(&why),
             },
             _ => return None,
@@ -106,30 +99,25 @@ impl StatusPage {
     /// the page prompts the user for the token. The file is sent even then, because it contains no
     /// data.
     fn answer_document(&self, request: &Request) -> Response {
-        if !matches!(*request.method(), Method::GET | Method::HEAD) {
-            return StatusCode::METHOD_NOT_ALLOWED.into_response();
-        }
         let status = match page_access::check_local(self.access, request) {
             Ok(()) => StatusCode::OK,
             Err(_) => StatusCode::UNAUTHORIZED,
         };
-        let html = HeaderValue::from_static("text/html; charset=utf-8");
-        let headers = [(CONTENT_TYPE, html), (CONTENT_SECURITY_POLICY, DOCUMENT.policy.clone())];
-        (status, headers, DOCUMENT.text.as_str()).into_response()
+        DOCUMENT.response(request.method(), status)
     }
+}
 
-    async fn answer_data(&self, mut request: Request, admin: &Arc<Admin>) -> Response {
-        let path_and_query = request.uri().path_and_query().map_or("", |path| path.as_str());
-        let path = path_and_query.strip_prefix(PREFIX).unwrap_or_default();
-        let Ok(uri) = format!("{API}{path}").parse::<Uri>() else {
-            return StatusCode::NOT_FOUND.into_response();
-        };
-        *request.uri_mut() = uri;
-        let api = self.api.get_or_init(|| api::page_routes(admin, self.access));
-        match TowerToHyperService::new(api.clone()).call(request).await {
-            Ok(response) => response,
-            Err(never) => match never {},
-        }
+/// Passes a request whose path begins with `prefix` to the routes of the API.
+async fn answer_data(mut request: Request, prefix: &str, api: &Router) -> Response {
+    let path_and_query = request.uri().path_and_query().map_or("", |path| path.as_str());
+    let path = path_and_query.strip_prefix(prefix).unwrap_or_default();
+    let Ok(uri) = format!("{API}{path}").parse::<Uri>() else {
+        return StatusCode::NOT_FOUND.into_response();
+    };
+    *request.uri_mut() = uri;
+    match TowerToHyperService::new(api.clone()).call(request).await {
+        Ok(response) => response,
+        Err(never) => match never {},
     }
 }
 
@@ -139,8 +127,12 @@ mod tests {
 
     #[test]
     fn the_page_is_one_file_that_refers_to_no_other() {
-        let text = &DOCUMENT.text;
-        assert!(!text.contains("/* page."), "its parts are in it");
+        check_one_file(&DOCUMENT.text);
+        check_one_file(&desk::FOR_API.text);
+    }
+
+    fn check_one_file(text: &str) {
+        assert!(!text.contains("<style><") && !text.contains("<script><"), "its parts are in it");
         assert_eq!(text.matches("</script").count(), 1, "the script does not end early");
         assert_eq!(text.matches("</style").count(), 1);
         let is_known = |url: &str| url.starts_with("http://www.w3.org/2000/svg");

@@ -124,12 +124,6 @@ function lasting(millis) {
   if (seconds < 86400) return `${Math.floor(seconds / 3600)} h ${Math.floor((seconds % 3600) / 60)} min`;
   return `${Math.floor(seconds / 86400)} d ${Math.floor((seconds % 86400) / 3600)} h`;
 }
-/** @param {number} bytes */
-function size(bytes) {
-  const units = ['B', 'KiB', 'MiB', 'GiB', 'TiB'];
-  const unit = bytes > 0 ? Math.min(Math.floor(Math.log2(bytes) / 10), units.length - 1) : 0;
-  return `${Math.round(bytes / 1024 ** unit)} ${units[unit]}`;
-}
 /** Shows text between backticks as commands. @param {string} text @returns {Child[]} */
 const worded = (text) =>
   // a backtick in a quoted word belongs to a name, and does not end the command
