@@ -34,8 +34,8 @@ use rustls::pki_types::CertificateDer;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::cli::Exit;
 use crate::cli::node::PasswordArgs;
+use crate::cli::{Exit, check_turn};
 use crate::config::Config;
 use crate::server::startup_checks;
 
@@ -76,6 +76,9 @@ pub enum CheckCommand {
     /// Read the shared groups from the LDAP directory (`[directory_groups]`) and show them. Nothing
     /// is changed.
     Groups,
+    /// Try the STUN and TURN servers for calls (`[[xep.external_services]]`) as a client would, with
+    /// credentials like those that clients get.
+    Turn(check_turn::TurnArgs),
 }
 
 /// Asks the external authentication service that is responsible for the account whether the
@@ -166,6 +169,7 @@ pub fn run_check(command: &CheckCommand, config: Config) -> Exit {
     let domain = match command {
         CheckCommand::Login(args) => return check_login(args, &config),
         CheckCommand::Groups => return check_groups(&config),
+        CheckCommand::Turn(args) => return check_turn::run(args, &config),
         CheckCommand::Dns { domain } | CheckCommand::S2s { domain, .. } => domain,
     };
     let Ok(theirs) = Domain::parse(domain) else {
@@ -180,7 +184,7 @@ pub fn run_check(command: &CheckCommand, config: Config) -> Exit {
         match command {
             CheckCommand::Dns { .. } => check_dns(&config, &theirs).await,
             CheckCommand::S2s { from, .. } => check_s2s(config, theirs, from.as_deref()).await,
-            CheckCommand::Login(_) | CheckCommand::Groups => Ok(()),
+            CheckCommand::Login(_) | CheckCommand::Groups | CheckCommand::Turn(_) => Ok(()),
         }
     });
     match result {
@@ -230,7 +234,8 @@ async fn check_s2s(config: Config, theirs: Domain, from: Option<&str>) -> anyhow
     };
     let ours =
         ours.ok_or_else(|| anyhow::anyhow!("{from:?} is not a domain of this service"))?.clone();
-    let settings = s2s_config(&config)?;
+    let own = config.by_domain(|domain, own| (*domain == ours).then(|| s2s_config(own)));
+    let settings = own.into_values().flatten().next().unwrap_or_else(|| s2s_config(&config))?;
     let policy = settings.policy(&theirs);
     let policy = policy.ok_or_else(|| anyhow::anyhow!("{theirs}: the configuration forbids it"))?;
     let limit = settings.queue_time_max.get();

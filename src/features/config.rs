@@ -5,6 +5,8 @@ use std::ops::RangeInclusive;
 
 use jabiru_util::units::{SecretText, Size};
 
+use crate::external_service::ExternalService;
+
 /// A number in the configuration: its key, its value and the permitted range. A configuration with
 /// a value outside its range is refused.
 pub type Bounded = (&'static str, u64, RangeInclusive<u64>);
@@ -21,6 +23,11 @@ pub trait Setting: Default {
     /// serialised, so a configuration reload uses this list to detect whether they have changed.
     fn secrets(&self) -> Vec<(&str, Option<&SecretText>)> {
         Vec::new()
+    }
+
+    /// The services outside XMPP that this value names.
+    fn external_services(&self) -> &[ExternalService] {
+        &[]
     }
 }
 
@@ -90,6 +97,11 @@ macro_rules! section {
 
             fn secrets(&self) -> Vec<(&str, Option<&jabiru_util::units::SecretText>)> {
                 [$(self.$key.secrets()),*].concat()
+            }
+
+            fn external_services(&self) -> &[$crate::external_service::ExternalService] {
+                let lists = [$(self.$key.external_services()),*];
+                lists.into_iter().find(|list| !list.is_empty()).unwrap_or_default()
             }
         }
     };

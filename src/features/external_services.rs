@@ -7,52 +7,32 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use jabiru_router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
 use jabiru_sasl::hash::HashFunction;
 use jabiru_session_manager::cluster_secret::ClusterSecret;
 use jabiru_util::units::SecretText;
-use jabiru_util::unix_time::since_1970;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::date::utc;
 use jabiru_xmpp::error::StanzaCondition;
 use jabiru_xmpp::kind::{IqType, Kind};
 use jabiru_xmpp::namespaces::{CLIENT, EXTERNAL_SERVICES};
 use jabiru_xmpp::stanza::{ChildName, Stanza};
-use serde::{Deserialize, Serialize};
 
 use crate::config::Setting;
+use crate::external_service::ExternalService;
 
-/// An entry of `[[xep.external_services]]` (XEP-0215).
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct ExternalService {
-    /// Type: `stun`, `turn`, `stuns`, `turns`, or another one that clients know.
-    #[serde(rename = "type")]
-    pub kind: String,
-    /// Host name or IP address of the service.
-    pub host: String,
-    /// Port of the service. The default is 3478 for `stun` and `turn`, and 5349 for `stuns` and
-    /// `turns`.
-    #[serde(default)]
-    pub port: Option<u16>,
-    /// Transport protocol: `udp` or `tcp`. The default is `udp` for `stun` and `turn`, and `tcp`
-    /// for `stuns` and `turns`.
-    #[serde(default)]
-    pub transport: Option<String>,
-    /// Secret shared with the service, if the service requires credentials. The server uses it to
-    /// derive credentials for each client, which are valid for a day. coturn calls this secret
-    /// `static-auth-secret`.
-    #[serde(default)]
-    pub secret: Option<SecretText>,
-}
-
-impl Setting for Vec<ExternalService> {
+impl Setting for ServiceList {
     fn secrets(&self) -> Vec<(&str, Option<&SecretText>)> {
         self.iter().map(|service| (&*service.host, service.secret.as_ref())).collect()
     }
+
+    fn external_services(&self) -> &[ExternalService] {
+        self
+    }
 }
+
+/// The value of `[[xep.external_services]]`.
+pub type ServiceList = Vec<ExternalService>;
 
 /// Lifetime of credentials for a TURN server. It is long because some clients keep credentials for
 /// later calls, and a running call reuses them periodically. This is an unmeasured default.
@@ -133,7 +113,7 @@ impl ExternalServices {
     ) -> Element {
         let matches = |service: &&ExternalService| {
             let is = |name, value: &str| query.attribute(name).is_none_or(|wanted| wanted == value);
-            let port = port(service).map(|port| port.to_string());
+            let port = service.announced_port().map(|port| port.to_string());
             is("type", &service.kind)
                 && is("host", &service.host)
                 && port.is_none_or(|port| is("port", &port))
@@ -143,23 +123,6 @@ impl ExternalServices {
             answer.child(service_element(service, user, now))
         })
     }
-}
-
-/// Returns the standard port and transport of a STUN or TURN service (RFC 8489 §18.6), or `None`
-/// for any other `kind` of service.
-///
-/// The server announces these values where the configuration omits them, because clients ignore a
-/// service that is announced without them.
-fn standard_transport(kind: &str) -> Option<(u16, &'static str)> {
-    match kind {
-        "stun" | "turn" => Some((3_478, "udp")),
-        "stuns" | "turns" => Some((5_349, "tcp")),
-        _ => None,
-    }
-}
-
-fn port(service: &ExternalService) -> Option<u16> {
-    service.port.or_else(|| standard_transport(&service.kind).map(|(port, _)| port))
 }
 
 /// The name of an account at TURN servers, the same on all nodes. STUN sends it in clear text. The
@@ -173,19 +136,14 @@ fn service_element(service: &ExternalService, user: &str, now: SystemTime) -> El
     let mut element = Element::new("service", EXTERNAL_SERVICES)
         .attr("type", &service.kind)
         .attr("host", &service.host);
-    if let Some(port) = port(service) {
+    if let Some(port) = service.announced_port() {
         element = element.attr("port", port.to_string());
     }
-    let transport = service.transport.as_deref();
-    if let Some(transport) =
-        transport.or_else(|| standard_transport(&service.kind).map(|(_, transport)| transport))
-    {
+    if let Some(transport) = service.announced_transport() {
         element = element.attr("transport", transport);
     }
-    let Some(secret) = &service.secret else { return element };
     let end = now + CREDENTIALS_TIME;
-    let name = format!("{}:{user}", since_1970(end).as_secs());
-    let password = STANDARD.encode(HashFunction::Sha1.hmac(secret.0.as_bytes(), name.as_bytes()));
+    let Some((name, password)) = service.credentials(user, end) else { return element };
     element
         .attr("restricted", "true")
         .attr("username", &name)
