@@ -27,7 +27,7 @@ mod vcard;
 #[cfg(test)]
 mod wire_format;
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
@@ -55,7 +55,7 @@ use jabiru_util::log_rate_limiter::LogRateLimiter;
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, info, warn};
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
-use jabiru_xmpp::jid::{BareJid, Domain, Jid};
+use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{Kind, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
@@ -102,11 +102,6 @@ pub struct MucService {
     this: Weak<Self>,
     router: Arc<Router>,
     modules: Arc<Modules>,
-    config: Config,
-    domains: BTreeSet<Box<str>>,
-    /// The server's administrators. They may do in each room what its owner may, and recreate a
-    /// persistent room soon after it was destroyed.
-    admins: BTreeSet<BareJid>,
     secret: Arc<ClusterSecret>,
     replicas: Replicas<Self>,
     /// For each room with stanzas in transit, the node to which they were sent. Later stanzas go to
@@ -154,16 +149,8 @@ impl MucService {
         metrics::MUC_ROOMS.set(rooms);
     }
 
-    /// Creates the chat room service for `domains`, and registers its services. `admins` are the
-    /// administrators of the whole server.
-    pub fn new(
-        router: &Arc<Router>,
-        config: Config,
-        domains: &[Domain],
-        admins: BTreeSet<BareJid>,
-        secret: Arc<ClusterSecret>,
-    ) -> Arc<Self> {
-        let domains = domains.iter().map(|domain| domain.as_str().into()).collect();
+    /// Creates the chat room service, and registers its services.
+    pub fn new(router: &Arc<Router>, secret: Arc<ClusterSecret>) -> Arc<Self> {
         let cluster = &router.modules.cluster;
         let header = EnvelopeHeader::new(EnvelopeCommand::RoomReplica, 1).pack(&Bytes::new());
         let network = ClusterNetwork::new(Arc::clone(cluster), header, REPLICA, REPLICA_PART);
@@ -171,9 +158,6 @@ impl MucService {
             this: Weak::clone(this),
             router: Arc::clone(router),
             modules: Arc::clone(&router.modules),
-            config,
-            domains,
-            admins,
             secret,
             replicas: Replicas::new(Weak::clone(this), network.clone()),
             routes: Arc::default(),
@@ -203,21 +187,22 @@ impl MucService {
 
     /// Whether a domain has chat rooms.
     fn serves(&self, domain: &str) -> bool {
-        self.domains.contains(domain)
+        self.modules.muc_domains.contains(domain)
+    }
+
+    /// The section `[muc]` as it holds for a room.
+    fn config_of(&self, room: &BareJid) -> &Config {
+        self.modules.settings(room.domain())
+    }
+
+    /// Whether an account administers the server, or the domain of a room. It may do what the
+    /// room's owner may, and recreate a persistent room soon after it was destroyed.
+    fn is_admin(&self, room: &BareJid, account: &BareJid) -> bool {
+        self.modules.administrators.administers(account, room.domain())
     }
 
     pub(super) fn modules(&self) -> &Modules {
         &self.modules
-    }
-
-    /// The configuration that applies to a room.
-    fn config_of(&self, _room: &BareJid) -> &Config {
-        &self.config
-    }
-
-    /// Whether `user` administers the service that has `room`.
-    fn is_administrator(&self, user: &BareJid, _room: &BareJid) -> bool {
-        self.admins.contains(user)
     }
 
     /// Sends directed presence to a room, and tells the room which session of this node has sent
@@ -423,7 +408,7 @@ impl MucService {
     ) -> Result<RoomStep, StanzaError> {
         let is_entering = input.stanza.kind == Kind::Presence(PresenceType::Available);
         let from = input.stanza.from.as_ref().map(Jid::bare);
-        let is_admin = from.is_some_and(|from| self.is_administrator(&from, name));
+        let is_admin = from.is_some_and(|from| self.is_admin(name, &from));
         let mut creation_error = None;
         if is_entering && !self.room_exists_here(name) {
             creation_error = self.room_creation_error(name, &input.stanza);
@@ -577,7 +562,7 @@ impl MucService {
         let from = stanza.from.as_ref()?;
         let (config, account) = (self.config_of(name), from.bare());
         if !config.allows_creation(&account, self.modules.serves(from.domain()), name)
-            && !self.is_administrator(&account, name)
+            && !self.is_admin(name, &account)
         {
             return Some(StanzaCondition::NotAllowed.into());
         }
