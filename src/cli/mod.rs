@@ -9,9 +9,10 @@ mod output;
 pub mod account_data;
 pub mod check;
 mod check_bucket;
+mod check_database;
+pub mod check_turn;
 #[cfg(test)]
 mod compatibility;
-mod confirmation;
 pub mod control_socket;
 pub mod ctl;
 mod declared;
@@ -154,7 +155,7 @@ enum CliCommand {
     Stop(control_socket::SocketArgs),
     /// Reload the configuration of the running node, and show what has changed and what needs a
     /// restart. If the configuration has a mistake, nothing changes.
-    Reload(control_socket::SocketArgs),
+    Reload(lifecycle::ReloadArgs),
     /// Print completions for a shell.
     Completions {
         /// The shell that the completions are for.
@@ -286,11 +287,15 @@ fn check_config(config: &Config) -> Exit {
             for line in server::startup_checks::describe_acme_certificates(config) {
                 println!("{line}");
             }
+            let is_database_safe = match check_database::check(config) {
+                Ok(is_safe) => is_safe,
+                Err(exit) => return exit,
+            };
             let faults = server::startup_checks::certificate_warnings(config);
             for fault in &faults {
                 eprintln!("{fault}");
             }
-            match faults.is_empty() {
+            match faults.is_empty() && is_database_safe {
                 true => println!("all is well"),
                 false => println!("the node can start, but not all is well: see above"),
             }

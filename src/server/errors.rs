@@ -58,6 +58,9 @@ pub enum ServerStartError {
     /// A file that `[upload.s3]` names cannot be used.
     #[error(transparent)]
     Bucket(#[from] jabiru_features::upload::bucket::BucketError),
+    /// The database of `[database]` cannot be used.
+    #[error("cannot use the database")]
+    Database(#[from] jabiru_store::database::DatabaseError),
     /// The data directory cannot be used.
     #[error("cannot use the data directory {path}")]
     DataDirectory {

@@ -223,7 +223,7 @@ impl DurableTables {
     ) -> Result<BackupSummary, BackupError> {
         let durable = Arc::clone(self);
         let write = move || {
-            let snapshot = durable.store.snapshot()?;
+            let snapshot = durable.rows.snapshot()?;
             let failed = |source| BackupError::File { path: path.clone(), source };
             let mut write = |file: &File| {
                 let file = (BufWriter::new(file), further_rows.header());

@@ -9,6 +9,7 @@ mod support;
 mod bucket;
 mod copies;
 mod crowd;
+mod database;
 mod drain;
 mod driver;
 mod durable_tables;
