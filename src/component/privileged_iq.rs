@@ -49,8 +49,9 @@ impl ComponentService {
         if !changes_account || home == self.router.me() {
             return self.answer_privileged_iq_here(request).await;
         }
+        // a lost node may have made the change, and only the component knows if it can be repeated
         let result =
-            self.modules.cluster.call_home(PRIVILEGED_IQ, account.as_str(), &request).await;
+            self.modules.cluster.call_home_once(PRIVILEGED_IQ, account.as_str(), &request).await;
         match result.map(Stanza::parse_bytes) {
             Ok(Ok(answer)) => Some(answer),
             Ok(Err(_)) | Err(_) => request.error(retry_later_error()),

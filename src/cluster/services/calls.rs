@@ -53,6 +53,29 @@ impl Cluster {
         key: &str,
         request: &Q,
     ) -> Result<A, CallError> {
+        self.try_home_nodes(service, key, request, true).await
+    }
+
+    /// Like [`Self::call_home`], for a request that must not be carried out twice.
+    ///
+    /// # Errors
+    /// Also [`CallError::Lost`], if the home node is lost before it answers.
+    pub async fn call_home_once<Q, A>(
+        self: &Arc<Self>,
+        service: Service<Q, A>,
+        key: &str,
+        request: &Q,
+    ) -> Result<A, CallError> {
+        self.try_home_nodes(service, key, request, false).await
+    }
+
+    async fn try_home_nodes<Q, A>(
+        self: &Arc<Self>,
+        service: Service<Q, A>,
+        key: &str,
+        request: &Q,
+        may_repeat: bool,
+    ) -> Result<A, CallError> {
         let body = (service.request.encode)(request);
         let mut members = self.watch_members();
         let mut last_error = CallError::NoHome;
@@ -61,6 +84,7 @@ impl Cluster {
             let home_key = (tries < HOME_REFUSALS_MAX).then_some(key);
             last_error = match self.call_encoded(service, home, body.clone(), home_key).await {
                 Ok(answer) if (service.is_elsewhere)(&answer) => CallError::NoHome,
+                Err(CallError::Lost) if !may_repeat => return Err(CallError::Lost),
                 Err(error @ (CallError::Unreachable | CallError::Lost | CallError::NoHome)) => {
                     error
                 }
