@@ -335,7 +335,12 @@ impl Credentials {
 
 impl ScramKeys {
     /// Derives the keys from a prepared password (RFC 5802 §3).
-    fn derive(hash: HashFunction, prepared: &str, salt: Vec<u8>, iterations: Iterations) -> Self {
+    pub(super) fn derive(
+        hash: HashFunction,
+        prepared: &str,
+        salt: Vec<u8>,
+        iterations: Iterations,
+    ) -> Self {
         let salted = hash.pbkdf2(prepared.as_bytes(), &salt, iterations.get());
         Self::from_salted(hash, &Zeroizing::new(salted), salt, iterations)
     }

@@ -7,6 +7,7 @@ pub mod mechanism;
 pub mod plain;
 mod salted_password;
 pub mod scram;
+pub mod temporary_password;
 pub mod token;
 
 use base64::Engine as _;

@@ -27,6 +27,10 @@ pub enum Mechanism {
     /// Offered automatically to clients with such a certificate. The configured list of mechanisms
     /// cannot contain it.
     External,
+    /// `ANONYMOUS` (RFC 4505): the client becomes a guest (XEP-0175); only with TLS. Offered
+    /// automatically for domains that allow guests. The configured list of mechanisms cannot
+    /// contain it.
+    Anonymous,
 }
 
 /// Whether a stream is encrypted, and whether authentication can be bound to its TLS connection.
@@ -79,7 +83,7 @@ impl Mechanism {
     pub fn hash(self) -> Option<HashFunction> {
         match self {
             Self::Scram { hash, .. } => Some(hash),
-            Self::Plain | Self::Bearer | Self::External => None,
+            Self::Plain | Self::Bearer | Self::External | Self::Anonymous => None,
         }
     }
 
@@ -97,12 +101,13 @@ impl Mechanism {
             Self::Plain => "PLAIN",
             Self::Bearer => "OAUTHBEARER",
             Self::External => "EXTERNAL",
+            Self::Anonymous => "ANONYMOUS",
         }
     }
 
     /// Finds the mechanism with this name. Names are in capitals (RFC 4422 §3.1).
     pub fn find(name: &str) -> Option<Self> {
-        let mut all = Self::ALL.into_iter().chain([Self::Bearer, Self::External]);
+        let mut all = Self::ALL.into_iter().chain([Self::Bearer, Self::External, Self::Anonymous]);
         all.find(|mechanism| mechanism.name() == name)
     }
 

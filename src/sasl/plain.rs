@@ -101,6 +101,11 @@ impl PlainMessage {
 }
 
 impl PlainPasswordCheck {
+    /// The password that the client has sent.
+    pub fn password(&self) -> &str {
+        &self.password
+    }
+
     /// Whether the password is right.
     pub fn run(&self) -> bool {
         self.credentials.matches(&self.password)

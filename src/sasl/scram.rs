@@ -11,6 +11,7 @@ use subtle::ConstantTimeEq;
 use crate::credentials::{Credentials, ScramKeys};
 use crate::failure::SaslFailure;
 use crate::hash::HashFunction;
+use crate::temporary_password::TemporaryPassword;
 
 /// Properties of a TLS connection that SASL uses: channel binding data, and the accounts that the
 /// client's certificate names.
@@ -55,6 +56,17 @@ pub struct ExpectClientFinal {
     exchange: String,
     nonce: String,
     keys: ScramKeys,
+    /// The keys of the account's temporary passwords.
+    temporary_keys: Vec<ScramKeys>,
+}
+
+/// Which password a client has proved to know.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ProvedPassword {
+    /// The password of the account.
+    Own,
+    /// A [`TemporaryPassword`].
+    Temporary,
 }
 
 impl ChannelBindings {
@@ -179,12 +191,20 @@ impl ClientFirst {
             exchange: format!("{},{challenge}", self.bare),
             nonce,
             keys: keys.clone(),
+            temporary_keys: Vec::new(),
         };
         Ok((state, challenge))
     }
 }
 
 impl ExpectClientFinal {
+    /// Also accepts a proof of one of these passwords.
+    #[must_use]
+    pub fn or_temporary(self, passwords: &[TemporaryPassword]) -> Self {
+        let keys = passwords.iter().filter_map(|password| password.keys(self.hash).cloned());
+        Self { temporary_keys: keys.collect(), ..self }
+    }
+
     /// Checks the proof in `message`, the client's final message. Returns the server's final
     /// message, which contains the server's proof.
     ///
@@ -192,6 +212,14 @@ impl ExpectClientFinal {
     /// [`SaslFailure::NotAuthorized`] for a wrong proof, [`SaslFailure::MalformedRequest`] for an
     /// invalid message.
     pub fn finish(self, message: &[u8]) -> Result<String, SaslFailure> {
+        self.check_proof(message).map(|(server_final, _)| server_final)
+    }
+
+    /// Like [`Self::finish`], and says which password the client has.
+    ///
+    /// # Errors
+    /// As [`Self::finish`].
+    pub fn check_proof(self, message: &[u8]) -> Result<(String, ProvedPassword), SaslFailure> {
         let text = std::str::from_utf8(message).map_err(|_| SaslFailure::MalformedRequest)?;
         let (without_proof, proof) =
             text.rsplit_once(",p=").ok_or(SaslFailure::MalformedRequest)?;
@@ -205,16 +233,20 @@ impl ExpectClientFinal {
             STANDARD.decode(channel_binding).map_err(|_| SaslFailure::MalformedRequest)?;
         let proof = STANDARD.decode(proof).map_err(|_| SaslFailure::MalformedRequest)?;
         let signed = format!("{},{without_proof}", self.exchange);
-        let signature = self.hash.hmac(&self.keys.stored_key, signed.as_bytes());
-        let client_key: Vec<u8> = signature.iter().zip(&proof).map(|(a, b)| a ^ b).collect();
-        let is_right = self.hash.digest(&client_key).ct_eq(&self.keys.stored_key)
-            & channel_binding.ct_eq(&self.channel_binding)
-            & nonce.as_bytes().ct_eq(self.nonce.as_bytes());
-        if !bool::from(is_right) || proof.len() != self.hash.length() {
-            return Err(SaslFailure::NotAuthorized);
-        }
-        let server_signature = self.hash.hmac(&self.keys.server_key, signed.as_bytes());
-        Ok(format!("v={}", STANDARD.encode(server_signature)))
+        let is_proved = |keys: &ScramKeys| {
+            let signature = self.hash.hmac(&keys.stored_key, signed.as_bytes());
+            let client_key: Vec<u8> = signature.iter().zip(&proof).map(|(a, b)| a ^ b).collect();
+            let is_right = self.hash.digest(&client_key).ct_eq(&keys.stored_key)
+                & channel_binding.ct_eq(&self.channel_binding)
+                & nonce.as_bytes().ct_eq(self.nonce.as_bytes());
+            bool::from(is_right) && proof.len() == self.hash.length()
+        };
+        let temporary = self.temporary_keys.iter().map(|keys| (keys, ProvedPassword::Temporary));
+        let mut all = [(&self.keys, ProvedPassword::Own)].into_iter().chain(temporary);
+        let (keys, proved) =
+            all.find(|(keys, _)| is_proved(keys)).ok_or(SaslFailure::NotAuthorized)?;
+        let server_signature = self.hash.hmac(&keys.server_key, signed.as_bytes());
+        Ok((format!("v={}", STANDARD.encode(server_signature)), proved))
     }
 }
 
