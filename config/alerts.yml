@@ -163,6 +163,21 @@ groups:
           summary: "{{ $value | humanize }} logins a second fail: passwords may be guessed"
           description: "The log names their addresses (\"login failed\"); config/fail2ban shuts them out."
 
+      - alert: JabiruWebhookBehind
+        expr: jabiru_webhook_outbox_age_seconds > 600 or jabiru_webhook_outbox_fill_percent > 50
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "events of a webhook pile up at {{ $labels.instance }}"
+          description: "The log of that node says why the receiver does not take them."
+
+      - alert: JabiruWebhookEventsLost
+        expr: sum by (reason) (increase(jabiru_webhook_events_dropped_total[10m])) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "events of a webhook were dropped: {{ $labels.reason }}"
+          description: "Bring the receiver back, or raise outbox_bytes_max or keep of the webhook."
+
       - alert: JabiruPanic
         expr: sum by (instance) (increase(jabiru_panics_total[10m])) > 0
         labels: {severity: warning}

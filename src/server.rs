@@ -41,7 +41,10 @@ use jabiru_cluster::history::ClusterHistoryEvent;
 use jabiru_cluster::node::ClusterNode;
 use jabiru_component::delivery::ComponentService;
 use jabiru_features as features;
+use jabiru_features::guests::Guests;
 use jabiru_features::muc::service::MucService;
+use jabiru_features::webhooks::Webhooks;
+use jabiru_features::webhooks::receiver::Receiver;
 use jabiru_net::connections::address_limiter::AddressLimiter;
 use jabiru_net::stanza_limit;
 use jabiru_net::tls::Certificates;
@@ -135,6 +138,8 @@ pub async fn serve(
     features.iter().flat_map(|feature| feature.about().metrics).for_each(Metric::describe);
     let keyring = read_keyring(&config)?;
     let secrets = read_component_secrets(&config)?;
+    let receivers = Receiver::read_all(&config.webhooks).map_err(ServerStartError::Webhook)?;
+    let webhooks = Webhooks::new(receivers);
     let certificates = Arc::new(acme_certificates::read_certificates(&config)?);
     let services = AuthServices::new(&config.auth, &config.domains())?;
     services.keep_keys_current();
@@ -207,6 +212,8 @@ pub async fn serve(
     let tables = (&cluster, &durable, &contacts);
     let offline = OfflineStore::new(tables, &config.session_manager, recovery);
     shared.insert(Arc::clone(&cluster_secret));
+    shared.insert(webhooks);
+    shared.insert(Guests::new(config.guests.clone()));
     let modules = Arc::new(extension::Modules {
         domains,
         muc_domains,
@@ -492,6 +499,7 @@ fn client_stream_settings(
         external_domains: external_domains.collect(),
         registration: config.register.enabled.then(|| registration_rules(config)),
         has_tokens: !config.c2s.token_time_max.get().is_zero(),
+        has_guests: config.guests.enabled,
         ..ClientStreamSettings::new(config.domains(), *cluster_secret.secret())
     }
 }

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use clap::{Args, Subcommand};
 use jabiru_features::operator::catalog::Catalog;
 use jabiru_features::operator::command::{ActionName, CommandResult, Printed, Terminal};
+use jabiru_features::operator::scope::Scope;
 use jabiru_features::operator::text::{counted, counted_table, escape_xml, join_names};
 use jabiru_features::operator::{
     ActionError, ActionResult, Done, OfAccount, check_text, done, parse_account, stored,
@@ -25,6 +26,7 @@ use jabiru_xmpp::date::utc;
 use jabiru_xmpp::namespaces::VCARD;
 use jabiru_xmpp::stanza::Stanza;
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::Admin;
 use crate::actions::account_lookup::look_up;
@@ -48,12 +50,24 @@ pub const VCARD_SET: ActionName<NewVcard, Done> = ActionName::new("vcard-set");
 
 pub(super) fn declare(catalog: &mut Catalog) {
     catalog.custom_command("roster", "Show and change the roster of an account.", roster_command);
-    catalog.action(list_roster).on_socket(ROSTER);
+    catalog
+        .action(list_roster)
+        .on_socket(ROSTER)
+        .http("show_roster", "GET /accounts/{account}/roster", Scope::RostersRead)
+        .summary("Lists the contacts of an account.")
+        .status(200, "the roster")
+        .missing("there is no such account");
     catalog.action(add_contact).on_socket(ROSTER_ADD);
     catalog.action(remove_contact).on_socket(ROSTER_REMOVE);
     catalog.action(list_offline).on_socket(OFFLINE);
     catalog.action(clear_offline).on_socket(OFFLINE_CLEAR);
-    catalog.action(show_vcard).on_socket(VCARD_GET);
+    catalog
+        .action(show_vcard)
+        .on_socket(VCARD_GET)
+        .http("show_vcard", "GET /accounts/{account}/vcard", Scope::VcardsRead)
+        .summary("Returns the vCard of an account.")
+        .status(200, "the vCard")
+        .missing("there is no such account, or it has no vCard");
     catalog.action(set_vcard).on_socket(VCARD_SET);
 }
 
@@ -104,7 +118,7 @@ fn roster_command(
 }
 
 /// A contact in a roster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 struct RosterContact {
     /// The contact's bare JID.
     jid: String,
@@ -123,7 +137,7 @@ struct RosterContact {
 }
 
 /// A roster, including pending subscription requests.
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, ToSchema)]
 struct Roster {
     contacts: Vec<RosterContact>,
 }
@@ -338,9 +352,14 @@ async fn clear_offline(modules: &Modules, OfAccount { account }: OfAccount) -> A
 }
 
 /// The vCard of an account.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct Vcard {
+    /// The `<vCard/>` element.
     vcard: String,
+    /// The full name in it.
+    name: Option<String>,
+    /// The nickname in it.
+    nickname: Option<String>,
 }
 
 impl Printed for Vcard {
@@ -356,7 +375,10 @@ async fn show_vcard(modules: &Modules, OfAccount { account }: OfAccount) -> Acti
     let jid = parse_existing(modules, &account)?;
     let vcard = modules.durable.load(jid.as_str()).await?.get(&VCARDS, &())?;
     let vcard = vcard.ok_or_else(|| ActionError::Missing(format!("{jid} has no vCard")))?;
-    Ok(Vcard { vcard: String::from_utf8_lossy(&vcard).into_owned() })
+    let element = Element::parse(&vcard, "").ok();
+    let text = |name| Some(element.as_ref()?.find(name, VCARD)?.own_text());
+    let vcard = String::from_utf8_lossy(&vcard).into_owned();
+    Ok(Vcard { vcard, name: text("FN"), nickname: text("NICKNAME") })
 }
 
 /// A new vCard.

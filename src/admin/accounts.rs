@@ -3,6 +3,7 @@
 use clap::Args;
 use jabiru_features::operator::catalog::Catalog;
 use jabiru_features::operator::command::{ActionName, CommandResult, Count, Printed, Terminal};
+use jabiru_features::operator::reach::Reach;
 use jabiru_features::operator::scope::Scope;
 use jabiru_features::operator::text::{counted_table, format_columns, or_dash};
 use jabiru_features::operator::{
@@ -42,6 +43,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
         .on_socket(ADD)
         .guard(|admin, input| spare_administrators(admin, &input.account))
         .http("add_account", "POST /accounts", Scope::AccountsWrite)
+        .checks_domains()
         .summary("Creates an account.")
         .status(201, "created, and stored on all reachable nodes")
         .status(409, "the account exists already");
@@ -86,6 +88,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
     catalog
         .action(list_page)
         .http("list_accounts", "GET /accounts", Scope::AccountsRead)
+        .checks_domains()
         .summary("Lists accounts.")
         .status(200, "a page of accounts");
     catalog.action(count).on_socket("user-count").command(
@@ -129,7 +132,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
 
 /// The API must not change the account of an administrator. Otherwise, anyone with an
 /// `accounts:write` token could set an administrator's password and log in with it.
-fn spare_administrators(admin: &Admin, account: &str) -> ActionResult<()> {
+pub(super) fn spare_administrators(admin: &Admin, account: &str) -> ActionResult<()> {
     let message = "the account of an administrator cannot be changed through the API";
     match admin.administrators.contains(&parse_account(account)?) {
         true => Err(ActionError::Forbidden(message.into())),
@@ -150,6 +153,7 @@ pub struct NewAccount {
 }
 
 async fn add(modules: &Modules, NewAccount { account, password }: NewAccount) -> ActionResult {
+    Reach::current().check(&account)?;
     let outcome = accounts::add(modules, &account, &password).await?;
     stored(format!("{} added", parse_account(&account)?), outcome.confirmation)
 }
@@ -289,7 +293,8 @@ struct AccountListQuery {
 
 async fn list_page(modules: &Modules, query: AccountListQuery) -> ActionResult<AccountList> {
     let inactive = query.inactive_days.map(|days| days_to_duration("inactive_days", days));
-    let filter = AccountFilter::inactive(query.domain, inactive.transpose()?);
+    let domain = Reach::current().one_domain(query.domain, false)?;
+    let filter = AccountFilter::inactive(domain, inactive.transpose()?);
     let (from, limit) = (query.from.unwrap_or_default(), parse_limit(query.limit)?);
     let (accounts, next) = accounts::list(modules, filter, from, limit).await?;
     Ok(AccountList { accounts, next })

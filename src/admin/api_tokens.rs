@@ -22,6 +22,7 @@ use jabiru_store::schema::Place;
 use jabiru_store::table::GlobalTable;
 use jabiru_util::units::Span;
 use jabiru_util::unix_time::now_seconds;
+use jabiru_xmpp::jid::Domain;
 use rand::TryRngCore;
 use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq;
@@ -55,6 +56,16 @@ const NAME_BYTES_MAX: usize = 255;
 /// Maximum lifetime of a token.
 const LIFETIME_MAX: Duration = Duration::from_secs(5 * 366 * 86_400);
 
+/// Maximum number of domains to which a token can be limited.
+const DOMAINS_MAX: usize = 100;
+
+/// Among the stored scopes of a token, this stands before each domain to which it is limited.
+const DOMAIN_PREFIX: &str = "domain=";
+
+/// Stands before each scope of a limited token. A version that cannot limit tokens knows no such
+/// scope, and so grants nothing.
+const LIMITED_PREFIX: &str = "limited=";
+
 /// Stored form of a token. New fields are only ever added at the end.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct StoredApiToken {
@@ -78,6 +89,9 @@ pub struct ApiTokenInfo {
     pub name: String,
     /// Names of the token's scopes.
     pub scopes: Vec<String>,
+    /// The domains to which the token is limited; empty if it is not.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub domains: Vec<String>,
     /// When the token was created, as an XEP-0082 timestamp.
     pub made: String,
     /// When the token expires, as an XEP-0082 timestamp.
@@ -93,6 +107,8 @@ pub struct ValidApiToken {
     pub id: String,
     /// What the token allows.
     pub scopes: BTreeSet<Scope>,
+    /// The domains to which the token is limited; empty if it is not.
+    pub domains: Vec<String>,
 }
 
 impl fmt::Debug for StoredApiToken {
@@ -104,6 +120,21 @@ impl fmt::Debug for StoredApiToken {
 impl StoredApiToken {
     fn decode(stored: &[u8]) -> Option<Self> {
         postcard::take_from_bytes(stored).ok().map(|(row, _)| row)
+    }
+
+    /// The names of the scopes, and the domains to which the token is limited.
+    fn grants(&self) -> (Vec<String>, Vec<String>) {
+        let behind = |prefix: &str| -> Vec<String> {
+            self.scopes
+                .iter()
+                .filter_map(|word| word.strip_prefix(prefix))
+                .map(Into::into)
+                .collect()
+        };
+        match behind(DOMAIN_PREFIX) {
+            domains if domains.is_empty() => (self.scopes.clone(), domains),
+            domains => (behind(LIMITED_PREFIX), domains),
+        }
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -139,6 +170,10 @@ struct NewToken {
     /// What the token allows; can be given several times.
     #[arg(long = "scope", value_name = "SCOPE", required = true, value_enum)]
     scopes: Vec<Scope>,
+    /// Limit the token to the accounts and rooms of this domain; can be given several times.
+    #[arg(long = "domain", value_name = "DOMAIN")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    domains: Vec<String>,
     /// How long the token is valid.
     #[arg(long, value_name = "TIME", default_value = "90d")]
     life: Span,
@@ -146,7 +181,8 @@ struct NewToken {
 
 /// Creates a token, and returns the string that clients must send with their requests. This string
 /// cannot be retrieved later, because only a hash of the token's secret is stored.
-async fn add(admin: &Admin, NewToken { name, scopes, life }: NewToken) -> ActionResult {
+async fn add(admin: &Admin, NewToken { name, scopes, domains, life }: NewToken) -> ActionResult {
+    let scopes = stored_scopes(admin, scopes, &domains)?;
     if name.is_empty() || name.len() > NAME_BYTES_MAX {
         return Err(ActionError::argument(
             "name",
@@ -178,7 +214,7 @@ async fn add(admin: &Admin, NewToken { name, scopes, life }: NewToken) -> Action
     let row = StoredApiToken {
         secret_hash: HashFunction::Sha256.digest(secret.as_bytes()),
         name,
-        scopes: BTreeSet::from_iter(scopes).iter().map(|scope| scope.word().to_owned()).collect(),
+        scopes,
         created,
         expires: created.saturating_add(lifetime.as_secs()),
     };
@@ -186,6 +222,30 @@ async fn add(admin: &Admin, NewToken { name, scopes, life }: NewToken) -> Action
     let removals = expired.iter().filter(|_| is_full).map(|token| API_TOKENS.remove(&token.id));
     admin.durable.change(removals.chain([new]).collect::<Vec<_>>()).await?;
     done(format!("{PREFIX}{id}_{secret}"))
+}
+
+/// The scopes and the domains of a new token, as they are stored.
+fn stored_scopes(
+    admin: &Admin,
+    scopes: Vec<Scope>,
+    domains: &[String],
+) -> ActionResult<Vec<String>> {
+    if domains.len() > DOMAINS_MAX {
+        let message = format!("a token has at most {DOMAINS_MAX} domains");
+        return Err(ActionError::argument("domain", message));
+    }
+    let prefix = if domains.is_empty() { "" } else { LIMITED_PREFIX };
+    let scopes = BTreeSet::from_iter(scopes).into_iter();
+    let mut words: Vec<String> = scopes.map(|scope| format!("{prefix}{}", scope.word())).collect();
+    let is_here = |domain: &Domain| {
+        admin.modules.serves(domain.as_str()) || admin.modules.muc_domains.contains(domain.as_str())
+    };
+    for text in domains {
+        let foreign = || ActionError::argument("domain", format!("{text:?} is not served here"));
+        let domain = Domain::parse(text).ok().filter(is_here).ok_or_else(foreign)?;
+        words.push(format!("{DOMAIN_PREFIX}{domain}"));
+    }
+    Ok(words)
 }
 
 /// All tokens, sorted by id.
@@ -200,7 +260,11 @@ impl Printed for TokenList {
     fn text(&self) -> String {
         let row = |token: ApiTokenInfo| {
             let ends = if token.has_ended { "over".to_owned() } else { token.ends };
-            [token.id, token.name, ends, token.scopes.join(" ")]
+            let mut scopes = token.scopes.join(" ");
+            if !token.domains.is_empty() {
+                scopes += &format!(" (only {})", token.domains.join(", "));
+            }
+            [token.id, token.name, ends, scopes]
         };
         table(["ID", "NAME", "ENDS", "SCOPES"], self.tokens.iter().cloned().map(row))
     }
@@ -214,10 +278,12 @@ async fn list(admin: &Admin, _: NoInput) -> ActionResult<TokenList> {
     let (rows, now) = (admin.durable.global().all(&API_TOKENS)?, now_seconds());
     let info = |(id, row): (String, bytes::Bytes)| {
         let row = StoredApiToken::decode(&row)?;
+        let (scopes, domains) = row.grants();
         Some(ApiTokenInfo {
             id,
             name: row.name,
-            scopes: row.scopes,
+            scopes,
+            domains,
             made: format_timestamp(row.created),
             ends: format_timestamp(row.expires),
             has_ended: row.expires <= now,
@@ -263,9 +329,14 @@ impl StoredApiToken {
     fn verify(&self, id: &str, secret: &str, now: u64) -> Option<ValidApiToken> {
         let is_match: bool =
             HashFunction::Sha256.digest(secret.as_bytes()).ct_eq(&self.secret_hash).into();
-        let is_known = |scope: &&Scope| self.scopes.iter().any(|word| word == scope.word());
+        let (words, domains) = self.grants();
+        let is_known = |scope: &&Scope| words.iter().any(|word| word == scope.word());
         let scopes = Scope::ALL.iter().filter(is_known).copied().collect();
-        (is_match && now < self.expires).then(|| ValidApiToken { id: id.to_owned(), scopes })
+        (is_match && now < self.expires).then(|| ValidApiToken {
+            id: id.to_owned(),
+            scopes,
+            domains,
+        })
     }
 }
 

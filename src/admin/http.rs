@@ -306,6 +306,8 @@ pub async fn serve_routes(routes: Router, listener: TcpListener, tls: Option<Arc
                 oldest.task.abort();
             }
         }
+        // the end of an answer must not wait for the acknowledgement of its beginning
+        let _ = tcp.set_nodelay(true);
         let progress = Arc::<RequestProgress>::default();
         let own_address = tcp.local_addr().ok().map(|address| address.ip().to_canonical());
         let routes = routes

@@ -13,6 +13,7 @@ pub mod alarms;
 pub mod api;
 pub mod api_tokens;
 pub mod certificates;
+mod chat;
 mod cluster_actions;
 mod cluster_faults;
 pub mod components;
@@ -88,6 +89,7 @@ pub fn tables() -> Vec<jabiru_store::schema::TableSchema> {
         acme::TABLES,
         // the API
         &[api_tokens::API_TOKENS.schema()],
+        chat::TABLES,
         // imports
         &[import::IMPORTED_BANS.schema()],
     ];
@@ -102,6 +104,7 @@ pub fn catalog() -> &'static Catalog {
             account_data::declare,
             sessions::declare,
             messages::declare,
+            chat::declare,
             purge::declare,
             export::declare,
             servers::declare,
@@ -203,6 +206,7 @@ impl Admin {
         lifecycle::serve(self);
         components::serve(self);
         servers::serve(self);
+        chat::serve(self);
     }
 
     /// The parts of this node that the functions of actions can ask for.

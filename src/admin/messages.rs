@@ -33,7 +33,9 @@ pub(super) fn declare(catalog: &mut Catalog) {
 }
 
 /// Type of a message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum, utoipa::ToSchema,
+)]
 #[serde(rename_all = "lowercase")]
 pub enum TextMessageType {
     /// Message of a conversation.
@@ -45,6 +47,17 @@ pub enum TextMessageType {
     Headline,
     /// Message to all occupants of a chat room.
     Groupchat,
+}
+
+impl From<TextMessageType> for MessageType {
+    fn from(kind: TextMessageType) -> Self {
+        match kind {
+            TextMessageType::Chat => Self::Chat,
+            TextMessageType::Normal => Self::Normal,
+            TextMessageType::Headline => Self::Headline,
+            TextMessageType::Groupchat => Self::Groupchat,
+        }
+    }
 }
 
 /// A message with a text.
@@ -84,12 +97,7 @@ pub(super) async fn send(
 ) -> ActionResult {
     let (from, to) = (parse_jid("from", from)?, parse_jid("to", to)?);
     check_text(text)?;
-    let kind = match kind {
-        TextMessageType::Chat => MessageType::Chat,
-        TextMessageType::Normal => MessageType::Normal,
-        TextMessageType::Headline => MessageType::Headline,
-        TextMessageType::Groupchat => MessageType::Groupchat,
-    };
+    let kind = MessageType::from(kind);
     let mut payload = Vec::new();
     if !subject.is_empty() {
         check_text(subject)?;
@@ -160,7 +168,7 @@ async fn route(admin: &Admin, stanza: Stanza) -> ActionResult {
 }
 
 /// Checks that this server may exchange stanzas with the remote domain of `jid`.
-fn check_remote(admin: &Admin, jid: &Jid) -> ActionResult<()> {
+pub(super) fn check_remote(admin: &Admin, jid: &Jid) -> ActionResult<()> {
     let domain = Domain::parse(jid.domain()).ok();
     let policy = domain.and_then(|domain| admin.s2s_links.trust().policy(&domain));
     match policy {

@@ -8,6 +8,7 @@ use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::node::NodeId;
 use jabiru_features::operator::catalog::Catalog;
 use jabiru_features::operator::command::Printed;
+use jabiru_features::operator::reach::Reach;
 use jabiru_features::operator::scope::Scope;
 use jabiru_features::operator::text::{counted, format_age, or_dash, table};
 use jabiru_features::operator::{ActionError, ActionResult, done, parse_account, parse_limit};
@@ -34,6 +35,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
     catalog
         .action(list_page)
         .http("list_sessions", "GET /sessions", Scope::SessionsRead)
+        .checks_domains()
         .summary("Lists sessions.")
         .status(200, "a page of sessions");
     catalog.action(kick).command("kick", "End the sessions of an account, or of one full JID.");
@@ -139,7 +141,12 @@ struct SessionList {
 
 async fn list_page(admin: &Admin, query: SessionListQuery) -> ActionResult<SessionList> {
     let (from, limit) = (query.from.unwrap_or_default(), parse_limit(query.limit)?);
-    let filter = SessionListFilter { account: query.account, domain: query.domain, from };
+    let reach = Reach::current();
+    let domain = match &query.account {
+        Some(account) => reach.check(account).map(|()| query.domain)?,
+        None => reach.one_domain(query.domain, false)?,
+    };
+    let filter = SessionListFilter { account: query.account, domain, from };
     let (sessions, next, _) = list(admin, &filter, limit).await?;
     Ok(SessionList { sessions, next })
 }

@@ -4,11 +4,15 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_features::guests::Guests;
 use jabiru_sasl::failure::{SaslFailure, SaslRefusal};
 use jabiru_sasl::plain::PlainPasswordCheck;
 use jabiru_sasl::token::{FastTokenLogin, TokenMechanism};
 use jabiru_session_manager::accounts::login_tokens::IssuedLoginToken;
 use jabiru_session_manager::csi::CsiState;
+use jabiru_session_manager::delivery_token::Transit;
+use jabiru_session_manager::guests::is_guest;
+use jabiru_session_manager::server_events::ServerEvent;
 use jabiru_session_manager::session;
 use jabiru_util::info;
 use jabiru_xmpp::date::utc;
@@ -29,17 +33,36 @@ impl PendingClient<'_> {
         if self.note_login_state(account).is_err() {
             return SaslAccountLookup::Unavailable;
         }
+        match self.listener.accounts.temporary_passwords(account) {
+            Ok(passwords) => self.temporary_passwords = passwords,
+            Err(error) => {
+                info!(%error, "cannot read an account");
+                return SaslAccountLookup::Unavailable;
+            }
+        }
         if self.listener.accounts.auth_service(account).is_some() {
             return SaslAccountLookup::External;
         }
         match self.listener.accounts.login_credentials(account) {
-            Ok(Some(credentials)) => SaslAccountLookup::Known(credentials),
+            Ok(Some(credentials)) if self.temporary_passwords.is_empty() => {
+                SaslAccountLookup::Known(credentials)
+            }
+            Ok(Some(credentials)) => {
+                SaslAccountLookup::KnownWithTemporary(credentials, self.temporary_passwords.clone())
+            }
             Ok(None) => self.look_up_unapproved(account),
             Err(error) => {
                 info!(%error, "cannot read an account");
                 SaslAccountLookup::Unavailable
             }
         }
+    }
+
+    /// Whether `password` is a temporary one of the account that was looked up for this attempt.
+    fn is_temporary_password(&mut self, password: &str) -> bool {
+        let passwords = std::mem::take(&mut self.temporary_passwords);
+        self.has_temporary_password = passwords.iter().any(|known| known.matches(password));
+        self.has_temporary_password
     }
 
     fn note_login_state(&mut self, account: &BareJid) -> Result<(), SaslFailure> {
@@ -67,6 +90,9 @@ impl PendingClient<'_> {
         account: &BareJid,
         password: &str,
     ) -> Result<(), SaslRefusal> {
+        if self.is_temporary_password(password) {
+            return Ok(());
+        }
         self.listener.accounts.log_in(account, password).await?;
         // the first login creates the account's row
         if self.login_state.is_none() {
@@ -95,7 +121,10 @@ impl PendingClient<'_> {
 
     /// Returns whether a password is correct. If it is correct and the account lacks SCRAM-SHA-512
     /// keys, also derives these keys from the password and stores them.
-    pub(super) async fn verify_password(&self, check: PlainPasswordCheck) -> bool {
+    pub(super) async fn verify_password(&mut self, check: PlainPasswordCheck) -> bool {
+        if self.is_temporary_password(check.password()) {
+            return true;
+        }
         let checked = tokio::task::spawn_blocking(|| match check.run() {
             true => (true, check.into_upgrade()),
             false => (false, None),
@@ -133,7 +162,7 @@ impl PendingClient<'_> {
         mechanism: TokenMechanism,
     ) -> Bytes {
         // the token would be bound to a password that the client may not know
-        if self.check_login_state(account).is_err() {
+        if self.has_temporary_password || self.check_login_state(account).is_err() {
             return Bytes::new();
         }
         let lifetime = self.listener.config.token_time_max.get();
@@ -152,13 +181,19 @@ impl PendingClient<'_> {
         account: &BareJid,
         resource: Option<&str>,
     ) -> Result<FullJid, StanzaError> {
-        self.check_login_state(account)?;
-        let outbox = Arc::clone(&self.outbox);
-        let session = self.listener.sessions.bind(account, resource, self.address, outbox)?;
-        if let Err(error) = self.check_login_state(account) {
-            self.listener.sessions.release(&session);
-            return Err(error);
-        }
+        let (listener, outbox) = (self.listener, Arc::clone(&self.outbox));
+        let bind = || listener.sessions.bind(account, resource, self.address, outbox);
+        let session = if is_guest(account.as_str()) {
+            let modules = &listener.router.modules;
+            Guests::of(modules).admit(modules, (account, self.address.ip()), bind)?
+        } else {
+            self.check_login_state(account)?;
+            let session = bind()?;
+            self.check_login_state(account).inspect_err(|_| listener.sessions.release(&session))?;
+            session
+        };
+        let started = ServerEvent::SessionStarted(&session.jid, session.row().bound);
+        listener.accounts.events.report(started, Transit::default);
         let jid = session.jid.clone();
         self.session = Some(session);
         Ok(jid)

@@ -21,7 +21,9 @@ use jabiru_net::outbox::{Outbox, OutboxItem};
 use jabiru_net::socket::Socket;
 use jabiru_sasl::plain::PasswordLogin;
 use jabiru_sasl::scram::ChannelBindings;
+use jabiru_sasl::temporary_password::TemporaryPassword;
 use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::server_events::EventKind;
 use jabiru_session_manager::session::BoundSession;
 use jabiru_util::debug;
 use jabiru_util::drain::ShutdownWatch;
@@ -86,6 +88,10 @@ pub struct PendingClient<'a> {
     pub(super) stream_management: Option<(StreamManagementState, u32)>,
     /// The state of the account when the last attempt to authenticate began.
     pub(super) login_state: Option<LoginState>,
+    /// The temporary passwords that this account had then.
+    pub(super) temporary_passwords: Vec<TemporaryPassword>,
+    /// Whether the client has sent one of them.
+    pub(super) has_temporary_password: bool,
     /// Whether the client has received a registration form.
     has_form: Arc<AtomicBool>,
 }
@@ -148,6 +154,8 @@ impl<'a> PendingClient<'a> {
             transfer: None,
             stream_management: None,
             login_state: None,
+            temporary_passwords: Vec::new(),
+            has_temporary_password: false,
             has_form: Arc::default(),
         }
     }
@@ -417,7 +425,10 @@ impl<'a> PendingClient<'a> {
                 }
                 ClientStreamAction::Bind(account, resource) => {
                     self.flush(connection).await?;
-                    ClientStreamEvent::Bound(self.bind(&account, resource.as_deref()))
+                    let bound = self.bind(&account, resource.as_deref());
+                    let events = &self.listener.accounts.events;
+                    events.stored(EventKind::SessionStarted, account.as_str()).await;
+                    ClientStreamEvent::Bound(bound)
                 }
                 ClientStreamAction::EnableFeatures(features) => {
                     ClientStreamEvent::FeaturesEnabled(self.enable_features(&features))
@@ -536,6 +547,7 @@ impl PendingClient<'_> {
         }
         if let Some(session) = self.session.take() {
             self.listener.sessions.release(&session);
+            self.listener.router.presence.report_end(&session);
         }
         match failure {
             ClientNegotiationFailure::Lost(error) => debug!(%error, "connection lost"),

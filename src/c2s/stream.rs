@@ -10,6 +10,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::thread;
 
+use jabiru_features::guests::Guests;
 use jabiru_net::ack;
 use jabiru_net::connection::{ConnectionEvent, StreamConnection};
 use jabiru_net::connections::STREAM_CLOSE_TIME_MAX;
@@ -17,6 +18,8 @@ use jabiru_net::connections::{websocket_stream_error, xml_stream_error};
 use jabiru_net::outbox::Outbox;
 use jabiru_session_manager::csi::CsiState;
 use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::guests::is_guest;
+use jabiru_session_manager::server_events::EventKind;
 use jabiru_session_manager::session::{BoundSession, SessionWriteError};
 use jabiru_util::drain::ShutdownWatch;
 use jabiru_util::supervision::fault;
@@ -171,6 +174,8 @@ impl C2sStream<'_> {
         // from here on, the router sends no more stanzas to this session
         client.listener.sessions.release(&client.session);
         client.listener.router.presence.send_unavailable(&client.session);
+        let account = client.session.jid.as_jid().bare_str();
+        client.listener.accounts.events.stored(EventKind::SessionEnded, account).await;
         let has_moved = matches!(end, C2sStreamEnd::Written | C2sStreamEnd::Redirected)
             && client.session.is_moving();
         match end {
@@ -363,6 +368,9 @@ impl C2sStream<'_> {
         let is_answered =
             stanza.to.is_none() && stanza.kind.is_request() && self.answer_session_request(&stanza);
         if !is_answered {
+            if is_guest(self.session.jid.as_str()) && self.refuse_for_guest(&stanza) {
+                return token.returned();
+            }
             self.listener.router.route_from_client(&self.session, stanza, token);
         }
     }
@@ -400,6 +408,16 @@ impl C2sStream<'_> {
             }
             _ => false,
         }
+    }
+
+    /// Refuses a stanza that a guest may not send. Returns whether it is one.
+    fn refuse_for_guest(&self, stanza: &Stanza) -> bool {
+        let modules = &self.listener.router.modules;
+        let refusal = Guests::of(modules).refusal(modules, self.session.jid.domain(), stanza);
+        if let Some(error) = refusal.and_then(|refusal| stanza.error(refusal)) {
+            self.send_element(error.write());
+        }
+        refusal.is_some()
     }
 
     fn refuse(&self, stanza: &Stanza, condition: StanzaCondition) {

@@ -16,12 +16,13 @@ const HELP_ORDER: [(&str, &str); 2] = [
         "",
         "serve check init cookie cert status top sessions user invite kick backup restore \
          import import-files export ban unban block unblock reports roster group purge offline \
-         vcard send announce components component s2s api ctl nodes events join bootstrap leave \
+         vcard send message announce components component s2s api ctl nodes events join bootstrap leave \
          ready drain undrain stop reload acme completions man",
     ),
     (
         "user",
-        "add remove password status list requests count show accept refuse check reset-identity",
+        "add remove password status list requests count show accept refuse check reset-identity \
+         presence login-token upload-slot",
     ),
 ];
 

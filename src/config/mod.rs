@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use jabiru_cluster::hash::stable_hash;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::seeds;
-use jabiru_features::shared_groups;
+use jabiru_features::{shared_groups, webhooks};
 use jabiru_net::pem::CertificateConfig;
 use jabiru_sasl::credentials::Iterations;
 use jabiru_sasl::hash::HashFunction;
@@ -91,6 +91,10 @@ pub struct Config {
     pub admin: jabiru_admin::config::Config,
     /// The HTTP API.
     pub api: jabiru_admin::api::config::Config,
+    /// Services that get events by HTTP.
+    pub webhooks: Vec<webhooks::config::WebhookConfig>,
+    /// Clients without an account.
+    pub guests: jabiru_features::guests::Config,
 }
 
 /// The files and flags from which a configuration was read. Environment variables override the
@@ -303,6 +307,8 @@ impl Config {
             ("upload", hash(&self.upload.shared())),
             ("register", stable_hash(register.as_bytes())),
             ("invitations", hash(&self.invitations)),
+            ("webhooks", hash(&webhooks::config::shared(&self.webhooks))),
+            ("guests", hash(&self.guests)),
             ("admin.admins", hash(&self.admin.admins)),
             ("component.domains", hash(&components::component_domains(self))),
             ("domain_balancing", hash(&self.domain_balancing)),
@@ -400,6 +406,8 @@ impl Config {
         let is_plain_allowed = mechanisms.contains(&Mechanism::Plain);
         faults.extend(auth::faults(&self.auth, &self.domains(), is_plain_allowed));
         faults.extend(self.abuse.faults());
+        faults.extend(self.guests.faults());
+        faults.extend(webhooks::config::faults(&self.webhooks));
         faults.extend(listeners::faults(self));
         faults.extend(components::faults(self));
         faults.extend(muc_domains::faults(self));
@@ -430,6 +438,9 @@ impl Config {
         let files = files.chain(&mut self.acme.external_account_key_file);
         let trusted = trusted.into_iter().filter(|path| !path.as_os_str().is_empty());
         for path in paths.into_iter().chain(files).chain(trusted) {
+            *path = folder.join(&*path);
+        }
+        for path in self.webhooks.iter_mut().flat_map(webhooks::config::WebhookConfig::files) {
             *path = folder.join(&*path);
         }
         for path in components::secret_files(self) {

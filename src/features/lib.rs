@@ -13,6 +13,7 @@ pub mod contact_addresses;
 pub mod disco;
 pub mod external_services;
 pub mod feature;
+pub mod guests;
 pub mod invitations;
 pub mod last_activity;
 pub mod muc;
@@ -33,6 +34,7 @@ pub mod upload;
 pub mod vcard;
 pub mod vcard4;
 pub mod version;
+pub mod webhooks;
 
 use jabiru_router::archive::config::Config as ArchiveConfig;
 use jabiru_router::extension::Extension;
@@ -44,8 +46,13 @@ use jabiru_xmpp::stanza::Stanza;
 use crate::feature::Feature;
 
 /// The features that have more than protocol extensions.
-pub const REGISTERED: &[Feature] =
-    &[invitations::FEATURE, shared_groups::FEATURE, abuse::FEATURE, muc::operator_actions::FEATURE];
+pub const REGISTERED: &[Feature] = &[
+    invitations::FEATURE,
+    shared_groups::FEATURE,
+    abuse::FEATURE,
+    muc::operator_actions::FEATURE,
+    webhooks::FEATURE,
+];
 
 // Nodes compare a hash of this section, which depends on the order of its keys.
 config::section! {

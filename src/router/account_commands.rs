@@ -8,6 +8,8 @@ use jabiru_session_manager::account_commands::{
     AccountCommand, AccountCommandDone, AccountCommandError, AccountCommandResult, COMMAND,
 };
 use jabiru_session_manager::accounts::AccountBan;
+use jabiru_session_manager::guests::is_guest;
+use jabiru_session_manager::server_events::EventKind;
 use jabiru_session_manager::vcards::VCARDS;
 use jabiru_store::change::{ChangeConfirmation, ChangeError};
 use jabiru_util::info;
@@ -101,11 +103,20 @@ impl AccountCommands {
         if !self.modules.serves(account.domain()) {
             return Err(AccountCommandError::DomainNotServed);
         }
-        if self.modules.accounts.exists(account)? {
+        if is_guest(account.as_str()) || self.modules.accounts.exists(account)? {
             return Err(ChangeError::Exists.into());
         }
         self.router.removal.free_name(account).await?;
-        let confirmation = self.modules.accounts.add(account, credentials).await?;
+        let listener = self.modules.accounts.events.listener_for(EventKind::AccountCreated);
+        if let Some(listener) = listener {
+            listener.begin_creation(account).await?;
+        }
+        let added = self.modules.accounts.add(account, credentials).await;
+        if let Some(listener) = listener {
+            // after an error the note stays, and the listener ends the creation by itself
+            let _ = listener.end_creation(account).await;
+        }
+        let confirmation = added?;
         info!(%account, "account added");
         Ok(confirmation)
     }

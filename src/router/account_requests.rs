@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use jabiru_cluster::events::{ClusterEvent, ClusterJob};
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
+use jabiru_session_manager::guests::is_guest;
 use jabiru_session_manager::recovery::ReplyDuty;
 use jabiru_session_manager::session::{BoundSession, INTERESTED};
 use jabiru_util::supervision::spawn;
@@ -16,6 +17,7 @@ use jabiru_util::{debug, warn};
 use jabiru_xmpp::error::{StanzaCondition, StanzaError, StreamCondition, StreamError};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{IqType, Kind, MessageType};
+use jabiru_xmpp::namespaces::CARBONS;
 use jabiru_xmpp::stanza::Stanza;
 use tokio::sync::oneshot;
 
@@ -137,6 +139,13 @@ impl Router {
             false => stanza,
         };
         let changes_account = stanza.kind == Kind::Iq(IqType::Set) || stanza.kind.is_subscription();
+        // nothing is stored for a guest; carbons are a flag of its session
+        if changes_account
+            && is_guest(to.as_str())
+            && stanza.child.as_ref().is_none_or(|child| &*child.ns != CARBONS)
+        {
+            return self.return_to_sender(&stanza, context, StanzaCondition::NotAllowed.into());
+        }
         if changes_account || context.follows_account_change {
             let home = self.home_node_of(to);
             if home != self.me() && context.hops < HOPS_MAX {

@@ -91,7 +91,7 @@ impl Router {
     ///
     /// The message may contain a read marker (XEP-0490), by which the client of `session` changes
     /// its account.
-    fn send_message(
+    pub(super) fn send_message(
         &self,
         mut stanza: Stanza,
         context: RouteContext,
@@ -108,6 +108,7 @@ impl Router {
                 RouteContext { token, ..RouteContext::default() },
             );
         }
+        self.hooks.report_sent_message(&stanza, &context.token);
         let archive = self.archive_routing();
         if !archive.is_some_and(|archive| archive.archive_for_sender(self, &stanza, &context)) {
             self.copy_to_senders_sessions(&stanza, context.token.dedup_id());

@@ -10,6 +10,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use jabiru_session_manager::access_model::AccessModel;
+use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
+use jabiru_session_manager::server_events::{EventKind, ServerEvent};
 use jabiru_session_manager::session::{BoundSession, SessionRef};
 use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::stanza::Stanza;
@@ -91,6 +93,16 @@ impl ExtensionHooks {
             self.router.bounce(&message, error);
         }
         verdict != HookVerdict::Pass
+    }
+
+    /// Reports a message that enters the cluster at this node, before it is routed. Its sender gets
+    /// no acknowledgement until the event is stored.
+    #[inline]
+    pub(super) fn report_sent_message(&self, message: &Stanza, token: &DeliveryToken) {
+        if let Some(listener) = self.modules.accounts.events.listener_for(EventKind::MessageSent) {
+            let event = ServerEvent::MessageSent(message, token.dedup_id());
+            listener.take(event, Transit::delaying_ack(token));
+        }
     }
 
     /// Starts the tasks of the extensions. Called once, when the server starts.

@@ -5,6 +5,8 @@
 //! client, another node or a store has taken it over.
 
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
+use jabiru_session_manager::guests::is_guest;
+use jabiru_xmpp::error::StanzaCondition;
 use jabiru_xmpp::kind::Kind;
 use jabiru_xmpp::stanza::Stanza;
 
@@ -14,13 +16,28 @@ use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
 use crate::extension::HookVerdict;
 use crate::route_context::RouteContext;
 
+/// Routes a stanza from another server, whose `from` has been verified. For other servers, guests
+/// do not exist.
+pub fn route_from_server(router: &Router, stanza: Stanza) {
+    match (stanza.to.as_ref().is_some_and(|to| is_guest(to.as_str())), stanza.kind) {
+        (false, _) => router.route_external(stanza),
+        (true, Kind::Presence(_)) => {}
+        (true, _) => router.bounce(&stanza, StanzaCondition::ServiceUnavailable.into()),
+    }
+}
+
 impl Router {
     /// Routes a stanza from another server or a component, whose `from` has been verified.
     pub fn route_external(&self, stanza: Stanza) {
         let token = self.recoverable_token(&stanza, DeliveryToken::default());
         let context = RouteContext { is_first: true, token, ..RouteContext::default() };
         match self.local_router.filter_external(&stanza) {
-            HookVerdict::Pass => self.route_with(stanza, context),
+            HookVerdict::Pass => {
+                if let Kind::Message(_) = stanza.kind {
+                    self.hooks.report_sent_message(&stanza, &context.token);
+                }
+                self.route_with(stanza, context);
+            }
             HookVerdict::Reject(error) => self.return_to_sender(&stanza, context, error),
             HookVerdict::Ignore => context.token.returned(),
         }

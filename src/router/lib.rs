@@ -35,6 +35,7 @@ pub mod resumption;
 mod route_choices;
 pub mod route_context;
 mod session_commands;
+pub mod submissions;
 
 use std::fmt;
 use std::ops::Deref;
@@ -250,6 +251,7 @@ impl Router {
         let mut work = UnfinishedWork {
             accounts: self.account_queues.count()
                 + self.order.waiting_count()
+                + self.modules.accounts.events.waiting_count()
                 + self.archive().waiting_count(),
             offline_deliveries: self.modules.offline.delivering_count(),
             unacknowledged_envelopes: self.modules.cluster.undelivered(),

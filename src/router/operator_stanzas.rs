@@ -92,6 +92,9 @@ impl OperatorStanzas {
         error: StanzaError,
         token: &DeliveryToken,
     ) {
+        if let Some(submission) = token.submission() {
+            return submission.note_refusal(error);
+        }
         let Some(id) = stanza.id.as_deref() else { return };
         let reason = || match error.text {
             Some(text) => format!("{} ({text})", error.condition.word()),

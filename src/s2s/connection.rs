@@ -14,6 +14,7 @@ use jabiru_net::peer_tls::PeerTlsInfo;
 use jabiru_net::socket::Socket;
 use jabiru_net::traffic_meters::StreamRateLimiter;
 use jabiru_router::domain_flow_control::DomainFlowControl;
+use jabiru_router::external_stanzas::route_from_server;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_util::drain::ShutdownWatch;
 use jabiru_util::metrics;
@@ -424,7 +425,7 @@ impl<'a> S2sConnection<'a> {
     }
 
     pub(super) fn route(&mut self, stanza: Stanza) {
-        self.listener.modules.router.route_external(stanza);
+        route_from_server(&self.listener.modules.router, stanza);
     }
 }
 

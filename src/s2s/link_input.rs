@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use jabiru_net::throttled_domains::THROTTLE_CHECK_INTERVAL;
 use jabiru_router::Router;
 use jabiru_router::cluster_backpressure::ClusterBackpressure;
+use jabiru_router::external_stanzas::route_from_server;
 use jabiru_util::log::Instrument;
 use jabiru_util::metrics;
 use jabiru_util::supervision::{catch_panic, spawn};
@@ -44,7 +45,7 @@ async fn route_link(router: Arc<Router>, mut channel: ReceivedS2sStanzas) {
         catch_panic(|| match *received {
             ReceivedS2sStanza::Stanza(stanza) => {
                 stanzas.increment(1);
-                router.route_external(stanza);
+                route_from_server(&router, stanza);
             }
             ReceivedS2sStanza::ErrorReply(stanza) => router.route(stanza),
         });

@@ -16,6 +16,7 @@ use jabiru_router::envelope::{EnvelopeCommand, EnvelopeHeader};
 use jabiru_router::route_context::RouteContext;
 use jabiru_router::{Router, UnfinishedWork};
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
+use jabiru_session_manager::guests::is_guest;
 use jabiru_util::metrics;
 use jabiru_util::{trace, warn};
 use jabiru_xmpp::content::{Depth, translated};
@@ -45,7 +46,12 @@ impl DomainService for RemoteServers {
         if stanza.to.as_ref().is_some_and(|to| self.router.serves_subdomain(to)) {
             return Some((stanza, context));
         }
-        self.send_to_remote_server(stanza, context);
+        match stanza.from.as_ref().is_some_and(|from| is_guest(from.as_str())) {
+            true => {
+                self.router.return_to_sender(&stanza, context, StanzaCondition::NotAllowed.into());
+            }
+            false => self.send_to_remote_server(stanza, context),
+        }
         None
     }
 

@@ -22,6 +22,9 @@ pub enum ServerStartError {
     /// A file named in the `[acme]` section cannot be used.
     #[error("{0}")]
     Acme(String),
+    /// The URL or a file of a section `[[webhooks]]` cannot be used.
+    #[error("{0}")]
+    Webhook(String),
     /// TLS cannot be set up.
     #[error("TLS cannot be set up")]
     Rustls(#[from] rustls::Error),

@@ -8,12 +8,15 @@ use jabiru_features::feature::RemoteBlocks;
 use jabiru_features::invitations::{Invites, RegistrationPolicy};
 use jabiru_features::shared_groups::{self, SharedGroups};
 use jabiru_features::upload::config::DomainBaseUrl;
+use jabiru_features::webhooks::Webhooks;
+use jabiru_features::webhooks::receiver::Receiver;
 use jabiru_net::connections::address_limiter::BlockedAddresses;
 use jabiru_router::extension::{Modules, Preapprovals};
 use jabiru_session_manager::accounts::AccountStore;
 use jabiru_session_manager::contacts::ContactStore;
 use jabiru_session_manager::sessions::SessionRegistry;
 use jabiru_store::DurableTables;
+use tracing::warn;
 
 use crate::config::Config;
 use crate::server::domain_names;
@@ -60,7 +63,7 @@ impl FeatureState {
 
 /// Whether [`reload`] applies this key of the configuration.
 pub(super) fn is_reloadable(key: &str) -> bool {
-    key == "group" || key.starts_with("abuse.")
+    key == "group" || key == "webhooks" || key.starts_with("abuse.")
 }
 
 /// Applies the keys of `new` that need no restart, and copies them into `configured`.
@@ -69,6 +72,14 @@ pub(super) fn reload(modules: &Modules, configured: &mut Config, new: &Config) {
     configured.group.clone_from(&new.group);
     AbuseFilter::of(modules).set_config(new.abuse.clone());
     configured.abuse.clone_from(&new.abuse);
+    match Receiver::read_all(&new.webhooks) {
+        Ok(receivers) => {
+            Webhooks::of(modules).configure(receivers);
+            configured.webhooks.clone_from(&new.webhooks);
+        }
+        // a file has changed since the reload has checked it
+        Err(error) => warn!(%error, "the webhooks stay as they are"),
+    }
 }
 
 /// Creates the filter that applies the rules in `[abuse]`.

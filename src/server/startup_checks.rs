@@ -12,6 +12,7 @@ use jabiru_cluster::cookie::{COOKIE_VARIABLE, CookieError};
 use jabiru_cluster::keyring::Keyring;
 use jabiru_cluster::node::NodeName;
 use jabiru_component::negotiation::ComponentSecret;
+use jabiru_features::webhooks::receiver::Receiver;
 use jabiru_net::peer_certificate::Roots;
 use jabiru_s2s::manager::resolver::S2sResolver;
 use jabiru_session_manager::auth::AuthServices;
@@ -33,6 +34,7 @@ pub fn check(config: &Config) -> Result<(), Vec<ServerStartError>> {
     errors.extend(read_keyring(config).err().map(ServerStartError::from));
     errors.extend(node_name(config).err());
     errors.extend(read_component_secrets(config).err());
+    errors.extend(Receiver::read_all(&config.webhooks).err().map(ServerStartError::Webhook));
     errors.extend(check_data_directory(&config.server.data_dir).err());
     errors.extend(acme_certificates::read_certificates(config).err().map(ServerStartError::from));
     #[cfg(feature = "acme")]

@@ -13,6 +13,7 @@ pub mod external_accounts;
 pub mod login_tokens;
 pub mod removed_names;
 pub mod sha512_keys;
+mod temporary_passwords;
 mod token_identities;
 
 use std::sync::Arc;
@@ -36,6 +37,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::accounts::external_accounts::ExternalAccounts;
 use crate::accounts::sha512_keys::sha512_keys_change;
+use crate::server_events::ServerEvents;
 
 /// The row of each account, with its field times.
 pub const ACCOUNTS: OwnerTable<(), Bytes> =
@@ -48,6 +50,7 @@ pub(super) const TABLES: &[TableSchema] = &[
     login_tokens::LOGIN_TOKENS.schema(),
     removed_names::REMOVED_NAMES.schema(),
     sha512_keys::SHA512_KEYS.schema(),
+    temporary_passwords::TEMPORARY_PASSWORDS.schema(),
     token_identities::IDENTITIES.schema(),
 ];
 
@@ -73,6 +76,8 @@ pub struct AccountStore {
     pub(super) external: ExternalAccounts,
     /// For how long clients cannot register the name of a removed account.
     removed_names_kept: Duration,
+    /// Where all layers report what happens to accounts, their sessions and their messages.
+    pub events: ServerEvents,
 }
 
 /// The ban of a disabled account: its reason, and when it began. New fields may only be appended.
@@ -219,6 +224,7 @@ impl AccountStore {
             has_sha512_keys: false,
             external: ExternalAccounts::default(),
             removed_names_kept: Duration::ZERO,
+            events: ServerEvents::default(),
         }
     }
 

@@ -32,6 +32,7 @@ use crate::offline_copies::OfflineCopy;
 use crate::offline_delivery::OfflineDelivery;
 use crate::recovery::{QueueDuty, RecoverySender};
 use crate::session_ref::SessionRef;
+use crate::submission::Submission;
 
 /// The delivery token of one message. It is empty if nothing depends on whether the message is
 /// delivered.
@@ -74,6 +75,20 @@ impl Transit {
         Self::of(Share(token.share()))
     }
 
+    /// Like [`Self::delaying`], and also keeps the sender from getting an early acknowledgement.
+    /// Must be called before the message is routed.
+    pub fn delaying_ack(token: &DeliveryToken) -> Self {
+        struct Share(DeliveryToken);
+        impl Drop for Share {
+            fn drop(&mut self) {
+                self.0.note_safe_archive();
+                std::mem::take(&mut self.0).forwarded();
+            }
+        }
+        token.expect_archive();
+        Self::of(Share(token.share()))
+    }
+
     /// Whether this value stands for nothing.
     pub fn is_empty(&self) -> bool {
         self.0.is_none()
@@ -108,6 +123,9 @@ pub enum Duty {
     OfflineStore(OfflineDelivery),
     /// The duty to acknowledge the message to the sending client.
     Client(ClientToken),
+    /// The duty to tell the application that has submitted the message when it is safe. The wrapped
+    /// token ends in the same way as the outer token.
+    Submitted(Arc<Submission>, DeliveryToken),
     /// Adds a deduplication id to a wrapped token. The wrapped token ends in the same way as the
     /// outer token.
     WithDedupId(DedupId, DeliveryToken),
@@ -229,6 +247,7 @@ impl DeliveryToken {
             Some(Duty::Queue(queue_duty)) => queue_duty.dedup_id(),
             Some(Duty::Ack(_, dedup_id) | Duty::WithDedupId(dedup_id, _)) => *dedup_id,
             Some(Duty::Client(client_token)) => client_token.dedup_id(),
+            Some(Duty::Submitted(_, token)) => token.dedup_id(),
             Some(
                 Duty::RecipientArchive(_, token)
                 | Duty::SenderArchive(_, token)
@@ -238,6 +257,19 @@ impl DeliveryToken {
             ) => token.dedup_id(),
             Some(Duty::OfflineCopy(copy)) => copy.dedup_id,
             Some(Duty::OfflineStore(delivery)) => delivery.dedup_id(),
+        }
+    }
+
+    /// The submission, if an application has submitted the message at this node.
+    pub fn submission(&self) -> Option<&Arc<Submission>> {
+        match self.duty()? {
+            Duty::Submitted(submission, _) => Some(submission),
+            Duty::WithDedupId(_, token)
+            | Duty::RecipientArchive(_, token)
+            | Duty::SenderArchive(_, token)
+            | Duty::Component(_, token)
+            | Duty::InTransit(_, token) => token.submission(),
+            _ => None,
         }
     }
 
@@ -341,6 +373,7 @@ impl DeliveryToken {
     pub fn is_awaited(&self) -> bool {
         match self.duty() {
             Some(Duty::Client(client_token)) => client_token.is_awaited(),
+            Some(Duty::Submitted(submission, _)) => !submission.is_safe(),
             Some(
                 Duty::WithDedupId(_, token)
                 | Duty::RecipientArchive(_, token)
@@ -373,6 +406,7 @@ impl DeliveryToken {
     pub fn release_sender(&self) {
         match self.duty() {
             Some(Duty::Client(client_token)) => client_token.note_safe(),
+            Some(Duty::Submitted(submission, _)) => submission.note_safe(),
             Some(Duty::Ack(ack_duty, _)) => ack_duty.release(),
             Some(
                 Duty::WithDedupId(_, token)
@@ -420,6 +454,7 @@ impl SharedToken {
         }
         match &self.duty {
             Duty::Client(client_token) => client_token.note_safe(),
+            Duty::Submitted(submission, _) => submission.note_safe(),
             Duty::WithDedupId(_, token) | Duty::Component(_, token) | Duty::InTransit(_, token) => {
                 token.note_replicated()
             }
@@ -463,6 +498,10 @@ impl Duty {
             Self::Ack(ack_duty, _) => ack_duty.acknowledge(),
             Self::OfflineStore(delivery) => delivery.delivered(),
             Self::Client(client_token) => client_token.done(),
+            Self::Submitted(submission, token) => {
+                submission.note_safe();
+                token.delivered();
+            }
             Self::Queue(queue_duty) => queue_duty.done(),
             Self::WithDedupId(_, token)
             | Self::RecipientArchive(_, token)

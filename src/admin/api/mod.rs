@@ -20,6 +20,7 @@ use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use axum::routing::{MethodFilter, get, on};
 use jabiru_features::operator::function::NodeParts;
+use jabiru_features::operator::reach::Reach;
 use jabiru_features::operator::scope::Scope;
 use jabiru_net::network;
 use jabiru_util::info;
@@ -108,8 +109,8 @@ fn build_router(
     for endpoint in endpoints {
         let (state, has_fields) = (Arc::clone(&state), openapi::has_fields(endpoint));
         let handler = move |request: Request| async move {
-            authorize(&state, endpoint.scope, &request)?;
-            operation::run(&state.node, endpoint, has_fields, request).await
+            let reach = authorize(&state, endpoint.scope, &request)?;
+            reach.scope(operation::run(&state.node, endpoint, has_fields, request)).await
         };
         let method = MethodFilter::try_from(endpoint.method.clone()).expect("a standard method");
         routes = routes.route(&format!("{PREFIX}{}", endpoint.path), on(method, handler));
@@ -126,8 +127,8 @@ fn build_router(
 }
 
 /// Refuses a request if its client exceeds the rate limit, or if its token is missing, invalid or
-/// lacks `scope`.
-fn authorize(state: &ApiState, scope: Scope, request: &Request) -> Result<(), Problem> {
+/// lacks `scope`. Returns the reach of the token.
+fn authorize(state: &ApiState, scope: Scope, request: &Request) -> Result<Reach, Problem> {
     let token = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
     let token = token.and_then(|value| value.split_once(' '));
     let token = token.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
@@ -136,9 +137,11 @@ fn authorize(state: &ApiState, scope: Scope, request: &Request) -> Result<(), Pr
         (Some((_, token)), _) => api_tokens::find_valid(&state.admin, token.trim())?,
         (None, None) => None,
         (None, Some(access)) => match page_access::check_without_token(access, request) {
-            Ok(()) => {
-                Some(ValidApiToken { id: LOCAL_TOKEN_ID.into(), scopes: LOCAL_SCOPES.into() })
-            }
+            Ok(()) => Some(ValidApiToken {
+                id: LOCAL_TOKEN_ID.into(),
+                scopes: LOCAL_SCOPES.into(),
+                domains: Vec::new(),
+            }),
             Err(why) => {
                 refusal = why;
                 None
@@ -174,9 +177,13 @@ fn authorize(state: &ApiState, scope: Scope, request: &Request) -> Result<(), Pr
             }
         });
     }
-    if request.method() != Method::GET && request.method() != Method::HEAD {
+    // messages would flood the log
+    if ![Method::GET, Method::HEAD].contains(request.method()) && scope != Scope::MessagesSend {
         let (method, path) = (request.method(), request.uri().path());
         info!(token = %holder.id, %method, %path, "API request that changes data");
     }
-    Ok(())
+    Ok(match holder.domains.is_empty() {
+        true => Reach::default(),
+        false => Reach::of_domains(&state.admin.modules, holder.domains),
+    })
 }

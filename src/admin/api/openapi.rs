@@ -10,7 +10,7 @@ use crate::api::problem::Problem;
 /// Error responses of every request that needs a token.
 const COMMON_ERRORS: [(u16, &str); 5] = [
     (401, "the token is unknown or has expired"),
-    (403, "the token lacks the scope that the request needs"),
+    (403, "the token lacks the scope, or is limited to other domains"),
     (422, "a field is invalid; `field` names it"),
     (429, "too many requests; Retry-After has the seconds to wait"),
     (503, "the storage fails, or another node does not answer"),
@@ -35,7 +35,8 @@ pub(super) fn document(endpoints: &[Endpoint]) -> Value {
         "openapi": "3.1.0",
         "info": {
             "title": "Jabiru",
-            "description": "Administers accounts, sessions, chat rooms and servers of the whole \
+            "description": "Sends and reads messages, and administers accounts, sessions, chat \
+                rooms and servers of the whole \
                             cluster, at any node. `jabiru api token add` makes a token.",
             "license": { "name": "MIT OR Apache-2.0", "identifier": "MIT OR Apache-2.0" },
             "version": env!("CARGO_PKG_VERSION"),
@@ -66,6 +67,12 @@ fn operation(endpoint: &Endpoint, components: &mut Map<String, Value>) -> Value 
     let (name, mut input) = split((endpoint.input)(), components).unwrap_or_default();
     let mut parameters: Vec<Value> =
         endpoint.path_fields().map(|field| take_parameter(&mut input, field, "path")).collect();
+    if let Some((header, field)) = endpoint.header {
+        let mut parameter = take_parameter(&mut input, field, "header");
+        parameter["name"] = header.into();
+        parameters.push(parameter);
+    }
+    operation["x-limited-tokens"] = endpoint.admits_limited_callers().into();
     let fields = input["properties"].as_object().into_iter().flat_map(Map::keys);
     let fields: Vec<String> = fields.cloned().collect();
     let has_body = endpoint.has_body && !fields.is_empty();

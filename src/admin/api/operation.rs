@@ -8,11 +8,12 @@ use std::time::Duration;
 use axum::body::{Body, HttpBody as _};
 use axum::extract::{FromRequestParts, Path, Request};
 use axum::http::header::CONTENT_TYPE;
-use axum::http::{HeaderValue, StatusCode};
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use jabiru_features::operator::ActionError;
 use jabiru_features::operator::endpoint::{Endpoint, HttpInput};
 use jabiru_features::operator::function::NodeParts;
+use jabiru_features::operator::reach::Reach;
 use tokio::time::timeout;
 
 use crate::api::problem::Problem;
@@ -37,6 +38,10 @@ pub(super) async fn run(
     let unreadable = |_| Problem::new(StatusCode::NOT_FOUND, "the path is not UTF-8");
     let Path(path) = Path::from_request_parts(&mut head, &()).await.map_err(unreadable)?;
     let mut input = HttpInput { path, ..HttpInput::default() };
+    check_reach(endpoint, &input)?;
+    if let Some((name, field)) = endpoint.header {
+        input.path.extend(read_header(&head.headers, name)?.map(|value| (field.to_owned(), value)));
+    }
     if has_fields && endpoint.has_body {
         if !head.headers.get(CONTENT_TYPE).is_some_and(is_json) {
             let message = "the body must be JSON, with Content-Type: application/json";
@@ -58,6 +63,26 @@ pub(super) async fn run(
     let status = endpoint.statuses.first().and_then(|(code, _)| StatusCode::from_u16(*code).ok());
     let body = body.map(|body| ([(CONTENT_TYPE, "application/json")], body).into_response());
     Ok((status.unwrap_or_default(), body.unwrap_or_default()).into_response())
+}
+
+/// Refuses a caller that is limited to domains, unless the operation stays within them.
+fn check_reach(endpoint: &Endpoint, input: &HttpInput) -> Result<(), ActionError> {
+    let reach = Reach::current();
+    if reach.is_limited() && !endpoint.admits_limited_callers() {
+        let message = "this concerns all domains, and the token is limited to some";
+        return Err(ActionError::Forbidden(message.into()));
+    }
+    let is_limiting = |(name, _): &&(String, String)| Some(&**name) == endpoint.limiting_field();
+    input.path.iter().filter(is_limiting).try_for_each(|(_, address)| reach.check(address))
+}
+
+fn read_header(headers: &HeaderMap, name: &str) -> Result<Option<String>, Problem> {
+    let mut values = headers.get_all(name).iter();
+    match (values.next().map(HeaderValue::to_str), values.next()) {
+        (None, _) => Ok(None),
+        (Some(Ok(value)), None) if !value.is_empty() => Ok(Some(value.to_owned())),
+        _ => Err(Problem::invalid_field(name, "expected the header once, with printable ASCII")),
+    }
 }
 
 fn is_json(kind: &HeaderValue) -> bool {

@@ -7,6 +7,7 @@ use jabiru_sasl::mechanism::Mechanism;
 use jabiru_sasl::plain::PlainMessage;
 use jabiru_sasl::scram::{ChannelBindings, ClientFirst};
 use jabiru_sasl::token::TokenMechanism;
+use jabiru_session_manager::guests::{is_guest, new_guest};
 use jabiru_xml::head::Raw;
 use jabiru_xmpp::error::{StreamCondition, StreamError};
 use jabiru_xmpp::jid::{BareJid, Domain};
@@ -161,7 +162,8 @@ impl ExpectAuth {
         first: Option<Vec<u8>>,
         cx: &mut ClientStreamContext<'_>,
     ) -> ClientStreamStep {
-        match first {
+        // the trace data of ANONYMOUS is optional, and not used
+        match first.or_else(|| (mechanism == Mechanism::Anonymous).then(Vec::new)) {
             Some(first) => self.handle_first_message(profile, mechanism, first, cx),
             None => {
                 cx.send(messages::challenge(profile.ns(), b""));
@@ -181,6 +183,7 @@ impl ExpectAuth {
         // forget the account of an earlier attempt that the client did not finish
         self.attempted_account = AttemptedAccount::default();
         let result = match mechanism {
+            Mechanism::Anonymous => return self.admit_guest(profile, cx),
             Mechanism::External => self.check_certificate_claim(&first).map(|claim| {
                 self.attempted_account.name = Some(claim.name.clone());
                 (claim.account.clone(), SaslExchange::FindForCertificate(claim))
@@ -228,6 +231,18 @@ impl ExpectAuth {
         }
     }
 
+    /// Completes the login of a guest, whose address the server chooses (XEP-0175).
+    fn admit_guest(
+        mut self,
+        mut profile: SaslProfile,
+        cx: &mut ClientStreamContext<'_>,
+    ) -> ClientStreamStep {
+        self.from = None;
+        profile.refuse_token();
+        let claim = ClaimedIdentity::new(new_guest(&self.domain, cx.random), "");
+        self.complete_login(profile, claim, None, cx)
+    }
+
     /// Returns the account that the client wants to log in to, given the SASL username `name`.
     /// `authorization` is the SASL authorization identity. It must be empty, or the address of that
     /// same account (RFC 6120 §6.3.8).
@@ -237,6 +252,8 @@ impl ExpectAuth {
         authorization: &str,
     ) -> Result<ClaimedIdentity, SaslFailure> {
         let account = BareJid::of_account(name, &self.domain).ok();
+        // no password leads to the address of a guest, whatever an external service says
+        let account = account.filter(|account| !is_guest(account.as_str()));
         if !authorization.is_empty() {
             let requested = BareJid::parse(authorization).ok();
             if requested.is_none() || requested != account {

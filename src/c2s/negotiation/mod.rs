@@ -24,6 +24,7 @@ use jabiru_sasl::hash::HashFunction;
 use jabiru_sasl::mechanism::{self, Mechanism};
 use jabiru_sasl::plain::{PasswordLogin, PlainPasswordCheck};
 use jabiru_sasl::scram::ChannelBindings;
+use jabiru_sasl::temporary_password::TemporaryPassword;
 use jabiru_sasl::token::{FastTokenLogin, TokenMechanism};
 use jabiru_xml::head::{Header, Raw};
 use jabiru_xmpp::error::{StanzaError, StreamError};
@@ -69,6 +70,8 @@ pub struct ClientStreamSettings {
     pub invitations: InvitationRequirement,
     /// Whether clients can get login tokens (XEP-0484).
     pub has_tokens: bool,
+    /// Whether clients can log in as guests (XEP-0175).
+    pub has_guests: bool,
     /// Stream features after authentication, except resource binding, as XML.
     pub features: Bytes,
 }
@@ -124,6 +127,8 @@ pub enum ClientStreamEvent<'a> {
 pub enum SaslAccountLookup {
     /// The account exists.
     Known(Credentials),
+    /// The account exists, and has these temporary passwords besides its own.
+    KnownWithTemporary(Credentials, Vec<TemporaryPassword>),
     /// Another service checks the account's password.
     External,
     /// There is no such account.
@@ -322,6 +327,7 @@ impl ClientStreamSettings {
             registration: None,
             invitations: InvitationRequirement::Off,
             has_tokens: true,
+            has_guests: false,
             features: Bytes::new(),
         }
     }
@@ -376,7 +382,8 @@ impl ClientStreamSettings {
         let mechanisms = mechanisms.filter(move |mechanism| {
             !is_reduced || matches!(mechanism.hash(), None | Some(HashFunction::Sha1))
         });
-        certificate.into_iter().chain(bearer).chain(mechanisms)
+        let guest = Some(Mechanism::Anonymous).filter(|one| self.has_guests && one.fits(channel));
+        certificate.into_iter().chain(bearer).chain(mechanisms).chain(guest)
     }
 }
 

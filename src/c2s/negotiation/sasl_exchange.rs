@@ -5,7 +5,7 @@ use jabiru_sasl::failure::{SaslFailure, SaslRefusal};
 use jabiru_sasl::hash::HashFunction;
 use jabiru_sasl::mechanism::Mechanism;
 use jabiru_sasl::plain::PlainMessage;
-use jabiru_sasl::scram::{ClientFirst, ExpectClientFinal};
+use jabiru_sasl::scram::{ClientFirst, ExpectClientFinal, ProvedPassword};
 use jabiru_util::random_id::random_id;
 use jabiru_xml::head::Raw;
 use jabiru_xmpp::error::StreamCondition;
@@ -95,6 +95,13 @@ impl ClaimedIdentity {
 }
 
 impl SaslProfile {
+    /// Makes sure that the client gets no token with which it could log in later (XEP-0484).
+    pub(super) fn refuse_token(&mut self) {
+        if let Self::Sasl2(request) = self {
+            request.requested_token = None;
+        }
+    }
+
     pub(super) fn ns(&self) -> &'static str {
         match self {
             Self::Sasl1 => SASL,
@@ -130,7 +137,7 @@ impl Authenticating {
     }
 
     fn handle_response(self, raw: &Raw, cx: &mut ClientStreamContext<'_>) -> ClientStreamStep {
-        let Self { stream, profile, exchange } = self;
+        let Self { stream, mut profile, exchange } = self;
         let message = match (decode_message(raw), &exchange) {
             (Ok(message), _) => message.unwrap_or_default(),
             // the confirmation has no meaningful content
@@ -141,8 +148,13 @@ impl Authenticating {
             SaslExchange::ExpectFirst(mechanism) => {
                 stream.handle_first_message(profile, mechanism, message, cx)
             }
-            SaslExchange::ExpectProof(state, claim) => match state.finish(&message) {
-                Ok(server_final) => {
+            SaslExchange::ExpectProof(state, mut claim) => match state.check_proof(&message) {
+                Ok((server_final, proved)) => {
+                    // nothing that outlasts a temporary password may come from it
+                    if proved == ProvedPassword::Temporary {
+                        claim.upgradable = None;
+                        profile.refuse_token();
+                    }
                     stream.complete_login(profile, claim, Some(server_final.into_bytes()), cx)
                 }
                 Err(failure) => stream.fail_attempt(profile.ns(), failure, cx),
@@ -172,11 +184,10 @@ impl Authenticating {
         let is_external = matches!(account, SaslAccountLookup::External);
         if let SaslExchange::FindForCertificate(mut claim) = exchange {
             // with a token, the client could log in after its certificate has expired
-            if let SaslProfile::Sasl2(request) = &mut profile {
-                request.requested_token = None;
-            }
+            profile.refuse_token();
             return match account {
-                SaslAccountLookup::Known(credentials) => {
+                SaslAccountLookup::Known(credentials)
+                | SaslAccountLookup::KnownWithTemporary(credentials, _) => {
                     claim.is_disabled = credentials.is_disabled;
                     stream.complete_login(profile, claim, None, cx)
                 }
@@ -188,8 +199,13 @@ impl Authenticating {
                 }
             };
         }
+        let temporary = match &account {
+            SaslAccountLookup::KnownWithTemporary(_, temporary) => temporary.clone(),
+            _ => Vec::new(),
+        };
         let credentials = |claim: &ClaimedIdentity, cx: &ClientStreamContext<'_>| match account {
-            SaslAccountLookup::Known(credentials) => Ok(credentials),
+            SaslAccountLookup::Known(credentials)
+            | SaslAccountLookup::KnownWithTemporary(credentials, _) => Ok(credentials),
             SaslAccountLookup::Unknown => Ok(Credentials::decoy(
                 claim.decoy_name(),
                 &cx.settings.decoy_secret,
@@ -230,7 +246,8 @@ impl Authenticating {
                     Err(failure) => stream.fail_attempt(ns, failure, cx),
                     Ok((state, challenge)) => {
                         cx.send(messages::challenge(ns, challenge.as_bytes()));
-                        let exchange = SaslExchange::ExpectProof(state, claim);
+                        let exchange =
+                            SaslExchange::ExpectProof(state.or_temporary(&temporary), claim);
                         Ok(State::Authenticating(Self { stream, profile, exchange }))
                     }
                 }

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use jabiru_features::register::request::PresentedInvitation;
 use jabiru_net::ack;
+use jabiru_session_manager::guests::is_guest;
 use jabiru_xml::element::Element;
 use jabiru_xml::head::{Header, Raw};
 use jabiru_xmpp::error::{StanzaCondition, StanzaError, StreamCondition, StreamError};
@@ -269,7 +270,10 @@ impl ExpectClientHeader {
             KnownIdentity::Account(account)
                 if account.domain() == client_header.domain.as_str() =>
             {
-                if client_header.from.is_some_and(|from| from != account) {
+                // a guest learns its address when it binds a resource
+                if client_header.from.is_some_and(|from| from != account)
+                    && !is_guest(account.as_str())
+                {
                     return Err(end_stream(StreamCondition::InvalidFrom));
                 }
                 let others = String::from_utf8_lossy(&cx.settings.features).into_owned();

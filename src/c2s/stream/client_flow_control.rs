@@ -6,10 +6,12 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use jabiru_features::guests::Guests;
 use jabiru_net::read_pause::ReadPause;
 use jabiru_net::throttled_domains::THROTTLE_CHECK_INTERVAL;
 use jabiru_net::traffic_meters::SharedTrafficMeter;
 use jabiru_router::cluster_backpressure::ClusterBackpressure;
+use jabiru_session_manager::guests::is_guest;
 use jabiru_xmpp::jid::BareJid;
 use tokio::time::sleep_until;
 
@@ -30,8 +32,11 @@ impl C2sListener {
     pub(crate) fn flow_control(&self, account: &BareJid) -> ClientFlowControl {
         let config = &self.config.per_account;
         let is_exempt = config.exempt.contains(account);
-        let meter =
-            if is_exempt { None } else { self.rates.meter(account.as_str(), config.rate()) };
+        let rate = match is_guest(account.as_str()) {
+            true => Guests::of(&self.router.modules).rate(),
+            false => config.rate(),
+        };
+        let meter = if is_exempt { None } else { self.rates.meter(account.as_str(), rate) };
         ClientFlowControl { meter, backpressure: ClusterBackpressure::default() }
     }
 }

@@ -18,6 +18,7 @@ use jabiru_net::connections::resumption_table::ResumptionEntry;
 use jabiru_net::outbox::Outbox;
 use jabiru_session_manager::client_tokens::{ClientToken, ClientTokens, CountedClient};
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
+use jabiru_session_manager::guests::is_guest;
 use jabiru_session_manager::session::BoundSession;
 use jabiru_util::random_id::random_id;
 use jabiru_xml::head::Raw;
@@ -199,6 +200,8 @@ impl C2sListener {
         lang: Option<&str>,
     ) -> (StreamManagementState, Bytes) {
         let resume_time = self.config.resume_time_max.get();
+        // a guest cannot log in again under its address
+        let is_resumable = is_resumable && !is_guest(session.jid.as_str());
         let entry = (is_resumable && !resume_time.is_zero()).then(|| {
             let id = random_id(&mut rand::rng());
             let entry = self.resumption_table.insert(id.clone(), session.jid.bare());

@@ -87,6 +87,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
     catalog
         .action(report_page)
         .http("list_abuse_reports", "GET /reports", Scope::ReportsRead)
+        .checks_domains()
         .summary("Lists the reports of abuse that users have made when they blocked an address.")
         .status(200, "a page of reports, the oldest first");
     catalog
@@ -96,6 +97,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
     catalog
         .action(remove_report)
         .http("remove_abuse_report", "DELETE /reports/{id}", Scope::ReportsWrite)
+        .checks_domains()
         .summary("Removes a report.")
         .status(204, "removed")
         .missing("there is no such report");

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use dashmap::DashSet;
 use hashbrown::DefaultHashBuilder;
+use jabiru_session_manager::guests::is_guest;
 use jabiru_store::DurableTables;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
@@ -110,6 +111,10 @@ impl ContactedAddresses {
     /// Stores that an account has written to an address. If the account then has more than
     /// `ADDRESSES_PER_ACCOUNT_MAX` addresses, the oldest are removed. A failure is only logged.
     pub(super) async fn store(&self, (account, other): ContactedPair) {
+        // for a guest, the cache of its session's node has to do
+        if is_guest(account.as_str()) {
+            return;
+        }
         match self.try_store(&account, &other).await {
             Ok(()) => debug!(%account, "the account has written to an address outside its roster"),
             Err(error) => {

@@ -9,6 +9,7 @@ use jabiru_router::extension::{
     AccountEndListener, Effect, Extension, ExtensionInfo, HookVerdict, Modules, RouterHandle,
     StanzaHooks,
 };
+use jabiru_session_manager::server_events::ServerEvent;
 use jabiru_session_manager::session::SessionRef;
 use jabiru_util::supervision::spawn_critical;
 use jabiru_util::{info, warn};
@@ -107,17 +108,21 @@ pub async fn store_reports(modules: &Modules, account: &BareJid, block: &Element
     let mut notifications = Vec::new();
     for report in reports.take(REPORTS_MAX) {
         match AbuseFilter::of(modules).reports.store(account, &report).await {
-            Ok(true) => {
+            Ok(Some(id)) => {
                 metrics::ABUSE_REPORTS.count(report.reason_word());
                 let (reported, reason) = (&report.reported, report.reason_word());
                 info!(reporter = %account, %reported, reason, "abuse reported");
+                let (id, text) = (&id, &report.text);
+                let event =
+                    ServerEvent::ReportMade { id, reporter: account, reported, reason, text };
+                modules.accounts.events.report_and_wait(event).await;
                 if AbuseFilter::of(modules).reports.should_notify(&report, Instant::now()) {
                     let admins = AbuseFilter::of(modules).local.admins.iter();
                     notifications
                         .extend(admins.filter_map(|admin| admin_message(account, &report, admin)));
                 }
             }
-            Ok(false) => metrics::ABUSE_REPORTS.count("too many"),
+            Ok(None) => metrics::ABUSE_REPORTS.count("too many"),
             Err(error) => warn!(%account, %error, "cannot store a report of abuse"),
         }
     }

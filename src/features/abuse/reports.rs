@@ -5,6 +5,7 @@
 //! removed by a single node, but not necessarily the same one. That node is computed from the part
 //! of the report's key that names the reporter.
 
+use crate::operator::reach::Reach;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -147,8 +148,8 @@ impl AbuseReports {
         Self { durable, notified: Mutex::default() }
     }
 
-    /// Stores a report and returns `true`. If the reporter has already made `HOURLY_MAX` reports in
-    /// the last hour, stores nothing and returns `false`.
+    /// Stores a report and returns its id. If the reporter has already made `HOURLY_MAX` reports in
+    /// the last hour, stores nothing and returns `None`.
     ///
     /// Calls for the same reporter must not overlap. The caller must therefore run this method in
     /// the reporter's account queue, on the home node of that account.
@@ -159,13 +160,13 @@ impl AbuseReports {
         &self,
         reporter: &BareJid,
         report: &AbuseReport,
-    ) -> Result<bool, ChangeError> {
+    ) -> Result<Option<String>, ChangeError> {
         let reporter = reporter.as_str();
         let rows = self.durable.load(reporter).await?.all(&REPORTS)?;
         let times = rows.iter().filter_map(|(_, row)| Some(AbuseReport::decode(row)?.time));
         let hour_ago = report.time.saturating_sub(3_600);
         if times.filter(|time| *time > hour_ago).count() >= HOURLY_MAX {
-            return Ok(false);
+            return Ok(None);
         }
         // the id begins with the time, so that the rows are in the order of time
         let id = format!("{:010x}{:08x}", report.time, rand::random::<u32>());
@@ -173,7 +174,7 @@ impl AbuseReports {
         let surplus = (rows.len() + 1).saturating_sub(REPORTS_PER_ACCOUNT_MAX);
         let old = rows.iter().take(surplus);
         changes.extend(old.map(|(id, _)| REPORTS.remove(reporter, id)));
-        self.durable.change(changes).await.map(|_| true)
+        self.durable.change(changes).await.map(|_| Some(id))
     }
 
     /// All reports, the oldest first.
@@ -198,7 +199,14 @@ impl AbuseReports {
     /// # Errors
     /// [`StoreError`].
     pub fn page(&self, from: &str, limit: usize) -> Result<AbuseReportPage, StoreError> {
-        Ok(page_of(self.all()?, from, limit))
+        Ok(page_of(self.within_reach()?, from, limit))
+    }
+
+    /// The reports of the users whom the caller of the running action may see.
+    fn within_reach(&self) -> Result<Vec<StoredAbuseReport>, StoreError> {
+        let (mut all, reach) = (self.all()?, Reach::current());
+        all.retain(|stored| reach.has(&stored.reporter));
+        Ok(all)
     }
 
     /// Removes the reports with these ids, in order. If an id is unknown, stops there and returns
@@ -208,7 +216,7 @@ impl AbuseReports {
     /// [`ChangeError`].
     pub async fn remove<'a>(&self, ids: &'a [String]) -> Result<Option<&'a str>, ChangeError> {
         // read once for all ids, because the store has no index of them
-        let all = self.all()?;
+        let all = self.within_reach()?;
         for id in ids {
             let Some(stored) = all.iter().find(|stored| stored.id == *id) else {
                 return Ok(Some(id));

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_router::archive::QueriedPage;
 use jabiru_router::archive::config::ArchivePolicy;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::preferences::{ArchivePreferences, PREFERENCES};
@@ -23,6 +24,7 @@ use jabiru_xmpp::error::StanzaError;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::stanza::Stanza;
 
+use crate::archive::reader;
 use crate::archive::room_requests;
 use crate::archive::store::{ArchiveStore, ArchivedConversation, OwnerSettings, Tail};
 
@@ -141,6 +143,14 @@ impl MessageArchive for ArchiveStore {
         visibility: SenderVisibility,
     ) -> ArchiveFuture<'a, Result<Vec<Stanza>, StanzaError>> {
         Box::pin(room_requests::answer(self, room, request, visibility))
+    }
+
+    fn query<'a>(
+        self: Arc<Self>,
+        owner: &'a BareJid,
+        query: Element,
+    ) -> ArchiveFuture<'a, Result<QueriedPage, StanzaError>> {
+        Box::pin(async move { reader::query(&self, owner, query).await })
     }
 
     fn waiting_count(&self) -> usize {

@@ -17,6 +17,7 @@ use jabiru_router::account_end::{AccountEndFuture, AccountEndListener, EndedAcco
 use jabiru_router::archive::config::Config;
 use jabiru_router::archive::content::{is_archivable, is_archivable_in_room, is_conversation};
 use jabiru_router::extension::{HookVerdict, Modules, RouterHandle, StanzaHooks};
+use jabiru_session_manager::guests::is_guest;
 use jabiru_store::change::ChangeError;
 use jabiru_store::schema::Place;
 use jabiru_store::table::{GlobalTable, PostcardValue};
@@ -395,6 +396,7 @@ impl ArchiveQuota {
         for sender in senders {
             self.unstored.remove(&sender);
             let usage = self.senders.get(&sender).map(|counter| counter.here.clone());
+            let usage = usage.filter(|_| !is_guest(&sender));
             changes.extend(usage.map(|usage| COUNTERS.put(&key(&sender, me), &usage)));
         }
         // each node removes its own expired rows, and one node those of nodes that are gone

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_router::archive::{QueriedMessage, QueriedPage};
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, Jid};
@@ -71,6 +72,25 @@ pub async fn read_page(
         }
     });
     read.await.map_err(|_| StanzaCondition::InternalServerError)?
+}
+
+/// Reads a page for an application, which may see everything.
+///
+/// # Errors
+/// As [`read_page`].
+pub async fn query(
+    store: &Arc<ArchiveStore>,
+    owner: &BareJid,
+    element: Element,
+) -> Result<QueriedPage, StanzaError> {
+    let (_, page) = read_page(store, owner, element, Ok).await?;
+    let message = |entry: &ArchiveEntry| QueriedMessage {
+        id: entry.public_id(),
+        archived_millis: entry.record.archived_millis,
+        with: entry.record.with.to_string(),
+        message: entry.record.message.clone(),
+    };
+    Ok(QueriedPage { messages: page.entries.iter().map(message).collect(), is_last: page.is_last })
 }
 
 /// Builds the result messages that carry a page to a client. `id` is the client's `queryid`. If

@@ -27,6 +27,7 @@ use jabiru_router::envelope::{ArchiveParty, EnvelopeCommand, EnvelopeHeader};
 use jabiru_router::extension::HookVerdict;
 use jabiru_router::route_context::RouteContext;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
+use jabiru_session_manager::guests::is_guest;
 use jabiru_util::account_queues::AccountQueueFull;
 use jabiru_util::flow_order::{FlowGuard, FlowOrder, FlowWaiter};
 use jabiru_util::supervision::spawn;
@@ -424,13 +425,20 @@ impl ArchiveRouter {
         let is_archived = Cell::new(false);
         // the archive's share of the delivery token; ended below if the message is not archived
         let archive_token = Cell::new(context.token.share_with_archive());
+        let submission = context.token.submission().cloned();
         let mut message = Some((stanza, context));
         let result = router.archive().with_account_archive(&account, &mut |archive| {
             let Some((stanza, context)) = message.take() else { return };
             let mut add_to_archive = |stanza: Stanza| {
+                if is_guest(account.as_str()) {
+                    return stanza;
+                }
                 let id = known
                     .or_else(|| archive.add(&contact, &stanza, dedup_id, archive_token.take()));
                 is_archived.set(id.is_some());
+                if let (Some(submission), Some(id)) = (&submission, id) {
+                    submission.note_archived(&account, id.to_string());
+                }
                 match id {
                     Some(id) => with_stanza_id(stanza, &account, id),
                     None => stanza,

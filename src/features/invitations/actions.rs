@@ -16,6 +16,7 @@ use crate::invitations::{
 };
 use crate::operator::catalog::Catalog;
 use crate::operator::command::{ActionName, CommandResult, Exit, Printed, Terminal};
+use crate::operator::reach::Reach;
 use crate::operator::scope::Scope;
 use crate::operator::text::{or_dash, table};
 use crate::operator::{ActionError, ActionResult, Done, NoInput, OfAccount, done, parse_account};
@@ -36,6 +37,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
     catalog
         .action(invite_for_application)
         .http("add_invitation", "POST /invitations", Scope::InvitationsWrite)
+        .checks_domains()
         .summary(
             "Creates an invitation to register an account. The invitation's links appear only in \
              this response, and cannot be retrieved later.",
@@ -47,12 +49,14 @@ pub(super) fn declare(catalog: &mut Catalog) {
         .action(list)
         .on_socket(LIST)
         .http("list_invitations", "GET /invitations", Scope::InvitationsRead)
+        .checks_domains()
         .summary("Lists the invitations of all users and operators, the oldest first, without their links.")
         .status(200, "the invitations");
     catalog
         .action(revoke)
         .on_socket(REVOKE)
         .http("remove_invitation", "DELETE /invitations/{id}", Scope::InvitationsWrite)
+        .checks_domains()
         .summary("Revokes an invitation. Accounts that were created with it stay.")
         .status(204, "revoked")
         .missing("there is no such invitation");
@@ -61,6 +65,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
         .on_socket("invitations registrations")
         .command("user requests", "List the registrations that wait for approval.")
         .http("list_registrations", "GET /registrations", Scope::InvitationsRead)
+        .checks_domains()
         .status(200, "the registrations");
     catalog
         .action(accept)
@@ -189,6 +194,15 @@ pub async fn invite(invites: &Invites, input: OperatorInvitation) -> ActionResul
     }
     let inviter = contact.as_deref().map(parse_account).transpose();
     let inviter = inviter.map_err(|error| ActionError::argument("contact", error))?;
+    let reach = Reach::current();
+    match account_domain.as_ref().or(domain.as_ref()) {
+        Some(domain) => reach.check(domain)?,
+        None if reach.is_limited() => {
+            return Err(ActionError::argument("domain", "a limited caller must name the domain"));
+        }
+        None => {}
+    }
+    contact.iter().try_for_each(|contact| reach.check(contact))?;
     let options = InviteOptions {
         is_by_operator: true,
         domain: account_domain.or(domain).unwrap_or_default(),
@@ -344,7 +358,9 @@ impl Printed for InvitationList {
 }
 
 async fn list(invites: &Invites, _: NoInput) -> ActionResult<InvitationList> {
-    Ok(InvitationList { invitations: invites.list()?.into_iter().map(Into::into).collect() })
+    let (mut all, reach) = (invites.list()?, Reach::current());
+    all.retain(|listed| reach.has(&listed.invitation.domain));
+    Ok(InvitationList { invitations: all.into_iter().map(Into::into).collect() })
 }
 
 #[derive(Args, Serialize, Deserialize, ToSchema)]
@@ -355,6 +371,11 @@ struct OfInvitation {
 }
 
 async fn revoke(invites: &Invites, OfInvitation { id }: OfInvitation) -> ActionResult {
+    if Reach::current().is_limited()
+        && !list(invites, NoInput {}).await?.invitations.iter().any(|listed| listed.id == id)
+    {
+        return Err(ActionError::Missing(format!("there is no invitation {id}")));
+    }
     invites.revoke(&id).await?;
     done(format!("{id} is revoked"))
 }
@@ -398,7 +419,9 @@ async fn registrations(invites: &Invites, _: NoInput) -> ActionResult<Registrati
         address: one.address,
         since: utc(one.since),
     };
-    let registrations = invites.pending_registrations()?.into_iter().map(info).collect();
+    let (mut all, reach) = (invites.pending_registrations()?, Reach::current());
+    all.retain(|one| reach.has(&one.account));
+    let registrations = all.into_iter().map(info).collect();
     Ok(RegistrationList { registrations })
 }
 

@@ -11,6 +11,7 @@ use crate::muc::service::admin::RoomSummary;
 use crate::operator::ad_hoc::{ACCOUNT, AdHocOutcome, AdHocRequest, AdHocResult, bad_payload};
 use crate::operator::catalog::Catalog;
 use crate::operator::form::{FormField, FormFieldType};
+use crate::operator::reach::Reach;
 use crate::operator::scope::Scope;
 use crate::operator::{ActionError, ActionResult, Done, check_text, parse_account, parse_limit};
 
@@ -28,11 +29,13 @@ fn declare(catalog: &mut Catalog) {
     catalog
         .action(list)
         .http("list_rooms", "GET /rooms", Scope::RoomsRead)
+        .checks_domains()
         .summary("Lists chat rooms, including hidden ones.")
         .status(200, "a page of rooms");
     catalog
         .action(add)
         .http("add_room", "POST /rooms", Scope::RoomsWrite)
+        .checks_domains()
         .summary("Creates a persistent chat room.")
         .status(201, "created; users can enter it")
         .status(409, "the room exists already");
@@ -101,7 +104,8 @@ struct RoomList {
 
 async fn list(service: &MucService, query: RoomListQuery) -> ActionResult<RoomList> {
     let (limit, from) = (parse_limit(query.limit)?, query.from.unwrap_or_default());
-    let page = service.list_all_rooms(query.domain.as_deref(), &from, limit).await?;
+    let domain = Reach::current().one_domain(query.domain, true)?;
+    let page = service.list_all_rooms(domain.as_deref(), &from, limit).await?;
     Ok(RoomList { rooms: page.rooms, next: page.next, silent: page.silent })
 }
 
@@ -118,6 +122,7 @@ struct NewRoom {
 }
 
 async fn add(modules: &Modules, new: NewRoom) -> ActionResult {
+    Reach::current().check(&new.room)?;
     let owner = new.owner.as_deref().map(parse_account).transpose();
     let owner = owner.map_err(|error| ActionError::argument("owner", error))?;
     rooms::create(modules, &new.room, owner.as_ref()).await?;

@@ -207,6 +207,8 @@ impl<'a, I: DeserializeOwned + Send + 'static, O: Send + 'static> Declaration<'a
             summary: help,
             statuses: Vec::new(),
             is_invalid_missing: false,
+            checks_domains: false,
+            header: None,
             input: schemas_of::<I>,
             output: O::describe,
             run: Box::new(move |parts, request| {

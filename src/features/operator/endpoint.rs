@@ -47,6 +47,10 @@ pub struct Endpoint {
     pub has_body: bool,
     /// Whether an invalid value of the path's first field gets the status 404.
     pub is_invalid_missing: bool,
+    /// Whether the action limits itself to the caller's [reach](super::reach::Reach).
+    pub checks_domains: bool,
+    /// A header of the request, and the field of the input that gets its value.
+    pub header: Option<(&'static str, &'static str)>,
     /// Describes the input.
     pub input: fn() -> Schemas,
     /// Describes the output; empty if the response has no body.
@@ -79,6 +83,31 @@ impl Endpoint {
     pub fn with_query(&mut self) -> &mut Self {
         self.has_body = false;
         self
+    }
+
+    /// Declares that the action checks its input and filters its output by the caller's
+    /// [reach](super::reach::Reach). Without this, a caller that is limited to domains is refused,
+    /// unless [`Self::limiting_field`] decides.
+    pub fn checks_domains(&mut self) -> &mut Self {
+        self.checks_domains = true;
+        self
+    }
+
+    /// Takes the text field `field` of the input from the header `name`, which is optional.
+    pub fn with_header(&mut self, name: &'static str, field: &'static str) -> &mut Self {
+        self.header = Some((name, field));
+        self
+    }
+
+    /// The first field of the path, if it is an account or a room. It must be within the caller's
+    /// reach.
+    pub fn limiting_field(&self) -> Option<&'static str> {
+        self.path_fields().next().filter(|field| matches!(*field, "account" | "room"))
+    }
+
+    /// Whether a caller that is limited to domains may use the operation.
+    pub fn admits_limited_callers(&self) -> bool {
+        self.checks_domains || self.limiting_field().is_some()
     }
 
     /// The fields of the input that the path names, in its order.

@@ -8,6 +8,7 @@
 //! | `function` | the function of an action, and the parts of the node that it gets |
 //! | `command`, `text` | the command line and the control socket; tables for terminals |
 //! | `endpoint`, `scope` | the HTTP API |
+//! | `reach` | the domains to which a caller is limited |
 //! | `ad_hoc`, `form` | ad-hoc commands of administrators' clients |
 //! | `import`, `import_elements` | data of other servers |
 
@@ -19,6 +20,7 @@ pub mod form;
 pub mod function;
 pub mod import;
 pub mod import_elements;
+pub mod reach;
 pub mod scope;
 pub mod text;
 

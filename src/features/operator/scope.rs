@@ -37,6 +37,16 @@ scopes! {
     AccountsWrite = "accounts:write",
     /// Check passwords.
     PasswordsCheck = "passwords:check",
+    /// Create login tokens, with which a client logs in to an account.
+    LoginsWrite = "logins:write",
+    /// Read rosters.
+    RostersRead = "rosters:read",
+    /// Read vCards.
+    VcardsRead = "vcards:read",
+    /// Read the presence of accounts.
+    PresenceRead = "presence:read",
+    /// Get slots for uploads in the name of accounts.
+    UploadsWrite = "uploads:write",
     /// List sessions.
     SessionsRead = "sessions:read",
     /// Close sessions.
@@ -49,6 +59,10 @@ scopes! {
     GroupsRead = "groups:read",
     /// Create, change and remove shared groups.
     GroupsWrite = "groups:write",
+    /// Send messages in the name of accounts.
+    MessagesSend = "messages:send",
+    /// Read the archives of accounts and chat rooms.
+    MessagesRead = "messages:read",
     /// Delete old messages.
     MessagesDelete = "messages:delete",
     /// List blocked servers.

@@ -13,6 +13,7 @@ use std::sync::{Arc, OnceLock};
 use hashbrown::{HashMap, HashSet};
 use jabiru_cluster::hash::stable_hash;
 use jabiru_session_manager::contact::{Contact, ContactSubscription, RosterItem};
+use jabiru_session_manager::guests::is_guest;
 use jabiru_session_manager::roster_summary;
 use jabiru_session_manager::shared_contacts::{SharedContactView, WriteRosterItem};
 use jabiru_session_manager::subscription::SubscriptionState;
@@ -278,7 +279,9 @@ impl GroupSnapshot {
     /// its whole domain.
     fn class_of(&self, account: &BareJid) -> Option<usize> {
         let position = self.positions.get(account).map(|position| position.class);
-        position.or_else(|| self.domains.get(account.domain()).copied())
+        let of_domain =
+            || self.domains.get(account.domain()).filter(|_| !is_guest(account.as_str()));
+        position.or_else(|| of_domain().copied())
     }
 
     fn member(&self, position: ClassPosition) -> Option<&ClassMember> {

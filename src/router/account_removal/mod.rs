@@ -17,6 +17,8 @@ use jabiru_net::rate_limit::UseRateLimit;
 use jabiru_session_manager::account_commands::AccountCommandError;
 use jabiru_session_manager::accounts::removed_names::RemovedName;
 use jabiru_session_manager::accounts::{AccountPage, AccountStore};
+use jabiru_session_manager::guests::is_guest;
+use jabiru_session_manager::server_events::ServerEvent;
 use jabiru_session_manager::sessions::bound_at;
 use jabiru_store::change::{
     CHANGE_BYTES_MAX, ChangeConfirmation, ChangeError, DurableChange, Precondition,
@@ -229,6 +231,11 @@ impl AccountRemoval {
         account: &BareJid,
         is_complete: bool,
     ) -> Result<ChangeConfirmation, AccountCommandError> {
+        // while the mark is there, another node would get here too if this one died
+        let created = self.modules.accounts.incarnation(account)?;
+        let created = created.map_or(0, AccountIncarnation::created_millis);
+        let event = ServerEvent::AccountRemoved(account, created);
+        self.modules.accounts.events.report_and_wait(event).await;
         let confirmation = self.modules.accounts.finish_removal(account).await?;
         info!(%account, "account removed");
         // the time is that of the tombstone, which this node's disk may get later than others
@@ -526,7 +533,8 @@ impl AccountRemoval {
 
     /// Whether the account was removed or disabled. `false` if the store cannot be read.
     fn is_unusable(&self, account: &BareJid) -> bool {
-        self.modules.accounts.may_be_used(account).is_ok_and(|is_usable| !is_usable)
+        !is_guest(account.as_str())
+            && self.modules.accounts.may_be_used(account).is_ok_and(|is_usable| !is_usable)
     }
 
     /// Queues the interrupted removals of accounts that have this node as their home node. If

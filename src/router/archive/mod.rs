@@ -65,6 +65,29 @@ pub struct OldMessageCounts {
     pub next: Option<String>,
 }
 
+/// A page of an archive, as [`MessageArchive::query`] returns it. Part of the protocol between
+/// nodes.
+#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QueriedPage {
+    /// The oldest first.
+    pub messages: Vec<QueriedMessage>,
+    /// Whether no page follows in the direction of the query.
+    pub is_last: bool,
+}
+
+/// A message of a [`QueriedPage`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QueriedMessage {
+    /// The id that clients know.
+    pub id: String,
+    /// When the message was archived, in milliseconds since 1970.
+    pub archived_millis: u64,
+    /// The other party of the conversation or, in a room, the real address of the sender.
+    pub with: String,
+    /// The message as XML.
+    pub message: Bytes,
+}
+
 /// The message archives of all accounts and chat rooms. The default implementations of the methods
 /// are for a server without archives.
 ///
@@ -211,6 +234,17 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         visibility: SenderVisibility,
     ) -> ArchiveFuture<'a, Result<Vec<Stanza>, StanzaError>> {
         let _ = (room, request, visibility);
+        Box::pin(ready(Err(StanzaCondition::ServiceUnavailable.into())))
+    }
+
+    /// Reads the page that `query`, a `<query/>` of XEP-0313, selects in the archive of an account
+    /// or a room. The caller may see everything.
+    fn query<'a>(
+        self: Arc<Self>,
+        owner: &'a BareJid,
+        query: Element,
+    ) -> ArchiveFuture<'a, Result<QueriedPage, StanzaError>> {
+        let _ = (owner, query);
         Box::pin(ready(Err(StanzaCondition::ServiceUnavailable.into())))
     }
 

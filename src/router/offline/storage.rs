@@ -10,8 +10,10 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use jabiru_session_manager::delivery_token::Transit;
 use jabiru_session_manager::offline::{OfflineMessage, SenderQuotas};
 use jabiru_session_manager::offline_rules::{OfflineDecision, decide_offline};
+use jabiru_session_manager::server_events::ServerEvent;
 use jabiru_util::metrics;
 use jabiru_util::supervision::fault;
 use jabiru_util::warn;
@@ -174,6 +176,10 @@ impl OfflineMessages {
             });
             // another session may have become available in the meantime
             self.request_fetch(account);
+            for (stanza, context) in &unstored {
+                let event = ServerEvent::MessageOffline(stanza, context.dedup_id);
+                self.modules.accounts.events.report(event, || Transit::delaying(&context.token));
+            }
             unstored.into_iter().for_each(|(_, context)| context.token.stored());
         }
     }

@@ -15,6 +15,7 @@ use hashbrown::DefaultHashBuilder;
 use jabiru_cluster::node::NodeId;
 use jabiru_session_manager::contacts::PresenceContacts;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
+use jabiru_session_manager::server_events::{EventKind, ServerEvent};
 use jabiru_session_manager::session::{BoundSession, DIRECTED_MAX, SessionNumber};
 use jabiru_xmpp::circular::Circular;
 use jabiru_xmpp::error::StanzaCondition;
@@ -137,11 +138,22 @@ impl Presence {
     /// If another available session has taken over the full JID, nothing is broadcast. The stanza
     /// then goes only to addresses that knew of `session` through directed presence alone.
     pub fn send_unavailable(&self, session: &BoundSession) {
+        self.report_end(session);
         let from = session.jid.as_jid().clone();
         self.end_presence(
             session,
             &presence::empty_presence(PresenceType::Unavailable, from, None),
         );
+    }
+
+    /// Reports that a session has ended for good.
+    pub fn report_end(&self, session: &BoundSession) {
+        if let Some(listener) = self.modules.accounts.events.listener_for(EventKind::SessionEnded) {
+            let is_replaced = self.modules.sessions.successor_of(session).is_some();
+            let (jid, bound) = (&session.jid, session.row().bound);
+            listener
+                .take(ServerEvent::SessionEnded { jid, bound, is_replaced }, Transit::default());
+        }
     }
 
     fn end_presence(&self, session: &BoundSession, stanza: &Stanza) {

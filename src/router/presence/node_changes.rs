@@ -7,6 +7,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use jabiru_cluster::node::NodeId;
+use jabiru_session_manager::delivery_token::Transit;
+use jabiru_session_manager::server_events::{EventKind, ServerEvent};
 use jabiru_session_manager::session::BoundSession;
 use jabiru_util::info;
 use jabiru_util::supervision::for_each_caught;
@@ -60,13 +62,16 @@ impl Presence {
         let this = Arc::clone(&self.router.presence);
         tokio::task::spawn_blocking(move || {
             let (mut lost, mut all_sessions) = (SessionsOfLostNode::new(), Vec::new());
+            let mut stamps = Vec::new();
             this.modules.cluster.tables().sessions.for_each_of(node, |entry| {
                 let Ok(jid) = FullJid::parse(&entry.row.jid) else { return };
                 all_sessions.push(jid.clone());
+                stamps.push(entry.row.bound);
                 if entry.row.priority.is_some() {
                     lost.entry(jid.bare()).or_default().push(jid);
                 }
             });
+            this.report_lost_sessions(all_sessions.iter().zip(stamps));
             this.router.privileged_hooks().for_each(|hooks| hooks.sessions_lost(&all_sessions));
             if lost.is_empty() {
                 return;
@@ -76,6 +81,20 @@ impl Presence {
             this.tell_local_sessions_of_loss(&lost);
             this.handle_lost_accounts(&lost);
         });
+    }
+
+    /// Reports the end of those lost sessions, each with its bind stamp, whose accounts have this
+    /// node as their home node.
+    fn report_lost_sessions<'a>(&self, lost: impl Iterator<Item = (&'a FullJid, u64)>) {
+        let events = &self.modules.accounts.events;
+        let Some(listener) = events.listener_for(EventKind::SessionEnded) else { return };
+        let is_own = |jid: &FullJid| self.router.home_node_of(&jid.bare()) == self.router.me();
+        for (jid, bound) in lost.filter(|(jid, _)| is_own(jid)) {
+            let sessions = self.modules.sessions.of(jid.as_jid().bare_str());
+            let is_replaced = sessions.iter().any(|entry| *entry.row.jid == *jid.as_str());
+            listener
+                .take(ServerEvent::SessionEnded { jid, bound, is_replaced }, Transit::default());
+        }
     }
 
     /// Tells this node's sessions that the `lost` sessions are offline. Each local session gets

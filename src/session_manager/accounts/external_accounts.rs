@@ -34,6 +34,7 @@ use crate::accounts::login_tokens::within_login_time;
 use crate::auth::{
     AuthAnswer, AuthOperation, AuthReply, AuthService, AuthServices, PasswordStamp, ServiceError,
 };
+use crate::guests::is_guest;
 
 /// The cached answers about each account, under the empty key. They are in no backup, because old
 /// passwords must not become valid again.
@@ -452,6 +453,9 @@ impl AccountStore {
     /// - The service has confirmed the account within `SESSION_CHECK_INTERVAL` or `cache_time`.
     /// - The account's clients log in with signed tokens.
     pub async fn has_gone(&self, account: &BareJid) -> bool {
+        if is_guest(account.as_str()) {
+            return false;
+        }
         let Some(service) = self.auth_service(account) else { return false };
         let Ok(row) = self.external_row(account) else { return false };
         let is_recent = now_seconds().saturating_sub(row.unwrap_or_default().confirmed)

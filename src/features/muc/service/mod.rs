@@ -42,6 +42,7 @@ use jabiru_sasl::hash::HashFunction;
 use jabiru_session_manager::cluster_secret::ClusterSecret;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::guests::is_guest;
 use jabiru_session_manager::session::{BoundSession, SessionRef};
 use jabiru_util::account_queues::AccountQueueFull;
 use jabiru_util::flow_order::{FlowGuard, FlowOrder};
@@ -493,6 +494,9 @@ impl MucService {
         let from = stanza.from.as_ref()?;
         let config = &self.config;
         if !self.modules.serves(from.domain()) && !config.creation_by_others {
+            return Some(StanzaCondition::NotAllowed.into());
+        }
+        if is_guest(from.as_str()) {
             return Some(StanzaCondition::NotAllowed.into());
         }
         let limit_error = |text| {

@@ -21,6 +21,7 @@ use jabiru_router::extension::HookVerdict;
 use jabiru_router::session_ref;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
+use jabiru_session_manager::server_events::ServerEvent;
 use jabiru_session_manager::session::{
     BoundSession, DIRECTED_MAX, SessionNumber, SessionRef, SessionWriteError, SessionWriteOutcome,
 };
@@ -185,6 +186,12 @@ impl MucService {
         if let Some(message) = &effect.archived_message {
             let token = delivery_token.share().with_transit(Transit::of(effect.on_stored));
             self.router.archive().archive_room_message(&room, dedup_id, message, token);
+        }
+        if let Some(said) = &effect.archived_message {
+            let (sender, message) = (&said.sender, &said.message);
+            let event = ServerEvent::RoomMessage { room: &room, sender, message, dedup_id };
+            // until the event is stored, the backup node would replay the step
+            self.modules.accounts.events.report(event, || Transit::delaying(&delivery_token));
         }
         let mut deliveries = OccupantDeliveries::default();
         for (recipients, stanza) in &stanzas.stanzas {

@@ -1,0 +1,269 @@
+//! Actions that read the archive of an account or a room, in pages.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::Args;
+use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::services::{Codec, Service};
+use jabiru_features::operator::catalog::Catalog;
+use jabiru_features::operator::command::Printed;
+use jabiru_features::operator::scope::Scope;
+use jabiru_features::operator::text::counted_table;
+use jabiru_features::operator::{ActionError, ActionResult, parse_limit};
+use jabiru_router::archive::{QueriedMessage, QueriedPage};
+use jabiru_util::unix_time::system_time;
+use jabiru_xml::element::Element;
+use jabiru_xmpp::date::{self, utc_millis};
+use jabiru_xmpp::error::StanzaCondition;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::namespaces::{CLIENT, DATA, MAM, RESULT_SET};
+use jabiru_xmpp::stanza::Stanza;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::Admin;
+use crate::chat::{load_account, refusal};
+
+/// Reads a page at the home node of the archive.
+const READ: Service<(BareJid, Selection), Result<QueriedPage, ReadFailure>> =
+    Service::new(174, "page of an archive", Codec::POSTCARD, Codec::POSTCARD)
+        .since(Protocol::V4)
+        .long_answer()
+        .deadline(Duration::from_secs(20));
+
+pub(super) fn declare(catalog: &mut Catalog) {
+    catalog
+        .action(of_account)
+        .command("message list", "Show the archive of an account.")
+        .http("list_messages", "GET /accounts/{account}/messages", Scope::MessagesRead)
+        .status(200, "a page of messages")
+        .missing("there is no such account, or no such message")
+        .status(409, "this server has no archives");
+    catalog
+        .action(of_room)
+        .command("message list-room", "Show the archive of a chat room.")
+        .http("list_room_messages", "GET /rooms/{room}/messages", Scope::MessagesRead)
+        .status(200, "a page of messages; empty if the room has no archive")
+        .missing("this is no address of a room, or there is no such message")
+        .status(409, "this server has no archives");
+}
+
+pub(super) fn serve(admin: &Arc<Admin>) {
+    admin.cluster.serve_async(READ, admin, async |admin, (owner, selection)| {
+        admin.router.wait_for_lost_node_changes().await;
+        let page = Arc::clone(admin.router.archive()).query(&owner, selection.query()).await;
+        page.map_err(|error| match error.condition {
+            StanzaCondition::ItemNotFound => ReadFailure::UnknownId,
+            _ => ReadFailure::Unable(refusal("the query", error).to_string()),
+        })
+    });
+}
+
+/// Declares the input of an action, whose first field names the archive.
+macro_rules! archive_query {
+    ($name:ident { #[doc = $doc:literal] $owner:ident }) => {
+        /// Selects a page of an archive.
+        #[derive(Debug, Args, Serialize, Deserialize, ToSchema)]
+        #[serde(deny_unknown_fields)]
+        struct $name {
+            #[doc = $doc]
+            $owner: String,
+            /// Only messages that were exchanged with this address; in a room, those of this sender.
+            #[arg(long, value_name = "ADDRESS")]
+            with: Option<String>,
+            /// Only messages from this time on, such as 2030-01-31T12:00:00Z.
+            #[arg(long, value_name = "TIME")]
+            start: Option<String>,
+            /// Only messages up to this time.
+            #[arg(long, value_name = "TIME")]
+            end: Option<String>,
+            /// Begin behind the message with this archive id, such as `next` of the previous page.
+            #[arg(long, value_name = "ID")]
+            from: Option<String>,
+            /// Begin with the newest message, and go back.
+            #[arg(long)]
+            #[serde(default)]
+            newest_first: bool,
+            /// Maximum number of messages on the page. A page never has more than 250.
+            #[arg(skip)]
+            #[schema(minimum = 1, maximum = 1000, default = 100)]
+            limit: Option<usize>,
+        }
+
+        impl $name {
+            fn selection(self) -> ActionResult<Selection> {
+                let Self { with, start, end, from, newest_first, limit, .. } = self;
+                Selection { with, start, end, from, newest_first, limit: parse_limit(limit)? }
+                    .checked()
+            }
+        }
+    };
+}
+
+archive_query!(AccountArchiveQuery {
+    /// The account, as user@domain.
+    account
+});
+archive_query!(RoomArchiveQuery {
+    /// The room, as room@domain.
+    room
+});
+
+/// Which page of an archive is wanted. Part of the protocol between nodes.
+#[derive(Debug, Serialize, Deserialize)]
+struct Selection {
+    with: Option<String>,
+    start: Option<String>,
+    end: Option<String>,
+    from: Option<String>,
+    newest_first: bool,
+    limit: usize,
+}
+
+/// Part of the protocol between nodes.
+#[derive(Debug, Serialize, Deserialize)]
+enum ReadFailure {
+    UnknownId,
+    Unable(String),
+}
+
+impl Selection {
+    fn checked(self) -> ActionResult<Self> {
+        if self.with.as_ref().is_some_and(|with| Jid::parse(with).is_err()) {
+            return Err(ActionError::argument("with", "this is not an address"));
+        }
+        for (name, time) in [("start", &self.start), ("end", &self.end)] {
+            if time.as_ref().is_some_and(|time| date::parse(time).is_none()) {
+                return Err(ActionError::argument(
+                    name,
+                    "expected a time like 2030-01-31T12:00:00Z",
+                ));
+            }
+        }
+        Ok(self)
+    }
+
+    /// The query of XEP-0313.
+    fn query(self) -> Element {
+        let mut form = Element::new("x", DATA).attr("type", "submit");
+        for (var, value) in [("with", self.with), ("start", self.start), ("end", self.end)] {
+            if let Some(value) = value {
+                let field = Element::new("field", DATA).attr("var", var);
+                form = form.child(field.child(Element::new("value", DATA).text(value)));
+            }
+        }
+        let direction = if self.newest_first { "before" } else { "after" };
+        let set = Element::new("set", RESULT_SET)
+            .child(Element::new("max", RESULT_SET).text(self.limit.to_string()))
+            .child(Element::new(direction, RESULT_SET).text(self.from.unwrap_or_default()));
+        Element::new("query", MAM).child(form).child(set)
+    }
+}
+
+/// A message in an archive.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+struct ArchivedMessage {
+    /// The id in this archive.
+    archive_id: String,
+    /// When the message was archived.
+    #[schema(format = DateTime)]
+    time: String,
+    /// The other party; in a room, the real address of the sender.
+    with: String,
+    /// The sender; in a room, the room with the sender's nickname.
+    from: Option<String>,
+    to: Option<String>,
+    #[serde(rename = "type")]
+    kind: String,
+    /// The attribute `id` of the stanza.
+    id: Option<String>,
+    /// The text; null for a message without one, such as a receipt.
+    body: Option<String>,
+    /// The whole message as XML.
+    stanza: String,
+}
+
+/// A page of an archive.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+struct MessageList {
+    messages: Vec<ArchivedMessage>,
+    /// The value of `from` for the next page; null on the last page.
+    next: Option<String>,
+}
+
+impl Printed for MessageList {
+    fn text(&self) -> String {
+        let row = |one: &ArchivedMessage| {
+            let text = |text: &Option<String>| text.clone().unwrap_or_default();
+            let (id, time) = (one.archive_id.clone(), one.time.clone());
+            [id, time, text(&one.from), text(&one.to), text(&one.body)]
+        };
+        counted_table(
+            ["ID", "TIME", "FROM", "TO", "TEXT"],
+            self.messages.iter().map(row),
+            "message",
+        )
+    }
+
+    fn json(&self) -> impl Serialize {
+        &self.messages
+    }
+}
+
+impl From<QueriedMessage> for ArchivedMessage {
+    fn from(QueriedMessage { id, archived_millis, with, message }: QueriedMessage) -> Self {
+        let xml = String::from_utf8_lossy(&message).into_owned();
+        let parsed = Stanza::parse_bytes(message).ok();
+        let stanza = parsed.as_ref();
+        let children = stanza.and_then(|stanza| stanza.elements().ok()).unwrap_or_default();
+        Self {
+            archive_id: id,
+            time: utc_millis(system_time(Duration::from_millis(archived_millis))),
+            with,
+            from: stanza.and_then(|stanza| Some(stanza.from.as_ref()?.to_string())),
+            to: stanza.and_then(|stanza| Some(stanza.to.as_ref()?.to_string())),
+            kind: stanza.and_then(|stanza| stanza.kind.word()).unwrap_or("normal").into(),
+            id: stanza.and_then(|stanza| stanza.id.as_deref()).map(Into::into),
+            body: children.iter().find(|child| child.is("body", CLIENT)).map(Element::own_text),
+            stanza: xml,
+        }
+    }
+}
+
+async fn of_account(admin: &Admin, query: AccountArchiveQuery) -> ActionResult<MessageList> {
+    let account = load_account(&admin.modules, &query.account).await?;
+    read(admin, account, query.selection()?).await
+}
+
+async fn of_room(admin: &Admin, query: RoomArchiveQuery) -> ActionResult<MessageList> {
+    let is_room = |room: &BareJid| {
+        room.local().is_some() && admin.modules.muc_domains.contains(room.domain())
+    };
+    let room = BareJid::parse(&query.room).ok().filter(is_room);
+    let foreign = || ActionError::argument("room", "this is no address of a room on this server");
+    read(admin, room.ok_or_else(foreign)?, query.selection()?).await
+}
+
+async fn read(admin: &Admin, owner: BareJid, selection: Selection) -> ActionResult<MessageList> {
+    if !admin.router.archive().is_on() {
+        return Err(ActionError::Refused("this server has no archives".into()));
+    }
+    let (newest_first, request) = (selection.newest_first, (owner, selection));
+    let answer = admin.cluster.call_home(READ, request.0.as_str(), &request).await;
+    let page = match answer.map_err(|error| ActionError::Unable(error.to_string()))? {
+        Ok(page) => page,
+        Err(ReadFailure::UnknownId) => {
+            return Err(ActionError::Missing(
+                "the archive has no message with the id in `from`".into(),
+            ));
+        }
+        Err(ReadFailure::Unable(reason)) => return Err(ActionError::Unable(reason)),
+    };
+    let mut messages: Vec<ArchivedMessage> = page.messages.into_iter().map(Into::into).collect();
+    if newest_first {
+        messages.reverse();
+    }
+    let next = messages.last().filter(|_| !page.is_last).map(|last| last.archive_id.clone());
+    Ok(MessageList { messages, next })
+}

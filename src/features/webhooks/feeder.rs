@@ -1,0 +1,142 @@
+//! Brings the events that this node reports to the home node of one part of an outbox, in their
+//! order and in batches.
+
+use std::collections::VecDeque;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use jabiru_cluster::handle::Cluster;
+use jabiru_cluster::protocol::Capability;
+use jabiru_session_manager::delivery_token::Transit;
+use jabiru_util::backoff::Backoff;
+use jabiru_util::supervision::spawn;
+use jabiru_util::warn;
+use parking_lot::Mutex;
+use tokio::time::{sleep, timeout};
+
+use crate::webhooks::event::Event;
+use crate::webhooks::metrics;
+use crate::webhooks::outbox::{APPEND, Append, Appended, BATCH_BYTES_MAX};
+
+/// Maximum size of the events that wait in memory for one part, as they do while the store is away.
+/// Further ones are dropped and counted.
+const WAITING_BYTES_MAX: usize = 8 << 20;
+
+/// How long an acknowledgement or a login waits until its event is stored. After that, none waits
+/// until a batch is stored again. Longer than nodes need to replace a silent one.
+const HOLD_TIME_MAX: Duration = Duration::from_secs(8);
+
+/// Pauses between tries to store a batch.
+const PAUSES: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
+
+/// The way into one part of an outbox. It has a task while events wait.
+#[derive(Debug)]
+pub(super) struct Feeder {
+    part: Box<str>,
+    cluster: Arc<Cluster>,
+    queue: Mutex<Queue>,
+}
+
+#[derive(Debug, Default)]
+struct Queue {
+    /// The events that are not stored yet, including the batch that is under way.
+    events: VecDeque<Event>,
+    bytes: usize,
+    /// How many events were removed from `events` so far.
+    stored: u64,
+    /// Each is dropped when `stored` reaches its number.
+    guards: VecDeque<(u64, Transit)>,
+    /// Whether the batch that is under way has exceeded [`HOLD_TIME_MAX`].
+    is_late: bool,
+}
+
+impl Feeder {
+    pub(super) fn new(part: Box<str>, cluster: &Arc<Cluster>) -> Arc<Self> {
+        Arc::new(Self { part, cluster: Arc::clone(cluster), queue: Mutex::default() })
+    }
+
+    /// Queues an event.
+    pub(super) fn push(self: &Arc<Self>, event: Event) {
+        let mut queue = self.queue.lock();
+        if queue.bytes + event.bytes() > WAITING_BYTES_MAX {
+            return metrics::count_dropped("not stored", 1);
+        }
+        queue.bytes += event.bytes();
+        queue.events.push_back(event);
+        if queue.events.len() == 1 {
+            spawn(Arc::clone(self).run());
+        }
+    }
+
+    /// Keeps a clone of `guard` until the queued events are stored.
+    pub(super) fn hold(&self, guard: &Transit) {
+        let mut queue = self.queue.lock();
+        if !guard.is_empty() && !queue.events.is_empty() && !queue.is_late {
+            let number = queue.stored + queue.events.len() as u64;
+            queue.guards.push_back((number, guard.clone()));
+        }
+    }
+
+    /// The number of events that are not stored yet.
+    pub(super) fn waiting_count(&self) -> usize {
+        self.queue.lock().events.len()
+    }
+
+    async fn run(self: Arc<Self>) {
+        loop {
+            let request = Append { part: self.part.clone(), events: self.next_batch() };
+            let mut storing = pin!(self.store(&request));
+            if timeout(HOLD_TIME_MAX, &mut storing).await.is_err() {
+                warn!(part = %self.part, "cannot store the events of a webhook; they wait in memory");
+                drop(self.give_up_guards());
+                storing.await;
+            }
+            // guards end delivery tokens, so they are dropped without the lock
+            let (_guards, is_empty) = self.finish_batch(&request.events);
+            if is_empty {
+                return;
+            }
+        }
+    }
+
+    fn next_batch(&self) -> Vec<Event> {
+        let mut bytes = 0;
+        let has_space = |event: &&Event| {
+            let had_space = bytes < BATCH_BYTES_MAX;
+            bytes += event.bytes();
+            had_space
+        };
+        self.queue.lock().events.iter().take_while(has_space).cloned().collect()
+    }
+
+    fn give_up_guards(&self) -> VecDeque<(u64, Transit)> {
+        let mut queue = self.queue.lock();
+        queue.is_late = true;
+        std::mem::take(&mut queue.guards)
+    }
+
+    /// Removes a stored batch. Returns its guards, and whether no event is left.
+    fn finish_batch(&self, batch: &[Event]) -> (Vec<(u64, Transit)>, bool) {
+        let queue = &mut *self.queue.lock();
+        queue.events.drain(..batch.len());
+        queue.bytes -= batch.iter().map(Event::bytes).sum::<usize>();
+        queue.stored += batch.len() as u64;
+        queue.is_late = false;
+        let due = queue.guards.partition_point(|(number, _)| *number <= queue.stored);
+        (queue.guards.drain(..due).collect(), queue.events.is_empty())
+    }
+
+    async fn store(&self, request: &Append) {
+        let mut pauses = PAUSES;
+        loop {
+            if !self.cluster.members().supports(Capability::FurtherTables) {
+                return metrics::count_dropped("upgrade pending", request.events.len());
+            }
+            if self.cluster.call_home(APPEND, &self.part, request).await == Ok(Appended::Done) {
+                return;
+            }
+            sleep(pauses.next_pause()).await;
+        }
+    }
+}

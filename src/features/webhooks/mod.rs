@@ -1,0 +1,271 @@
+//! Webhooks: events are posted to services that the operator has configured, at least once and in
+//! order for each account.
+//!
+//! 1. The node at which something happens turns it into JSON (`event`), and sends it to the home
+//!    node of the account's part of the outbox (`feeder`, `outbox`). What has caused the event is
+//!    acknowledged when the event is stored.
+//! 2. That node stores batches of events as durable rows (`part`), posts the oldest events
+//!    (`window`, `receiver`), and removes the rows that are delivered.
+//! 3. If it is lost, the next home node reads the rows and goes on.
+
+pub mod config;
+mod creations;
+mod event;
+mod feeder;
+mod metrics;
+mod outbox;
+mod part;
+pub mod receiver;
+mod row_keys;
+mod window;
+
+use std::collections::{BTreeSet, HashMap};
+use std::fmt;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use jabiru_cluster::services::Reply;
+use jabiru_router::extension::{Modules, RouterHandle};
+use jabiru_session_manager::delivery_token::Transit;
+use jabiru_session_manager::server_events::{EventListener, ListenerFuture, ServerEvent};
+use jabiru_store::engine::StoreError;
+use jabiru_util::backoff::Backoff;
+use jabiru_util::metrics::Metric;
+use jabiru_util::supervision::{spawn, spawn_critical};
+use jabiru_util::unix_time::now_millis;
+use jabiru_util::warn;
+use jabiru_xmpp::jid::BareJid;
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::feature::Feature;
+use crate::webhooks::event::Event;
+use crate::webhooks::feeder::Feeder;
+use crate::webhooks::outbox::{APPEND, Append, Appended, OUTBOXES, PARTS};
+use crate::webhooks::part::{Batch, Level, Part};
+use crate::webhooks::receiver::Receiver;
+use crate::webhooks::window::Window;
+
+pub(crate) const FEATURE: Feature = Feature {
+    tables: &[OUTBOXES.schema(), creations::CREATIONS.schema()],
+    start: Webhooks::start,
+    ..Feature::NONE
+};
+
+/// Maximum number of batches that wait for one part. Each node sends one at a time, and tries again
+/// if it is refused.
+const BATCHES_MAX: usize = 1_024;
+
+/// Pauses between searches for work that other nodes have left. They begin again when the members
+/// change.
+const SEARCH_PAUSES: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(3_600));
+
+/// How often the gauges are set while this node delivers events.
+const GAUGE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The webhooks of this node.
+pub struct Webhooks {
+    modules: OnceLock<Arc<Modules>>,
+    receivers: watch::Sender<Vec<Arc<Receiver>>>,
+    /// Each receiver, with the ways into the parts of its outbox.
+    feeds: RwLock<Vec<(Arc<Receiver>, Vec<Arc<Feeder>>)>>,
+    /// The parts whose home node is this one, by name.
+    parts: Mutex<HashMap<Box<str>, PartHandle>>,
+}
+
+struct PartHandle {
+    batches: mpsc::Sender<Batch>,
+    window: Arc<Window>,
+    level: Arc<Level>,
+}
+
+impl Webhooks {
+    /// Creates the state. Nothing is reported before the features start.
+    pub fn new(receivers: Vec<Receiver>) -> Arc<Self> {
+        metrics::ALL.iter().for_each(Metric::describe);
+        Arc::new(Self {
+            modules: OnceLock::new(),
+            receivers: watch::Sender::new(receivers.into_iter().map(Arc::new).collect()),
+            feeds: RwLock::default(),
+            parts: Mutex::default(),
+        })
+    }
+
+    /// The state in [`Modules::shared`].
+    ///
+    /// # Panics
+    /// If the server has not put it there.
+    pub fn of(modules: &Modules) -> &Arc<Self> {
+        modules.shared.get().expect("the server creates the state of webhooks")
+    }
+
+    /// Replaces the receivers, after a reload of the configuration.
+    pub fn configure(&self, receivers: Vec<Receiver>) {
+        self.receivers.send_replace(receivers.into_iter().map(Arc::new).collect());
+        self.connect_feeds();
+    }
+
+    fn start(router: &Arc<dyn RouterHandle>) {
+        let modules = router.modules();
+        let this = Self::of(modules);
+        this.modules.get_or_init(|| Arc::clone(modules));
+        modules.cluster.serve(APPEND, this, Self::receive_batch);
+        modules.accounts.events.attach(Arc::<Self>::clone(this));
+        this.connect_feeds();
+        spawn_critical("webhooks", Arc::clone(this).look_after_parts(Arc::clone(router)));
+    }
+
+    fn modules(&self) -> &Arc<Modules> {
+        self.modules.get().expect("`start` sets it before anything else runs")
+    }
+
+    /// Gives each receiver its feeders. A webhook that stays keeps them, and so its order.
+    fn connect_feeds(&self) {
+        let (modules, mut feeds) = (self.modules(), self.feeds.write());
+        let feed = |receiver: &Arc<Receiver>| {
+            let new = |part| Feeder::new(outbox::part_name(&receiver.name, part), &modules.cluster);
+            let feeders = match feeds.iter().find(|(old, _)| old.name == receiver.name) {
+                Some((_, feeders)) => feeders.clone(),
+                None => (0..PARTS).map(new).collect(),
+            };
+            (Arc::clone(receiver), feeders)
+        };
+        let new: Vec<_> = self.receivers.borrow().iter().map(feed).collect();
+        *feeds = new;
+        let kinds = feeds.iter().flat_map(|(receiver, _)| receiver.config.events.iter().copied());
+        modules.accounts.events.set_wanted(kinds);
+    }
+
+    fn receive_batch(self: Arc<Self>, Append { part, events }: Append, reply: Reply<Appended>) {
+        match self.open_part(&part) {
+            // a batch that is dropped makes its call fail, and is sent again
+            Some(batches) => drop(batches.try_send((events, reply))),
+            None => reply.send(&Appended::Elsewhere),
+        }
+    }
+
+    /// Starts the task of a part if this is its home node, and returns the way to it.
+    fn open_part(self: &Arc<Self>, name: &str) -> Option<mpsc::Sender<Batch>> {
+        if !part::is_home(self.modules(), name) {
+            return None;
+        }
+        let mut parts = self.parts.lock();
+        if let Some(open) = parts.get(name).filter(|open| !open.batches.is_closed()) {
+            return Some(open.batches.clone());
+        }
+        let (batches, mut inbox) = mpsc::channel(BATCHES_MAX);
+        let window = Window::new(outbox::webhook_of(name), self.receivers.subscribe());
+        let level = Arc::<Level>::default();
+        let modules = Arc::clone(self.modules());
+        let part = Part::new(name.into(), modules, Arc::clone(&window), Arc::clone(&level));
+        parts.insert(name.into(), PartHandle { batches: batches.clone(), window, level });
+        spawn(async move { part.run(&mut inbox).await });
+        Some(batches)
+    }
+
+    /// Opens the parts of which this node is the home node, and keeps the gauges current.
+    async fn look_after_parts(self: Arc<Self>, router: Arc<dyn RouterHandle>) {
+        let (mut members, mut receivers) =
+            (self.modules().cluster.watch_members(), self.receivers.subscribe());
+        let mut searches = SEARCH_PAUSES;
+        let mut search_at = Instant::now() + searches.next_pause();
+        loop {
+            let names: Vec<_> =
+                receivers.borrow_and_update().iter().map(|one| one.name.clone()).collect();
+            for name in &names {
+                (0..PARTS).for_each(|part| drop(self.open_part(&outbox::part_name(name, part))));
+            }
+            let has_parts = self.set_gauges();
+            tokio::select! {
+                () = sleep(GAUGE_INTERVAL), if has_parts => {}
+                _ = receivers.changed() => {}
+                _ = members.changed() => {
+                    searches.reset();
+                    search_at = Instant::now() + searches.next_pause();
+                }
+                () = sleep_until(search_at) => {
+                    if let Err(error) = self.take_over_leftovers(&router).await {
+                        warn!(%error, "cannot search the outboxes of webhooks");
+                    }
+                    search_at = Instant::now() + searches.next_pause();
+                }
+            }
+        }
+    }
+
+    /// Ends interrupted creations of accounts, and opens the parts of webhooks that are not
+    /// configured any more, so that their events expire.
+    async fn take_over_leftovers(
+        self: &Arc<Self>,
+        router: &Arc<dyn RouterHandle>,
+    ) -> Result<(), StoreError> {
+        let durable = &self.modules().durable;
+        let (mut names, mut from) = (BTreeSet::new(), Some(Vec::new()));
+        while let Some(start) = from {
+            let page = durable.scan_owners(&OUTBOXES, &start, 256).await?;
+            names.extend(page.rows);
+            from = page.next;
+        }
+        names.iter().for_each(|name| drop(self.open_part(name)));
+        creations::end_interrupted(router).await
+    }
+
+    /// Returns whether this node has any part.
+    fn set_gauges(&self) -> bool {
+        let mut parts = self.parts.lock();
+        parts.retain(|_, part| !part.batches.is_closed());
+        let levels = || parts.values().map(|part| &part.level);
+        metrics::OUTBOX_EVENTS.set(levels().map(|one| one.events.load(Ordering::Relaxed)).sum());
+        let fullest = levels().map(|level| level.percent.load(Ordering::Relaxed)).max();
+        metrics::OUTBOX_FILL.set(fullest.unwrap_or(0));
+        let oldest = parts.values().filter_map(|part| part.window.oldest_millis()).min();
+        let age = oldest.map_or(0, |oldest| now_millis().saturating_sub(oldest) / 1_000);
+        metrics::OUTBOX_AGE.set(usize::try_from(age).unwrap_or(usize::MAX));
+        !parts.is_empty()
+    }
+}
+
+fn feeder_of<'a>(feeders: &'a [Arc<Feeder>], account: &str) -> Option<&'a Arc<Feeder>> {
+    feeders.get(usize::try_from(outbox::part_of(account)).ok()?)
+}
+
+impl EventListener for Webhooks {
+    fn take(&self, event: ServerEvent<'_>, guard: Transit) {
+        let kind = event.kind();
+        let Some(event) = Event::of(self.modules(), event) else { return };
+        let feeds = self.feeds.read();
+        let wanting = feeds.iter().filter(|(receiver, _)| receiver.config.events.contains(&kind));
+        for feeder in wanting.filter_map(|(_, feeders)| feeder_of(feeders, &event.account)) {
+            feeder.push(event.clone());
+            feeder.hold(&guard);
+        }
+    }
+
+    fn follow(&self, account: &str, guard: Transit) {
+        let feeds = self.feeds.read();
+        let feeders = feeds.iter().filter_map(|(_, feeders)| feeder_of(feeders, account));
+        feeders.for_each(|feeder| feeder.hold(&guard));
+    }
+
+    fn begin_creation<'a>(&'a self, account: &'a BareJid) -> ListenerFuture<'a> {
+        Box::pin(creations::begin(self.modules(), account))
+    }
+
+    fn end_creation<'a>(&'a self, account: &'a BareJid) -> ListenerFuture<'a> {
+        Box::pin(creations::end(self.modules(), account))
+    }
+
+    fn waiting_count(&self) -> usize {
+        let feeds = self.feeds.read();
+        feeds.iter().flat_map(|(_, feeders)| feeders).map(|feeder| feeder.waiting_count()).sum()
+    }
+}
+
+// not derived: the modules print this state in turn
+impl fmt::Debug for Webhooks {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Webhooks").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,360 @@
+//! One part of an outbox at its home node: stores batches of events, passes the oldest to the
+//! window that delivers them, and removes the rows that are delivered.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant, SystemTime};
+
+use jabiru_cluster::node::NodeState;
+use jabiru_cluster::services::Reply;
+use jabiru_router::extension::Modules;
+use jabiru_store::change::DurableChange;
+use jabiru_store::engine::StoreError;
+use jabiru_util::backoff::Backoff;
+use jabiru_util::log_rate_limiter::LogRateLimiter;
+use jabiru_util::unix_time::micros;
+use jabiru_util::warn;
+use tokio::sync::mpsc;
+use tokio::task::{JoinSet, yield_now};
+use tokio::time::sleep_until;
+
+use crate::webhooks::config::OUTBOX_BYTES_DEFAULT;
+use crate::webhooks::event::Event;
+use crate::webhooks::metrics;
+use crate::webhooks::outbox::{Appended, BATCH_BYTES_MAX, OUTBOXES, PARTS, Row};
+use crate::webhooks::row_keys::RowKeys;
+use crate::webhooks::window::Window;
+
+/// How long a delivered row may wait for a new batch with which it is removed. If this node dies
+/// meanwhile, its events are delivered again.
+const REMOVAL_PAUSE: Duration = Duration::from_millis(500);
+
+/// Maximum number of removals in one change.
+const REMOVALS_MAX: usize = 500;
+
+/// Pauses between searches for rows that other nodes have written. Such rows arrive after a change
+/// of the members, with which the pauses begin again.
+const SEARCH_PAUSES: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(3_600));
+
+/// Pause after the store has failed.
+const FAILURE_PAUSE: Duration = Duration::from_secs(1);
+
+/// Number of rows that a search reads before it lets other tasks run.
+const PAGE_ROWS: usize = 64;
+
+/// While the window is full, the newest rows are joined when there are this many, so that a long
+/// outage leaves few rows.
+const JOINED_ROWS: usize = 32;
+
+/// Rows of this size are not joined.
+const SMALL_ROW_BYTES: usize = 3 << 10;
+
+type Key = Arc<[u8]>;
+
+/// Events to store, and the way to the node that waits for that.
+pub(super) type Batch = (Vec<Event>, Reply<Appended>);
+
+/// How full a part is, for metrics.
+#[derive(Debug, Default)]
+pub(super) struct Level {
+    pub(super) events: AtomicUsize,
+    pub(super) percent: AtomicUsize,
+}
+
+/// A part whose home node is this one.
+pub(super) struct Part {
+    name: Box<str>,
+    modules: Arc<Modules>,
+    window: Arc<Window>,
+    level: Arc<Level>,
+    keys: RowKeys,
+    /// The number and the size of the events of each row that is not delivered.
+    rows: HashMap<Key, (usize, usize)>,
+    /// Their sums.
+    total: (usize, usize),
+    /// The rows that are not in the window yet, by their places.
+    backlog: BTreeSet<(u64, Key)>,
+    /// The newest rows of the backlog, if they are small.
+    tail: Vec<(Key, Row)>,
+    last_place: u64,
+    /// Rows that are delivered and not removed yet.
+    delivered: HashSet<Key>,
+    /// Dropped with the part, which ends its deliveries.
+    lanes: JoinSet<()>,
+    warnings: LogRateLimiter,
+}
+
+/// Whether this node stores and delivers the events of a part.
+pub(super) fn is_home(modules: &Modules, part: &str) -> bool {
+    let members = modules.cluster.members();
+    // the rows of a node that has not caught up may have been delivered long ago
+    members.home_node(part.as_bytes()) == members.me()
+        && members.get(members.me()).is_some_and(|me| me.state != NodeState::Joining)
+}
+
+fn bytes_of(events: &[Event]) -> usize {
+    events.iter().map(Event::bytes).sum()
+}
+
+impl Part {
+    pub(super) fn new(
+        name: Box<str>,
+        modules: Arc<Modules>,
+        window: Arc<Window>,
+        level: Arc<Level>,
+    ) -> Self {
+        Self {
+            name,
+            modules,
+            window,
+            level,
+            keys: RowKeys::new(),
+            rows: HashMap::new(),
+            total: (0, 0),
+            backlog: BTreeSet::new(),
+            tail: Vec::new(),
+            last_place: 0,
+            delivered: HashSet::new(),
+            lanes: JoinSet::new(),
+            warnings: LogRateLimiter::default(),
+        }
+    }
+
+    /// Works until another node is the home node, or a webhook that is not configured has no events.
+    pub(super) async fn run(mut self, batches: &mut mpsc::Receiver<Batch>) {
+        let mut members = self.modules.cluster.watch_members();
+        // older events of the former home node must be delivered first
+        self.modules.cluster.barrier().await;
+        while is_home(&self.modules, &self.name) && !self.search().await {
+            sleep_until((Instant::now() + FAILURE_PAUSE).into()).await;
+        }
+        let mut searches = SEARCH_PAUSES;
+        let mut search_at = Instant::now() + searches.next_pause();
+        let mut removal_at = None;
+        while is_home(&self.modules, &self.name) {
+            self.take_delivered();
+            let is_filled = self.fill_window().await;
+            self.publish_level();
+            if self.delivered.is_empty() && is_filled {
+                removal_at = None;
+            } else {
+                removal_at.get_or_insert_with(|| Instant::now() + REMOVAL_PAUSE);
+            }
+            tokio::select! {
+                Some(batch) = batches.recv() => self.store(batch, batches).await,
+                () = self.window.progress.notified() => {}
+                _ = members.changed() => {
+                    (self.keys, searches) = (RowKeys::new(), SEARCH_PAUSES);
+                    search_at = Instant::now() + searches.next_pause();
+                }
+                () = sleep_until(removal_at.unwrap_or(search_at).into()), if removal_at.is_some() => {
+                    self.commit(Vec::new()).await;
+                    removal_at = None;
+                }
+                () = sleep_until(search_at.into()) => {
+                    // behind a backlog, a row that is found later loses nothing
+                    if self.backlog.is_empty() && !self.search().await {
+                        searches.reset();
+                    }
+                    search_at = Instant::now() + searches.next_pause();
+                    let is_empty = self.rows.is_empty() && self.delivered.is_empty();
+                    if is_empty && self.window.receiver().is_none() {
+                        return;
+                    }
+                }
+            }
+        }
+        self.take_delivered();
+        self.commit(Vec::new()).await;
+    }
+
+    /// Adds the stored rows that this node does not know to the backlog. Returns whether it could.
+    async fn search(&mut self) -> bool {
+        self.modules.durable.flush().await;
+        let mut from = Some(Vec::new());
+        while let Some(start) = from {
+            let loaded = self.modules.durable.load(&self.name).await;
+            let page = match loaded.and_then(|rows| rows.page(&OUTBOXES, &start, PAGE_ROWS)) {
+                Ok(page) => page,
+                Err(error) => return self.note_failure(&error),
+            };
+            for (key, stored) in page.rows {
+                let key = Key::from(key);
+                if !self.rows.contains_key(&key) && !self.delivered.contains(&key) {
+                    let row = Row::decode(stored).unwrap_or(Row { place: 0, events: Vec::new() });
+                    self.note_row(&key, &row);
+                    self.backlog.insert((row.place, key));
+                    self.tail.clear();
+                }
+            }
+            from = page.next;
+            yield_now().await;
+        }
+        true
+    }
+
+    /// Moves the oldest rows into the window. Returns `false` if the store has failed.
+    async fn fill_window(&mut self) -> bool {
+        while let Some((_, key)) = self.backlog.first() {
+            if !self.window.has_space() {
+                break;
+            }
+            let key = Arc::clone(key);
+            let events = match self.tail.first().is_some_and(|(first, _)| *first == key) {
+                true => self.tail.remove(0).1.events,
+                false => match self.read_events(&key).await {
+                    Ok(events) => events,
+                    Err(error) => return self.note_failure(&error),
+                },
+            };
+            self.backlog.pop_first();
+            self.deliver(&key, events);
+        }
+        true
+    }
+
+    async fn read_events(&self, key: &[u8]) -> Result<Vec<Event>, StoreError> {
+        let durable = &self.modules.durable;
+        // two other disks may have confirmed the row before this node's
+        durable.flush().await;
+        let stored = durable.load(&self.name).await?.get(&OUTBOXES, key)?;
+        Ok(stored.and_then(Row::decode).map(|row| row.events).unwrap_or_default())
+    }
+
+    fn deliver(&mut self, key: &Key, events: Vec<Event>) {
+        while self.lanes.try_join_next().is_some() {}
+        for account in self.window.add(key, events) {
+            self.lanes.spawn(Arc::clone(&self.window).deliver(account));
+        }
+    }
+
+    /// Stores a batch and those that wait behind it as one row, and answers them.
+    async fn store(&mut self, (mut events, reply): Batch, more: &mut mpsc::Receiver<Batch>) {
+        let mut replies = vec![reply];
+        while bytes_of(&events) < BATCH_BYTES_MAX / 2
+            && let Ok((further, reply)) = more.try_recv()
+        {
+            events.extend(further);
+            replies.push(reply);
+        }
+        self.drop_surplus(&mut events);
+        let is_stored = events.is_empty() || self.append(events).await;
+        let answer = match (is_stored, is_home(&self.modules, &self.name)) {
+            // the new home node may have read the part without this row
+            (_, false) => Appended::Elsewhere,
+            (true, true) => Appended::Done,
+            (false, true) => Appended::Failed,
+        };
+        replies.into_iter().for_each(|reply| reply.send(&answer));
+    }
+
+    fn bytes_max(&self) -> usize {
+        let receiver = self.window.receiver();
+        let whole = receiver.map_or(OUTBOX_BYTES_DEFAULT, |one| one.config.outbox_bytes_max);
+        whole.bytes() / PARTS as usize
+    }
+
+    /// Drops the events that find the part full.
+    fn drop_surplus(&mut self, events: &mut Vec<Event>) {
+        let (mut bytes, bytes_max, count) = (self.total.1, self.bytes_max(), events.len());
+        events.retain(|event| {
+            let has_space = bytes < bytes_max;
+            bytes += event.bytes();
+            has_space
+        });
+        if events.len() < count {
+            metrics::count_dropped("outbox full", count - events.len());
+            if self.warnings.record_event().is_some() {
+                warn!(part = %self.name, "the outbox of a webhook is full: new events are dropped");
+            }
+        }
+    }
+
+    /// Stores events behind all others. Returns whether it could.
+    async fn append(&mut self, mut events: Vec<Event>) -> bool {
+        let is_small = bytes_of(&events) < SMALL_ROW_BYTES;
+        let mut place = micros(SystemTime::now()).max(self.last_place + 1);
+        let (mut changes, mut joined) = (Vec::new(), Vec::new());
+        if self.tail.len() >= JOINED_ROWS && is_small {
+            joined = std::mem::take(&mut self.tail);
+            place = joined.first().map_or(place, |(_, row)| row.place);
+            let older = joined.iter().flat_map(|(_, row)| row.events.iter().cloned());
+            events = older.chain(events).collect();
+            changes.extend(joined.iter().map(|(key, _)| OUTBOXES.remove(&self.name, key)));
+        }
+        let (key, row) = (self.keys.take(Instant::now()), Row { place, events });
+        changes.push(OUTBOXES.put(&self.name, &key, &row.encode()));
+        if !self.commit(changes).await {
+            // if the change was made all the same, the joined rows are gone and this one is there
+            self.search().await;
+            return false;
+        }
+        for (key, row) in &joined {
+            self.backlog.remove(&(row.place, Arc::clone(key)));
+            self.forget_row(key);
+            self.keys.release(Arc::clone(key), Instant::now());
+        }
+        self.note_row(&key, &row);
+        if self.backlog.is_empty() && self.window.has_space() {
+            self.deliver(&key, row.events);
+            return true;
+        }
+        self.backlog.insert((place, Arc::clone(&key)));
+        match is_small && joined.is_empty() {
+            true => self.tail.push((key, row)),
+            false => self.tail.clear(),
+        }
+        true
+    }
+
+    /// Makes `changes`, and removes delivered rows with them. Returns whether it could.
+    async fn commit(&mut self, mut changes: Vec<DurableChange>) -> bool {
+        let removed: Vec<Key> = self.delivered.iter().take(REMOVALS_MAX).cloned().collect();
+        changes.extend(removed.iter().map(|key| OUTBOXES.remove(&self.name, key)));
+        if changes.is_empty() {
+            return true;
+        }
+        if let Err(error) = self.modules.durable.change(changes).await {
+            return self.note_failure(&error);
+        }
+        for key in removed {
+            self.delivered.remove(&key);
+            self.keys.release(key, Instant::now());
+        }
+        true
+    }
+
+    fn take_delivered(&mut self) {
+        for key in self.window.take_finished() {
+            self.forget_row(&key);
+            self.delivered.insert(key);
+        }
+    }
+
+    fn note_row(&mut self, key: &Key, row: &Row) {
+        let (events, bytes) = (row.events.len(), bytes_of(&row.events));
+        self.rows.insert(Arc::clone(key), (events, bytes));
+        self.total = (self.total.0 + events, self.total.1 + bytes);
+        self.last_place = self.last_place.max(row.place);
+    }
+
+    fn forget_row(&mut self, key: &Key) {
+        let (events, bytes) = self.rows.remove(key).unwrap_or_default();
+        self.total = (self.total.0 - events, self.total.1 - bytes);
+    }
+
+    fn publish_level(&self) {
+        self.level.events.store(self.total.0, Ordering::Relaxed);
+        let percent = self.total.1 * 100 / self.bytes_max().max(1);
+        self.level.percent.store(percent.min(100), Ordering::Relaxed);
+    }
+
+    /// Logs an error of the store, and returns `false`.
+    fn note_failure(&mut self, error: &dyn std::fmt::Display) -> bool {
+        if self.warnings.record_event().is_some() {
+            warn!(part = %self.name, %error, "cannot use the outbox of a webhook; trying again");
+        }
+        false
+    }
+}

@@ -1,0 +1,162 @@
+//! Posts events to one receiver, signed as the Standard Webhooks specification says.
+
+use std::fmt;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use data_encoding::HEXLOWER;
+use hmac::{Hmac, Mac};
+use jabiru_net::http_client::header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER};
+use jabiru_net::http_client::{HttpClient, HttpLimits, Method, Repeat};
+use jabiru_util::error_chain::error_chain;
+use jabiru_util::log_rate_limiter::LogRateLimiter;
+use jabiru_util::units::read_text;
+use jabiru_util::unix_time::now_seconds;
+use jabiru_util::warn;
+use parking_lot::Mutex;
+use sha2::Sha256;
+use tokio::sync::Semaphore;
+use tokio::time::sleep;
+use zeroize::Zeroizing;
+
+use crate::webhooks::config::WebhookConfig;
+use crate::webhooks::event::Event;
+use crate::webhooks::metrics;
+
+/// Maximum number of requests that one node has under way to a receiver. Others wait.
+const REQUESTS_MAX: usize = 64;
+
+/// An answer with a longer body is a failure.
+const ANSWER_BYTES_MAX: usize = 1 << 20;
+
+/// A failed request counts against [`REQUESTS_MAX`] for this time, so a receiver that is down gets
+/// at most that many requests in a second, however many events wait.
+const FAILURE_PAUSE: Duration = Duration::from_secs(1);
+
+/// The longest pause that a receiver can ask for with `Retry-After`.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
+
+/// The shortest secret that the specification allows.
+const SECRET_BYTES_MIN: usize = 24;
+
+/// A service that gets events.
+pub struct Receiver {
+    pub(super) config: WebhookConfig,
+    pub(super) name: Box<str>,
+    client: HttpClient,
+    /// Each signs every request, so that a secret can be replaced without a gap.
+    keys: Vec<Hmac<Sha256>>,
+    requests: Semaphore,
+    warnings: Mutex<LogRateLimiter>,
+}
+
+/// The receiver has not taken an event. It may have asked for this pause.
+#[derive(Debug)]
+pub(super) struct NotDelivered(pub(super) Duration);
+
+impl Receiver {
+    /// Reads the files of all webhooks. Opens no connection.
+    ///
+    /// # Errors
+    /// What is wrong with which webhook.
+    pub fn read_all(configs: &[WebhookConfig]) -> Result<Vec<Self>, String> {
+        let read = |(number, config): (u32, &WebhookConfig)| {
+            Self::read(config).map_err(|fault| format!("webhook {number}: {fault}"))
+        };
+        (1..).zip(configs).map(read).collect()
+    }
+
+    fn read(config: &WebhookConfig) -> Result<Self, String> {
+        let limits = HttpLimits {
+            time_max: config.timeout.get(),
+            answer_bytes_max: ANSWER_BYTES_MAX,
+            connections_max: REQUESTS_MAX,
+        };
+        let client = HttpClient::new(&config.url, config.ca_file.as_deref(), limits)
+            .map_err(|error| format!("url: {}", error_chain(&error)))?;
+        let path = config.secret_file.display();
+        let text = read_text(&config.secret_file)
+            .map_err(|error| format!("secret_file {path} cannot be read: {error}"))?;
+        let keys = parse_secrets(&Zeroizing::new(text)).ok_or_else(|| {
+            format!(
+                "secret_file {path} must have lines with `whsec_` and at least {SECRET_BYTES_MIN} \
+                 bytes in base64, as `echo whsec_$(openssl rand -base64 32)` prints"
+            )
+        })?;
+        Ok(Self {
+            config: config.clone(),
+            name: config.outbox_name().into(),
+            client,
+            keys,
+            requests: Semaphore::new(REQUESTS_MAX),
+            warnings: Mutex::default(),
+        })
+    }
+
+    /// Posts an event once. Only a whole answer with a status of 200 to 299 is a success.
+    pub(super) async fn post(&self, event: &Event) -> Result<(), NotDelivered> {
+        let _permit = self.requests.acquire().await;
+        let id = format!("evt_{}", HEXLOWER.encode(&event.id));
+        let timestamp = now_seconds().to_string();
+        let signature = sign(&self.keys, &id, &timestamp, &event.body);
+        let mut request = self.client.request(Method::POST, event.body.clone());
+        let headers = request.headers_mut();
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        let signed = [
+            ("webhook-id", id),
+            ("webhook-timestamp", timestamp),
+            ("webhook-signature", signature),
+        ];
+        for (name, value) in signed {
+            headers.insert(name, HeaderValue::try_from(value).expect("printable ASCII"));
+        }
+        let (reason, seconds) = match self.client.send(request, Repeat::Harmless).await {
+            Ok(answer) if answer.status().is_success() => {
+                metrics::REQUESTS.count("delivered");
+                return Ok(());
+            }
+            Ok(answer) => {
+                let pause = answer.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
+                let seconds = pause.and_then(|seconds| seconds.parse().ok());
+                (format!("it answers with the status {}", answer.status()), seconds)
+            }
+            Err(error) => (error.to_string(), None),
+        };
+        metrics::REQUESTS.count("failed");
+        let failures = self.warnings.lock().record_event();
+        if let Some(failures) = failures {
+            let webhook = &*self.name;
+            warn!(webhook, failures, %reason, "the receiver of a webhook does not take events; they are tried again");
+        }
+        sleep(FAILURE_PAUSE).await;
+        Err(NotDelivered(Duration::from_secs(seconds.unwrap_or(0)).min(RETRY_AFTER_MAX)))
+    }
+}
+
+impl fmt::Debug for Receiver {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Receiver").field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
+fn parse_secrets(text: &str) -> Option<Vec<Hmac<Sha256>>> {
+    let key = |line: &str| {
+        let secret = STANDARD.decode(line.strip_prefix("whsec_").unwrap_or(line)).ok()?;
+        let secret = Some(Zeroizing::new(secret)).filter(|all| all.len() >= SECRET_BYTES_MIN)?;
+        Hmac::new_from_slice(&secret).ok()
+    };
+    let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
+    lines.map(key).collect::<Option<Vec<_>>>().filter(|keys| !keys.is_empty())
+}
+
+fn sign(keys: &[Hmac<Sha256>], id: &str, timestamp: &str, body: &[u8]) -> String {
+    let sign = |key: &Hmac<Sha256>| {
+        let mut mac = key.clone();
+        for part in [id.as_bytes(), b".", timestamp.as_bytes(), b".", body] {
+            mac.update(part);
+        }
+        format!("v1,{}", STANDARD.encode(mac.finalize().into_bytes()))
+    };
+    keys.iter().map(sign).collect::<Vec<_>>().join(" ")
+}

@@ -1,0 +1,46 @@
+//! Routes messages that applications submit in the name of an account or a domain.
+
+use std::sync::Arc;
+
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
+use jabiru_session_manager::submission::Submission;
+use jabiru_xmpp::stanza::Stanza;
+
+use crate::Router;
+use crate::extension::HookVerdict;
+use crate::route_context::RouteContext;
+
+/// Sends a message as if a client of its `from` had sent it: it is archived, copied to the
+/// sender's sessions and delivered. The result learns what this node does with the message, so the
+/// best node is the home node of the recipient.
+///
+/// If `is_repeated`, the message may have been sent before with the same `dedup_id`, and archives
+/// and sessions that have it do not get it again.
+pub fn submit(
+    router: &Router,
+    message: Stanza,
+    dedup_id: DedupId,
+    is_repeated: bool,
+) -> Arc<Submission> {
+    let submission = Arc::new(Submission::default());
+    let inner = router.recoverable_token(&message, DeliveryToken::default());
+    let token =
+        DeliveryToken::new(Duty::Submitted(Arc::clone(&submission), inner.with_dedup_id(dedup_id)));
+    let context = RouteContext { token, is_repeated, ..RouteContext::default() };
+    // a domain has no archive and no sessions
+    if message.from.as_ref().is_none_or(|from| from.local().is_none()) {
+        router.hooks.report_sent_message(&message, &context.token);
+        router.route_with(message, RouteContext { is_first: true, ..context });
+        return submission;
+    }
+    match router.local_router.filter_sent(&message) {
+        HookVerdict::Pass => router.send_message(message, context, None),
+        HookVerdict::Reject(error) => {
+            submission.note_refusal(error);
+            context.token.returned();
+        }
+        HookVerdict::Ignore => context.token.returned(),
+    }
+    submission
+}

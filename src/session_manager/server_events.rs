@@ -1,0 +1,218 @@
+//! What happens to accounts, sessions and messages, for programs outside the server. All layers
+//! report here, and webhooks listen. An event that no listener wants costs one atomic load.
+
+use std::fmt;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use jabiru_store::change::ChangeError;
+use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
+use jabiru_xmpp::stanza::Stanza;
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+
+use crate::dedup::DedupId;
+use crate::delivery_token::Transit;
+
+/// The kind of a [`ServerEvent`], with its name in the configuration and for receivers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum EventKind {
+    /// [`ServerEvent::MessageSent`].
+    #[serde(rename = "message.sent")]
+    MessageSent,
+    /// [`ServerEvent::MessageOffline`].
+    #[serde(rename = "message.offline")]
+    MessageOffline,
+    /// [`ServerEvent::RoomMessage`].
+    #[serde(rename = "room.message")]
+    RoomMessage,
+    /// [`ServerEvent::AccountCreated`].
+    #[serde(rename = "account.created")]
+    AccountCreated,
+    /// [`ServerEvent::AccountRemoved`].
+    #[serde(rename = "account.removed")]
+    AccountRemoved,
+    /// [`ServerEvent::SessionStarted`].
+    #[serde(rename = "session.started")]
+    SessionStarted,
+    /// [`ServerEvent::SessionEnded`].
+    #[serde(rename = "session.ended")]
+    SessionEnded,
+    /// [`ServerEvent::ReportMade`].
+    #[serde(rename = "report.made")]
+    ReportMade,
+}
+
+/// Something that has happened. After a fault, a node may report it a second time, with the same
+/// deduplication id, incarnation or bind stamp.
+#[derive(Debug, Clone, Copy)]
+pub enum ServerEvent<'a> {
+    /// A message has entered the cluster at this node.
+    MessageSent(&'a Stanza, DedupId),
+    /// A message was put into the offline store of its recipient.
+    MessageOffline(&'a Stanza, DedupId),
+    /// A room has sent a message to its occupants.
+    RoomMessage {
+        /// The room.
+        room: &'a BareJid,
+        /// The real address of the sender.
+        sender: &'a Jid,
+        /// The message as the occupants get it.
+        message: &'a Bytes,
+        /// The deduplication id of the room's step.
+        dedup_id: DedupId,
+    },
+    /// An account was created at this time, in milliseconds since 1970.
+    AccountCreated(&'a BareJid, u64),
+    /// The account that was created at this time is removed.
+    AccountRemoved(&'a BareJid, u64),
+    /// A client has bound a resource, with this bind stamp.
+    SessionStarted(&'a FullJid, u64),
+    /// A session has ended, and cannot be resumed.
+    SessionEnded {
+        /// The address of the session.
+        jid: &'a FullJid,
+        /// The bind stamp of the session.
+        bound: u64,
+        /// Whether a later session has the same address.
+        is_replaced: bool,
+    },
+    /// A user has reported abuse.
+    ReportMade {
+        /// The id of the report.
+        id: &'a str,
+        /// The user.
+        reporter: &'a BareJid,
+        /// The address that is reported.
+        reported: &'a str,
+        /// `spam`, `abuse` or `other`.
+        reason: &'a str,
+        /// What the user has written.
+        text: &'a str,
+    },
+}
+
+/// The future of a method of [`EventListener`].
+pub type ListenerFuture<'a> = Pin<Box<dyn Future<Output = Result<(), ChangeError>> + Send + 'a>>;
+
+/// Stores events. No method waits for those who receive them.
+pub trait EventListener: fmt::Debug + Send + Sync {
+    /// Takes an event, and keeps `guard` until the event is stored or given up.
+    fn take(&self, event: ServerEvent<'_>, guard: Transit);
+
+    /// Keeps `guard` until the events of `account` that this node has reported are stored.
+    fn follow(&self, account: &str, guard: Transit);
+
+    /// Notes that `account` is about to be created, so that another node can report it if this one
+    /// dies. Called in the account queue of the home node.
+    fn begin_creation<'a>(&'a self, account: &'a BareJid) -> ListenerFuture<'a>;
+
+    /// Reports `account` as created if it exists, and removes the note.
+    fn end_creation<'a>(&'a self, account: &'a BareJid) -> ListenerFuture<'a>;
+
+    /// The number of events that only this node's memory has.
+    fn waiting_count(&self) -> usize;
+}
+
+/// Passes the events that are wanted to the listener.
+#[derive(Debug, Default)]
+pub struct ServerEvents {
+    /// One bit for each [`EventKind`].
+    wanted: AtomicU8,
+    listener: OnceLock<Arc<dyn EventListener>>,
+}
+
+impl EventKind {
+    const fn bit(self) -> u8 {
+        1 << self as u8
+    }
+}
+
+impl ServerEvent<'_> {
+    /// The kind of the event.
+    #[inline]
+    pub fn kind(&self) -> EventKind {
+        match self {
+            Self::MessageSent(..) => EventKind::MessageSent,
+            Self::MessageOffline(..) => EventKind::MessageOffline,
+            Self::RoomMessage { .. } => EventKind::RoomMessage,
+            Self::AccountCreated(..) => EventKind::AccountCreated,
+            Self::AccountRemoved(..) => EventKind::AccountRemoved,
+            Self::SessionStarted(..) => EventKind::SessionStarted,
+            Self::SessionEnded { .. } => EventKind::SessionEnded,
+            Self::ReportMade { .. } => EventKind::ReportMade,
+        }
+    }
+}
+
+impl ServerEvents {
+    /// Sets the listener. Only the first call has an effect.
+    pub fn attach(&self, listener: Arc<dyn EventListener>) {
+        self.listener.get_or_init(|| listener);
+    }
+
+    /// Sets the kinds of events that the listener gets.
+    pub fn set_wanted(&self, kinds: impl IntoIterator<Item = EventKind>) {
+        let bits = kinds.into_iter().fold(0, |bits, kind| bits | kind.bit());
+        self.wanted.store(bits, Ordering::Relaxed);
+    }
+
+    /// The listener, if it wants events of this kind.
+    #[inline]
+    pub fn listener_for(&self, kind: EventKind) -> Option<&dyn EventListener> {
+        match self.wanted.load(Ordering::Relaxed) & kind.bit() {
+            0 => None,
+            _ => self.listener.get().map(|listener| &**listener),
+        }
+    }
+
+    /// Reports an event. If it is wanted, what `guard` returns is kept until the event is stored.
+    #[inline]
+    pub fn report(&self, event: ServerEvent<'_>, guard: impl FnOnce() -> Transit) {
+        if let Some(listener) = self.listener_for(event.kind()) {
+            listener.take(event, guard());
+        }
+    }
+
+    /// Reports an event. The future waits until it is stored, for some seconds at most.
+    pub fn report_and_wait(&self, event: ServerEvent<'_>) -> impl Future<Output = ()> + use<> {
+        self.wait(event.kind(), |listener, guard| listener.take(event, guard))
+    }
+
+    /// If events of this kind are wanted, waits until those of `account` that this node has
+    /// reported are stored, for some seconds at most.
+    pub fn stored(&self, kind: EventKind, account: &str) -> impl Future<Output = ()> + use<> {
+        self.wait(kind, |listener, guard| listener.follow(account, guard))
+    }
+
+    /// The number of events that only this node's memory has.
+    pub fn waiting_count(&self) -> usize {
+        self.listener.get().map_or(0, |listener| listener.waiting_count())
+    }
+
+    fn wait(
+        &self,
+        kind: EventKind,
+        give: impl FnOnce(&dyn EventListener, Transit),
+    ) -> GuardDropped {
+        GuardDropped(self.listener_for(kind).map(|listener| {
+            let (guard, dropped) = oneshot::channel::<()>();
+            give(listener, Transit::of(guard));
+            dropped
+        }))
+    }
+}
+
+/// Ends when the sender of the channel is dropped, or at once if there is none.
+struct GuardDropped(Option<oneshot::Receiver<()>>);
+
+impl Future for GuardDropped {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        self.0.as_mut().map_or(Poll::Ready(()), |dropped| Pin::new(dropped).poll(cx).map(drop))
+    }
+}
