@@ -11,6 +11,7 @@ mod acme;
 mod alerts;
 mod blocks_and_reports;
 mod certificates;
+mod chat_api;
 mod commands;
 mod configuration;
 mod documentation;
@@ -18,6 +19,7 @@ mod ejabberdctl;
 mod external_accounts;
 mod failed_logins;
 mod fuzzing;
+mod guests;
 mod http_api;
 mod import;
 mod import_whole;
@@ -37,6 +39,7 @@ mod shared_groups;
 mod status_page;
 mod terminal;
 mod top;
+mod webhooks;
 
 use self::support::run;
 

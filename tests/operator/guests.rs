@@ -1,0 +1,167 @@
+//! Guests (SASL ANONYMOUS), and the page that builds a support chat with them.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::{env, fs};
+
+use crate::chat_api::online;
+use crate::support::raw::{HEADER, Raw};
+use crate::support::{Node, Nodes, deadline, free_port, wait_for};
+
+const AUTH: &str = "<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl' mechanism='ANONYMOUS'/>";
+
+/// Logs in as a guest. Returns the client, and the answer to its request to bind.
+fn guest(node: &Node) -> (Raw, String) {
+    let mut client = Raw::direct(node);
+    client.send(HEADER.as_bytes());
+    assert!(client.read_until("</stream:features>").contains("ANONYMOUS"));
+    client.send(AUTH.as_bytes());
+    client.read_until("<success");
+    client.send(HEADER.as_bytes());
+    client.read_until("</stream:features>");
+    client.send(b"<iq type='set' id='b'><bind xmlns='urn:ietf:params:xml:ns:xmpp-bind'/></iq>");
+    let answer = client.read_until("</iq>");
+    (client, answer)
+}
+
+#[test]
+fn guests_are_off_by_default() {
+    let nodes = Nodes::start(1);
+    let mut client = Raw::direct(&nodes.list[0]);
+    client.send(format!("{HEADER}{AUTH}").as_bytes());
+    let answer = client.read_until("</failure>");
+    assert!(answer.contains("invalid-mechanism") && !answer.contains("ANONYMOUS"), "{answer}");
+}
+
+#[test]
+fn a_guest_chats_within_limits_and_leaves_nothing() {
+    let nodes = Nodes::start_with(2, "[archive]\n[guests]\nenabled = true\nsessions_max = 1\n");
+    nodes.account("romeo", "secret");
+    nodes.list[0].jabiru(&["group", "add", "All"], "");
+    nodes.list[0].jabiru(&["group", "join", "All", "localhost"], "");
+    let mut romeo = online(&nodes.list[1], "romeo");
+    let (mut visitor, bound) = guest(&nodes.list[0]);
+    let jid = bound.split("<jid>").nth(1).and_then(|rest| rest.split('<').next()).unwrap();
+    let bare = jid.split('/').next().unwrap();
+    assert!(guest(&nodes.list[0]).1.contains("resource-constraint"), "one guest at most");
+
+    visitor.send(b"<presence/><iq type='get' id='r'><query xmlns='jabber:iq:roster'/></iq>");
+    let roster = visitor.read_until("</iq>");
+    assert!(roster.contains("result") && !roster.contains("romeo"), "{roster}");
+    visitor.send(b"<message to='romeo@localhost' type='chat'><body>help</body></message>");
+    assert!(romeo.read_until("help").contains(jid));
+    romeo.send(format!("<presence to='{bare}' type='subscribe'/>").as_bytes());
+    romeo
+        .send(format!("<message to='{bare}' type='chat'><body>gladly</body></message>").as_bytes());
+    let answer = visitor.read_more_until(String::new(), "</message>");
+    assert!(
+        answer.contains("gladly") && !answer.contains("stanza-id") && !answer.contains("subscribe"),
+        "{answer}"
+    );
+
+    let large =
+        format!("<message to='romeo@localhost'><body>{}</body></message>", "x".repeat(17_000));
+    for (stanza, condition) in [
+        ("<iq type='set' id='1'><vCard xmlns='vcard-temp'><FN>G</FN></vCard></iq>", "not-allowed"),
+        (
+            "<iq type='get' id='2' to='localhost'><request xmlns='urn:xmpp:http:upload:0' filename='a' size='1'/></iq>",
+            "not-allowed",
+        ),
+        ("<presence to='romeo@localhost' type='subscribe'/>", "not-allowed"),
+        (
+            "<presence to='new@conference.localhost/G'><x xmlns='http://jabber.org/protocol/muc'/></presence>",
+            "not-allowed",
+        ),
+        ("<message to='a@other.localhost'><body>x</body></message>", "not-allowed"),
+        ("<message to='a@elsewhere.example'><body>x</body></message>", "not-allowed"),
+        ("<message to='a@remote.localhost'><body>x</body></message>", "not-allowed"),
+        (&large, "policy-violation"),
+    ] {
+        visitor.send(stanza.as_bytes());
+        let answer = visitor.read_until("</error>");
+        assert!(answer.contains(condition), "{stanza}: {answer}");
+    }
+    visitor.send(b"</stream:stream>");
+    visitor.read_until_closed();
+    wait_for("the guest has left", || nodes.list[1].sessions().len() == 1);
+    romeo.send(
+        format!("<message to='{bare}' type='chat'><body>still there?</body></message>").as_bytes(),
+    );
+    romeo.read_until("service-unavailable");
+    assert_eq!(nodes.list[0].accounts(), ["romeo@localhost"]);
+    assert!(guest(&nodes.list[0]).1.contains("<jid>"), "its place is free");
+}
+
+/// Runs "Chat in your product" as it is written, with free ports. `visitor` is run between its
+/// last two steps, with the ports of the web page and of WebSocket.
+fn run_the_page(visitor: &str, packages: &Path) {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let mut page = fs::read_to_string(root.join("docs/chat-in-your-product.md")).expect("readable");
+    let ports = ["8080", "5280", "5282", "8000"].map(|port| (port, free_port()));
+    for (number, (port, _)) in ports.iter().enumerate() {
+        page = page.replace(port, &format!("@PORT{number}@"));
+    }
+    for (number, (_, free)) in ports.iter().enumerate() {
+        page = page.replace(&format!("@PORT{number}@"), &free.to_string());
+    }
+    let blocks = |language: &str| -> Vec<&str> {
+        let begin = format!("```{language}\n");
+        page.split(&begin).skip(1).filter_map(|rest| rest.split("```").next()).collect()
+    };
+    let folder = tempfile::tempdir().expect("a folder");
+    fs::create_dir(folder.path().join("web")).expect("writable");
+    for (language, name) in
+        [("toml", "jabiru.toml"), ("python", "receiver.py"), ("html", "web/index.html")]
+    {
+        fs::write(folder.path().join(name), blocks(language).concat()).expect("writable");
+    }
+    assert!(blocks("python").concat().lines().count() <= 20, "the receiver is short");
+    let modules = packages.join("node_modules");
+    std::os::unix::fs::symlink(modules, folder.path().join("node_modules")).expect("a link");
+
+    let steps = blocks("sh");
+    let (last, first) = steps.split_last().expect("steps");
+    let (web, socket) = (ports[0].1, ports[1].1);
+    let script = format!(
+        "set -e\ntrap 'kill $(jobs -p); wait; tail -n 20 *.log >&2' EXIT\n{}\
+         until curl -fs -o /dev/null http://127.0.0.1:{web}/; do sleep 0.1; done\n\
+         node {:?} {packages:?} {web} {socket}\n{last}",
+        first.concat(),
+        root.join("tests/operator/guests").join(visitor),
+    );
+    let program = Path::new(env!("CARGO_BIN_EXE_jabiru")).parent().expect("a folder").to_owned();
+    let path = env::var_os("PATH").unwrap_or_default();
+    let folders = [program, root.join(".venv/bin")].into_iter().chain(env::split_paths(&path));
+    let mut shell = Command::new("bash");
+    shell
+        .args(["-c", &script])
+        .current_dir(folder.path())
+        .env("PATH", env::join_paths(folders).expect("paths"))
+        // ports that the page does not use
+        .env("JABIRU_CLUSTER__LISTEN", format!("127.0.0.1:{}", free_port()))
+        .envs(
+            ["COMPONENT__LISTEN", "ADMIN__HTTP_LISTEN"].map(|key| (format!("JABIRU_{key}"), "[]")),
+        );
+    let output = deadline::succeed(&mut shell, "");
+    for expected in
+        ["\"body\":\"Where is my parcel?\"", "\"body\":\"We will look into: Where", "\"token\":"]
+    {
+        assert_eq!(output.matches(expected).count(), 1, "{expected} in {output}");
+    }
+}
+
+fn node_packages() -> PathBuf {
+    let usual = || Path::new(env!("CARGO_MANIFEST_DIR")).join(".node");
+    env::var_os("JABIRU_NODE_PACKAGES").map_or_else(usual, Into::into)
+}
+
+#[test]
+fn chat_in_your_product_works_as_written() {
+    run_the_page("visitor.mjs", &node_packages());
+}
+
+#[test]
+#[ignore = "needs Chromium and Converse.js: scripts/test --long"]
+fn chat_in_your_product_in_a_browser() {
+    run_the_page("browser.mjs", &node_packages());
+}

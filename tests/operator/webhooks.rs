@@ -1,0 +1,233 @@
+//! Webhooks: what a receiver gets, also if it or a node fails.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::path::Path;
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use std::{fs, thread};
+
+use serde_json::{Value, json};
+
+use crate::chat_api::{online, text};
+use crate::http_api::{ALL_SCOPES, check, nodes, token};
+use crate::support::{Nodes, deadline, wait_for, wait_within};
+
+const SECRET: &str = "whsec_AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
+
+const ALL_EVENTS: &str = r#"events = ["message.sent", "message.offline", "room.message",
+    "account.created", "account.removed", "session.started", "session.ended", "report.made"]"#;
+
+/// Longer than the longest pause between two tries.
+const RETRY_TIME: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+struct Receiver {
+    /// The headers and the body of each request that was answered with 204.
+    taken: Mutex<Vec<(BTreeMap<String, String>, String)>>,
+    is_away: AtomicBool,
+    /// What the next requests get instead of 204.
+    faults: Mutex<VecDeque<&'static str>>,
+}
+
+impl Receiver {
+    /// Starts nodes with a webhook that has these further keys.
+    fn start(count: usize, keys: &str) -> (Arc<Self>, Nodes, Vec<u16>, tempfile::TempDir) {
+        let (this, listener) =
+            (Arc::<Self>::default(), TcpListener::bind("127.0.0.1:0").expect("a port"));
+        let (address, receiver) = (listener.local_addr().expect("an address"), Arc::clone(&this));
+        thread::spawn(move || {
+            for tcp in listener.incoming().flatten() {
+                let receiver = Arc::clone(&receiver);
+                thread::spawn(move || receiver.serve(tcp));
+            }
+        });
+        let folder = tempfile::tempdir().expect("a folder");
+        let file = folder.path().join("secret");
+        fs::write(&file, format!("whsec_{}\n{SECRET}\n", "A".repeat(32))).expect("writable");
+        let extra = format!(
+            "requests_per_second_max = 0\n[archive]\n\
+             [[webhooks]]\nurl = \"http://{address}/in\"\nsecret_file = {file:?}\n{keys}\n"
+        );
+        let (nodes, ports) = nodes(count, &extra);
+        (this, nodes, ports, folder)
+    }
+
+    fn serve(&self, mut tcp: TcpStream) -> Option<()> {
+        let mut reader = BufReader::new(tcp.try_clone().ok()?);
+        loop {
+            let lines = reader.by_ref().lines().map_while(Result::ok);
+            let header =
+                |line: String| line.split_once(": ").map(|(a, b)| (a.to_owned(), b.to_owned()));
+            let headers: BTreeMap<_, _> =
+                lines.take_while(|line| !line.is_empty()).filter_map(header).collect();
+            let mut body = vec![0; headers.get("content-length")?.parse().ok()?];
+            reader.read_exact(&mut body).ok()?;
+            let fault = self.faults.lock().ok()?.pop_front();
+            let answer = match fault {
+                _ if self.is_away.load(Ordering::SeqCst) => return None,
+                Some("hang") => continue,
+                Some("endless") => {
+                    tcp.write_all(b"HTTP/1.1 200 OK\r\n\r\n").ok()?;
+                    return (0..1_000).try_for_each(|_| tcp.write_all(&[b'x'; 1 << 16]).ok());
+                }
+                Some(status) => format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\n\r\n"),
+                None => {
+                    self.taken.lock().ok()?.push((headers, String::from_utf8(body).ok()?));
+                    "HTTP/1.1 204 No Content\r\n\r\n".into()
+                }
+            };
+            tcp.write_all(answer.as_bytes()).ok()?;
+        }
+    }
+
+    /// The events with this `account` or `room` in the order of their arrival, each id once.
+    fn events_of(&self, owner: &str) -> Vec<Value> {
+        let (taken, mut ids) = (self.taken.lock().expect("no panic"), BTreeSet::new());
+        let first = taken.iter().filter(|(headers, _)| ids.insert(headers["webhook-id"].clone()));
+        let events = first.map(|(_, body)| serde_json::from_str::<Value>(body).expect("JSON"));
+        events
+            .filter(|event| event["data"]["account"] == owner || event["data"]["room"] == owner)
+            .collect()
+    }
+
+    fn kinds_of(&self, owner: &str) -> Vec<String> {
+        self.events_of(owner)
+            .iter()
+            .filter_map(|event| Some(event["type"].as_str()?.into()))
+            .collect()
+    }
+}
+
+#[test]
+fn every_event_arrives_in_order_and_the_library_accepts_its_signature() {
+    let (receiver, nodes, ports, _secret) = Receiver::start(3, ALL_EVENTS);
+    let all = &token(&nodes, "all", ALL_SCOPES);
+    nodes.account("romeo", "secret");
+    nodes.account("juliet", "secret");
+    let room = "hall@conference.localhost";
+    check(ports[0], "POST /rooms", all, Some(&json!({ "room": room }).to_string()), 201);
+    let mut romeo = online(&nodes.list[1], "romeo");
+    romeo.send(b"<message to='juliet@localhost' type='chat'><composing xmlns='http://jabber.org/protocol/chatstates'/></message>");
+    romeo.send(
+        "<message to='juliet@localhost' type='chat' id='m'><body>\"é\" &lt;</body></message>"
+            .as_bytes(),
+    );
+    romeo.send(
+        format!("<presence to='{room}/R'><x xmlns='http://jabber.org/protocol/muc'/></presence>")
+            .as_bytes(),
+    );
+    romeo.read_until("<subject");
+    romeo.send(
+        format!("<message to='{room}' type='groupchat'><body>to all</body></message>").as_bytes(),
+    );
+    romeo.read_until("to all");
+    wait_for("the message is an event", || receiver.kinds_of("romeo@localhost").len() == 3);
+    romeo.send(
+        b"<iq type='set' id='reported'><block xmlns='urn:xmpp:blocking'><item jid='pest@localhost'>\
+          <report xmlns='urn:xmpp:reporting:1' reason='urn:xmpp:reporting:spam'/></item></block></iq>",
+    );
+    romeo.read_until("reported");
+    romeo.send(b"</stream:stream>");
+    romeo.read_until_closed();
+    check(ports[2], "DELETE /accounts/romeo@localhost", all, None, 204);
+
+    let expected =
+        "account.created session.started message.sent report.made session.ended account.removed";
+    wait_for("all events", || {
+        let count = |owner| receiver.kinds_of(owner).len();
+        count("romeo@localhost") >= 6 && count("juliet@localhost") >= 2 && count(room) >= 1
+    });
+    assert_eq!(receiver.kinds_of("romeo@localhost").join(" "), expected);
+    assert_eq!(receiver.kinds_of("juliet@localhost"), ["account.created", "message.offline"]);
+    let offline = &receiver.events_of("juliet@localhost")[1]["data"];
+    assert!(
+        offline["body"] == "\"é\" <" && offline["id"] == "m" && offline["archive_id"].is_string(),
+        "{offline}"
+    );
+    let said = &receiver.events_of(room)[0]["data"];
+    assert!(
+        said["from"] == "romeo@localhost/here"
+            && said["nick"] == "R"
+            && said["archive_id"].is_string(),
+        "{said}"
+    );
+
+    let script = "import json, sys, standardwebhooks\n\
+        for headers, body in json.load(sys.stdin): print(standardwebhooks.Webhook(sys.argv[1]).verify(body, headers)['type'])";
+    let mut python = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join(".venv/bin/python"));
+    let requests = json!(*receiver.taken.lock().unwrap()).to_string();
+    let verified = deadline::succeed(python.args(["-c", script, SECRET]), &requests);
+    assert_eq!(verified.lines().collect::<BTreeSet<_>>().len(), 8, "{verified}");
+}
+
+#[test]
+fn no_event_is_lost_while_the_receiver_is_away_and_a_node_is_killed() {
+    let (receiver, mut nodes, ports, _secret) = Receiver::start(3, r#"events = ["message.sent"]"#);
+    let all = &token(&nodes, "all", ALL_SCOPES);
+    let users = ["a", "b", "c", "d", "e", "f"];
+    users.iter().for_each(|user| nodes.account(user, "secret"));
+    receiver.is_away.store(true, Ordering::SeqCst);
+    let mut sent = BTreeMap::<String, Vec<String>>::new();
+    let mut send = |port: u16, user: &str, padding: usize| {
+        let from = format!("{user}@localhost");
+        let bodies = sent.entry(from.clone()).or_default();
+        let body = format!("{}{}", bodies.len(), " ".repeat(padding));
+        check(port, "POST /messages", all, Some(&text(&from, "f@localhost", &body)), 201);
+        bodies.push(body);
+    };
+    // more than is kept in memory, and then so many small rows that they are joined
+    (0..20).for_each(|_| send(ports[0], "a", 30_000));
+    (0..40).for_each(|number| send(ports[number % 3], "a", 0));
+    (0..18).for_each(|number| send(ports[number % 3], users[number % 6], 0));
+    nodes.list[0].kill();
+    (0..12).for_each(|number| send(ports[1 + number % 2], users[number % 6], 0));
+    let waiting = || {
+        nodes.list[1..].iter().map(|node| node.metric("jabiru_webhook_outbox_events")).sum::<f64>()
+    };
+    wait_for("the outbox has all events", || waiting() >= 90.0);
+
+    receiver.is_away.store(false, Ordering::SeqCst);
+    wait_within(RETRY_TIME, "the outbox is empty", || waiting() < 1.0);
+    for (account, bodies) in &sent {
+        let events = receiver.events_of(account);
+        let got: Vec<_> =
+            events.iter().filter_map(|event| event["data"]["body"].as_str()).collect();
+        assert!(
+            got == *bodies,
+            "{account}: {:?}",
+            got.iter().map(|body| body.trim()).collect::<Vec<_>>()
+        );
+    }
+}
+
+#[test]
+fn a_bad_receiver_gets_later_tries_and_a_full_outbox_drops_and_counts() {
+    let keys = "events = [\"message.sent\"]\ntimeout = \"1s\"\noutbox_bytes_max = \"64KiB\"";
+    let (receiver, nodes, ports, _secret) = Receiver::start(1, keys);
+    let (all, node) = (&token(&nodes, "all", ALL_SCOPES), &nodes.list[0]);
+    nodes.account("romeo", "secret");
+    receiver.faults.lock().unwrap().extend(["307 Moved\r\nlocation: /else", "hang", "endless"]);
+    let send = |body: &str| {
+        check(
+            ports[0],
+            "POST /messages",
+            all,
+            Some(&text("localhost", "romeo@localhost", body)),
+            201,
+        )
+    };
+    send("first");
+    wait_within(RETRY_TIME, "the event is taken", || receiver.events_of("localhost").len() == 1);
+    assert!(node.metric("jabiru_webhook_requests_total{reason=\"failed\"}") >= 3.0);
+
+    receiver.is_away.store(true, Ordering::SeqCst);
+    (0..3).for_each(|_| drop(send(&"x".repeat(3_000))));
+    let dropped = node.metric("jabiru_webhook_events_dropped_total{reason=\"outbox full\"}");
+    assert!((dropped - 2.0).abs() < 0.1, "{dropped}");
+    wait_for("the outbox is full", || node.metric("jabiru_webhook_outbox_fill_percent") > 99.0);
+    assert!(!node.log().contains("AAECAwQF"), "no secret is logged");
+}
