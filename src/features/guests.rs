@@ -172,7 +172,8 @@ fn belongs_to(modules: &Modules, to: &Jid, domain: &str) -> bool {
 
 fn is_allowed(stanza: &Stanza) -> bool {
     // clients answer requests to a full JID, such as those that set up a call
-    let is_for_client = stanza.to.as_ref().is_some_and(|to| to.resource().is_some());
+    let is_for_client =
+        stanza.to.as_ref().is_some_and(|to| to.local().and(to.resource()).is_some());
     let is_in = |all: &[&str]| stanza.child.as_ref().is_some_and(|child| all.contains(&&*child.ns));
     match stanza.kind {
         Kind::Iq(IqType::Get) => is_for_client || is_in(&QUERIES),

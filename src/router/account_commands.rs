@@ -118,6 +118,7 @@ impl AccountCommands {
         }
         let confirmation = added?;
         info!(%account, "account added");
+        self.router.hooks.welcome_account(account);
         Ok(confirmation)
     }
 

@@ -14,7 +14,6 @@ use jabiru_net::peer_tls::PeerTlsInfo;
 use jabiru_net::socket::Socket;
 use jabiru_net::traffic_meters::StreamRateLimiter;
 use jabiru_router::domain_flow_control::DomainFlowControl;
-use jabiru_router::external_stanzas::route_from_server;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_util::drain::ShutdownWatch;
 use jabiru_util::metrics;
@@ -425,7 +424,7 @@ impl<'a> S2sConnection<'a> {
     }
 
     pub(super) fn route(&mut self, stanza: Stanza) {
-        route_from_server(&self.listener.modules.router, stanza);
+        crate::link_input::route_received(&self.listener.modules.router, stanza);
     }
 }
 

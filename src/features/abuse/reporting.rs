@@ -117,7 +117,7 @@ pub async fn store_reports(modules: &Modules, account: &BareJid, block: &Element
                     ServerEvent::ReportMade { id, reporter: account, reported, reason, text };
                 modules.accounts.events.report_and_wait(event).await;
                 if AbuseFilter::of(modules).reports.should_notify(&report, Instant::now()) {
-                    let admins = AbuseFilter::of(modules).local.admins.iter();
+                    let admins = modules.administrators.of(account.domain()).iter();
                     notifications
                         .extend(admins.filter_map(|admin| admin_message(account, &report, admin)));
                 }

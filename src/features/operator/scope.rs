@@ -65,6 +65,10 @@ scopes! {
     MessagesRead = "messages:read",
     /// Delete old messages.
     MessagesDelete = "messages:delete",
+    /// List the announcements that wait for users who are offline.
+    AnnouncementsRead = "announcements:read",
+    /// Send announcements to all users, and withdraw them.
+    AnnouncementsWrite = "announcements:write",
     /// List blocked servers.
     ServersRead = "servers:read",
     /// Block and unblock servers.
