@@ -47,6 +47,7 @@ pub mod servers;
 pub mod session_history;
 pub mod sessions;
 pub mod socket;
+mod store_actions;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
@@ -114,6 +115,7 @@ pub fn catalog() -> &'static Catalog {
             components::declare,
             api_tokens::declare,
             cluster_actions::declare,
+            store_actions::declare,
             cluster_reload::declare,
             ad_hoc_commands::declare,
         ];

@@ -91,6 +91,8 @@ pub struct Config {
     pub invitations: jabiru_features::invitations::config::Config,
     /// How this node finds the other nodes, and the limits of the cluster.
     pub cluster: jabiru_cluster::config::Config,
+    /// The database that has the data in place of the nodes' disks.
+    pub database: jabiru_store::database::config::Config,
     /// The control socket, the HTTP port for monitoring, and administrators.
     pub admin: jabiru_admin::config::Config,
     /// The HTTP API.
@@ -401,6 +403,7 @@ impl Config {
             }
         }
         faults.extend(self.acme.faults());
+        faults.extend(self.database.faults());
         let mechanisms = &self.sasl.mechanisms;
         if !mechanisms.is_empty() && mechanisms.iter().copied().all(is_sha512) {
             let text =
@@ -445,6 +448,9 @@ impl Config {
             *path = folder.join(&*path);
         }
         for path in self.webhooks.iter_mut().flat_map(webhooks::config::WebhookConfig::files) {
+            *path = folder.join(&*path);
+        }
+        for path in self.database.files() {
             *path = folder.join(&*path);
         }
         for path in components::secret_files(self) {

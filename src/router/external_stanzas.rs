@@ -29,6 +29,13 @@ pub fn route_from_server(router: &Router, stanza: Stanza) {
 impl Router {
     /// Routes a stanza from another server or a component, whose `from` has been verified.
     pub fn route_external(&self, stanza: Stanza) {
+        if let Some(account) = self.loading.awaited(stanza.to.as_ref()) {
+            let waiting = (stanza, RouteContext::default());
+            return self.loading.wait(account, waiting, |router, stanza, context| {
+                router.route_external(stanza);
+                context.token.forwarded();
+            });
+        }
         let token = self.recoverable_token(&stanza, DeliveryToken::default());
         let context = RouteContext { is_first: true, token, ..RouteContext::default() };
         match self.local_router.filter_external(&stanza) {

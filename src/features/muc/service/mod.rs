@@ -170,6 +170,10 @@ impl MucService {
             planned_upkeep: Mutex::default(),
         });
         network.serve(&service);
+        service
+            .modules
+            .durable
+            .keep_loaded(&service, |service, room| service.replicas.contains(room));
         cluster.serve_now(disco::PUBLIC_ROOMS, &service, Self::public_rooms_here);
         cluster.serve_now(disco::PUBLIC_PAGE, &service, Self::public_page_here);
         cluster.serve_async(ROOM_REQUEST, &service, Self::answer_operator);
