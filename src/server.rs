@@ -44,7 +44,10 @@ use jabiru_cluster::history::ClusterHistoryEvent;
 use jabiru_cluster::node::ClusterNode;
 use jabiru_component::delivery::ComponentService;
 use jabiru_features as features;
+use jabiru_features::guests::Guests;
 use jabiru_features::muc::service::MucService;
+use jabiru_features::webhooks::Webhooks;
+use jabiru_features::webhooks::receiver::Receiver;
 use jabiru_net::connections::address_limiter::AddressLimiter;
 use jabiru_net::tls::Certificates;
 use jabiru_router::Router;
@@ -139,6 +142,8 @@ pub async fn serve(
     database::metrics::ALL.iter().for_each(Metric::describe);
     let keyring = read_keyring(&config)?;
     let secrets = read_component_secrets(&config)?;
+    let receivers = Receiver::read_all(&config.webhooks).map_err(ServerStartError::Webhook)?;
+    let webhooks = Webhooks::new(receivers);
     let certificates = Arc::new(acme_certificates::read_certificates(&config)?);
     let services = AuthServices::new(&config.auth, &config.domains())?;
     services.keep_keys_current();
@@ -218,6 +223,8 @@ pub async fn serve(
     let tables = (&cluster, &durable, &contacts);
     let offline = OfflineStore::new(tables, &config.session_manager, recovery);
     shared.insert(Arc::clone(&cluster_secret));
+    shared.insert(webhooks);
+    shared.insert(Guests::new(config.guests.clone()));
     let modules = Arc::new(extension::Modules {
         domains: domains.accounts.clone(),
         muc_domains: domains.rooms.clone(),
@@ -505,6 +512,7 @@ fn client_stream_settings(
         lookup: DomainLookup::Pending(Arc::new(source)),
         external_domains: external_domains.collect(),
         has_tokens: !config.c2s.token_time_max.get().is_zero(),
+        has_guests: config.guests.enabled,
         ..ClientStreamSettings::new(first_domain, *cluster_secret.secret())
     }
 }

@@ -14,6 +14,7 @@ pub mod api;
 pub mod api_tokens;
 mod backup;
 pub mod certificates;
+mod chat;
 mod cluster_actions;
 mod cluster_faults;
 pub mod cluster_reload;
@@ -97,6 +98,7 @@ pub fn tables() -> Vec<jabiru_store::schema::TableSchema> {
         acme::TABLES,
         // the API
         &[api_tokens::API_TOKENS.schema()],
+        chat::TABLES,
         // imports
         &[import::IMPORTED_BANS.schema()],
     ];
@@ -112,6 +114,7 @@ pub fn catalog() -> &'static Catalog {
             account_data::declare,
             sessions::declare,
             messages::declare,
+            chat::declare,
             purge::declare,
             export::declare,
             servers::declare,
@@ -215,6 +218,7 @@ impl Admin {
         cluster_reload::serve(self);
         components::serve(self);
         servers::serve(self);
+        chat::serve(self);
     }
 
     /// The parts of this node that the functions of actions can ask for.

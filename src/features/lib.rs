@@ -14,6 +14,7 @@ pub mod disco;
 pub mod external_service;
 pub mod external_services;
 pub mod feature;
+pub mod guests;
 pub mod invitations;
 pub mod last_activity;
 pub mod muc;
@@ -37,6 +38,7 @@ pub mod vcard;
 pub mod vcard4;
 pub mod version;
 mod web_page;
+pub mod webhooks;
 
 use jabiru_router::archive::config::Config as ArchiveConfig;
 use jabiru_router::extension::{Extension, Modules};
@@ -55,6 +57,7 @@ pub const REGISTERED: &[Feature] = &[
     shared_groups::FEATURE,
     abuse::FEATURE,
     muc::operator_actions::FEATURE,
+    webhooks::FEATURE,
 ];
 
 // Nodes compare a hash of this section, which depends on the order of its keys.

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use jabiru_net::throttled_domains::THROTTLE_CHECK_INTERVAL;
 use jabiru_router::Router;
 use jabiru_router::cluster_backpressure::ClusterBackpressure;
+use jabiru_router::external_stanzas::route_from_server;
 use jabiru_util::log::Instrument;
 use jabiru_util::metrics;
 use jabiru_util::supervision::{catch_panic, spawn};
@@ -46,7 +47,7 @@ pub(crate) fn route_received(router: &Router, stanza: Stanza) {
             theirs, "stanza dropped: the domain does not federate with its sender"
         );
     }
-    router.route_external(stanza);
+    route_from_server(router, stanza);
 }
 
 /// Routes the stanzas that arrive on one link, until the link ends.

@@ -12,6 +12,8 @@ use jabiru_features::invitations::policy::RegistrationPolicy;
 use jabiru_features::password_reset::ResetPages;
 use jabiru_features::shared_groups::{self, SharedGroups};
 use jabiru_features::upload::config::DomainBaseUrl;
+use jabiru_features::webhooks::Webhooks;
+use jabiru_features::webhooks::receiver::Receiver;
 use jabiru_net::connections::address_limiter::BlockedAddresses;
 use jabiru_router::domains::Administrators;
 use jabiru_router::extension::{Modules, Preapprovals};
@@ -19,6 +21,7 @@ use jabiru_session_manager::accounts::AccountStore;
 use jabiru_session_manager::contacts::ContactStore;
 use jabiru_session_manager::sessions::SessionRegistry;
 use jabiru_store::DurableTables;
+use tracing::warn;
 
 use crate::config::Config;
 use crate::server::domains::{DomainLayout, ServedDomains};
@@ -65,7 +68,7 @@ impl FeatureState {
 
 /// Whether [`reload`] applies this key of the configuration.
 pub(super) fn is_reloadable(key: &str) -> bool {
-    key == "group" || key.starts_with("abuse.")
+    key == "group" || key == "webhooks" || key.starts_with("abuse.")
 }
 
 /// Applies the keys of `new` that need no restart, and copies them into `configured`.
@@ -73,6 +76,14 @@ pub(super) fn reload(modules: &Modules, configured: &mut Config, new: &Config) {
     SharedGroups::of(modules).configure(shared_groups::config::definitions(&new.group));
     configured.group.clone_from(&new.group);
     configured.abuse.clone_from(&new.abuse);
+    match Receiver::read_all(&new.webhooks) {
+        Ok(receivers) => {
+            Webhooks::of(modules).configure(receivers);
+            configured.webhooks.clone_from(&new.webhooks);
+        }
+        // a file has changed since the reload has checked it
+        Err(error) => warn!(%error, "the webhooks stay as they are"),
+    }
 }
 
 /// Publishes the settings of the features that differ by domain.

@@ -48,6 +48,7 @@ use jabiru_sasl::hash::HashFunction;
 use jabiru_session_manager::cluster_secret::ClusterSecret;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::guests::is_guest;
 use jabiru_session_manager::session::{BoundSession, SessionRef};
 use jabiru_util::account_queues::AccountQueueFull;
 use jabiru_util::flow_order::{FlowGuard, FlowOrder};
@@ -568,6 +569,9 @@ impl MucService {
         if !config.allows_creation(&account, self.modules.serves(from.domain()), name)
             && !self.is_admin(name, &account)
         {
+            return Some(StanzaCondition::NotAllowed.into());
+        }
+        if is_guest(from.as_str()) {
             return Some(StanzaCondition::NotAllowed.into());
         }
         let limit_error = |text| {
