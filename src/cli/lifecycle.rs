@@ -5,7 +5,9 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use jabiru_admin::cluster_reload::RELOAD_ALL;
 use jabiru_admin::control_protocol::{ControlRequest, ControlResponse, NO_SUCH_COMMAND};
+use jabiru_features::operator::NoInput;
 use jabiru_util::units::Span;
 
 use crate::cli::Exit;
@@ -13,6 +15,7 @@ use crate::cli::control_socket::{
     LONG_REQUEST_TIME_MAX, LoadConfig, SocketArgs, print_response, send_request,
     send_request_within,
 };
+use crate::cli::safe_to_stop::wait_for_copies;
 use crate::config::Config;
 
 /// How long `jabiru stop` and `jabiru leave` wait for the process of the stopped node to end.
@@ -38,6 +41,9 @@ pub struct DrainArgs {
     /// deadline the command returns at once, and connected clients stay.
     #[arg(long, value_name = "TIME")]
     deadline: Option<Span>,
+    /// First wait, at most this long, while nodes make missing copies of data.
+    #[arg(long, value_name = "TIME")]
+    wait_for_copies: Option<Span>,
 }
 
 /// Prints whether the node is ready. A node that the arguments name is asked by its control socket.
@@ -94,6 +100,9 @@ fn ready_by_socket(socket: &SocketArgs, load: LoadConfig<'_>) -> Option<Exit> {
 
 /// Tells the node to drain, that is, to send new clients to other nodes.
 pub fn drain(args: &DrainArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
+    if let Some(time_max) = args.wait_for_copies {
+        wait_for_copies(&args.socket, &load, time_max);
+    }
     let wait = args.deadline.map_or(Duration::ZERO, Span::get);
     let request = ControlRequest::Drain { deadline: args.deadline };
     send_request_within(&args.socket, &load, &request, LONG_REQUEST_TIME_MAX.saturating_add(wait))
@@ -105,9 +114,24 @@ pub fn undrain(args: &SocketArgs, load: impl Fn() -> Result<Config, Exit>) -> Ex
     send_request(args, &load, &ControlRequest::Undrain).map_or_else(|exit| exit, print_response)
 }
 
-/// Tells the node to reload its configuration.
-pub fn reload(args: &SocketArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
-    send_request(args, &load, &ControlRequest::Reload).map_or_else(|exit| exit, print_response)
+/// Arguments of `jabiru reload`.
+#[derive(Debug, Args)]
+pub struct ReloadArgs {
+    #[command(flatten)]
+    socket: SocketArgs,
+    /// Reload on all running nodes. Each reads its own files.
+    #[arg(long)]
+    all: bool,
+}
+
+/// Tells the node, or all nodes, to reload the configuration.
+pub fn reload(args: &ReloadArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
+    if args.all {
+        let shown = args.socket.terminal(&load).show(RELOAD_ALL, &NoInput {}, false);
+        return shown.err().unwrap_or(Exit::Done);
+    }
+    send_request(&args.socket, &load, &ControlRequest::Reload)
+        .map_or_else(|exit| exit, print_response)
 }
 
 /// Stops the node.

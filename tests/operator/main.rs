@@ -10,14 +10,19 @@ mod accounts;
 mod acme;
 mod alerts;
 mod blocks_and_reports;
+mod calls;
 mod certificates;
+mod chat_api;
 mod commands;
 mod configuration;
 mod documentation;
+mod domains;
 mod ejabberdctl;
 mod external_accounts;
 mod failed_logins;
 mod fuzzing;
+mod guests;
+mod help_desk;
 mod http_api;
 mod import;
 mod import_whole;
@@ -37,6 +42,7 @@ mod shared_groups;
 mod status_page;
 mod terminal;
 mod top;
+mod webhooks;
 
 use self::support::run;
 

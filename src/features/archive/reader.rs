@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use jabiru_router::archive::id::ArchiveId;
+use jabiru_router::archive::{QueriedMessage, QueriedPage};
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, Jid};
@@ -103,6 +104,25 @@ fn find_place(
     let earlier = store.place_before_unknown(id)?.ok_or(not_found)?;
     origin.is_estimated = true;
     Ok(if named == NamedAs::LowerBound { earlier } else { id })
+}
+
+/// Reads a page for an application, which may see everything.
+///
+/// # Errors
+/// As [`read_page`].
+pub async fn query(
+    store: &Arc<ArchiveStore>,
+    owner: &BareJid,
+    element: Element,
+) -> Result<QueriedPage, StanzaError> {
+    let (_, page) = read_page(store, owner, element, Ok).await?;
+    let message = |entry: &ArchiveEntry| QueriedMessage {
+        id: entry.public_id(),
+        archived_millis: entry.record.archived_millis,
+        with: entry.record.with.to_string(),
+        message: entry.record.message.clone(),
+    };
+    Ok(QueriedPage { messages: page.entries.iter().map(message).collect(), is_last: page.is_last })
 }
 
 /// Builds the result messages that carry a page to a client. `id` is the client's `queryid`. If

@@ -28,6 +28,7 @@ use jabiru_router::envelope::{ArchiveParty, EnvelopeCommand, EnvelopeHeader};
 use jabiru_router::extension::HookVerdict;
 use jabiru_router::route_context::RouteContext;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
+use jabiru_session_manager::guests::is_guest;
 use jabiru_util::account_queues::AccountQueueFull;
 use jabiru_util::flow_order::{FlowGuard, FlowOrder, FlowWaiter};
 use jabiru_util::supervision::spawn;
@@ -440,13 +441,20 @@ impl ArchiveRouter {
         });
         let origin =
             MessageOrigin { dedup_id, sent_micros: context.time, is_repeated: context.is_repeated };
+        let submission = context.token.submission().cloned();
         let mut message = Some((stanza, context));
         let result = router.archive().with_account_archive(&account, &mut |archive| {
             let Some((stanza, context)) = message.take() else { return };
             let mut add_to_archive = |stanza: Stanza| {
+                if is_guest(account.as_str()) {
+                    return stanza;
+                }
                 let id =
                     known.or_else(|| archive.add(&contact, &stanza, origin, archive_token.take()));
                 is_archived.set(id.is_some());
+                if let (Some(submission), Some(id)) = (&submission, id) {
+                    submission.note_archived(&account, id.to_string());
+                }
                 match id {
                     Some(id) => with_stanza_id(stanza, &account, id),
                     None => stanza,

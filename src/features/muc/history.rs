@@ -10,7 +10,7 @@ use jabiru_session_manager::dedup::DedupId;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::date::utc;
 use jabiru_xmpp::jid::BareJid;
-use jabiru_xmpp::namespaces::{CLIENT, DELAY, RETRACTION, STANZA_ID};
+use jabiru_xmpp::namespaces::{CLIENT, DELAY, STANZA_ID};
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::muc::config::Config;
@@ -45,8 +45,7 @@ pub(super) fn restore_history(state: &mut RoomState, config: &Config, archived: 
         let stanza = Stanza::parse_bytes(message).ok()?;
         let elements = stanza.elements().ok()?;
         let has = |name| elements.iter().any(|element| element.is(name, CLIENT));
-        let is_tombstone = elements.iter().any(|element| element.is("retracted", RETRACTION));
-        if !has("body") && (has("subject") || !is_tombstone) {
+        if has("subject") && !has("body") && !has("thread") {
             return None;
         }
         let time = UNIX_EPOCH.checked_add(Duration::from_millis(millis))?;

@@ -2,8 +2,10 @@
 //! HTTP part is in `c2s::web::files`.
 //!
 //! An upload succeeds once the file is stored on the node that received it and on one other node.
-//! If no other node answers, the first node alone is enough. A node that lacks the file fetches it
-//! when a client requests it.
+//! If no other node answers, the first node alone is enough. Missing copies, up to three, are made
+//! afterwards (`repair`), and a node that lacks the file fetches it when a client requests it.
+//!
+//! With `[upload.s3]`, files pass through the nodes into a bucket instead (`bucket_files`).
 //!
 //! Upload slots are granted by the account's home node, which is the node that makes all changes to
 //! the account. Each granted slot is recorded in a table, so that it counts towards the account's
@@ -11,13 +13,22 @@
 
 mod account_end;
 mod account_files;
+pub mod backup;
+pub mod bucket;
+mod bucket_files;
+pub mod bucket_move;
+mod census;
 pub mod config;
 mod daily_uploads;
 pub mod disk_space;
+pub mod download;
+mod file_records;
 pub mod files;
 pub mod imported_files;
 pub mod node_requests;
+pub mod repair;
 mod retention;
+mod scrub;
 pub mod slot;
 pub mod slot_requests;
 
@@ -25,10 +36,12 @@ use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use jabiru_cluster::handle::Cluster;
 use jabiru_session_manager::cluster_secret::ClusterSecret;
+use jabiru_session_manager::per_domain::PerDomain;
 use jabiru_store::DurableTables;
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
@@ -38,23 +51,29 @@ use jabiru_util::units::Size;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_util::warn;
 use parking_lot::Mutex;
-use tokio::fs::File;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::spawn_blocking;
 
 use crate::upload::account_files::{
     AccountFile, AccountFiles, BATCH_ROWS_MAX, UPLOADS, check_quota,
 };
-use crate::upload::config::Config;
+use crate::upload::bucket::Bucket;
+use crate::upload::bucket_move::FileMove;
+use crate::upload::config::{Config, UploadLimits};
 use crate::upload::daily_uploads::DailyUploads;
 use crate::upload::disk_space::{DiskSpace, FileOrigin};
 use crate::upload::files::{PartialFile, UploadFiles};
 use crate::upload::node_requests::{UploadSlotGrant, UploadSlotRequest};
+use crate::upload::repair::FileRepair;
 use crate::upload::retention::Retention;
-use crate::upload::slot::{FilePurpose, UPLOAD_START_SECONDS_MAX, UploadSlot};
+use crate::upload::slot::{FileId, FilePurpose, UPLOAD_START_SECONDS_MAX, UploadSlot};
 
-pub(crate) const TABLES: &[TableSchema] =
-    &[UPLOADS.schema(), account_end::DELETED.schema(), imported_files::LINKS.schema()];
+pub(crate) const TABLES: &[TableSchema] = &[
+    UPLOADS.schema(),
+    account_end::DELETED.schema(),
+    imported_files::LINKS.schema(),
+    file_records::RECORDS.schema(),
+];
 
 /// Maximum number of uploads and downloads at a time; further ones are refused. Each transfer uses
 /// a few buffers of 32 KiB.
@@ -87,10 +106,9 @@ const UNUSED_AFTER: Range<u64> =
 /// Accepts, stores and serves uploaded files on this node.
 #[derive(Debug)]
 pub struct Uploads {
-    config: Config,
+    /// The limits of accounts. The server fills it.
+    pub limits: PerDomain<UploadLimits>,
     retention: Retention,
-    /// Maximum total size of the stored files of one account, in bytes.
-    account_bytes_max: u64,
     cluster: Arc<Cluster>,
     durable: Arc<DurableTables>,
     cluster_secret: Arc<ClusterSecret>,
@@ -103,6 +121,16 @@ pub struct Uploads {
     grant_queues: Arc<AccountQueues>,
     transfer_permits: Arc<Semaphore>,
     fetch_permits: Semaphore,
+    repair: FileRepair,
+    bucket: Option<Bucket>,
+    /// `false` if the last count of copies has met a member without `[upload.s3]`.
+    have_all_bucket: AtomicBool,
+    file_move: FileMove,
+}
+
+/// The error of an operation on the files of the cluster.
+fn files_error(reason: impl ToString) -> StoreError {
+    StoreError { place: "of uploaded files".into(), reason: reason.to_string().into() }
 }
 
 /// Why a file is not accepted.
@@ -120,6 +148,15 @@ pub enum PutError {
     /// Writing the file failed.
     #[error("the file cannot be written")]
     Disk(#[source] io::Error),
+    /// The bucket fails, or the rows of files cannot be read or written.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+impl PutError {
+    fn unavailable(cause: impl ToString) -> Self {
+        Self::Unavailable(cause.to_string())
+    }
 }
 
 impl From<io::Error> for PutError {
@@ -134,33 +171,25 @@ impl From<io::Error> for PutError {
 }
 
 impl Uploads {
-    /// Opens the file storage in `folder`, and serves other nodes.
+    /// Opens the file storage in `folder`, and serves other nodes. `bucket` is that of `[upload.s3]`.
     ///
-    /// `account_bytes_max` limits the total size of one
-    /// account's files. If it is 0, the limit is the larger of two values: a quarter of
-    /// `[upload] bytes_max`, and the account's daily upload limit.
+    /// `account_bytes_max` is as for [`UploadLimits::new`].
     ///
     /// # Errors
     /// The folder cannot be used.
     pub fn new(
         (config, account_bytes_max): (&Config, u64),
-        folder: PathBuf,
+        (folder, bucket): (PathBuf, Option<Bucket>),
         (cluster, durable): (Arc<Cluster>, Arc<DurableTables>),
         cluster_secret: Arc<ClusterSecret>,
     ) -> io::Result<Arc<Self>> {
         let bytes = |size: Size| size.bytes() as u64;
-        let account_bytes_max = match account_bytes_max {
-            // a quarter, so that one account cannot displace the files of all others
-            0 => bytes(config.account_bytes_per_day_max).max(bytes(config.bytes_max) / 4),
-            bytes_max => bytes_max,
-        };
         let disk_space = DiskSpace::new(folder.clone(), config.free_bytes_min.map_or(0, bytes));
         let retention = Retention::new(config);
         let files = UploadFiles::new(folder, retention, config.bytes_max.bytes() as u64)?;
         let uploads = Arc::new(Self {
-            config: config.clone(),
+            limits: PerDomain::new(UploadLimits::new(config, account_bytes_max)),
             retention,
-            account_bytes_max,
             cluster,
             durable: Arc::clone(&durable),
             cluster_secret,
@@ -171,6 +200,10 @@ impl Uploads {
             grant_queues: Arc::default(),
             transfer_permits: Arc::new(Semaphore::new(TRANSFERS_MAX)),
             fetch_permits: Semaphore::new(FETCHES_MAX),
+            repair: FileRepair::new(),
+            bucket,
+            have_all_bucket: AtomicBool::new(true),
+            file_move: FileMove::default(),
         });
         uploads.serve();
         Ok(uploads)
@@ -186,6 +219,9 @@ impl Uploads {
             }
             self.remove_stale_records().await;
             self.remove_expired_links().await;
+            if let Err(error) = self.remove_needless_records().await {
+                warn!(%error, "cannot remove the checksums of deleted files");
+            }
             if let Err(error) = self.tidy_deleted_files().await {
                 warn!(%error, "cannot delete the uploaded files of removed accounts");
             }
@@ -220,39 +256,40 @@ impl Uploads {
     /// # Errors
     /// [`PutError`]: why the file is not accepted.
     pub async fn begin(&self, slot: &UploadSlot) -> Result<PartialFile, PutError> {
+        if self.record_of(slot.file).await.map_err(PutError::unavailable)?.is_some() {
+            // in the bucket, an upload may have failed after its row was written
+            let bucket = self.bucket_for_uploads().ok_or(PutError::Used)?;
+            if bucket.size_of(slot.file).await.map_err(PutError::unavailable)?.is_some() {
+                return Err(PutError::Used);
+            }
+        }
         let partial = self.files.begin_upload(slot.file).await?;
         Ok(self.disk_space.reserve(partial, slot.size, FileOrigin::Upload).await?)
     }
 
-    /// Stores a completely received file on this node. Then asks another node, if one is reachable,
-    /// to store a copy.
+    /// Stores a completely received file in the bucket or, without one, on this node and on another
+    /// one that is reachable. The future must not be dropped, or the file may have one copy.
     ///
     /// # Errors
     /// [`PutError`]: why the file is not accepted. The file is then removed.
     pub async fn finish(&self, partial: PartialFile, slot: &UploadSlot) -> Result<(), PutError> {
-        self.files.finish(partial).await?;
-        let result = self.store_remote_copy(slot).await;
-        if result.is_err() {
-            self.files.remove(slot.file).await;
-        }
-        result
+        self.store(partial, slot.file).await
     }
 
-    /// Opens the file of a slot, fetching it from another node if needed. Returns `None` if no node
-    /// could provide the file.
-    pub async fn open_file(&self, slot: &UploadSlot) -> Option<File> {
-        if let Some(file) = self.files.open(slot.file).await {
-            return Some(file);
+    async fn store(&self, partial: PartialFile, file: FileId) -> Result<(), PutError> {
+        if let Some(bucket) = self.bucket_for_uploads() {
+            return self.store_in_bucket(bucket, partial, file).await;
         }
-        let _permit = self.fetch_permits.acquire().await.ok()?;
-        for node in self.copy_nodes(slot.file) {
-            // another task may have fetched the file meanwhile
-            if let Some(file) = self.files.open(slot.file).await {
-                return Some(file);
-            }
-            let _ = self.fetch(node, slot.file, slot.size).await;
+        let (record, unconfirmed) = (partial.record(), self.files.unconfirmed(file));
+        self.files.finish(partial).await?;
+        let holder = self.store_remote_copy(file, record.bytes).await;
+        if holder.is_err() {
+            self.files.remove(file).await;
         }
-        self.files.open(slot.file).await
+        drop(unconfirmed);
+        self.announce(file, record.bytes, holder?);
+        self.add_record(file, record).await;
+        Ok(())
     }
 
     /// Grants a slot if the account's limits allow it.
@@ -267,8 +304,9 @@ impl Uploads {
         let UploadSlotRequest { account, size, media_type } = request;
         let files = self.account_files.of(account).await?;
         let now = now_seconds();
+        let limits = self.limits.of_address(account);
         if let Err(expires_at) =
-            check_quota(&files, (*size, self.account_bytes_max), self.retention, now)
+            check_quota(&files, (*size, limits.account_bytes_max), self.retention, now)
         {
             return Ok(Err(expires_at + 1));
         }
@@ -284,7 +322,7 @@ impl Uploads {
             true => purpose,
             false => FilePurpose::Message,
         };
-        let bytes_max = self.config.account_bytes_per_day_max.bytes() as u64;
+        let bytes_max = limits.bytes_per_day_max;
         if let Err(later) = self.daily_uploads.lock().count_upload(account, *size, bytes_max, now) {
             return Ok(Err(later));
         }
@@ -316,7 +354,7 @@ impl Uploads {
         };
         let mut removals = Vec::new();
         for (account, entry) in files {
-            if is_expired(&entry) || self.is_missing_everywhere(entry).await {
+            if is_expired(&entry) || self.is_stored(entry).await == Some(false) {
                 removals.push(UPLOADS.remove(&account, &entry.file));
             }
         }

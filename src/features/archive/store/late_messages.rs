@@ -19,6 +19,7 @@ use std::time::Duration;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
+use jabiru_router::archive::config::Config;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
@@ -245,7 +246,7 @@ impl ArchiveStore {
     /// Writes the rows of `new`, and removes those that they include or that have expired.
     async fn store_overlaps(&self, owner: &str, new: &[Overlap]) -> Result<(), ChangeError> {
         let rows = self.durable.load(owner).await?.all(&OVERLAPS)?;
-        let kept = u64::try_from(self.config.keep.get().as_micros()).unwrap_or(u64::MAX);
+        let kept = self.by_domain.values().map(Config::keep_micros).max().unwrap_or_default();
         let since = self.now_micros().saturating_sub(kept);
         let is_obsolete = |old: &Overlap| {
             !new.contains(old)
@@ -293,7 +294,7 @@ impl ArchiveStore {
 
     /// Removes the expired overlaps of this node's archives.
     pub(super) async fn remove_expired_overlaps(&self) -> Result<(), ChangeError> {
-        let kept = u64::try_from(self.config.keep.get().as_micros()).unwrap_or(u64::MAX);
+        let kept = self.by_domain.values().map(Config::keep_micros).max().unwrap_or_default();
         let (since, mut from) = (self.now_micros().saturating_sub(kept), Some(Vec::new()));
         while let Some(start) = from {
             let owners = self.durable.scan_owners(&OVERLAPS, &start, READ_ROWS).await?;

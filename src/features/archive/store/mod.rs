@@ -13,6 +13,7 @@
 mod account_data;
 pub mod imported_ids;
 pub(super) mod late_messages;
+mod online_accounts;
 pub mod overlaps;
 pub mod paging;
 mod reader;
@@ -40,6 +41,7 @@ use jabiru_session_manager::contacts::ContactStore;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::offline::OfflineStore;
+use jabiru_session_manager::per_domain::PerDomain;
 use jabiru_session_manager::row_cache::AccountRowCache;
 use jabiru_store::DurableTables;
 use jabiru_store::change::{ChangeConfirmation, ChangeError};
@@ -103,6 +105,7 @@ const SENT_AHEAD_MICROS_MAX: u64 = 1_000_000;
 #[derive(Debug)]
 pub struct ArchiveStore {
     config: Config,
+    by_domain: PerDomain<Config>,
     durable: Arc<DurableTables>,
     pub(super) storage: Arc<ArchiveStorage>,
     late_messages: LateMessages,
@@ -173,10 +176,10 @@ impl ArchiveStore {
     /// Creates the store, and opens the log in the data directory if archives are turned on. In
     /// that case, it must be called within a Tokio runtime.
     pub fn new(modules: &Modules, config: Config) -> Self {
-        let kept = u64::try_from(config.keep.get().as_micros()).unwrap_or(u64::MAX);
-        let (storage, received) = ArchiveStorage::open(modules, config.enabled, kept);
+        let (storage, received) = ArchiveStorage::open(modules, config.enabled);
         Self {
             config,
+            by_domain: modules.per_domain().clone(),
             durable: Arc::clone(&modules.durable),
             storage,
             late_messages: LateMessages::new(received),
@@ -202,6 +205,12 @@ impl ArchiveStore {
             spawn_critical("erasure of archives", Arc::clone(&self.storage).erase_regularly());
             spawn_critical("age of archives", Arc::clone(self).enforce_retention());
         }
+        if let Some(accounts) = self.durable.watch_accounts_at_home() {
+            spawn_critical(
+                "archives of online accounts",
+                Arc::clone(self).prepare_archives(accounts),
+            );
+        }
         spawn_critical("received messages", Arc::clone(self).watch_received());
         spawn_critical("late messages", Arc::clone(self).check_late_messages());
         spawn_critical("members for archives", Arc::clone(self).watch_members());
@@ -210,6 +219,16 @@ impl ArchiveStore {
     /// Whether messages are archived at all.
     pub fn is_on(&self) -> bool {
         self.config.enabled
+    }
+
+    /// The section `[archive]` as it holds for an account or a room.
+    pub fn config_of(&self, owner: &str) -> &Config {
+        self.by_domain.of_address(owner)
+    }
+
+    /// Whether the domain of an account or a room has archives.
+    pub fn is_on_for(&self, owner: &BareJid) -> bool {
+        self.is_on() && self.by_domain.get(owner.domain()).enabled
     }
 
     /// Runs `act` with the archive's tail locked. Call this only on a node that adds messages to
@@ -230,7 +249,7 @@ impl ArchiveStore {
         message: &Stanza,
         (origin, token): (MessageOrigin, DeliveryToken),
     ) -> Option<ArchiveId> {
-        if !self.is_on() || !is_archivable(message) {
+        if !self.is_on_for(conversation.account) || !is_archivable(message) {
             token.returned();
             return None;
         }
@@ -301,8 +320,8 @@ impl ArchiveStore {
     }
 
     /// The maximum size of the archive of an account or a room, in bytes.
-    fn bytes_max(&self) -> usize {
-        self.config.messages_max.saturating_mul(MESSAGE_BYTES)
+    fn bytes_max(&self, owner: &str) -> usize {
+        self.config_of(owner).messages_max.saturating_mul(MESSAGE_BYTES)
     }
 
     /// The number of messages that wait to be written to disk.
@@ -367,7 +386,8 @@ impl ArchiveStore {
     /// [`StoreError`].
     pub async fn preferences(&self, account: &BareJid) -> Result<ArchivePreferences, StoreError> {
         let stored = self.durable.load(account.as_str()).await?.get(&PREFERENCES, &())?;
-        Ok(stored.unwrap_or_else(|| ArchivePreferences::of(self.config.default)))
+        Ok(stored
+            .unwrap_or_else(|| ArchivePreferences::of(self.config_of(account.as_str()).default)))
     }
 
     /// Returns the cached settings of an account or a room: its archiving preferences and its
@@ -414,7 +434,8 @@ impl ArchiveStore {
         match preferences {
             Some(preferences) => preferences.allows(conversation.with, is_contact),
             None => {
-                ArchivePreferences::of(self.config.default).allows(conversation.with, is_contact)
+                let default = self.config_of(conversation.account.as_str()).default;
+                ArchivePreferences::of(default).allows(conversation.with, is_contact)
             }
         }
     }

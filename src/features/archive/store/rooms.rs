@@ -41,7 +41,7 @@ impl ArchiveStore {
     /// Whether a room is archived. If the room's owner has made no choice, the configured default
     /// applies.
     pub fn is_room_archived(&self, room: &BareJid) -> bool {
-        self.room_choice(room).unwrap_or(self.config.rooms)
+        self.room_choice(room).unwrap_or(self.config_of(room.as_str()).rooms)
     }
 
     /// Whether the room's owner has turned its archive on (`true`) or off (`false`). Returns `None`
@@ -66,7 +66,7 @@ impl ArchiveStore {
         room: &BareJid,
         handle: impl FnOnce(RoomArchiveState) -> Option<ArchivePosition>,
     ) {
-        if !self.is_on() {
+        if !self.is_on_for(room) {
             handle(RoomArchiveState::Unavailable);
         } else if !self.is_room_archived(room) {
             handle(RoomArchiveState::Off);
@@ -142,7 +142,7 @@ impl ArchiveStore {
         room: &BareJid,
         count: usize,
     ) -> Result<Vec<(u64, Bytes)>, StoreError> {
-        if !self.is_on() || count == 0 || !self.is_room_archived(room) {
+        if !self.is_on_for(room) || count == 0 || !self.is_room_archived(room) {
             return Ok(Vec::new());
         }
         self.wait_until_complete(room).await?;

@@ -117,7 +117,9 @@ impl LocalLog {
             }
             drop(writer);
             while self.files().journals.first().is_some_and(|first| first.number <= last) {
-                self.maintain(retention)?;
+                if !self.maintain(retention)? {
+                    return Err(self.failed(&io::Error::other("a journal cannot be rewritten yet")));
+                }
             }
         }
         self.erase_in_segments(retention, ranges).map_err(|error| self.failed(&error))?;
