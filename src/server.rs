@@ -250,6 +250,7 @@ pub async fn serve(
     router.attach_services(vec![
         Arc::<MucService>::clone(&rooms),
         Arc::<ComponentService>::clone(&component_service),
+        features::pubsub::service::Pubsub::attach(&router),
         Arc::<RemoteServers>::clone(&remote_servers),
     ]);
     let mut listeners_for_ends: Vec<Arc<dyn AccountEndListener>> = vec![

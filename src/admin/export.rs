@@ -11,6 +11,7 @@ use jabiru_features::operator::command::ActionName;
 use jabiru_features::operator::{ActionResult, FromStart, parse_account};
 use jabiru_features::pep::bookmarks;
 use jabiru_features::pep::store::PepStore;
+use jabiru_features::pubsub::transfer;
 use jabiru_router::archive::preferences::PREFERENCES;
 use jabiru_sasl::hash::HashFunction;
 use jabiru_session_manager::contact::Contact;
@@ -136,11 +137,7 @@ async fn export_page(
 fn published_items(pep_store: &PepStore<'_>, node: &str) -> Result<Vec<Element>, StoreError> {
     // oldest first, in the order of publication
     let items = pep_store.items(node)?.into_iter().rev();
-    let element = |(id, item): (String, jabiru_features::pep::store::PepItem)| {
-        let published = Element::new("item", PUBSUB).attr("id", id);
-        let payload = Element::parse(&item.payload, PUBSUB).ok();
-        payload.into_iter().fold(published, Element::child)
-    };
+    let element = |(id, item): (String, _)| transfer::export_item(&id, &item);
     // Prosody needs this element for a node without items as well
     let items =
         items.map(element).fold(Element::new("items", PUBSUB).attr("node", node), Element::child);
@@ -217,16 +214,13 @@ fn blocked_addresses(admin: &Admin, jid: &BareJid) -> Result<Vec<Element>, Store
     Ok(if rows.is_empty() { Vec::new() } else { vec![blocklist, lists] })
 }
 
-/// The options and the subscribers of all PEP nodes.
+/// The options, the affiliations and the subscribers of all PEP nodes.
 fn pep_nodes(pep_store: &PepStore<'_>) -> Result<Element, StoreError> {
     let mut all = Element::new("pubsub", PUBSUB_OWNER);
     for (node, options) in pep_store.nodes()? {
-        let configure = Element::new("configure", PUBSUB_OWNER).attr("node", node.as_str());
-        all = all.child(configure.child(options.to_form()));
-        let subscribers = pep_store.subscribers(&node)?;
-        let subscribers = subscribers.iter().map(|jid| (jid.as_str(), "subscribed"));
-        let lists = import_elements::pep_subscriptions(&node, subscribers).into_elements();
-        all = lists.filter(has_children).fold(all, Element::child);
+        all = transfer::export_settings(pep_store, &node, &options)?
+            .into_iter()
+            .fold(all, Element::child);
     }
     Ok(all)
 }

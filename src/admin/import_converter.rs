@@ -16,8 +16,8 @@ use jabiru_features::account_tables::BLOCKED;
 use jabiru_features::muc::fields::ROOMS;
 use jabiru_features::muc::room_parts::StoredRoom;
 use jabiru_features::operator::import::Remarks;
-use jabiru_features::pep::options::PepNodeOptions;
 use jabiru_features::private;
+use jabiru_features::pubsub::options::NodeOptions;
 use jabiru_router::archive::ArchivePosition;
 use jabiru_session_manager::accounts::AccountBan;
 use jabiru_session_manager::contact::{Contact, RosterItem};
@@ -75,7 +75,7 @@ pub(super) struct ImportConverter<'a> {
     /// together, but come in separate elements.
     contacts: BTreeMap<BareJid, Contact>,
     /// The account's PEP nodes.
-    pep_nodes: BTreeMap<String, PepNodeOptions>,
+    pep_nodes: BTreeMap<String, NodeOptions>,
     /// State of the converted chat room; `None` if no element has described one.
     room: Option<StoredRoom>,
     /// The account's ban; `None` if no element has described one.

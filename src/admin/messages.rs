@@ -7,6 +7,7 @@ use jabiru_features::operator::catalog::Catalog;
 use jabiru_features::operator::command::ActionName;
 use jabiru_features::operator::text::counted;
 use jabiru_features::operator::{ActionError, ActionResult, Done, check_text, done};
+use jabiru_features::pubsub::service::Pubsub;
 use jabiru_router::extension::Modules;
 use jabiru_session_manager::all_nodes::AllNodesResult;
 use jabiru_xml::element::Element;
@@ -141,6 +142,7 @@ async fn route(admin: &Admin, stanza: Stanza) -> ActionResult {
     // other servers
     match to.domain() {
         domain if admin.modules.serves(domain) => check_local(admin, &to).await,
+        domain if Pubsub::of(&admin.modules).serves(&admin.modules, domain) => Ok(()),
         domain if admin.modules.muc_domains.contains(domain) => {
             let is_groupchat = stanza.kind == Kind::Message(MessageType::Groupchat);
             match is_groupchat && from.resource().is_none() {

@@ -96,6 +96,7 @@ pub(super) fn faults(config: &Config) -> Vec<(&'static str, String)> {
     let interval = millis(config.register.per_address_interval);
     bounds("register.per_address_interval", interval, 1_000..=30 * 86_400_000);
     let others = config.s2s.bounds().into_iter().chain(config.s2s_manager.bounds());
+    let others = others.chain(config.pubsub.bounds());
     let others = others.chain(config.muc.bounds()).chain(config.xep.bounds());
     let others = others.chain(config.upload.bounds()).chain(config.archive.bounds());
     let others = others.chain(config.invitations.bounds());

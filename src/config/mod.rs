@@ -9,6 +9,7 @@ mod components;
 pub mod difference;
 mod listeners;
 mod muc_domains;
+mod pubsub_domains;
 pub mod source;
 
 use std::collections::BTreeMap;
@@ -77,6 +78,8 @@ pub struct Config {
     pub abuse: jabiru_features::abuse::config::Config,
     /// Chat rooms.
     pub muc: jabiru_features::muc::config::Config,
+    /// The publish-subscribe service.
+    pub pubsub: jabiru_features::pubsub::config::Config,
     /// Protocol extensions: vCards, private XML, PEP, push and others.
     pub xep: jabiru_features::Config,
     /// File upload.
@@ -298,6 +301,7 @@ impl Config {
             ("group", hash(&self.group)),
             ("directory_groups", hash(&self.directory_groups)),
             ("muc", hash(&self.muc)),
+            ("pubsub", hash(&self.pubsub)),
             ("abuse", hash(&self.abuse.shared())),
             ("xep", stable_hash(xep.as_bytes())),
             ("upload", hash(&self.upload.shared())),
@@ -403,6 +407,7 @@ impl Config {
         faults.extend(listeners::faults(self));
         faults.extend(components::faults(self));
         faults.extend(muc_domains::faults(self));
+        faults.extend(pubsub_domains::faults(self));
         let groups = shared_groups::config::faults(&self.group, &self.domains());
         faults.extend(groups.into_iter().map(|fault| ("group", fault)));
         faults.extend(self.directory_groups.faults(&self.auth, &self.domains()));

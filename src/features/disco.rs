@@ -10,6 +10,8 @@ use jabiru_xmpp::kind::{IqType, Kind};
 use jabiru_xmpp::namespaces::{CLIENT, DISCO_INFO, DISCO_ITEMS};
 use jabiru_xmpp::stanza::{ChildName, Stanza};
 
+use crate::pubsub::service::Pubsub;
+
 /// Answers service discovery queries.
 #[derive(Debug)]
 pub struct Disco;
@@ -43,7 +45,13 @@ impl Extension for Disco {
                 return answers.next().unwrap_or(Err(StanzaCondition::ItemNotFound.into()));
             }
             // Only users who may see an account's presence get information about the account (§8).
-            if cx.addressee == IqAddressee::Account && !may_see_presence(cx, request)? {
+            // Anyone may list the nodes that anyone may read, which show that the account exists.
+            let has_items =
+                || cx.extensions.iter().any(|it| !it.disco_items(cx, request).is_empty());
+            if cx.addressee == IqAddressee::Account
+                && !may_see_presence(cx, request)?
+                && !(&*child.ns == DISCO_ITEMS && has_items())
+            {
                 return Err(StanzaCondition::ServiceUnavailable.into());
             }
             let answer = match (&*child.ns, cx.addressee) {
@@ -172,6 +180,9 @@ fn host_items(cx: &IqContext<'_>) -> Element {
     });
     for domain in &cx.modules.muc_domains {
         names.insert(domain.clone(), "Chat rooms".into());
+    }
+    for name in Pubsub::of(cx.modules).names_for(cx.modules, cx.domain) {
+        names.insert(name.into(), "Publish-subscribe".into());
     }
     for (label, name) in cx.extensions.iter().filter_map(|extension| extension.about().subdomain) {
         let address = format!("{label}.{}", cx.domain).into_boxed_str();

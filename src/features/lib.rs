@@ -22,6 +22,7 @@ pub mod outage_status;
 pub mod pep;
 pub mod ping;
 pub mod private;
+pub mod pubsub;
 pub mod push;
 pub mod register;
 pub mod server_info;
@@ -44,8 +45,13 @@ use jabiru_xmpp::stanza::Stanza;
 use crate::feature::Feature;
 
 /// The features that have more than protocol extensions.
-pub const REGISTERED: &[Feature] =
-    &[invitations::FEATURE, shared_groups::FEATURE, abuse::FEATURE, muc::operator_actions::FEATURE];
+pub const REGISTERED: &[Feature] = &[
+    invitations::FEATURE,
+    shared_groups::FEATURE,
+    abuse::FEATURE,
+    muc::operator_actions::FEATURE,
+    pubsub::FEATURE,
+];
 
 // Nodes compare a hash of this section, which depends on the order of its keys.
 config::section! {
@@ -87,6 +93,7 @@ pub fn all(config: &Config, archive_config: &ArchiveConfig) -> Vec<Box<dyn Exten
             bytes_max: config.private_bytes_max.0.bytes(),
             elements_max: config.private_elements_max.0,
         }),
+        Box::new(pubsub::PubsubHooks),
         Box::new(pep.clone()),
         Box::new(vcard4::Vcard4 { pep }),
         Box::new(pep::displayed_sync::DisplayedSync),
@@ -107,7 +114,6 @@ pub fn tables() -> Vec<jabiru_store::schema::TableSchema> {
         archive::TABLES,
         // data of accounts
         account_tables::TABLES,
-        pep::store::TABLES,
         // chat rooms
         &[muc::fields::ROOMS.schema()],
         // uploads

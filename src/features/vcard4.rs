@@ -12,9 +12,9 @@ use jabiru_xmpp::kind::{IqType, Kind};
 use jabiru_xmpp::namespaces::{VCARD4, VCARD4_NODE};
 use jabiru_xmpp::stanza::{ChildName, Stanza};
 
-use crate::pep::request::PubsubRequest;
 use crate::pep::store::PepStore;
 use crate::pep::{Pep, may_read};
+use crate::pubsub::request::PubsubRequest;
 
 /// Id of the PEP item in which a vCard is stored when it is set by IQ. XEP-0060 ("Singleton Nodes")
 /// recommends this id for nodes with a single item.
@@ -89,7 +89,7 @@ fn get(cx: &IqContext<'_>, request: &Stanza) -> IqResult {
     let account = to.bare();
     let store = PepStore::of(&cx.modules.durable, &account);
     if let Some(options) = store.node(VCARD4_NODE)? {
-        may_read(cx.modules, &account, from, &options.access)?;
+        may_read(cx.modules, &account, from, (VCARD4_NODE, &options))?;
     }
     let items = store.items(VCARD4_NODE)?.into_iter().map(|(_, item)| item.payload);
     let is_vcard = |payload: &Bytes| {

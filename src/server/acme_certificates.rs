@@ -47,6 +47,7 @@ pub fn certificate_domains(config: &Config) -> Vec<Domain> {
     let mut domains = config.domains();
     if is_federated(config) {
         domains.extend(config.muc_domains());
+        domains.extend(config.pubsub_domains());
     }
     domains
 }

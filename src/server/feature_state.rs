@@ -6,6 +6,7 @@ use hyper::http::Extensions;
 use jabiru_features::abuse::{AbuseFilter, AbuseTables, LocalEntities};
 use jabiru_features::feature::RemoteBlocks;
 use jabiru_features::invitations::{Invites, RegistrationPolicy};
+use jabiru_features::pubsub::service::Pubsub;
 use jabiru_features::shared_groups::{self, SharedGroups};
 use jabiru_features::upload::config::DomainBaseUrl;
 use jabiru_net::connections::address_limiter::BlockedAddresses;
@@ -46,6 +47,8 @@ impl FeatureState {
         let abuse = new_abuse(config, (durable, &contacts, sessions));
         let mut shared = Extensions::new();
         shared.insert(groups);
+        let federates = config.s2s_manager.enabled;
+        shared.insert(Pubsub::new(config.pubsub.clone(), admins(config).collect(), federates));
         shared.insert(Arc::clone(&invites));
         shared.insert(Arc::clone(&abuse));
         Self {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use jabiru_cluster::keyring::Keyring;
 use jabiru_component::registry::Components;
 use jabiru_features::feature::RemoteBlocks;
+use jabiru_features::pubsub::service::Pubsub;
 use jabiru_net::peer_certificate::Roots;
 use jabiru_net::tls::Certificates;
 use jabiru_router::Router;
@@ -58,6 +59,7 @@ impl Federation {
             local_modules.serves(domain)
                 || served_components.serves(domain)
                 || local_modules.muc_domains.contains(domain)
+                || Pubsub::of(&local_modules).serves(&local_modules, domain)
         });
         // cannot fail: invalid domains were refused when the configuration was read
         let rules = config.s2s_manager.clone().normalised().unwrap_or_default();
@@ -66,6 +68,10 @@ impl Federation {
         let bytes_max = limits.stanza_bytes_max;
         let trust =
             Trust::new(rules, certificates, keyring, roots, serves, bytes_max, Some(blocked));
+        let (yielding, components) = (Arc::clone(modules), Arc::clone(components));
+        trust.set_yielded(Arc::new(move |domain| {
+            Pubsub::of(&yielding).may_yield(&yielding, domain) && !components.serves(domain)
+        }));
         let (channels, received_stanzas) = mpsc::channel(CHANNELS_MAX);
         let slowed = Arc::clone(&modules.sessions.congestion.throttled_domains);
         let sink = S2sStanzaSink { channels, limits, slowed };
@@ -94,6 +100,7 @@ impl Federation {
         let mut domains = config.domains();
         domains.extend(config.component.all_domains().map(|(domain, _)| domain.clone()));
         domains.extend(config.muc_domains());
+        domains.extend(config.pubsub_names());
         Ok(Arc::new(S2sListener::new(config.s2s.clone(), &domains, certificates, modules)?))
     }
 }

@@ -54,6 +54,7 @@ pub(super) fn reserved_domains(config: &Config) -> BTreeSet<Box<str>> {
     let servers = config.s2s_manager.hosts.keys().chain(config.s2s_manager.domains.keys());
     let mut domains = config.domains();
     domains.extend(config.muc_domains());
+    domains.extend(config.pubsub_domains());
     domains.extend(config.component.all_domains().map(|(domain, _)| domain.clone()));
     domains.extend(servers.filter_map(|name| Domain::parse(name).ok()));
     domain_names(&domains)

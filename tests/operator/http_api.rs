@@ -20,6 +20,8 @@ pub(super) const ALL_SCOPES: &[&str] = &[
     "sessions:write",
     "rooms:read",
     "rooms:write",
+    "pubsub:read",
+    "pubsub:write",
     "groups:read",
     "groups:write",
     "messages:delete",

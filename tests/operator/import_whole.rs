@@ -134,7 +134,7 @@ fn access_models_hold_in_any_order() {
         owner(&[configure("private", &private), affiliation("private", "ann@D", "owner")].concat()),
         owner(&[configure("open", &open), subscription.into()].concat()),
         owner(&[configure("late", &private), configure("banning", &open)].concat()),
-        owner(&configure("strange", &[("access_model", "authorize"), ("colour", "red")])),
+        owner(&configure("strange", &[("access_model", "secret"), ("colour", "red")])),
         owner(&configure("group", &[("roster_groups_allowed", "G"), ("access_model", "roster")])),
         ["private", "open", "banning", "strange", "group", "bare", keys].map(|node| items(node, 1, 0)).concat(),
         "<query xmlns='jabber:iq:roster'><item jid='friend@D' subscription='both'><group>G</group></item></query>".into(),
@@ -149,9 +149,11 @@ fn access_models_hold_in_any_order() {
     check_row(&report, "PEP option pubsub#colour", "1 0 1");
     check_row(&report, "access models of PEP nodes", "2 0 2");
     let all = ["private", "open", "banning", "strange", "group", "bare", "late", keys];
-    for (user, expected) in
-        [("ann", &all[..]), ("friend", &["open", "group", keys]), ("far", &["open", keys])]
-    {
+    for (user, expected) in [
+        ("ann", &all[..]),
+        ("friend", &["open", "group", keys]),
+        ("far", &["open", "banning", keys]),
+    ] {
         let mut client = client(&nodes.list[0], user);
         let is_readable = |node: &&str| {
             let request = format!(

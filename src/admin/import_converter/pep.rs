@@ -6,11 +6,15 @@ use std::time::SystemTime;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use data_encoding::HEXLOWER;
+use jabiru_cluster::protocol::Capability;
 use jabiru_features::operator::import::fields;
 use jabiru_features::pep::bookmarks;
-use jabiru_features::pep::options::PepNodeOptions;
-use jabiru_features::pep::store::{PepItem, PepStore};
+use jabiru_features::pep::store::PepStore;
 use jabiru_features::private;
+use jabiru_features::pubsub::affiliation::Affiliation;
+use jabiru_features::pubsub::options::NodeOptions;
+use jabiru_features::pubsub::store::Item;
+use jabiru_features::pubsub::transfer::imported_publisher;
 use jabiru_sasl::hash::HashFunction;
 use jabiru_session_manager::access_model::AccessModel;
 use jabiru_xml::element::Element;
@@ -38,20 +42,12 @@ const CONTACT_NODES: [&str; 7] = [
     "http://jabber.org/protocol/tune",
 ];
 
-/// Options that decide neither who reads a node nor what it holds. Only the owner publishes here,
-/// whatever `publish_model` says.
-const IGNORED_OPTIONS: [&str; 14] = [
-    "deliver_notifications",
-    "deliver_payloads",
-    "itemreply",
+/// Options that decide neither who reads a node nor what it holds.
+const IGNORED_OPTIONS: [&str; 7] = [
     "language",
     "max_payload_size",
     "node_type",
-    "notification_type",
-    "notify_config",
-    "notify_sub",
     "presence_based_delivery",
-    "publish_model",
     "rsm",
     "sql",
     "subscribe",
@@ -85,7 +81,7 @@ impl<'a> ImportConverter<'a> {
         if self.pep_nodes.contains_key(node) {
             return Err(format!("the node {node}: an earlier entry has its options"));
         }
-        self.check_size(&self.pep_store().put_node(node, &PepNodeOptions::default()))?;
+        self.check_size(&self.pep_store().put_node(node, &NodeOptions::default()))?;
         self.remarks.add_unread(configure, &["node"], &["x"]);
         let options = match configure.find("x", DATA) {
             Some(form) => self.options_of_form(node, form),
@@ -95,7 +91,7 @@ impl<'a> ImportConverter<'a> {
         Ok(())
     }
 
-    fn options_by_name(&mut self, node: &str) -> PepNodeOptions {
+    fn options_by_name(&mut self, node: &str) -> NodeOptions {
         let access = match node {
             _ if OPEN_NODES.iter().any(|start| node.starts_with(start)) => AccessModel::Open,
             _ if CONTACT_NODES.contains(&node) => AccessModel::Presence,
@@ -105,14 +101,14 @@ impl<'a> ImportConverter<'a> {
                 AccessModel::Whitelist
             }
         };
-        private_options(node).unwrap_or(PepNodeOptions {
+        private_options(node).unwrap_or(NodeOptions {
             access,
             items_max: None,
-            ..PepNodeOptions::default()
+            ..NodeOptions::default()
         })
     }
 
-    fn options_of_form(&mut self, node: &str, form: &Element) -> PepNodeOptions {
+    fn options_of_form(&mut self, node: &str, form: &Element) -> NodeOptions {
         let mut options = private_options(node).unwrap_or_default();
         let own_form = options.to_form();
         self.remarks.add_unknown_fields("PEP option", (form, &own_form), |name, value| {
@@ -153,7 +149,7 @@ impl<'a> ImportConverter<'a> {
         self.remarks.add("access models of PEP nodes", why);
     }
 
-    /// A node has no affiliations but that of its account. So a node with an outcast is closed.
+    /// While the cluster has nodes that know no affiliations, a node with an outcast is closed.
     /// The node's options precede its affiliations in the same part.
     fn convert_affiliation(&mut self, node: &str, entry: &Element) -> ConversionResult {
         let jid = entry.attribute("jid").unwrap_or_default();
@@ -161,9 +157,15 @@ impl<'a> ImportConverter<'a> {
         if word == "none" || Jid::parse(jid).is_ok_and(|jid| jid.bare() == *self.account) {
             return Ok(());
         }
+        if let Ok(user) = Jid::parse(jid)
+            && self.admin.modules.cluster.members().supports(Capability::FurtherTables)
+        {
+            let affiliation = Affiliation::read(word).unwrap_or(Affiliation::Outcast);
+            return self.put(self.pep_store().set_affiliation(node, &user.bare(), affiliation));
+        }
         if ["owner", "publisher", "publish-only", "member"].contains(&word) {
             return Err(format!(
-                "the node {node}: {jid} as {word}: affiliations are not supported"
+                "the node {node}: {jid} as {word}: the address is not valid, or an upgrade is under way"
             ));
         }
         let has_options = self.pep_nodes.contains_key(node);
@@ -171,8 +173,8 @@ impl<'a> ImportConverter<'a> {
         if !has_options && stored.is_some_and(|stored| stored.access != AccessModel::Whitelist) {
             return Err(format!("the node {node}: it is here already, and does not ban {jid}"));
         }
-        self.check_size(&self.pep_store().put_node(node, &PepNodeOptions::default()))?;
-        let unlimited = || PepNodeOptions { items_max: None, ..PepNodeOptions::default() };
+        self.check_size(&self.pep_store().put_node(node, &NodeOptions::default()))?;
+        let unlimited = || NodeOptions { items_max: None, ..NodeOptions::default() };
         self.pep_nodes.entry(node.into()).or_insert_with(unlimited).access = AccessModel::Whitelist;
         Err(format!("the node {node}: only its owner may read it from now on: it bans {jid}"))
     }
@@ -185,6 +187,11 @@ impl<'a> ImportConverter<'a> {
         match entry.attribute("subscription").or(entry.attribute("subscribed")) {
             Some("subscribed") => self.put(self.pep_store().put_subscriber(node, &jid)),
             Some("none") => Ok(()),
+            Some("pending")
+                if self.admin.modules.cluster.members().supports(Capability::FurtherTables) =>
+            {
+                self.put(self.pep_store().put_pending(node, &jid))
+            }
             _ => Err(format!("the node {node}: the subscription of {jid} was not in force")),
         }
     }
@@ -208,17 +215,18 @@ impl<'a> ImportConverter<'a> {
                 self.remarks.add("further payloads of PEP items", why);
             }
             self.has_avatar |= node == AVATAR_METADATA;
-            let stored = self.next_item(payload);
+            let publisher = imported_publisher(item).filter(|it| it.jid != *self.account);
+            let stored = Item { publisher, ..self.next_item(payload) };
             let id = item.attribute("id").unwrap_or("current");
             self.put(self.pep_store().put_item(node, id, &stored))
         });
         results.fold(Ok(()), Result::and)
     }
 
-    fn next_item(&mut self, payload: Option<&Element>) -> PepItem {
+    fn next_item(&mut self, payload: Option<&Element>) -> Item {
         self.last_item_time = self.last_item_time.saturating_add(1);
         let payload = payload.map(|payload| payload.to_bytes("")).unwrap_or_default();
-        PepItem { time: self.last_item_time, payload }
+        Item::new(self.last_item_time, payload)
     }
 
     /// Converts the list of bookmarks of older clients (XEP-0048) to items (XEP-0402).
@@ -270,7 +278,7 @@ impl<'a> ImportConverter<'a> {
             (AVATAR_METADATA, Element::new("metadata", AVATAR_METADATA).child(info)),
         ] {
             let item = self.next_item(Some(&payload));
-            self.derived_changes.push(store.put_node(node, &PepNodeOptions::default()));
+            self.derived_changes.push(store.put_node(node, &NodeOptions::default()));
             self.derived_changes.push(store.put_item(node, &id, &item));
         }
         Ok(())
@@ -283,8 +291,8 @@ fn node_name(element: &Element) -> Result<&str, String> {
 }
 
 /// The default options of a node that holds private data, such as bookmarks.
-fn private_options(node: &str) -> Option<PepNodeOptions> {
-    let (access, default) = (AccessModel::Whitelist, PepNodeOptions::default());
-    let displayed = PepNodeOptions { access, items_max: None, ..default };
+fn private_options(node: &str) -> Option<NodeOptions> {
+    let (access, default) = (AccessModel::Whitelist, NodeOptions::default());
+    let displayed = NodeOptions { access, items_max: None, ..default };
     bookmarks::default_options(node).or(node.starts_with("urn:xmpp:mds").then_some(displayed))
 }

@@ -45,6 +45,10 @@ scopes! {
     RoomsRead = "rooms:read",
     /// Create and close chat rooms, and change affiliations.
     RoomsWrite = "rooms:write",
+    /// List publish-subscribe nodes, and read their items.
+    PubsubRead = "pubsub:read",
+    /// Create, change and delete publish-subscribe nodes, and publish items.
+    PubsubWrite = "pubsub:write",
     /// List shared groups and their members.
     GroupsRead = "groups:read",
     /// Create, change and remove shared groups.

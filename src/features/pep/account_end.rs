@@ -1,5 +1,5 @@
-//! Ends the access that an ended account had to the PEP nodes of other accounts: its subscriptions,
-//! and its place in the roster groups that may read a node.
+//! Ends the access that an ended account had to the PEP nodes of other accounts: its subscriptions
+//! and affiliations, and its place in the roster groups that may read a node.
 
 use std::sync::Arc;
 
@@ -16,6 +16,7 @@ use jabiru_store::engine::StoreError;
 use jabiru_xmpp::jid::BareJid;
 
 use crate::pep::store::PepStore;
+use crate::pubsub::affiliation::Affiliation;
 
 /// The listener for PEP.
 #[derive(Debug)]
@@ -23,8 +24,8 @@ pub(super) struct PepListener;
 
 /// What lets an ended account read the PEP data of another one.
 enum Access {
-    /// A subscription to the node with this name.
-    Subscription(String),
+    /// A subscription or an affiliation in the node with this name.
+    Node(String),
     /// Groups in its roster item. The value is the item without these groups.
     Groups(RosterItem),
 }
@@ -65,10 +66,9 @@ async fn end_access(
             continue;
         }
         match access {
-            Access::Subscription(node) => {
-                let change =
-                    PepStore::of(&modules.durable, &account).remove_subscriber(&node, &reader);
-                modules.durable.change([change]).await?;
+            Access::Node(node) => {
+                let store = PepStore::of(&modules.durable, &account);
+                store.commit(store.removal_of_user(&node, &reader)?).await?;
             }
             Access::Groups(item) => {
                 let set = roster_admin::set_contact(modules, &account, &reader, (Some(item), None));
@@ -88,9 +88,15 @@ fn find_access(
 ) -> Result<Vec<(BareJid, Access)>, StoreError> {
     let store = PepStore::of(&modules.durable, account);
     let mut found = Vec::new();
-    for (node, subscriber) in store.all_subscriptions()? {
+    for (node, subscriber) in store.all_subscriptions()?.into_iter().chain(store.all_pending(None)?)
+    {
         if ended.contains(&subscriber.bare()) {
-            found.push((subscriber.bare(), Access::Subscription(node)));
+            found.push((subscriber.bare(), Access::Node(node)));
+        }
+    }
+    for (node, user, affiliation) in store.affiliations(None)? {
+        if ended.contains(&user) && affiliation != Affiliation::Outcast {
+            found.push((user, Access::Node(node)));
         }
     }
     for reader in ended.named_in(modules, &ROSTER, account)? {

@@ -26,9 +26,10 @@ use jabiru_xmpp::stanza::Stanza;
 use sha1::{Digest, Sha1};
 
 use crate::pep::may_read;
-use crate::pep::options::PepNodeOptions;
-use crate::pep::pubsub_xml::{self, PepEvent};
-use crate::pep::store::{PepItem, PepStore};
+use crate::pep::store::PepStore;
+use crate::pubsub::options::NodeOptions;
+use crate::pubsub::store::Item;
+use crate::pubsub::xml::{self, NodeEvent};
 
 /// Limit for the size of the cache of avatar hashes. A cached account counts as two if it has an
 /// avatar hash, and as one if it has none. A full cache takes about 20 MB (not measured).
@@ -215,7 +216,7 @@ pub fn vcard_with_avatar(
             let options = store.node(AVATAR_DATA)?.unwrap_or_default();
             let item = store.item(AVATAR_DATA, &id)?;
             let data = item.and_then(|item| Element::parse(&item.payload, "").ok());
-            let may_see = may_read(modules, account, reader, &options.access).is_ok();
+            let may_see = may_read(modules, account, reader, (AVATAR_DATA, &options)).is_ok();
             match data {
                 Some(data) if may_see => Some((kind, text(&data))),
                 _ if may_see || vcard.as_ref().and_then(photo_hash) == Some(id) => {
@@ -330,7 +331,7 @@ pub async fn publish_from_vcard(
     let payload = metadata.to_bytes("");
     replace_item(cx, &store, AVATAR_METADATA, &id, payload.clone()).await?;
     let access = store.node(AVATAR_METADATA)?.unwrap_or_default().access;
-    let event = pubsub_xml::event(account, AVATAR_METADATA, PepEvent::Published(&id, &payload));
+    let event = xml::event(account, AVATAR_METADATA, NodeEvent::Published(&id, &payload));
     Ok(vec![Effect::SendPepEvent { node: AVATAR_METADATA.into(), access, event }])
 }
 
@@ -345,12 +346,12 @@ async fn replace_item(
 ) -> Result<(), StanzaError> {
     let mut changes = Vec::new();
     if store.node(node)?.is_none() {
-        changes.push(store.put_node(node, &PepNodeOptions::default()));
+        changes.push(store.put_node(node, &NodeOptions::default()));
     }
     let before = store.stored_items(node)?;
     let last = before.first().map_or(0, |(_, item)| item.time.saturating_add(1));
     let time = micros(cx.now).max(last);
-    changes.push(store.put_item(node, id, &PepItem { time, payload }));
+    changes.push(store.put_item(node, id, &Item::new(time, payload)));
     let removed: Vec<String> =
         before.into_iter().map(|(id, _)| id).filter(|other| other != id).collect();
     Ok(store.apply_changes(changes, node, &removed).await?)

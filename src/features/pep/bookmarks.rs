@@ -17,9 +17,10 @@ use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::namespaces::{BOOKMARKS, OLD_BOOKMARKS};
 
 use crate::account_tables::PRIVATE_XML;
-use crate::pep::options::{PepNodeOptions, SendLastItem};
-use crate::pep::pubsub_xml::{self, PepEvent};
-use crate::pep::store::{PepItem, PepStore};
+use crate::pep::store::PepStore;
+use crate::pubsub::options::{NodeOptions, SendLastItem};
+use crate::pubsub::store::Item;
+use crate::pubsub::xml::{self, NodeEvent};
 
 /// The key in private XML of the parts of an old list that are not bookmarks of rooms.
 const OTHER_ELEMENTS: &str = "storage:bookmarks\0storage";
@@ -69,17 +70,17 @@ pub struct BookmarkChanges {
 
 /// Default configuration of a PEP node for bookmarks, which only the account itself may read.
 /// Returns `None` if `node` is not a bookmark node.
-pub fn default_options(node: &str) -> Option<PepNodeOptions> {
+pub fn default_options(node: &str) -> Option<NodeOptions> {
     let (items_max, last) = match node {
         BOOKMARKS => (None, SendLastItem::Never),
         OLD_BOOKMARKS => (Some(1), SendLastItem::Online),
         _ => return None,
     };
-    Some(PepNodeOptions {
+    Some(NodeOptions {
         access: AccessModel::Whitelist,
         items_max,
         send_last: last,
-        ..PepNodeOptions::default()
+        ..NodeOptions::default()
     })
 }
 
@@ -91,7 +92,7 @@ pub fn default_options(node: &str) -> Option<PepNodeOptions> {
 /// # Errors
 ///
 /// [`StoreError`].
-pub fn items(store: &PepStore<'_>) -> Result<Vec<(String, PepItem)>, StoreError> {
+pub fn items(store: &PepStore<'_>) -> Result<Vec<(String, Item)>, StoreError> {
     let mut items = store.items(BOOKMARKS)?;
     for (_, old_item) in store.items(OLD_BOOKMARKS)? {
         let Ok(storage) = Element::parse(&old_item.payload, "") else { continue };
@@ -99,7 +100,7 @@ pub fn items(store: &PepStore<'_>) -> Result<Vec<(String, PepItem)>, StoreError>
             let Some(room) = room_address(old) else { continue };
             if items.len() < ROOMS_MAX && !items.iter().any(|(known, _)| *known == room) {
                 let payload = to_new(old, None).to_bytes("");
-                items.push((room, PepItem { time: 0, payload }));
+                items.push((room, Item::new(0, payload)));
             }
         }
     }
@@ -112,10 +113,10 @@ pub fn items(store: &PepStore<'_>) -> Result<Vec<(String, PepItem)>, StoreError>
 /// # Errors
 ///
 /// [`StoreError`].
-pub fn old_items(store: &PepStore<'_>) -> Result<Vec<(String, PepItem)>, StoreError> {
+pub fn old_items(store: &PepStore<'_>) -> Result<Vec<(String, Item)>, StoreError> {
     let storage = old_list(store)?;
     let is_empty = storage.elements().next().is_none();
-    let item = PepItem { time: 0, payload: storage.to_bytes("") };
+    let item = Item::new(0, storage.to_bytes(""));
     Ok(if is_empty { Vec::new() } else { vec![(OLD_ITEM_ID.into(), item)] })
 }
 
@@ -127,7 +128,7 @@ pub fn old_items(store: &PepStore<'_>) -> Result<Vec<(String, PepItem)>, StoreEr
 pub fn old_notification(store: &PepStore<'_>) -> Result<Effect, StoreError> {
     let payload = old_list(store)?.to_bytes("");
     let event =
-        pubsub_xml::event(store.account, OLD_BOOKMARKS, PepEvent::Published(OLD_ITEM_ID, &payload));
+        xml::event(store.account, OLD_BOOKMARKS, NodeEvent::Published(OLD_ITEM_ID, &payload));
     Ok(Effect::SendPepEvent { node: OLD_BOOKMARKS.into(), access: AccessModel::Whitelist, event })
 }
 
@@ -215,8 +216,8 @@ pub fn plan_changes(
         notifications: Vec::new(),
         other_elements: Element::new("storage", OLD_BOOKMARKS),
     };
-    let mut notify = |change: PepEvent<'_>| {
-        let event = pubsub_xml::event(store.account, BOOKMARKS, change);
+    let mut notify = |change: NodeEvent<'_>| {
+        let event = xml::event(store.account, BOOKMARKS, change);
         let access = options.access.clone();
         planned.notifications.push(Effect::SendPepEvent { node: BOOKMARKS.into(), access, event });
     };
@@ -242,15 +243,15 @@ pub fn plan_changes(
         if before.is_none_or(|before| to_old(room, before) != to_old(room, &new)) {
             time = time.saturating_add(1);
             let payload = new.to_bytes("");
-            notify(PepEvent::Published(room, &payload));
-            planned.changes.push(store.put_item(BOOKMARKS, room, &PepItem { time, payload }));
+            notify(NodeEvent::Published(room, &payload));
+            planned.changes.push(store.put_item(BOOKMARKS, room, &Item::new(time, payload)));
         }
     }
     let removed: Vec<String> =
         before.keys().filter(|room| !wanted.contains_key(*room)).cloned().collect();
     if !removed.is_empty() {
         if options.notify_retract {
-            notify(PepEvent::Retracted(&removed));
+            notify(NodeEvent::Retracted(&removed));
         }
         planned.changes.extend(removed.iter().map(|room| store.remove_item(BOOKMARKS, room)));
     }

@@ -18,7 +18,7 @@ use jabiru_xmpp::namespaces::{CLIENT, DISPLAYED, PUBSUB};
 use jabiru_xmpp::stanza::{ChildName, Stanza};
 use memchr::memmem::Finder;
 
-use crate::pep::options::{PUBLISH_OPTIONS, PepNodeOptions, SendLastItem};
+use crate::pubsub::options::{NodeOptions, PUBLISH_OPTIONS, SendLastItem};
 
 /// Substring finder for the namespace of read markers. It is built only once, because it runs on
 /// every message that a client sends.
@@ -54,12 +54,12 @@ impl MessageHooks for DisplayedSync {
 ///
 /// The PEP node has one item for each chat, and only the account itself may read it. The last item
 /// is not sent to clients that come online, because they fetch all items (XEP-0490 §4.4).
-pub fn default_options(node: &str) -> Option<PepNodeOptions> {
-    (node == DISPLAYED).then(|| PepNodeOptions {
+pub fn default_options(node: &str) -> Option<NodeOptions> {
+    (node == DISPLAYED).then(|| NodeOptions {
         access: AccessModel::Whitelist,
         items_max: None,
         send_last: SendLastItem::Never,
-        ..PepNodeOptions::default()
+        ..NodeOptions::default()
     })
 }
 

@@ -1,9 +1,9 @@
 //! Personal eventing (XEP-0163): every account has nodes in which its clients publish data such as
-//! OMEMO keys, avatars, bookmarks and read markers, and which notify interested clients. Implements
-//! the part of XEP-0060 that PEP needs.
+//! OMEMO keys, avatars, bookmarks and read markers, and which notify interested clients. The
+//! nodes are those of `features/pubsub`.
 //!
-//! This file handles permissions and reading; `changes` handles changes, and `notifier` delivers
-//! events. `avatar`, `bookmarks` and `displayed_sync` are extensions that keep their data in nodes
+//! `changes` carries out requests, and `notifier` delivers events.
+//! `avatar`, `bookmarks` and `displayed_sync` are extensions that keep their data in nodes
 //! for which there are special rules.
 
 mod account_end;
@@ -12,71 +12,79 @@ pub mod bookmarks;
 mod capabilities;
 mod changes;
 pub mod displayed_sync;
-mod expiry;
-mod item_index;
 pub mod limits;
 mod notifier;
-pub mod options;
-pub mod pubsub_xml;
 mod remote_clients;
-pub mod request;
 pub mod store;
-mod subscriptions;
 mod visible_nodes;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use jabiru_router::extension::{
     AccountEndListener, Answer, Extension, ExtensionInfo, IqAddressee, IqContext, IqResult,
-    Modules, PresenceHooks, RouterHandle, VisibleAccounts,
+    MessageHooks, Modules, PresenceHooks, RouterHandle, VisibleAccounts,
 };
 use jabiru_session_manager::access_model::AccessModel;
 use jabiru_session_manager::session::BoundSession;
 use jabiru_util::supervision::spawn_critical;
 use jabiru_xml::element::Element;
-use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
+use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, Jid};
-use jabiru_xmpp::namespaces::{
-    CLIENT, DISCO_INFO, DISCO_ITEMS, PUBSUB, PUBSUB_ERRORS, PUBSUB_OWNER,
-};
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::{BOOKMARKS, CLIENT, OLD_BOOKMARKS, PUBSUB, PUBSUB_OWNER};
 use jabiru_xmpp::stanza::{ChildName, Stanza};
 
-use crate::pep::expiry::ItemKeeper;
 use crate::pep::limits::PepLimits;
 use crate::pep::notifier::PepNotifier;
-use crate::pep::options::PepNodeOptions;
-use crate::pep::request::PubsubRequest;
-use crate::pep::store::{PepItem, PepStore};
+use crate::pep::store::PepStore;
+use crate::pubsub::expiry::ItemKeeper;
+use crate::pubsub::node::{own_affiliations, own_subscriptions};
+use crate::pubsub::options::NodeOptions;
+use crate::pubsub::request::{self, PubsubRequest};
+use crate::pubsub::store::OF_ACCOUNTS;
+use crate::pubsub::{access, features, node_features, xml};
 
 /// Features of XEP-0060 (§10) that accounts support.
-const FEATURES: &[&str] = &[
-    PUBSUB,
-    "http://jabber.org/protocol/pubsub#access-open",
-    "http://jabber.org/protocol/pubsub#access-presence",
-    "http://jabber.org/protocol/pubsub#access-roster",
-    "http://jabber.org/protocol/pubsub#access-whitelist",
-    "http://jabber.org/protocol/pubsub#auto-create",
-    "http://jabber.org/protocol/pubsub#auto-subscribe",
-    "http://jabber.org/protocol/pubsub#config-node",
-    "http://jabber.org/protocol/pubsub#config-node-max",
-    "http://jabber.org/protocol/pubsub#create-and-configure",
-    "http://jabber.org/protocol/pubsub#create-nodes",
-    "http://jabber.org/protocol/pubsub#delete-items",
-    "http://jabber.org/protocol/pubsub#delete-nodes",
-    "http://jabber.org/protocol/pubsub#filtered-notifications",
-    "http://jabber.org/protocol/pubsub#item-ids",
-    "http://jabber.org/protocol/pubsub#last-published",
-    "http://jabber.org/protocol/pubsub#multi-items",
-    "http://jabber.org/protocol/pubsub#persistent-items",
-    "http://jabber.org/protocol/pubsub#publish",
-    "http://jabber.org/protocol/pubsub#publish-options",
-    "http://jabber.org/protocol/pubsub#purge-nodes",
-    "http://jabber.org/protocol/pubsub#retract-items",
-    "http://jabber.org/protocol/pubsub#retrieve-default",
-    "http://jabber.org/protocol/pubsub#retrieve-items",
-    "http://jabber.org/protocol/pubsub#retrieve-subscriptions",
-    "http://jabber.org/protocol/pubsub#subscribe",
+const FEATURES: &[&str] = node_features![
+    "access-presence",
+    "access-roster",
+    "auto-create",
+    "auto-subscribe",
+    "filtered-notifications",
+    "presence-notifications",
+    "presence-subscribe",
+];
+
+/// Those that the server names for its accounts. They are part of its capabilities hash, which the
+/// nodes of a cluster share during an upgrade.
+const HOST_FEATURES: &[&str] = features![
+    "access-open",
+    "access-presence",
+    "access-roster",
+    "access-whitelist",
+    "auto-create",
+    "auto-subscribe",
+    "config-node",
+    "config-node-max",
+    "create-and-configure",
+    "create-nodes",
+    "delete-items",
+    "delete-nodes",
+    "filtered-notifications",
+    "item-ids",
+    "last-published",
+    "multi-items",
+    "persistent-items",
+    "publish",
+    "publish-options",
+    "purge-nodes",
+    "retract-items",
+    "retrieve-default",
+    "retrieve-items",
+    "retrieve-subscriptions",
+    "subscribe",
 ];
 
 /// Answers PubSub requests to accounts, and delivers events. Clones share their state.
@@ -95,7 +103,7 @@ impl Extension for Pep {
             // Psi and other older clients look for PEP at the server
             host_identity: Some(("pubsub", "pep")),
             // Profanity looks for the features of PEP at the server before it publishes keys
-            host_features: FEATURES,
+            host_features: HOST_FEATURES,
             account_features: FEATURES,
             account_identity: Some(("pubsub", "pep")),
             requests: &[PUBSUB, PUBSUB_OWNER],
@@ -104,11 +112,18 @@ impl Extension for Pep {
     }
 
     fn start(&self, router: &Arc<dyn RouterHandle>) {
-        spawn_critical("expiry of PEP items", Arc::clone(&self.items).run(Arc::clone(router)));
+        spawn_critical(
+            "expiry of PEP items",
+            Arc::clone(&self.items).run(Arc::clone(router), &OF_ACCOUNTS),
+        );
     }
 
     fn account_end_listener(&self) -> Option<Arc<dyn AccountEndListener>> {
         Some(Arc::new(account_end::PepListener))
+    }
+
+    fn message_hooks(&self) -> Option<Arc<dyn MessageHooks>> {
+        Some(Arc::new(Decisions))
     }
 
     fn answer<'a>(
@@ -124,43 +139,16 @@ impl Extension for Pep {
                 return answer_for_server(cx, request);
             };
             let pubsub = super::child_of(request)?;
-            let pubsub_request = PubsubRequest::read(request.kind, &pubsub)?;
-            let account = to.bare();
-            let store = PepStore::of(&cx.modules.durable, &account);
-            let pubsub_request = match pubsub_request {
-                PubsubRequest::Items { node, ids, items_max, page } => {
-                    let options =
-                        store.visible_node(&node)?.ok_or(StanzaCondition::ItemNotFound)?;
-                    may_read(cx.modules, &account, from, &options.access)?;
-                    let found = find_items(&store, &node, &ids)?;
-                    let publisher = options.names_publisher.then_some(&account);
-                    let answer = pubsub_xml::items(&node, publisher, &found, items_max, &page)?;
-                    return Ok(answer.into());
+            let (account, actor) = (to.bare(), from.bare());
+            match PubsubRequest::read(request.kind, &pubsub)?.with_names(rand::random()) {
+                own
+                @ (PubsubRequest::Subscriptions { .. } | PubsubRequest::Affiliations { .. }) => {
+                    Ok(own_list(&PepStore::of(&cx.modules.durable, &account), &actor, &own)?.into())
                 }
-                PubsubRequest::Subscribe { node, jid } => {
-                    return subscriptions::subscribe(cx, &store, from, &node, jid).await;
+                PubsubRequest::Default if actor != account => {
+                    Err(StanzaCondition::Forbidden.into())
                 }
-                PubsubRequest::Unsubscribe { node, jid } => {
-                    return subscriptions::unsubscribe(&store, from, &node, &jid).await;
-                }
-                PubsubRequest::Subscriptions { node } => {
-                    return subscriptions::list_subscriptions(&store, from, node.as_deref());
-                }
-                pubsub_request => pubsub_request,
-            };
-            let account = cx.own_account(request)?;
-            match pubsub_request {
-                PubsubRequest::Configuration { node } => {
-                    let options =
-                        store.visible_node(&node)?.ok_or(StanzaCondition::ItemNotFound)?;
-                    let configure = Element::new("configure", PUBSUB_OWNER).attr("node", node);
-                    Ok(owner_reply(configure.child(options.to_form())))
-                }
-                PubsubRequest::Default => {
-                    let default = Element::new("default", PUBSUB_OWNER);
-                    Ok(owner_reply(default.child(PepNodeOptions::default().to_form())))
-                }
-                pubsub_request => self.change(cx, &account, pubsub_request).await,
+                other => self.run(cx, (&account, &actor), other).await,
             }
         })
     }
@@ -169,7 +157,7 @@ impl Extension for Pep {
         &self,
         cx: &IqContext<'_>,
         request: &Stanza,
-        ns: &str,
+        _: &str,
         node: &str,
     ) -> Option<IqResult> {
         let (Some(to), Some(from), IqAddressee::Account) =
@@ -178,21 +166,12 @@ impl Extension for Pep {
             return None;
         };
         let account = to.bare();
-        let store = PepStore::of(&cx.modules.durable, &account);
-        let options = match store.visible_node(node) {
-            Ok(options) => options?,
-            Err(error) => return Some(Err(error.into())),
-        };
-        let answer = || {
-            may_read(cx.modules, &account, from, &options.access)?;
-            let query = Element::new("query", ns).attr("node", node);
-            let query = match ns {
-                DISCO_INFO => node_info(query, &options),
-                _ => item_list(query, &account, store.visible_items(node)?)?,
-            };
-            Ok(query.to_bytes(CLIENT).into())
-        };
-        Some(answer())
+        if let Ok(None) = PepStore::of(&cx.modules.durable, &account).visible_node(node) {
+            return None;
+        }
+        let query = Element::parse(&request.payload, CLIENT).ok()?;
+        let outcome = self.context(cx, (&account, node), &from.bare()).discover(&query);
+        Some(outcome.map(|outcome| outcome.payload.into()))
     }
 
     /// Lists the account's PEP nodes for service discovery. Leaves out the PEP nodes that the
@@ -205,16 +184,10 @@ impl Extension for Pep {
         };
         let account = to.bare();
         let nodes = PepStore::of(&cx.modules.durable, &account).visible_nodes().unwrap_or_default();
-        let readable = nodes
-            .into_iter()
-            .filter(|(_, options)| may_read(cx.modules, &account, from, &options.access).is_ok());
-        readable
-            .map(|(node, options)| {
-                let item = Element::new("item", DISCO_ITEMS).attr("jid", account.as_str());
-                let item = item.attr("node", node);
-                if options.title.is_empty() { item } else { item.attr("name", options.title) }
-            })
-            .collect()
+        let readable = nodes.into_iter().filter(|(node, options)| {
+            may_read(cx.modules, &account, from, (node, options)).is_ok()
+        });
+        readable.map(|(node, options)| xml::disco_item(&account, &node, &options)).collect()
     }
 
     /// Handles a client's answer after this server has asked for the client's capabilities
@@ -321,77 +294,52 @@ fn answer_for_server(cx: &IqContext<'_>, request: &Stanza) -> IqResult {
     Ok(Element::new("pubsub", PUBSUB).child(items).to_bytes(CLIENT).into())
 }
 
-fn owner_reply(element: Element) -> jabiru_router::extension::IqReply {
-    Element::new("pubsub", PUBSUB_OWNER).child(element).to_bytes(CLIENT).into()
-}
-
-fn node_info(query: Element, options: &PepNodeOptions) -> Element {
-    let identity = Element::new("identity", DISCO_INFO);
-    let identity = identity.attr("category", "pubsub").attr("type", "leaf");
-    let identity = match options.title.is_empty() {
-        true => identity,
-        false => identity.attr("name", options.title.as_str()),
-    };
-    query.child(identity).child(Element::new("feature", DISCO_INFO).attr("var", PUBSUB))
-}
-
-/// Adds the ids of a node's items to a disco#items answer, unless they are too long for one.
-fn item_list(
-    query: Element,
-    account: &BareJid,
-    items: Vec<(String, PepItem)>,
-) -> Result<Element, StanzaError> {
-    let bytes = |id: &str| pubsub_xml::escaped_bytes(id) + account.as_str().len();
-    if items.iter().map(|(id, _)| bytes(id)).sum::<usize>() > pubsub_xml::ANSWER_BYTES_MAX {
-        return Err(StanzaError::from(StanzaCondition::ResourceConstraint)
-            .with_type(ErrorType::Cancel)
-            .with_text("the list is longer than a stanza may be: request the items in pages"));
-    }
-    let item = |id: String| {
-        Element::new("item", DISCO_ITEMS).attr("jid", account.as_str()).attr("name", id)
-    };
-    Ok(items.into_iter().map(|(id, _)| item(id)).fold(query, Element::child))
-}
-
-/// Returns the items of a PEP node that have the given `ids`, as pairs of id and item, with the
-/// latest first. If `ids` is empty, returns all items.
-fn find_items(
+/// Lists the subscriptions or the affiliations of `user`, as `request` asks.
+fn own_list(
     store: &PepStore<'_>,
-    node: &str,
-    ids: &[String],
-) -> Result<Vec<(String, PepItem)>, StanzaError> {
-    match ids {
-        [] => Ok(store.visible_items(node)?),
-        [id] if bookmarks::default_options(node).is_none() => {
-            Ok(store.item(node, id)?.map(|item| (id.clone(), item)).into_iter().collect())
-        }
-        _ => {
-            let ids: BTreeSet<&String> = ids.iter().collect();
-            let mut items = store.visible_items(node)?;
-            items.retain(|(id, _)| ids.contains(id));
-            Ok(items)
-        }
+    user: &BareJid,
+    request: &PubsubRequest,
+) -> Result<Bytes, StanzaError> {
+    let mut names: BTreeSet<String> = store.nodes()?.into_iter().map(|(node, _)| node).collect();
+    if matches!(request, PubsubRequest::Subscriptions { .. }) {
+        names.extend([BOOKMARKS.into(), OLD_BOOKMARKS.into()]);
+    }
+    names.retain(|name| request.node().is_none_or(|only| only == name));
+    let nodes: Vec<_> = names.iter().map(|name| (**store, name.as_str())).collect();
+    match request {
+        PubsubRequest::Subscriptions { page, .. } => own_subscriptions(&nodes, user, page),
+        PubsubRequest::Affiliations { page, .. } => own_affiliations(&nodes, user, page),
+        _ => Err(StanzaCondition::BadRequest.into()),
     }
 }
 
-/// Checks whether `reader` may read PEP nodes of `account` that have this access model. If not,
-/// returns the error for the reader (XEP-0060 §6.5.9).
+/// Takes the form with which an account decides on a subscription to one of its nodes.
+#[derive(Debug)]
+struct Decisions;
+
+impl MessageHooks for Decisions {
+    fn take_account_request(&self, message: &mut Stanza) -> Option<Stanza> {
+        let account = message.from.as_ref()?;
+        if message.to.as_ref().is_some_and(|to| to.as_str() != account.bare_str()) {
+            return None;
+        }
+        let (decision, account) = (request::decision(&message.payload)?, Jid::from(account.bare()));
+        let request = Stanza::new(
+            Kind::Iq(IqType::Set),
+            Some(account.clone()),
+            Some(account),
+            decision.to_bytes(CLIENT),
+        );
+        Stanza::parse_bytes(Stanza { id: Some("decision".into()), ..request }.write()).ok()
+    }
+}
+
+/// Checks whether `reader` may read a node of `account`. If not, returns the error for the reader.
 pub(crate) fn may_read(
     modules: &Modules,
     account: &BareJid,
     reader: &Jid,
-    access: &AccessModel,
+    node: (&str, &NodeOptions),
 ) -> Result<(), StanzaError> {
-    let reader = reader.bare();
-    if reader == *account || access.admits(&modules.contacts.contact(account, &reader)?) {
-        return Ok(());
-    }
-    let (condition, name) = match access {
-        AccessModel::Open | AccessModel::Presence => {
-            (StanzaCondition::NotAuthorized, "presence-subscription-required")
-        }
-        AccessModel::Roster(_) => (StanzaCondition::NotAuthorized, "not-in-roster-group"),
-        AccessModel::Whitelist => (StanzaCondition::NotAllowed, "closed-node"),
-    };
-    Err(StanzaError::from(condition).with_application(name, PUBSUB_ERRORS))
+    access::check_read(modules, &PepStore::of(&modules.durable, account), node, &reader.bare())
 }

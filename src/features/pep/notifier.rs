@@ -26,13 +26,18 @@ use jabiru_xmpp::stanza::Stanza;
 
 use crate::pep::avatar::AvatarHashes;
 use crate::pep::bookmarks;
-use crate::pep::options::{PepNodeOptions, SendLastItem};
-use crate::pep::pubsub_xml::{self, PepEvent};
 use crate::pep::store::PepStore;
+use crate::pubsub::access::may_read;
+use crate::pubsub::options::{NodeOptions, SendLastItem};
+use crate::pubsub::xml::{self, NodeEvent};
 
 /// Maximum number of entries in the cache of PEP nodes. Each account and each of its PEP nodes
 /// counts as one entry. A full cache takes about 30 MB (not measured).
 const CACHED_ACCOUNTS_MAX: usize = 100_000;
+
+/// Maximum total size of the copies that one cluster node makes of an event, for its own clients or
+/// for other servers: see [`event_for`](xml::event_for).
+pub(super) const COPIES_BYTES_MAX: usize = 12 << 20;
 
 /// Delivers PEP events, and knows which clients want them.
 #[derive(Debug)]
@@ -40,7 +45,7 @@ pub(super) struct PepNotifier {
     /// Cache of the names and options of accounts' PEP nodes. When a client comes online, the
     /// server needs the PEP nodes of all contacts of the client's account. With shared groups, an
     /// account can have thousands of contacts.
-    nodes: AccountRowCache<(String, PepNodeOptions)>,
+    nodes: AccountRowCache<(String, NodeOptions)>,
     /// The PEP nodes whose events clients want, by capabilities hash.
     pub(super) capabilities: DashMap<Box<str>, PepNodeNames>,
     /// For each account whose home node is this one, the clients on other servers that get the
@@ -88,7 +93,7 @@ impl PepNotifier {
         }
         let modules = router.modules();
         let is_here = |jid: &BareJid| !modules.sessions.local_sessions(jid).is_empty();
-        let readers = notified_accounts(modules, &account, access, is_here);
+        let readers = notified_accounts(modules, &account, (node, access), is_here);
         let readers: BTreeSet<BareJid> = readers.into_iter().collect();
         let subscribers: BTreeSet<Jid> =
             subscribers(modules, &account, node, access).into_iter().collect();
@@ -103,7 +108,7 @@ impl PepNotifier {
         };
         let wanting =
             sessions.iter().filter(|session| wants_event(session, &session.pep_interests()));
-        let circular = Circular::new(&pubsub_xml::event_for(event, wanting.count()));
+        let circular = Circular::new(&xml::event_for(event, wanting.count(), COPIES_BYTES_MAX));
         for session in &sessions {
             // the lock is held while the event is written, so that the event follows the last item
             // that `send_last_items_of_account` sends
@@ -206,14 +211,14 @@ impl PepNotifier {
         if !modules.serves(account.domain()) {
             return Ok(Vec::new());
         }
-        let is_wanted = |(node, options): &&(String, PepNodeOptions)| {
+        let is_wanted = |(node, options): &&(String, NodeOptions)| {
             let is_sent = options.send_last == SendLastItem::Online || options.send_last == when;
             is_sent && wanted.contains(node.as_str())
         };
         let store = PepStore::of(&modules.durable, account);
         let all = self.nodes.get(account.as_str(), store.write_count()?, || store.nodes())?;
         let own = all.iter().filter(|(node, _)| node != OLD_BOOKMARKS);
-        let mut nodes: Vec<(String, PepNodeOptions)> = own.filter(is_wanted).cloned().collect();
+        let mut nodes: Vec<(String, NodeOptions)> = own.filter(is_wanted).cloned().collect();
         if reader == account {
             let old = bookmarks::default_options(OLD_BOOKMARKS)
                 .map(|options| (OLD_BOOKMARKS.into(), options));
@@ -221,14 +226,17 @@ impl PepNotifier {
         }
         if reader != account && !nodes.is_empty() {
             let contact = modules.contacts.contact(account, reader)?;
-            nodes.retain(|(_, options)| options.access.notifies(&contact));
+            nodes.retain(|(node, options)| {
+                contact.is_subscriber()
+                    && may_read(modules, &store, (node, options), reader).unwrap_or(false)
+            });
         }
         Ok(nodes.into_iter().map(|(node, _)| node).collect())
     }
 }
 
 /// Returns the accounts to notify of a PEP event of `account`. These are `account` itself, and its
-/// presence subscribers who may read the PEP node according to `access`.
+/// presence subscribers who may read the PEP node according to `access` or by their affiliation.
 ///
 /// `is_selected` filters the contacts that come only from shared roster groups, because there can
 /// be thousands. For example, the caller can select only the contacts that are connected to this
@@ -236,10 +244,12 @@ impl PepNotifier {
 pub(super) fn notified_accounts(
     modules: &Modules,
     account: &BareJid,
-    access: &AccessModel,
+    (node, access): (&str, &AccessModel),
     is_selected: impl Fn(&BareJid) -> bool,
 ) -> Vec<BareJid> {
-    match access {
+    let store = PepStore::of(&modules.durable, account);
+    let Ok(affiliations) = store.affiliations(Some(node)) else { return vec![account.clone()] };
+    let mut readers = match access {
         AccessModel::Whitelist => vec![account.clone()],
         // the groups of contacts are in their roster items, which `presence_contacts` leaves out
         AccessModel::Roster(_) => {
@@ -250,7 +260,20 @@ pub(super) fn notified_accounts(
         AccessModel::Open | AccessModel::Presence => {
             modules.contacts.presence_contacts(account).watchers(account, is_selected)
         }
+    };
+    if !affiliations.is_empty() {
+        readers.retain(|reader| {
+            store.affiliation(node, reader).is_ok_and(|it| it.may_read() != Some(false))
+        });
+        for (_, jid, affiliation) in affiliations {
+            if affiliation.may_read() == Some(true)
+                && modules.contacts.shows_presence(account, &jid).unwrap_or(false)
+            {
+                readers.push(jid);
+            }
+        }
     }
+    readers
 }
 
 /// The addresses that have subscribed to a PEP node and may still read it.
@@ -261,15 +284,15 @@ pub(super) fn subscribers(
     access: &AccessModel,
 ) -> Vec<Jid> {
     let store = PepStore::of(&modules.durable, account);
-    let subscribers = match access {
-        AccessModel::Whitelist => store.subscriber(node, account).map(Vec::from_iter),
-        _ => store.subscribers(node),
-    };
-    let mut subscribers = subscribers.unwrap_or_default();
-    subscribers.retain(|subscriber| {
-        let contact = modules.contacts.contact(account, &subscriber.bare());
-        subscriber.bare() == *account || contact.is_ok_and(|contact| access.admits(&contact))
-    });
+    let mut subscribers = store.subscribers(node).unwrap_or_default();
+    if subscribers.is_empty() {
+        return subscribers;
+    }
+    // the access model is that of the time of the event
+    let needs_approval = store.node(node).is_ok_and(|it| it.is_some_and(|it| it.needs_approval));
+    let options = NodeOptions { access: access.clone(), needs_approval, ..NodeOptions::default() };
+    subscribers
+        .retain(|jid| may_read(modules, &store, (node, &options), &jid.bare()).unwrap_or(false));
     subscribers
 }
 
@@ -293,8 +316,8 @@ pub(super) fn last_event(
 ) -> Result<Option<Stanza>, StoreError> {
     let store = PepStore::of(&router.modules().durable, account);
     let (items, options) = (store.visible_items(node)?, store.node(node)?.unwrap_or_default());
-    let event = items.first().map(|(id, item)| {
-        pubsub_xml::event(account, node, PepEvent::published(&options, id, &item.payload))
+    let event = items.first().filter(|_| options.delivery.is_on).map(|(id, item)| {
+        xml::event(account, node, NodeEvent::published(account, &options, id, item))
     });
     Ok(event.filter(|event| is_event_allowed(router, event, reader)))
 }

@@ -21,11 +21,11 @@ use jabiru_xmpp::stanza::Stanza;
 use crate::caps::ClientCaps;
 use crate::pep::capabilities::{capabilities_request, is_capabilities_answer};
 use crate::pep::notifier::{
-    PepNotifier, RemotePepClients, is_event_allowed, is_subscribed, last_event, notified_accounts,
-    subscribers,
+    COPIES_BYTES_MAX, PepNotifier, RemotePepClients, is_event_allowed, is_subscribed, last_event,
+    notified_accounts, subscribers,
 };
-use crate::pep::options::SendLastItem;
-use crate::pep::pubsub_xml;
+use crate::pubsub::options::SendLastItem;
+use crate::pubsub::xml;
 
 /// Maximum number of accounts for which this cluster node records remote clients. If one more
 /// account needs a record, all records are deleted. An account's record is rebuilt by presence
@@ -190,7 +190,7 @@ impl PepNotifier {
         let subscribers = subscribers(modules, &account, node, access).into_iter();
         let subscribers: BTreeSet<Jid> =
             subscribers.filter(|jid| is_remote(jid.domain())).collect();
-        let readers = notified_accounts(modules, &account, access, |_| false).into_iter();
+        let readers = notified_accounts(modules, &account, (node, access), |_| false).into_iter();
         let readers: BTreeSet<BareJid> = readers.filter(|jid| is_remote(jid.domain())).collect();
         let mut recipients: Vec<Jid> = subscribers.iter().cloned().collect();
         let mut was_complete = true;
@@ -204,7 +204,7 @@ impl PepNotifier {
             recipients.extend(interested.map(|(client, _)| client.as_jid().clone()));
             was_complete = std::mem::replace(&mut remote.is_complete, true);
         }
-        let event = pubsub_xml::event_for(event, recipients.len());
+        let event = xml::event_for(event, recipients.len(), COPIES_BYTES_MAX);
         for recipient in recipients {
             if is_event_allowed(router, &event, &recipient.bare()) {
                 let to = Some(recipient);

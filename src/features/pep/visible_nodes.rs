@@ -5,8 +5,9 @@ use jabiru_store::engine::StoreError;
 use jabiru_xmpp::namespaces::{BOOKMARKS, OLD_BOOKMARKS};
 
 use crate::pep::bookmarks;
-use crate::pep::options::PepNodeOptions;
-use crate::pep::store::{PepItem, PepStore};
+use crate::pep::store::PepStore;
+use crate::pubsub::options::NodeOptions;
+use crate::pubsub::store::Item;
 
 impl PepStore<'_> {
     /// Returns the configuration of a node, or `None` if the node does not exist. The bookmark
@@ -16,7 +17,7 @@ impl PepStore<'_> {
     /// # Errors
     ///
     /// [`StoreError`].
-    pub fn visible_node(&self, node: &str) -> Result<Option<PepNodeOptions>, StoreError> {
+    pub fn visible_node(&self, node: &str) -> Result<Option<NodeOptions>, StoreError> {
         let stored = if node == OLD_BOOKMARKS { None } else { self.node(node)? };
         Ok(stored.or_else(|| bookmarks::default_options(node)))
     }
@@ -28,7 +29,7 @@ impl PepStore<'_> {
     /// # Errors
     ///
     /// [`StoreError`].
-    pub fn visible_nodes(&self) -> Result<Vec<(String, PepNodeOptions)>, StoreError> {
+    pub fn visible_nodes(&self) -> Result<Vec<(String, NodeOptions)>, StoreError> {
         let mut nodes = self.nodes()?;
         nodes.retain(|(node, _)| node != OLD_BOOKMARKS);
         if !self.visible_items(OLD_BOOKMARKS)?.is_empty() {
@@ -46,7 +47,7 @@ impl PepStore<'_> {
     /// # Errors
     ///
     /// [`StoreError`].
-    pub fn visible_items(&self, node: &str) -> Result<Vec<(String, PepItem)>, StoreError> {
+    pub fn visible_items(&self, node: &str) -> Result<Vec<(String, Item)>, StoreError> {
         match node {
             BOOKMARKS => bookmarks::items(self),
             OLD_BOOKMARKS => bookmarks::old_items(self),

@@ -43,6 +43,8 @@ pub struct Trust {
     keyring: Arc<Keyring>,
     roots: Roots,
     serves: ServesDomain,
+    /// The served domains that another server may have too, and then keeps.
+    yielded: std::sync::OnceLock<ServesDomain>,
     /// The largest stanza that this server accepts from other servers, in bytes.
     stanza_bytes_max: usize,
     /// Domains blocked by commands or through the API. `None` in `jabiru check`, which runs no
@@ -83,10 +85,16 @@ impl Trust {
             keyring,
             roots,
             serves,
+            yielded: std::sync::OnceLock::new(),
             stanza_bytes_max,
             blocked_servers,
             client_configs,
         })
+    }
+
+    /// Names the served domains as which another server may authenticate.
+    pub fn set_yielded(&self, is_yielded: ServesDomain) {
+        let _ = self.yielded.set(is_yielded);
     }
 
     /// The current authentication rules for another server; `None` if connections with that server
@@ -199,6 +207,11 @@ impl S2sPeerTrust {
 impl S2sEnvironment for S2sPeerTrust {
     fn serves(&self, domain: &str) -> bool {
         self.trust.serves(domain)
+    }
+
+    fn owns(&self, domain: &str) -> bool {
+        self.serves(domain)
+            && !self.trust.yielded.get().is_some_and(|is_yielded| is_yielded(domain))
     }
 
     fn policy(&self, theirs: &Domain) -> Option<S2sPolicy> {

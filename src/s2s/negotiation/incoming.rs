@@ -248,7 +248,7 @@ impl ExpectS2sHeader {
         let theirs = header.from.as_deref().map(Domain::parse).transpose();
         let Ok(theirs) = theirs else { return Err(refuse(StreamCondition::InvalidFrom.into())) };
         // another server cannot send for a domain of ours
-        if theirs.as_ref().is_some_and(|theirs| environment.serves(theirs.as_str())) {
+        if theirs.as_ref().is_some_and(|theirs| environment.owns(theirs.as_str())) {
             return Err(refuse(StreamCondition::InvalidFrom.into()));
         }
         let known = self.certified.as_ref().or(self.theirs.as_ref());

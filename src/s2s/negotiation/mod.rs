@@ -65,6 +65,10 @@ pub enum S2sChannel {
 pub trait S2sEnvironment {
     /// Whether we serve this domain.
     fn serves(&self, domain: &str) -> bool;
+    /// Whether we serve this domain, and no other server may claim it.
+    fn owns(&self, domain: &str) -> bool {
+        self.serves(domain)
+    }
     /// Returns the requirements for the server of `theirs`, or `None` if that server is blocked.
     fn policy(&self, theirs: &Domain) -> Option<S2sPolicy>;
     /// Whether the certificate of this connection's peer is valid for this domain now.

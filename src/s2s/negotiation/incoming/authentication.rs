@@ -92,7 +92,7 @@ impl AcceptedS2sStream {
             (None, Some(theirs)) => theirs.clone(),
             (None, None) => return fail(self, SaslFailure::InvalidAuthzid),
         };
-        if environment.serves(theirs.as_str())
+        if environment.owns(theirs.as_str())
             || environment.policy(&theirs).is_none()
             || !environment.has_valid_certificate(&theirs)
         {
@@ -118,7 +118,7 @@ impl AcceptedS2sStream {
         out: &mut Vec<IncomingS2sAction>,
     ) -> IncomingS2sStep<()> {
         let pair = domain_pair(raw)?;
-        if environment.serves(pair.theirs.as_str()) {
+        if environment.owns(pair.theirs.as_str()) {
             return Err(StreamCondition::InvalidFrom.into());
         }
         let mut send =

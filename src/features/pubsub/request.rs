@@ -1,4 +1,4 @@
-//! Parses requests to an account's PEP nodes (XEP-0060 §6 to §8); the published payload is not
+//! Parses requests to nodes (XEP-0060 §5 to §8); the published payload is not
 //! parsed. No I/O.
 
 use std::collections::HashSet;
@@ -9,11 +9,22 @@ use jabiru_xml::head::{Ns, Raw};
 use jabiru_xml::pieces::children;
 use jabiru_xmpp::data_form::SubmittedForm;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
-use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{IqType, Kind};
 use jabiru_xmpp::namespaces::{DATA, PUBSUB, PUBSUB_ERRORS, PUBSUB_OWNER, RESULT_SET};
 
-/// Maximum size of a PEP node's name in bytes. A longer name is refused. This is an unmeasured
+use crate::pubsub::affiliation::Affiliation;
+use crate::pubsub::errors::unsupported;
+use crate::pubsub::pages::PageRequest;
+
+/// Maximum number of affiliations or subscriptions that one request changes. This is an unmeasured
+/// default.
+const ENTRIES_MAX: usize = 1_000;
+
+/// Maximum size of the address to which a deleted node refers its subscribers.
+const REDIRECT_BYTES_MAX: usize = 4 << 10;
+
+/// Maximum size of a node's name in bytes. A longer name is refused. This is an unmeasured
 /// default, chosen to be above what clients use and far below the size limit for database keys.
 pub const NODE_BYTES_MAX: usize = 1_023;
 
@@ -30,14 +41,19 @@ const RETRACTED_BYTES_MAX: usize = 16 << 10;
 pub enum PubsubRequest {
     /// Publish an item (§7.1).
     Publish {
-        /// Name of the node, which is created if it does not exist.
+        /// Name of the node. That of an account is created if it does not exist.
         node: String,
         /// Id of the item; generated if absent.
         id: Option<String>,
-        /// Payload of the item, unchanged.
+        /// Payload of the item, unchanged; empty if it has none.
         payload: Bytes,
         /// Publish options (§7.1.5), if the client has sent any.
         options: Option<Element>,
+    },
+    /// Publish without an item (§4.3).
+    Notify {
+        /// Name of the node, which stores no items and delivers no payloads.
+        node: String,
     },
     /// Remove items (§7.2).
     Retract {
@@ -50,31 +66,31 @@ pub enum PubsubRequest {
     },
     /// Read items (§6.5).
     Items {
-        /// Name of the PEP node whose items are read.
+        /// Name of the node whose items are read.
         node: String,
         /// Only items with these ids; all if empty.
         ids: Vec<String>,
-        /// Maximum number of items in the answer, if the client has set a limit.
-        items_max: Option<usize>,
-        /// Which page of the items (XEP-0059).
-        page: ItemPage,
+        /// Which of the items (`max_items` and XEP-0059).
+        page: PageRequest,
     },
     /// Create a node (§8.1).
     Create {
-        /// Name of the new PEP node.
+        /// Name of the new node.
         node: String,
+        /// Whether the server chooses the name: see [`PubsubRequest::with_names`].
+        is_instant: bool,
         /// Form with the options that differ from the defaults. If it is `None`, all defaults
         /// apply.
         options: Option<Element>,
     },
     /// Read the configuration of a node (§8.2).
     Configuration {
-        /// Name of the PEP node whose configuration is read.
+        /// Name of the node whose configuration is read.
         node: String,
     },
     /// Configure a node (§8.2).
     Configure {
-        /// Name of the PEP node whose configuration is changed.
+        /// Name of the node whose configuration is changed.
         node: String,
         /// Form with the new options. If it is `None`, the configuration stays as it is.
         options: Option<Element>,
@@ -83,45 +99,107 @@ pub enum PubsubRequest {
     Default,
     /// Delete a node (§8.4).
     Delete {
-        /// Name of the PEP node to delete.
+        /// Name of the node to delete.
         node: String,
+        /// URI of the node that replaces it.
+        redirect: Option<String>,
     },
     /// Remove all items of a node (§8.5).
     Purge {
-        /// Name of the PEP node whose items are removed.
+        /// Name of the node whose items are removed.
         node: String,
     },
     /// Subscribe to a node (§6.1), independently of the client's capabilities.
     Subscribe {
-        /// Name of the PEP node to subscribe to.
+        /// Name of the node to subscribe to.
         node: String,
         /// Address that gets the notifications.
         jid: Jid,
     },
     /// Unsubscribe from a node (§6.2).
     Unsubscribe {
-        /// Name of the PEP node to unsubscribe from.
+        /// Name of the node to unsubscribe from.
         node: String,
         /// Address whose subscription ends.
         jid: Jid,
     },
     /// List the subscriptions of the requesting user (§5.6).
     Subscriptions {
-        /// Name of the PEP node to which the list is restricted. If it is `None`, the list covers
-        /// all PEP nodes of the account.
+        /// Name of the node to which the list is restricted. If it is `None`, the list covers
+        /// all nodes.
         node: Option<String>,
+        /// Which part of the list.
+        page: PageRequest,
+    },
+    /// List the affiliations of the requesting user (§5.7).
+    Affiliations {
+        /// Name of the node to which the list is restricted.
+        node: Option<String>,
+        /// Which part of the list.
+        page: PageRequest,
+    },
+    /// List the subscriptions to a node (§8.8.1).
+    Subscribers {
+        /// Name of the node.
+        node: String,
+        /// Which part of the list.
+        page: PageRequest,
+    },
+    /// Begin or end subscriptions of others (§8.8.2).
+    SetSubscribers {
+        /// Name of the node.
+        node: String,
+        /// Each address, and whether it is subscribed afterwards.
+        entries: Vec<(Jid, bool)>,
+    },
+    /// List the affiliations with a node (§8.9.1).
+    Affiliates {
+        /// Name of the node.
+        node: String,
+        /// Which part of the list.
+        page: PageRequest,
+    },
+    /// Change affiliations (§8.9.2).
+    SetAffiliates {
+        /// Name of the node.
+        node: String,
+        /// Each address with its new affiliation.
+        entries: Vec<(BareJid, Affiliation)>,
+    },
+    /// Approve or deny a pending subscription (§8.6): see [`decision`].
+    Decide {
+        /// Name of the node.
+        node: String,
+        /// The address that waits.
+        jid: Jid,
+        /// Whether it is approved.
+        allows: bool,
+    },
+    /// Have the forms for the pending subscriptions sent again (§8.7).
+    Pending {
+        /// Name of the node.
+        node: String,
     },
 }
 
-/// The bounds of the page that a client requests from a list of items (XEP-0059 §2). The maximum
-/// number of items is given separately.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ItemPage {
-    /// Id of the item just before the page. With `None`, the page has no lower bound.
-    pub after: Option<String>,
-    /// Id of the item just after the page. An empty id stands for the end of the list. If this
-    /// field is set and not all items fit into the page, those at the start are left out.
-    pub before: Option<String>,
+/// `FORM_TYPE` of the form with which an owner decides on a subscription.
+pub(super) const AUTHORIZATION: &str = "http://jabber.org/protocol/pubsub#subscribe_authorization";
+
+/// Turns the message with which an owner decides on a subscription into the `<pubsub/>` of a
+/// request, so that it takes the way of requests. `None` for other messages.
+pub fn decision(message_payload: &[u8]) -> Option<Element> {
+    memchr::memmem::find(message_payload, AUTHORIZATION.as_bytes())?;
+    let elements = Element::parse_all(message_payload, "").ok()?;
+    let form =
+        elements.iter().find(|x| x.is("x", DATA) && x.attribute("type") == Some("submit"))?;
+    let form = SubmittedForm::read(form).ok()?;
+    let text = |var| form.text(var).ok().flatten();
+    text("FORM_TYPE").filter(|form_type| form_type == AUTHORIZATION)?;
+    let decide = Element::new("decide", PUBSUB_OWNER)
+        .attr("node", text("pubsub#node")?)
+        .attr("jid", text("pubsub#subscriber_jid")?)
+        .attr("allow", form.boolean("pubsub#allow").ok()??.to_string());
+    Some(Element::new("pubsub", PUBSUB_OWNER).child(decide))
 }
 
 /// The error `bad-request` with the application condition `name` (§6 to §8).
@@ -135,19 +213,25 @@ impl PubsubRequest {
     /// # Errors
     ///
     /// - `bad-request` for an invalid request.
-    /// - `not-acceptable` if a PEP node's name or an item's id is too long.
-    /// - `feature-not-implemented` for an unsupported feature, such as affiliations or the owner's
-    ///   management of subscriptions.
+    /// - `not-acceptable` if a node's name or an item's id is too long.
+    /// - `feature-not-implemented` for an unsupported feature, which the error names.
     pub fn read(kind: Kind, pubsub: &Raw) -> Result<Self, StanzaError> {
         let ns = pubsub.ns("");
         let outside = "a prefix must be declared where it is used";
         let foreign = |_| StanzaError::from(StanzaCondition::BadRequest).with_text(outside);
         let parts = children(pubsub).map_err(foreign)?;
-        let first = parts.first().ok_or(StanzaCondition::BadRequest)?;
+        // Movim puts the page before the request
+        let is_page = |part: &&Raw| part.is("set", RESULT_SET, &ns);
+        let first = parts.iter().find(|part| !is_page(part)).ok_or(StanzaCondition::BadRequest)?;
+        let page = || match parts.iter().find(is_page) {
+            Some(set) => PageRequest::read(&parse_element(set)?),
+            None => Ok(PageRequest::default()),
+        };
         if pubsub.name() != "pubsub" || first.ns(&ns) != ns {
             return Err(StanzaCondition::BadRequest.into());
         }
         let node = || node(first);
+        let optional_node = || first.attribute("node").is_some().then(node).transpose();
         let is_set = kind == Kind::Iq(IqType::Set);
         match (&*ns, is_set, first.name()) {
             (PUBSUB, true, "publish") => {
@@ -163,9 +247,14 @@ impl PubsubRequest {
                 Ok(Self::Retract { node: node()?, ids, notifies })
             }
             (PUBSUB, true, "create") => {
-                Ok(Self::Create { node: node()?, options: child_form(&parts, "configure")? })
+                let (node, options) = (optional_node()?, child_form(&parts, "configure")?);
+                Ok(Self::Create {
+                    is_instant: node.is_none(),
+                    node: node.unwrap_or_default(),
+                    options,
+                })
             }
-            (PUBSUB, false, "items") => items(first, node()?, &parts),
+            (PUBSUB, false, "items") => items(first, node()?, page()?),
             (PUBSUB, true, "subscribe") => {
                 if let Some(options) = child_form(&parts, "options")? {
                     check_subscription_options(&options)?;
@@ -176,18 +265,63 @@ impl PubsubRequest {
                 Ok(Self::Unsubscribe { node: node()?, jid: subscriber(first)? })
             }
             (PUBSUB, false, "subscriptions") => {
-                let node = first.attribute("node").is_some().then(node).transpose()?;
-                Ok(Self::Subscriptions { node })
+                Ok(Self::Subscriptions { node: optional_node()?, page: page()? })
             }
+            (PUBSUB, false, "affiliations") => {
+                Ok(Self::Affiliations { node: optional_node()?, page: page()? })
+            }
+            (PUBSUB, _, "options" | "default") => Err(unsupported!("subscription-options")),
+            (PUBSUB_OWNER, _, "collection") => Err(unsupported!("collections")),
+            (PUBSUB_OWNER, false, "subscriptions") => {
+                Ok(Self::Subscribers { node: node()?, page: page()? })
+            }
+            (PUBSUB_OWNER, true, "subscriptions") => {
+                let read = |word: &str| match word {
+                    "subscribed" => Some(true),
+                    "none" => Some(false),
+                    _ => None,
+                };
+                Ok(Self::SetSubscribers {
+                    node: node()?,
+                    entries: entries(first, "subscription", read)?,
+                })
+            }
+            (PUBSUB_OWNER, false, "affiliations") => {
+                Ok(Self::Affiliates { node: node()?, page: page()? })
+            }
+            (PUBSUB_OWNER, true, "affiliations") => {
+                let entries = entries(first, "affiliation", Affiliation::read)?.into_iter();
+                let entries = entries.map(|(jid, affiliation)| (jid.bare(), affiliation)).collect();
+                Ok(Self::SetAffiliates { node: node()?, entries })
+            }
+            (PUBSUB_OWNER, true, "decide") => {
+                let allows = first.attribute("allow").as_deref() == Some("true");
+                Ok(Self::Decide { node: node()?, jid: subscriber(first)?, allows })
+            }
+            (PUBSUB_OWNER, true, "pending") => Ok(Self::Pending { node: node()? }),
             (PUBSUB_OWNER, false, "default") => Ok(Self::Default),
             (PUBSUB_OWNER, false, "configure") => Ok(Self::Configuration { node: node()? }),
             (PUBSUB_OWNER, true, "configure") => {
                 Ok(Self::Configure { node: node()?, options: form(first)? })
             }
-            (PUBSUB_OWNER, true, "delete") => Ok(Self::Delete { node: node()? }),
+            (PUBSUB_OWNER, true, "delete") => {
+                Ok(Self::Delete { node: node()?, redirect: redirect(first)? })
+            }
             (PUBSUB_OWNER, true, "purge") => Ok(Self::Purge { node: node()? }),
             _ => Err(StanzaCondition::FeatureNotImplemented.into()),
         }
+    }
+
+    /// Gives an instant node or an item without an id the name that is made from `seed`. A request
+    /// that is repeated with the same seed has the same effect.
+    #[must_use]
+    pub fn with_names(mut self, seed: u128) -> Self {
+        match &mut self {
+            Self::Create { node, is_instant: true, .. } => *node = format!("{seed:032x}"),
+            Self::Publish { id: id @ None, .. } => *id = Some(format!("{seed:032x}")),
+            _ => {}
+        }
+        self
     }
 
     /// Name of the node that the request is for; `None` if it names none.
@@ -199,11 +333,18 @@ impl PubsubRequest {
             | Self::Create { node, .. }
             | Self::Configuration { node }
             | Self::Configure { node, .. }
-            | Self::Delete { node }
+            | Self::Delete { node, .. }
+            | Self::Notify { node }
+            | Self::Subscribers { node, .. }
+            | Self::SetSubscribers { node, .. }
+            | Self::Affiliates { node, .. }
+            | Self::SetAffiliates { node, .. }
+            | Self::Decide { node, .. }
+            | Self::Pending { node }
             | Self::Purge { node }
             | Self::Subscribe { node, .. }
             | Self::Unsubscribe { node, .. } => Some(node),
-            Self::Subscriptions { node } => node.as_deref(),
+            Self::Subscriptions { node, .. } | Self::Affiliations { node, .. } => node.as_deref(),
             Self::Default => None,
         }
     }
@@ -215,18 +356,50 @@ fn subscriber(element: &Raw) -> Result<Jid, StanzaError> {
     jid.ok_or_else(|| pubsub_error("invalid-jid"))
 }
 
+/// The entries of an owner's list. `name` is the name of an entry and of the attribute that `read`
+/// parses. An entry without that attribute changes nothing (§8.8.2.1, §8.9.2.1).
+fn entries<T>(
+    list: &Raw,
+    name: &str,
+    read: impl Fn(&str) -> Option<T>,
+) -> Result<Vec<(Jid, T)>, StanzaError> {
+    let refusal = |text| StanzaError::from(StanzaCondition::NotAcceptable).with_text(text);
+    let (mut entries, mut seen) = (Vec::new(), HashSet::new());
+    for entry in parse_element(list)?.elements().filter(|entry| entry.name == name) {
+        let jid = entry.attribute("jid").and_then(|jid| Jid::parse(jid).ok());
+        let jid = jid.ok_or_else(|| refusal("an entry has no valid address"))?;
+        let Some(word) = entry.attribute(name) else { continue };
+        let value = read(word).ok_or_else(|| refusal("an entry has a value that cannot be set"))?;
+        if !seen.insert(jid.bare()) {
+            return Err(refusal("two entries are for the same address"));
+        }
+        entries.push((jid, value));
+    }
+    match entries.len() <= ENTRIES_MAX {
+        true => Ok(entries),
+        false => Err(refusal("one request changes at most 1,000 entries")),
+    }
+}
+
+fn redirect(delete: &Raw) -> Result<Option<String>, StanzaError> {
+    let delete = parse_element(delete)?;
+    let redirect = delete.elements().find(|child| child.name == "redirect");
+    match redirect.and_then(|redirect| redirect.attribute("uri")) {
+        Some(uri) if uri.len() > REDIRECT_BYTES_MAX => Err(StanzaCondition::NotAcceptable.into()),
+        uri => Ok(uri.map(str::to_owned)),
+    }
+}
+
 fn publish(
     publish: &Raw,
     node: String,
     options: Option<Element>,
 ) -> Result<PubsubRequest, StanzaError> {
     let items = children(publish).map_err(|_| pubsub_error("invalid-payload"))?;
-    let [item] = items.as_slice() else {
-        return Err(pubsub_error(if items.is_empty() {
-            "item-required"
-        } else {
-            "invalid-payload"
-        }));
+    let item = match items.as_slice() {
+        [] => return Ok(PubsubRequest::Notify { node }),
+        [item] => item,
+        _ => return Err(pubsub_error("invalid-payload")),
     };
     if item.name() != "item" {
         return Err(pubsub_error("item-required"));
@@ -234,7 +407,7 @@ fn publish(
     let id = item.attribute("id").filter(|id| !id.is_empty()).map(checked_id).transpose()?;
     let payload = children(item).map_err(|_| pubsub_error("invalid-payload"))?;
     match payload.as_slice() {
-        [] => Err(pubsub_error("payload-required")),
+        [] => Ok(PubsubRequest::Publish { node, id, payload: Bytes::new(), options }),
         // with its own namespace declaration, the payload keeps its meaning inside an event
         [element] if matches!(element.head.ns, Ns::Declared(_)) => {
             Ok(PubsubRequest::Publish { node, id, payload: element.bytes.clone(), options })
@@ -243,25 +416,13 @@ fn publish(
     }
 }
 
-fn items(items: &Raw, node: String, parts: &[Raw]) -> Result<PubsubRequest, StanzaError> {
-    let count = |text: &str| text.parse().map_err(|_| StanzaCondition::BadRequest);
-    let mut items_max =
-        items.attribute("max_items").map(|items_max| count(&items_max)).transpose()?;
-    let mut page = ItemPage::default();
-    if let Some(set) = parts.iter().find(|part| part.is("set", RESULT_SET, PUBSUB)) {
-        let set = parse_element(set)?;
-        let text = |name| set.find(name, RESULT_SET).map(Element::own_text);
-        if text("index").is_some() {
-            return Err(StanzaCondition::FeatureNotImplemented.into());
-        }
-        items_max = text("max").map(|items_max| count(&items_max)).transpose()?.or(items_max);
-        page.after = text("after").filter(|after| !after.is_empty());
-        page.before = text("before");
-    }
-    Ok(PubsubRequest::Items { node, ids: ids(items)?, items_max, page })
+fn items(items: &Raw, node: String, mut page: PageRequest) -> Result<PubsubRequest, StanzaError> {
+    let items_max = items.attribute("max_items").map(|count| count.parse());
+    page.max = page.max.or(items_max.transpose().map_err(|_| StanzaCondition::BadRequest)?);
+    Ok(PubsubRequest::Items { node, ids: ids(items)?, page })
 }
 
-/// The name of the PEP node, from the attribute `node` of an element.
+/// The name of the node, from the attribute `node` of an element.
 fn node(element: &Raw) -> Result<String, StanzaError> {
     match element.attribute("node") {
         Some(node) if node.len() > NODE_BYTES_MAX => {
@@ -294,8 +455,7 @@ fn check_subscription_options(form: &Element) -> Result<(), StanzaError> {
     });
     match is_usual {
         true => Ok(()),
-        false => Err(StanzaError::from(StanzaCondition::FeatureNotImplemented)
-            .with_text("subscriptions have no options")),
+        false => Err(unsupported!("subscription-options")),
     }
 }
 
@@ -357,6 +517,8 @@ mod tests {
 
     use super::*;
 
+    const NO_OPTIONS: &str = "unsupported feature='subscription-options'";
+
     fn read(kind: IqType, ns: &str, inside: &str) -> Result<PubsubRequest, StanzaError> {
         let text = Bytes::from(format!("<pubsub xmlns='{ns}'>{inside}</pubsub>"));
         PubsubRequest::read(Kind::Iq(kind), &pieces(&text).expect("an element")[0])
@@ -402,9 +564,7 @@ mod tests {
         for (inside, name) in [
             ("<publish><item><a xmlns='u'/></item></publish>", "nodeid-required"),
             ("<publish node=''><item><a xmlns='u'/></item></publish>", "nodeid-required"),
-            ("<publish node='n'/>", "item-required"),
             ("<publish node='n'><a xmlns='u'/></publish>", "item-required"),
-            ("<publish node='n'><item/></publish>", "payload-required"),
             ("<publish node='n'><item><a/></item></publish>", "invalid-payload"),
             ("<publish node='n'><item>text</item></publish>", "invalid-payload"),
             (
@@ -414,7 +574,7 @@ mod tests {
             ("<publish node='n'><item/><item/></publish>", "invalid-payload"),
             ("<retract node='n'/>", "item-required"),
             ("<retract node='n'><item/></retract>", "item-required"),
-            ("<create/>", "nodeid-required"),
+            ("<create node=''/>", "nodeid-required"),
             ("<subscribe jid='a@b'/>", "nodeid-required"),
             ("<subscribe node='n'/>", "invalid-jid"),
             ("<unsubscribe node='n' jid='@'/>", "invalid-jid"),
@@ -429,8 +589,15 @@ mod tests {
         let inside = format!("<retract node='n'><item id='{long}'/></retract>");
         check_error(PUBSUB, &inside, StanzaCondition::NotAcceptable, None);
         let other = StanzaCondition::FeatureNotImplemented;
-        check_error(PUBSUB, "<options node='n' jid='a@b'/>", other, None);
-        check_error(PUBSUB_OWNER, "<affiliations node='n'/>", other, None);
+        check_error(PUBSUB, "<options node='n' jid='a@b'/>", other, Some(NO_OPTIONS));
+        for entries in [
+            "<affiliation jid='@' affiliation='member'/>",
+            "<affiliation jid='a@b' affiliation='king'/>",
+            "<affiliation jid='a@b' affiliation='member'/><affiliation jid='a@b/c' affiliation='none'/>",
+        ] {
+            let inside = format!("<affiliations node='n'>{entries}</affiliations>");
+            check_error(PUBSUB_OWNER, &inside, StanzaCondition::NotAcceptable, None);
+        }
         check_error(PUBSUB_OWNER, "<publish node='n'/>", other, None);
     }
 
@@ -452,32 +619,30 @@ mod tests {
             check_error(PUBSUB, &inside, StanzaCondition::BadRequest, None);
         }
         let subscribe = format!("<subscribe node='n' jid='a@b'/><options>{form}</options>");
-        check_error(PUBSUB, &subscribe, StanzaCondition::FeatureNotImplemented, None);
+        check_error(PUBSUB, &subscribe, StanzaCondition::FeatureNotImplemented, Some(NO_OPTIONS));
     }
 
     #[test]
     fn read_requests_are_parsed() {
-        let page = |ids: &[&str], items_max, after: Option<&str>, before: Option<&str>| {
+        let items = |ids: &[&str], page| {
             let ids = ids.iter().map(|id| (*id).to_owned()).collect();
-            let page = ItemPage { after: after.map(Into::into), before: before.map(Into::into) };
-            Ok(PubsubRequest::Items { node: "n".into(), ids, items_max, page })
+            Ok(PubsubRequest::Items { node: "n".into(), ids, page })
         };
-        let items = |ids: &[&str], items_max| page(ids, items_max, None, None);
-        let get = |inside: &str| read(IqType::Get, PUBSUB, inside);
-        assert_eq!(get("<items node='n'/>"), items(&[], None));
-        assert_eq!(get("<items node='n' max_items='3'/>"), items(&[], Some(3)));
+        let (get, all) = (|inside: &str| read(IqType::Get, PUBSUB, inside), PageRequest::default);
+        assert_eq!(get("<items node='n'/>"), items(&[], all()));
+        let three = PageRequest { max: Some(3), ..all() };
+        assert_eq!(get("<items node='n' max_items='3'/>"), items(&[], three.clone()));
         let two = "<items node='n'><item id='a'/><item id='b'/></items>";
-        assert_eq!(get(two), items(&["a", "b"], None));
-        let set = |inside: &str| {
-            get(&format!("<items node='n'/><set xmlns='{RESULT_SET}'>{inside}</set>"))
-        };
-        assert_eq!(set("<max>5</max><after>a</after>"), page(&[], Some(5), Some("a"), None));
-        assert_eq!(set("<max>5</max><before/>"), page(&[], Some(5), None, Some("")));
-        assert_eq!(set("<before>b</before>"), page(&[], None, None, Some("b")));
-        let unsupported = set("<index>2</index>").expect_err("pages have no numbers");
-        assert_eq!(unsupported.condition, StanzaCondition::FeatureNotImplemented);
+        assert_eq!(get(two), items(&["a", "b"], all()));
+        let set = format!("<set xmlns='{RESULT_SET}'><max>3</max><after>a</after></set>");
+        let page = PageRequest { after: Some("a".into()), is_explicit: true, ..three };
+        assert_eq!(get(&format!("<items node='n'/>{set}")), items(&[], page.clone()));
+        assert_eq!(get(&format!("{set}<items node='n'/>")), items(&[], page));
         assert!(get("<items node='n' max_items='x'/>").is_err());
-        assert_eq!(get("<subscriptions/>"), Ok(PubsubRequest::Subscriptions { node: None }));
+        assert_eq!(
+            get("<subscriptions/>"),
+            Ok(PubsubRequest::Subscriptions { node: None, page: all() })
+        );
         let node = "n".to_owned();
         let jid = Jid::parse("a@b/c").expect("an address");
         let subscribe = read(IqType::Set, PUBSUB, "<subscribe node='n' jid='a@b/c'/><options/>");

@@ -1,5 +1,5 @@
-//! The ids, times and sizes of an account's PEP items. The account's home node keeps them in memory
-//! between publications, so that a publication checks the quota without reading the other items.
+//! The ids, times and sizes of the items of an account, or of one node of a service. Their home node
+//! keeps them in memory, so that a publication checks the quota without reading the other items.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
@@ -8,21 +8,21 @@ use jabiru_store::engine::StoreError;
 use jabiru_xmpp::jid::BareJid;
 use parking_lot::Mutex;
 
-use crate::pep::options::PepNodeOptions;
-use crate::pep::store::{PepItem, PepStore};
+use crate::pubsub::options::NodeOptions;
+use crate::pubsub::store::{Item, NodeStore};
 
 /// Maximum approximate size of all indexes in memory. If one more would exceed it, the others are
 /// dropped, and read again when they are needed. This is an unmeasured default.
 const KEPT_BYTES_MAX: usize = 32 << 20;
 
 /// Approximate memory for an item or a node in an index, without its name.
-const ENTRY_BYTES: usize = 96;
+const ENTRY_BYTES: usize = 144;
 
-/// The indexes of the accounts that have published recently, with their total size.
+/// The indexes of the owners of rows that have published recently, with their total size.
 #[derive(Debug, Default)]
-pub(super) struct ItemIndexes(Mutex<(HashMap<BareJid, ItemIndex>, usize)>);
+pub(super) struct ItemIndexes(Mutex<(HashMap<String, ItemIndex>, usize)>);
 
-/// The stored items of one account, including expired ones.
+/// The stored items of one owner of rows, including expired ones.
 #[derive(Debug, Default)]
 pub(super) struct ItemIndex {
     /// The index is current while the account's write counter has this value.
@@ -38,26 +38,29 @@ struct NodeItems {
     bytes: usize,
     /// Sum of the lengths of the items' ids.
     id_bytes: usize,
-    /// [`PepNodeOptions::item_micros`].
+    /// [`NodeOptions::item_micros`].
     item_micros: Option<u64>,
 }
 
+/// An item without its payload.
 #[derive(Debug)]
-struct ItemEntry {
-    id: String,
-    time: u64,
-    /// [`PepStore::item_bytes`].
-    bytes: usize,
+pub(super) struct ItemEntry {
+    pub(super) id: String,
+    pub(super) time: u64,
+    /// [`NodeStore::item_bytes`].
+    pub(super) bytes: usize,
+    /// The address in [`Item::publisher`].
+    pub(super) publisher: Option<BareJid>,
 }
 
-/// One write to a PEP node.
+/// One write to a node.
 #[derive(Debug)]
 pub(super) struct NodeWrite<'a> {
     pub(super) node: &'a str,
     /// The configuration, if the node is created.
-    pub(super) new_options: Option<&'a PepNodeOptions>,
+    pub(super) new_options: Option<&'a NodeOptions>,
     /// The item to store, and its id.
-    pub(super) item: Option<(&'a str, PepItem)>,
+    pub(super) item: Option<(&'a str, Item)>,
     /// Ids of other items, which are removed.
     pub(super) removed: Vec<String>,
 }
@@ -65,11 +68,11 @@ pub(super) struct NodeWrite<'a> {
 impl ItemIndexes {
     /// Takes the account's index out of the cache, or reads it if it is missing or outdated. Must
     /// be called in the account's queue.
-    pub(super) fn take(&self, store: &PepStore<'_>) -> Result<ItemIndex, StoreError> {
+    pub(super) fn take(&self, store: &NodeStore<'_>) -> Result<ItemIndex, StoreError> {
         let write_count = store.write_count()?;
         let kept = {
             let (indexes, bytes) = &mut *self.0.lock();
-            indexes.remove(store.account).inspect(|index| *bytes -= index.memory_bytes())
+            indexes.remove(store.owner).inspect(|index| *bytes -= index.memory_bytes())
         };
         match kept.filter(|index| index.write_count == write_count) {
             Some(index) => Ok(index),
@@ -78,7 +81,7 @@ impl ItemIndexes {
     }
 
     /// Puts an index back.
-    pub(super) fn keep(&self, account: &BareJid, index: ItemIndex) {
+    pub(super) fn keep(&self, owner: &str, index: ItemIndex) {
         let (indexes, bytes) = &mut *self.0.lock();
         let added = index.memory_bytes();
         if *bytes + added > KEPT_BYTES_MAX {
@@ -86,18 +89,23 @@ impl ItemIndexes {
             *bytes = 0;
         }
         *bytes += added;
-        *bytes -= indexes.insert(account.clone(), index).map_or(0, |old| old.memory_bytes());
+        *bytes -= indexes.insert(owner.to_owned(), index).map_or(0, |old| old.memory_bytes());
     }
 }
 
 impl ItemIndex {
-    fn read(store: &PepStore<'_>, write_count: u64) -> Result<Self, StoreError> {
+    fn read(store: &NodeStore<'_>, write_count: u64) -> Result<Self, StoreError> {
         let mut index = Self { write_count, ..Self::default() };
         for (node, options) in store.nodes()? {
             index.nodes.entry(node).or_default().item_micros = options.item_micros();
         }
         for item in store.item_metadata()?.into_iter().rev() {
-            let entry = ItemEntry { id: item.id, time: item.time, bytes: item.bytes };
+            let entry = ItemEntry {
+                id: item.id,
+                time: item.time,
+                bytes: item.bytes,
+                publisher: item.publisher,
+            };
             index.nodes.entry(item.node).or_default().add_latest(entry);
         }
         Ok(index)
@@ -111,13 +119,20 @@ impl ItemIndex {
         12 * ENTRY_BYTES + self.nodes.iter().map(bytes).sum::<usize>()
     }
 
-    fn items(&self, node: &str) -> impl Iterator<Item = &ItemEntry> {
+    /// The items of a node, the latest first.
+    pub(super) fn items(&self, node: &str) -> impl Iterator<Item = &ItemEntry> {
         self.nodes.get(node).into_iter().flat_map(|node| &node.items)
     }
 
     /// What all items count towards the quota.
     pub(super) fn bytes(&self) -> usize {
         self.nodes.values().map(|node| node.bytes).sum()
+    }
+
+    /// What the items that name a publisher count towards the quota.
+    pub(super) fn foreign_bytes(&self) -> usize {
+        let items = self.nodes.values().flat_map(|node| &node.items);
+        items.filter(|item| item.publisher.is_some()).map(|item| item.bytes).sum()
     }
 
     /// What the items of one node count towards the quota.
@@ -149,7 +164,7 @@ impl ItemIndex {
     /// Removes the items that have expired at `now` from the disk.
     pub(super) async fn remove_expired(
         &mut self,
-        store: &PepStore<'_>,
+        store: &NodeStore<'_>,
         now: u64,
     ) -> Result<(), ChangeError> {
         let mut expired: Vec<(String, Vec<String>)> = Vec::new();
@@ -172,7 +187,7 @@ impl ItemIndex {
     /// writes too, the account's write counter differs afterwards, and the index is read again.
     pub(super) async fn write(
         &mut self,
-        store: &PepStore<'_>,
+        store: &NodeStore<'_>,
         NodeWrite { node, new_options, item, removed }: NodeWrite<'_>,
     ) -> Result<(), ChangeError> {
         let mut rows = Vec::new();
@@ -189,7 +204,12 @@ impl ItemIndex {
         items.remove(&removed.iter().map(String::as_str).chain(replaced).collect());
         if let Some((id, item)) = item {
             let bytes = store.item_bytes(node, id, &item.payload);
-            items.add_latest(ItemEntry { id: id.to_owned(), time: item.time, bytes });
+            items.add_latest(ItemEntry {
+                id: id.to_owned(),
+                time: item.time,
+                bytes,
+                publisher: item.publisher.map(|publisher| publisher.jid),
+            });
         }
         Ok(())
     }
@@ -229,7 +249,7 @@ mod tests {
         let mut index = ItemIndex::default();
         for (time, item) in (0..).zip(existing.split_whitespace().rev()) {
             let (node, id) = item.split_once('/').expect("node/id");
-            let entry = ItemEntry { id: id.into(), time, bytes: 10 };
+            let entry = ItemEntry { id: id.into(), time, bytes: 10, publisher: None };
             index.nodes.entry(node.into()).or_default().add_latest(entry);
         }
         let (removed, freed) = index.surplus("n", id, items_max);

@@ -1,7 +1,7 @@
 //! Removes expired items from the disk (`pubsub#item_expire`). Readers do not depend on this:
-//! [`PepStore`] leaves out an item from the moment at which it expires.
+//! [`NodeStore`] leaves out an item from the moment at which it expires.
 //!
-//! An account's home node notes when the next item expires. Such notes are lost when nodes stop or
+//! A node of a service counts as an account here. An account's home node notes when the next item expires. Such notes are lost when nodes stop or
 //! accounts move, so each node also looks through the nodes of its accounts once an hour.
 
 use std::collections::BTreeSet;
@@ -14,12 +14,11 @@ use jabiru_store::change::ChangeError;
 use jabiru_util::unix_time::micros;
 use jabiru_util::warn;
 use jabiru_xmpp::error::StanzaError;
-use jabiru_xmpp::jid::BareJid;
 use parking_lot::Mutex;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use crate::pep::item_index::{ItemIndex, ItemIndexes};
-use crate::pep::store::{NODES, PepStore};
+use crate::pubsub::item_index::{ItemIndex, ItemIndexes};
+use crate::pubsub::store::{NodeStore, RowOwner, Tables};
 
 // Unmeasured defaults.
 
@@ -38,32 +37,36 @@ const NOTES_MAX: usize = 100_000;
 
 /// The items of this node's accounts: their indexes, and when they expire.
 #[derive(Debug, Default)]
-pub(super) struct ItemKeeper {
+pub(crate) struct ItemKeeper {
     pub(super) indexes: ItemIndexes,
     /// Times in microseconds since 1970 at which an item of an account expires.
-    notes: Mutex<BTreeSet<(u64, BareJid)>>,
+    notes: Mutex<BTreeSet<(u64, String)>>,
 }
 
 impl ItemKeeper {
     /// Puts an account's index back, and notes when its next item expires.
-    pub(super) fn keep(&self, account: &BareJid, index: ItemIndex) {
+    pub(super) fn keep(&self, store: &NodeStore<'_>, index: ItemIndex) {
         if let Some(time) = index.next_expiry() {
-            self.note(account, time);
+            self.note(store.owner, time);
         }
-        self.indexes.keep(account, index);
+        self.indexes.keep(store.owner, index);
     }
 
     /// Arranges for the account's expired items to be removed at `time`.
-    pub(super) fn note(&self, account: &BareJid, time: u64) {
+    pub(super) fn note(&self, account: &str, time: u64) {
         let mut notes = self.notes.lock();
-        notes.insert((time, account.clone()));
+        notes.insert((time, account.to_owned()));
         if notes.len() > NOTES_MAX {
             notes.pop_last();
         }
     }
 
     /// Removes expired items as long as the server runs.
-    pub(super) async fn run(self: Arc<Self>, router: Arc<dyn RouterHandle>) {
+    pub(crate) async fn run(
+        self: Arc<Self>,
+        router: Arc<dyn RouterHandle>,
+        tables: &'static Tables,
+    ) {
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut search_at, mut from) = (Instant::now() + FIRST_SEARCH_AFTER, Vec::new());
@@ -73,19 +76,19 @@ impl ItemKeeper {
             if Instant::now() < search_at {
                 continue;
             }
-            match self.search(router.modules(), &std::mem::take(&mut from)).await {
+            match self.search(router.modules(), tables, &std::mem::take(&mut from)).await {
                 Ok(Some(next)) => {
                     from = next;
                     continue;
                 }
                 Ok(None) => {}
-                Err(error) => warn!(%error, "cannot look for expired PEP items"),
+                Err(error) => warn!(%error, "cannot look for expired items"),
             }
             search_at = Instant::now() + SEARCH_PAUSE;
         }
     }
 
-    fn take_due(&self) -> BTreeSet<BareJid> {
+    fn take_due(&self) -> BTreeSet<String> {
         let (now, mut notes) = (micros(SystemTime::now()), self.notes.lock());
         let mut due = BTreeSet::new();
         while due.len() < REMOVALS_PER_TICK_MAX && notes.first().is_some_and(|(at, _)| *at <= now) {
@@ -94,24 +97,26 @@ impl ItemKeeper {
         due
     }
 
-    /// Notes this node's accounts that have a PEP node whose items expire. Begins at the key
+    /// Notes this node's accounts that have a node whose items expire. Begins at the key
     /// `from`, and returns the key at which to go on.
     async fn search(
         self: &Arc<Self>,
         modules: &Arc<Modules>,
+        tables: &Tables,
         from: &[u8],
     ) -> Result<Option<Vec<u8>>, ChangeError> {
-        let page = modules.durable.scan_owners(&NODES, from, SEARCHED_PER_TICK).await?;
+        let page = modules.durable.scan_owners(&tables.nodes, from, SEARCHED_PER_TICK).await?;
         let (keeper, modules) = (Arc::clone(self), Arc::clone(modules));
         search(move || {
-            let accounts = page.rows.iter().filter_map(|name| BareJid::parse(name).ok());
-            for account in accounts.filter(|account| is_home(&modules, account)) {
-                match PepStore::of(&modules.durable, &account).nodes() {
+            let accounts = page.rows.iter().filter(|account| is_home(&modules, account));
+            for account in accounts {
+                let Some(owner) = RowOwner::parse(account) else { continue };
+                match owner.store(&modules.durable).nodes() {
                     Ok(nodes)
                         if nodes.iter().all(|(_, options)| options.item_seconds.is_none()) => {}
-                    Ok(_) => keeper.note(&account, 0),
+                    Ok(_) => keeper.note(account, 0),
                     Err(error) => {
-                        warn!(%error, %account, "cannot read the PEP nodes of an account")
+                        warn!(%error, %account, "cannot read published nodes")
                     }
                 }
             }
@@ -120,33 +125,30 @@ impl ItemKeeper {
         .await
     }
 
-    fn queue_removal(self: &Arc<Self>, router: &Arc<dyn RouterHandle>, account: BareJid) {
+    fn queue_removal(self: &Arc<Self>, router: &Arc<dyn RouterHandle>, account: String) {
         let (keeper, modules) = (Arc::clone(self), Arc::clone(router.modules()));
         let name = account.clone();
         let job = async move {
             if is_home(&modules, &account)
                 && let Err(error) = keeper.remove_expired(&modules, &account).await
             {
-                warn!(?error, %account, "cannot remove expired PEP items");
+                warn!(?error, %account, "cannot remove expired items");
             }
         };
         // if the queue is full or the removal fails, the next search finds the account
         router.run_in_account_queue(name.as_str(), Box::pin(job));
     }
 
-    async fn remove_expired(
-        &self,
-        modules: &Modules,
-        account: &BareJid,
-    ) -> Result<(), StanzaError> {
-        let store = PepStore::of(&modules.durable, account);
+    async fn remove_expired(&self, modules: &Modules, account: &str) -> Result<(), StanzaError> {
+        let Some(owner) = RowOwner::parse(account) else { return Ok(()) };
+        let store = owner.store(&modules.durable);
         let mut index = self.indexes.take(&store)?;
         index.remove_expired(&store, micros(SystemTime::now())).await?;
-        self.keep(account, index);
+        self.keep(&store, index);
         Ok(())
     }
 }
 
-fn is_home(modules: &Modules, account: &BareJid) -> bool {
-    modules.cluster.members().home_node(account.as_str().as_bytes()) == modules.cluster.me().id
+fn is_home(modules: &Modules, account: &str) -> bool {
+    modules.cluster.members().home_node(account.as_bytes()) == modules.cluster.me().id
 }

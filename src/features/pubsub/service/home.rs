@@ -1,0 +1,397 @@
+//! Carries out requests to a node of a service on its home node, one after the other.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::services::{Codec, Reply, Service};
+use jabiru_router::Router;
+use jabiru_router::extension::Modules;
+use jabiru_util::unix_time::micros;
+use jabiru_util::{debug, warn};
+use jabiru_xml::element::Element;
+use jabiru_xml::pieces::pieces;
+use jabiru_xmpp::data_form::SubmittedForm;
+use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::{
+    CLIENT, COMMANDS, DATA, DISCO_INFO, DISCO_ITEMS, PUBSUB, PUBSUB_OWNER,
+};
+use jabiru_xmpp::stanza::Stanza;
+use serde::{Deserialize, Serialize};
+
+use crate::pubsub::access;
+use crate::pubsub::affiliation::Affiliation;
+use crate::pubsub::config::Creation;
+use crate::pubsub::node::{NodeContext, NodeLimits, NodeResult, NodeRules, Outcome};
+use crate::pubsub::options::{NodeOptions, Origin};
+use crate::pubsub::request::{self, NODE_BYTES_MAX, PubsubRequest};
+use crate::pubsub::service::ledger::{self, Link};
+use crate::pubsub::service::{Pubsub, fan_out};
+use crate::pubsub::store::RowOwner;
+
+/// Carries out a request at the home node of its node. Only an operator gets the answer this way.
+const REQUEST: Service<NodeCall, Option<Bytes>> =
+    Service::new(160, "requests to pubsub nodes", Codec::POSTCARD, Codec::POSTCARD)
+        .deadline(Duration::from_secs(60))
+        .long_answer()
+        .since(Protocol::V4);
+
+/// The command with which an owner asks for pending subscriptions (XEP-0060 §8.7).
+pub(super) const GET_PENDING: &str = "http://jabber.org/protocol/pubsub#get-pending";
+
+/// Maximum number of affiliations with a node. This is an unmeasured default.
+const AFFILIATIONS_MAX: usize = 10_000;
+
+/// Number of links that are written at the same time.
+const PARALLEL_LINKS_MAX: usize = 64;
+
+#[derive(Debug, Serialize, Deserialize)]
+struct NodeCall {
+    /// [`RowOwner::name`].
+    node: String,
+    stanza: Bytes,
+    purpose: Purpose,
+    /// A random number and the time in microseconds since 1970, by which a call that is repeated
+    /// after the loss of a home node has no second effect.
+    seed: u128,
+    time: u64,
+}
+
+/// Why a stanza is sent to a home node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Purpose {
+    /// A user has sent it.
+    User,
+    /// It is an operator's request. A node that it creates belongs to `creator`.
+    Operator { creator: Option<BareJid> },
+    /// It is the presence of a client that has come online.
+    LastItem,
+}
+
+/// What a stanza asks of the service.
+#[derive(Debug)]
+pub(super) enum Job {
+    Request(PubsubRequest),
+    /// The `<query/>` of service discovery.
+    Discover(Element),
+    /// The command [`GET_PENDING`], and the node in its form.
+    GetPending {
+        command: Element,
+        node: Option<String>,
+    },
+}
+
+impl Job {
+    pub(super) fn read(stanza: &Stanza, seed: u128) -> Result<Self, StanzaError> {
+        let (unavailable, bad) = (StanzaCondition::ServiceUnavailable, StanzaCondition::BadRequest);
+        if matches!(stanza.kind, Kind::Message(_)) {
+            let decision = request::decision(&stanza.payload).ok_or(unavailable)?.to_bytes("");
+            let pubsub = pieces(&decision).ok().and_then(|mut all| all.pop()).ok_or(bad)?;
+            return PubsubRequest::read(Kind::Iq(IqType::Set), &pubsub).map(Self::Request);
+        }
+        let child = crate::child_of(stanza)?;
+        let element = || Element::parse(&child.bytes, CLIENT).map_err(|_| bad);
+        let job = match (&*child.ns(""), child.name(), stanza.kind == Kind::Iq(IqType::Set)) {
+            (PUBSUB | PUBSUB_OWNER, ..) => {
+                Self::Request(PubsubRequest::read(stanza.kind, &child)?.with_names(seed))
+            }
+            (DISCO_INFO | DISCO_ITEMS, "query", false) => Self::Discover(element()?),
+            (COMMANDS, "command", true) => {
+                let command = element()?;
+                if command.attribute("node") != Some(GET_PENDING) {
+                    return Err(StanzaCondition::ItemNotFound.into());
+                }
+                let form = command
+                    .find("x", DATA)
+                    .filter(|_| command.attribute("action") != Some("cancel"));
+                let node =
+                    form.map(|form| SubmittedForm::read(form)?.text("pubsub#node")).transpose()?;
+                Self::GetPending { node: node.flatten().filter(|node| !node.is_empty()), command }
+            }
+            _ => return Err(unavailable.into()),
+        };
+        match job.node().is_some_and(|node| node.len() > NODE_BYTES_MAX) {
+            true => Err(StanzaCondition::ItemNotFound.into()),
+            false => Ok(job),
+        }
+    }
+
+    pub(super) fn node(&self) -> Option<&str> {
+        match self {
+            Self::Request(request) => request.node(),
+            Self::Discover(query) => {
+                query.attribute("node").filter(|node| !["", COMMANDS, GET_PENDING].contains(node))
+            }
+            Self::GetPending { node, .. } => node.as_deref(),
+        }
+    }
+}
+
+/// The answer to the command [`GET_PENDING`], which keeps no state between its steps.
+pub(super) fn command_answer(command: &Element, status: &str) -> Element {
+    let answer = Element::new("command", COMMANDS).attr("node", GET_PENDING);
+    answer
+        .attr("sessionid", command.attribute("sessionid").unwrap_or("pending"))
+        .attr("status", status)
+}
+
+/// Has the home node of `node` handle `stanza`, and waits until its event is delivered.
+pub(super) async fn call(
+    modules: &Modules,
+    node: &RowOwner,
+    (stanza, purpose): (&Stanza, Purpose),
+    seed: u128,
+) -> Result<Option<Bytes>, StanzaError> {
+    let time = micros(SystemTime::now());
+    let call =
+        NodeCall { node: node.name().to_owned(), stanza: stanza.write(), purpose, seed, time };
+    modules.cluster.call_home(REQUEST, node.name(), &call).await.map_err(|error| {
+        debug!(%error, node = node.name(), "a request to a pubsub node has failed");
+        StanzaError::from(StanzaCondition::ResourceConstraint).with_type(ErrorType::Wait)
+    })
+}
+
+pub(super) fn serve(router: &Arc<Router>) {
+    router.modules.cluster.serve(REQUEST, router, |router, call, reply| {
+        let (queues, name) = (Arc::clone(&router.account_queues), call.node.clone());
+        // a full queue drops the reply, which fails the call
+        let _ = queues.push(&name, handle(router, call, reply));
+    });
+}
+
+async fn handle(router: Arc<Router>, call: NodeCall, reply: Reply<Option<Bytes>>) {
+    let (Some(owner), Ok(stanza)) =
+        (RowOwner::parse(&call.node), Stanza::parse_bytes(call.stanza.clone()))
+    else {
+        return;
+    };
+    router.wait_for_lost_node_changes().await;
+    let (result, audience) = match carry_out(&router, &owner, &stanza, &call).await {
+        Ok((outcome, audience)) => (Ok(outcome), audience),
+        Err(error) => (Err(error), Arc::default()),
+    };
+    let answer = match &result {
+        Ok(outcome) => stanza.result(outcome.payload.clone()).filter(|_| stanza.kind.is_request()),
+        Err(error) => stanza.error(*error),
+    };
+    let answer = match call.purpose {
+        Purpose::Operator { .. } => answer.map(|answer| answer.write()),
+        Purpose::LastItem => None,
+        Purpose::User => {
+            answer.into_iter().for_each(|answer| router.route(answer));
+            None
+        }
+    };
+    let Outcome { event, messages, .. } = result.unwrap_or_default();
+    for message in messages {
+        router.route(message);
+        tokio::task::consume_budget().await;
+    }
+    match event.filter(|_| !audience.is_empty()) {
+        // never 0, which stands for no id
+        Some((event, _)) => {
+            fan_out::queue(&router, &owner, (event, call.seed as u64 | 1), audience, move || {
+                reply.send(&answer)
+            })
+        }
+        None => reply.send(&answer),
+    }
+}
+
+/// The defaults of a node that this request creates.
+struct ServiceRules(Origin);
+
+impl NodeRules for ServiceRules {
+    fn default_options(&self, _: &str) -> NodeOptions {
+        NodeOptions::of_service(self.0.clone())
+    }
+}
+
+/// Also returns those who get the event.
+async fn carry_out(
+    router: &Router,
+    owner: &RowOwner,
+    stanza: &Stanza,
+    call: &NodeCall,
+) -> Result<(Outcome, Arc<[Jid]>), StanzaError> {
+    let (modules, service) = (&*router.modules, owner.address());
+    let (pubsub, from) =
+        (Pubsub::of(modules), stanza.from.as_ref().ok_or(StanzaCondition::BadRequest)?);
+    let _rows = modules.durable.load(owner.name()).await?;
+    let (actor, is_privileged) = match &call.purpose {
+        Purpose::Operator { creator } => (creator.as_ref().unwrap_or(service).clone(), true),
+        _ if from.bare() == *service => return Err(StanzaCondition::Forbidden.into()),
+        _ => (from.bare(), pubsub.admins.contains(&from.bare())),
+    };
+    let config = pubsub.config_of(service.as_str());
+    let rules = ServiceRules(Origin { payer: actor.clone(), created: call.time });
+    let mut cx = NodeContext {
+        modules,
+        store: owner.store(&modules.durable),
+        node: owner.node(),
+        rules: &rules,
+        limits: NodeLimits {
+            nodes: 1,
+            bytes: usize::MAX,
+            node_bytes: config.node_bytes_max.bytes(),
+            items: config.items_max,
+            item_bytes: config.item_bytes_max.bytes(),
+            subscribers: config.subscribers_max,
+            affiliations: AFFILIATIONS_MAX,
+            writer: (config.writer_items_max, config.writer_bytes_max.bytes()),
+        },
+        keeper: &pubsub.keeper,
+        subscriber_counts: Some(&pubsub.subscriber_counts),
+        actor,
+        is_privileged,
+        now: SystemTime::now(),
+    };
+    let outcome = match (&call.purpose, Job::read(stanza, call.seed)) {
+        (Purpose::LastItem, _) => last_item(&cx, from)?,
+        (_, Err(error)) => return Err(error),
+        (_, Ok(Job::Discover(query))) => cx.discover(&query)?,
+        (_, Ok(Job::GetPending { command, .. })) => Outcome {
+            payload: command_answer(&command, "completed").to_bytes(CLIENT),
+            ..cx.run(PubsubRequest::Pending { node: cx.node.to_owned() }).await?
+        },
+        (_, Ok(Job::Request(request))) if stanza.kind == Kind::Iq(IqType::Get) => {
+            cx.run(request).await?
+        }
+        (_, Ok(Job::Request(request))) => {
+            // nothing would end the rights of an address that is no account, such as a guest's
+            let is_local_user = modules.serves(cx.actor.domain()) && cx.actor.local().is_some();
+            if is_local_user && !router.account_exists(&cx.actor.clone().into())? {
+                return Err(StanzaCondition::Forbidden.into());
+            }
+            return change(&mut cx, owner, request).await;
+        }
+    };
+    Ok((outcome, Arc::default()))
+}
+
+fn last_item(cx: &NodeContext<'_>, client: &Jid) -> NodeResult {
+    let mut outcome = Outcome::default();
+    if let Some(options) = cx.store.node(cx.node)?
+        && let Some(subscribed) = cx.store.subscriber(cx.node, &cx.actor)?
+        && (subscribed.resource().is_none() || subscribed == *client)
+        && access::may_read(cx.modules, &cx.store, (cx.node, &options), &cx.actor)?
+    {
+        let event = cx.last_event(&options)?;
+        outcome.messages.extend(event.map(|event| Stanza { to: Some(client.clone()), ..event }));
+    }
+    Ok(outcome)
+}
+
+/// Carries out a change, and keeps the tables of `ledger` in step with it.
+async fn change(
+    cx: &mut NodeContext<'_>,
+    owner: &RowOwner,
+    request: PubsubRequest,
+) -> Result<(Outcome, Arc<[Jid]>), StanzaError> {
+    use PubsubRequest as R;
+    let (modules, store, node) = (cx.modules, cx.store, cx.node);
+    let before = store.node(node)?;
+    let payer =
+        before.as_ref().and_then(|it| it.origin.as_ref()).map_or(&cx.actor, |it| &it.payer).clone();
+    let is_owner = before.is_some() && cx.affiliation()? == Affiliation::Owner;
+    let (mut users, mut audience) = (BTreeSet::new(), None);
+    let mut gains = Vec::new();
+    let mut spare_bytes = 0;
+    match (&request, &before) {
+        (R::Create { .. }, None) => {
+            check_creation(cx)?;
+            ledger::open(modules, &payer, owner).await?;
+            gains.extend((payer != *owner.address()).then(|| (payer.clone(), Link::ByOwner)));
+        }
+        (_, None) => return Err(StanzaCondition::ItemNotFound.into()),
+        (R::Publish { id, payload, .. }, Some(options)) => {
+            cx.check_publish(options)?;
+            let payload = &payload[..payload.len().min(cx.limits.item_bytes)];
+            spare_bytes = store.item_bytes(node, id.as_deref().unwrap_or_default(), payload);
+            let wanted = cx.with_index(|index| index.bytes())? + spare_bytes;
+            cx.limits.bytes = ledger::reserve(modules, &payer, owner, wanted..=usize::MAX).await?;
+        }
+        (R::Subscribe { .. }, _) => gains.push((cx.actor.clone(), Link::ByUser)),
+        (R::Unsubscribe { .. }, _) => drop(users.insert(cx.actor.clone())),
+        (R::SetSubscribers { entries, .. }, _) if is_owner => {
+            users.extend(entries.iter().map(|(jid, _)| jid.bare()));
+            let added = entries.iter().filter(|(_, is_subscribed)| *is_subscribed);
+            gains.extend(added.map(|(jid, _)| (jid.bare(), Link::ByOwner)));
+        }
+        (R::SetAffiliates { entries, .. }, _) if is_owner => {
+            users.extend(entries.iter().map(|(jid, _)| jid.clone()));
+            let added = entries.iter().filter(|(_, new)| *new != Affiliation::None);
+            gains.extend(added.map(|(jid, _)| (jid.clone(), Link::ByOwner)));
+        }
+        (R::Delete { .. }, Some(options)) if is_owner => {
+            audience = Some(fan_out::audience(modules, owner, options)?);
+            users.extend(store.subscribers(node)?.iter().map(Jid::bare));
+            users.extend(store.all_pending(None)?.iter().map(|(_, jid)| jid.bare()));
+            users.extend(store.affiliations(None)?.into_iter().map(|(_, jid, _)| jid));
+        }
+        _ => {}
+    }
+    users.extend(gains.iter().map(|(user, _)| user.clone()));
+    let changes_items = matches!(
+        request,
+        R::Publish { .. } | R::Retract { .. } | R::Purge { .. } | R::Configure { .. }
+    );
+    let links = stream::iter(gains)
+        .map(|(user, by)| async move { ledger::link(modules, &user, owner, by).await });
+    let result = match links.buffer_unordered(PARALLEL_LINKS_MAX).try_collect::<()>().await {
+        Ok(()) => cx.run(request).await,
+        Err(error) => Err(error),
+    };
+
+    let after = store.node(node)?;
+    // those who have lost their subscription are told so
+    let told = result.iter().flat_map(|outcome| &outcome.messages);
+    users.extend(told.filter_map(|message| message.to.as_ref().map(Jid::bare)));
+    let tidied = async {
+        match &after {
+            None => ledger::close(modules, &payer, owner).await?,
+            Some(_) if changes_items => {
+                let bytes = cx.with_index(|index| index.bytes())?;
+                let spare_bytes = if result.is_ok() { spare_bytes } else { 0 };
+                ledger::reserve(modules, &payer, owner, bytes..=bytes + spare_bytes).await?;
+            }
+            Some(_) => {}
+        }
+        if after != before {
+            let _rows = modules.durable.load(owner.address().as_str()).await?;
+            store.commit(ledger::directory_changes(modules, owner, after.as_ref())?).await?;
+        }
+        let unlinks = stream::iter(users)
+            .map(|user| async move { ledger::unlink_if_unused(modules, &user, owner).await });
+        unlinks.buffer_unordered(PARALLEL_LINKS_MAX).try_collect::<()>().await
+    };
+    if let Err(error) = tidied.await {
+        warn!(?error, node = owner.name(), "cannot update the lists that name a pubsub node");
+    }
+    let outcome = result?;
+    if let Some(options) = after.filter(|_| outcome.event.is_some()) {
+        audience = Some(fan_out::audience(modules, owner, &options)?);
+    }
+    Ok((outcome, audience.unwrap_or_default()))
+}
+
+fn check_creation(cx: &NodeContext<'_>) -> Result<(), StanzaError> {
+    let (modules, domain) = (cx.modules, cx.actor.domain());
+    let is_allowed = match Pubsub::of(modules).config_of(cx.store.address.as_str()).creation {
+        Creation::All => true,
+        Creation::Local => {
+            modules.serves(domain) || !modules.cluster.tables().components.find(domain).is_empty()
+        }
+        Creation::Operators => false,
+    };
+    // service discovery has other answers for these
+    if [COMMANDS, GET_PENDING].contains(&cx.node) {
+        return Err(StanzaCondition::Conflict.into());
+    }
+    if is_allowed || cx.is_privileged { Ok(()) } else { Err(StanzaCondition::Forbidden.into()) }
+}

@@ -1,0 +1,165 @@
+//! The publish-subscribe service at `pubsub.DOMAIN` and at the names in `[pubsub] domains`.
+//!
+//! The cluster node at which a stanza enters takes the stanzas of one sender in turn (`entry`). It
+//! passes each request to the home node of the pubsub node (`home`), which carries it out, answers
+//! it, and sends the event to the cluster nodes that have subscribers (`fan_out`). Only the sender's
+//! next request waits for that. `ledger` has the tables that span nodes.
+
+mod account_end;
+mod entry;
+mod fan_out;
+mod home;
+pub(super) mod ledger;
+mod names;
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, OnceLock, Weak};
+
+use bytes::Bytes;
+use dashmap::DashMap;
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::protocol::{Capability, Protocol};
+use jabiru_cluster::services::{Codec, Service};
+use jabiru_router::Router;
+use jabiru_router::domain_service::{DomainService, ReturnedEnvelope};
+use jabiru_router::envelope::EnvelopeCommand;
+use jabiru_router::extension::{Modules, RouterHandle};
+use jabiru_router::route_context::RouteContext;
+use jabiru_session_manager::row_cache::AccountRowCache;
+use jabiru_util::account_queues::AccountQueues;
+use jabiru_util::supervision::spawn_critical;
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::stanza::Stanza;
+use tokio::sync::watch;
+
+use crate::pubsub::config::Config;
+use crate::pubsub::expiry::ItemKeeper;
+pub use crate::pubsub::service::names::DEFAULT_PREFIX;
+use crate::pubsub::store::OF_SERVICES;
+
+/// Answers when the node reads the rows that the caller has stored before.
+const SETTLE: Service<(), ()> =
+    Service::new(163, "rows of published nodes", Codec::POSTCARD, Codec::POSTCARD)
+        .since(Protocol::V4);
+
+/// Maximum number of entries in each cache. This is an unmeasured default.
+const CACHED_MAX: usize = 250_000;
+
+/// The state of the service on this cluster node.
+#[derive(Debug)]
+pub struct Pubsub {
+    config: Config,
+    /// The administrators, who have the rights of an owner in each node of a service.
+    admins: BTreeSet<BareJid>,
+    /// Whether this server talks to other servers.
+    federates: bool,
+    router: OnceLock<Weak<Router>>,
+    /// For default names: whether another server answers at the name. `None` until that is known.
+    foreign_names: DashMap<Box<str>, watch::Receiver<Option<bool>>>,
+    keeper: Arc<ItemKeeper>,
+    subscriber_counts: AccountRowCache<usize>,
+    /// The subscribers of each node who may read it.
+    audiences: AccountRowCache<Jid>,
+    /// The names of each service's open nodes.
+    directories: AccountRowCache<String>,
+    /// By node: the events that this cluster node sends, those that it delivers. By payer: changes
+    /// of reservations. None of these jobs waits for a job of an earlier kind.
+    sending: Arc<AccountQueues>,
+    delivering: Arc<AccountQueues>,
+    reserving: Arc<AccountQueues>,
+}
+
+impl Pubsub {
+    /// Creates the service. It works after [`Self::attach`].
+    pub fn new(config: Config, admins: BTreeSet<BareJid>, federates: bool) -> Arc<Self> {
+        Arc::new(Self {
+            config,
+            admins,
+            federates,
+            router: OnceLock::new(),
+            foreign_names: DashMap::new(),
+            keeper: Arc::default(),
+            subscriber_counts: AccountRowCache::new(CACHED_MAX),
+            audiences: AccountRowCache::new(CACHED_MAX),
+            directories: AccountRowCache::new(CACHED_MAX),
+            sending: Arc::default(),
+            delivering: Arc::default(),
+            reserving: Arc::default(),
+        })
+    }
+
+    /// The service of this cluster node.
+    ///
+    /// # Panics
+    /// If [`Modules::shared`] does not have it.
+    pub fn of(modules: &Modules) -> &Arc<Self> {
+        modules.shared.get().expect("the server creates it at its start")
+    }
+
+    /// Registers the service's requests between cluster nodes, and returns it for the router.
+    pub fn attach(router: &Arc<Router>) -> Arc<dyn DomainService> {
+        let (pubsub, cluster) = (Self::of(&router.modules), &router.modules.cluster);
+        let _ = pubsub.router.set(Arc::downgrade(router));
+        home::serve(router);
+        fan_out::serve(router);
+        ledger::serve(router);
+        account_end::serve(router);
+        cluster.serve_async(SETTLE, router, |router, ()| async move {
+            router.modules.durable.flush().await;
+        });
+        Arc::<Self>::clone(pubsub)
+    }
+
+    /// The settings for the service, or for the accounts, with this domain.
+    pub fn config_of(&self, _domain: &str) -> &Config {
+        &self.config
+    }
+
+    pub(super) fn start_expiry(&self, router: &Arc<dyn RouterHandle>) {
+        let expiry = Arc::clone(&self.keeper).run(Arc::clone(router), &OF_SERVICES);
+        spawn_critical("expiry of pubsub items", expiry);
+    }
+
+    pub(super) fn router(&self) -> Option<Arc<Router>> {
+        self.router.get()?.upgrade()
+    }
+}
+
+/// Returns when all cluster nodes read the rows that this one has stored. Any of them reads for an
+/// account, and each finds the recipients of an account's events in its own rows.
+pub(crate) async fn settle(modules: &Modules) {
+    let members = modules.cluster.members();
+    if members.count() > 1 && members.supports(Capability::FurtherTables) {
+        modules.cluster.call_all(SETTLE, &()).await;
+    }
+}
+
+impl DomainService for Pubsub {
+    fn route(&self, stanza: Stanza, context: RouteContext) -> Option<(Stanza, RouteContext)> {
+        let Some(name) =
+            stanza.to.as_ref().map(Jid::domain).filter(|name| self.has_form_of_name(name))
+        else {
+            return Some((stanza, context));
+        };
+        match self.router() {
+            Some(router)
+                if self.serves(&router.modules, name)
+                    && !self.is_probe(&router.modules, &stanza) =>
+            {
+                entry::accept(&router, stanza, context);
+                None
+            }
+            _ => Some((stanza, context)),
+        }
+    }
+
+    fn has_command(&self, _: &EnvelopeCommand) -> bool {
+        false
+    }
+
+    fn receive_envelope(&self, _: NodeId, _: EnvelopeCommand, _: Bytes, context: RouteContext) {
+        context.token.returned();
+    }
+
+    fn handle_returned_envelope(&self, _: ReturnedEnvelope) {}
+}

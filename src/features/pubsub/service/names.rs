@@ -1,0 +1,128 @@
+//! The names at which the service answers.
+//!
+//! An operator has not asked for the default name `pubsub.DOMAIN`, so the service leaves it to
+//! whoever has it: a component, a server that the configuration names, or a server that the DNS
+//! names. The last is found out by asking, at the first stanza for the name. With its first node,
+//! the service has claimed the name, and asks no more.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dashmap::Entry;
+use jabiru_cluster::protocol::Capability;
+use jabiru_router::Router;
+use jabiru_router::extension::Modules;
+use jabiru_util::info;
+use jabiru_util::supervision::spawn;
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::DISCO_INFO;
+use jabiru_xmpp::stanza::Stanza;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use crate::pubsub::service::{Pubsub, ledger};
+
+/// What precedes a domain in the default name of its service.
+pub const DEFAULT_PREFIX: &str = "pubsub.";
+
+/// How long stanzas wait to learn whether another server has a name. This is an unmeasured default.
+const PROBE_WAIT_MAX: Duration = Duration::from_secs(3);
+
+impl Pubsub {
+    /// A test that reads no tables, and that most domains fail.
+    pub(super) fn has_form_of_name(&self, name: &str) -> bool {
+        name.starts_with(DEFAULT_PREFIX) || self.is_configured(name)
+    }
+
+    fn is_configured(&self, name: &str) -> bool {
+        self.config.domains.iter().any(|domain| domain.as_str() == name)
+    }
+
+    /// Whether the service answers at `name` now.
+    pub fn serves(&self, modules: &Modules, name: &str) -> bool {
+        let is_free_default = || {
+            name.strip_prefix(DEFAULT_PREFIX).is_some_and(|domain| modules.serves(domain))
+                && !modules.serves(name)
+                && !modules.reserved_domains.contains(name)
+                && modules.cluster.tables().components.find(name).is_empty()
+                && (!self.is_foreign(name) || ledger::is_claimed(modules, name))
+        };
+        (self.is_configured(name) || is_free_default())
+            && self.config_of(name).enabled
+            && modules.cluster.members().supports(Capability::FurtherTables)
+    }
+
+    /// Whether `name` is a default name that another server may still turn out to have.
+    pub fn may_yield(&self, modules: &Modules, name: &str) -> bool {
+        self.federates
+            && name.starts_with(DEFAULT_PREFIX)
+            && !self.is_configured(name)
+            // such names never leave a host (RFC 6761 §6.3)
+            && !name.ends_with(".localhost")
+            && self.serves(modules, name)
+            && !ledger::is_claimed(modules, name)
+    }
+
+    fn is_foreign(&self, name: &str) -> bool {
+        self.foreign_names.get(name).is_some_and(|known| *known.borrow() == Some(true))
+    }
+
+    /// The names that `domain` lists: those below it, and those that are below no served domain.
+    pub fn names_for(&self, modules: &Modules, domain: &str) -> BTreeSet<String> {
+        let is_listed = |name: &&str| {
+            let mut parents = name.match_indices('.').map(|(dot, _)| &name[dot + 1..]);
+            parents.find(|parent| modules.serves(parent)).is_none_or(|parent| parent == domain)
+        };
+        let configured = self.config.domains.iter().map(|name| name.as_str()).filter(is_listed);
+        let names = configured.map(str::to_owned).chain([[DEFAULT_PREFIX, domain].concat()]);
+        names.filter(|name| self.serves(modules, name)).collect()
+    }
+
+    /// Whether `stanza` is the question of [`Self::is_own`], which this or another cluster node
+    /// has asked.
+    pub(super) fn is_probe(&self, modules: &Modules, stanza: &Stanza) -> bool {
+        let (Some(from), Some(to)) = (&stanza.from, &stanza.to) else { return false };
+        to.as_str().strip_prefix(DEFAULT_PREFIX) == Some(from.as_str())
+            && stanza.kind == Kind::Iq(IqType::Get)
+            && self.may_yield(modules, to.as_str())
+    }
+
+    /// Whether no other server answers at `name`, as far as is known after a short wait.
+    pub(super) async fn is_own(&self, router: &Arc<Router>, name: &str) -> bool {
+        if !self.may_yield(&router.modules, name) {
+            return true;
+        }
+        let mut known = match self.foreign_names.entry(name.into()) {
+            Entry::Occupied(entry) => entry.get().clone(),
+            Entry::Vacant(entry) => {
+                let (sender, receiver) = watch::channel(None);
+                spawn(probe(Arc::clone(router), name.to_owned(), sender));
+                entry.insert(receiver).clone()
+            }
+        };
+        let _ = known.wait_for(Option::is_some).await;
+        !self.is_foreign(name)
+    }
+}
+
+/// Asks whether another server has `name`. A late answer counts too.
+async fn probe(router: Arc<Router>, name: String, is_foreign: watch::Sender<Option<bool>>) {
+    let from = name.strip_prefix(DEFAULT_PREFIX).and_then(|domain| Jid::parse(domain).ok());
+    let query = format!("<query xmlns='{DISCO_INFO}'/>").into();
+    let request = Stanza::new(Kind::Iq(IqType::Get), from, Jid::parse(&name).ok(), query);
+    let mut answer = std::pin::pin!(router.outbound_iqs.send(request));
+    let answer = match timeout(PROBE_WAIT_MAX, &mut answer).await {
+        Ok(answer) => answer,
+        Err(_) => {
+            is_foreign.send_replace(Some(false));
+            answer.await
+        }
+    };
+    let is_answered = answer.is_some_and(|answer| answer.kind == Kind::Iq(IqType::Result));
+    if is_answered {
+        info!(%name, "another server has the name of the publish-subscribe service, and keeps it");
+    }
+    is_foreign.send_replace(Some(is_answered));
+}
