@@ -105,9 +105,7 @@ impl<'a> EjabberdRows<'a> {
     fn why_left_out(&self, dump: &SqlDump, place: &Place) -> Option<&'static str> {
         match place.part {
             Part::Group | Part::Invitation => None,
-            Part::Node | Part::Item if !place.owner.contains('@') => {
-                Some("publishing services without an account are not supported")
-            }
+            _ if place.is_of_service() => None,
             _ if !place.owner.contains('@') => Some("it belongs to no account"),
             _ if dump.is_export && self.sorter.is_foreign_node(place) => {
                 Some("it belongs to another domain, whose own export has it as well")
@@ -150,6 +148,7 @@ impl<'a> EjabberdRows<'a> {
         sink: &mut ImportSink<'_>,
     ) -> Result<(), ImportFileError> {
         let start = match place.part {
+            _ if place.is_of_service() => return self.close(sink),
             // these begin their records themselves, or need none
             Part::Account | Part::Room | Part::Group | Part::Invitation => return self.close(sink),
             Part::RoomArchived => |jid| ImportRecord::RoomArchive { jid },
@@ -174,6 +173,7 @@ impl<'a> EjabberdRows<'a> {
     fn convert(&mut self, place: &Place, row: &SqlRow, rows: &[SqlRow]) -> Vec<ImportRecord> {
         let Place { owner, part, name } = place;
         let record = match part {
+            _ if place.is_of_service() => return pep::service_records(place, row, rows),
             Part::Account => return account::account_records(owner, rows),
             Part::Room => return room::room_records(owner, rows),
             Part::Contact => return account::contact_records(name, rows),
@@ -188,7 +188,7 @@ impl<'a> EjabberdRows<'a> {
             Part::PrivacyList => return self.privacy_record(name, row).into_iter().collect(),
             Part::Preferences => ImportRecord::Data(mongooseim::archive_preferences(rows)),
             Part::Item => {
-                data_record(&format!("an item of the node {name}"), pep::item_element(name, row))
+                data_record(&format!("an item of the node {name}"), pep::account_item(place, row))
             }
             Part::Archived | Part::RoomArchived => {
                 let message = match row.table.name.as_str() {

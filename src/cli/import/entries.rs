@@ -95,6 +95,12 @@ pub(super) fn split(origin: &ImportOrigin, element: Element) -> Vec<Entry> {
         ("pubsub", PUBSUB | PUBSUB_OWNER) => {
             return element.into_elements().flat_map(|child| pep(origin, &outer, child)).collect();
         }
+        ("pubsub-node", PIE_JABIRU) => {
+            return element
+                .into_elements()
+                .flat_map(|part| service_node(origin, &outer, part))
+                .collect();
+        }
         ("group", PIE_JABIRU) => return group(origin, element),
         ("ban", PIE_JABIRU) => {
             let since = element.attribute("since").and_then(|since| since.parse().ok());
@@ -115,6 +121,23 @@ pub(super) fn split(origin: &ImportOrigin, element: Element) -> Vec<Entry> {
         _ => (OTHER, Rank::Free),
     };
     vec![entry(kind, rank, &element)]
+}
+
+/// Splits a part of a node of a publish-subscribe service, which is a child of `outer`.
+fn service_node(origin: &ImportOrigin, outer: &Element, part: Element) -> Vec<Entry> {
+    let entry = |kind, part| Entry::new(origin, kind, Rank::Free, &outer.clone().child(part));
+    let kind = match part.name.as_str() {
+        "items" => "pubsub items",
+        "affiliations" => "pubsub affiliations",
+        "subscriptions" => "pubsub subscriptions",
+        _ => return vec![entry("pubsub nodes", part)],
+    };
+    let list = start_tag(&part);
+    let single = |child: Element| Entry {
+        subject: child.attribute("jid").and_then(|jid| jid.split('/').next()).map(str::to_owned),
+        ..entry(kind, list.clone().child(child))
+    };
+    part.into_elements().map(single).collect()
 }
 
 /// Replaces the characters that XML 1.0 §2.2 forbids with U+FFFD, which no address may contain.

@@ -31,6 +31,7 @@ mod prosody_files;
 mod prosody_groups;
 mod prosody_sql;
 mod report;
+mod service_nodes;
 mod source;
 mod spool;
 mod sql;

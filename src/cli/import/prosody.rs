@@ -19,7 +19,8 @@ use crate::cli::import::archived_message::{archive_element, without_sender_addre
 use crate::cli::import::ledger::left_out;
 use crate::cli::import::lua::LuaTable;
 use crate::cli::import::prosody::domain::DomainConverter;
-use crate::cli::import::prosody::stores::{NotImported, PEP_PREFIX, Store};
+use crate::cli::import::prosody::stores::{NotImported, PEP_PREFIX, SERVICE_PREFIX, Store};
+use crate::cli::import::service_nodes::{of_service, with_history};
 use crate::cli::import::source::{ImportFileError, ImportOrigin, ImportRecord, ImportSink};
 use crate::cli::import::spool::SortKey;
 use crate::cli::import::stored_xml::{
@@ -43,6 +44,8 @@ pub(super) struct ListEntry {
     /// When the entry was stored, in seconds since 1970.
     pub(super) when: Option<f64>,
     pub(super) stanza: XmlResult,
+    /// Whom the entry is about: for an item, its publisher.
+    pub(super) with: Option<String>,
 }
 
 /// Passes the data of one owner after the other to a sink.
@@ -50,6 +53,8 @@ pub(super) struct ListEntry {
 pub(super) struct ProsodyConverter {
     owner: OwnerState,
     domains: DomainConverter,
+    /// The time of the last item of a service in microseconds since 1970, and its store.
+    last_item: (u64, String),
 }
 
 /// What the earlier stores of the current account or chat room have shown.
@@ -81,7 +86,7 @@ impl StoreKey {
     ) -> Option<SortKey> {
         let why = match Store::of_name(&self.store) {
             Ok(store) if store.is_list() != is_list => "it is not stored in the usual form",
-            Ok(store @ (Store::Tombstones | Store::Invitations)) => {
+            Ok(store @ (Store::Tombstones | Store::Invitations | Store::ServiceItems)) => {
                 return Some(self.position(store));
             }
             Ok(_) if self.user.is_empty() => "it belongs to no account",
@@ -90,7 +95,7 @@ impl StoreKey {
             Err(NotImported::LeftOut(why)) => why,
         };
         // a publishing service has a store for each of its nodes
-        let name = if self.store.starts_with("pubsub_") { "pubsub_*" } else { &self.store };
+        let name = if self.store.starts_with(SERVICE_PREFIX) { "pubsub_*" } else { &self.store };
         tally.add(origin, &format!("store {name}"), why);
         None
     }
@@ -180,8 +185,15 @@ impl ProsodyConverter {
             Store::Tombstones | Store::Invitations | Store::GroupInfo | Store::Group => {
                 self.domains.records(store, (&key.user, &key.host), table)
             }
+            Store::ServiceNodes => {
+                of_service(&key.host, account::stored_node_records(&key.user, table))
+            }
             // `sort_key` lets only lists into these stores
-            Store::Offline | Store::PepItems | Store::Archive | Store::RoomArchive => Vec::new(),
+            Store::Offline
+            | Store::PepItems
+            | Store::Archive
+            | Store::RoomArchive
+            | Store::ServiceItems => Vec::new(),
         }
     }
 
@@ -201,6 +213,19 @@ impl ProsodyConverter {
         {
             return Ok(());
         }
+        if let Some(node) = key.store.strip_prefix(SERVICE_PREFIX) {
+            // times are in whole seconds, and the list has the order within one
+            let earliest = if self.last_item.1 == key.store { self.last_item.0 + 1 } else { 1 };
+            let time = earliest.max((entry.when.unwrap_or_default() * 1e6) as u64);
+            self.last_item = (time, key.store.clone());
+            let item = entry.stanza.map(|payload| published_item(node, &entry.key, Some(payload)));
+            let item = item.map(|item| with_history(item, entry.with.as_deref(), Some(time)));
+            let records = of_service(
+                &key.host,
+                vec![data_record(&format!("an item of the node {node}"), item)],
+            );
+            return records.into_iter().try_for_each(|record| sink(origin.clone(), record));
+        }
         let owner = &mut self.owner;
         // A message is recognised by its stamp when an import is repeated, also by a later version.
         // So the stamp must stay in whole seconds.
@@ -211,7 +236,9 @@ impl ProsodyConverter {
                 if node == VCARD4_NODE && stanza.is("vcard", VCARD4) {
                     owner.vcard4 = Some((origin.clone(), stanza.clone()));
                 }
-                Ok(published_item(node, &entry.key, Some(stanza)))
+                let is_other = |jid: &&str| jid.split('/').next() != Some(owner.jid.as_str());
+                let publisher = entry.with.as_deref().filter(is_other);
+                Ok(with_history(published_item(node, &entry.key, Some(stanza)), publisher, None))
             }
             None if store == Store::Offline => Ok(offline_message(stanza, stamp, &owner.jid)),
             None => {

@@ -42,7 +42,9 @@ pub(super) fn is_data_folder(path: &Path) -> bool {
 
 fn is_host_folder(path: &Path) -> bool {
     // if another service checks the passwords, there may be no folder `accounts`
-    ["accounts", "roster", "offline", "config"].iter().any(|store| path.join(store).is_dir())
+    ["accounts", "roster", "offline", "config", "pubsub_nodes"]
+        .iter()
+        .any(|store| path.join(store).is_dir())
 }
 
 fn is_xml(file: &Path) -> bool {
@@ -191,7 +193,9 @@ fn read_list(
         origin.line = item.as_ref().map_or_else(|error| error.line, |item| item.line);
         let entry = match item {
             Ok(item) => list_entry(&item, position),
-            Err(error) => ListEntry { key: String::new(), when: None, stanza: Err(error.why) },
+            Err(error) => {
+                ListEntry { key: String::new(), when: None, stanza: Err(error.why), with: None }
+            }
         };
         converter.send_entry(key, &origin, entry, sink)?;
     }
@@ -208,5 +212,10 @@ fn list_entry(LuaEntry { table, .. }: &LuaEntry, position: u64) -> ListEntry {
         key: key.map_or_else(|| position.to_string(), str::to_owned),
         when: when.or_else(|| stamp().map(|micros| micros as f64 / 1e6)),
         stanza: stanza_element(table),
+        with: table
+            .get("with")
+            .and_then(LuaValue::text)
+            .filter(|it| !it.is_empty())
+            .map(str::to_owned),
     }
 }

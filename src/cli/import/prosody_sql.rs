@@ -126,7 +126,8 @@ fn list_entry(row: &SqlRow) -> ListEntry {
         Some(LuaValue::Table(table)) => stanza_element(&table),
         _ => parse_xml(row.text("value")),
     };
-    ListEntry { key, when, stanza }
+    let with = row.get("with").filter(|with| !with.is_empty()).map(str::to_owned);
+    ListEntry { key, when, stanza, with }
 }
 
 /// Decodes a value of the table [`VALUES`] from the columns `type` and `value` of its row. Returns

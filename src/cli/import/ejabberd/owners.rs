@@ -25,6 +25,13 @@ pub(super) struct Place {
     pub(super) name: String,
 }
 
+impl Place {
+    /// Whether it is part of a node of a publish-subscribe service, and not of an account.
+    pub(super) fn is_of_service(&self) -> bool {
+        matches!(self.part, Part::Node | Part::Item) && !self.owner.contains('@')
+    }
+}
+
 /// The place of a row, as far as the row itself says.
 enum Reference<'a> {
     /// The owner, and the name of the thing.
@@ -220,7 +227,7 @@ fn add_placed(
 
 /// The position of a row among those of its table and place. The order in the dump says nothing:
 /// PostgreSQL reuses the space of deleted rows.
-fn position(row: &SqlRow) -> u64 {
+pub(super) fn position(row: &SqlRow) -> u64 {
     let column = match row.table.name.as_str() {
         "spool" => "seq",
         "archive" | "offline_message" => "timestamp",

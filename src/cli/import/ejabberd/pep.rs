@@ -5,13 +5,16 @@ use std::collections::BTreeMap;
 
 use jabiru_admin::import_elements::{pep_affiliations, pep_subscriptions};
 
+use crate::cli::import::ejabberd::owners::{Place, position};
+use crate::cli::import::ejabberd::tables::Part;
 use crate::cli::import::erlang::ErlangTerm;
 use crate::cli::import::ledger::left_out;
 use crate::cli::import::mongooseim::{self, address};
 use crate::cli::import::options::{OptionValue, node_configuration};
+use crate::cli::import::service_nodes::{of_service, with_history};
 use crate::cli::import::source::ImportRecord;
 use crate::cli::import::sql::row::SqlRow;
-use crate::cli::import::stored_xml::{XmlResult, parse_xml, published_item, skipped};
+use crate::cli::import::stored_xml::{XmlResult, data_record, parse_xml, published_item, skipped};
 
 /// The contents of the rows of one node.
 #[derive(Default)]
@@ -27,6 +30,9 @@ struct NodeRows {
 pub(super) fn node_records(owner: &str, node: &str, rows: &[SqlRow]) -> Vec<ImportRecord> {
     let mut found = NodeRows::default();
     rows.iter().for_each(|row| found.add(node, row));
+    if found.options.is_empty() && !owner.contains('@') {
+        found.set("access_model", OptionValue::of_text("whitelist"));
+    }
     found.affiliations.retain(|(jid, word)| jid != owner && *word != "none");
     fn pairs<'a>(list: &'a [(String, &str)]) -> impl Iterator<Item = (&'a str, &'a str)> {
         list.iter().map(|(jid, word)| (jid.as_str(), *word))
@@ -125,8 +131,29 @@ fn subscription_word(code: &str) -> Option<&'static str> {
     }
 }
 
+/// Converts a node or an item of a service. `row` is the first of `rows`.
+pub(super) fn service_records(place: &Place, row: &SqlRow, rows: &[SqlRow]) -> Vec<ImportRecord> {
+    let Place { owner, part, name } = place;
+    if *part == Part::Node {
+        return of_service(owner, node_records(owner, name, rows));
+    }
+    let time = Some(position(row)).filter(|time| *time > 0);
+    let item = item_element(name, row).map(|item| with_history(item, publisher(row), time));
+    of_service(owner, vec![data_record(&format!("an item of the node {name}"), item)])
+}
+
+/// Converts an item of an account, which names its publisher only if that is someone else.
+pub(super) fn account_item(place: &Place, row: &SqlRow) -> XmlResult {
+    let publisher = publisher(row).filter(|jid| *jid != place.owner);
+    item_element(&place.name, row).map(|item| with_history(item, publisher, None))
+}
+
+fn publisher(row: &SqlRow) -> Option<&str> {
+    row.get("publisher")?.split('/').next().filter(|jid| !jid.is_empty())
+}
+
 /// Converts a row of `pubsub_item` or `pubsub_items`.
-pub(super) fn item_element(node: &str, row: &SqlRow) -> XmlResult {
+fn item_element(node: &str, row: &SqlRow) -> XmlResult {
     let id = row.get("itemid").or_else(|| row.get("item_id")).unwrap_or_default();
     let xml = row.bytes("payload");
     // a payload that could not be read is empty as well

@@ -395,7 +395,6 @@ fn what_is_not_imported_is_counted() {
         row("mix_channel", &[("channel", "x")]).repeat(3),
         row("own_table", &[("a", "x")]).repeat(2),
         row("pubsub_item", &[("nodeid", "9")]),
-        row("pubsub_node", &[("host", "pubsub.d"), ("node", "news"), ("nodeid", "1")]),
         "UPDATE users SET password = 'x';".into(),
     ];
     let expected = [
@@ -405,7 +404,6 @@ fn what_is_not_imported_is_counted() {
         "3 of table mix_channel",
         "2 of table own_table",
         "1 of table pubsub_item: the dump does not say whose",
-        "1 of table pubsub_node: publishing services",
     ];
     assert!(!check(&rows, &expected).contains("caps_features"));
 }

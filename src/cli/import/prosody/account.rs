@@ -193,6 +193,11 @@ pub(super) fn node_records(node: &str, value: &LuaValue) -> Vec<ImportRecord> {
     else {
         return vec![skipped(format!("the options of the node {node}"), "they cannot be read")];
     };
+    stored_node_records(node, stored)
+}
+
+/// Converts the options, affiliations and subscribers of a node of an account or a service.
+pub(super) fn stored_node_records(node: &str, stored: &LuaTable) -> Vec<ImportRecord> {
     let fields = stored.fields();
     let entries = |name: &str| table(&fields, name).into_iter().flat_map(LuaTable::named);
     let options = entries("config").map(|(name, value)| {

@@ -5,6 +5,9 @@
 /// follows.
 pub(super) const PEP_PREFIX: &str = "pep_";
 
+/// The same for a node of a publish-subscribe service.
+pub(super) const SERVICE_PREFIX: &str = "pubsub_";
+
 /// A store that is imported. The stores of an account or chat room are read in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::cli::import) enum Store {
@@ -27,6 +30,8 @@ pub(in crate::cli::import) enum Store {
     Invitations,
     GroupInfo,
     Group,
+    ServiceNodes,
+    ServiceItems,
 }
 
 /// Why a store is not imported.
@@ -46,7 +51,7 @@ impl Store {
 
     /// Whether it has a list of stanzas for each owner, and not one table.
     pub(super) fn is_list(self) -> bool {
-        (Self::Offline..=Self::RoomArchive).contains(&self)
+        (Self::Offline..=Self::RoomArchive).contains(&self) || self == Self::ServiceItems
     }
 
     pub(super) fn of_name(name: &str) -> Result<Self, NotImported> {
@@ -70,6 +75,8 @@ impl Store {
             "invite_token" => Self::Invitations,
             "group_info" => Self::GroupInfo,
             "groups" => Self::Group,
+            "pubsub_nodes" => Self::ServiceNodes,
+            _ if name.starts_with(SERVICE_PREFIX) => Self::ServiceItems,
             _ if name.starts_with(PEP_PREFIX) => Self::PepItems,
             "archive_cleanup" | "cron" | "muc_log_cleanup" | "persistent" | "skeletons"
             | "smacks_h" | "state" => return Err(NotImported::Ignored),
@@ -82,9 +89,6 @@ impl Store {
             "accounts_cleanup" => return left_out("these accounts are banned, and not removed"),
             "auth_tokens" | "fast_tokens" => {
                 return left_out("clients log in with their passwords");
-            }
-            _ if name.starts_with("pubsub_") => {
-                return left_out("publishing services without an account are not supported");
             }
             _ => return left_out("it is not supported"),
         })
