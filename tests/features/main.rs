@@ -17,6 +17,7 @@ mod last_activity;
 mod offline;
 mod pep;
 mod private_xml;
+mod pubsub;
 mod push;
 mod released_archives;
 mod rooms;

@@ -18,6 +18,7 @@ mod outgoing_streams;
 mod parallel_connections;
 mod prosody_and_ejabberd;
 mod publishing;
+mod pubsub_service;
 mod rate_limits;
 mod services;
 mod spam;
