@@ -3,6 +3,7 @@
 use clap::Args;
 use jabiru_features::operator::catalog::Catalog;
 use jabiru_features::operator::command::{ActionName, CommandResult, Count, Printed, Terminal};
+use jabiru_features::operator::reach::Reach;
 use jabiru_features::operator::scope::Scope;
 use jabiru_features::operator::text::{counted_table, format_columns, or_dash};
 use jabiru_features::operator::{
@@ -42,6 +43,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
         .on_socket(ADD)
         .guard(|admin, input| spare_administrators(admin, &input.account))
         .http("add_account", "POST /accounts", Scope::AccountsWrite)
+        .checks_domains()
         .summary("Creates an account.")
         .status(201, "created, and stored on all reachable nodes")
         .status(409, "the account exists already");
@@ -86,6 +88,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
     catalog
         .action(list_page)
         .http("list_accounts", "GET /accounts", Scope::AccountsRead)
+        .checks_domains()
         .summary("Lists accounts.")
         .status(200, "a page of accounts");
     catalog.action(count).on_socket("user-count").command(
@@ -129,7 +132,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
 
 /// The API must not change the account of an administrator. Otherwise, anyone with an
 /// `accounts:write` token could set an administrator's password and log in with it.
-fn spare_administrators(admin: &Admin, account: &str) -> ActionResult<()> {
+pub(super) fn spare_administrators(admin: &Admin, account: &str) -> ActionResult<()> {
     let message = "the account of an administrator cannot be changed through the API";
     match admin.administrators.contains(&parse_account(account)?) {
         true => Err(ActionError::Forbidden(message.into())),
@@ -150,6 +153,7 @@ pub struct NewAccount {
 }
 
 async fn add(modules: &Modules, NewAccount { account, password }: NewAccount) -> ActionResult {
+    Reach::current().check(&account)?;
     let outcome = accounts::add(modules, &account, &password).await?;
     stored(format!("{} added", parse_account(&account)?), outcome.confirmation)
 }
@@ -217,6 +221,10 @@ struct AccountSelection {
     /// Only accounts of this domain.
     #[arg(long)]
     domain: Option<String>,
+    /// Only accounts whose address contains this text.
+    #[arg(long, value_name = "TEXT")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    search: Option<String>,
     /// Only accounts that have not been online for at least this long, for example 90d.
     #[arg(long, value_name = "TIME")]
     inactive: Option<Span>,
@@ -228,7 +236,11 @@ struct AccountSelection {
 impl From<AccountSelection> for AccountFilter {
     fn from(selection: AccountSelection) -> Self {
         let filter = Self::inactive(selection.domain, selection.inactive.map(Span::get));
-        Self { lacks_sha512_keys: selection.without_scram_sha_512, ..filter }
+        Self {
+            lacks_sha512_keys: selection.without_scram_sha_512,
+            search: selection.search,
+            ..filter
+        }
     }
 }
 
@@ -276,6 +288,8 @@ async fn list(modules: &Modules, page: AccountPageRequest) -> ActionResult<Accou
 struct AccountListQuery {
     /// Only accounts of this domain.
     domain: Option<String>,
+    /// Only accounts whose address contains this text, in upper or lower case.
+    search: Option<String>,
     /// Only accounts that have been offline for at least this many days. For an account that was
     /// never used, the days are counted from its creation.
     #[schema(minimum = 0, maximum = 36500)]
@@ -289,7 +303,9 @@ struct AccountListQuery {
 
 async fn list_page(modules: &Modules, query: AccountListQuery) -> ActionResult<AccountList> {
     let inactive = query.inactive_days.map(|days| days_to_duration("inactive_days", days));
-    let filter = AccountFilter::inactive(query.domain, inactive.transpose()?);
+    let domain = Reach::current().one_domain(query.domain, false)?;
+    let filter = AccountFilter::inactive(domain, inactive.transpose()?);
+    let filter = AccountFilter { search: query.search, ..filter };
     let (from, limit) = (query.from.unwrap_or_default(), parse_limit(query.limit)?);
     let (accounts, next) = accounts::list(modules, filter, from, limit).await?;
     Ok(AccountList { accounts, next })

@@ -12,15 +12,22 @@ pub mod ad_hoc_commands;
 pub mod alarms;
 pub mod api;
 pub mod api_tokens;
+mod backup;
 pub mod certificates;
+mod chat;
 mod cluster_actions;
 mod cluster_faults;
+pub mod cluster_reload;
 pub mod components;
 pub mod config;
 pub mod control_protocol;
+pub mod copy_status;
 pub mod ctl;
+mod domains;
 pub mod export;
+mod file_move;
 pub mod gone_nodes;
+mod hand_over;
 mod hashing_queue;
 pub mod http;
 pub mod import;
@@ -40,12 +47,15 @@ pub mod reload;
 pub mod report;
 mod request_origin;
 mod restore;
+mod safe_to_stop;
 pub mod servers;
 pub mod session_history;
 pub mod sessions;
 pub mod socket;
+mod store_actions;
+mod stored_data;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
@@ -61,6 +71,7 @@ use jabiru_features::operator::function::NodeParts;
 pub use jabiru_features::operator::import_elements;
 use jabiru_features::upload::Uploads;
 use jabiru_router::Router;
+use jabiru_router::domains::Administrators;
 use jabiru_router::extension::Modules;
 use jabiru_router::im;
 use jabiru_s2s::manager::incoming_streams::IncomingStreamTable;
@@ -71,7 +82,6 @@ use jabiru_session_manager::sessions::SessionRegistry;
 use jabiru_store::DurableTables;
 use jabiru_store::engine::StoreError;
 use jabiru_store::node_registry::NodeRegistry;
-use jabiru_xmpp::jid::BareJid;
 use parking_lot::RwLock;
 
 use crate::acme::Acme;
@@ -88,6 +98,7 @@ pub fn tables() -> Vec<jabiru_store::schema::TableSchema> {
         acme::TABLES,
         // the API
         &[api_tokens::API_TOKENS.schema()],
+        chat::TABLES,
         // imports
         &[import::IMPORTED_BANS.schema()],
     ];
@@ -99,15 +110,19 @@ pub fn catalog() -> &'static Catalog {
     static CATALOG: LazyLock<Catalog> = LazyLock::new(|| {
         let own = [
             accounts::declare,
+            domains::declare,
             account_data::declare,
             sessions::declare,
             messages::declare,
+            chat::declare,
             purge::declare,
             export::declare,
             servers::declare,
             components::declare,
             api_tokens::declare,
             cluster_actions::declare,
+            store_actions::declare,
+            cluster_reload::declare,
             ad_hoc_commands::declare,
         ];
         let mut catalog = Catalog::default();
@@ -149,10 +164,8 @@ pub struct Admin {
     pub leave_lock: tokio::sync::Mutex<()>,
     /// Limits for rosters (`[im]`).
     pub roster_limits: im::config::Config,
-    /// Limits for archives (`[archive]`).
-    pub archive_limits: jabiru_router::archive::config::Config,
-    /// Accounts that can administer the server from their clients.
-    pub administrators: BTreeSet<BareJid>,
+    /// Accounts that can administer the server or its domains from their clients.
+    pub administrators: Administrators,
     /// The files that people have uploaded.
     pub uploads: Arc<Uploads>,
     /// When the process of this node started.
@@ -200,9 +213,12 @@ impl Admin {
     pub fn serve_nodes(self: &Arc<Self>) {
         node_report::serve(self);
         membership::serve(self);
+        hand_over::serve(self);
         lifecycle::serve(self);
+        cluster_reload::serve(self);
         components::serve(self);
         servers::serve(self);
+        chat::serve(self);
     }
 
     /// The parts of this node that the functions of actions can ask for.

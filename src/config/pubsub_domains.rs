@@ -1,6 +1,5 @@
 //! The names of the publish-subscribe service.
 
-use jabiru_features::pubsub::service::DEFAULT_PREFIX;
 use jabiru_xmpp::jid::Domain;
 
 use crate::config::Config;
@@ -10,14 +9,6 @@ impl Config {
     /// turned off.
     pub fn pubsub_domains(&self) -> Vec<Domain> {
         if self.pubsub.enabled { self.pubsub.domains.clone() } else { Vec::new() }
-    }
-
-    /// Those names, and the default names, which the service may leave to others.
-    pub fn pubsub_names(&self) -> Vec<Domain> {
-        let domains = self.domains().into_iter().filter(|_| self.pubsub.enabled);
-        let defaults =
-            domains.filter_map(|it| Domain::parse(&[DEFAULT_PREFIX, it.as_str()].concat()).ok());
-        defaults.chain(self.pubsub_domains()).collect()
     }
 }
 

@@ -10,6 +10,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use jabiru_session_manager::access_model::AccessModel;
+use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
+use jabiru_session_manager::server_events::{EventKind, ServerEvent};
 use jabiru_session_manager::session::{BoundSession, SessionRef};
 use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::stanza::Stanza;
@@ -81,7 +83,7 @@ impl ExtensionHooks {
     /// Whether an extension keeps a stanza from a session of this node. If so, its sender has been
     /// sent the extension's error.
     pub(super) fn is_refused_for_session(&self, session: SessionRef, bytes: &Bytes) -> bool {
-        if !bytes.starts_with(b"<message") {
+        if bytes.starts_with(b"<iq") {
             return false;
         }
         let verdict = self.router.local_router.filter_for_session(session, bytes);
@@ -93,9 +95,27 @@ impl ExtensionHooks {
         verdict != HookVerdict::Pass
     }
 
+    /// Reports a message that enters the cluster at this node, before it is routed. Its sender gets
+    /// no acknowledgement until the event is stored.
+    #[inline]
+    pub(super) fn report_sent_message(&self, message: &Stanza, token: &DeliveryToken) {
+        if let Some(listener) = self.modules.accounts.events.listener_for(EventKind::MessageSent) {
+            let event = ServerEvent::MessageSent(message, token.dedup_id());
+            listener.take(event, Transit::delaying_ack(token));
+        }
+    }
+
     /// Starts the tasks of the extensions. Called once, when the server starts.
     pub fn start_extensions(&self) {
         self.router.local_router.start(&self.router.handle());
+    }
+
+    /// Tells the extensions that this node has created an account.
+    pub(super) fn welcome_account(&self, account: &BareJid) {
+        let router = self.router.handle();
+        for extension in self.router.local_router.extensions() {
+            extension.welcome_account(&router, account);
+        }
     }
 
     fn for_each_presence_hook(&self, call: impl Fn(&Arc<dyn RouterHandle>, &dyn PresenceHooks)) {
@@ -208,6 +228,14 @@ impl ExtensionHooks {
             let parsed = messages.iter().map(|bytes| Stanza::parse_bytes(bytes.clone()));
             parsed.filter_map(Result::ok).map(Cow::Owned)
         });
+    }
+
+    /// Tells the extensions that a chat room has `messages` new messages for `account`, which only
+    /// the devices with the resources `present` have got.
+    pub fn report_room_messages(&self, account: &BareJid, present: &[Box<str>], messages: usize) {
+        for hooks in self.router.local_router.offline_client_hooks() {
+            hooks.room_messages_waiting(&self.router.handle(), account, present, messages);
+        }
     }
 
     /// Whether an extension wants [`Self::report_archived_message`] to be called for this account.

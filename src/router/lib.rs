@@ -16,6 +16,7 @@ pub mod cluster_backpressure;
 pub mod dispatch;
 pub mod domain_flow_control;
 pub mod domain_service;
+pub mod domains;
 pub mod envelope;
 pub mod envelope_flow;
 pub mod extension;
@@ -29,12 +30,14 @@ pub mod offline;
 pub mod operator_stanzas;
 pub mod ordered_routing;
 pub mod outbound_iq;
+mod owner_loading;
 pub mod pair_order;
 pub mod presence;
 pub mod resumption;
 mod route_choices;
 pub mod route_context;
 mod session_commands;
+pub mod submissions;
 
 use std::fmt;
 use std::ops::Deref;
@@ -71,6 +74,7 @@ use crate::offline::OfflineMessages;
 use crate::operator_stanzas::OperatorStanzas;
 use crate::ordered_routing::OrderedRouting;
 use crate::outbound_iq::OutboundIqs;
+use crate::owner_loading::OwnerLoading;
 use crate::presence::Presence;
 use crate::resumption::{Resumption, is_better_stored};
 use crate::route_context::RouteContext;
@@ -98,6 +102,7 @@ pub struct Router {
     /// Removes accounts, and whatever they have left behind.
     pub removal: Arc<AccountRemoval>,
     commands: Arc<AccountCommands>,
+    loading: Arc<OwnerLoading>,
     /// Sends IQ requests of this server, and waits for their answers.
     pub outbound_iqs: Arc<OutboundIqs>,
     /// Sends stanzas for operators, and tells their commands of refusals.
@@ -168,6 +173,7 @@ impl Router {
             resumption: Resumption::new(&this, &modules),
             removal: AccountRemoval::new(&this, &modules),
             commands: AccountCommands::new(&this, &modules),
+            loading: OwnerLoading::new(&this, &modules),
             outbound_iqs: OutboundIqs::new(&this, &modules),
             operator_stanzas: OperatorStanzas::new(&this, &modules),
             order: OrderedRouting::new(&this, &modules),
@@ -250,6 +256,8 @@ impl Router {
         let mut work = UnfinishedWork {
             accounts: self.account_queues.count()
                 + self.order.waiting_count()
+                + self.modules.accounts.events.waiting_count()
+                + self.loading.count()
                 + self.archive().waiting_count(),
             offline_deliveries: self.modules.offline.delivering_count(),
             unacknowledged_envelopes: self.modules.cluster.undelivered(),
@@ -319,6 +327,9 @@ impl Router {
     }
 
     fn filter_and_deliver(&self, stanza: Stanza, context: RouteContext) {
+        if let Some(account) = self.loading.awaited(stanza.to.as_ref()) {
+            return self.loading.wait(account, (stanza, context), Self::filter_and_deliver);
+        }
         let Some(to) = &stanza.to.clone() else { return context.token.returned() };
         match self.local_router.filter_arriving(&stanza) {
             HookVerdict::Pass => {}
@@ -408,6 +419,11 @@ impl Router {
             }
             DeliveryPlan::HomeNode => self.send_to_home_node(stanza, context),
             DeliveryPlan::Account => self.answer_for_account(stanza, &to.bare(), context),
+            DeliveryPlan::Bounce(_)
+                if self.services().any(|one| one.take_undeliverable(&stanza)) =>
+            {
+                context.token.delivered();
+            }
             DeliveryPlan::Bounce(error) => self.return_to_sender(&stanza, context, error),
             DeliveryPlan::Ignore => {
                 trace!(%to, "stanza dropped, as RFC 6121 requires");

@@ -22,6 +22,9 @@ pub enum ServerStartError {
     /// A file named in the `[acme]` section cannot be used.
     #[error("{0}")]
     Acme(String),
+    /// The URL or a file of a section `[[webhooks]]` cannot be used.
+    #[error("{0}")]
+    Webhook(String),
     /// TLS cannot be set up.
     #[error("TLS cannot be set up")]
     Rustls(#[from] rustls::Error),
@@ -55,6 +58,12 @@ pub enum ServerStartError {
     /// The durable tables, the replicated data on this node's disk, cannot be read.
     #[error(transparent)]
     Durable(#[from] jabiru_store::DurableError),
+    /// A file that `[upload.s3]` names cannot be used.
+    #[error(transparent)]
+    Bucket(#[from] jabiru_features::upload::bucket::BucketError),
+    /// The database of `[database]` cannot be used.
+    #[error("cannot use the database")]
+    Database(#[from] jabiru_store::database::DatabaseError),
     /// The data directory cannot be used.
     #[error("cannot use the data directory {path}")]
     DataDirectory {

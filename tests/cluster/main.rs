@@ -6,7 +6,10 @@
 #[path = "../support/mod.rs"]
 mod support;
 
+mod bucket;
+mod copies;
 mod crowd;
+mod database;
 mod drain;
 mod driver;
 mod durable_tables;

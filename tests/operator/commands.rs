@@ -294,6 +294,14 @@ fn reference_configuration_has_every_key_with_its_default() {
     expected.c2s.bosh.service_url = Some(url.try_into().expect("an address"));
     let url = "https://files.example.org".to_owned();
     expected.upload.url = Some(url.try_into().expect("an address"));
+    expected.upload.s3 = Some(jabiru::features::upload::bucket::config::S3Config {
+        url: "https://s3.example.org/jabiru".into(),
+        region: Some("eu-central-1".into()),
+        access_key_id: Some("jabiru".into()),
+        secret_key_file: Some("s3.secret".into()),
+        ca_file: Some("ca.pem".into()),
+        metadata_url: None,
+    });
     let url = "https://chat.example.org".to_owned();
     expected.invitations.url = Some(url.try_into().expect("an address"));
     expected.tls = vec![jabiru::net::pem::CertificateConfig {
@@ -306,6 +314,9 @@ fn reference_configuration_has_every_key_with_its_default() {
     expected.acme.external_account = Some("id".into());
     expected.acme.external_account_key_file = Some("acme.key".into());
     let members = ["Romeo Montague <romeo@example.org>", "juliet@example.org", "example.org"];
+    let webhook = "url = 'https://app.example.org/chat-events'\nsecret_file = 'webhook.secret'\n\
+        events = ['message.sent']\nname = 'app'\nca_file = 'app-ca.pem'";
+    expected.webhooks = vec![toml::from_str(webhook).expect("a webhook")];
     expected.group = vec![jabiru::features::shared_groups::config::GroupConfig {
         name: "Staff".into(),
         label: "Our staff".into(),

@@ -226,7 +226,7 @@ async fn carry_out(
     let (actor, is_privileged) = match &call.purpose {
         Purpose::Operator { creator } => (creator.as_ref().unwrap_or(service).clone(), true),
         _ if from.bare() == *service => return Err(StanzaCondition::Forbidden.into()),
-        _ => (from.bare(), pubsub.admins.contains(&from.bare())),
+        _ => (from.bare(), modules.administrators.administers(&from.bare(), service.as_str())),
     };
     let config = pubsub.config_of(service.as_str());
     let rules = ServiceRules(Origin { payer: actor.clone(), created: call.time });

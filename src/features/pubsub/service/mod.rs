@@ -12,7 +12,6 @@ mod home;
 pub(super) mod ledger;
 mod names;
 
-use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
@@ -28,13 +27,12 @@ use jabiru_router::route_context::RouteContext;
 use jabiru_session_manager::row_cache::AccountRowCache;
 use jabiru_util::account_queues::AccountQueues;
 use jabiru_util::supervision::spawn_critical;
-use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::stanza::Stanza;
 use tokio::sync::watch;
 
 use crate::pubsub::config::Config;
 use crate::pubsub::expiry::ItemKeeper;
-pub use crate::pubsub::service::names::DEFAULT_PREFIX;
 use crate::pubsub::store::OF_SERVICES;
 
 /// Answers when the node reads the rows that the caller has stored before.
@@ -49,8 +47,6 @@ const CACHED_MAX: usize = 250_000;
 #[derive(Debug)]
 pub struct Pubsub {
     config: Config,
-    /// The administrators, who have the rights of an owner in each node of a service.
-    admins: BTreeSet<BareJid>,
     /// Whether this server talks to other servers.
     federates: bool,
     router: OnceLock<Weak<Router>>,
@@ -71,10 +67,9 @@ pub struct Pubsub {
 
 impl Pubsub {
     /// Creates the service. It works after [`Self::attach`].
-    pub fn new(config: Config, admins: BTreeSet<BareJid>, federates: bool) -> Arc<Self> {
+    pub fn new(config: Config, federates: bool) -> Arc<Self> {
         Arc::new(Self {
             config,
-            admins,
             federates,
             router: OnceLock::new(),
             foreign_names: DashMap::new(),

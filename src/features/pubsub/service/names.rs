@@ -25,7 +25,7 @@ use tokio::time::timeout;
 use crate::pubsub::service::{Pubsub, ledger};
 
 /// What precedes a domain in the default name of its service.
-pub const DEFAULT_PREFIX: &str = "pubsub.";
+const DEFAULT_PREFIX: &str = "pubsub.";
 
 /// How long stanzas wait to learn whether another server has a name. This is an unmeasured default.
 const PROBE_WAIT_MAX: Duration = Duration::from_secs(3);
