@@ -10,6 +10,7 @@ pub mod difference;
 pub mod domains;
 mod listeners;
 mod muc_domains;
+mod pubsub_domains;
 pub mod source;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -81,6 +82,8 @@ pub struct Config {
     pub abuse: jabiru_features::abuse::config::Config,
     /// Chat rooms.
     pub muc: jabiru_features::muc::config::Config,
+    /// The publish-subscribe service.
+    pub pubsub: jabiru_features::pubsub::config::Config,
     /// Protocol extensions: vCards, private XML, PEP, push and others.
     pub xep: jabiru_features::Config,
     /// File upload.
@@ -322,6 +325,7 @@ impl Config {
             ("group", hash(&self.group)),
             ("directory_groups", hash(&self.directory_groups)),
             ("muc", stable_hash(self.muc.shared_json().as_bytes())),
+            ("pubsub", hash(&self.pubsub)),
             ("abuse", hash(&self.abuse.shared())),
             ("xep", stable_hash(xep.as_bytes())),
             ("upload", hash(&self.upload.shared())),
@@ -418,6 +422,7 @@ impl Config {
         faults.extend(listeners::faults(self));
         faults.extend(components::faults(self));
         faults.extend(muc_domains::faults(self));
+        faults.extend(pubsub_domains::faults(self));
         faults.extend(self.muc.faults());
         let groups = shared_groups::config::faults(&self.group, &self.domains());
         faults.extend(groups.into_iter().map(|fault| ("group", fault)));

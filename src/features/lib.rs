@@ -25,6 +25,7 @@ pub mod password_reset;
 pub mod pep;
 pub mod ping;
 pub mod private;
+pub mod pubsub;
 pub mod push;
 pub mod register;
 pub mod server_info;
@@ -57,6 +58,7 @@ pub const REGISTERED: &[Feature] = &[
     shared_groups::FEATURE,
     abuse::FEATURE,
     muc::operator_actions::FEATURE,
+    pubsub::FEATURE,
     webhooks::FEATURE,
 ];
 
@@ -101,6 +103,7 @@ pub fn all(config: &Config, archive_config: &ArchiveConfig) -> Vec<Box<dyn Exten
             bytes_max: config.private_bytes_max.0.bytes(),
             elements_max: config.private_elements_max.0,
         }),
+        Box::new(pubsub::PubsubHooks),
         Box::new(pep.clone()),
         Box::new(vcard4::Vcard4 { pep }),
         Box::new(pep::displayed_sync::DisplayedSync),
@@ -121,7 +124,6 @@ pub fn tables() -> Vec<jabiru_store::schema::TableSchema> {
         archive::TABLES,
         // data of accounts
         account_tables::TABLES,
-        pep::store::TABLES,
         // chat rooms
         &[muc::fields::ROOMS.schema()],
         // uploads

@@ -10,6 +10,7 @@ use jabiru_features::feature::RemoteBlocks;
 use jabiru_features::invitations::Invites;
 use jabiru_features::invitations::policy::RegistrationPolicy;
 use jabiru_features::password_reset::ResetPages;
+use jabiru_features::pubsub::service::Pubsub;
 use jabiru_features::shared_groups::{self, SharedGroups};
 use jabiru_features::upload::config::DomainBaseUrl;
 use jabiru_features::webhooks::Webhooks;
@@ -54,6 +55,7 @@ impl FeatureState {
         let abuse = new_abuse((config, domains), (durable, &contacts, sessions));
         let mut shared = domains.settings.clone();
         shared.insert(groups);
+        shared.insert(Pubsub::new(config.pubsub.clone(), config.has_federation()));
         shared.insert(Arc::clone(&invites));
         shared.insert(Arc::clone(&abuse));
         Self {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use jabiru_cluster::keyring::Keyring;
 use jabiru_component::registry::Components;
 use jabiru_features::feature::RemoteBlocks;
+use jabiru_features::pubsub::service::Pubsub;
 use jabiru_net::peer_certificate::Roots;
 use jabiru_net::tls::Certificates;
 use jabiru_router::Router;
@@ -58,6 +59,7 @@ impl Federation {
             local_modules.serves(domain)
                 || served_components.serves(domain)
                 || local_modules.muc_domains.contains(domain)
+                || Pubsub::of(&local_modules).serves(&local_modules, domain)
         });
         // cannot fail: invalid domains were refused when the configuration was read
         let mut rules = config.s2s_manager.clone().normalised().unwrap_or_default();
@@ -67,6 +69,10 @@ impl Federation {
         let bytes_max = limits.stanza_bytes_max;
         let trust =
             Trust::new(rules, certificates, keyring, roots, serves, bytes_max, Some(blocked));
+        let (yielding, components) = (Arc::clone(modules), Arc::clone(components));
+        trust.set_yielded(Arc::new(move |domain| {
+            Pubsub::of(&yielding).may_yield(&yielding, domain) && !components.serves(domain)
+        }));
         trust.follow(modules.per_domain());
         let (channels, received_stanzas) = mpsc::channel(CHANNELS_MAX);
         let slowed = Arc::clone(&modules.sessions.congestion.throttled_domains);

@@ -18,6 +18,7 @@ mod last_activity;
 mod offline;
 mod pep;
 mod private_xml;
+mod pubsub;
 mod push;
 mod released_archives;
 mod rooms;
