@@ -139,6 +139,29 @@ groups:
           summary: "messages through {{ $labels.instance }} were delivered but not archived"
           description: "The disks are too slow or fail: see `jabiru status` and the panel on disks."
 
+      - alert: JabiruCopiesMissing
+        expr: jabiru_copies_missing > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} lacks copies of stored data"
+          description: "Do not stop or replace a node. `jabiru status` says what the node lacks, how long the repair takes, or what hinders it."
+
+      - alert: JabiruDataDamaged
+        expr: increase(jabiru_copies_damaged_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has found damaged or missing data on its disk"
+          description: "The log names it, and the node fetches it from the others. See whether the disk is failing (`smartctl -a`)."
+
+      - alert: JabiruDataUnavailable
+        expr: jabiru_copies_warnings > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} knows of stored data that it cannot get"
+          description: "`jabiru status` says which. Repair the bucket, start a node that is gone, or restore a backup."
+
       - alert: JabiruDiskSlow
         expr: histogram_quantile(0.99, sum by (instance, le) (rate(jabiru_store_commit_seconds_bucket[5m]))) > 0.5
         for: 10m
@@ -146,6 +169,21 @@ groups:
         annotations:
           summary: "the disk of {{ $labels.instance }} takes longer than half a second for changes"
           description: "See what else uses the disk (`iotop`), and whether it is failing (`smartctl -a`)."
+
+      - alert: JabiruDatabaseAway
+        expr: jabiru_database_away == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot use the database: chat goes on, but logins and changes fail"
+          description: "Start the database or promote its standby. `jabiru check` names what is wrong."
+
+      - alert: JabiruSpoolFilling
+        expr: jabiru_database_spool_bytes > jabiru_database_spool_bytes_max / 2
+        labels: {severity: critical}
+        annotations:
+          summary: "the spool of {{ $labels.instance }} is more than half full"
+          description: "The database takes no messages. When the spool is full, they are missing from archives."
 
       - alert: JabiruLoginsUnavailable
         expr: sum by (instance) (rate(jabiru_c2s_logins_failed_total{reason="temporary-auth-failure"}[5m])) > 0
@@ -162,6 +200,21 @@ groups:
         annotations:
           summary: "{{ $value | humanize }} logins a second fail: passwords may be guessed"
           description: "The log names their addresses (\"login failed\"); config/fail2ban shuts them out."
+
+      - alert: JabiruWebhookBehind
+        expr: jabiru_webhook_outbox_age_seconds > 600 or jabiru_webhook_outbox_fill_percent > 50
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "events of a webhook pile up at {{ $labels.instance }}"
+          description: "The log of that node says why the receiver does not take them."
+
+      - alert: JabiruWebhookEventsLost
+        expr: sum by (reason) (increase(jabiru_webhook_events_dropped_total[10m])) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "events of a webhook were dropped: {{ $labels.reason }}"
+          description: "Bring the receiver back, or raise outbox_bytes_max or keep of the webhook."
 
       - alert: JabiruPanic
         expr: sum by (instance) (increase(jabiru_panics_total[10m])) > 0

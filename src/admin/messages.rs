@@ -7,8 +7,13 @@ use jabiru_features::operator::catalog::Catalog;
 use jabiru_features::operator::command::ActionName;
 use jabiru_features::operator::text::counted;
 use jabiru_features::operator::{ActionError, ActionResult, Done, check_text, done};
+use jabiru_features::pubsub::service::Pubsub;
+use jabiru_features::stored_announcements::actions::{
+    self as stored_announcements, AnnouncementInfo, NewAnnouncement,
+};
 use jabiru_router::extension::Modules;
 use jabiru_session_manager::all_nodes::AllNodesResult;
+use jabiru_util::units::Span;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::jid::{Domain, Jid};
 use jabiru_xmpp::kind::{Kind, MessageType};
@@ -29,11 +34,16 @@ pub const SEND_STANZA: ActionName<WholeStanza, Done> = ActionName::new("send-sta
 pub(super) fn declare(catalog: &mut Catalog) {
     catalog.action(send_text).on_socket(SEND);
     catalog.action(send_stanza).on_socket(SEND_STANZA);
-    catalog.action(announce).command("announce", "Send a message to all users who are online.");
+    catalog.action(announce).command(
+        "announce",
+        "Send a message to all users who are online, or with --offline to all users.",
+    );
 }
 
 /// Type of a message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum, utoipa::ToSchema,
+)]
 #[serde(rename_all = "lowercase")]
 pub enum TextMessageType {
     /// Message of a conversation.
@@ -45,6 +55,17 @@ pub enum TextMessageType {
     Headline,
     /// Message to all occupants of a chat room.
     Groupchat,
+}
+
+impl From<TextMessageType> for MessageType {
+    fn from(kind: TextMessageType) -> Self {
+        match kind {
+            TextMessageType::Chat => Self::Chat,
+            TextMessageType::Normal => Self::Normal,
+            TextMessageType::Headline => Self::Headline,
+            TextMessageType::Groupchat => Self::Groupchat,
+        }
+    }
 }
 
 /// A message with a text.
@@ -84,12 +105,7 @@ pub(super) async fn send(
 ) -> ActionResult {
     let (from, to) = (parse_jid("from", from)?, parse_jid("to", to)?);
     check_text(text)?;
-    let kind = match kind {
-        TextMessageType::Chat => MessageType::Chat,
-        TextMessageType::Normal => MessageType::Normal,
-        TextMessageType::Headline => MessageType::Headline,
-        TextMessageType::Groupchat => MessageType::Groupchat,
-    };
+    let kind = MessageType::from(kind);
     let mut payload = Vec::new();
     if !subject.is_empty() {
         check_text(subject)?;
@@ -141,6 +157,7 @@ async fn route(admin: &Admin, stanza: Stanza) -> ActionResult {
     // other servers
     match to.domain() {
         domain if admin.modules.serves(domain) => check_local(admin, &to).await,
+        domain if Pubsub::of(&admin.modules).serves(&admin.modules, domain) => Ok(()),
         domain if admin.modules.muc_domains.contains(domain) => {
             let is_groupchat = stanza.kind == Kind::Message(MessageType::Groupchat);
             match is_groupchat && from.resource().is_none() {
@@ -160,7 +177,7 @@ async fn route(admin: &Admin, stanza: Stanza) -> ActionResult {
 }
 
 /// Checks that this server may exchange stanzas with the remote domain of `jid`.
-fn check_remote(admin: &Admin, jid: &Jid) -> ActionResult<()> {
+pub(super) fn check_remote(admin: &Admin, jid: &Jid) -> ActionResult<()> {
     let domain = Domain::parse(jid.domain()).ok();
     let policy = domain.and_then(|domain| admin.s2s_links.trust().policy(&domain));
     match policy {
@@ -190,11 +207,26 @@ struct Announcement {
     /// The subject of the message.
     #[arg(long, value_name = "TEXT")]
     subject: Option<String>,
+    /// Also send it to users who are offline, when they next log in.
+    #[arg(long)]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    offline: bool,
+    /// How long the message waits for them: 12h, 30d. Default: 7d.
+    #[arg(long = "for", value_name = "TIME", requires = "offline")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    life: Option<Span>,
     /// The text of the message.
     text: String,
 }
 
 async fn announce(modules: &Modules, input: Announcement) -> ActionResult {
+    if input.offline {
+        let Announcement { domain, subject, text, life, .. } = input;
+        let valid_seconds = life.map(|life| life.get().as_secs());
+        let new = NewAnnouncement { domain, subject, text, valid_seconds };
+        let AnnouncementInfo { id, ends, .. } = stored_announcements::add(modules, new).await?;
+        return done(format!("announcement {id} goes to all who are online until {ends}"));
+    }
     let (domain, subject) = (input.domain.as_deref(), input.subject.unwrap_or_default());
     let AllNodesResult { sessions, silent_nodes } =
         messages::announce(modules, domain, &subject, &input.text).await?;

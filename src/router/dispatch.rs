@@ -199,12 +199,14 @@ impl Router {
     /// Whether a stanza must not be written to a session of this node; its sender then has an error.
     /// Notes the sender of presence.
     pub(super) fn is_kept_from(&self, session_ref: SessionRef, bytes: &Bytes) -> bool {
+        if self.hooks.is_refused_for_session(session_ref, bytes) {
+            return true;
+        }
         if bytes.starts_with(b"<presence") {
             self.presence.note_sender(session_ref, bytes);
             return false;
         }
         self.refuse_unpermitted_iq(session_ref, bytes)
-            || self.hooks.is_refused_for_session(session_ref, bytes)
     }
 
     /// Writes a stanza, such as presence, an event or a request, to one session of this node. If

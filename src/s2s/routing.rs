@@ -16,6 +16,7 @@ use jabiru_router::envelope::{EnvelopeCommand, EnvelopeHeader};
 use jabiru_router::route_context::RouteContext;
 use jabiru_router::{Router, UnfinishedWork};
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
+use jabiru_session_manager::guests::is_guest;
 use jabiru_util::metrics;
 use jabiru_util::{trace, warn};
 use jabiru_xmpp::content::{Depth, translated};
@@ -45,7 +46,12 @@ impl DomainService for RemoteServers {
         if stanza.to.as_ref().is_some_and(|to| self.router.serves_subdomain(to)) {
             return Some((stanza, context));
         }
-        self.send_to_remote_server(stanza, context);
+        match stanza.from.as_ref().is_some_and(|from| is_guest(from.as_str())) {
+            true => {
+                self.router.return_to_sender(&stanza, context, StanzaCondition::NotAllowed.into());
+            }
+            false => self.send_to_remote_server(stanza, context),
+        }
         None
     }
 
@@ -96,6 +102,15 @@ impl RemoteServers {
                 StanzaCondition::JidMalformed.into(),
             );
         };
+        // if the rules are the same for all domains, no link is opened
+        let rules = self.links.trust().rules();
+        let own = rules.get(pair.ours.as_str());
+        if rules.has_overrides() && !own.allows(pair.theirs.as_str()) {
+            let kind =
+                if own.enabled { S2sLinkErrorKind::Forbidden } else { S2sLinkErrorKind::NotFound };
+            metrics::count(metrics::S2S_RETURNED, kind.word());
+            return self.router.return_to_sender(&stanza, context, kind.stanza_error());
+        }
         // answers are sent even to a blocked account, to tell it why its stanzas are refused
         let refusal = stanza.to.as_ref().and_then(|to| self.blocks.refusal(to));
         if let Some(error) = refusal.filter(|_| !stanza.kind.is_answer()) {

@@ -32,6 +32,7 @@ use crate::offline_copies::OfflineCopy;
 use crate::offline_delivery::OfflineDelivery;
 use crate::recovery::{QueueDuty, RecoverySender};
 use crate::session_ref::SessionRef;
+use crate::submission::Submission;
 
 /// The delivery token of one message. It is empty if nothing depends on whether the message is
 /// delivered.
@@ -47,6 +48,13 @@ impl TokenWatch {
     /// Whether the token has no holder any more: each has ended or dropped it.
     pub fn has_ended(&self) -> bool {
         self.0.strong_count() == 0
+    }
+
+    /// Notes that the message is on the disks of its archive: see [`DeliveryToken::expect_disk`].
+    pub fn note_archived(&self) {
+        if let Some(token) = self.0.upgrade() {
+            token.note_archived();
+        }
     }
 }
 
@@ -68,6 +76,20 @@ impl Transit {
         Self(Some(token.share().into_held()))
     }
 
+    /// Like [`Self::delaying`], and also keeps the sender from getting an early acknowledgement.
+    /// Must be called before the message is routed.
+    pub fn delaying_ack(token: &DeliveryToken) -> Self {
+        struct Share(DeliveryToken);
+        impl Drop for Share {
+            fn drop(&mut self) {
+                self.0.note_safe_archive();
+                std::mem::take(&mut self.0).forwarded();
+            }
+        }
+        token.expect_archive();
+        Self::of(Share(token.share()))
+    }
+
     /// Whether this value stands for nothing.
     pub fn is_empty(&self) -> bool {
         self.0.is_none()
@@ -83,6 +105,8 @@ struct SharedToken {
     end: AtomicU8,
     /// Whether [`DeliveryToken::note_replicated`] was called.
     is_replicated: AtomicBool,
+    /// Whether one of the awaited events is that of [`DeliveryToken::expect_disk`].
+    awaits_disk: AtomicBool,
     /// Number of events that must still happen before the sender gets an early acknowledgement,
     /// without waiting for the token to end. The events are:
     /// - Two nodes have the message ([`DeliveryToken::note_replicated`]).
@@ -102,6 +126,9 @@ pub enum Duty {
     OfflineStore(OfflineDelivery),
     /// The duty to acknowledge the message to the sending client.
     Client(ClientToken),
+    /// The duty to tell the application that has submitted the message when it is safe. The wrapped
+    /// token ends in the same way as the outer token.
+    Submitted(Arc<Submission>, DeliveryToken),
     /// Adds a deduplication id to a wrapped token. The wrapped token ends in the same way as the
     /// outer token.
     WithDedupId(DedupId, DeliveryToken),
@@ -156,6 +183,7 @@ impl DeliveryToken {
             duty,
             end: AtomicU8::new(TokenEnd::Delivered as u8),
             is_replicated: AtomicBool::new(false),
+            awaits_disk: AtomicBool::new(false),
             awaited_events: AtomicU8::new(1),
         })))
     }
@@ -234,6 +262,7 @@ impl DeliveryToken {
             Some(Duty::Queue(queue_duty)) => queue_duty.dedup_id(),
             Some(Duty::Ack(_, dedup_id) | Duty::WithDedupId(dedup_id, _)) => *dedup_id,
             Some(Duty::Client(client_token)) => client_token.dedup_id(),
+            Some(Duty::Submitted(_, token)) => token.dedup_id(),
             Some(
                 Duty::RecipientArchive(_, token)
                 | Duty::SenderArchive(_, token)
@@ -243,6 +272,19 @@ impl DeliveryToken {
             ) => token.dedup_id(),
             Some(Duty::OfflineCopy(copy)) => copy.dedup_id,
             Some(Duty::OfflineStore(delivery)) => delivery.dedup_id(),
+        }
+    }
+
+    /// The submission, if an application has submitted the message at this node.
+    pub fn submission(&self) -> Option<&Arc<Submission>> {
+        match self.duty()? {
+            Duty::Submitted(submission, _) => Some(submission),
+            Duty::WithDedupId(_, token)
+            | Duty::RecipientArchive(_, token)
+            | Duty::SenderArchive(_, token)
+            | Duty::Component(_, token)
+            | Duty::InTransit(_, token) => token.submission(),
+            _ => None,
         }
     }
 
@@ -310,10 +352,26 @@ impl DeliveryToken {
     /// counts as safe in either of these cases:
     /// - The outer token is ended by a call, not dropped.
     /// - [`Self::note_replicated`] is called on the outer token, because two nodes have the
-    ///   message.
+    ///   message, and the disk is not awaited any more ([`Self::expect_disk`]).
     pub fn expect_archive(&self) {
         if let Some(token) = &self.0 {
             token.awaited_events.fetch_add(1, Ordering::SeqCst);
+        }
+    }
+
+    /// Makes the acknowledgement to the sender wait until the token ends, or until the message is
+    /// on the disks of its archive ([`TokenWatch::note_archived`]). Has no effect if the sender is
+    /// waiting for that already, or is not waiting any more.
+    pub fn expect_disk(&self) {
+        let Some(token) = &self.0 else { return };
+        let one_more = |count: u8| (count > 0).then(|| count + 1);
+        if !token.awaits_disk.load(Ordering::SeqCst)
+            && token
+                .awaited_events
+                .fetch_update(Ordering::SeqCst, Ordering::SeqCst, one_more)
+                .is_ok()
+        {
+            token.awaits_disk.store(true, Ordering::SeqCst);
         }
     }
 
@@ -330,12 +388,9 @@ impl DeliveryToken {
     /// node crashed, the other node would not archive the message. So this call makes the
     /// acknowledgement wait for the archive too.
     pub fn share_with_archive(&self) -> Self {
-        match &self.0 {
-            Some(token)
-                if matches!(token.duty, Duty::RecipientArchive(..))
-                    && !token.is_replicated.load(Ordering::SeqCst) =>
-            {
-                self.expect_archive();
+        match self.duty() {
+            Some(Duty::RecipientArchive(..)) => {
+                self.expect_disk();
                 Self::new(Duty::LocalArchive(self.share()))
             }
             _ => self.share(),
@@ -346,6 +401,7 @@ impl DeliveryToken {
     pub fn is_awaited(&self) -> bool {
         match self.duty() {
             Some(Duty::Client(client_token)) => client_token.is_awaited(),
+            Some(Duty::Submitted(submission, _)) => !submission.is_safe(),
             Some(
                 Duty::WithDedupId(_, token)
                 | Duty::RecipientArchive(_, token)
@@ -378,6 +434,7 @@ impl DeliveryToken {
     pub fn release_sender(&self) {
         match self.duty() {
             Some(Duty::Client(client_token)) => client_token.note_safe(),
+            Some(Duty::Submitted(submission, _)) => submission.note_safe(),
             Some(Duty::Ack(ack_duty, _)) => ack_duty.release(),
             Some(
                 Duty::WithDedupId(_, token)
@@ -410,6 +467,12 @@ impl Drop for DeliveryToken {
 }
 
 impl SharedToken {
+    fn note_archived(&self) {
+        if self.awaits_disk.swap(false, Ordering::SeqCst) {
+            self.note_awaited_event();
+        }
+    }
+
     /// Records one of the events that allow acknowledging a message before its token has ended. All
     /// of these events must occur:
     /// - Two nodes have the message.
@@ -425,6 +488,7 @@ impl SharedToken {
         }
         match &self.duty {
             Duty::Client(client_token) => client_token.note_safe(),
+            Duty::Submitted(submission, _) => submission.note_safe(),
             Duty::WithDedupId(_, token) | Duty::Component(_, token) | Duty::InTransit(_, token) => {
                 token.note_replicated()
             }
@@ -441,13 +505,14 @@ impl SharedToken {
 impl Drop for SharedToken {
     fn drop(&mut self) {
         let end = *self.end.get_mut();
-        if let Duty::RecipientArchive(_, token)
-        | Duty::SenderArchive(_, token)
-        | Duty::LocalArchive(token) = &self.duty
-            && !*self.is_replicated.get_mut()
-            && end != TokenEnd::Abandoned as u8
-        {
-            token.note_safe_archive();
+        if *self.awaited_events.get_mut() != 0 && end != TokenEnd::Abandoned as u8 {
+            match &self.duty {
+                Duty::RecipientArchive(_, token) | Duty::SenderArchive(_, token) => {
+                    token.note_safe_archive();
+                }
+                Duty::LocalArchive(token) => token.watch().note_archived(),
+                _ => {}
+            }
         }
         let duty =
             std::mem::replace(&mut self.duty, Duty::WithDedupId(0, DeliveryToken::default()));
@@ -468,6 +533,10 @@ impl Duty {
             Self::Ack(ack_duty, _) => ack_duty.acknowledge(),
             Self::OfflineStore(delivery) => delivery.delivered(),
             Self::Client(client_token) => client_token.done(),
+            Self::Submitted(submission, token) => {
+                submission.note_safe();
+                token.delivered();
+            }
             Self::Queue(queue_duty) => queue_duty.done(),
             Self::WithDedupId(_, token)
             | Self::RecipientArchive(_, token)
@@ -613,9 +682,14 @@ mod tests {
         let token = client.send_message();
         let sender = for_archive(&token, Duty::SenderArchive);
         let recipient = for_archive(&token, Duty::RecipientArchive);
-        recipient.note_replicated();
-        assert!(!client.is_acknowledged(), "the archive of the sender may lack it");
-        sender.note_replicated();
+        for archive in [&recipient, &sender] {
+            archive.expect_disk();
+            archive.note_replicated();
+        }
+        recipient.watch().note_archived();
+        recipient.watch().note_archived();
+        assert!(!client.is_acknowledged(), "the archive of the sender has it only in memory");
+        sender.watch().note_archived();
         assert!(client.is_acknowledged());
         [token, sender, recipient].into_iter().for_each(DeliveryToken::delivered);
         // both archives are on this node, and the session of the recipient is on another one

@@ -6,10 +6,14 @@
 #[path = "../support/mod.rs"]
 mod support;
 
+mod bucket;
+mod copies;
 mod crowd;
+mod database;
 mod drain;
 mod driver;
 mod durable_tables;
+mod erasure;
 mod failed_reads;
 mod failover;
 mod faults;

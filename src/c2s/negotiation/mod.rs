@@ -3,6 +3,7 @@
 //! [`ClientStreamAction`], and receives the result as a [`ClientStreamEvent`].
 
 pub mod authentication;
+pub mod domain_settings;
 pub mod header;
 pub mod messages;
 pub mod registration;
@@ -24,6 +25,7 @@ use jabiru_sasl::hash::HashFunction;
 use jabiru_sasl::mechanism::{self, Mechanism};
 use jabiru_sasl::plain::{PasswordLogin, PlainPasswordCheck};
 use jabiru_sasl::scram::ChannelBindings;
+use jabiru_sasl::temporary_password::TemporaryPassword;
 use jabiru_sasl::token::{FastTokenLogin, TokenMechanism};
 use jabiru_xml::head::{Header, Raw};
 use jabiru_xmpp::error::{StanzaError, StreamError};
@@ -34,12 +36,14 @@ use zeroize::Zeroizing;
 /// Text of the error with which binding fails if the client's authentication is not valid any more.
 pub const LOGIN_OUTDATED: &str = "the account or its password has changed: log in again";
 
-/// Settings for the negotiation of clients' streams, the same for all clients.
+/// Settings for the negotiation of clients' streams.
 #[derive(Clone)]
 pub struct ClientStreamSettings {
     /// The domains that this server serves. Stream errors are sent in the name of the first one
     /// until the client's stream header is accepted.
     pub domains: Vec<Domain>,
+    /// Finds further domains, and their settings.
+    pub lookup: domain_settings::DomainLookup,
     /// Whether TLS is required before authentication.
     pub require_tls: bool,
     /// The mechanisms that may be offered, in any order.
@@ -69,6 +73,8 @@ pub struct ClientStreamSettings {
     pub invitations: InvitationRequirement,
     /// Whether clients can get login tokens (XEP-0484).
     pub has_tokens: bool,
+    /// Whether clients can log in as guests (XEP-0175).
+    pub has_guests: bool,
     /// Stream features after authentication, except resource binding, as XML.
     pub features: Bytes,
 }
@@ -124,6 +130,8 @@ pub enum ClientStreamEvent<'a> {
 pub enum SaslAccountLookup {
     /// The account exists.
     Known(Credentials),
+    /// The account exists, and has these temporary passwords besides its own.
+    KnownWithTemporary(Credentials, Vec<TemporaryPassword>),
     /// Another service checks the account's password.
     External,
     /// There is no such account.
@@ -313,6 +321,7 @@ impl ClientStreamSettings {
     pub fn new(domains: Vec<Domain>, decoy_secret: [u8; 32]) -> Self {
         Self {
             domains,
+            lookup: domain_settings::DomainLookup::Fixed,
             require_tls: true,
             mechanisms: Mechanism::DEFAULT.to_vec(),
             has_sha512_keys: false,
@@ -324,6 +333,7 @@ impl ClientStreamSettings {
             registration: None,
             invitations: InvitationRequirement::Off,
             has_tokens: true,
+            has_guests: false,
             features: Bytes::new(),
         }
     }
@@ -378,7 +388,8 @@ impl ClientStreamSettings {
         let mechanisms = mechanisms.filter(move |mechanism| {
             !is_reduced || matches!(mechanism.hash(), None | Some(HashFunction::Sha1))
         });
-        certificate.into_iter().chain(bearer).chain(mechanisms)
+        let guest = Some(Mechanism::Anonymous).filter(|one| self.has_guests && one.fits(channel));
+        certificate.into_iter().chain(bearer).chain(mechanisms).chain(guest)
     }
 }
 
@@ -398,6 +409,9 @@ impl ClientStreamMachine {
         random: &mut dyn RngCore,
         out: &mut Vec<ClientStreamAction>,
     ) {
+        if let Err(error) = domain_settings::follow(&mut self.settings, &event) {
+            return out.push(ClientStreamAction::Close(self.fail(error.clone(), random), error));
+        }
         let state = std::mem::replace(&mut self.state, states::State::Over);
         let mut cx = states::ClientStreamContext { settings: &self.settings, random, actions: out };
         self.state = match state.handle(event, &mut cx) {

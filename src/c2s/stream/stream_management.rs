@@ -17,6 +17,7 @@ use jabiru_net::connection::StreamConnection;
 use jabiru_net::connections::resumption_table::ResumptionEntry;
 use jabiru_session_manager::client_tokens::{ClientToken, ClientTokens, CountedClient};
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
+use jabiru_session_manager::guests::is_guest;
 use jabiru_session_manager::session::{BoundSession, RESUMABLE};
 use jabiru_session_manager::session_copy::{SessionCopy, SessionStep};
 use jabiru_session_manager::session_mirror::SessionMirror;
@@ -213,7 +214,9 @@ impl C2sListener {
         lang: Option<&str>,
     ) -> (StreamManagementState, Bytes) {
         let (outbox, usual) = (session.outbox(), self.config.resume_time_max.get());
-        let entry = (request.is_resumable && !usual.is_zero())
+        // a guest cannot log in again under its address
+        let is_resumable = request.is_resumable && !is_guest(session.jid.as_str());
+        let entry = (is_resumable && !usual.is_zero())
             .then(|| self.resumption_table.insert(random_id(&mut rand::rng()), session.jid.bare()));
         let client = self.counted_client(session, lang);
         let Some(entry) = entry.flatten() else {

@@ -5,12 +5,14 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_router::archive::QueriedPage;
 use jabiru_router::archive::config::ArchivePolicy;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::preferences::{ArchivePreferences, PREFERENCES};
 use jabiru_router::archive::rooms::{ArchivedRoomMessage, RoomArchiveState, SenderVisibility};
 use jabiru_router::archive::{
-    AccountArchive, ArchiveExport, ArchiveFuture, ArchivePosition, MessageArchive, OldMessageCounts,
+    AccountArchive, ArchiveExport, ArchiveFuture, ArchivePosition, MessageArchive, MessageOrigin,
+    OldMessageCounts,
 };
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
@@ -23,6 +25,7 @@ use jabiru_xmpp::error::StanzaError;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::stanza::Stanza;
 
+use crate::archive::reader;
 use crate::archive::room_requests;
 use crate::archive::store::{ArchiveStore, ArchivedConversation, OwnerSettings, Tail};
 
@@ -41,12 +44,12 @@ impl AccountArchive for LockedArchive<'_> {
         &mut self,
         with: &Jid,
         message: &Stanza,
-        dedup_id: DedupId,
+        origin: MessageOrigin,
         token: DeliveryToken,
     ) -> Option<ArchiveId> {
         let conversation =
             ArchivedConversation { account: self.account, settings: self.settings, with };
-        self.store.archive_message(self.tail, conversation, message, (dedup_id, token))
+        self.store.archive_message(self.tail, conversation, message, (origin, token))
     }
 }
 
@@ -108,6 +111,14 @@ impl MessageArchive for ArchiveStore {
         Box::pin(self.find_room_message(room, id))
     }
 
+    fn latest_room_messages<'a>(
+        &'a self,
+        room: &'a BareJid,
+        count: usize,
+    ) -> ArchiveFuture<'a, Result<Vec<(u64, Bytes)>, StoreError>> {
+        Box::pin(self.latest_room_messages(room, count))
+    }
+
     fn replace_room_message<'a>(
         &'a self,
         room: &'a BareJid,
@@ -141,6 +152,14 @@ impl MessageArchive for ArchiveStore {
         visibility: SenderVisibility,
     ) -> ArchiveFuture<'a, Result<Vec<Stanza>, StanzaError>> {
         Box::pin(room_requests::answer(self, room, request, visibility))
+    }
+
+    fn query<'a>(
+        self: Arc<Self>,
+        owner: &'a BareJid,
+        query: Element,
+    ) -> ArchiveFuture<'a, Result<QueriedPage, StanzaError>> {
+        Box::pin(async move { reader::query(&self, owner, query).await })
     }
 
     fn waiting_count(&self) -> usize {

@@ -13,6 +13,7 @@ pub mod reader;
 mod room_requests;
 mod routing;
 pub mod store;
+mod stored_notices;
 
 use std::sync::{Arc, OnceLock};
 
@@ -32,11 +33,11 @@ use jabiru_xmpp::kind::{IqType, Kind};
 use jabiru_xmpp::namespaces::{CLIENT, MAM, MAM_EXTENDED, RESULT_SET, STANZA_ID};
 use jabiru_xmpp::stanza::{ChildName, Stanza};
 
-use crate::announcements::FeatureAnnouncement;
 use crate::archive::mam_request::MamQuery;
 use crate::archive::quota::ArchiveQuota;
 use crate::archive::routing::ArchiveRouter;
 use crate::archive::store::ArchiveStore;
+use crate::archive::stored_notices::StoredNotices;
 
 /// The durable tables of this feature.
 pub const TABLES: &[TableSchema] = &[
@@ -45,6 +46,8 @@ pub const TABLES: &[TableSchema] = &[
     store::storage::RESTORED_MARKS.schema(),
     store::imported_ids::INDEX.schema(),
     quota::COUNTERS.schema(),
+    store::late_messages::OVERLAPS.schema(),
+    store::storage::ERASURES.schema(),
 ];
 
 /// The extension that owns the archives and answers clients' queries.
@@ -55,6 +58,7 @@ pub struct MessageArchiveManagement {
     store: OnceLock<Arc<ArchiveStore>>,
     /// `None` if archives are turned off.
     quota: Option<Arc<ArchiveQuota>>,
+    notices: Arc<StoredNotices>,
 }
 
 /// All extensions for archives. If archives are turned off, the extensions announce no features.
@@ -63,18 +67,33 @@ pub fn all(config: &Config) -> Vec<Box<dyn Extension>> {
         let features: &[&str] = if config.enabled { features } else { &[] };
         let info =
             ExtensionInfo { specification, account_features: features, ..ExtensionInfo::default() };
-        Box::new(FeatureAnnouncement::new(info)) as Box<dyn Extension>
+        Box::new(ArchiveAnnouncement(info)) as Box<dyn Extension>
     };
     vec![
         Box::new(MessageArchiveManagement {
             config: config.clone(),
             store: OnceLock::new(),
             quota: config.enabled.then(|| ArchiveQuota::new(config.clone())),
+            notices: Arc::default(),
         }),
         announcement("XEP-0359: Unique and Stable Stanza IDs", &[STANZA_ID]),
         announcement("XEP-0059: Result Set Management", &[RESULT_SET]),
         announcement("XEP-0441: Message Archive Management Preferences", &[]),
     ]
+}
+
+/// Announces a part of the archives at the domains that have them.
+#[derive(Debug)]
+struct ArchiveAnnouncement(ExtensionInfo);
+
+impl Extension for ArchiveAnnouncement {
+    fn about(&self) -> ExtensionInfo {
+        self.0
+    }
+
+    fn is_offered(&self, modules: &Modules, domain: &str) -> bool {
+        modules.settings::<Config>(domain).enabled
+    }
 }
 
 impl MessageArchiveManagement {
@@ -96,6 +115,10 @@ impl Extension for MessageArchiveManagement {
             }
             false => info,
         }
+    }
+
+    fn is_offered(&self, modules: &Modules, domain: &str) -> bool {
+        modules.settings::<Config>(domain).enabled
     }
 
     fn answer<'a>(
@@ -131,6 +154,7 @@ impl Extension for MessageArchiveManagement {
 
     fn start(&self, router: &Arc<dyn RouterHandle>) {
         self.store(router.modules()).start_tasks();
+        self.notices.start(&router.modules().cluster);
         if let Some(quota) = &self.quota {
             quota.start(router.modules(), self.store(router.modules()));
         }
@@ -150,7 +174,7 @@ impl Extension for MessageArchiveManagement {
     }
 
     fn archive_routing(&self) -> Option<Arc<dyn ArchiveRouting>> {
-        Some(ArchiveRouter::new())
+        Some(ArchiveRouter::new(Arc::clone(&self.notices)))
     }
 }
 

@@ -17,6 +17,7 @@ use jabiru_router::account_end::{AccountEndFuture, AccountEndListener, EndedAcco
 use jabiru_router::archive::config::Config;
 use jabiru_router::archive::content::{is_archivable, is_archivable_in_room, is_conversation};
 use jabiru_router::extension::{HookVerdict, Modules, RouterHandle, StanzaHooks};
+use jabiru_session_manager::guests::is_guest;
 use jabiru_store::change::ChangeError;
 use jabiru_store::schema::Place;
 use jabiru_store::table::{GlobalTable, PostcardValue};
@@ -194,11 +195,14 @@ impl ArchiveQuota {
             return HookVerdict::Pass;
         };
         let is_for_room = || modules.muc_domains.contains(to.domain());
+        let settings = modules.per_domain::<Config>();
+        let (of_sender, of_recipient) = (settings.get(from.domain()), settings.get(to.domain()));
         let archives = match kind {
-            MessageType::Groupchat => usize::from(is_for_room()),
+            MessageType::Groupchat => usize::from(is_for_room() && of_recipient.enabled),
             _ if is_conversation(stanza.kind) => {
                 let is_for_here = modules.serves(to.domain()) || is_for_room();
-                usize::from(is_from_account) + usize::from(is_for_here)
+                usize::from(is_from_account && of_sender.enabled)
+                    + usize::from(is_for_here && of_recipient.enabled)
             }
             _ => 0,
         };
@@ -213,7 +217,8 @@ impl ArchiveQuota {
         if self.is_disk_low.load(Ordering::Relaxed) {
             result = self.count_on_low_disk(from, is_from_account, bytes as u64, counted);
         }
-        let Err(limit) = result.and_then(|()| self.count(from, counted)) else {
+        let config = if is_from_account { of_sender } else { of_recipient };
+        let Err(limit) = result.and_then(|()| self.count(config, from, counted)) else {
             return HookVerdict::Pass;
         };
         if !self.is_archived(stanza, to) {
@@ -244,14 +249,14 @@ impl ArchiveQuota {
         }
     }
 
-    fn is_exempt(&self, sender: &Jid) -> bool {
-        let mut exempt = self.config.exempt.iter().map(BareJid::as_str);
+    fn is_exempt(config: &Config, sender: &Jid) -> bool {
+        let mut exempt = config.exempt.iter().map(BareJid::as_str);
         exempt.any(|entry| entry == sender.bare_str() || entry == sender.domain())
     }
 
-    fn count(&self, from: &Jid, bytes: u64) -> Result<(), Limit> {
-        let bytes_max = self.config.sender_bytes_max.bytes() as u64;
-        if bytes_max == 0 || self.is_exempt(from) {
+    fn count(&self, config: &Config, from: &Jid, bytes: u64) -> Result<(), Limit> {
+        let bytes_max = config.sender_bytes_max.bytes() as u64;
+        if bytes_max == 0 || Self::is_exempt(config, from) {
             return Ok(());
         }
         let (sender, now) = (from.bare_str(), self.now.load(Ordering::Relaxed));
@@ -261,7 +266,7 @@ impl ArchiveQuota {
         };
         let is_within = counter.here.total(now) + counter.elsewhere + bytes <= bytes_max;
         if is_within {
-            counter.here.add(bytes, now, self.config.keep.get().as_secs());
+            counter.here.add(bytes, now, config.keep.get().as_secs());
             counter.unstored_bytes += bytes;
         }
         let unstored_max = if is_within { bytes_max / STORED_PARTS } else { 0 };
@@ -395,6 +400,7 @@ impl ArchiveQuota {
         for sender in senders {
             self.unstored.remove(&sender);
             let usage = self.senders.get(&sender).map(|counter| counter.here.clone());
+            let usage = usage.filter(|_| !is_guest(&sender));
             changes.extend(usage.map(|usage| COUNTERS.put(&key(&sender, me), &usage)));
         }
         // each node removes its own expired rows, and one node those of nodes that are gone
@@ -464,7 +470,11 @@ mod tests {
             (800, "a@im/1", 100, Err(Limit::Quota)),
         ] {
             quota.now.store(now, Ordering::Relaxed);
-            assert_eq!(quota.count(&jid(sender), bytes), expected, "{sender} at {now}");
+            assert_eq!(
+                quota.count(&quota.config, &jid(sender), bytes),
+                expected,
+                "{sender} at {now}"
+            );
         }
     }
 

@@ -37,6 +37,16 @@ scopes! {
     AccountsWrite = "accounts:write",
     /// Check passwords.
     PasswordsCheck = "passwords:check",
+    /// Create login tokens, with which a client logs in to an account.
+    LoginsWrite = "logins:write",
+    /// Read rosters.
+    RostersRead = "rosters:read",
+    /// Read vCards.
+    VcardsRead = "vcards:read",
+    /// Read the presence of accounts.
+    PresenceRead = "presence:read",
+    /// Get slots for uploads in the name of accounts.
+    UploadsWrite = "uploads:write",
     /// List sessions.
     SessionsRead = "sessions:read",
     /// Close sessions.
@@ -45,12 +55,24 @@ scopes! {
     RoomsRead = "rooms:read",
     /// Create and close chat rooms, and change affiliations.
     RoomsWrite = "rooms:write",
+    /// List publish-subscribe nodes, and read their items.
+    PubsubRead = "pubsub:read",
+    /// Create, change and delete publish-subscribe nodes, and publish items.
+    PubsubWrite = "pubsub:write",
     /// List shared groups and their members.
     GroupsRead = "groups:read",
     /// Create, change and remove shared groups.
     GroupsWrite = "groups:write",
+    /// Send messages in the name of accounts.
+    MessagesSend = "messages:send",
+    /// Read the archives of accounts and chat rooms.
+    MessagesRead = "messages:read",
     /// Delete old messages.
     MessagesDelete = "messages:delete",
+    /// List the announcements that wait for users who are offline.
+    AnnouncementsRead = "announcements:read",
+    /// Send announcements to all users, and withdraw them.
+    AnnouncementsWrite = "announcements:write",
     /// List blocked servers.
     ServersRead = "servers:read",
     /// Block and unblock servers.

@@ -6,6 +6,8 @@ use axum::http::Uri;
 use jabiru_util::units::{Size, Span};
 use serde::{Deserialize, Serialize};
 
+use crate::upload::bucket::config::S3Config;
+
 /// The section `[upload]`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -34,6 +36,9 @@ pub struct Config {
     // versions do not have the key
     #[serde(skip_serializing_if = "Option::is_none")]
     pub profile_keep: Option<Span>,
+    /// The bucket that has the files instead of the nodes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub s3: Option<S3Config>,
 }
 
 /// The `https` base URL at which clients reach the cluster for file transfers or invitation pages.
@@ -55,6 +60,28 @@ pub enum DomainBaseUrl {
     Fixed(HttpsBaseUrl),
     /// The user's own domain, at this port.
     DomainPort(u16),
+}
+
+/// What one account may upload, in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct UploadLimits {
+    pub(super) bytes_per_day_max: u64,
+    /// Maximum total size of its stored files.
+    pub(super) account_bytes_max: u64,
+}
+
+impl UploadLimits {
+    /// `account_bytes_max` limits the total size of one account's files. If it is 0, the limit is
+    /// the larger of two values: a quarter of `[upload] bytes_max`, and the daily upload limit.
+    pub fn new(config: &Config, account_bytes_max: u64) -> Self {
+        let bytes_per_day_max = config.account_bytes_per_day_max.bytes() as u64;
+        let account_bytes_max = match account_bytes_max {
+            // a quarter, so that one account cannot displace the files of all others
+            0 => bytes_per_day_max.max(config.bytes_max.bytes() as u64 / 4),
+            bytes_max => bytes_max,
+        };
+        Self { bytes_per_day_max, account_bytes_max }
+    }
 }
 
 impl TryFrom<String> for HttpsBaseUrl {
@@ -95,7 +122,8 @@ impl Config {
     pub fn shared(&self) -> Self {
         let usual = Self::default();
         let profile_keep = self.profile_keep.filter(|keep| Some(*keep) != usual.profile_keep);
-        Self { bytes_max: usual.bytes_max, free_bytes_min: None, profile_keep, ..self.clone() }
+        let (bytes_max, s3) = (usual.bytes_max, self.s3.as_ref().map(S3Config::shared));
+        Self { bytes_max, free_bytes_min: None, profile_keep, s3, ..self.clone() }
     }
 
     /// The numeric settings of this section, each with its value and its allowed range. Times are
@@ -133,6 +161,7 @@ impl Default for Config {
             free_bytes_min: Some(Size::kibibytes(1 << 20)),
             keep: Span::seconds(30 * 86_400),
             profile_keep: Some(Span::seconds(365 * 86_400)),
+            s3: None,
         }
     }
 }

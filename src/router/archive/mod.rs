@@ -47,6 +47,18 @@ pub struct ArchivePosition {
     pub number: u64,
 }
 
+/// What identifies a message on its way to an archive. The time and the deduplication id stay the
+/// same if the message is sent to another home node, which can therefore give it the same id.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MessageOrigin {
+    /// The message's deduplication id for this archive.
+    pub dedup_id: DedupId,
+    /// When the message entered the cluster, in microseconds since 1970.
+    pub sent_micros: u64,
+    /// Whether another home node may have got the message before.
+    pub is_repeated: bool,
+}
+
 /// The future returned by those methods of [`MessageArchive`] that wait for disk I/O.
 pub type ArchiveFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
@@ -63,6 +75,29 @@ pub struct OldMessageCounts {
     pub owners: Vec<(String, u64)>,
     /// The name of the account or room at which the next page begins, or `None` on the last page.
     pub next: Option<String>,
+}
+
+/// A page of an archive, as [`MessageArchive::query`] returns it. Part of the protocol between
+/// nodes.
+#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QueriedPage {
+    /// The oldest first.
+    pub messages: Vec<QueriedMessage>,
+    /// Whether no page follows in the direction of the query.
+    pub is_last: bool,
+}
+
+/// A message of a [`QueriedPage`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QueriedMessage {
+    /// The id that clients know.
+    pub id: String,
+    /// When the message was archived, in milliseconds since 1970.
+    pub archived_millis: u64,
+    /// The other party of the conversation or, in a room, the real address of the sender.
+    pub with: String,
+    /// The message as XML.
+    pub message: Bytes,
 }
 
 /// The message archives of all accounts and chat rooms. The default implementations of the methods
@@ -162,6 +197,17 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         Box::pin(ready(Ok(None)))
     }
 
+    /// Returns up to `count` of the latest messages of a room's archive, the oldest first, each
+    /// with its time in milliseconds since 1970.
+    fn latest_room_messages<'a>(
+        &'a self,
+        room: &'a BareJid,
+        count: usize,
+    ) -> ArchiveFuture<'a, Result<Vec<(u64, Bytes)>, StoreError>> {
+        let _ = (room, count);
+        Box::pin(ready(Ok(Vec::new())))
+    }
+
     /// Replaces the content of a message in a room's archive. The message keeps its id and time.
     fn replace_room_message<'a>(
         &'a self,
@@ -211,6 +257,17 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
         visibility: SenderVisibility,
     ) -> ArchiveFuture<'a, Result<Vec<Stanza>, StanzaError>> {
         let _ = (room, request, visibility);
+        Box::pin(ready(Err(StanzaCondition::ServiceUnavailable.into())))
+    }
+
+    /// Reads the page that `query`, a `<query/>` of XEP-0313, selects in the archive of an account
+    /// or a room. The caller may see everything.
+    fn query<'a>(
+        self: Arc<Self>,
+        owner: &'a BareJid,
+        query: Element,
+    ) -> ArchiveFuture<'a, Result<QueriedPage, StanzaError>> {
+        let _ = (owner, query);
         Box::pin(ready(Err(StanzaCondition::ServiceUnavailable.into())))
     }
 
@@ -314,7 +371,7 @@ pub trait AccountArchive {
         &mut self,
         with: &Jid,
         message: &Stanza,
-        dedup_id: DedupId,
+        origin: MessageOrigin,
         token: DeliveryToken,
     ) -> Option<ArchiveId>;
 }
@@ -326,7 +383,13 @@ pub struct NoArchive;
 impl MessageArchive for NoArchive {}
 
 impl AccountArchive for NoArchive {
-    fn add(&mut self, _: &Jid, _: &Stanza, _: DedupId, token: DeliveryToken) -> Option<ArchiveId> {
+    fn add(
+        &mut self,
+        _: &Jid,
+        _: &Stanza,
+        _: MessageOrigin,
+        token: DeliveryToken,
+    ) -> Option<ArchiveId> {
         token.returned();
         None
     }

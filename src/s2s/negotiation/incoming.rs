@@ -248,7 +248,7 @@ impl ExpectS2sHeader {
         let theirs = header.from.as_deref().map(Domain::parse).transpose();
         let Ok(theirs) = theirs else { return Err(refuse(StreamCondition::InvalidFrom.into())) };
         // another server cannot send for a domain of ours
-        if theirs.as_ref().is_some_and(|theirs| environment.serves(theirs.as_str())) {
+        if theirs.as_ref().is_some_and(|theirs| environment.owns(theirs.as_str())) {
             return Err(refuse(StreamCondition::InvalidFrom.into()));
         }
         let known = self.certified.as_ref().or(self.theirs.as_ref());
@@ -256,7 +256,9 @@ impl ExpectS2sHeader {
             return Err(refuse(StreamCondition::InvalidFrom.into()));
         }
         let theirs = theirs.or_else(|| known.cloned());
-        let policy = theirs.as_ref().map(|theirs| environment.policy(theirs));
+        let policy = theirs
+            .as_ref()
+            .map(|theirs| environment.policy(theirs).filter(|_| environment.allows(&ours, theirs)));
         if policy == Some(None) {
             let text = "this server does not federate with yours";
             return Err(refuse(StreamError::new(StreamCondition::PolicyViolation, text)));

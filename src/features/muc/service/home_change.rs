@@ -16,6 +16,7 @@ use jabiru_xmpp::kind::{Kind, PresenceType};
 
 use crate::muc::exit::remove_lost_sessions;
 use crate::muc::handler::RoomInput;
+use crate::muc::history::merge_history;
 use crate::muc::missed_messages::missed_messages;
 use crate::muc::replica_merge::merge_replicas;
 use crate::muc::service::MucService;
@@ -24,7 +25,6 @@ use crate::muc::service::occupant_delivery::RoomEffect;
 use crate::muc::service::room_rows::KnownRoomRow;
 use crate::muc::state::RoomState;
 use crate::muc::step::RoomStep;
-use crate::muc::step_stanzas::StepStanzas;
 
 /// Pause before this node checks again whether an occupant's node is lost. Unmeasured default.
 ///
@@ -65,7 +65,7 @@ impl Replicated for MucService {
 
     /// Deduplication ensures that no session gets a stanza twice, and no message is archived twice.
     fn replay(&self, state: &RoomState, (number, step): (u64, &RoomStep), unfinished: Unfinished) {
-        let stanzas = StepStanzas::new(state, number, step);
+        let stanzas = self.stanzas_to_replay(state, number, step);
         let effect = RoomEffect::new(&state.jid, step, stanzas, DeliveryToken::default());
         self.deliver_effect(effect, unfinished);
     }
@@ -79,14 +79,23 @@ impl Replicated for MucService {
     }
 
     async fn merge(&self, room: &str, theirs: RoomState) {
+        let history = theirs.history.clone();
+        self.learn_occupants(&theirs).await;
         let merged = self.replicas.update(room, |home| {
-            let missed = missed_messages(&home.state, &theirs, self.config.history_max);
+            let missed =
+                missed_messages(&home.state, &theirs, self.config_of(&theirs.jid).history_max);
             let mut step = merge_replicas(&mut home.state, theirs, rand::random());
             step.outputs.extend(missed(&home.state));
             (home.state.jid.clone(), step)
         });
         if let Some((name, step)) = merged {
             self.carry_out_step(&name, step).await;
+            let step = self.replicas.update(room, |home| {
+                merge_history(&mut home.state, self.config_of(&name), history, rand::random())
+            });
+            if let Some(step) = step.flatten() {
+                self.carry_out_step(&name, step).await;
+            }
         }
     }
 

@@ -92,8 +92,9 @@ impl AcceptedS2sStream {
             (None, Some(theirs)) => theirs.clone(),
             (None, None) => return fail(self, SaslFailure::InvalidAuthzid),
         };
-        if environment.serves(theirs.as_str())
+        if environment.owns(theirs.as_str())
             || environment.policy(&theirs).is_none()
+            || !environment.allows(&self.ours, &theirs)
             || !environment.has_valid_certificate(&theirs)
         {
             return fail(self, SaslFailure::NotAuthorized);
@@ -118,13 +119,19 @@ impl AcceptedS2sStream {
         out: &mut Vec<IncomingS2sAction>,
     ) -> IncomingS2sStep<()> {
         let pair = domain_pair(raw)?;
-        if environment.serves(pair.theirs.as_str()) {
+        if environment.owns(pair.theirs.as_str()) {
             return Err(StreamCondition::InvalidFrom.into());
         }
         let mut send =
             |verdict| out.push(IncomingS2sAction::Send(messages::result_answer(&pair, verdict)));
         if !environment.serves(pair.ours.as_str()) {
             send(Err(StanzaCondition::ItemNotFound));
+            return Ok(());
+        }
+        if environment.policy(&pair.theirs).is_some()
+            && !environment.allows(&pair.ours, &pair.theirs)
+        {
+            send(Err(StanzaCondition::NotAllowed));
             return Ok(());
         }
         let has_valid_certificate =

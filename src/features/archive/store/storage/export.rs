@@ -48,8 +48,9 @@ impl ArchiveStorage {
             return self.page(owner, move |reader| reader.after(after, READ_MAX)).await;
         }
         let mut from = after.map_or(Some(RecordId::MIN), |after| record_id(after).next());
+        from = from.map(|from| from.max(self.deletions.first_unexpired_of(owner)));
         while let Some(start) = from {
-            let (records, next) = log.export_owner(owner, start).await?;
+            let (records, next) = self.records()?.export_owner(owner, start).await?;
             let entries: Vec<_> =
                 records.iter().filter_map(|owned| view.entry(&owned.record)).collect();
             if !entries.is_empty() {
@@ -76,7 +77,7 @@ impl ArchiveStorage {
         &self,
         pages: &mpsc::Sender<Result<Vec<BackupRow>, StoreError>>,
     ) -> Result<(), StoreError> {
-        let Some(log) = &self.log else { return Ok(()) };
+        let Some(log) = &self.log else { return self.log_error.clone().map_or(Ok(()), Err) };
         // The backup takes this empty page when it has read the tables. If the log were read
         // earlier, a row that is moved meanwhile would be in neither.
         if pages.send(Ok(Vec::new())).await.is_err()
@@ -95,7 +96,15 @@ impl ArchiveStorage {
                 next = following;
             }
         }
-        Ok(())
+        // after the log, from which records move to the database
+        let mut after = None;
+        loop {
+            let (records, last) = self.records()?.export_database(after.as_ref()).await?;
+            if last.is_none() || pages.send(Ok(self.to_backup_rows(&records)?)).await.is_err() {
+                return Ok(());
+            }
+            after = last;
+        }
     }
 
     fn to_backup_rows(&self, records: &[OwnedRecord]) -> Result<Vec<BackupRow>, StoreError> {
@@ -139,6 +148,13 @@ impl ArchiveStorage {
                 }
                 // the page ends at the earliest name at which any node has more to report
                 next = next.into_iter().chain(counts.next.map(String::from)).min();
+            }
+            let mut counts =
+                self.records()?.count_in_database(before, from, OWNERS_PAGE + 1).await?;
+            let following = counts.split_off(counts.len().min(OWNERS_PAGE)).pop();
+            next = next.into_iter().chain(following.map(|(owner, _)| owner)).min();
+            for (owner, count) in counts {
+                *owners.entry(owner).or_default() += count;
             }
         }
         owners.retain(|owner, _| next.as_ref().is_none_or(|next| owner < next));

@@ -1,0 +1,37 @@
+//! The question before a command deletes many things.
+
+use std::io::{self, IsTerminal};
+
+use clap::Args;
+
+use crate::operator::command::Exit;
+
+/// The argument of commands that ask before they delete.
+#[derive(Debug, Args)]
+pub struct ConfirmationArgs {
+    /// Delete without asking. The command asks only at a terminal.
+    #[arg(short, long, global = true)]
+    yes: bool,
+}
+
+impl ConfirmationArgs {
+    /// Whether to ask. Scripts are not asked: a person must both see the question and type.
+    pub fn is_needed(&self) -> bool {
+        !self.yes && io::stdin().is_terminal() && io::stderr().is_terminal()
+    }
+}
+
+/// Asks whether to delete `what`.
+///
+/// # Errors
+/// [`Exit::Failed`] after any answer but yes.
+pub fn confirm_deletion(what: &str) -> Result<(), Exit> {
+    eprint!("Delete {what}? This cannot be undone. [y/N] ");
+    let mut answer = String::new();
+    let is_read = io::stdin().read_line(&mut answer).is_ok();
+    if is_read && matches!(&*answer.trim().to_lowercase(), "y" | "yes") {
+        return Ok(());
+    }
+    eprintln!("jabiru: nothing was deleted");
+    Err(Exit::Failed)
+}
