@@ -105,9 +105,6 @@ pub enum ControlRequest {
     /// Report whether this node can stop without loss. The response is `Again` while copies are
     /// being made.
     SafeToStop,
-    /// Begin or continue to move uploaded files to the bucket. The response is `Again` while files
-    /// are left.
-    MoveFiles,
     /// Stop this node gracefully.
     Stop,
     /// Reload the configuration of this node.

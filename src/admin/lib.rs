@@ -25,7 +25,6 @@ pub mod copy_status;
 pub mod ctl;
 mod domains;
 pub mod export;
-mod file_move;
 pub mod gone_nodes;
 mod hand_over;
 mod hashing_queue;

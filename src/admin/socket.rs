@@ -28,7 +28,7 @@ use crate::http::check_ready;
 use crate::report::ClusterStatus;
 use crate::restore::restore;
 use crate::safe_to_stop::{self, StopObstacle};
-use crate::{Admin, backup, ctl, export, file_move, import, import_files, lifecycle, membership};
+use crate::{Admin, backup, ctl, export, import, import_files, lifecycle, membership};
 
 /// Time limit for receiving a command, and for writing its response.
 const COMMAND_TIME_MAX: Duration = Duration::from_secs(10);
@@ -214,7 +214,6 @@ async fn run(admin: &Arc<Admin>, request: ControlRequest, file: Option<File>) ->
             Err(StopObstacle::Repair(message)) => ControlResponse::Again { message },
             Err(StopObstacle::Lasting(message)) => failed(message),
         },
-        ControlRequest::MoveFiles => file_move::move_files(admin).await,
         ControlRequest::Stop => lifecycle::stop(admin).await,
         ControlRequest::Reload => admin.reload_queue.request().await,
         ControlRequest::Export { account, from } => export::export(admin, &account, from).await,

@@ -1,15 +1,18 @@
-//! `jabiru store`: where the data is, and the move from the embedded store into a database.
+//! `jabiru store`: where the data is, and the move from the embedded store into a database and S3.
 
 use std::time::Duration;
 
 use jabiru_features::operator::catalog::Catalog;
 use jabiru_features::operator::command::{ActionName, CommandResult, Printed, Terminal};
+use jabiru_features::operator::text::counted;
 use jabiru_features::operator::{ActionError, ActionResult, NoInput};
+use jabiru_features::upload::bucket_move::FileMoveProgress;
 use jabiru_store::database::{DatabaseStatus, Phase};
 use jabiru_store::node_registry::NodeRegistry;
 use serde::{Deserialize, Serialize};
 
 use crate::Admin;
+use crate::copy_status::format_bytes;
 use crate::node_report::{NodeReport, request_reports};
 
 const MOVE: ActionName<NoInput, MoveProgress> = ActionName::new("store move");
@@ -88,15 +91,40 @@ async fn status(admin: &Admin, _: NoInput) -> ActionResult<StoreStatus> {
 
 /// Begins the move if necessary, and says how far it is.
 async fn advance_move(admin: &Admin, _: NoInput) -> ActionResult<MoveProgress> {
-    let Some(own) = admin.durable.database_status() else {
+    let mut parts = Vec::new();
+    if let Some(own) = admin.durable.database_status() {
+        if !matches!(own.phase, Phase::Moving | Phase::Database) {
+            let begun = admin.durable.begin_move().await;
+            begun.map_err(|error| ActionError::Refused(format!("nothing was moved: {error}")))?;
+        }
+        parts.push(database_progress(admin).await?);
+    }
+    // the files come last, because their move ends with an error if a node is missing
+    if admin.uploads.has_bucket() && parts.iter().all(|part| part.is_finished) {
+        parts.push(file_progress(admin).await?);
+    }
+    if parts.is_empty() {
         let text = "give all nodes [database] or [upload.s3], and restart them one by one";
         return Err(ActionError::Refused(text.into()));
-    };
-    if !matches!(own.phase, Phase::Moving | Phase::Database) {
-        let begun = admin.durable.begin_move().await;
-        begun.map_err(|error| ActionError::Refused(format!("nothing was moved: {error}")))?;
     }
-    database_progress(admin).await
+    let messages: Vec<&str> = parts.iter().map(|part| &*part.message).collect();
+    let is_finished = parts.iter().all(|part| part.is_finished);
+    Ok(MoveProgress { message: messages.join("; "), is_finished })
+}
+
+async fn file_progress(admin: &Admin) -> ActionResult<MoveProgress> {
+    let left = admin.uploads.move_to_bucket().await;
+    let FileMoveProgress { files_left, bytes_left } = left.map_err(|error| {
+        ActionError::Refused(format!("cannot move the files: {}", error.reason))
+    })?;
+    let message = match files_left {
+        0 => "all files are in the bucket".to_owned(),
+        _ => {
+            let (files, bytes) = (counted(files_left, "file"), format_bytes(bytes_left));
+            format!("{files} left on the nodes' disks, {bytes}")
+        }
+    };
+    Ok(MoveProgress { message, is_finished: files_left == 0 })
 }
 
 async fn database_progress(admin: &Admin) -> ActionResult<MoveProgress> {

@@ -16,7 +16,14 @@ impl Admin {
     }
 
     pub(super) fn copy_states(&self) -> Vec<CopyState> {
-        self.stored_data().iter().map(|kind| kind.copy_state()).collect()
+        let mut states = vec![self.durable.copy_state()];
+        states.extend(self.router.archive().log().map(StoredCopies::copy_state));
+        if self.durable.is_in_database() {
+            // what the nodes still compare is their list, and the spool
+            states.iter_mut().for_each(|state| state.kept_by = Some("PostgreSQL".into()));
+        }
+        states.push(self.uploads.copy_state());
+        states
     }
 
     pub(super) fn update_copy_metrics(&self) {

@@ -1,9 +1,7 @@
 //! Uploaded files in a bucket of a real S3 server.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Write};
-use std::os::unix::net::UnixStream;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use crate::copies::{expect_files, log_in, replace, slot, stored, upload};
 use crate::drain::run_command;
@@ -16,14 +14,6 @@ fn peak_memory(node: &Node) -> usize {
     let status = fs::read_to_string(format!("/proc/{}/status", node.id())).expect("a process");
     let line = status.lines().find(|line| line.starts_with("VmHWM")).expect("a peak");
     line.split_whitespace().nth(1).and_then(|kib| kib.parse::<usize>().ok()).expect("KiB") >> 10
-}
-
-/// Asks for the move of the files, and returns the answer.
-fn move_files(node: &Node) -> String {
-    let mut socket = UnixStream::connect(node.socket()).expect("a socket");
-    socket.set_read_timeout(Some(STEP_TIME_MAX)).expect("a timeout");
-    writeln!(socket, r#"{{"do":"move-files"}}"#).expect("sent");
-    BufReader::new(socket).lines().next().expect("an answer").expect("text")
 }
 
 #[test]
@@ -72,7 +62,7 @@ fn files_move_to_the_bucket_and_its_failure_is_not_a_missing_file() {
     let mut nodes = Nodes::start_with(2, "[log]\nlevel = \"debug\"\n# bucket");
     nodes.account("romeo", "secret");
     let mut uploads = upload(&nodes.list[0], "romeo", &[1, 1_000, 6_000_000]);
-    assert!(move_files(&nodes.list[0]).contains("[upload.s3]"));
+    assert!(run_command(&nodes.list[0], &["store", "move"]).1.contains("[upload.s3]"));
     for node in &mut nodes.list {
         node.kill();
         node.configure("# bucket", &s3.section());
@@ -82,13 +72,18 @@ fn files_move_to_the_bucket_and_its_failure_is_not_a_missing_file() {
     expect_files(&nodes.list[1], &uploads);
     assert!(s3.objects().is_empty());
     // a move that is interrupted continues
-    move_files(&nodes.list[0]);
+    let mut command = Command::new(JABIRU);
+    command.args(["store", "move", "--socket", &nodes.list[0].socket()]);
+    let mut moving = command.stdout(Stdio::piped()).spawn().expect("the command starts");
+    let lines = deadline::lines(moving.stdout.take().expect("its output"));
+    let first = lines.recv_timeout(STEP_TIME_MAX).expect("the progress");
+    assert!(first.contains("file"), "{first}");
     nodes.list[0].kill();
+    deadline::wait_for_exit(&mut moving);
     nodes.list[0].start();
     nodes.wait_until_all_agree();
-    wait_for("the move ends", || {
-        move_files(&nodes.list[0]).contains("all files are in the bucket")
-    });
+    let (code, printed) = run_command(&nodes.list[1], &["store", "move"]);
+    assert!(code == 0 && printed.ends_with("all files are in the bucket\n"), "{printed}");
     assert_eq!(s3.objects().len(), 3);
     assert!(nodes.list.iter().all(|node| stored(node, "uploads").is_empty()));
     uploads.extend(upload(&nodes.list[0], "romeo", &[7]));
