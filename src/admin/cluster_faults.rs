@@ -16,6 +16,9 @@ use crate::node_report::{NodeReport, ReceivedReport};
 /// their messages.
 pub(super) const CLOCK_OFF_MAX: Duration = Duration::from_secs(5);
 
+/// The words of the alarm about a node whose members differ from this node's.
+pub(super) const SEES_OTHER_NODES: &str = "sees other nodes";
+
 /// Compares the reports of the nodes, and returns an alarm for each fault, such as clocks or
 /// settings that differ.
 /// - `own` is the report of this node.
@@ -48,7 +51,7 @@ pub(super) fn faults(
     for ReceivedReport { report, clock_off, .. } in received {
         let (name, own_name) = (&report.name, &own.name);
         if report.members != own.members {
-            let words = format!("{name} sees other nodes than {own_name}");
+            let words = format!("{name} {SEES_OTHER_NODES} than {own_name}");
             let cure = "see whether the port of [cluster] listen is open between all nodes, for TCP and UDP";
             faults.push(Alarm { may_pass: true, ..Alarm::new(name, words, cure) });
         }

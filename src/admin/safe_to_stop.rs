@@ -1,6 +1,7 @@
 //! Decides whether this node can stop, even lose its disk, without loss of data or service.
 
 use crate::Admin;
+use crate::cluster_faults::SEES_OTHER_NODES;
 use crate::report::ClusterStatus;
 
 /// Why this node should not stop now.
@@ -29,7 +30,7 @@ pub(super) async fn check(admin: &Admin) -> Result<(), StopObstacle> {
     let moving = others().filter(|node| ["joining", "leaving"].contains(&&*node.state));
     repairs.extend(moving.map(|node| format!("{} is {}", node.node, node.state)));
     // a node that does not see all others cannot know what it lacks
-    let views = passing.iter().filter(|alarm| alarm.words.contains("sees other nodes"));
+    let views = passing.iter().filter(|alarm| alarm.words.contains(SEES_OTHER_NODES));
     repairs.extend(views.map(|alarm| alarm.words.clone()));
     if !repairs.is_empty() {
         return Err(StopObstacle::Repair([repairs, lasting].concat().join("; ")));

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
@@ -23,6 +23,9 @@ const MOVE: Service<bool, Result<FileMoveProgress, String>> =
     Service::new(83, "move of files", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(Duration::from_secs(10))
         .since(Protocol::V4);
+
+/// For how long a node counts its files. With very many, the progress shows too few at first.
+const COUNT_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// What is left on the disks of the nodes. Each copy of a file counts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,11 +81,12 @@ impl Uploads {
             return Ok(FileMoveProgress::default());
         }
         let (mut left, mut next) = (FileMoveProgress::default(), Some(FileId::BEFORE_ALL));
+        let begun = Instant::now();
         while let Some(after) = next {
             let listing = self.own_files(after).await.map_err(|error| error.reason.to_string())?;
             left.files_left += listing.files.len() as u64;
             left.bytes_left += listing.files.iter().map(|(_, bytes)| bytes).sum::<u64>();
-            next = listing.next();
+            next = listing.next().filter(|_| begun.elapsed() < COUNT_TIME_MAX);
         }
         if left.files_left > 0 && !self.file_move.is_running.swap(true, Ordering::Relaxed) {
             spawn(async move {

@@ -1,4 +1,4 @@
-//! Reads a file for a client: from the bucket, else from this node's disk, else from another node.
+//! Reads a file for a client: from this node's disk, else from the bucket, else from another node.
 
 use std::io::{self, ErrorKind, SeekFrom};
 use std::ops::Range;
@@ -65,6 +65,12 @@ impl Uploads {
         slot: &UploadSlot,
         range: Range<u64>,
     ) -> Result<FileContent, GetError> {
+        // a file that has not moved yet does not depend on the bucket
+        if self.has_bucket()
+            && let Some(file) = self.files.open_whole(slot.file, slot.size).await
+        {
+            return FileContent::of_file(file, range).await;
+        }
         let in_bucket = match self.read_bucket(slot, range.clone()).await {
             Ok(content) => return Ok(content),
             Err(error) => error,

@@ -20,6 +20,9 @@ use crate::upload::slot::FileId;
 pub(super) const RECORDS: OwnerTable<(), FileRecord> =
     OwnerTable::of_names(136, "uploaded files").with_backup(BackupPolicy::Excluded);
 
+/// The key whose home node removes needless rows.
+const TIDYING_KEY: &[u8] = b"uploaded files";
+
 /// The size and the checksum of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FileRecord {
@@ -91,12 +94,13 @@ impl Uploads {
         Ok(())
     }
 
-    /// Removes the rows of files that have expired or were deleted. Each node does that for the
-    /// files whose home node it is.
+    /// Removes the rows of files that have expired or were deleted. One node does that for all.
     pub(super) async fn remove_needless_records(&self) -> Result<(), ChangeError> {
         let members = self.cluster.members();
-        let is_own = |file: FileId| members.home_node(file.file_name().as_bytes()) == members.me();
-        let needless = self.recorded_files(|file| is_own(file) && !self.is_wanted(file)).await?;
+        if members.home_node(TIDYING_KEY) != members.me() {
+            return Ok(());
+        }
+        let needless = self.recorded_files(|file| !self.is_wanted(file)).await?;
         self.remove_records(&needless).await
     }
 }

@@ -281,7 +281,7 @@ impl Bucket {
         self.noted(upload.complete().await).map(drop)
     }
 
-    /// Begins to read `range` of a file. Returns `None` if the bucket has no such file of this size.
+    /// Begins to read `range` of a file. Returns `None` if the bucket has no such file.
     pub(crate) async fn get(
         &self,
         file: FileId,
@@ -293,9 +293,12 @@ impl Bucket {
             Err(error) if is_missing(&error) => return Ok(None),
             found => self.noted(found)?,
         };
-        let is_whole = object.meta.size == size;
+        if object.meta.size != size {
+            warn!("an uploaded file has another size in the bucket than it had at its upload");
+            return Err(mistake("the object has another size than the file"));
+        }
         let chunks = object.into_stream().map_err(|error| io::Error::other(describe(&error)));
-        Ok(is_whole.then(|| chunks.boxed()))
+        Ok(Some(chunks.boxed()))
     }
 
     /// Deletes files. Those that the bucket does not have are skipped.
