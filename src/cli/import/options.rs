@@ -3,6 +3,7 @@
 
 use jabiru_admin::import::PIE;
 use jabiru_admin::import_elements::close_room;
+use jabiru_features::muc::options::is_language;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::data_form::{Field, Form};
 use jabiru_xmpp::namespaces::{CLIENT, MUC_ADMIN, PUBSUB_OWNER};
@@ -168,6 +169,15 @@ impl RoomBuilder {
     /// Sets the field `muc#roomconfig_NAME`.
     pub(super) fn set(&mut self, name: &str, value: &str) {
         self.fields.push(Field::untyped(&format!("muc#roomconfig_{name}")).value(value));
+    }
+
+    /// Takes over the language from `option`, unless it is English: the default of other servers.
+    pub(super) fn set_language(&mut self, option: &str) {
+        match self.text(option).as_str() {
+            "" | "en" => {}
+            tag if is_language(tag) => self.set("lang", tag),
+            _ => self.leave_out(&format!("room option {option}"), "its value is not understood"),
+        }
     }
 
     pub(super) fn set_flag(&mut self, name: &str, is_on: bool) {

@@ -10,7 +10,7 @@ use crate::cli::import::sql::row::SqlRow;
 use crate::cli::import::stored_xml::data_record;
 
 /// The options that rooms do not have here: see [`RoomBuilder::finish`].
-const KNOWN_OPTIONS: [(&str, &[&str]); 23] = [
+const KNOWN_OPTIONS: [(&str, &[&str]); 22] = [
     ("allow_multiple_sessions", &[]),
     ("allow_private_messages_from_visitors", &["anyone"]),
     ("allow_query_users", &["true"]),
@@ -24,7 +24,6 @@ const KNOWN_OPTIONS: [(&str, &[&str]); 23] = [
     ("hats_defs", &[""]),
     ("hats_users", &[""]),
     ("hibernation_time", &[]),
-    ("lang", &["", "en"]),
     ("logging", &["false"]),
     ("maygetmemberlist", &[""]),
     ("presence_broadcast", &["moderator,participant,visitor"]),
@@ -130,6 +129,7 @@ fn convert_options(room: &mut RoomBuilder) {
         number if number.parse::<u32>().is_ok() => room.set("maxusers", number),
         _ => room.leave_out("room option max_users", "its value is not understood"),
     }
+    room.set_language("lang");
     // ejabberd 23.10 has replaced `allow_private_messages` with `allowpm`
     match (room.flag("allow_private_messages", false), room.text("allowpm").as_str()) {
         (Some(false), "") => room.set("allowpm", "none"),

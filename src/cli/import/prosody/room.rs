@@ -14,11 +14,10 @@ use crate::cli::import::source::ImportRecord;
 const TOMBSTONE_SECONDS: u64 = 31 * 86_400;
 
 /// The options that rooms do not have here: see [`RoomBuilder::finish`].
-const KNOWN_OPTIONS: [(&str, &[&str]); 7] = [
+const KNOWN_OPTIONS: [(&str, &[&str]); 6] = [
     ("allow_modpm", &[]),
     ("avatar_hash", &[]),
     ("history", &[]),
-    ("language", &["", "en"]),
     ("occupant_id_salt", &[]),
     ("presence_broadcast", &["moderator,participant,visitor"]),
     ("subject_time", &[]),
@@ -89,6 +88,7 @@ fn convert_options(room: &mut RoomBuilder) {
     if let Some(is_archived) = room.flag("archiving", false) {
         room.set_flag("enablearchiving", is_archived);
     }
+    room.set_language("language");
     match room.text("allow_pm").as_str() {
         "" | "visitor" | "everyone" => {}
         "participant" | "participants" => room.set("allowpm", "participants"),

@@ -297,9 +297,10 @@ fn data_of_the_host_follows_its_accounts() {
 #[test]
 fn room_keeps_its_picture_and_names_its_other_options() {
     let picture = "return { name = 'vCard'; attr = { xmlns = 'vcard-temp' }; { name = 'PHOTO' } }";
-    let room =
-        "return { _data = { persistent = true; allow_pm = 'moderator'; history_length = 5 } }";
+    let room = "return { _data = { persistent = true; allow_pm = 'moderator'; history_length = 5;
+                language = 'de' } }";
     let expected = [
+        "lang'><value>de<",
         "allowpm'><value>moderators<",
         "1 of room option history_length",
         "\n<vCard xmlns='vcard-temp'><PHOTO/></vCard>",
