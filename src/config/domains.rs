@@ -57,6 +57,23 @@ domain_keys! {
     muc.rooms_per_account_max,
     muc.history_max,
     muc.history_bytes_max,
+    muc.creation,
+    muc.creators,
+    muc.members_max,
+    muc.defaults.persistent,
+    muc.defaults.public,
+    muc.defaults.members_only,
+    muc.defaults.moderated,
+    muc.defaults.whois,
+    muc.defaults.members_invite,
+    muc.defaults.anyone_changes_subject,
+    muc.defaults.occupants_max,
+    muc.defaults.private_messages,
+    muc.defaults.language,
+    muc.defaults.slow_mode_seconds,
+    muc.flood.messages_per_minute_max,
+    muc.flood.presence_per_minute_max,
+    muc.flood.requests_per_minute_max,
     abuse.messages_max,
     abuse.accounts_max,
     abuse.strangers_max,
@@ -199,6 +216,7 @@ pub(super) fn value_faults(
     }
     faults.extend(config.register.faults());
     faults.extend(config.abuse.faults());
+    faults.extend(config.muc.faults());
     faults.extend(bounds::faults(config));
     faults
 }

@@ -423,7 +423,6 @@ impl Config {
         faults.extend(components::faults(self));
         faults.extend(muc_domains::faults(self));
         faults.extend(pubsub_domains::faults(self));
-        faults.extend(self.muc.faults());
         let groups = shared_groups::config::faults(&self.group, &self.domains());
         faults.extend(groups.into_iter().map(|fault| ("group", fault)));
         faults.extend(self.directory_groups.faults(&self.auth, &self.domains()));

@@ -54,7 +54,7 @@ pub struct Config {
 pub enum Creation {
     /// All accounts.
     Accounts,
-    /// The accounts of the domain above that of the rooms.
+    /// The accounts of the domain to which the rooms belong. In a shared service, all accounts.
     Domain,
     /// No others.
     Admins,
@@ -72,22 +72,32 @@ pub enum AddressViewers {
     Anyone,
 }
 
-/// The section `[muc.defaults]`. The keys mean what those of [`RoomSettings`] and [`RoomOptions`]
-/// mean.
+/// The section `[muc.defaults]`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RoomDefaults {
-    persistent: bool,
-    public: bool,
-    members_only: bool,
-    moderated: bool,
-    whois: AddressViewers,
-    members_invite: bool,
-    anyone_changes_subject: bool,
-    occupants_max: u32,
-    private_messages: PrivateMessages,
-    language: String,
-    slow_mode_seconds: u32,
+    /// Whether a room remains when it is empty.
+    pub persistent: bool,
+    /// Whether it is in the list of rooms.
+    pub public: bool,
+    /// Whether only members may enter.
+    pub members_only: bool,
+    /// Whether occupants without an affiliation have no voice.
+    pub moderated: bool,
+    /// Who sees real addresses.
+    pub whois: AddressViewers,
+    /// Whether members may invite others to a room for members only.
+    pub members_invite: bool,
+    /// Whether all with voice may change the subject.
+    pub anyone_changes_subject: bool,
+    /// The maximum number of occupants; 0 stands for the limit of the service.
+    pub occupants_max: u32,
+    /// Who may send private messages.
+    pub private_messages: PrivateMessages,
+    /// The language of the discussions; may be empty.
+    pub language: String,
+    /// The pause between two messages of an account, or 0.
+    pub slow_mode_seconds: u32,
 }
 
 impl Default for RoomDefaults {
@@ -228,20 +238,20 @@ impl Config {
             .map_or(own.clone(), |old| format!("{old}}}"))
     }
 
-    /// Whether `account` may create the room `room`. `is_local`: it is an account of this server.
+    /// Whether `account` may create a room. `is_local`: it is an account of this server. `owner`
+    /// is the domain to which the service belongs, unless all share it.
     pub(super) fn allows_creation(
         &self,
         account: &BareJid,
         is_local: bool,
-        room: &BareJid,
+        owner: Option<&str>,
     ) -> bool {
         let is_named = |one: &BareJid| one == account || one.as_str() == account.domain();
-        let parent = room.domain().split_once('.').map(|(_, parent)| parent);
         self.creators.iter().any(is_named)
             || match self.creation {
                 _ if !is_local => self.creation_by_others,
                 Creation::Accounts => true,
-                Creation::Domain => parent == Some(account.domain()),
+                Creation::Domain => owner.is_none_or(|owner| owner == account.domain()),
                 Creation::Admins => false,
             }
     }
@@ -272,7 +282,7 @@ mod tests {
             let mut users = vec!["ann@a", "bob@b", "bot@b", "cyd@partner", "eve@other"];
             users.retain(|user| {
                 let is_local = user.ends_with("@a") || user.ends_with("@b");
-                config.allows_creation(&address(user), is_local, &address("hall@rooms.a"))
+                config.allows_creation(&address(user), is_local, Some("a"))
             });
             assert_eq!(users.join(" "), expected, "{creation:?}");
         }

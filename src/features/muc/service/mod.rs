@@ -574,7 +574,8 @@ impl MucService {
     fn room_creation_error(&self, name: &BareJid, stanza: &Stanza) -> Option<StanzaError> {
         let from = stanza.from.as_ref()?;
         let (config, account) = (self.config_of(name), from.bare());
-        if !config.allows_creation(&account, self.modules.serves(from.domain()), name)
+        let owner = self.modules.owner_of(name.domain());
+        if !config.allows_creation(&account, self.modules.serves(from.domain()), owner)
             && !self.is_admin(name, &account)
         {
             return Some(StanzaCondition::NotAllowed.into());
