@@ -78,6 +78,7 @@ fn handle(
         now: UNIX_EPOCH + Duration::from_secs(1_790_000_000 + dedup_id),
         creation_error: None,
         is_admin: false,
+        is_local: true,
         archive: RoomArchiveState::Unavailable,
         stored_archive_choice: None,
         archived_message: None,

@@ -40,6 +40,8 @@ pub struct RoomContext<'a> {
     pub creation_error: Option<StanzaError>,
     /// Whether the sender administers the service, and may therefore do what an owner may.
     pub is_admin: bool,
+    /// Whether the sender is of this server.
+    pub is_local: bool,
     /// Whether the room is archived.
     pub archive: RoomArchiveState,
     /// The archive setting that the room service has just stored: on (`true`) or off (`false`).

@@ -199,6 +199,9 @@ impl RoomHandler<'_> {
             None if rows.may_have(Counted::Members) => self.access.get(&MEMBERS, account)?,
             inline => inline.cloned(),
         };
+        if entry.is_none() && self.state.stored.of_domain(account) == Affiliation::Outcast {
+            return Ok(Box::default());
+        }
         let nick = entry.map(|entry| entry.nick).unwrap_or_default();
         if nick.is_empty() && rows.may_have(Counted::Registrations) {
             return Ok(self.access.get(&REGISTRATIONS, account)?.unwrap_or_default().nick);

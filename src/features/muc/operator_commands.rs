@@ -29,6 +29,7 @@ use crate::muc::tables::ACCOUNT_ROOMS;
 use crate::operator::catalog::Catalog;
 use crate::operator::command::{ActionName, CommandResult, Printed, Terminal};
 use crate::operator::confirmation::{ConfirmationArgs, confirm_deletion};
+use crate::operator::reach::Reach;
 use crate::operator::scope::Scope;
 use crate::operator::text::{counted, counted_table, format_columns, join_lines};
 use crate::operator::{
@@ -223,6 +224,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
         .action(purge)
         .on_socket(PURGE)
         .http("purge_rooms", "POST /room-purges", Scope::RoomsWrite)
+        .checks_domains()
         .summary("Closes the unused persistent chat rooms among one page of rooms.")
         .status(200, "the rooms that were closed");
     catalog.custom_command("room purge", "Close the chat rooms that are not used.", purge_command);
@@ -454,6 +456,7 @@ struct PostedRoomMessage {
 async fn post(modules: &Modules, new: RoomPost) -> ActionResult<PostedRoomMessage> {
     let room = parse_room(modules, &new.room)?;
     check_text(&new.text)?;
+    new.author.iter().try_for_each(|author| Reach::current().check(author))?;
     let author = new.author.as_deref().map(|author| local_account(modules, author)).transpose();
     let author = author.map_err(|error| ActionError::argument("author", error))?;
     if let Some(author) = &author
@@ -587,7 +590,8 @@ pub struct PurgedRooms {
 /// [`ActionError`]. Some rooms of the page may have been closed.
 pub async fn purge(service: &MucService, purge: RoomPurge) -> ActionResult<PurgedRooms> {
     let (modules, from) = (service.modules(), purge.from.unwrap_or_default());
-    let domain = purge.domain.as_deref();
+    let domain = Reach::current().one_domain(purge.domain, true)?;
+    let domain = domain.as_deref();
     if domain.is_some_and(|domain| !modules.muc_domains.contains(domain)) {
         return Err(ActionError::argument("domain", "this domain has no chat rooms"));
     }

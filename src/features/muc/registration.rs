@@ -4,6 +4,7 @@
 
 use bytes::Bytes;
 use jabiru_cluster::hash::stable_hash;
+use jabiru_session_manager::guests::is_guest;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::data_form::{FORM_TYPE, Field, FieldType, Form, SubmittedForm, invalid_form};
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
@@ -30,6 +31,10 @@ const OFFLINE: &str = "{http://tigase.org/protocol/muc}offline";
 /// without an affiliation. This is an unmeasured default, twice the largest number of occupants.
 const STRANGERS_MAX: usize = 10_000;
 
+/// The same for accounts elsewhere. Another server can make up any number of them, which must not
+/// take the places of this server's users.
+const REMOTE_STRANGERS_MAX: usize = 2_000;
+
 impl Registration {
     /// Whether the account has asked for messages, and knew the room's present password.
     pub(super) fn is_subscribed(&self, settings: &RoomSettings) -> bool {
@@ -49,7 +54,8 @@ impl RoomHandler<'_> {
         if !is_get && query.find("remove", REGISTER).is_some() {
             return self.unregister(&account);
         }
-        if !self.access.is_writable {
+        // nothing would remove the row when the guest leaves
+        if !self.access.is_writable || is_guest(account.as_str()) {
             return Err(StanzaCondition::ServiceUnavailable.into());
         }
         self.may_be_in_room(&account)?;
@@ -137,9 +143,8 @@ impl RoomHandler<'_> {
             password_hash: password_hash(&self.state.stored.settings),
         };
         let registrations = self.state.home.rows.count(Counted::Registrations);
-        if before.is_none()
-            && entry.is_none()
-            && registrations >= self.state.member_count() + STRANGERS_MAX
+        let spare = if self.context.is_local { STRANGERS_MAX } else { REMOTE_STRANGERS_MAX };
+        if before.is_none() && entry.is_none() && registrations >= self.state.member_count() + spare
         {
             return Err(StanzaError::from(StanzaCondition::ResourceConstraint)
                 .with_text("the room has too many registrations"));

@@ -92,7 +92,7 @@ fn tombstone(message: &Bytes, room: &BareJid, retracted: &Element) -> Option<Byt
 }
 
 /// Whether `message` has the stanza id `id`, assigned by `room` (XEP-0359).
-fn has_stanza_id(message: &Bytes, room: &BareJid, id: &str) -> bool {
+pub(super) fn has_stanza_id(message: &Bytes, room: &BareJid, id: &str) -> bool {
     // the ids of a room are hexadecimal digits, which are never escaped
     if memchr::memmem::find(message, id.as_bytes()).is_none() {
         return false;
@@ -229,6 +229,7 @@ impl RoomHandler<'_> {
     /// append at the end. So this function removes all messages of the history and appends them
     /// again, the retracted one as a tombstone.
     fn retract_from_history(&mut self, id: &str, retracted: &Element) -> bool {
+        self.step.retracted = Some(id.into());
         let room = self.state.jid.clone();
         let is_requested = |past: &HistoryMessage| has_stanza_id(&past.message, &room, id);
         let Some(index) = self.state.history.iter().position(is_requested) else { return false };

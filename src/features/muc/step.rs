@@ -209,6 +209,9 @@ pub struct RoomStep {
     /// The message that the step sends to all occupants.
     #[serde(skip)]
     pub said: Option<SaidMessage>,
+    /// The stanza id of the message that the step retracts.
+    #[serde(skip)]
+    pub retracted: Option<Box<str>>,
     /// The version of the list of affiliations (XEP-0463), for the session that enters.
     #[serde(skip)]
     pub list_version: Option<Box<str>>,

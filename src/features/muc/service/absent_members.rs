@@ -29,6 +29,7 @@ use tokio::task::yield_now;
 use tokio::time::sleep;
 
 use crate::muc::affiliation::Affiliation;
+use crate::muc::retraction::has_stanza_id;
 use crate::muc::room_parts::StoredRoom;
 use crate::muc::service::MucService;
 use crate::muc::service::bookmark::Bookmark;
@@ -118,6 +119,14 @@ impl Wakes {
             .values()
             .filter(|(said, is_running)| said.count > 0 || *is_running)
             .count()
+    }
+
+    /// Keeps a retracted message from the accounts elsewhere, if it still waits for its pass.
+    pub(super) fn retract(&self, room: &BareJid, id: &str) {
+        if let Some((said, _)) = self.rooms.lock().get_mut(room) {
+            said.messages.retain(|one| !has_stanza_id(&one.message, room, id));
+            said.bytes = said.messages.iter().map(|one| one.message.len()).sum();
+        }
     }
 
     /// Takes the messages for a pass. If there are none, the room's task has to end.
@@ -325,5 +334,25 @@ impl MucService {
                 yield_now().await;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retracted_message_is_not_forwarded() {
+        let room = BareJid::parse("hall@rooms").expect("an address");
+        let said = |id: &str| {
+            let id = format!("<stanza-id xmlns='urn:xmpp:sid:0' by='hall@rooms' id='{id}'/>");
+            let message = format!("<message type='groupchat'>{id}</message>").into();
+            SaidMessage { author: room.clone().into(), message, is_user_content: true }
+        };
+        let (wakes, messages) = (Wakes::default(), vec![said("01"), said("02")]);
+        let waiting = Said { count: 2, messages, ..Said::default() };
+        wakes.rooms.lock().insert(room.clone(), (waiting, false));
+        wakes.retract(&room, "01");
+        assert_eq!(wakes.begin_pass(&room).expect("a pass").messages, [said("02")]);
     }
 }

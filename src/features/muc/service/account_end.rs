@@ -225,18 +225,25 @@ async fn rooms_with_rows_of(
     modules: &Arc<Modules>,
     ended: &Arc<EndedAccounts>,
 ) -> Result<BTreeSet<BareJid>, ChangeError> {
-    let (mut rooms, mut next) = (BTreeSet::new(), Some(Vec::new()));
-    while let Some(from) = next {
-        let page = modules.durable.scan_owners(&DETAILS, &from, OWNERS_PER_PAGE).await?;
+    let among = |owners: Vec<String>| {
         let (modules, ended) = (Arc::clone(modules), Arc::clone(ended));
-        let found = search(move || {
+        search(move || {
             let mut found = Vec::new();
-            for room in page.rows.iter().filter_map(|name| BareJid::parse(name).ok()) {
+            let owners = owners.iter().filter_map(|name| BareJid::parse(name).ok());
+            for room in owners.filter(|owner| !modules.serves(owner.domain())) {
                 found.extend((!named_in_rows(&modules, &room, &ended)?.is_empty()).then_some(room));
             }
             Ok(found)
-        });
-        rooms.extend(found.await?);
+        })
+    };
+    let names: Vec<&str> = ended.accounts().map(|account| account.as_str()).collect();
+    if let Some(owners) = modules.durable.owners_naming(&names).await? {
+        return Ok(BTreeSet::from_iter(among(Vec::from_iter(owners)).await?));
+    }
+    let (mut rooms, mut next) = (BTreeSet::new(), Some(Vec::new()));
+    while let Some(from) = next {
+        let page = modules.durable.scan_owners(&DETAILS, &from, OWNERS_PER_PAGE).await?;
+        rooms.extend(among(page.rows).await?);
         next = page.next;
     }
     Ok(rooms)

@@ -440,6 +440,7 @@ impl MucService {
             now: SystemTime::now(),
             creation_error,
             is_admin,
+            is_local: input.stanza.from.iter().all(|from| self.modules.serves(from.domain())),
             archive: RoomArchiveState::Unavailable,
             stored_archive_choice: None,
             archived_message: archived_message.as_ref(),

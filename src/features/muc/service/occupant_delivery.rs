@@ -68,6 +68,7 @@ pub struct RoomEffect {
     private_message: Option<Stanza>,
     /// The message to all occupants. After a failover it is known only if it is archived.
     said: Option<SaidMessage>,
+    retracted: Option<Box<str>>,
     /// A query of the archive, whose answer must include the messages of all earlier steps.
     pub(super) archive_query: Option<(Stanza, SenderVisibility)>,
     /// The token of the stanza that has caused the step.
@@ -100,6 +101,7 @@ impl RoomEffect {
             on_stored: None,
             private_message: step.private_message.clone(),
             said,
+            retracted: step.retracted.clone(),
             archive_query: None,
             token,
         }
@@ -216,6 +218,9 @@ impl MucService {
             && let Some(archive) = self.router.archive_routing()
         {
             archive.archive_room_message(&self.router, message);
+        }
+        if let Some(id) = &effect.retracted {
+            self.wakes.retract(&room, id);
         }
         if let Some(said) = &effect.said {
             self.tell_absent_members(&room, said, &stanzas);

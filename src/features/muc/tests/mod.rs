@@ -135,6 +135,7 @@ impl RoomScenario {
             now,
             creation_error,
             is_admin,
+            is_local: true,
             archive,
             stored_archive_choice: self.stored_archive_choice,
             archived_message,

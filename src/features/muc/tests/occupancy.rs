@@ -53,6 +53,7 @@ fn sessions_of_a_lost_node_leave_once_and_others_stay() {
         now,
         creation_error,
         is_admin,
+        is_local: true,
         archive,
         stored_archive_choice: None,
         archived_message: None,
