@@ -513,7 +513,6 @@ fn client_stream_settings(
         lookup: DomainLookup::Pending(Arc::new(source)),
         external_domains: external_domains.collect(),
         has_tokens: !config.c2s.token_time_max.get().is_zero(),
-        has_guests: config.guests.enabled,
         ..ClientStreamSettings::new(first_domain, *cluster_secret.secret())
     }
 }

@@ -2,6 +2,7 @@
 
 use jabiru_features::operator::catalog::Catalog;
 use jabiru_features::operator::command::Printed;
+use jabiru_features::operator::reach::Reach;
 use jabiru_features::operator::scope::Scope;
 use jabiru_features::operator::text::table;
 use jabiru_features::operator::{ActionResult, NoInput};
@@ -21,6 +22,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
         .action(list)
         .command("domains", "List the domains that this node serves, with their main settings.")
         .http("list_domains", "GET /domains", Scope::AccountsRead)
+        .checks_domains()
         .status(200, "all domains");
 }
 
@@ -74,7 +76,9 @@ impl Printed for DomainList {
 }
 
 async fn list(admin: &Admin, _: NoInput) -> ActionResult<DomainList> {
-    Ok(DomainList { domains: admin.modules.domains.iter().map(|name| info(admin, name)).collect() })
+    let reach = Reach::current();
+    let names = admin.modules.domains.iter().filter(|name| reach.has(name));
+    Ok(DomainList { domains: names.map(|name| info(admin, name)).collect() })
 }
 
 fn info(admin: &Admin, domain: &str) -> DomainInfo {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_features::guests::Config as GuestConfig;
 use jabiru_router::extension::Modules;
 use jabiru_session_manager::per_domain::{DomainSet, PerDomain};
 use jabiru_xmpp::jid::Domain;
@@ -29,6 +30,7 @@ impl DomainSource for ClientDomains {
 
     fn fill(&self, domain: &Domain, settings: &mut ClientStreamSettings) {
         settings.features = self.features.get(domain.as_str()).clone();
+        settings.has_guests = self.modules.settings::<GuestConfig>(domain.as_str()).enabled;
         (settings.invitations, settings.registration) = registration::offer(&self.modules, domain);
     }
 }

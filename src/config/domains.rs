@@ -74,6 +74,9 @@ domain_keys! {
     muc.flood.messages_per_minute_max,
     muc.flood.presence_per_minute_max,
     muc.flood.requests_per_minute_max,
+    guests.enabled,
+    guests.sessions_max,
+    guests.stanza_bytes_max,
     abuse.messages_max,
     abuse.accounts_max,
     abuse.strangers_max,
@@ -217,6 +220,7 @@ pub(super) fn value_faults(
     faults.extend(config.register.faults());
     faults.extend(config.abuse.faults());
     faults.extend(config.muc.faults());
+    faults.extend(config.guests.faults());
     faults.extend(bounds::faults(config));
     faults
 }

@@ -417,7 +417,6 @@ impl Config {
         let is_plain_allowed = mechanisms.contains(&Mechanism::Plain);
         faults.extend(auth::faults(&self.auth, &self.domains(), is_plain_allowed));
         faults.extend(self.upload.s3.iter().flat_map(|s3| s3.faults()));
-        faults.extend(self.guests.faults());
         faults.extend(webhooks::config::faults(&self.webhooks));
         faults.extend(listeners::faults(self));
         faults.extend(components::faults(self));

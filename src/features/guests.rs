@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use jabiru_net::connections::address_rate_limiter::AddressRateLimiter;
 use jabiru_net::rate_limit::TrafficRateLimit;
+use jabiru_router::domains::DomainOwner;
 use jabiru_router::extension::Modules;
 use jabiru_session_manager::session::{BoundSession, SessionNumber};
 use jabiru_util::units::{Size, Span};
@@ -127,12 +128,13 @@ impl Guests {
         bind: impl FnOnce() -> Result<Arc<BoundSession>, StanzaError>,
     ) -> Result<Arc<BoundSession>, StanzaError> {
         let refusal = |text| StanzaError::from(StanzaCondition::ResourceConstraint).with_text(text);
+        let sessions_max = modules.settings::<Config>(guest.domain()).sessions_max;
         let mut domains = self.sessions.lock();
         let sessions = domains.entry(guest.domain().into()).or_default();
-        if sessions.len() >= self.config.sessions_max {
+        if sessions.len() >= sessions_max {
             sessions.retain(|number| modules.sessions.local(*number).is_some());
         }
-        if sessions.len() >= self.config.sessions_max {
+        if sessions.len() >= sessions_max {
             return Err(refusal("there are too many guests: try again later"));
         }
         let counted = self.logins.acquire(address, Instant::now());
@@ -145,7 +147,7 @@ impl Guests {
         let refusal = |condition, text| Some(StanzaError::from(condition).with_text(text));
         let id_bytes = stanza.id.as_deref().map_or(0, str::len);
         let bytes = stanza.payload.len() + stanza.extra.len() + id_bytes;
-        if bytes > self.config.stanza_bytes_max.bytes() {
+        if bytes > modules.settings::<Config>(domain).stanza_bytes_max.bytes() {
             return refusal(
                 StanzaCondition::PolicyViolation,
                 "the stanza is too large for a guest",
@@ -161,13 +163,11 @@ impl Guests {
     }
 }
 
-/// Whether `to` is in `domain`, is a room, or is at a service below `domain`. If that service
-/// turns out to be another server, federation refuses the stanza.
+/// Whether `to` is in `domain`, is one of its rooms, or is at a service below `domain`. If that
+/// service turns out to be another server, federation refuses the stanza.
 fn belongs_to(modules: &Modules, to: &Jid, domain: &str) -> bool {
-    let is_below = to.domain().split_once('.').is_some_and(|(_, parent)| parent == domain);
-    to.domain() == domain
-        || modules.muc_domains.contains(to.domain())
-        || (is_below && !modules.serves(to.domain()))
+    let rooms = &modules.settings::<DomainOwner>(domain).muc_domains;
+    modules.owner_of(to.domain()) == Some(domain) || rooms.iter().any(|one| **one == *to.domain())
 }
 
 fn is_allowed(stanza: &Stanza) -> bool {

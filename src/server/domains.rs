@@ -159,6 +159,7 @@ impl ServedDomains {
         layout.publish(settings, |config| config.archive.clone());
         layout.publish(settings, upload_offer);
         layout.publish(settings, |config| config.muc.clone());
+        layout.publish(settings, |config| config.guests.clone());
         layout.publish(settings, |config| config.s2s_manager.federation_rules());
         layout.publish(settings, |config| config.xep.contacts.clone());
         let of_server = Vec::from_iter(admins(layout.config));
@@ -184,7 +185,15 @@ impl ServedDomains {
         admin.acme.set_domains(&acme_domains(config));
     }
 
-    /// Begins to serve the new domains, and ends serving those that `layout` lacks.
+    /// Ends serving the names that `layout` lacks. This comes before their settings go, so that
+    /// none is served with the general ones.
+    pub(super) fn withdraw_removed(&self, layout: &DomainLayout<'_>) {
+        self.accounts.replace(layout.account_domains().filter(|name| self.accounts.contains(name)));
+        self.rooms.replace(layout.room_domains().filter(|name| self.rooms.contains(name)));
+        self.own.replace(self.accounts.iter().chain(self.rooms.iter()).map(|name| &**name));
+    }
+
+    /// Serves exactly the domains of `layout`.
     pub(super) fn publish_domains(&self, layout: &DomainLayout<'_>) {
         self.reserved.replace(reserved_domains(layout.config).iter().map(|name| &**name));
         self.own.replace(layout.account_domains().chain(layout.room_domains()));

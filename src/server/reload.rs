@@ -170,6 +170,7 @@ impl RunningServer {
     async fn apply_domains(&mut self) {
         let layout = DomainLayout::new(&self.configured);
         self.domains.close_removed(&layout, &self.sessions).await;
+        self.domains.withdraw_removed(&layout);
         let rules = self.admin.s2s_links.trust().rules();
         let former = Vec::from_iter(
             self.domains.accounts.iter().map(|name| (name.clone(), rules.get(name))),

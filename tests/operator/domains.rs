@@ -123,6 +123,37 @@ fn registration_is_open_at_one_domain_only() {
 }
 
 #[test]
+fn guests_and_new_rooms_follow_the_domain() {
+    let sections = "[domain.localhost]\nguests.enabled = true\nmuc.domains = ['talk.example']\n\
+                    muc.creation = 'domain'\nmuc.defaults.moderated = true";
+    let nodes = Nodes::start_with(1, sections);
+    let node = &nodes.list[0];
+    let [mut romeo, mut juliet] = ["romeo@localhost", "juliet@other.localhost"].map(|account| {
+        add_account(node, account);
+        log_in(node, account, "a")
+    });
+    let create = |raw: &mut Raw, room: &str| {
+        raw.send(format!("<presence to='{room}/first'/>").as_bytes());
+        raw.read_more_until_any(String::new(), &["<subject", "</error>"])
+    };
+    has(&create(&mut juliet, "hall@talk.example"), &["<not-allowed"], &[]);
+    has(&create(&mut romeo, "hall@talk.example"), &["<subject"], &[]);
+    has(&disco(&mut romeo, "hall@talk.example", "info"), &["muc_moderated"], &[]);
+    let foreign = "hall@conference.other.localhost";
+    has(&create(&mut juliet, foreign), &["<subject"], &[]);
+    has(&disco(&mut juliet, foreign, "info"), &["muc_unmoderated"], &[]);
+
+    has(&open(node, "other.localhost").1, &[], &["ANONYMOUS"]);
+    let (mut guest, _) = open(node, "localhost");
+    guest.send(b"<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl' mechanism='ANONYMOUS'>=</auth>");
+    guest.read_until("<success");
+    guest.send(HEADER.as_bytes());
+    iq(&mut guest, "type='set'", "<bind xmlns='urn:ietf:params:xml:ns:xmpp-bind'/>");
+    has(&disco(&mut guest, "hall@talk.example", "info"), &["muc_moderated"], &[]);
+    has(&disco(&mut guest, foreign, "info"), &["<not-allowed"], &[]);
+}
+
+#[test]
 fn domain_lists_and_serves_only_its_own_services() {
     let sections = "[archive]\n[xep.contacts]\nabuse = ['mailto:all@localhost']\n\
                     [domain.localhost]\nupload.file_bytes_max = '1KiB'\nmuc.domains = ['talk.example']\n\

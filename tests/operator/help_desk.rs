@@ -223,6 +223,32 @@ fn announcement_reaches_each_account_once_also_if_it_is_offline() {
 }
 
 #[test]
+fn token_of_one_domain_announces_only_there() {
+    let (nodes, ports) = http_api::nodes(1, "[domain.localhost.muc]\ndomains = ['talk.example']");
+    let (node, port) = (&nodes.list[0], ports[0]);
+    let scopes = ALL_SCOPES.iter().flat_map(|scope| ["--scope", scope]);
+    let add = ["api", "token", "add", "tenant", "--domain", "localhost"];
+    let own = node.jabiru(&Vec::from_iter(add.into_iter().chain(scopes)), "");
+    let (own, all) = (own.trim(), token(&nodes, "all", ALL_SCOPES));
+    let post = |token: &str, domain: Option<&str>, text: &str, status| {
+        let body = json!({ "domain": domain, "text": text }).to_string();
+        check(port, "POST /announcements", token, Some(&body), status)
+    };
+    post(own, Some("other.localhost"), "a", 403);
+    assert_eq!(post(own, None, &"a".repeat(40_000), 201)["domain"], "localhost");
+    post(own, None, &"a".repeat(40_000), 201);
+    post(own, None, "a", 409);
+    for domain in [None, Some("other.localhost")] {
+        let id = post(&all, domain, "foreign", 201)["id"].as_str().expect("an id").to_owned();
+        check(port, &format!("DELETE /announcements/{id}"), own, None, 404);
+    }
+    has(&check(port, "GET /announcements", own, None, 200).to_string(), &[], &["foreign"]);
+    has(&check(port, "GET /domains", own, None, 200).to_string(), &["talk.example"], &["other."]);
+    check(port, "POST /rooms", own, Some(r#"{"room": "hall@talk.example"}"#), 201);
+    check(port, "POST /reload", own, None, 403);
+}
+
+#[test]
 fn help_desk_needs_a_token_and_has_only_its_scopes() {
     let (nodes, ports) = http_api::nodes(1, "");
     let node = &nodes.list[0];
@@ -295,9 +321,15 @@ fn in_a_browser() {
         let fields = format!("<username>{user}</username><password>long enough</password>");
         iq(&mut raw, "type='set'", &format!("<query xmlns='jabber:iq:register'>{fields}</query>"));
     }
-    for room in ["ball@conference.localhost", "market@conference.other.localhost"] {
-        check(ports[0], "POST /rooms", &all, Some(&json!({ "room": room }).to_string()), 201);
-    }
+    let market = json!({ "room": "market@conference.other.localhost" }).to_string();
+    check(ports[0], "POST /rooms", &all, Some(&market), 201);
+    let mut benvolio = log_in(node, "benvolio@localhost", "a");
+    benvolio.send(b"<presence to='ball@conference.localhost/Ben'/>");
+    benvolio.read_until("<subject");
+    let subject = format!("<subject>Feast {MARKUP}</subject>");
+    let head = "<message type='groupchat' to='ball@conference.localhost'>";
+    benvolio.send(format!("{head}{subject}</message>").as_bytes());
+    benvolio.read_until("Feast");
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut browser = Command::new("node");
     browser

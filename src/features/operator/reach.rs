@@ -23,7 +23,7 @@ struct Limit {
 }
 
 impl Reach {
-    /// The accounts of `domains`, and the rooms and services at their subdomains.
+    /// The accounts of `domains`, and the rooms and services that belong to them.
     pub fn of_domains(
         modules: &Arc<Modules>,
         domains: impl IntoIterator<Item = impl Into<Box<str>>>,
@@ -102,9 +102,8 @@ impl Reach {
 impl Limit {
     fn has(&self, jid: &Jid) -> bool {
         let domain = jid.domain();
-        let is_below = || domain.split_once('.').is_some_and(|(_, up)| self.domains.contains(up));
+        let is_owned = || self.modules.owner_of(domain).is_some_and(|by| self.domains.contains(by));
         let is_service = || jid.local().is_none() || self.modules.muc_domains.contains(domain);
-        self.domains.contains(domain)
-            || (is_below() && is_service() && !self.modules.serves(domain))
+        self.domains.contains(domain) || (is_owned() && is_service())
     }
 }

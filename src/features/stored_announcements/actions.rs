@@ -14,6 +14,7 @@ use crate::operator::ad_hoc::{AdHocOutcome, AdHocRequest, AdHocResult};
 use crate::operator::catalog::Catalog;
 use crate::operator::command::Printed;
 use crate::operator::form::{FormField, FormFieldType};
+use crate::operator::reach::Reach;
 use crate::operator::scope::Scope;
 use crate::operator::text::{counted, format_timestamp, table};
 use crate::operator::{ActionError, ActionResult, NoInput, check_text, done};
@@ -27,8 +28,8 @@ const VALID_SECONDS: RangeInclusive<u64> = 1..=90 * 86_400;
 /// Maximum number of announcements for one domain, and of those for all domains.
 const PER_DOMAIN_MAX: usize = 10;
 
-/// Maximum size of the texts of all announcements, which each node has in memory.
-const BYTES_MAX: usize = 4 << 20;
+/// When their texts have reached this size, no further one is stored. Each node has all in memory.
+const BYTES_MAX: usize = 64 << 10;
 
 const MOTD: FormField = FormField::required("motd", FormFieldType::LongText, "Message of the day");
 
@@ -37,6 +38,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
     catalog
         .action(add)
         .http("add_announcement", "POST /announcements", Scope::AnnouncementsWrite)
+        .checks_domains()
         .summary(
             "Sends a message to all accounts: at once to those that are online, and to the others \
              when they next log in.",
@@ -47,6 +49,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
         .action(list)
         .command("announcements", "List the announcements that wait for users who are offline.")
         .http("list_announcements", "GET /announcements", Scope::AnnouncementsRead)
+        .checks_domains()
         .status(200, "the announcements, the oldest first");
     catalog
         .action(remove)
@@ -55,6 +58,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
             "Withdraw an announcement from those who have not got it yet.",
         )
         .http("remove_announcement", "DELETE /announcements/{id}", Scope::AnnouncementsWrite)
+        .checks_domains()
         .status(204, "withdrawn")
         .missing("there is no such announcement");
     catalog
@@ -73,7 +77,8 @@ pub(super) fn declare(catalog: &mut Catalog) {
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewAnnouncement {
-    /// Only the accounts of this domain get it. If it is null, those of all domains do.
+    /// Only the accounts of this domain get it. If it is null, those of all domains do, or those of
+    /// the one domain to which the token is limited.
     pub domain: Option<String>,
     /// The subject of the message.
     pub subject: Option<String>,
@@ -131,13 +136,13 @@ pub async fn add(modules: &Modules, new: NewAnnouncement) -> ActionResult<Announ
         Ok(domain) if modules.serves(domain.as_str()) => Ok(domain.as_str().to_owned()),
         _ => Err(ActionError::argument("domain", format!("{name:?} is not served here"))),
     };
-    let domain = domain.map(served).transpose()?;
+    let domain = Reach::current().one_domain(domain, false)?.map(served).transpose()?;
     let upgrade = modules.cluster.members().require(Capability::FurtherTables);
     upgrade.map_err(|pending| ActionError::Refused(pending.to_string()))?;
-    let waiting = waiting(modules)?;
+    let mut waiting = waiting(modules)?;
+    waiting.retain(|(_, one)| one.domain == domain);
     let bytes: usize = waiting.iter().map(|(_, one)| one.subject.len() + one.text.len()).sum();
-    let count = waiting.iter().filter(|(_, one)| one.domain == domain).count();
-    if count >= PER_DOMAIN_MAX || bytes >= BYTES_MAX {
+    if waiting.len() >= PER_DOMAIN_MAX || bytes >= BYTES_MAX {
         let message =
             "too many announcements are waiting: withdraw some, or wait until they expire";
         return Err(ActionError::Refused(message.into()));
@@ -152,9 +157,13 @@ pub async fn add(modules: &Modules, new: NewAnnouncement) -> ActionResult<Announ
     Ok((id, announcement).into())
 }
 
+/// The announcements that wait and are within the caller's reach.
 fn waiting(modules: &Modules) -> ActionResult<Vec<(String, Announcement)>> {
-    let all = store::read_all(&modules.durable)?;
-    Ok(all.iter().filter(|(_, announcement)| !announcement.is_expired()).cloned().collect())
+    let (all, reach) = (store::read_all(&modules.durable)?, Reach::current());
+    let is_reached = |one: &Announcement| {
+        one.domain.as_ref().map_or(!reach.is_limited(), |name| reach.has(name))
+    };
+    Ok(all.iter().filter(|(_, one)| !one.is_expired() && is_reached(one)).cloned().collect())
 }
 
 /// The announcements that wait for accounts that are offline.

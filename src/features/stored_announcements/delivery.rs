@@ -2,7 +2,7 @@
 //!
 //! The account's home node sends an announcement as an ordinary message, and then records that it
 //! has. So an account gets it once, however many devices log in, and its archive has it for the
-//! others. If that node is lost in between, the message is sent again with the same id.
+//! others. If that node is lost meanwhile, the message is sent again with the same id, or is lost.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -12,6 +12,7 @@ use futures::StreamExt;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::extension::{Effect, Modules, RouterHandle};
+use jabiru_session_manager::guests::is_guest;
 use jabiru_session_manager::session::BoundSession;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
@@ -150,7 +151,7 @@ impl Deliveries {
 /// Has the due announcements sent to an account if it is online. Returns `false` if that has to be
 /// tried again.
 async fn deliver(modules: &Modules, all: &Announcements, account: &BareJid) -> bool {
-    if !modules.is_online(account) {
+    if is_guest(account.as_str()) || !modules.is_online(account) {
         return true;
     }
     match store::due_for(&modules.durable, all, account).await {

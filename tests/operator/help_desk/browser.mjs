@@ -134,10 +134,13 @@ await shown("There are no invitations");
 
 await section("Rooms");
 await shown("market@conference.other.localhost");
+await page.getByRole("link", { name: "ball@conference.localhost" }).click();
+await shown("moderator");
+await shown(`Feast ${markup}`);
 await look("rooms");
 await page.getByLabel("Domain").selectOption("localhost");
 await page.getByText("market@").waitFor({ state: "detached" });
-await shown("ball@conference.localhost");
+await page.getByRole("link", { name: "ball@conference.localhost" }).waitFor();
 await section("Groups");
 await page.getByRole("link", { name: "Montagues" }).click();
 await shown("Romeo Montague");

@@ -8,6 +8,9 @@
 /** @typedef {{account: string, address: string, since: string}} Registration */
 /** @typedef {{id: string, time: string, reporter: string, reported: string, reason: string, text: string}} AbuseReport */
 /** @typedef {{room: string, name: string, occupants: number, is_persistent: boolean, is_public: boolean}} Room */
+/** @typedef {{room: string, subject: string, has_password: boolean, last_used: string, settings: {name: string, description: string, persistent: boolean, public: boolean, members_only: boolean}}} RoomDetails */
+/** @typedef {{nick: string, account: string, role: string}} RoomOccupant */
+/** @typedef {{account: string, affiliation: string, nick: string}} RoomMember */
 /** @typedef {{group: string, label: string, sees: string[], count: number, sources: string[]}} Group */
 /** @typedef {{member: string, name: string, by: string}} GroupMember */
 /** @typedef {{id: string, domain: string | null, subject: string, text: string, made: string, ends: string}} Announcement */

@@ -154,7 +154,11 @@ async function signIn() {
     if (sessionStorage.getItem(TOKEN) !== null) signOut(explain(error));
     return;
   }
-  show(at('domain'), h('option', { value: '' }, 'All domains'));
+  // a token that is limited to several domains must name one
+  const isRefused = (/** @type {unknown} */ error) => error instanceof Refusal && error.field === 'domain';
+  const mustChoose = state.domains.length > 1 && await api('GET', 'accounts', { limit: 1 }).then(() => false, isRefused);
+  state.domain = mustChoose ? state.domains[0]?.domain ?? '' : '';
+  show(at('domain'), !mustChoose && h('option', { value: '' }, 'All domains'));
   for (const { domain } of state.domains) at('domain').append(h('option', {}, domain));
   showFrame(true);
   await refresh();

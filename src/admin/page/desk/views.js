@@ -36,6 +36,14 @@ function tableView(top, form, load) {
   return { elements: [top, box], load: () => paged(box, entries, form), open: async () => {} };
 }
 
+/** Fills `box` with rows that are all known, a page at a time. @param {HTMLElement} box @param {string[]} titles @param {Child[][]} rows @param {string} none */
+function pagedTable(box, titles, rows, none) {
+  return paged(box, async (from) => {
+    const [start, end] = [Number(from), Number(from) + PAGE_SIZE];
+    return { entries: rows.slice(start, end).map((cells) => row(titles, cells)), next: end < rows.length ? String(end) : null };
+  }, { titles, none });
+}
+
 function invite() {
   /** @type {Field[]} */
   const fields = [
@@ -124,21 +132,42 @@ function reportsView() {
   });
 }
 
+/** @param {string} address @returns {Promise<Child[]>} */
+async function roomDetails(address) {
+  /** @type {[RoomDetails, {occupants: RoomOccupant[]}]} */
+  const [room, { occupants }] = await Promise.all([api('GET', path`rooms/${address}`), api('GET', path`rooms/${address}/occupants`)]);
+  const [present, members] = [h('div', { class: 'stack' }), h('div', { class: 'stack' })];
+  const titles = ['Account', 'Affiliation', 'Nickname'];
+  await Promise.all([
+    pagedTable(present, ['Nickname', 'Account', 'Role'], occupants.map((one) => [named(one.nick), accountLink(one.account), one.role]), 'Nobody is in the room.'),
+    paged(members, async (from) => {
+      /** @type {{members: RoomMember[], next: string | null}} */
+      const page = await api('GET', path`rooms/${address}/members`, { from, limit: PAGE_SIZE });
+      const entries = page.members.map((one) => row(titles, [accountLink(one.account), one.affiliation, one.nick && named(one.nick)]));
+      return { entries, next: page.next };
+    }, { titles, none: 'The room has no members.' }),
+  ]);
+  const { name, description, persistent, members_only: isClosed, public: isListed } = room.settings;
+  return [
+    detailsTitle(room.room, badge(isListed ? 'public' : 'hidden'), isClosed && badge('members only'), room.has_password && badge('password'), !persistent && badge('temporary')),
+    facts([['Name', name && named(name)], ['Description', words(description)], ['Subject', words(room.subject)], ['Last used', time(room.last_used)]]),
+    part(counted(occupants.length, 'occupant'), present),
+    part('Members', members),
+  ];
+}
+
 function roomsView() {
-  const form = { titles: ['Room', 'Name', 'Occupants', 'Kind'], none: 'There are no rooms.' };
-  return tableView(heading('Rooms'), form, async (from) => {
+  const results = h('div', { class: 'stack' });
+  const list = () => paged(results, async (from) => {
     const own = state.domains.find(({ domain }) => domain === state.domain)?.rooms;
+    if (own?.length === 0) return { entries: [] };
     /** @type {{rooms: Room[], next: string | null, silent: string[]}} */
     const { rooms, next, silent } = await api('GET', 'rooms', { from, limit: PAGE_SIZE, domain: own?.length === 1 ? own[0] ?? null : null });
     if (silent.length > 0) say(`Rooms may be missing. No answer from: ${silent.join(', ')}.`);
-    const rows = rooms.filter(({ room }) => !own || own.includes(domainOf(room))).map((one) => [
-      named(one.room),
-      one.name && named(one.name),
-      one.occupants,
-      h('span', {}, badge(one.is_public ? 'public' : 'hidden'), ' ', !one.is_persistent && badge('temporary')),
-    ]);
-    return { rows, next };
-  });
+    const chosen = rooms.filter(({ room }) => !own || own.includes(domainOf(room)));
+    return { entries: chosen.map((one) => choice('rooms', one.room, counted(one.occupants, 'occupant'))), next };
+  }, { none: 'There are no rooms.' });
+  return splitView(heading('Rooms'), [results], list, { section: 'rooms', none: 'Choose a room.', details: roomDetails });
 }
 
 /** @param {string} name @returns {Promise<Child[]>} */
@@ -146,12 +175,8 @@ async function groupDetails(name) {
   /** @type {{group: string, label: string, sees: string[], members: GroupMember[]}} */
   const group = await api('GET', path`groups/${name}`);
   const members = h('div', { class: 'stack' });
-  const titles = ['Member', 'Name', 'From'];
-  await paged(members, async (from) => {
-    const [start, end] = [Number(from), Number(from) + PAGE_SIZE];
-    const entries = group.members.slice(start, end).map((one) => row(titles, [accountLink(one.member), one.name && named(one.name), one.by]));
-    return { entries, next: end < group.members.length ? String(end) : null };
-  }, { titles, none: 'The group has no members.' });
+  const rows = group.members.map((one) => [accountLink(one.member), one.name && named(one.name), one.by]);
+  await pagedTable(members, ['Member', 'Name', 'From'], rows, 'The group has no members.');
   return [
     detailsTitle(group.label),
     facts([['Name', named(group.group)], ['Sees', named(group.sees.join(', '))]]),

@@ -575,8 +575,8 @@ impl MucService {
     fn room_creation_error(&self, name: &BareJid, stanza: &Stanza) -> Option<StanzaError> {
         let from = stanza.from.as_ref()?;
         let (config, account) = (self.config_of(name), from.bare());
-        let owner = self.modules.owner_of(name.domain());
-        if !config.allows_creation(&account, self.modules.serves(from.domain()), owner)
+        let is_local = self.modules.serves(from.domain()) && self.config_of(&account).enabled;
+        if !config.allows_creation(&account, is_local, self.modules.owner_of(name.domain()))
             && !self.is_admin(name, &account)
         {
             return Some(StanzaCondition::NotAllowed.into());
