@@ -12,6 +12,8 @@ pub struct DomainOwner {
     pub name: Option<Box<str>>,
     /// The domains of the chat rooms that it lists.
     pub muc_domains: Vec<Box<str>>,
+    /// Whether its settings allow other servers.
+    pub has_federation: bool,
 }
 
 /// The accounts that administer the server, or some of its domains.

@@ -114,6 +114,7 @@ impl<'a> DomainLayout<'a> {
 
     fn fill_owners(&self, table: &PerDomain<DomainOwner>) {
         let served = BTreeSet::from_iter(self.domains.iter().map(|(domain, _)| domain.as_str()));
+        let federation = self.config.by_domain(|_, own| own.s2s_manager.enabled);
         let owner = |(domain, rooms): &(Domain, Vec<Domain>)| {
             let is_own = |rooms: &&Domain| {
                 let mut parents = std::iter::successors(Some(rooms.as_str()), |name| {
@@ -128,7 +129,9 @@ impl<'a> DomainLayout<'a> {
             let has_own = rooms.iter().any(|rooms| is_own(&rooms));
             let listed = rooms.iter().filter(|rooms| !has_own || is_own(rooms));
             let muc_domains = listed.map(|rooms| rooms.as_str().into()).collect();
-            DomainOwner { name: Some(domain.as_str().into()), muc_domains }
+            let has_federation =
+                *federation.get(domain).unwrap_or(&self.config.s2s_manager.enabled);
+            DomainOwner { name: Some(domain.as_str().into()), muc_domains, has_federation }
         };
         let owners = BTreeMap::from_iter(self.domains.iter().map(|one| (&one.0, owner(one))));
         let values = self.names().map(|(name, owner)| (name.as_str(), owners.get(owner).cloned()));

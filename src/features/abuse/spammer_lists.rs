@@ -8,6 +8,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use jabiru_router::domains::DomainOwner;
 use jabiru_router::extension::{Effect, Modules, RouterHandle};
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::backoff::Backoff;
@@ -105,8 +106,13 @@ pub(super) async fn keep_up_to_date(router: Arc<dyn RouterHandle>) {
 
 /// Subscribes to a list, and stores all of its items. Returns their number.
 async fn fetch_list(router: &dyn RouterHandle, list: &SpammerList) -> Result<usize, String> {
-    let Modules { domains, durable, .. } = &**router.modules();
-    let from = domains.first().and_then(|domain| Domain::parse(domain).ok());
+    let modules @ Modules { domains, durable, .. } = &**router.modules();
+    let federated =
+        domains.iter().find(|name| modules.settings::<DomainOwner>(name).has_federation);
+    let from = federated
+        .map(|name| &**name)
+        .or_else(|| domains.first())
+        .and_then(|domain| Domain::parse(domain).ok());
     let from = Jid::from(from.ok_or("this server has no domain")?);
     let subscribe =
         Element::new("subscribe", PUBSUB).attr("node", &*list.node).attr("jid", from.as_str());
