@@ -77,12 +77,14 @@ impl C2sListener {
         SuspendedC2sStream { session, window, silence: Duration::ZERO }
     }
 
-    /// Whether a session may go on: its account was not disabled or replaced meanwhile.
+    /// Whether a session may go on: its account was not disabled or replaced meanwhile, and its
+    /// domain was not removed.
     fn may_continue(&self, description: &SessionDescription) -> bool {
         let account = description.state.jid.bare();
         let incarnation =
             self.accounts.incarnation(&account).map(|found| found.map(|one| one.tag()));
-        self.accounts.may_be_used(&account) == Ok(true)
+        self.router.modules.serves(account.domain())
+            && self.accounts.may_be_used(&account) == Ok(true)
             && (description.incarnation.is_none() || incarnation == Ok(description.incarnation))
     }
 
