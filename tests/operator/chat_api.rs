@@ -158,7 +158,9 @@ fn a_message_to_a_room_is_in_its_archive() {
     assert_eq!(first.0, 201, "{first:?}");
     assert_eq!(send_with_key(ports[0], all, "k", &text("romeo@localhost", room, "hello")), first);
     let read = || check(ports[0], &format!("GET /rooms/{room}/messages"), all, None, 200);
-    wait_for("the room has the message once", || bodies(&read()) == ["hello"]);
+    assert_eq!(bodies(&read()), ["hello"]);
+    let message = &read()["messages"][0];
+    assert!(message["archive_id"] == first.1["archive_id"] && message["with"] == "romeo@localhost");
 }
 
 #[test]
@@ -237,6 +239,7 @@ fn a_limited_token_reaches_only_its_domains_in_every_operation() {
     for (line, body) in [
         ("POST /messages", text(victim, own, "x")),
         ("POST /messages", text("other.localhost", room, "x")),
+        ("POST /messages", text("other.localhost", victim, "x")),
         ("POST /accounts", account("new@localhost")),
         ("POST /rooms", json!({ "room": "new@conference.localhost" }).to_string()),
         ("POST /invitations", json!({ "domain": "localhost" }).to_string()),

@@ -67,6 +67,10 @@ fn a_guest_chats_within_limits_and_leaves_nothing() {
             "<iq type='get' id='2' to='localhost'><request xmlns='urn:xmpp:http:upload:0' filename='a' size='1'/></iq>",
             "not-allowed",
         ),
+        (
+            "<iq type='get' id='3' to='localhost/x'><request xmlns='urn:xmpp:http:upload:0' filename='a' size='1'/></iq>",
+            "not-allowed",
+        ),
         ("<presence to='romeo@localhost' type='subscribe'/>", "not-allowed"),
         (
             "<presence to='new@conference.localhost/G'><x xmlns='http://jabber.org/protocol/muc'/></presence>",

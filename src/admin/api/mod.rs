@@ -187,6 +187,9 @@ fn authorize(state: &ApiState, scope: Scope, request: &Request) -> Result<Reach,
         let (method, path) = (request.method(), request.uri().path());
         info!(token = %holder.id, %method, %path, "API request that changes data");
     }
+    if scope == Scope::MessagesRead {
+        info!(token = %holder.id, path = %request.uri().path(), "API request that reads messages");
+    }
     Ok(match holder.domains.is_empty() {
         true => Reach::default(),
         false => Reach::of_domains(&state.admin.modules, holder.domains),

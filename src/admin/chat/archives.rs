@@ -11,6 +11,7 @@ use jabiru_features::operator::command::Printed;
 use jabiru_features::operator::scope::Scope;
 use jabiru_features::operator::text::counted_table;
 use jabiru_features::operator::{ActionError, ActionResult, parse_limit};
+use jabiru_router::archive::config::Config;
 use jabiru_router::archive::{QueriedMessage, QueriedPage};
 use jabiru_util::unix_time::system_time;
 use jabiru_xml::element::Element;
@@ -39,14 +40,14 @@ pub(super) fn declare(catalog: &mut Catalog) {
         .http("list_messages", "GET /accounts/{account}/messages", Scope::MessagesRead)
         .status(200, "a page of messages")
         .missing("there is no such account, or no such message")
-        .status(409, "this server has no archives");
+        .status(409, "the domain has no archives");
     catalog
         .action(of_room)
         .command("message list-room", "Show the archive of a chat room.")
         .http("list_room_messages", "GET /rooms/{room}/messages", Scope::MessagesRead)
         .status(200, "a page of messages; empty if the room has no archive")
         .missing("this is no address of a room, or there is no such message")
-        .status(409, "this server has no archives");
+        .status(409, "the domain has no archives");
 }
 
 pub(super) fn serve(admin: &Arc<Admin>) {
@@ -246,8 +247,9 @@ async fn of_room(admin: &Admin, query: RoomArchiveQuery) -> ActionResult<Message
 }
 
 async fn read(admin: &Admin, owner: BareJid, selection: Selection) -> ActionResult<MessageList> {
-    if !admin.router.archive().is_on() {
-        return Err(ActionError::Refused("this server has no archives".into()));
+    if !admin.router.archive().is_on() || !admin.modules.settings::<Config>(owner.domain()).enabled
+    {
+        return Err(ActionError::Refused("this domain has no archives".into()));
     }
     let (newest_first, request) = (selection.newest_first, (owner, selection));
     let answer = admin.cluster.call_home(READ, request.0.as_str(), &request).await;

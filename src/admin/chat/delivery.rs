@@ -81,8 +81,9 @@ pub(super) async fn send(admin: &Admin, message: Message) -> Outcome {
 
 async fn post_to_room(admin: &Admin, message: &Message) -> Outcome {
     let stanza = parse(message)?;
-    let posted = operator_message::send(&admin.modules, &message.archive, &stanza).await;
-    Ok(posted.map(|()| None).map_err(ActionError::from)?)
+    let posted =
+        operator_message::post(&admin.modules, &message.archive, &stanza, message.dedup_id);
+    Ok(posted.await.map_err(ActionError::from)?)
 }
 
 async fn send_here(admin: &Admin, message: Message) -> Outcome {

@@ -210,13 +210,13 @@ async fn check_recipient(
 ) -> ActionResult<BareJid> {
     let invalid = |text: &str| Err(ActionError::argument("to", format!("{to}: {text}")));
     let (modules, is_groupchat) = (&admin.modules, kind == Kind::Message(MessageType::Groupchat));
+    // no rule of a room, no quota and no rule for strangers applies to a domain
+    if from.local().is_none() {
+        reach.check(to.as_str())?;
+    }
     if modules.muc_domains.contains(to.domain()) {
         if !is_groupchat || to.resource().is_some() || to.local().is_none() {
             return invalid("a room takes messages of the type groupchat, at its own address");
-        }
-        // no rule of the room applies to a domain
-        if from.local().is_none() {
-            reach.check(to.as_str())?;
         }
         return Ok(to.bare());
     }

@@ -31,7 +31,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
         .http("add_upload_slot", "POST /accounts/{account}/uploads", Scope::UploadsWrite)
         .status(201, "the slot")
         .missing(NO_ACCOUNT)
-        .status(409, "uploads are off, or the account has reached its limit");
+        .status(409, "uploads are off, or the account is banned or has reached its limit");
 }
 
 /// A file that is to be uploaded.
@@ -71,6 +71,9 @@ impl Printed for UploadSlot {
 
 async fn request(router: &Router, new: NewUpload) -> ActionResult<UploadSlot> {
     let account = load_account(&router.modules, &new.account).await?;
+    if !router.modules.accounts.may_be_used(&account)? {
+        return Err(ActionError::Refused(format!("{account} is banned")));
+    }
     check_text(&new.filename).map_err(|error| ActionError::argument("filename", error))?;
     if new.size == 0 {
         return Err(ActionError::argument("size", "a file has at least 1 byte"));

@@ -200,8 +200,8 @@ impl MucService {
             let token = delivery_token.share().with_transit(Transit::of(effect.on_stored));
             self.router.archive().archive_room_message(&room, dedup_id, message, token);
         }
-        if let Some(said) = &effect.archived_message {
-            let (sender, message) = (&said.sender, &said.message);
+        if let Some(said) = &effect.said {
+            let (sender, message) = (&said.author, &said.message);
             let event = ServerEvent::RoomMessage { room: &room, sender, message, dedup_id };
             // until the event is stored, the backup node would replay the step
             self.modules.accounts.events.report(event, || Transit::delaying(&delivery_token));
