@@ -217,12 +217,20 @@ impl<'a> PendingClient<'a> {
         session: Arc<BoundSession>,
         established: EstablishedClientStream,
     ) -> C2sStream<'a> {
-        let Self { listener, framer, stream_management, .. } = self;
+        let Self { listener, framer, stream_management, has_temporary_password, .. } = self;
         let stream_management =
             stream_management.map(|(stream_management, _)| Box::new(stream_management));
         let flow_control = listener.flow_control(&session.jid.bare());
         let lang = established.lang.map(Into::into);
-        C2sStream { listener, session, framer, lang, stream_management, flow_control }
+        C2sStream {
+            listener,
+            session,
+            framer,
+            lang,
+            stream_management,
+            flow_control,
+            has_temporary_password,
+        }
     }
 
     async fn negotiate(
@@ -409,6 +417,10 @@ impl<'a> PendingClient<'a> {
                     ClientStreamEvent::FastTokenCreated(
                         self.issue_token(&account, &device, mechanism).await,
                     )
+                }
+                ClientStreamAction::NoteTemporaryPassword => {
+                    self.has_temporary_password = true;
+                    continue;
                 }
                 ClientStreamAction::AllowFormTime => {
                     self.has_form.store(true, Ordering::Relaxed);

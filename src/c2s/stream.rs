@@ -28,8 +28,8 @@ use jabiru_xml::framer::{Frame, Framer};
 use jabiru_xml::head::Raw;
 use jabiru_xmpp::error::{StanzaCondition, StreamCondition, StreamError};
 use jabiru_xmpp::jid::Jid;
-use jabiru_xmpp::kind::Kind;
-use jabiru_xmpp::namespaces::{BIND, CLIENT, CLIENT_STATE, SESSION, STREAM_MANAGEMENT};
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::{BIND, CLIENT, CLIENT_STATE, REGISTER, SESSION, STREAM_MANAGEMENT};
 use jabiru_xmpp::stanza::{ReadError, Stanza, is_stanza};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
@@ -54,6 +54,8 @@ pub struct C2sStream<'a> {
     pub(super) stream_management: Option<Box<StreamManagementState>>,
     /// Decides when the server may read from the client.
     pub(super) flow_control: ClientFlowControl,
+    /// Whether the client has logged in with a temporary password.
+    pub(super) has_temporary_password: bool,
 }
 
 /// Why the server stops reading from the client.
@@ -395,6 +397,11 @@ impl C2sStream<'_> {
         let is_answered =
             stanza.to.is_none() && stanza.kind.is_request() && self.answer_session_request(&stanza);
         if !is_answered {
+            // a temporary password must not become a lasting one
+            if self.has_temporary_password && self.changes_registration(&stanza) {
+                self.refuse(&stanza, StanzaCondition::NotAllowed);
+                return token.returned();
+            }
             if is_guest(self.session.jid.as_str()) && self.refuse_for_guest(&stanza) {
                 return token.returned();
             }
@@ -435,6 +442,13 @@ impl C2sStream<'_> {
             }
             _ => false,
         }
+    }
+
+    /// Whether a stanza asks this server to change the account's password or to remove it.
+    fn changes_registration(&self, stanza: &Stanza) -> bool {
+        stanza.kind == Kind::Iq(IqType::Set)
+            && stanza.child.as_ref().is_some_and(|child| &*child.ns == REGISTER)
+            && stanza.to.as_ref().is_none_or(|to| self.listener.router.modules.serves(to.domain()))
     }
 
     /// Refuses a stanza that a guest may not send. Returns whether it is one.

@@ -174,7 +174,10 @@ fn login_tokens_are_passwords_for_a_short_time() {
         check(ports[0], line, all, Some(body), 201)["token"].as_str().unwrap().to_owned()
     };
     let (token, short) = (issue("{}"), issue(r#"{"valid_seconds": 1}"#));
-    Raw::direct(node).scram("romeo", &token, "scram");
+    let mut client = Raw::direct(node);
+    client.scram("romeo", &token, "scram");
+    client.send(b"<iq type='set' id='1'><query xmlns='jabber:iq:register'><remove/></query></iq>");
+    client.read_until("not-allowed");
     Raw::direct(node).scram("romeo", "secret", "own");
     assert!(!Raw::direct(node).can_log_in("juliet", &token));
     for (password, gets_fast_token) in [(token.as_str(), false), ("secret", true)] {

@@ -171,6 +171,8 @@ pub enum ClientStreamAction {
     /// fields are the account, the id of the client's device, and the mechanism that the token is
     /// for.
     CreateFastToken(BareJid, String, TokenMechanism),
+    /// The client has proved by SCRAM that it knows a temporary password.
+    NoteTemporaryPassword,
     /// Allow more time for the negotiation: the client has received the registration form, and a
     /// person has to fill it in.
     AllowFormTime,

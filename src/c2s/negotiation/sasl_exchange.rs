@@ -153,6 +153,7 @@ impl Authenticating {
                     // nothing that outlasts a temporary password may come from it
                     if proved == ProvedPassword::Temporary {
                         claim.upgradable = None;
+                        cx.actions.push(ClientStreamAction::NoteTemporaryPassword);
                         profile.refuse_token();
                     }
                     stream.complete_login(profile, claim, Some(server_final.into_bytes()), cx)

@@ -176,6 +176,23 @@ async fn home_call_follows_the_home_node() {
 }
 
 #[tokio::test]
+async fn home_call_that_must_not_run_twice_fails_with_its_node() {
+    let [a, mut b] = start([Protocol::V4; 2]).await;
+    let mut keys = (0..).map(|number| format!("user{number}@example.org"));
+    let key = keys.find(|key| a.cluster.members().home_node(key.as_bytes()) == b.id());
+    let key = key.expect("b has keys");
+    b.is_running.send_replace(false);
+    let cluster = Arc::clone(&a.cluster);
+    let call = cluster.call_home_once(NAME, &key, &key);
+    let (answer, ()) = tokio::join!(call, async {
+        // a request that has not left this node may be sent again
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        b.stop().await;
+    });
+    assert_eq!(answer, Err(CallError::Lost));
+}
+
+#[tokio::test]
 async fn requests_for_one_key_run_one_at_a_time() {
     let [a, b] = start([Protocol::V4; 2]).await;
     let append = Service::<(String, u32), ()>::new(202, "append", Codec::POSTCARD, Codec::POSTCARD);

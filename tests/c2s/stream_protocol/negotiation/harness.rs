@@ -241,6 +241,7 @@ impl Harness {
                 }
                 ClientStreamAction::LoginFailed(_)
                 | ClientStreamAction::Authenticated
+                | ClientStreamAction::NoteTemporaryPassword
                 | ClientStreamAction::AllowFormTime => continue,
                 ClientStreamAction::SendFirst(pieces) => {
                     pieces.iter().for_each(|piece| self.output_parser.feed(piece));
