@@ -55,7 +55,7 @@ impl FeatureState {
         let abuse = new_abuse((config, domains), (durable, &contacts, sessions));
         let mut shared = domains.settings.clone();
         shared.insert(groups);
-        shared.insert(Pubsub::new(config.pubsub.clone(), config.has_federation()));
+        shared.insert(Pubsub::new(config.pubsub.domains.clone(), config.has_federation()));
         shared.insert(Arc::clone(&invites));
         shared.insert(Arc::clone(&abuse));
         Self {

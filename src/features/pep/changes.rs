@@ -2,6 +2,7 @@
 //! nodes of bookmarks and avatars.
 
 use jabiru_router::extension::{Effect, IqContext, IqReply, IqResult};
+use jabiru_session_manager::guests::is_guest;
 use jabiru_store::engine::StoreError;
 use jabiru_xmpp::error::StanzaCondition;
 use jabiru_xmpp::jid::BareJid;
@@ -59,7 +60,7 @@ impl Pep {
         (account, node): (&'a BareJid, &'a str),
         actor: &BareJid,
     ) -> NodeContext<'a> {
-        let (limits, shared) = (&self.limits, Pubsub::of(cx.modules).config_of(account.domain()));
+        let (limits, shared) = (&self.limits, Pubsub::config_of(cx.modules, account.domain()));
         NodeContext {
             modules: cx.modules,
             store: NodeStore::of_account(&cx.modules.durable, account),
@@ -111,6 +112,14 @@ impl Pep {
             request,
             R::SetAffiliates { .. } | R::SetSubscribers { .. } | R::Decide { .. }
         );
+        // nothing would remove what a guest leaves behind
+        if (changes_node || matches!(request, R::Subscribe { .. }))
+            && actor != account
+            && cx.modules.serves(actor.domain())
+            && is_guest(actor.as_str())
+        {
+            return Err(StanzaCondition::Forbidden.into());
+        }
         let node = request.node().unwrap_or_default().to_owned();
         match node.as_str() {
             OLD_BOOKMARKS if changes_users || changes_node && actor != account => {

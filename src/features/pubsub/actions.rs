@@ -17,6 +17,7 @@ use utoipa::ToSchema;
 
 use crate::operator::catalog::Catalog;
 use crate::operator::command::{ActionName, CommandResult, Printed, Terminal};
+use crate::operator::reach::Reach;
 use crate::operator::scope::Scope;
 use crate::operator::text::{counted_table, escape_xml, format_time, join_lines, or_dash, table};
 use crate::operator::{ActionError, ActionResult, check_text, done, parse_account, parse_limit};
@@ -46,23 +47,27 @@ pub(super) fn declare(catalog: &mut Catalog) {
         .on_socket(LIST)
         .command("pubsub list", "List nodes, including closed ones.")
         .http("list_pubsub_nodes", "GET /pubsub", read)
+        .checks_domains()
         .status(200, "a page of nodes");
     catalog
         .action(show)
         .command("pubsub show", "Show the options, affiliations and subscriptions of a node.")
         .http("get_pubsub_node", "GET /pubsub/{address}/nodes/{node}", read)
+        .checks_domains()
         .status(200, "the node")
         .missing(NO_NODE);
     catalog
         .action(items)
         .command("pubsub items", "Show the items of a node, the oldest first.")
         .http("list_pubsub_items", "GET /pubsub/{address}/nodes/{node}/items", read)
+        .checks_domains()
         .status(200, "a page of items")
         .missing(NO_NODE);
     catalog
         .action(add)
         .command("pubsub add", "Create a node.")
         .http("add_pubsub_node", "POST /pubsub/{address}/nodes", write)
+        .checks_domains()
         .status(201, "created")
         .missing(NO_NODE)
         .status(409, REFUSED);
@@ -70,6 +75,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
         .action(set)
         .command("pubsub set", "Change options of a node.")
         .http("change_pubsub_node", "PUT /pubsub/{address}/nodes/{node}", write)
+        .checks_domains()
         .status(204, "changed")
         .missing(NO_NODE)
         .status(409, REFUSED);
@@ -77,6 +83,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
         .action(remove)
         .command("pubsub remove", "Delete a node with its items.")
         .http("remove_pubsub_node", "DELETE /pubsub/{address}/nodes/{node}", write)
+        .checks_domains()
         .status(204, "deleted")
         .missing(NO_NODE)
         .status(409, REFUSED);
@@ -84,6 +91,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
         .action(purge)
         .command("pubsub purge", "Remove all items of a node.")
         .http("purge_pubsub_node", "DELETE /pubsub/{address}/nodes/{node}/items", write)
+        .checks_domains()
         .status(204, "removed")
         .missing(NO_NODE)
         .status(409, REFUSED);
@@ -91,6 +99,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
         .action(publish)
         .command("pubsub publish", "Publish an item.")
         .http("publish_pubsub_item", "PUT /pubsub/{address}/nodes/{node}/items/{id}", write)
+        .checks_domains()
         .status(204, "published")
         .missing(NO_NODE)
         .status(409, REFUSED);
@@ -98,6 +107,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
         .action(retract)
         .command("pubsub retract", "Remove an item.")
         .http("retract_pubsub_item", "DELETE /pubsub/{address}/nodes/{node}/items/{id}", write)
+        .checks_domains()
         .status(204, "removed")
         .missing(NO_NODE)
         .status(409, REFUSED);
@@ -109,6 +119,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
             "PUT /pubsub/{address}/nodes/{node}/affiliations/{user}",
             write,
         )
+        .checks_domains()
         .status(204, "changed")
         .missing(NO_NODE)
         .status(409, REFUSED);
@@ -123,6 +134,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
             "PUT /pubsub/{address}/nodes/{node}/subscribers/{user}",
             write,
         )
+        .checks_domains()
         .status(204, "subscribed")
         .missing(NO_NODE)
         .status(409, REFUSED);
@@ -134,6 +146,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
             "DELETE /pubsub/{address}/nodes/{node}/subscribers/{user}",
             write,
         )
+        .checks_domains()
         .status(204, "not subscribed")
         .missing(NO_NODE)
         .status(409, REFUSED);
@@ -394,6 +407,7 @@ fn checked(name: &'static str, text: &str) -> ActionResult<String> {
 /// The owner of the rows of a node, which need not exist.
 fn row_owner(address: &str, node: &str) -> ActionResult<RowOwner> {
     let address = parse_address(address)?;
+    Reach::current().check(address.as_str())?;
     if checked("node", node)?.len() > NODE_BYTES_MAX {
         return Err(ActionError::argument("node", "it is too long"));
     }
@@ -425,14 +439,27 @@ async fn find(
 async fn list(modules: &Modules, query: NodeListQuery) -> ActionResult<NodeList> {
     let (address, limit) =
         (query.address.as_deref().map(parse_address).transpose()?, parse_limit(query.limit)?);
+    let reach = Reach::current();
+    address.iter().try_for_each(|address| reach.check(address.as_str()))?;
+    // the start of the next page would name a node of another domain
+    if reach.is_limited() && address.is_none() {
+        return Err(ActionError::argument(
+            "address",
+            "a caller that is limited to domains must give it",
+        ));
+    }
     catch_up(modules).await;
     let (owners, next) = match &address {
         Some(account) if account.local().is_some() => (vec![RowOwner::of_account(account)], None),
         _ => {
+            let start = address.iter().map(|service| format!("{service}/")).collect::<String>();
             let from = HEXLOWER.decode(query.from.unwrap_or_default().as_bytes());
-            let from = from.map_err(|error| ActionError::argument("from", error))?;
+            let from = from
+                .map_err(|error| ActionError::argument("from", error))?
+                .max(start.clone().into_bytes());
             let page = modules.durable.scan_owners(&OF_SERVICES.nodes, &from, limit).await?;
-            (page.rows.iter().filter_map(|name| RowOwner::parse(name)).collect(), page.next)
+            let next = page.next.filter(|next| next.starts_with(start.as_bytes()));
+            (page.rows.iter().filter_map(|name| RowOwner::parse(name)).collect(), next)
         }
     };
     let mut nodes = Vec::new();
@@ -632,6 +659,7 @@ fn form(options: &[String]) -> ActionResult<Element> {
 async fn add(modules: &Modules, new: NewNode) -> ActionResult {
     let owner = new.owner.as_deref().map(parse_account).transpose();
     let owner = owner.map_err(|error| ActionError::argument("owner", error))?;
+    owner.iter().try_for_each(|owner| Reach::current().check(owner.as_str()))?;
     if owner.is_some() && new.address.contains('@') {
         return Err(ActionError::argument("owner", "an account owns its nodes itself"));
     }

@@ -207,5 +207,5 @@ fn convert_user(
     if import.modules.serves(user.domain()) && user.local().is_some() && !is_ban {
         import.existing_account(user.as_str())?;
     }
-    Ok(vec![LINKS.put(user.as_str(), owner.name(), &Link::ByOwner), change])
+    Ok(vec![LINKS.put(user.as_str(), owner.name(), &Link::ByUser), change])
 }

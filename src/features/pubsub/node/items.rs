@@ -140,13 +140,24 @@ impl NodeContext<'_> {
         Ok(index.write(store, NodeWrite { node, new_options, item, removed }).await?)
     }
 
-    /// Checks the quota of one writer, without which one could push out the items of all others.
+    /// Checks the quota of one who writes by the publish model. In a full node, such a writer pushes
+    /// out the oldest item only if it is that of another such writer.
     fn check_writer_quota(
         &self,
         index: &ItemIndex,
         (id, added): (&str, usize),
         removed: &[String],
     ) -> Result<(), StanzaError> {
+        for pushed_out in index.items(self.node).filter(|item| removed.contains(&item.id)) {
+            let by =
+                pushed_out.publisher.as_ref().map(|jid| self.store.affiliation(self.node, jid));
+            if !matches!(
+                by.transpose()?,
+                Some(Affiliation::None | Affiliation::Member | Affiliation::Outcast)
+            ) {
+                return Err(pubsub_error(StanzaCondition::Conflict, "node-full"));
+            }
+        }
         let stays = |item: &&ItemEntry| {
             item.publisher.as_ref() == Some(&self.actor)
                 && item.id != id

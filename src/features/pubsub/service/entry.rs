@@ -25,6 +25,7 @@ use crate::pubsub::options::{NodeOptions, Origin, SendLastItem};
 use crate::pubsub::pages::PageRequest;
 use crate::pubsub::request::{AUTHORIZATION, PubsubRequest};
 use crate::pubsub::service::home::{self, GET_PENDING, Job, Purpose};
+use crate::pubsub::service::ledger::Link;
 use crate::pubsub::service::{Pubsub, ledger};
 use crate::pubsub::store::RowOwner;
 use crate::pubsub::{access, node_features, xml};
@@ -117,7 +118,7 @@ async fn own_nodes(
 ) -> Result<Vec<RowOwner>, StanzaError> {
     modules.cluster.barrier().await;
     modules.durable.flush().await;
-    let nodes = ledger::linked_nodes(modules, user, Some(service)).await?;
+    let nodes = ledger::linked_nodes(modules, user, Some(service), None).await?;
     Ok(nodes.into_iter().map(|(owner, _)| owner).collect())
 }
 
@@ -221,7 +222,9 @@ async fn send_last_items(
     client: &Jid,
     service: Option<&BareJid>,
 ) -> Result<(), StanzaError> {
-    for (owner, options) in ledger::linked_nodes(modules, &client.bare(), service).await? {
+    for (owner, options) in
+        ledger::linked_nodes(modules, &client.bare(), service, Some(Link::ByUser)).await?
+    {
         if options.send_last == SendLastItem::Online
             && Pubsub::of(modules).serves(modules, owner.address().as_str())
         {
@@ -237,7 +240,7 @@ async fn send_last_items(
 impl Pubsub {
     /// A client of this server has sent its first presence.
     pub(in crate::pubsub) fn client_online(&self, client: &Jid) {
-        let Some(router) = self.router().filter(|_| self.config_of(client.domain()).enabled) else {
+        let Some(router) = self.router() else {
             return;
         };
         let client = client.clone();

@@ -3,13 +3,14 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
 use jabiru_cluster::hash::stable_hash;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
-use jabiru_cluster::services::{Codec, Service};
+use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_router::Router;
 use jabiru_router::extension::{HookVerdict, Modules};
 use jabiru_router::route_context::RouteContext;
@@ -34,6 +35,7 @@ use crate::pubsub::xml;
 /// Has a cluster node deliver an event.
 const DELIVER: Service<EventDelivery, ()> =
     Service::new(161, "events of pubsub nodes", Codec::POSTCARD, Codec::POSTCARD)
+        .deadline(Duration::from_secs(30))
         .repeatable()
         .since(Protocol::V4);
 
@@ -109,7 +111,10 @@ async fn send(
             EventDelivery { node: node.to_owned(), event: written.clone(), dedup_id, ..recipients };
         let call = cluster.call(DELIVER, to, &delivery);
         async move {
-            if let Err(error) = call.await {
+            // a node that is only slow still delivers
+            if let Err(error) = call.await
+                && !matches!(error, CallError::TimedOut)
+            {
                 debug!(%error, %to, "a node has not delivered an event");
                 // its sessions are lost with it, but addresses can be reached from here
                 deliver(router, EventDelivery { sessions: Vec::new(), ..delivery }).await;

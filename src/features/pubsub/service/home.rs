@@ -50,6 +50,9 @@ const AFFILIATIONS_MAX: usize = 10_000;
 /// Number of links that are written at the same time.
 const PARALLEL_LINKS_MAX: usize = 64;
 
+/// The links of more users than this are removed after the answer.
+const PROMPT_UNLINKS_MAX: usize = 1_000;
+
 #[derive(Debug, Serialize, Deserialize)]
 struct NodeCall {
     /// [`RowOwner::name`].
@@ -228,7 +231,7 @@ async fn carry_out(
         _ if from.bare() == *service => return Err(StanzaCondition::Forbidden.into()),
         _ => (from.bare(), modules.administrators.administers(&from.bare(), service.as_str())),
     };
-    let config = pubsub.config_of(service.as_str());
+    let config = Pubsub::config_of(modules, service.as_str());
     let rules = ServiceRules(Origin { payer: actor.clone(), created: call.time });
     let mut cx = NodeContext {
         modules,
@@ -268,7 +271,7 @@ async fn carry_out(
             if is_local_user && !router.account_exists(&cx.actor.clone().into())? {
                 return Err(StanzaCondition::Forbidden.into());
             }
-            return change(&mut cx, owner, request).await;
+            return change(router, &mut cx, owner, request).await;
         }
     };
     Ok((outcome, Arc::default()))
@@ -289,6 +292,7 @@ fn last_item(cx: &NodeContext<'_>, client: &Jid) -> NodeResult {
 
 /// Carries out a change, and keeps the tables of `ledger` in step with it.
 async fn change(
+    router: &Router,
     cx: &mut NodeContext<'_>,
     owner: &RowOwner,
     request: PubsubRequest,
@@ -306,7 +310,7 @@ async fn change(
         (R::Create { .. }, None) => {
             check_creation(cx)?;
             ledger::open(modules, &payer, owner).await?;
-            gains.extend((payer != *owner.address()).then(|| (payer.clone(), Link::ByOwner)));
+            gains.extend((payer != *owner.address()).then(|| (payer.clone(), Link::ByUser)));
         }
         (_, None) => return Err(StanzaCondition::ItemNotFound.into()),
         (R::Publish { id, payload, .. }, Some(options)) => {
@@ -316,7 +320,12 @@ async fn change(
             let wanted = cx.with_index(|index| index.bytes())? + spare_bytes;
             cx.limits.bytes = ledger::reserve(modules, &payer, owner, wanted..=usize::MAX).await?;
         }
-        (R::Subscribe { .. }, _) => gains.push((cx.actor.clone(), Link::ByUser)),
+        (R::Subscribe { jid, .. }, Some(options)) if jid.bare() == cx.actor => {
+            if !options.needs_approval {
+                access::check_read(modules, &store, (node, options), &cx.actor)?;
+            }
+            gains.push((cx.actor.clone(), Link::ByUser));
+        }
         (R::Unsubscribe { .. }, _) => drop(users.insert(cx.actor.clone())),
         (R::SetSubscribers { entries, .. }, _) if is_owner => {
             users.extend(entries.iter().map(|(jid, _)| jid.bare()));
@@ -325,7 +334,10 @@ async fn change(
         }
         (R::SetAffiliates { entries, .. }, _) if is_owner => {
             users.extend(entries.iter().map(|(jid, _)| jid.clone()));
-            let added = entries.iter().filter(|(_, new)| *new != Affiliation::None);
+            // a ban must be possible whatever links the user has, and needs none: it never ends
+            let added = entries
+                .iter()
+                .filter(|(_, new)| !matches!(new, Affiliation::None | Affiliation::Outcast));
             gains.extend(added.map(|(jid, _)| (jid.clone(), Link::ByOwner)));
         }
         (R::Delete { .. }, Some(options)) if is_owner => {
@@ -366,9 +378,22 @@ async fn change(
             let _rows = modules.durable.load(owner.address().as_str()).await?;
             store.commit(ledger::directory_changes(modules, owner, after.as_ref())?).await?;
         }
-        let unlinks = stream::iter(users)
-            .map(|user| async move { ledger::unlink_if_unused(modules, &user, owner).await });
-        unlinks.buffer_unordered(PARALLEL_LINKS_MAX).try_collect::<()>().await
+        if users.len() <= PROMPT_UNLINKS_MAX {
+            return unlink(modules, owner, users).await;
+        }
+        let (shared, node) = (Arc::clone(&router.modules), owner.clone());
+        let job = async move {
+            if let Err(error) = unlink(&shared, &node, users).await {
+                warn!(
+                    ?error,
+                    node = node.name(),
+                    "cannot update the lists that name a pubsub node"
+                );
+            }
+        };
+        // links that stay do no harm
+        let _ = router.account_queues.push(owner.name(), job);
+        Ok(())
     };
     if let Err(error) = tidied.await {
         warn!(?error, node = owner.name(), "cannot update the lists that name a pubsub node");
@@ -380,9 +405,19 @@ async fn change(
     Ok((outcome, audience.unwrap_or_default()))
 }
 
+async fn unlink(
+    modules: &Modules,
+    owner: &RowOwner,
+    users: BTreeSet<BareJid>,
+) -> Result<(), StanzaError> {
+    let unlinks = stream::iter(users)
+        .map(|user| async move { ledger::unlink_if_unused(modules, &user, owner).await });
+    unlinks.buffer_unordered(PARALLEL_LINKS_MAX).try_collect().await
+}
+
 fn check_creation(cx: &NodeContext<'_>) -> Result<(), StanzaError> {
     let (modules, domain) = (cx.modules, cx.actor.domain());
-    let is_allowed = match Pubsub::of(modules).config_of(cx.store.address.as_str()).creation {
+    let is_allowed = match Pubsub::config_of(modules, cx.store.address.as_str()).creation {
         Creation::All => true,
         Creation::Local => {
             modules.serves(domain) || !modules.cluster.tables().components.find(domain).is_empty()

@@ -42,10 +42,11 @@ const RESERVE: Service<Reservation, Result<Option<u64>, ChangeError>> =
 /// Reservations change in steps of this size, so that few publications need the payer's home node.
 const GRANULE_BYTES: u64 = 32 << 10;
 
-/// Maximum number of nodes to which one user has subscribed. This is an unmeasured default.
-const OWN_LINKS_MAX: usize = 5_000;
+/// Maximum number of a user's links of each kind. This is an unmeasured default.
+const LINKS_MAX: usize = 5_000;
 
-/// Who has brought a link about. Only a user's own count towards its limit.
+/// Who has brought a link about. Each kind has its own limit, so that owners cannot use up
+/// that of a user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::pubsub) enum Link {
     ByUser,
@@ -82,7 +83,7 @@ async fn grant(
         return Ok(Some(0));
     };
     let service = node.split('/').next().unwrap_or_default();
-    let config = Pubsub::of(modules).config_of(service);
+    let config = Pubsub::config_of(modules, service);
     let all = modules.durable.load(payer.as_str()).await?.all(&USAGE)?;
     let before = all.iter().find(|(name, _)| *name == node).map(|(_, bytes)| *bytes);
     if before.is_none() && wanted == 0 && all.len() >= config.nodes_per_account_max {
@@ -163,14 +164,11 @@ pub(super) async fn link(
     by: Link,
 ) -> Result<(), StanzaError> {
     let rows = modules.durable.load(user.as_str()).await?;
-    if rows.get(&LINKS, node.name())?.is_some() {
+    if rows.get(&LINKS, node.name())?.is_some_and(|link| link == by || link == Link::ByUser) {
         return Ok(());
     }
-    if by == Link::ByUser {
-        let own = || Ok::<_, StoreError>(rows.all(&LINKS)?.into_iter().filter(|(_, it)| *it == by));
-        if own()?.count() >= OWN_LINKS_MAX {
-            return Err(pubsub_error(StanzaCondition::PolicyViolation, "too-many-subscriptions"));
-        }
+    if rows.all(&LINKS)?.iter().filter(|(_, link)| *link == by).count() >= LINKS_MAX {
+        return Err(pubsub_error(StanzaCondition::PolicyViolation, "too-many-subscriptions"));
     }
     modules.durable.change([LINKS.put(user.as_str(), node.name(), &by)]).await?;
     Ok(())
@@ -198,12 +196,14 @@ pub(super) async fn linked_nodes(
     modules: &Modules,
     user: &BareJid,
     service: Option<&BareJid>,
+    kind: Option<Link>,
 ) -> Result<Vec<(RowOwner, NodeOptions)>, StoreError> {
     let prefix = service.map(|service| format!("{service}/")).unwrap_or_default();
     let links =
         modules.durable.load(user.as_str()).await?.starting_with(&LINKS, prefix.as_bytes())?;
     let mut nodes = Vec::new();
-    for owner in links.iter().filter_map(|(name, _)| RowOwner::parse(name)) {
+    let links = links.iter().filter(|(_, link)| kind.is_none_or(|kind| kind == *link));
+    for owner in links.filter_map(|(name, _)| RowOwner::parse(name)) {
         let _rows = modules.durable.load(owner.name()).await?;
         let options = owner.store(&modules.durable).node(owner.node())?;
         nodes.extend(options.map(|options| (owner.clone(), options)));

@@ -27,7 +27,7 @@ use jabiru_router::route_context::RouteContext;
 use jabiru_session_manager::row_cache::AccountRowCache;
 use jabiru_util::account_queues::AccountQueues;
 use jabiru_util::supervision::spawn_critical;
-use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::jid::{Domain, Jid};
 use jabiru_xmpp::stanza::Stanza;
 use tokio::sync::watch;
 
@@ -46,7 +46,8 @@ const CACHED_MAX: usize = 250_000;
 /// The state of the service on this cluster node.
 #[derive(Debug)]
 pub struct Pubsub {
-    config: Config,
+    /// `[pubsub] domains`.
+    further_names: Vec<Domain>,
     /// Whether this server talks to other servers.
     federates: bool,
     router: OnceLock<Weak<Router>>,
@@ -67,9 +68,9 @@ pub struct Pubsub {
 
 impl Pubsub {
     /// Creates the service. It works after [`Self::attach`].
-    pub fn new(config: Config, federates: bool) -> Arc<Self> {
+    pub fn new(further_names: Vec<Domain>, federates: bool) -> Arc<Self> {
         Arc::new(Self {
-            config,
+            further_names,
             federates,
             router: OnceLock::new(),
             foreign_names: DashMap::new(),
@@ -106,8 +107,8 @@ impl Pubsub {
     }
 
     /// The settings for the service, or for the accounts, with this domain.
-    pub fn config_of(&self, _domain: &str) -> &Config {
-        &self.config
+    pub fn config_of<'a>(modules: &'a Modules, domain: &str) -> &'a Config {
+        modules.settings(domain)
     }
 
     pub(super) fn start_expiry(&self, router: &Arc<dyn RouterHandle>) {

@@ -37,7 +37,7 @@ impl Pubsub {
     }
 
     fn is_configured(&self, name: &str) -> bool {
-        self.config.domains.iter().any(|domain| domain.as_str() == name)
+        self.further_names.iter().any(|domain| domain.as_str() == name)
     }
 
     /// Whether the service answers at `name` now.
@@ -50,7 +50,7 @@ impl Pubsub {
                 && (!self.is_foreign(name) || ledger::is_claimed(modules, name))
         };
         (self.is_configured(name) || is_free_default())
-            && self.config_of(name).enabled
+            && Self::config_of(modules, name).enabled
             && modules.cluster.members().supports(Capability::FurtherTables)
     }
 
@@ -75,7 +75,7 @@ impl Pubsub {
             let mut parents = name.match_indices('.').map(|(dot, _)| &name[dot + 1..]);
             parents.find(|parent| modules.serves(parent)).is_none_or(|parent| parent == domain)
         };
-        let configured = self.config.domains.iter().map(|name| name.as_str()).filter(is_listed);
+        let configured = self.further_names.iter().map(|name| name.as_str()).filter(is_listed);
         let names = configured.map(str::to_owned).chain([[DEFAULT_PREFIX, domain].concat()]);
         names.filter(|name| self.serves(modules, name)).collect()
     }
