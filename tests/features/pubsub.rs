@@ -1,6 +1,7 @@
 //! The publish-subscribe service in a cluster, and as operators use it. `tests/plays/pubsub.play`
 //! has the protocol.
 
+use std::fs;
 use std::time::Instant;
 
 use crate::client::{Client, online, wait_for_sessions};
@@ -265,4 +266,62 @@ fn client_libraries_use_the_service() {
         let output = support::run_program(&python, &[&script, library, &ca, &first, &second], "");
         assert!(output.status.success(), "{library}: {}", String::from_utf8_lossy(&output.stderr));
     }
+}
+
+/// Imports `files`, which have the node `news` of the service in the form of another server.
+#[track_caller]
+fn check_import(files: &[(&str, String)], source: &str) {
+    let (nodes, folder) = (start(1, ""), tempfile::tempdir().expect("a folder"));
+    for (name, text) in files {
+        let path = folder.path().join(name);
+        fs::create_dir_all(path.parent().expect("a folder")).expect("writable");
+        fs::write(path, text).expect("writable");
+    }
+    let node = &nodes.list[0];
+    node.jabiru(&["import", &folder.path().join(source).display().to_string()], "");
+    let mut juliet = online(node, "juliet", "a");
+    let items = juliet.succeed("get", &service(), &pubsub("<items node='news'/>"));
+    let item =
+        |id, by| format!("<item id='{id}' publisher='{by}@{DOMAIN}'><a xmlns='urn:a'/></item>");
+    assert!(items.contains(&(item("a", "juliet") + &item("z", "romeo"))), "{items}");
+    set(&mut online(node, "romeo", "a"), &publication("news", "new", ""));
+    juliet.read_until("<item id='new'");
+    assert!(operate(node, "list").contains("whitelist"));
+}
+
+#[test]
+fn nodes_of_prosody_are_imported() {
+    let node = "return { config = { access_model = \"whitelist\" }; name = \"news\";\n\
+        subscribers = { [\"juliet@localhost\"] = true };\n\
+        affiliations = { [\"juliet@localhost\"] = \"member\"; [\"romeo@localhost\"] = \"owner\" } };";
+    let item = |(id, by)| {
+        format!(
+            "item({{ key = \"{id}\"; with = \"{by}@localhost\"; when = 1798296435; name = \"a\";\n\
+             attr = {{ stamp = \"2026-12-26T14:47:15Z\"; xmlns = \"urn:a\" }} }});\n"
+        )
+    };
+    let files = [
+        ("pubsub%2elocalhost/pubsub_nodes/news.dat", node.to_owned()),
+        (
+            "pubsub%2elocalhost/pubsub_news.list",
+            [("z", "romeo"), ("a", "juliet")].map(item).concat(),
+        ),
+    ];
+    check_import(&files, "");
+}
+
+#[test]
+fn nodes_of_ejabberd_are_imported() {
+    let node = "insert into pubsub_node(host,node,nodeid,parent,plugin) values ('pubsub.localhost', 'news', 1, '', 'flat');\n\
+        insert into pubsub_node_option(nodeid,name,val) values (1, 'access_model', 'whitelist');\n\
+        insert into pubsub_state(nodeid,jid,affiliation,subscriptions) values (1, 'romeo@localhost', 'o', '');\n\
+        insert into pubsub_state(nodeid,jid,affiliation,subscriptions) values (1, 'juliet@localhost', 'm', 's:1');\n";
+    let item = |(id, by, time)| {
+        format!(
+            "insert into pubsub_item(itemid,nodeid,modification,publisher,payload) values \
+             ('{id}', 1, '001797:617578:{time}', '{by}@localhost/x', '<a xmlns=''urn:a''/>');\n"
+        )
+    };
+    let items = [("a", "juliet", "000002"), ("z", "romeo", "000001")].map(item).concat();
+    check_import(&[("move.sql", node.to_owned() + &items)], "move.sql");
 }
