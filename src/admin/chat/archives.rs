@@ -266,6 +266,7 @@ async fn read(admin: &Admin, owner: BareJid, selection: Selection) -> ActionResu
     if newest_first {
         messages.reverse();
     }
-    let next = messages.last().filter(|_| !page.is_last).map(|last| last.archive_id.clone());
+    let last = messages.last().map(|last| last.archive_id.clone());
+    let next = page.cursor.or(last).filter(|_| !page.is_last);
     Ok(MessageList { messages, next })
 }

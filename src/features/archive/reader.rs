@@ -90,8 +90,12 @@ fn find_place(
         return Ok(cursor.seen());
     }
     if let Some(entry) = finder.find(id)? {
-        let is_moved = named == NamedAs::LowerBound && entry.record.is_resent();
-        let Some(first_place) = entry.own_id().filter(|_| is_moved) else { return Ok(entry.id) };
+        let was_earlier = |own: &ArchiveId| {
+            *own < entry.id && (entry.record.is_resent() || entry.own_id() != Some(*own))
+        };
+        let first_place =
+            id.parse().ok().filter(was_earlier).filter(|_| named == NamedAs::LowerBound);
+        let Some(first_place) = first_place else { return Ok(entry.id) };
         // the client may have got it from the former home node, before the messages in between
         (origin.known, origin.is_estimated) = (Some(entry.id), true);
         return Ok(first_place);
@@ -122,7 +126,8 @@ pub async fn query(
         with: entry.record.with.to_string(),
         message: entry.record.message.clone(),
     };
-    Ok(QueriedPage { messages: page.entries.iter().map(message).collect(), is_last: page.is_last })
+    let messages = page.entries.iter().map(message).collect();
+    Ok(QueriedPage { messages, is_last: page.is_last, cursor: page.cursor })
 }
 
 /// Builds the result messages that carry a page to a client. `id` is the client's `queryid`. If

@@ -85,6 +85,8 @@ pub struct QueriedPage {
     pub messages: Vec<QueriedMessage>,
     /// Whether no page follows in the direction of the query.
     pub is_last: bool,
+    /// What selects the next page, if not the id of the last message.
+    pub cursor: Option<String>,
 }
 
 /// A message of a [`QueriedPage`].

@@ -119,8 +119,8 @@ impl MessageFinder<'_> {
     }
 }
 
-/// Finds the message that has the id `id`, and a later place. It is a copy, or has reached the
-/// archive after a newer message.
+/// Finds the message that has the id `id`, and a later place. It is a copy, has reached the
+/// archive after a newer message, or was given another time when it was sent again.
 fn find_later(
     messages: &impl ArchiveEntries,
     id: ArchiveId,
@@ -130,7 +130,8 @@ fn find_later(
     loop {
         let entries = messages.after(after, limit)?;
         after = entries.last().map(|last| last.id).filter(|last| last.micros <= end);
-        let found = entries.into_iter().find(|entry| entry.own_id() == Some(id));
+        let is_same = |own: ArchiveId| own.dedup_id == id.dedup_id;
+        let found = entries.into_iter().find(|entry| entry.own_id().is_some_and(is_same));
         if found.is_some() || after.is_none() {
             return Ok(found);
         }

@@ -177,6 +177,9 @@ impl Device {
             self.note_acknowledgement(&answer);
             if answer.starts_with("<resumed") {
                 self.output = self.unacknowledged.iter().map(|(xml, _)| xml.as_str()).collect();
+                for index in self.unacknowledged.iter().filter_map(|(_, index)| *index) {
+                    self.history().sent[index].is_resent = true;
+                }
                 return Ok(());
             } else if !answer.starts_with("<failed") {
                 return Err(io::Error::other(answer));

@@ -27,6 +27,8 @@ pub struct Sent {
     pub is_acknowledged: bool,
     /// Whether it came back as an error.
     pub is_refused: bool,
+    /// Whether it was sent again after a resumption.
+    pub is_resent: bool,
 }
 
 /// A message that a client has received, at once or from an archive.

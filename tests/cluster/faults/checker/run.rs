@@ -26,7 +26,8 @@ use crate::support::raw::Raw;
 use crate::support::wire::{Wire, attribute, trust};
 use crate::support::{Node, Nodes, STEP_TIME_MAX, files};
 
-const CONFIG: &str = "[archive]\nenabled = true";
+const CONFIG: &str = "[archive]\nenabled = true\n\
+    [muc.flood]\nmessages_per_minute_max = 0\npresence_per_minute_max = 0\nrequests_per_minute_max = 0";
 
 /// How long a fault lasts.
 const FAULT_TIME: Duration = Duration::from_secs(4);
@@ -34,7 +35,7 @@ const FAULT_TIME: Duration = Duration::from_secs(4);
 /// How long devices work between two faults.
 const CALM_TIME: Duration = Duration::from_millis(1_500);
 
-/// How long the cluster gets to make all invariants true after the devices have stopped.
+/// How long violations may stay as many as they are after the devices have stopped.
 const SETTLING_TIME_MAX: Duration = Duration::from_secs(12);
 
 /// Number of ids after which each archive is read at the end, besides those that it lacks.
@@ -98,12 +99,15 @@ pub async fn run(schedule: &Schedule, invariants: &[Invariant]) -> History {
     run.nodes.wait_until_all_agree();
     sleep(CALM_TIME).await;
     run.world.is_busy.store(false, Ordering::Relaxed);
-    let begin = Instant::now();
+    let (mut fewest, mut since) = (usize::MAX, Instant::now());
     let history = loop {
         sleep(CALM_TIME).await;
         let history = run.collect().await;
-        let is_settled = invariants.is_empty() || judge(&history, invariants).is_empty();
-        if is_settled || begin.elapsed() > SETTLING_TIME_MAX {
+        let count = judge(&history, invariants).len();
+        if count < fewest {
+            (fewest, since) = (count, Instant::now());
+        }
+        if count == 0 || invariants.is_empty() || since.elapsed() > SETTLING_TIME_MAX {
             break history;
         }
     };

@@ -11,11 +11,12 @@ const HISTORY_MAX: usize = 50;
 pub enum Invariant {
     /// An acknowledged message is in the archives of its sender and its recipient, or of its room.
     Stored,
-    /// A message has one id in the archive of an account, and no id that a client has seen is void.
+    /// A message has one id in the archive of an account, unless its client has sent it again. No
+    /// id that a client has seen is void.
     StableIds,
     /// Catching up after an id misses nothing.
     CatchUp,
-    /// An archive has each message once, and those of one device in the order of sending.
+    /// An archive has each message once, and the acknowledged ones of a device in their order.
     Order,
     /// The history of the room is the end of its archive.
     History,
@@ -108,7 +109,9 @@ fn unstable_ids(history: &History) -> Vec<String> {
     {
         ids.entry((&seen.archive, &seen.text)).or_default().extend(seen.id.as_deref());
     }
-    let changed = ids.iter().filter(|(_, ids)| ids.len() > 1);
+    let is_resent =
+        |text: &str| history.sent().any(|(_, sent)| sent.is_resent && sent.text == text);
+    let changed = ids.iter().filter(|((_, text), ids)| ids.len() > 1 && !is_resent(text));
     found.extend(changed.map(|(message, ids)| format!("{message:?} has the ids {ids:?}")));
     for device in &history.devices {
         found
@@ -148,22 +151,23 @@ fn incomplete_catch_ups(history: &History) -> Vec<String> {
 }
 
 fn disorder(history: &History) -> Vec<String> {
-    let mut numbers = BTreeMap::new();
-    for (at, device) in history.devices.iter().enumerate() {
-        numbers.extend(
-            device.sent.iter().enumerate().map(|(number, sent)| (&sent.text, (at, number))),
-        );
-    }
+    let acknowledged = history.sent().filter(|(_, sent)| sent.is_acknowledged).enumerate();
+    let numbers: BTreeMap<&str, (String, usize)> = acknowledged
+        .map(|(number, (device, sent))| (sent.text.as_str(), (device.jid(), number)))
+        .collect();
     let mut found = Vec::new();
     for (name, archive) in &history.archives {
-        let mut latest = BTreeMap::new();
-        for seen in archive {
-            let Some((device, number)) = numbers.get(&seen.text) else { continue };
-            if let Some((_, before)) =
-                latest.insert(device, (number, &seen.text)).filter(|(last, _)| *last >= number)
-            {
-                found.push(format!("the archive of {name} has {} after {before}", seen.text));
+        let (mut latest, mut all) = (BTreeMap::new(), BTreeSet::new());
+        for text in archive.iter().map(|seen| seen.text.as_str()) {
+            if !all.insert(text) {
+                found.push(format!("the archive of {name} has {text} twice"));
             }
+            let Some((device, number)) = numbers.get(text) else { continue };
+            let before = latest.insert(device, (*number, text)).filter(|(last, _)| last > number);
+            found.extend(
+                before
+                    .map(|(_, before)| format!("the archive of {name} has {text} after {before}")),
+            );
         }
     }
     found
@@ -241,7 +245,7 @@ mod tests {
             text: text.into(),
             to: to.into(),
             is_acknowledged: true,
-            is_refused: false,
+            ..Sent::default()
         };
         let sent = [("b", "1"), ("b", "2"), (ROOM, "3")].map(sent).into();
         let sender = DeviceHistory { sent, ..device("a", DeviceKind::Laptop, "b") };

@@ -34,7 +34,7 @@ pub(crate) const ERASURES: OwnerTable<[u8], ()> = OwnerTable::of_accounts(67, "e
 /// for failed attempts and for large files.
 const INTERVAL: Duration = Duration::from_secs(15 * 60);
 
-/// The time from the start of this node to the first attempt.
+/// The time to the next attempt after the start, and while this node lacks rows of others.
 const FIRST_PAUSE: Duration = Duration::from_secs(60);
 
 /// Number of rows or records that are read at a time.
@@ -104,11 +104,15 @@ impl ArchiveStorage {
             sleep(tested.unwrap_or(pause)).await;
             // a removed account may exist again, with imported messages
             if !self.durable.has_caught_up() {
+                pause = FIRST_PAUSE;
                 continue;
             }
-            pause = INTERVAL;
-            if let Err(error) = self.erase().await {
-                warn!(%error, "cannot rewrite the archives: deleted messages stay in their files");
+            match self.erase().await {
+                Ok(()) => pause = INTERVAL,
+                Err(error) => {
+                    warn!(%error, "cannot rewrite the archives: deleted messages stay in their files");
+                    pause = INTERVAL / 3;
+                }
             }
         }
     }
