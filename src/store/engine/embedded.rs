@@ -222,12 +222,13 @@ fn open_database(backend: SyncTrackingBackend, is_checked: bool) -> Result<Datab
     })
 }
 
-/// Applies the writes in `batch` in order.
+/// Applies the writes in `batch` in order. Returns whether a value was deleted or has shrunk, as it
+/// does when a tombstone replaces it.
 fn apply(
     rows: &mut Table<'_, &'static [u8], &'static [u8]>,
     mut batch: &[StoreWrite],
-) -> Result<(), redb::Error> {
-    let mut until_next_try = 0;
+) -> Result<bool, redb::Error> {
+    let (mut until_next_try, mut has_removed) = (0, false);
     while let Some((write, rest)) = batch.split_first() {
         if until_next_try == 0 && batch.len() >= RUN_ROWS_MIN {
             let inserted = insert_run(rows, batch)?;
@@ -238,13 +239,15 @@ fn apply(
             until_next_try = RUN_ROWS_MIN;
         }
         until_next_try = until_next_try.saturating_sub(1);
-        match write {
-            StoreWrite::Put(key, value) => rows.insert(&**key, &**value)?,
-            StoreWrite::Delete(key) => rows.remove(&**key)?,
+        has_removed |= match write {
+            StoreWrite::Put(key, value) => {
+                rows.insert(&**key, &**value)?.is_some_and(|old| old.value().len() > value.len())
+            }
+            StoreWrite::Delete(key) => rows.remove(&**key)?.is_some(),
         };
         batch = rest;
     }
-    Ok(())
+    Ok(has_removed)
 }
 
 /// Inserts the first writes of `batch` into `rows` in bulk, if they form a run. A run is a sequence
@@ -366,10 +369,13 @@ impl Store for EmbeddedStore {
         let write = || -> Result<_, redb::Error> {
             let mut transaction = opened.database.begin_write()?;
             transaction.set_durability(Durability::Immediate)?;
-            apply(&mut transaction.open_table(ROWS)?, batch)?;
-            Ok(transaction.commit()?)
+            let has_removed = apply(&mut transaction.open_table(ROWS)?, batch)?;
+            transaction.commit()?;
+            Ok(has_removed)
         };
-        write().map_err(|error| self.failed(&error))
+        let result = write();
+        written.is_clean &= matches!(result, Ok(false));
+        result.map(drop).map_err(|error| self.failed(&error))
     }
 
     fn probe_disk(&self) -> Result<(), StoreError> {

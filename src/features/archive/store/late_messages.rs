@@ -184,17 +184,24 @@ impl ArchiveStore {
                 if let Err(error) = self.check_received(&owner).await {
                     warn!(%owner, %error, "cannot check an archive for late messages");
                 }
+                self.store_new_overlaps(&owner).await;
             }
-            // older versions move late messages, and have no table for overlaps
-            if self.durable.cluster().members().version() < Protocol::V4 {
-                continue;
+            // those that queries have found, and those that could not be stored before
+            let owners: Vec<Box<str>> =
+                self.late_messages.unstored.lock().keys().cloned().collect();
+            for owner in owners {
+                self.store_new_overlaps(&owner).await;
             }
-            let unstored = self.late_messages.unstored.lock().clone();
-            for (owner, overlaps) in unstored {
-                if let Err(error) = self.store_overlaps(&owner, &overlaps).await {
-                    debug!(%owner, %error, "cannot store the overlaps of an archive");
-                }
-            }
+        }
+    }
+
+    async fn store_new_overlaps(&self, owner: &str) {
+        let Some(new) = self.late_messages.unstored.lock().get(owner).cloned() else { return };
+        // older versions move late messages, and have no table for overlaps
+        if self.durable.cluster().members().version() >= Protocol::V4
+            && let Err(error) = self.store_overlaps(owner, &new).await
+        {
+            debug!(%owner, %error, "cannot store the overlaps of an archive");
         }
     }
 

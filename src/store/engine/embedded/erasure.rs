@@ -22,7 +22,7 @@ use redb::{Database, Durability};
 use super::{EmbeddedStore, OpenDatabase, ROWS, apply, open, open_writable};
 use crate::engine::{StoreError, StoreReader, StoreWrite};
 
-/// How often the file is replaced if it has changed. A removed value is promised to be gone within
+/// How often the file is replaced if anything was removed. A removed value is promised to be gone within
 /// an hour, which allows for one failed attempt.
 const INTERVAL: Duration = Duration::from_secs(20 * 60);
 
@@ -44,15 +44,14 @@ const FREE_BYTES_MIN: u64 = 256 << 20;
 /// What was written to the store. Its lock is held during each write.
 #[derive(Debug, Default)]
 pub(super) struct WrittenKeys {
-    /// Whether nothing was written since the file was made.
-    is_clean: bool,
+    /// Whether nothing was removed since the file was made.
+    pub(super) is_clean: bool,
     /// While the rows are being copied, the keys that must be copied again.
     uncopied: Option<BTreeSet<Vec<u8>>>,
 }
 
 impl WrittenKeys {
     pub(super) fn note(&mut self, batch: &[StoreWrite]) {
-        self.is_clean = false;
         if let Some(uncopied) = &mut self.uncopied {
             uncopied.extend(batch.iter().map(|write| match write {
                 StoreWrite::Put(key, _) | StoreWrite::Delete(key) => key.clone(),
@@ -114,7 +113,7 @@ impl EmbeddedStore {
         store
     }
 
-    /// Replaces the file by one that has nothing but the present rows, unless it is such a file.
+    /// Replaces the file by one that has nothing but the present rows, if any were removed.
     /// Returns when the former file is closed. Only one thread may call it at a time.
     ///
     /// # Errors
@@ -164,7 +163,9 @@ impl EmbeddedStore {
             return Err(failed(error));
         }
         // if this fails, the next write fails too, and the store is opened again
-        *database = open(&self.path, &self.medium, open_writable).ok();
+        *database = open(&self.path, &self.medium, open_writable)
+            .inspect_err(|error| warn!(%error, "cannot open the store after it was rewritten"))
+            .ok();
         drop(database);
         // writes still wait: after a power failure they would be in a file without this name
         if let Err(error) = folder.sync_all() {
