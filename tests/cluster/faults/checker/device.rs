@@ -44,6 +44,7 @@ pub struct World {
     pub addresses: Mutex<Vec<SocketAddr>>,
     /// Whether devices send messages, change their status and lose their connections.
     pub is_busy: AtomicBool,
+    pub do_phones_roam: bool,
 }
 
 /// How far a device has read an archive.
@@ -227,7 +228,8 @@ impl Device {
             next_tick = Instant::now() + TICK;
             let is_busy = self.world.is_busy.load(Ordering::Relaxed);
             let kind = self.history().kind;
-            if is_busy && kind == DeviceKind::Phone && self.random.random_ratio(1, 25) {
+            let roams = kind == DeviceKind::Phone && self.world.do_phones_roam;
+            if is_busy && roams && self.random.random_ratio(1, 25) {
                 break;
             }
             self.repeat_requests(kind);

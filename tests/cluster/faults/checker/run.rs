@@ -222,7 +222,7 @@ impl<'a> Run<'a> {
             network,
             delay: None,
             random: StdRng::seed_from_u64(schedule.seed),
-            world: Arc::default(),
+            world: Arc::new(World { do_phones_roam: schedule.do_phones_roam, ..World::default() }),
             devices: Vec::new(),
             uploads: Vec::new(),
             removed_accounts: 0,

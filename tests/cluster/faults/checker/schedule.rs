@@ -43,6 +43,8 @@ pub struct Schedule {
     pub delay: Duration,
     /// Whether a fault that loses no data may begin before the nodes agree again.
     pub is_hurried: bool,
+    /// Whether phones lose their connections without a fault.
+    pub do_phones_roam: bool,
     pub faults: Vec<Fault>,
 }
 
@@ -76,7 +78,14 @@ impl Fault {
 impl Schedule {
     /// These faults, one after the other, without delays.
     pub fn of(nodes: usize, faults: &[Fault]) -> Self {
-        Self { seed: 0, nodes, delay: Duration::ZERO, is_hurried: false, faults: faults.to_vec() }
+        Self {
+            seed: 0,
+            nodes,
+            delay: Duration::ZERO,
+            is_hurried: false,
+            do_phones_roam: true,
+            faults: faults.to_vec(),
+        }
     }
 
     /// A schedule that depends only on the seed. The timing of a run does not.
@@ -87,7 +96,7 @@ impl Schedule {
         let (is_hurried, count) = (random.random(), random.random_range(2..=4));
         let faults =
             (0..count).map(|_| Fault::SURVIVED[random.random_range(0..Fault::SURVIVED.len())]);
-        Self { seed, nodes, delay, is_hurried, faults: faults.collect() }
+        Self { seed, nodes, delay, is_hurried, do_phones_roam: true, faults: faults.collect() }
     }
 }
 
