@@ -242,9 +242,11 @@ impl ArchiveStore {
         if known.iter().any(|known| known.includes(&overlap)) {
             return;
         }
-        info!(%owner, "two home nodes have written to an archive: clients get that part again");
         let mut unstored = self.late_messages.unstored.lock();
         let overlaps = unstored.entry(owner.into()).or_default();
+        if overlaps.is_empty() {
+            info!(%owner, "two home nodes have written to an archive: clients get that part again");
+        }
         overlaps.retain(|other| !overlap.includes(other));
         overlaps.push(overlap);
         self.late_messages.has_work.notify_one();
