@@ -137,7 +137,7 @@ impl ArchiveStore {
             }
             after = page.owners.pop().filter(|_| !page.is_last).map(|(last, _)| last);
         }
-        Ok(())
+        self.storage.remove_expired_early_in_database().await
     }
 
     async fn shorten_if_home(self: &Arc<Self>, account: &str) {

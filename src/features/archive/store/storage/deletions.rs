@@ -175,6 +175,12 @@ impl DeletionMarks {
         RecordId::first_at(self.now().saturating_sub(self.settings.of_address(owner).keep_micros()))
     }
 
+    /// Like [`Self::first_unexpired`], by the shortest time that a domain sets, if that differs.
+    pub(super) fn first_unexpired_in_all_domains(&self) -> Option<RecordId> {
+        let shortest = self.settings.values().map(Config::keep_micros).min()?;
+        (shortest < self.kept()).then(|| RecordId::first_at(self.now().saturating_sub(shortest)))
+    }
+
     pub(super) fn last_known(&self, owner: &str) -> RecordId {
         self.known.read().get(owner).copied().unwrap_or(RecordId::MIN)
     }

@@ -21,6 +21,9 @@ use crate::archive::store::storage::message_rows::OWNERS_PAGE;
 /// Number of messages that are read at a time.
 const READ_MAX: usize = 256;
 
+/// Number of owners that the database lists at a time. Each page costs it a scan.
+const LISTED_MAX: usize = 65_536;
+
 impl ArchiveStorage {
     /// Removes single messages.
     pub(crate) async fn remove(&self, owner: &str, ids: &[ArchiveId]) -> Result<(), StoreError> {
@@ -56,6 +59,23 @@ impl ArchiveStorage {
         let end = self.deletions.first_unexpired_of(owner);
         if end > self.deletions.first_unexpired() {
             self.remove_before(owner, end.micros()).await?;
+        }
+        Ok(())
+    }
+
+    /// Does [`Self::remove_expired_early`] for this node's owners in the database, of which
+    /// [`Self::owners`] knows nothing.
+    pub(crate) async fn remove_expired_early_in_database(
+        self: &Arc<Self>,
+    ) -> Result<(), ChangeError> {
+        let Some(end) = self.deletions.first_unexpired_in_all_domains() else { return Ok(()) };
+        let mut first = (self.log.is_some() && self.durable.is_in_database()).then(String::new);
+        while let Some(name) = first {
+            let mut owners = self.records()?.count_in_database(end, &name, LISTED_MAX + 1).await?;
+            first = owners.split_off(owners.len().min(LISTED_MAX)).pop().map(|(next, _)| next);
+            for (owner, _) in owners.iter().filter(|(owner, _)| self.is_home(owner)) {
+                self.remove_expired_early(owner).await?;
+            }
         }
         Ok(())
     }
