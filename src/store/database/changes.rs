@@ -77,6 +77,12 @@ impl WaitingChange {
     }
 }
 
+fn note_conflicts(batch: &mut [WaitingChange], before: &FormerRows, now: &FormerRows) {
+    for waiting in batch.iter_mut().filter(|waiting| waiting.has_conflict(before, now)) {
+        waiting.refusal = Some(ChangeError::Conflict);
+    }
+}
+
 impl Database {
     /// Makes a change whose rows all belong to `owner`. It goes on if the future is dropped.
     pub(super) async fn change(
@@ -129,11 +135,20 @@ impl Database {
         begun: Instant,
     ) -> Result<Option<OwnerUpdate>, DatabaseError> {
         let (mut version, mut former) = self.former_rows(owner, batch, begun).await?;
-        let mut pauses = RETRY_PAUSES;
+        let (mut pauses, mut is_compared) = (RETRY_PAUSES, false);
         loop {
             let rows = self.plan(batch, &former)?;
             if rows.is_empty() {
-                return Ok(None);
+                if is_compared || !self.may_miss_updates() {
+                    return Ok(None);
+                }
+                // without a write, nothing else checks the version
+                is_compared = true;
+                self.read_patiently(owner, Extent::Small, begun).await?;
+                let before = std::mem::take(&mut former);
+                (version, former) = self.former_rows(owner, batch, begun).await?;
+                note_conflicts(batch, &before, &former);
+                continue;
             }
             let update =
                 OwnerUpdate { owner: owner.clone(), from: version, to: version.next(), rows };
@@ -157,10 +172,7 @@ impl Database {
                 // an earlier try was committed, and its answer was lost
                 return Ok(Some(update));
             }
-            for waiting in batch.iter_mut().filter(|waiting| waiting.has_conflict(&before, &former))
-            {
-                waiting.refusal = Some(ChangeError::Conflict);
-            }
+            note_conflicts(batch, &before, &former);
             if begun.elapsed() > self.client.wait_time_max() {
                 return Err(changes_too_fast());
             }

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::owner_copy::{OwnerUpdate, Version};
-use super::phase::{StoredPhase, has_data};
+use super::phase::{MarkState, StoredPhase, has_data};
 use super::sql::DatabaseError;
 use super::{Database, Phase, is_embedded, items};
 use crate::DurableTables;
@@ -85,7 +85,7 @@ impl Database {
             return Err(refused("a node is missing: start it, or remove it with `jabiru leave`"));
         }
         self.step_on_all_nodes(MoveStep::Follow(Phase::Embedded)).await?;
-        self.write_mark(durable, false).await?;
+        self.write_mark(durable, MarkState::Prepared).await?;
         let preparing = StoredPhase::Preparing(rand::random());
         if !StoredPhase::Embedded.replace(&self.client, preparing).await? {
             return Err(refused("another move has begun"));

@@ -1,7 +1,8 @@
 //! Decides whether the cluster's data is in the embedded store or in the database.
 //!
 //! The database has the **phase**, and every node follows it. A new cluster claims an unused
-//! database. A cluster with data stays in the embedded store until it is moved (`moving`).
+//! database. A cluster with data reserves it, and stays in the embedded store until it is moved
+//! (`moving`).
 //!
 //! A row of the embedded store, the **mark**, names the database. It keeps a node from serving an
 //! empty store or the data of another cluster because of a wrong configuration.
@@ -39,8 +40,23 @@ const INTERVAL: Duration = Duration::from_secs(2);
 pub struct DatabaseMark {
     /// The random id of the database.
     pub(super) id: String,
-    /// `false` while a move is only being prepared.
-    pub(super) is_in_use: bool,
+    pub(super) state: MarkState,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum MarkState {
+    /// A move is only being prepared.
+    Prepared,
+    /// The rows of the embedded store are being moved, or have been.
+    Moved,
+    /// The database was used from the beginning.
+    Claimed,
+}
+
+impl DatabaseMark {
+    pub(super) fn is_in_use(&self) -> bool {
+        self.state != MarkState::Prepared
+    }
 }
 
 impl PostcardValue for DatabaseMark {}
@@ -48,6 +64,7 @@ impl PostcardValue for DatabaseMark {}
 /// The phase as the database has it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StoredPhase {
+    Unused,
     Embedded,
     /// With a random number for the attempt.
     Preparing(u64),
@@ -58,6 +75,7 @@ pub(super) enum StoredPhase {
 impl StoredPhase {
     fn text(self) -> String {
         match self {
+            Self::Unused => "unused".into(),
             Self::Embedded => "embedded".into(),
             Self::Preparing(attempt) => format!("preparing {attempt}"),
             Self::Moving => "moving".into(),
@@ -68,7 +86,7 @@ impl StoredPhase {
     pub(super) async fn read(client: &Arc<Client>) -> Result<Self, DatabaseError> {
         let text = read_state(client, "phase").await?;
         let attempt = text.strip_prefix("preparing ").and_then(|number| number.parse().ok());
-        let mut phases = [Self::Embedded, Self::Moving, Self::Database].into_iter();
+        let mut phases = [Self::Unused, Self::Embedded, Self::Moving, Self::Database].into_iter();
         let phase = phases.find(|phase| phase.text() == text).or(attempt.map(Self::Preparing));
         phase.ok_or_else(|| DatabaseError::Unusable(format!("its phase {text:?} is unknown")))
     }
@@ -102,10 +120,14 @@ pub(super) async fn database_id(client: &Arc<Client>) -> Result<String, Database
     read_state(client, "id").await
 }
 
+/// The mark, unless it is the claim of an empty node that had not met the nodes with data yet.
 pub(super) fn read_mark(store: &dyn StoreReader) -> Result<Option<DatabaseMark>, StoreError> {
     let value =
         store.get(&MARK.stored_key("", &()))?.and_then(|row| DurableRow::decode(&row)?.value);
-    value.map(|value| MARK.decode(value)).transpose()
+    match value.map(|value| MARK.decode(value)).transpose()? {
+        Some(mark) if mark.state == MarkState::Claimed && has_data(store)? => Ok(None),
+        mark => Ok(mark),
+    }
 }
 
 /// Whether the embedded store has rows that would belong in the database.
@@ -134,7 +156,7 @@ pub(super) fn check_belonging(
 ) -> Result<(), DatabaseError> {
     let is_used = matches!(phase, StoredPhase::Moving | StoredPhase::Database);
     let text = match read_mark(store)? {
-        Some(mark) if mark.is_in_use && (mark.id != id || !is_used) => {
+        Some(mark) if mark.is_in_use() && (mark.id != id || !is_used) => {
             "this node's cluster has its data in another database or schema: correct [database], \
              or empty the data directories of all nodes to use this one"
         }
@@ -155,14 +177,20 @@ impl Database {
         let mut preparation = self.preparation.lock().await;
         let mut stored = StoredPhase::read(&self.client).await?;
         check_belonging(&*self.embedded, &self.id, stored)?;
-        if self.phase() == Phase::Undecided
-            && stored == StoredPhase::Embedded
-            && !has_data(&*self.embedded)?
-        {
-            let upgraded = self.cluster.members().require(Capability::FurtherTables);
-            upgraded.map_err(|pending| DatabaseError::Unusable(pending.to_string()))?;
-            stored.replace(&self.client, StoredPhase::Database).await?;
+        if stored == StoredPhase::Unused {
+            let mut next = StoredPhase::Embedded;
+            if self.phase() == Phase::Undecided && !has_data(&*self.embedded)? {
+                let upgraded = self.cluster.members().require(Capability::FurtherTables);
+                upgraded.map_err(|pending| DatabaseError::Unusable(pending.to_string()))?;
+                next = StoredPhase::Database;
+            }
+            stored.replace(&self.client, next).await?;
             stored = StoredPhase::read(&self.client).await?;
+            check_belonging(&*self.embedded, &self.id, stored)?;
+        }
+        if stored == StoredPhase::Moving && !self.is_in_use() && !self.has_rows_of_move()? {
+            let text = "a move is under way, and this node waits for one that has the unmoved rows";
+            return Err(DatabaseError::Unusable(text.into()));
         }
         if let StoredPhase::Preparing(attempt) = stored {
             let known = preparation.filter(|(known, _)| *known == attempt);
@@ -174,7 +202,7 @@ impl Database {
             }
         }
         let phase = match stored {
-            StoredPhase::Embedded => Phase::Embedded,
+            StoredPhase::Unused | StoredPhase::Embedded => Phase::Embedded,
             StoredPhase::Preparing(_) => Phase::Frozen,
             StoredPhase::Moving => Phase::Moving,
             StoredPhase::Database => Phase::Database,
@@ -184,6 +212,14 @@ impl Database {
             self.load_kept().await?;
         }
         Ok(phase)
+    }
+
+    /// Whether the embedded store is the one that is being moved. An empty node would find nothing
+    /// left to move, and end the move.
+    fn has_rows_of_move(&self) -> Result<bool, StoreError> {
+        let has_mark = read_mark(&*self.embedded)?.is_some_and(|mark| mark.id == self.id);
+        let has_caught_up = || self.durable.upgrade().is_some_and(|one| one.has_caught_up());
+        Ok(has_mark && (self.phase() == Phase::Frozen || has_caught_up()))
     }
 
     fn set_phase(&self, phase: Phase) {
@@ -235,8 +271,12 @@ impl Database {
         }
         // the rows that the node has received since its start may be those of another cluster
         check_belonging(&*self.embedded, &self.id, StoredPhase::Database)?;
-        self.write_mark(durable, true).await?;
+        let is_move = |mark: DatabaseMark| mark.id == self.id && mark.state != MarkState::Claimed;
+        let is_moved = read_mark(&*self.embedded)?.is_some_and(is_move);
+        let state = if is_moved { MarkState::Moved } else { MarkState::Claimed };
+        self.write_mark(durable, state).await?;
         match phase {
+            Phase::Database if !is_moved => Ok(true),
             Phase::Database => self.erase_embedded(durable).await,
             _ => self.move_all().await.map(|()| false),
         }
@@ -245,9 +285,9 @@ impl Database {
     pub(super) async fn write_mark(
         &self,
         durable: &Arc<DurableTables>,
-        is_in_use: bool,
+        state: MarkState,
     ) -> Result<(), DatabaseError> {
-        let mark = DatabaseMark { id: self.id.clone(), is_in_use };
+        let mark = DatabaseMark { id: self.id.clone(), state };
         if read_mark(&*self.embedded)?.as_ref() != Some(&mark) {
             let written = durable.change_embedded(vec![MARK.put(&(), &mark)]).await;
             written.map_err(|error| DatabaseError::Unusable(error.to_string()))?;

@@ -44,7 +44,7 @@ CREATE TABLE {s}.state (
     name text PRIMARY KEY,
     value text NOT NULL
 );
-INSERT INTO {s}.state VALUES ('phase', 'embedded');
+INSERT INTO {s}.state VALUES ('phase', 'unused');
 
 CREATE VIEW {s}.accounts AS
 SELECT name AS jid,

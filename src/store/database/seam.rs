@@ -87,7 +87,7 @@ impl DurableTables {
                     Ok(_) => return,
                     Err(error) => format!("it cannot use the database: {error}"),
                 },
-                None if read_mark(&*self.store).is_ok_and(|mark| mark.is_some_and(|one| one.is_in_use)) => {
+                None if read_mark(&*self.store).is_ok_and(|mark| mark.is_some_and(|one| one.is_in_use())) => {
                     "the data of its cluster is in a database: give it the [database] of the other nodes".into()
                 }
                 None => return,

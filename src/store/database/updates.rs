@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::owner_copy::{Extent, OwnerUpdate};
 use super::sql::DatabaseError;
 use super::{Database, items};
+use crate::DurableTables;
 use crate::change::ChangeConfirmation;
 use crate::node_registry::NodeRegistry;
 use crate::row::DurableRow;
@@ -173,6 +174,14 @@ impl Database {
         self.doubts.uncovered.load(Ordering::SeqCst) > 0
     }
 
+    /// Whether a copy may be behind: there were doubts a moment ago, or a node is missing.
+    pub(super) fn may_miss_updates(&self) -> bool {
+        let lacks_node =
+            |durable: Arc<DurableTables>| NodeRegistry::are_all_members(&durable) != Ok(true);
+        self.doubts.rounds.load(Ordering::SeqCst) > 0
+            || self.durable.upgrade().is_some_and(lacks_node)
+    }
+
     /// Tells the nodes that have missed an update. Those that do not answer are told next time.
     pub(super) async fn tell_nodes_behind(&self) {
         let members = self.cluster.members();
@@ -195,11 +204,7 @@ impl Database {
     pub(super) async fn compare_copies(self: Arc<Self>) {
         loop {
             let _ = timeout(ROUND_PAUSE_MIN, self.doubts.has_rounds.notified()).await;
-            let has_all = || {
-                let durable = self.durable.upgrade();
-                durable.is_none_or(|durable| NodeRegistry::are_all_members(&durable) == Ok(true))
-            };
-            if !self.is_in_use() || self.doubts.rounds.load(Ordering::SeqCst) == 0 && has_all() {
+            if !self.is_in_use() || !self.may_miss_updates() {
                 continue;
             }
             self.client.wait_until_back().await;

@@ -7,6 +7,7 @@ use serde::Serialize;
 use super::loading::CopyRequest;
 use super::moving::MoveStep;
 use super::owner_copy::{OwnerCopy, OwnerUpdate, Version};
+use super::phase::MarkState;
 use super::sql::owner_id;
 use super::{DatabaseMark, Phase};
 
@@ -30,7 +31,9 @@ fn encodings_stay() {
     let steps =
         [Phase::Embedded, Phase::Frozen, Phase::Moving, Phase::Database].map(MoveStep::Follow);
     test.check_encoding("steps", &encoded(&(steps, MoveStep::CatchUp)));
-    test.check_encoding("mark", &encoded(&DatabaseMark { id: "1f".into(), is_in_use: true }));
+    let marks = [MarkState::Prepared, MarkState::Moved, MarkState::Claimed]
+        .map(|state| DatabaseMark { id: "1f".into(), state });
+    test.check_encoding("marks", &encoded(&marks));
     test.check_encoding("owner", &owner_id(b"a@b"));
     test.finish();
 }

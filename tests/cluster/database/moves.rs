@@ -34,6 +34,8 @@ fn running_cluster_moves_and_goes_on_after_a_kill() {
         nodes.wait_until_all_agree();
     }
     nodes.account("paris", "secret");
+    // nor does an empty node take the database, if it cannot reach the others
+    drop(start(1, &schema.sections, &["stranger"]));
     assert_eq!(schema.sql("SELECT count(*) FROM S.items"), "0", "nothing moves by itself");
 
     // an open transaction holds the version of the last account, so the move cannot end
@@ -57,6 +59,12 @@ fn running_cluster_moves_and_goes_on_after_a_kill() {
     assert!(!deadline::wait_for_exit(&mut command).success());
     // waiting closes the pipe, which ends the transaction
     holder.wait().expect("an exit status");
+
+    // an empty node that is alone must not take the move for finished
+    let mut empty = Nodes::prepare(1, &schema.sections);
+    empty.list[0].start();
+    wait_for("the node waits", || empty.list[0].http("/readyz").contains("a move is under way"));
+    drop(empty);
 
     start_all(&mut nodes);
     let progress = nodes.list[2].jabiru(&["store", "move"], "");
