@@ -182,7 +182,9 @@ fn moderator_retracts_a_message_from_history_and_archive() {
     }
     let in_history = String::from_utf8_lossy(&scenario.state.history[1].message).into_owned();
     assert!(in_history.contains("<delay "), "the time from the room stays: {in_history}");
-    assert_eq!(scenario.state.history.len(), 3);
+    // a client that enters again may still show the message
+    assert_eq!(scenario.state.history.len(), 4);
+    assert!(String::from_utf8_lossy(&scenario.state.history[3].message).contains("<retract "));
     // what occupants are told is archived as well, for both versions of the protocol
     let (_, retraction) = scenario.archived.last().expect("a message");
     let retraction = String::from_utf8_lossy(&retraction.message).into_owned();
