@@ -90,7 +90,7 @@ fn chat(to: &str, text: &str) -> String {
     format!("<message type='chat' to='{to}'><body>{text}</body></message>")
 }
 
-fn enter(occupant: &str) -> String {
+pub(super) fn enter(occupant: &str) -> String {
     format!("<presence to='{occupant}'><x xmlns='http://jabber.org/protocol/muc'/></presence>")
 }
 
@@ -133,21 +133,24 @@ fn guests_and_new_rooms_follow_the_domain() {
         log_in(node, account, "a")
     });
     let create = |raw: &mut Raw, room: &str| {
-        raw.send(format!("<presence to='{room}/first'/>").as_bytes());
+        raw.send(enter(&format!("{room}/first")).as_bytes());
         raw.read_more_until_any(String::new(), &["<subject", "</error>"])
     };
     has(&create(&mut juliet, "hall@talk.example"), &["<not-allowed"], &[]);
     has(&create(&mut romeo, "hall@talk.example"), &["<subject"], &[]);
-    has(&disco(&mut romeo, "hall@talk.example", "info"), &["muc_moderated"], &[]);
+    let form = "<x xmlns='jabber:x:data' type='submit'/>";
+    let unlock = format!("<query xmlns='http://jabber.org/protocol/muc#owner'>{form}</query>");
+    iq(&mut romeo, "type='set' to='hall@talk.example'", &unlock);
     let foreign = "hall@conference.other.localhost";
     has(&create(&mut juliet, foreign), &["<subject"], &[]);
     has(&disco(&mut juliet, foreign, "info"), &["muc_unmoderated"], &[]);
 
     has(&open(node, "other.localhost").1, &[], &["ANONYMOUS"]);
     let (mut guest, _) = open(node, "localhost");
-    guest.send(b"<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl' mechanism='ANONYMOUS'>=</auth>");
+    guest.send(b"<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl' mechanism='ANONYMOUS'/>");
     guest.read_until("<success");
     guest.send(HEADER.as_bytes());
+    guest.read_until("</stream:features>");
     iq(&mut guest, "type='set'", "<bind xmlns='urn:ietf:params:xml:ns:xmpp-bind'/>");
     has(&disco(&mut guest, "hall@talk.example", "info"), &["muc_moderated"], &[]);
     has(&disco(&mut guest, foreign, "info"), &["<not-allowed"], &[]);

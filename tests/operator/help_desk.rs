@@ -7,7 +7,7 @@ use std::process::Command;
 
 use serde_json::json;
 
-use crate::domains::{add_account, command, exchange, has, iq, log_in};
+use crate::domains::{add_account, command, enter, exchange, has, iq, log_in};
 use crate::http_api::{self, ALL_SCOPES, check, token};
 use crate::run_command;
 use crate::support::raw::{HEADER, Raw};
@@ -324,7 +324,7 @@ fn in_a_browser() {
     let market = json!({ "room": "market@conference.other.localhost" }).to_string();
     check(ports[0], "POST /rooms", &all, Some(&market), 201);
     let mut benvolio = log_in(node, "benvolio@localhost", "a");
-    benvolio.send(b"<presence to='ball@conference.localhost/Ben'/>");
+    benvolio.send(enter("ball@conference.localhost/Ben").as_bytes());
     benvolio.read_until("<subject");
     let subject = format!("<subject>Feast {MARKUP}</subject>");
     let head = "<message type='groupchat' to='ball@conference.localhost'>";
