@@ -74,7 +74,8 @@ fn discovery_of_nodes_and_of_occupants_has_its_errors() {
         format!("<query xmlns='http://jabber.org/protocol/disco#{kind}' node='{node}'/>")
     };
     let commands = disco("items", "http://jabber.org/protocol/commands");
-    check(get("ann", "", &commands), &["ann: not item-not-found"]);
+    check(get("ann", "", &commands), &["ann: result"]);
+    check(get("ann", "", &disco("items", "unknown")), &["ann: not item-not-found"]);
     check(get("ann", "", &disco("items", "")), &["ann: result"]);
     for to in ["/ann", "/absent"] {
         check(get("dan", to, &disco("info", "")), &["dan: not bad-request"]);
