@@ -168,10 +168,10 @@ mod tests {
         }
         assert_eq!(Mechanism::find("OAUTHBEARER"), Some(Mechanism::Bearer));
         assert_eq!(Mechanism::find("EXTERNAL"), Some(Mechanism::External));
-        for unconfigurable in ["OAUTHBEARER", "EXTERNAL"] {
+        for unconfigurable in ["OAUTHBEARER", "EXTERNAL", "ANONYMOUS"] {
             assert!(Mechanism::try_from(unconfigurable.to_owned()).is_err());
         }
-        for unknown in ["", "scram-sha-1", "SCRAM-SHA-1 ", "DIGEST-MD5", "ANONYMOUS"] {
+        for unknown in ["", "scram-sha-1", "SCRAM-SHA-1 ", "DIGEST-MD5"] {
             assert_eq!(Mechanism::find(unknown), None, "{unknown}");
             assert!(Mechanism::try_from(unknown.to_owned()).is_err());
         }
