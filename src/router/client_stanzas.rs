@@ -37,7 +37,8 @@ impl Router {
             HookVerdict::Ignore => return token.returned(),
         }
         if let Kind::Message(_) = stanza.kind {
-            return self.send_message(stanza, RouteContext::of_client(token), Some(session));
+            let context = RouteContext { token, ..RouteContext::default() };
+            return self.send_message(stanza, context, Some(session));
         }
         token.delivered();
         match stanza.kind {

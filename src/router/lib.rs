@@ -10,7 +10,6 @@ pub mod account_end;
 mod account_lookup;
 pub mod account_removal;
 pub mod account_requests;
-pub mod adoption;
 pub mod archive;
 pub mod client_stanzas;
 pub mod cluster_backpressure;
@@ -51,9 +50,8 @@ use jabiru_cluster::node::NodeId;
 use jabiru_session_manager::congestion::Congestion;
 use jabiru_session_manager::delivery::{self, DeliveryCandidate, DeliveryPlan};
 use jabiru_session_manager::delivery_token::Transit;
-use jabiru_session_manager::offline_rules::{OfflineDecision, decide_offline};
 use jabiru_session_manager::recovery::RecoverySender;
-use jabiru_session_manager::session::{CARBONS, DISCONNECTED, SessionRef};
+use jabiru_session_manager::session::{DISCONNECTED, SessionRef};
 use jabiru_store::engine::StoreError;
 use jabiru_util::account_queues::AccountQueues;
 use jabiru_util::{trace, warn};
@@ -65,8 +63,6 @@ use smallvec::SmallVec;
 
 use crate::account_commands::AccountCommands;
 use crate::account_removal::AccountRemoval;
-use crate::adoption::Adoption;
-use crate::adoption::absence::{FOR_ALL, STORED};
 use crate::archive::MessageArchive;
 use crate::domain_service::{DomainService, PrivilegedHooks};
 use crate::envelope::SessionRefs;
@@ -103,8 +99,6 @@ pub struct Router {
     pub offline: Arc<OfflineMessages>,
     /// Passes the stanzas of sessions on to the sessions that resume them.
     pub resumption: Arc<Resumption>,
-    /// Keeps the sessions of lost nodes going.
-    pub adoption: Arc<Adoption>,
     /// Removes accounts, and whatever they have left behind.
     pub removal: Arc<AccountRemoval>,
     commands: Arc<AccountCommands>,
@@ -150,8 +144,7 @@ pub struct UnfinishedWork {
     /// Messages from the offline store that are being delivered to sessions, or that were delivered
     /// and are not yet removed from the store.
     pub offline_deliveries: usize,
-    /// Envelopes to other nodes that are not acknowledged yet, plus the handovers of sessions that
-    /// have more to send.
+    /// Envelopes to other nodes that are not acknowledged yet.
     pub unacknowledged_envelopes: usize,
     /// Connections to other servers whose queues still contain stanzas.
     pub links: usize,
@@ -178,7 +171,6 @@ impl Router {
             presence: Presence::new(&this, &modules),
             offline: OfflineMessages::new(&this, &modules),
             resumption: Resumption::new(&this, &modules),
-            adoption: Adoption::new(&this, &modules),
             removal: AccountRemoval::new(&this, &modules),
             commands: AccountCommands::new(&this, &modules),
             loading: OwnerLoading::new(&this, &modules),
@@ -199,7 +191,6 @@ impl Router {
         router.commands.serve();
         router.offline.serve();
         router.resumption.serve();
-        router.adoption.serve();
         router.operator_stanzas.serve();
         router
     }
@@ -269,8 +260,7 @@ impl Router {
                 + self.loading.count()
                 + self.archive().waiting_count(),
             offline_deliveries: self.modules.offline.delivering_count(),
-            unacknowledged_envelopes: self.modules.cluster.undelivered()
-                + self.resumption.unfinished_count(),
+            unacknowledged_envelopes: self.modules.cluster.undelivered(),
             ..UnfinishedWork::default()
         };
         self.services().for_each(|service| service.add_unfinished_work(&mut work));
@@ -402,19 +392,6 @@ impl Router {
         let plan = delivery::plan(stanza.kind, to.resource(), &candidates);
         if matches!(plan, DeliveryPlan::Sessions(_) | DeliveryPlan::HomeNode) {
             stanza = accept(stanza);
-            let absences = &self.adoption.absences;
-            if is_message
-                && absences.is_recording()
-                && decide_offline(&stanza) == OfflineDecision::Store
-            {
-                let is_addressed = candidates.iter().any(|one| Some(one.resource) == to.resource());
-                let kind = match &plan {
-                    DeliveryPlan::Sessions(_) if is_addressed => CARBONS,
-                    DeliveryPlan::Sessions(_) => FOR_ALL,
-                    _ => STORED,
-                };
-                absences.note_missed(to.bare_str(), kind);
-            }
         }
         match plan {
             DeliveryPlan::Sessions(indexes)

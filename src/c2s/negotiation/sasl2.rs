@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
+use jabiru_net::ack;
 use jabiru_sasl as sasl;
 use jabiru_sasl::failure::SaslFailure;
 use jabiru_sasl::hash::HashFunction;
@@ -242,7 +243,6 @@ impl Bind2Request {
             is_inactive: element.find("inactive", CLIENT_STATE).is_some(),
             stream_management: enable_sm
                 .map(|enable| matches!(enable.attribute("resume"), Some("true" | "1"))),
-            resume_seconds_max: enable_sm.and_then(|enable| enable.attribute("max")?.parse().ok()),
             lang: None,
         };
         let tag = element.find("tag", BIND2).map(Element::own_text);
@@ -306,16 +306,16 @@ impl Sasl2Completion {
 
     pub(super) fn handle_resume_result(
         mut self: Box<Self>,
-        result: Result<ResumedClientStream, Bytes>,
+        result: Option<ResumedClientStream>,
         cx: &mut ClientStreamContext<'_>,
     ) -> State {
         match result {
-            Ok(ResumedClientStream { jid, resumed_element }) => {
+            Some(ResumedClientStream { jid, resumed_element }) => {
                 self.content.extend_from_slice(&resumed_element);
                 self.establish(jid, true, cx)
             }
-            Err(failed) => {
-                self.content.extend_from_slice(&failed);
+            None => {
+                self.content.extend_from_slice(&ack::failed("item-not-found"));
                 self.bind(cx)
             }
         }

@@ -362,15 +362,15 @@ impl ExpectBind {
 
     fn handle_resume_result(
         self,
-        result: Result<ResumedClientStream, bytes::Bytes>,
+        result: Option<ResumedClientStream>,
         cx: &mut ClientStreamContext<'_>,
     ) -> State {
         match result {
-            Ok(ResumedClientStream { jid, resumed_element }) => {
+            Some(ResumedClientStream { jid, resumed_element }) => {
                 cx.establish(vec![resumed_element], jid, self.lang)
             }
-            Err(failed) => {
-                cx.send(failed);
+            None => {
+                cx.send(ack::failed("item-not-found"));
                 State::ExpectBind(self)
             }
         }

@@ -389,9 +389,7 @@ impl MucService {
         if home != self.router.me() && context.hops < HOPS_MAX {
             return self.send_to_room_node(home, input, context, None);
         }
-        let opened = self.open_room(name).await;
-        let input = self.without_ended_session(input);
-        let step = match opened {
+        let step = match self.open_room(name).await {
             Ok(()) => self.compute_step(name, &input, Origin::User).await,
             Err(LoadFailed) => Err(unavailable()),
         };
