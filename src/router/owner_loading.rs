@@ -122,7 +122,7 @@ impl OwnerLoading {
                 std::mem::take(wait.steps.get_mut())
             });
             for_each_caught(steps.unwrap_or_default(), |step| step(&self.router));
-            let is_done = |_: &Box<str>, wait: &mut AccountWait| {
+            let is_done = |_: &_, wait: &mut AccountWait| {
                 wait.running = None;
                 wait.steps.get_mut().is_empty()
             };

@@ -156,6 +156,7 @@ impl DomainSet {
     }
 
     /// The domains in alphabetical order. They are sorted at each call.
+    #[expect(clippy::borrowed_box, reason = "callers treat it as a set of `Box<str>`")]
     pub fn iter(&self) -> std::vec::IntoIter<&Box<str>> {
         let mut names = Vec::from_iter(self.0.names.current().map(|entry| &entry.name));
         names.sort_unstable();

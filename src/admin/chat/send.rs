@@ -103,7 +103,7 @@ async fn send(admin: &Admin, mut input: NewMessage) -> ActionResult<SentMessage>
 
     // callers with other domains cannot see or use up each other's keys
     let key = (!key.is_empty()).then(|| HEXLOWER.encode(&digest(&(reach.domains(), key))));
-    let request = key.is_some().then(|| digest(&input)).unwrap_or_default();
+    let request = if key.is_some() { digest(&input) } else { Default::default() };
     let new_id = || match &key {
         Some(key) => HEXLOWER.encode(&digest(&(key, &request))),
         None => format!("{:032x}", rand::random::<u128>()),

@@ -65,12 +65,14 @@ const SEARCH_PAUSES: Backoff = Backoff::new(Duration::from_secs(1), Duration::fr
 /// How often the gauges are set while this node delivers events.
 const GAUGE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// A receiver, with the ways into the parts of its outbox.
+type Feed = (Arc<Receiver>, Vec<Arc<Feeder>>);
+
 /// The webhooks of this node.
 pub struct Webhooks {
     modules: OnceLock<Arc<Modules>>,
     receivers: watch::Sender<Vec<Arc<Receiver>>>,
-    /// Each receiver, with the ways into the parts of its outbox.
-    feeds: RwLock<Vec<(Arc<Receiver>, Vec<Arc<Feeder>>)>>,
+    feeds: RwLock<Vec<Feed>>,
     /// The parts whose home node is this one, by name.
     parts: Mutex<HashMap<Box<str>, PartHandle>>,
 }

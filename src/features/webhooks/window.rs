@@ -36,10 +36,13 @@ pub(super) struct Window {
     pub(super) progress: Notify,
 }
 
+/// The events of one account, each with the key of its row.
+type Lane = VecDeque<(Arc<[u8]>, Event)>;
+
 #[derive(Debug, Default)]
 struct State {
-    /// The events of each account, each with the key of its row. An entry has a task.
-    lanes: HashMap<Box<str>, VecDeque<(Arc<[u8]>, Event)>>,
+    /// The events of each account. An entry has a task.
+    lanes: HashMap<Box<str>, Lane>,
     /// For each row, the number of its events that are not delivered.
     open: HashMap<Arc<[u8]>, usize>,
     finished: Vec<Arc<[u8]>>,

@@ -156,10 +156,9 @@ impl OwnerCache {
     pub(super) fn versions(&self) -> Vec<(Box<[u8]>, Version)> {
         let mut versions = Vec::new();
         for shard in &self.shards {
-            let version = |(owner, entry): (&Box<[u8]>, &Entry)| {
-                Some((owner.clone(), entry.copy.as_ref()?.version))
-            };
-            versions.extend(shard.read().iter().filter_map(version));
+            for (owner, entry) in shard.read().iter() {
+                versions.extend(entry.copy.as_ref().map(|copy| (owner.clone(), copy.version)));
+            }
         }
         versions
     }

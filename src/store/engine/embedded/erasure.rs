@@ -182,7 +182,7 @@ impl EmbeddedStore {
             let rows = self.scan(&[], &from, READ_ROWS)?;
             let next = rows.last().map(|(key, _)| [key, &[0][..]].concat());
             bytes += rows.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
-            batch.extend(rows.into_iter().map(|(key, value)| StoreWrite::Put(key, value.into())));
+            batch.extend(rows.into_iter().map(|(key, value)| StoreWrite::Put(key, value)));
             if next.is_none() || bytes >= BATCH_BYTES {
                 write_copy(copy, &batch).map_err(|error| self.failed(&error))?;
                 (batch, bytes) = (Vec::new(), 0);
@@ -199,7 +199,7 @@ impl EmbeddedStore {
             let value = self.get(&key)?;
             bytes += key.len() + value.as_ref().map_or(0, Vec::len);
             batch.push(match value {
-                Some(value) => StoreWrite::Put(key, value.into()),
+                Some(value) => StoreWrite::Put(key, value),
                 None => StoreWrite::Delete(key),
             });
             if keys.peek().is_none() || bytes >= BATCH_BYTES {
@@ -217,7 +217,7 @@ mod tests {
     use crate::engine::Store;
 
     fn put(key: &str, value: &str) -> StoreWrite {
-        StoreWrite::Put(key.into(), value.as_bytes().to_vec().into())
+        StoreWrite::Put(key.into(), value.as_bytes().to_vec())
     }
 
     #[test]
