@@ -1,7 +1,7 @@
 //! The tables of rooms besides [`ROOMS`](crate::muc::fields::ROOMS). Version 0.1.0 has none of
 //! them, so they are written only when all nodes are upgraded.
 //!
-//! A room has no rows in the other tables of [`ROOM_TABLES`] unless it has one in [`DETAILS`].
+//! A room has no rows in the other tables of `ROOM_TABLES` unless it has one in [`DETAILS`].
 
 use jabiru_store::schema::{BackupPolicy, TableSchema, key_names_account};
 use jabiru_store::table::{OwnerTable, PostcardValue};
