@@ -262,13 +262,18 @@ fn a_limited_token_reaches_only_its_domains_in_every_operation() {
     for (path, methods) in document["paths"].as_object().unwrap() {
         for (method, operation) in methods.as_object().unwrap() {
             let path = path.trim_start_matches("/api/v1");
-            let names_party = path.contains("{account}") || path.contains("{room}");
-            let path =
-                path.replace("{account}", victim).replace("{room}", room).replace(['{', '}'], "");
+            let names_party = path.contains("{account}")
+                || path.contains("{room}")
+                || (path.contains("{address}") && matches!(method.as_str(), "get" | "delete"));
+            let path = path.replace("{account}", victim).replace("{address}", victim);
+            let path = path.replace("{room}", room).replace(['{', '}'], "");
             let line = format!("{} {path}", method.to_uppercase());
             if names_party || operation["x-limited-tokens"] == false {
                 check(port, &line, limited, Some("{}"), 403);
                 refused += 1;
+            } else if line == "GET /pubsub" {
+                assert_eq!(check(port, &line, limited, None, 422)["field"], "address");
+                check(port, &format!("{line}?address={victim}"), limited, None, 403);
             } else if method == "get" {
                 let answer = check(port, &line, limited, None, 200).to_string();
                 assert!(!answer.contains("victim"), "{line}: {answer}");

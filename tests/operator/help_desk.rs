@@ -235,8 +235,8 @@ fn token_of_one_domain_announces_only_there() {
         check(port, "POST /announcements", token, Some(&body), status)
     };
     post(own, Some("other.localhost"), "a", 403);
-    assert_eq!(post(own, None, &"a".repeat(40_000), 201)["domain"], "localhost");
-    post(own, None, &"a".repeat(40_000), 201);
+    assert_eq!(post(own, None, &"a".repeat(32 << 10), 201)["domain"], "localhost");
+    post(own, None, &"a".repeat(32 << 10), 201);
     post(own, None, "a", 409);
     for domain in [None, Some("other.localhost")] {
         let id = post(&all, domain, "foreign", 201)["id"].as_str().expect("an id").to_owned();
