@@ -165,6 +165,9 @@ pub fn check_quick_moves(nodes: &Nodes, rounds: usize) {
 fn move_quickly(nodes: &Nodes, sender: usize) -> (Vec<usize>, Vec<usize>) {
     let mut phone = MovingClient::online(nodes, 0);
     let mut juliet = juliet(nodes, sender);
+    // until her node knows his session, her messages would take the way of stored ones
+    phone.raw.send(b"<message to='juliet@localhost' type='chat'><body>online</body></message>");
+    juliet.read_until("<body>online</body>");
     let stop = Arc::new(AtomicBool::new(false));
     let should_stop = Arc::clone(&stop);
     let sending = thread::spawn(move || {
