@@ -123,6 +123,12 @@ fn old_nodes_leave_and_new_nodes_have_everything() {
     let (mut nodes, uploads) = start_with_data(4, 2);
     for (old, new) in [(0, 2), (1, 3)] {
         nodes.list[new].start();
+        // it need not have the archives and files yet
+        wait_for("the new node has joined", || {
+            let status = nodes.list[new].status().unwrap_or_default();
+            let all = status["nodes"].as_array().cloned().unwrap_or_default();
+            all.len() == 3 && all.iter().all(|node| node["state"] == "serving")
+        });
         let (code, printed) = run_command(&nodes.list[new], &["leave", &format!("n{old}")]);
         assert!(code == 0 && printed.contains("all its data"), "{printed}");
         assert_eq!(nodes.list[old].wait(), Some(0));
