@@ -394,6 +394,7 @@ async fn status_page(State(state): State<MonitoringState>, request: Request) -> 
 async fn render_metrics(State(state): State<MonitoringState>) -> String {
     if let Some(admin) = state.health.admin.get() {
         metrics::set(metrics::SESSIONS, admin.sessions.count());
+        metrics::set(metrics::SESSION_COPIES, admin.router.adoption.backups.copies.count());
         admin.rooms.update_metrics();
         admin.update_copy_metrics();
         metrics::set_bytes(metrics::ROWS, admin.durable.row_count());

@@ -110,9 +110,7 @@ pub(super) async fn drain(admin: &Admin, deadline: Option<Span>) -> ControlRespo
             "{name} drains: new clients go to other nodes, {} here until they go or `jabiru stop`",
             staying_text(stay)
         )),
-        Ok(DrainOutcome::Moved { moved }) => {
-            done(format!("{name} is drained: {} moved, 0 left", session_count_text(moved)))
-        }
+        Ok(DrainOutcome::Moved { moved }) => done(format!("{name} is drained: {moved}, 0 left")),
         Ok(DrainOutcome::Alone { stay }) if deadline.is_none() => done(format!(
             "{name} drains, but no other node serves: {} here, and new clients are accepted until one does",
             staying_text(stay)

@@ -179,6 +179,8 @@ async fn leave_local(admin: &Arc<Admin>) -> Result<String, String> {
     cluster.set_state(NodeState::Leaving);
     let handed_over = match hand_over(admin).await {
         Ok(text) => {
+            // other nodes refuse a removed one
+            admin.draining.hand_over_before_stop().await;
             admin.registry.remove(&me.name).await.map(|_| text).map_err(|why| why.to_string())
         }
         failure => failure,

@@ -57,6 +57,8 @@ pub struct Config {
     /// How long a client can resume its stream after its connection was lost (XEP-0198 §5). 0
     /// disables resumption.
     pub resume_time_max: Span,
+    /// The same for a client that has enabled push notifications, until one is sent to it.
+    pub resume_time_with_push_max: Span,
     /// How long a device can log in with a token instead of its password (XEP-0484). If it is 0, no
     /// tokens are issued.
     pub token_time_max: Span,
@@ -192,6 +194,8 @@ impl Default for Config {
             outbox_bytes_max: Size::kibibytes(1024),
             write_timeout: Span::seconds(60),
             resume_time_max: Span::seconds(300),
+            // as in Prosody and in ejabberd's example configuration
+            resume_time_with_push_max: Span::seconds(72 * 3_600),
             // as in Prosody
             token_time_max: Span::seconds(21 * 86_400),
             client_certificate_authorities: PathBuf::new(),

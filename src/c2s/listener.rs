@@ -3,7 +3,7 @@
 //! Negotiation is in `pending_client`, established sessions are in `stream`.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 
 use jabiru_cluster::handle::Cluster;
 use jabiru_features::upload::Uploads;
@@ -20,6 +20,7 @@ use jabiru_session_manager::failed_logins::FAILED_LOGINS;
 use jabiru_session_manager::node_drain::NodeDrain;
 use jabiru_session_manager::sessions::SessionRegistry;
 use jabiru_session_manager::sha1_accounts::Sha1Accounts;
+use jabiru_util::drain::ShutdownWatch;
 use jabiru_util::metrics;
 use jabiru_xml::limits::Limits;
 use jabiru_xmpp::jid::BareJid;
@@ -34,7 +35,7 @@ use crate::client_certificates::ClientAuthorities;
 use crate::config::Config;
 use crate::logins::Logins;
 use crate::negotiation::ClientStreamSettings;
-use crate::suspended_stream::{MovedStreams, SuspendedC2sStream};
+use crate::suspended_stream::{ArrivingStreams, EndedStreams, MovedStreams, SuspendedC2sStream};
 
 /// The ALPN protocol id of client streams (XEP-0368 §3).
 const ALPN: &[u8] = b"xmpp-client";
@@ -75,6 +76,11 @@ pub struct C2sListener {
     pub(super) resumption_table: Arc<ResumptionTable<BareJid, SuspendedC2sStream>>,
     /// Streams of this node that were recently resumed at other nodes.
     pub(super) moved_streams: MovedStreams,
+    pub(super) arriving_streams: ArrivingStreams,
+    pub(super) ended_streams: EndedStreams,
+    /// For streams that come without a connection. `None` once the node shuts down.
+    shutdown: Mutex<Option<ShutdownWatch>>,
+    this: OnceLock<Weak<Self>>,
     /// TLS configuration for STARTTLS, for each local domain for which a client has started it.
     starttls: Mutex<HashMap<String, Arc<ServerConfig>>>,
     pub(super) direct_tls: Arc<ServerConfig>,
@@ -161,6 +167,10 @@ impl C2sListener {
         Ok(Self {
             resumption_table: ResumptionTable::new(config.connections_max),
             moved_streams: MovedStreams::default(),
+            arriving_streams: ArrivingStreams::default(),
+            ended_streams: EndedStreams::default(),
+            shutdown: Mutex::default(),
+            this: OnceLock::new(),
             bosh: BoshSessions::new(config.connections_max),
             config,
             negotiation_settings,
@@ -214,11 +224,31 @@ impl C2sListener {
 
     /// Registers the services for other nodes: resumption, BOSH and the list of failed logins.
     pub fn serve_other_nodes(self: &Arc<Self>) {
+        self.this.get_or_init(|| Arc::downgrade(self));
         self.serve_resumption();
+        self.serve_stream_search();
+        self.serve_stream_adoption();
+        self.serve_stream_contest();
         self.serve_forwarded_bosh();
         self.cluster.serve_now(FAILED_LOGINS, self, |listener, account| {
             listener.logins.by_account.of(&account)
         });
+    }
+
+    /// Accepts streams of other nodes until this one shuts down.
+    pub async fn keep_streams(self: Arc<Self>, mut drain: ShutdownWatch) {
+        *self.shutdown.lock() = Some(drain.clone());
+        drain.started().await;
+        *self.shutdown.lock() = None;
+    }
+
+    pub(super) fn shutdown_watch(&self) -> Option<ShutdownWatch> {
+        self.shutdown.lock().clone()
+    }
+
+    /// Another reference to this listener, for a task.
+    pub(super) fn shared(&self) -> Option<Arc<Self>> {
+        self.this.get()?.upgrade()
     }
 
     pub(super) fn unauthenticated_limits(&self) -> Limits {

@@ -27,6 +27,7 @@ use crate::negotiation::{
 };
 use crate::pending_client::PendingClient;
 use crate::resumption::ResumedSession;
+use crate::stream::stream_management::EnableRequest;
 
 impl PendingClient<'_> {
     /// Loads an account from the database. If that fails, so does the read that follows.
@@ -219,25 +220,30 @@ impl PendingClient<'_> {
         }
         let Some(is_resumable) = features.stream_management else { return Bytes::new() };
         let lang = features.lang.as_deref();
+        let request = EnableRequest {
+            is_resumable,
+            seconds_max: features.resume_seconds_max,
+            is_inline: true,
+        };
         let (stream_management, enabled) =
-            self.listener.enable_stream_management(session, &self.outbox, is_resumable, lang);
+            self.listener.enable_stream_management(session, request, lang);
         self.stream_management = Some((stream_management, 0));
         enabled
     }
 
-    /// Resumes an earlier session of this client. Returns `None` if the session cannot be resumed.
+    /// Resumes an earlier session of this client. The error is the `<failed/>` element.
     pub(super) async fn resume(
         &mut self,
         account: BareJid,
         previous: ClientResumeRequest,
-    ) -> Option<ResumedClientStream> {
-        self.check_login_state(&account).ok()?;
+    ) -> Result<ResumedClientStream, Bytes> {
+        self.check_login_state(&account).map_err(|_| jabiru_net::ack::failed("item-not-found"))?;
         let connection = (self.address, &self.outbox);
         let resumed = self.listener.resume(account, previous, connection).await?;
         let ResumedSession { session, stream_management, h, answer } = resumed;
         let jid = session.jid.clone();
         (self.session, self.stream_management) = (Some(session), Some((stream_management, h)));
-        Some(ResumedClientStream { jid, resumed_element: answer })
+        Ok(ResumedClientStream { jid, resumed_element: answer })
     }
 }
 

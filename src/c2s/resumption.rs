@@ -3,57 +3,72 @@
 //! Resumption takes two steps, so that the state of the stream is not lost if one of the two nodes
 //! fails. First, the old node sends only a description of the session, from which the new node
 //! creates a new session. Then the old node hands over the state itself, with the undelivered
-//! stanzas.
+//! stanzas. `stream_search` has the side of the old node.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use jabiru_cluster::node::NodeId;
+use jabiru_cluster::protocol::Capability;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_net::ack;
 use jabiru_net::connection::StreamConnection;
 use jabiru_net::outbox::Outbox;
-use jabiru_router::resumption::{DISCONNECTED_AFTER, SETTLE_TIME_MAX};
+use jabiru_router::resumption::SETTLE_TIME_MAX;
 use jabiru_session_manager::client_tokens::ClientTokens;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::{BoundSession, SessionRef};
+use jabiru_session_manager::session_copy::SessionCopy;
+use jabiru_session_manager::session_description::SessionDescription;
+use jabiru_session_manager::session_handover::SessionHandover;
+use jabiru_session_manager::session_mirror::SessionMirror;
+use jabiru_session_manager::sessions::STAMP_STEP;
+use jabiru_session_manager::stream_facts::{Since, StreamFacts, Suspension};
 use jabiru_util::drain::ShutdownWatch;
-use jabiru_util::supervision::{catch_panic, spawn};
 use jabiru_util::{debug, info};
 use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
-use tokio::time::timeout;
 
 use crate::listener::C2sListener;
 use crate::negotiation::ClientResumeRequest;
 use crate::stream::C2sStream;
 use crate::stream::stream_management::StreamManagementState;
-use crate::suspended_stream::{StreamDescription, SuspendedC2sStream};
+use crate::stream_search::{
+    ANSWER_TIME_MAX, FoundStream, Purpose, StreamAnswer, StreamSearch, StreamTaking,
+};
+use crate::suspended_stream::SuspendedC2sStream;
 
-/// Asks the node that has a stream for its description, from which the asking node creates the new
-/// session.
+/// Between nodes of which one has protocol 3: asks the node that has a stream for its description,
+/// from which the asking node creates the new session.
 const DESCRIBE: Service<StreamClaim, Option<StreamDescription>> =
     Service::new(32, "description of a stream", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(ANSWER_TIME_MAX.saturating_add(SETTLE_TIME_MAX));
 
-/// Asks the node that has a stream to hand it over, with its undelivered stanzas, to a new session.
+/// Between the same nodes: asks the node that has a stream to hand it over, with its undelivered
+/// stanzas, to a new session.
 const HAND_OVER: Service<(StreamClaim, SessionRef), bool> =
     Service::new(33, "handover of a stream", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(ANSWER_TIME_MAX);
 
-/// Time limit for another node to answer a request about a stream. That node may first have to
-/// close the client's old connection. This is an unmeasured default.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(6);
+/// How often a resumption is tried, if nodes move the stream between its two steps. This is an
+/// unmeasured default.
+const TRIES_MAX: usize = 3;
 
-/// A client's request to resume a stream, in the form that is sent to the node that has the stream.
+/// A client's request to resume a stream, in the form of protocol 3.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct StreamClaim {
     account: BareJid,
     id: Box<str>,
     /// How many stanzas of the stream the client has received from the server.
     h: u32,
+}
+
+/// The description of a stream in protocol 3.
+#[derive(Debug, Serialize, Deserialize)]
+struct StreamDescription {
+    handled: u32,
+    session_state: SessionHandover,
 }
 
 /// The result of a successful resumption: the new session, and the state of the client's stream.
@@ -67,6 +82,22 @@ pub(super) struct ResumedSession {
     pub(super) answer: Bytes,
 }
 
+impl StreamClaim {
+    fn search(&self, resumptions: Option<u32>) -> StreamSearch {
+        StreamSearch {
+            account: self.account.clone(),
+            id: self.id.clone(),
+            h: Some(self.h),
+            resumptions,
+        }
+    }
+
+    fn taking(&self, from: SessionRef, to: SessionRef) -> StreamTaking {
+        let (account, id) = (self.account.clone(), self.id.clone());
+        StreamTaking { account, id, from: from.number, to, purpose: Purpose::Resume(self.h) }
+    }
+}
+
 impl C2sStream<'_> {
     /// Keeps the session for resumption after its connection was lost. Returns `false` if the
     /// client has not enabled resumption, or if the session has already ended.
@@ -75,197 +106,209 @@ impl C2sStream<'_> {
         connection: &mut StreamConnection<DeliveryToken>,
         drain: &ShutdownWatch,
     ) -> bool {
-        let (listener, session) = (self.listener, Arc::clone(&self.session));
-        let Some(StreamManagementState { client_tokens, resumption_entry: Some(entry), .. }) =
+        let session = Arc::clone(&self.session);
+        let Some(StreamManagementState { resumption_entry: Some(entry), .. }) =
             self.stream_management.take().map(|state| *state)
         else {
             return false;
         };
-        // the session was removed from the session table
-        if listener.sessions.local(session.number).is_none() {
-            return false;
-        }
+        // the session may have been removed from the session table
+        let listener = self.listener.sessions.local(session.number).and(self.listener.shared());
+        let (Some(listener), Some(mirror)) = (listener, session.mirror()) else { return false };
         let silence = connection.time_without_ack();
         let window = connection.take_window().unwrap_or_default();
         session.put_back(connection.take_unwritten());
-        let (session_end, mut drain, drain_guard) =
-            (Arc::clone(&session), drain.clone(), drain.clone());
-        let resume_time = listener.config.resume_time_max.get();
-        let (resumption_table, id, router) = (
-            Arc::clone(&listener.resumption_table),
-            entry.id().to_owned(),
-            Arc::clone(&listener.router),
-        );
-        let absence = async move {
-            // the time counts from here, because a resumption may be waiting for the same event
-            tokio::select! {
-                () = router.resumption.wait_until_settled(session_end.number) => {}
-                () = session_end.ended() => return,
-            }
-            if timeout(resume_time.min(DISCONNECTED_AFTER), session_end.ended()).await.is_ok() {
-                return;
-            }
-            let only_here = resumption_table.change_state(&id, |suspended| {
-                router.resumption.handle_lost_connection(&suspended.session, &mut suspended.window)
-            });
-            if let Some(only_here) = only_here {
-                // the task that runs this must survive a panic
-                catch_panic(|| {
-                    router.resumption.notify_disconnected_client(&session_end, &only_here)
-                });
-            }
-            let _ =
-                timeout(resume_time.saturating_sub(DISCONNECTED_AFTER), session_end.ended()).await;
-        };
-        let expiry = async move {
-            tokio::select! {
-                () = absence => {}
-                () = drain.started() => {}
-            }
-        };
-        let (sessions, router) = (Arc::clone(&listener.sessions), Arc::clone(&listener.router));
+        let (sent, lost) = (window.sent_count(), Since::now());
+        let suspension = Suspension { sent, is_exact: true, lost, pushed: None };
+        mirror.change_facts(|facts| facts.suspension = Some(suspension));
         debug!(session = session.number, "a client lost its connection and can resume its session");
-        let (handled, lost_at) = (client_tokens.received_count(), SystemTime::now());
-        entry.store_state(
-            SuspendedC2sStream { session, window, handled, lost_at, silence },
-            expiry,
-            move |suspended| {
-                suspended.expire(&sessions, &router);
-                // the shutdown of the node waits until this is dropped
-                drop(drain_guard);
-            },
+        listener.keep_suspended(
+            entry,
+            SuspendedC2sStream { session, window, silence },
+            drain.clone(),
         );
         true
     }
 }
 
 impl C2sListener {
-    /// Resumes a session on a new connection. The session's state may be on any node. Returns
-    /// `None` if the session cannot be resumed. `address` and `outbox` belong to the new
-    /// connection.
+    /// Resumes a session on a new connection. The session's state may be on any node. `connection`
+    /// is the address and the outbox of the new connection.
+    ///
+    /// # Errors
+    /// The `<failed/>` element for the client.
     pub(super) async fn resume(
         &self,
         account: BareJid,
         previous: ClientResumeRequest,
+        connection: (SocketAddr, &Arc<Outbox<DeliveryToken>>),
+    ) -> Result<ResumedSession, Bytes> {
+        let ClientResumeRequest { id, h } = previous;
+        let (claim, mut resumptions) = (StreamClaim { account, id: id.into(), h }, None);
+        for _ in 0..TRIES_MAX {
+            let mut answer = self.find_stream(&claim.search(resumptions)).await;
+            if matches!(answer, StreamAnswer::Unknown) {
+                answer = self.find_on_older_nodes(&claim, connection.0).await;
+            }
+            let found = match answer {
+                StreamAnswer::Found(found) => found,
+                StreamAnswer::Ended(handled) => return Err(ack::failed_after(handled)),
+                StreamAnswer::WrongCount { handled, sent } => {
+                    return Err(ack::failed_count(handled, h, sent));
+                }
+                StreamAnswer::Unknown | StreamAnswer::Moved(_) | StreamAnswer::Taken => break,
+            };
+            // of two resumptions at once, the one that comes second to take the stream gives up
+            resumptions = Some(found.description.facts.resumptions);
+            if let Some(resumed) = self.take_for_client(&claim, *found, connection).await {
+                return Ok(resumed);
+            }
+        }
+        Err(ack::failed("item-not-found"))
+    }
+
+    async fn take_for_client(
+        &self,
+        claim: &StreamClaim,
+        FoundStream { from, description, handled, may_repeat, .. }: FoundStream,
         (address, outbox): (SocketAddr, &Arc<Outbox<DeliveryToken>>),
     ) -> Option<ResumedSession> {
-        let ClientResumeRequest { id, h } = previous;
-        let claim = StreamClaim { account, id: id.into(), h };
-        let me = self.cluster.me().id;
-        let entries = self.sessions.of(claim.account.as_str());
-        // the session table may still name this node as the owner of a stream that was resumed at
-        // another node
-        let current_owner = self.moved_streams.find(&claim.id).unwrap_or(me);
-        let owner = |owner: NodeId| if owner == me { current_owner } else { owner };
-        let mut owners: Vec<NodeId> = entries.iter().map(|entry| owner(entry.owner)).collect();
-        // this node first, because that needs no request
-        owners.sort_unstable_by_key(|owner| (*owner != me, *owner));
-        owners.dedup();
-        for owner in owners {
-            let Some(StreamDescription { handled, session_state }) =
-                self.request_description(owner, &claim).await
-            else {
-                continue;
-            };
-            let session = self.sessions.resume(session_state, address, Arc::clone(outbox));
-            self.router.resumption.wait_for_predecessor(&session, owner);
-            let session_ref = SessionRef { owner: me, number: session.number };
-            // must happen before the node that hands over the state redirects requests to this node
-            self.moved_streams.remove(&claim.id);
-            if !self.request_handover(owner, &claim, session_ref).await
-                || self.accounts.may_be_used(&claim.account) != Ok(true)
-            {
-                self.sessions.release(&session);
-                self.router.reroute_unwritten(session.take_waiting());
-                return None;
-            }
-            let answer = ack::resumed(&claim.id, handled);
-            self.router.resumption.note_handed_over(&session);
-            self.sessions.publish(&session);
-            self.router.resumption.report_resumed_session(&session);
-            info!(jid = %session.jid, session = session.number, %address, "session resumed");
-            let entry = self.resumption_table.insert(claim.id.into(), claim.account);
-            if let Some(entry) = &entry {
-                outbox.set_resumable(Arc::clone(&entry.takeover));
-            }
-            let client_tokens =
-                ClientTokens::new(handled, outbox, self.counted_client(&session, None));
-            return Some(ResumedSession {
-                session,
-                stream_management: StreamManagementState::new(client_tokens, entry),
-                h,
-                answer,
-            });
-        }
-        None
-    }
-
-    async fn request_description(
-        &self,
-        owner: NodeId,
-        claim: &StreamClaim,
-    ) -> Option<StreamDescription> {
-        if owner == self.cluster.me().id {
-            return self.describe_stream(claim).await;
-        }
-        self.cluster.call(DESCRIBE, owner, claim).await.ok()?
-    }
-
-    async fn request_handover(&self, owner: NodeId, claim: &StreamClaim, to: SessionRef) -> bool {
-        if owner == self.cluster.me().id {
-            return self.hand_over_stream(claim, to).await;
-        }
-        self.cluster.call(HAND_OVER, owner, &(claim.clone(), to)).await == Ok(true)
-    }
-
-    async fn describe_stream(&self, claim: &StreamClaim) -> Option<StreamDescription> {
-        let table = &self.resumption_table;
-        let number =
-            table.read_state(&claim.id, &claim.account, |suspended| suspended.session.number);
-        if let Some(number) = number.await {
-            self.router.resumption.wait_until_resumable(number).await;
-        }
-        let description = table
-            .read_state(&claim.id, &claim.account, |suspended| suspended.describe(claim.h))
-            .await;
-        match (description, self.moved_streams.find(&claim.id)) {
-            (None, Some(owner)) => self.cluster.call(DESCRIBE, owner, claim).await.ok()?,
-            (description, _) => description?,
-        }
-    }
-
-    async fn hand_over_stream(&self, claim: &StreamClaim, to: SessionRef) -> bool {
-        let Some(mut suspended) = self.resumption_table.take_state(&claim.id, &claim.account).await
-        else {
-            let Some(owner) = self.moved_streams.find(&claim.id) else { return false };
-            return self.cluster.call(HAND_OVER, owner, &(claim.clone(), to)).await == Ok(true);
+        let _arriving = self.arriving_streams.begin(&claim.id)?;
+        let bound = self.sessions.next_bind_stamp(&claim.account);
+        let bound = bound.max(description.bound.saturating_add(STAMP_STEP));
+        let session =
+            self.sessions.resume(description.state.clone(), bound, address, Arc::clone(outbox));
+        self.sessions.restore_interests(&session, &description);
+        let facts = StreamFacts {
+            resumptions: description.facts.resumptions.saturating_add(1),
+            may_repeat: false,
+            suspension: None,
+            adoption: None,
+            ..description.facts
         };
-        if to.owner != self.cluster.me().id {
-            self.moved_streams.insert(&claim.id, to.owner, Instant::now());
+        let client = self.counted_client(&session, None);
+        let client_tokens = ClientTokens::with_seed(handled, facts.seed, outbox, client);
+        if may_repeat {
+            client_tokens.expect_repetitions();
         }
-        // `describe_stream` has checked that the client does not acknowledge more stanzas than were
-        // sent
-        let acknowledged = suspended.window.acknowledge(claim.h).unwrap_or_default();
-        acknowledged.into_iter().for_each(|item| item.token.delivered());
-        self.router.resumption.begin_handover(&suspended.session, suspended.window.take_all(), to);
-        let router = Arc::clone(&self.router);
-        spawn(async move { router.resumption.finish_former_session(&suspended.session, to).await });
-        true
+        let copy = SessionCopy { handled, acknowledged: claim.h, ..SessionCopy::default() };
+        session.set_mirror(
+            SessionMirror::new(session.number, facts, copy, Arc::clone(&client_tokens)),
+            None,
+        );
+        self.router.resumption.wait_for_predecessor(&session, from.owner);
+        let to = SessionRef { owner: self.cluster.me().id, number: session.number };
+        // must happen before the node that hands over the state redirects requests to this node
+        self.moved_streams.remove(&claim.id);
+        if !self.request_handover(claim, from, to).await
+            || self.accounts.may_be_used(&claim.account) != Ok(true)
+        {
+            self.discard_successor(&session);
+            return None;
+        }
+        let entry = self.resumption_table.insert(claim.id.to_string(), claim.account.clone());
+        if let Some(entry) = &entry {
+            outbox.set_resumable(Arc::clone(&entry.takeover));
+        }
+        self.router.resumption.note_handed_over(&session);
+        self.router.adoption.backups.fill(&session);
+        self.sessions.publish(&session);
+        self.router.resumption.report_resumed_session(&session);
+        info!(jid = %session.jid, session = session.number, %address, "session resumed");
+        let (h, answer) = (claim.h, ack::resumed(&claim.id, handled));
+        let stream_management = StreamManagementState::new(client_tokens, entry);
+        Some(ResumedSession { session, stream_management, h, answer })
+    }
+
+    /// Ends an unpublished session whose predecessor was not handed over.
+    pub(super) fn discard_successor(&self, session: &BoundSession) {
+        self.sessions.release(session);
+        self.router.resumption.end_predecessor_wait(session.number);
+        self.router.reroute_unwritten(session.take_waiting());
+        session.detach_mirror();
+    }
+
+    fn is_older(&self, node: NodeId) -> bool {
+        let members = self.cluster.members();
+        node != members.me()
+            && members.contains(node)
+            && !members.node_supports(node, Capability::SessionBackups)
+    }
+
+    async fn find_on_older_nodes(&self, claim: &StreamClaim, address: SocketAddr) -> StreamAnswer {
+        let owners = self.sessions.of(claim.account.as_str()).into_iter().map(|entry| entry.owner);
+        let mut owners: Vec<NodeId> = owners.chain(self.moved_streams.find(&claim.id)).collect();
+        owners.sort_unstable();
+        owners.dedup();
+        for owner in owners.into_iter().filter(|owner| self.is_older(*owner)) {
+            if let Ok(Some(StreamDescription { handled, session_state })) =
+                self.cluster.call(DESCRIBE, owner, claim).await
+            {
+                let description = SessionDescription {
+                    state: session_state,
+                    facts: StreamFacts::new(claim.id.clone(), None),
+                    address,
+                    incarnation: None,
+                    bound: 0,
+                    is_asleep: false,
+                    interests: Default::default(),
+                };
+                let (from, written) = (SessionRef { owner, number: 0 }, Default::default());
+                let found = FoundStream { from, description, handled, may_repeat: false, written };
+                return StreamAnswer::Found(Box::new(found));
+            }
+        }
+        StreamAnswer::Unknown
+    }
+
+    async fn request_handover(
+        &self,
+        claim: &StreamClaim,
+        from: SessionRef,
+        to: SessionRef,
+    ) -> bool {
+        match self.is_older(from.owner) {
+            true => {
+                self.cluster.call(HAND_OVER, from.owner, &(claim.clone(), to)).await == Ok(true)
+            }
+            false => self.take_stream(from.owner, &claim.taking(from, to)).await,
+        }
+    }
+
+    async fn describe_for_older_node(&self, claim: &StreamClaim) -> Option<StreamDescription> {
+        match self.find_here(&claim.search(None)).await {
+            StreamAnswer::Found(found) => {
+                let session = self.sessions.local(found.from.number)?;
+                // such a node does not recognise what its client sends again
+                let handled = session.mirror()?.client_tokens.received_count();
+                Some(StreamDescription { handled, session_state: found.description.state })
+            }
+            StreamAnswer::Moved(owner) => self.cluster.call(DESCRIBE, owner, claim).await.ok()?,
+            _ => None,
+        }
+    }
+
+    async fn hand_over_to_older_node(&self, claim: &StreamClaim, to: SessionRef) -> bool {
+        if let Some(session) = self.session_of_stream(&claim.account, &claim.id) {
+            let from = SessionRef { owner: self.cluster.me().id, number: session.number };
+            return self.give_stream(&claim.taking(from, to)).await;
+        }
+        let Some(owner) = self.moved_streams.find(&claim.id) else { return false };
+        self.cluster.call(HAND_OVER, owner, &(claim.clone(), to)).await == Ok(true)
     }
 
     pub(super) fn serve_resumption(self: &Arc<Self>) {
         self.cluster.serve_async(DESCRIBE, self, async |listener, claim| {
-            listener.describe_stream(&claim).await
+            listener.describe_for_older_node(&claim).await
         });
         self.cluster.serve_async(HAND_OVER, self, async |listener, (claim, to)| {
-            listener.hand_over_stream(&claim, to).await
+            listener.hand_over_to_older_node(&claim, to).await
         });
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use jabiru_session_manager::session_handover::SessionHandover;
     use jabiru_util::wire_format::WireFormatTest;
     use jabiru_xmpp::jid::{FullJid, Jid};
 

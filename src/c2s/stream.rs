@@ -151,20 +151,26 @@ impl C2sStream<'_> {
         // after a partly written stanza, further elements would be invalid XML
         let can_send_error =
             matches!(end, C2sStreamEnd::ResumedElsewhere) && connection.is_between_items();
+        let farewell = client.session.mirror().and_then(|mirror| mirror.take_farewell());
         let is_suspended = is_cut_off && client.suspend(connection, &drain);
         let Some(bound) = guard.0.take().map(Box::new) else { return };
         match is_suspended {
-            true if can_send_error => Self::send_conflict(bound.1).await,
+            true if can_send_error => Self::send_farewell(bound.1, farewell).await,
             true => {}
             false => Self::end_stream(bound, end).await,
         }
     }
 
     /// Tells the client on the old connection that its stream was resumed on another one (XEP-0198
-    /// §5).
-    async fn send_conflict(mut connection: StreamConnection<DeliveryToken>) {
+    /// §5), or with `error`, that it is to resume the stream at another node.
+    async fn send_farewell(
+        mut connection: StreamConnection<DeliveryToken>,
+        error: Option<StreamError>,
+    ) {
         let outbox = Outbox::new(0);
-        let error = StreamError::new(StreamCondition::Conflict, "the stream was resumed elsewhere");
+        let error = error.unwrap_or_else(|| {
+            StreamError::new(StreamCondition::Conflict, "the stream was resumed elsewhere")
+        });
         outbox.finish(error.last_words());
         // a client that does not read misses these last bytes
         let _ = timeout(STREAM_CLOSE_TIME_MAX, connection.write_to_end(&outbox)).await;
@@ -173,6 +179,7 @@ impl C2sStream<'_> {
 
     async fn end_stream(bound: BoundClient<'_>, end: C2sStreamEnd) {
         let (mut client, mut connection) = *bound;
+        client.listener.note_stream_end(&client.session, false);
         // from here on, the router sends no more stanzas to this session
         client.listener.sessions.release(&client.session);
         client.listener.router.presence.send_unavailable(&client.session);
@@ -310,6 +317,9 @@ impl C2sStream<'_> {
                 Err(error) => break Err(C2sStreamEnd::Failed(xml_stream_error(error))),
             }
         };
+        if let Some(mirror) = self.session.mirror() {
+            mirror.client_tokens.note_processed();
+        }
         // once for all elements that were read together, because these counters are shared
         self.listener.stanzas.increment(stanzas);
         self.count_read(bytes, elements);
@@ -355,8 +365,25 @@ impl C2sStream<'_> {
         if stanza.lang.is_none() {
             stanza.lang.clone_from(&self.lang);
         }
+        self.note_request(&stanza);
         self.route_stanza(stanza, token);
         Ok(())
+    }
+
+    /// Follows a request that this server answers, so that the client does not wait for ever if this
+    /// node is lost.
+    fn note_request(&self, stanza: &Stanza) {
+        let modules = &self.listener.router.modules;
+        let is_for_server = |to: &Jid| {
+            to.resource().is_none()
+                && (modules.serves(to.domain()) || modules.muc_domains.contains(to.domain()))
+        };
+        if stanza.kind.is_request()
+            && let (Some(mirror), Some(id)) = (self.session.mirror(), &stanza.id)
+            && stanza.to.as_ref().is_none_or(is_for_server)
+        {
+            mirror.note_request(id, stanza.to.as_ref().map_or("", Jid::as_str));
+        }
     }
 
     fn route_stanza(&self, stanza: Stanza, token: DeliveryToken) {

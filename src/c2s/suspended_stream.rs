@@ -2,21 +2,23 @@
 //! its connection and can still be resumed. A moved stream has been resumed at another node.
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use jabiru_cluster::node::NodeId;
 use jabiru_net::ack_window::AckWindow;
 use jabiru_net::outbox::OutboxItem;
-use jabiru_router::Router;
+use jabiru_session_manager::client_tokens::ClientTokens;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::BoundSession;
-use jabiru_session_manager::session_handover::SessionHandover;
-use jabiru_session_manager::sessions::SessionRegistry;
-use jabiru_xmpp::kind::{Kind, MessageType};
-use jabiru_xmpp::stanza::Stanza;
+use jabiru_xmpp::jid::BareJid;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+/// A node remembers at least this many of the streams that have last ended, and at most twice as
+/// many. This is an unmeasured default.
+const ENDED_HALF_MAX: usize = 16_384;
 
 /// How long a node remembers where a stream has moved. Until other nodes learn of the move, they
 /// may still ask this node for the stream. This is an unmeasured default, chosen to be far longer
@@ -66,83 +68,89 @@ impl MovedStreams {
     }
 }
 
-/// State of a stream whose connection was lost, kept for its resumption.
+/// Streams that this node is taking from another one, or from an earlier connection.
+#[derive(Debug, Default)]
+pub(super) struct ArrivingStreams(Mutex<HashMap<Box<str>, watch::Sender<()>>>);
+
+/// The stream has arrived, or will not, when this is dropped.
+pub(super) struct Arrival<'a>(&'a ArrivingStreams, Box<str>);
+
+impl ArrivingStreams {
+    /// Returns `None` if the stream is arriving already.
+    pub(super) fn begin(&self, id: &str) -> Option<Arrival<'_>> {
+        match self.0.lock().entry(id.into()) {
+            Entry::Occupied(_) => return None,
+            Entry::Vacant(entry) => entry.insert(watch::Sender::new(())),
+        };
+        Some(Arrival(self, id.into()))
+    }
+
+    pub(super) fn contains(&self, id: &str) -> bool {
+        self.0.lock().contains_key(id)
+    }
+
+    pub(super) async fn wait_for(&self, id: &str) {
+        let arrival = self.0.lock().get(id).map(watch::Sender::subscribe);
+        if let Some(mut arrival) = arrival {
+            let _ = arrival.changed().await;
+        }
+    }
+}
+
+impl Drop for Arrival<'_> {
+    fn drop(&mut self) {
+        self.0.0.lock().remove(&self.1);
+    }
+}
+
+/// The streams that have last ended on this node. A client that tries to resume one is told which of
+/// its stanzas it need not send again.
+#[derive(Debug, Default)]
+pub(super) struct EndedStreams(Mutex<[HashMap<Box<str>, EndedStream>; 2]>);
+
+#[derive(Debug)]
+struct EndedStream {
+    account: BareJid,
+    handled: u32,
+    /// Kept if messages of the client were not safe yet.
+    unsafe_messages: Option<Arc<ClientTokens>>,
+}
+
+impl EndedStreams {
+    pub(super) fn insert(&self, id: Box<str>, account: BareJid, tokens: &Arc<ClientTokens>) {
+        let handled = tokens.safe_count();
+        let unsafe_messages = (handled != tokens.received_count()).then(|| Arc::clone(tokens));
+        let [recent, older] = &mut *self.0.lock();
+        if recent.len() >= ENDED_HALF_MAX {
+            *older = std::mem::take(recent);
+        }
+        recent.insert(id, EndedStream { account, handled, unsafe_messages });
+    }
+
+    pub(super) fn find(&self, id: &str, account: &BareJid) -> Option<u32> {
+        let halves = self.0.lock();
+        let ended = halves.iter().find_map(|half| half.get(id))?;
+        let handled = ended.unsafe_messages.as_ref().map_or(ended.handled, |all| all.safe_count());
+        (ended.account == *account).then_some(handled)
+    }
+}
+
+/// State of a stream whose connection was lost, kept for its resumption. The rest of it is in the
+/// mirror of the session.
 pub(super) struct SuspendedC2sStream {
     pub(super) session: Arc<BoundSession>,
-    /// Stanzas that were written to the client but are not yet acknowledged.
+    /// Stanzas that were written to the client, or may have been, and are not yet acknowledged.
     pub(super) window: AckWindow<OutboxItem<DeliveryToken>>,
-    /// Number of stanzas received from the client since stream management was enabled.
-    pub(super) handled: u32,
-    /// When the connection was found to be lost.
-    pub(super) lost_at: SystemTime,
     /// How long the server had been waiting for an acknowledgement from the client when it detected
     /// the loss of the connection. Zero if no acknowledgement was outstanding.
     pub(super) silence: Duration,
-}
-
-/// The data from which a node creates the new session when a client resumes a stream there. The old
-/// node hands over the rest of the stream's state only after the new session exists.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct StreamDescription {
-    pub(super) handled: u32,
-    pub(super) session_state: SessionHandover,
-}
-
-impl SuspendedC2sStream {
-    pub(super) fn describe(&self, h: u32) -> Option<StreamDescription> {
-        let description = || StreamDescription {
-            handled: self.handled,
-            session_state: SessionHandover::of(&self.session),
-        };
-        self.window.is_valid_ack(h).then(description)
-    }
-
-    /// Ends a session that the client has not resumed in time, and routes its undelivered stanzas
-    /// again.
-    pub(super) fn expire(mut self, sessions: &SessionRegistry, router: &Router) {
-        sessions.release(&self.session);
-        let mut unwritten = self.window.take_all();
-        unwritten.extend(self.session.close());
-        let (from_rooms, others): (Vec<_>, Vec<_>) = unwritten.into_iter().partition(is_from_room);
-        let since = (self.lost_at, self.silence);
-        router.resumption.handle_expiry(&self.session, others, since);
-        // a contact who sees that the client has left may write at once, and this message must not
-        // overtake the earlier ones
-        router.presence.send_unavailable(&self.session);
-        // Messages from rooms go back to their rooms as errors, so they are handled after the
-        // presence. If a room got an error first, it would tell the other occupants that it has
-        // removed the client because of the error.
-        router.resumption.handle_expiry(&self.session, from_rooms, since);
-    }
-}
-
-/// Whether a stanza is a message of a chat room to its occupants.
-fn is_from_room(item: &OutboxItem<DeliveryToken>) -> bool {
-    let stanza = Stanza::parse_bytes(item.bytes.clone());
-    stanza.is_ok_and(|stanza| stanza.kind == Kind::Message(MessageType::Groupchat))
 }
 
 #[cfg(test)]
 mod tests {
     use std::ops::Range;
 
-    use bytes::Bytes;
-
     use super::*;
-
-    #[test]
-    fn only_messages_to_all_occupants_are_from_a_room() {
-        for (stanza, expected) in [
-            ("<message from='hall@r.d/R' type='groupchat'><body>hi</body></message>", true),
-            ("<message from='hall@r.d/R' type='chat'><body>hi</body></message>", false),
-            ("<presence from='hall@r.d/R'/>", false),
-            ("<message><body>type='groupchat'</body></message>", false),
-        ] {
-            let bytes = Bytes::from_static(stanza.as_bytes());
-            let item = OutboxItem { bytes, token: DeliveryToken::default() };
-            assert_eq!(is_from_room(&item), expected, "{stanza}");
-        }
-    }
 
     #[test]
     fn moved_streams_are_rarely_searched_for_expired_ones() {

@@ -275,9 +275,34 @@ impl<R: PackableRow> EphemeralTable<R> {
     }
 }
 
+/// Flag of a session row: the client may resume its stream. Such a row lingers when its node is
+/// lost: stanzas are still routed to it, until it is known whether another node has adopted the
+/// session.
+pub const RESUMABLE: u8 = 16;
+
 impl EphemeralTable<SessionRow> {
+    /// Like [`Self::find`], with the rows that linger (see [`RESUMABLE`]).
+    pub fn find_reachable(&self, account: &str) -> SmallVec<[TableEntry<SessionRow>; 2]> {
+        let position = self.position_of(stable_hash(account.as_bytes()));
+        let shard = self.read(position);
+        let found = shard.candidates(shard_hash(position));
+        let found = found.filter(|row| row.has_key(account) && self.is_reachable(*row));
+        found.map(|row| self.unpack_entry(row, self.owners.id(row.slot))).collect()
+    }
+
+    /// Hides the rows of a lost node that linger.
+    pub fn end_lingering(&self, owner: NodeId) {
+        self.owners.end_lingering(owner);
+    }
+
+    fn is_reachable(&self, row: ShardRowRef<'_>) -> bool {
+        self.owners.visible(row.slot).is_some()
+            || (SessionRow::packed_flags(row.small) & RESUMABLE != 0
+                && self.owners.is_lingering(row.slot))
+    }
+
     /// Whether `account` has a session other than `except` (a full JID) with the bit `flag` set in
-    /// [`SessionRow::flags`]. Sessions count only if their node is a member of the cluster.
+    /// [`SessionRow::flags`]. Sessions count only if their node is a member, or their row lingers.
     pub fn has_other_with_flag(&self, account: &str, flag: u8, except: &str) -> bool {
         let position = self.position_of(stable_hash(account.as_bytes()));
         let shard = self.read(position);
@@ -285,7 +310,7 @@ impl EphemeralTable<SessionRow> {
             SessionRow::packed_flags(row.small) & flag != 0
                 && row.text != except
                 && row.has_key(account)
-                && self.owners.visible(row.slot).is_some()
+                && self.is_reachable(row)
         })
     }
 }

@@ -65,6 +65,8 @@ pub enum Capability {
     Refusals,
     /// A backup node can take over a replicated state with many steps under way.
     StepPipeline,
+    /// Resumable sessions have a copy on a backup node, which adopts them.
+    SessionBackups,
     /// A node keeps records of the log that were stored below a deletion mark.
     RecordsBelowMarks,
     /// Durable rows in other key spaces than the first 14.
@@ -79,6 +81,7 @@ impl Capability {
             Self::LargeValues => Protocol::V4,
             Self::Refusals => Protocol::V4,
             Self::StepPipeline => Protocol::V4,
+            Self::SessionBackups => Protocol::V4,
             Self::RecordsBelowMarks => Protocol::V4,
             Self::FurtherTables => Protocol::V4,
         }

@@ -41,6 +41,8 @@ struct Owner {
     generation: AtomicU64,
     random: AtomicU64,
     visible: AtomicBool,
+    /// Set from the moment the rows are hidden until [`RowOwners::end_lingering`].
+    is_lingering: AtomicBool,
 }
 
 impl Default for RowOwners {
@@ -63,18 +65,25 @@ impl RowOwners {
         owner.generation.store(id.generation, Ordering::Relaxed);
         owner.random.store(id.random, Ordering::Relaxed);
         owner.visible.store(false, Ordering::Release);
+        owner.is_lingering.store(false, Ordering::Release);
         Some(slot)
     }
 
     /// Frees the slot. The caller must have removed all rows that refer to it.
     pub(super) fn release(&self, slot: OwnerSlot) {
         self.set_visible(slot, false);
+        self.owner(slot).is_lingering.store(false, Ordering::Release);
         self.free.lock().push(slot.0);
     }
 
     /// Shows or hides all rows of this owner at once.
     pub(super) fn set_visible(&self, slot: OwnerSlot, visible: bool) {
-        self.owner(slot).visible.store(visible, Ordering::Release);
+        let owner = self.owner(slot);
+        // in this order, a reader always finds the rows visible or lingering
+        if !visible && owner.visible.load(Ordering::Acquire) {
+            owner.is_lingering.store(true, Ordering::Release);
+        }
+        owner.visible.store(visible, Ordering::Release);
         self.visibility_changes.fetch_add(1, Ordering::AcqRel);
     }
 
@@ -89,6 +98,17 @@ impl RowOwners {
     pub(super) fn visible(&self, slot: OwnerSlot) -> Option<NodeId> {
         let owner = self.owner(slot);
         owner.visible.load(Ordering::Acquire).then(|| owner.id())
+    }
+
+    /// Whether the owner was lost, and [`Self::end_lingering`] was not called since.
+    pub(super) fn is_lingering(&self, slot: OwnerSlot) -> bool {
+        self.owner(slot).is_lingering.load(Ordering::Acquire)
+    }
+
+    /// Hides the rows of a lost owner from all readers.
+    pub(super) fn end_lingering(&self, id: NodeId) {
+        let owners = self.slots.iter().filter(|owner| owner.id() == id);
+        owners.for_each(|owner| owner.is_lingering.store(false, Ordering::Release));
     }
 
     /// The owner's id, even if its rows are hidden.

@@ -59,6 +59,8 @@ pub(super) fn faults(config: &Config) -> Vec<(&'static str, String)> {
     bounds("c2s.negotiation_timeout", millis(c2s.negotiation_timeout), 1_000..=600_000);
     bounds("c2s.write_timeout", millis(c2s.write_timeout), 1_000..=3_600_000);
     bounds("c2s.token_time_max", millis(c2s.token_time_max), 0..=366 * 86_400_000);
+    let with_push = millis(c2s.resume_time_with_push_max);
+    bounds("c2s.resume_time_with_push_max", with_push, 0..=366 * 86_400_000);
     let attempts = u64::from(c2s.authentication_attempts_max);
     bounds("c2s.authentication_attempts_max", attempts, 1..=100);
     bounds("c2s.connections_max", c2s.connections_max as u64, 1..=10_000_000);

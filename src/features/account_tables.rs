@@ -19,8 +19,16 @@ pub const PUSH_REGISTRATIONS: OwnerTable<PushKey, StoredPushRegistration> =
     OwnerTable::of_accounts(14, "push registrations")
         .with_backup(BackupPolicy::RestoredAfterLoss("push registrations"));
 
-pub(crate) const TABLES: &[TableSchema] =
-    &[PRIVATE_XML.schema(), BLOCKED.schema(), PUSH_REGISTRATIONS.schema()];
+/// The resources of the clients that can be woken by push, and whose streams have slept.
+pub const SLEEPING_STREAMS: OwnerTable<str, ()> =
+    OwnerTable::of_accounts(74, "sleeping streams").with_backup(BackupPolicy::Excluded);
+
+pub(crate) const TABLES: &[TableSchema] = &[
+    PRIVATE_XML.schema(),
+    BLOCKED.schema(),
+    PUSH_REGISTRATIONS.schema(),
+    SLEEPING_STREAMS.schema(),
+];
 
 /// Key of a push registration, unique within an account (XEP-0357 §5).
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]

@@ -74,6 +74,32 @@ pub fn failed(condition: &str) -> Bytes {
     format!("<failed xmlns='{STREAM_MANAGEMENT}'><{condition} xmlns='{errors}'/></failed>").into()
 }
 
+/// `<failed/>` for a stream that has ended, of which this server had handled `h` stanzas.
+pub fn failed_after(h: u32) -> Bytes {
+    let errors = jabiru_xmpp::namespaces::STANZA_ERRORS;
+    format!(
+        "<failed xmlns='{STREAM_MANAGEMENT}' h='{h}'><item-not-found xmlns='{errors}'/></failed>"
+    )
+    .into()
+}
+
+/// `<failed/>` for a peer that wants to resume with the impossible count `h`, after `sent` stanzas.
+/// This server has handled `handled` of the peer's.
+pub fn failed_count(handled: u32, h: u32, sent: u32) -> Bytes {
+    let errors = jabiru_xmpp::namespaces::STANZA_ERRORS;
+    let detail = match h.wrapping_sub(sent) < u32::MAX / 2 {
+        true => format!(
+            "<handled-count-too-high xmlns='{STREAM_MANAGEMENT}' h='{h}' send-count='{sent}'/>"
+        ),
+        false => String::new(),
+    };
+    format!(
+        "<failed xmlns='{STREAM_MANAGEMENT}' h='{handled}'>\
+         <undefined-condition xmlns='{errors}'/>{detail}</failed>"
+    )
+    .into()
+}
+
 /// The stream error and the closing tag for a peer that acknowledges `h` stanzas although only
 /// `sent` were sent (XEP-0198 §6).
 pub fn too_high(h: u32, sent: u32) -> Bytes {

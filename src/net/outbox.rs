@@ -94,6 +94,17 @@ pub trait OutboxLevel: Send + Sync {
     }
 }
 
+/// Follows the items that enter an outbox, in the order in which the peer gets them. Its methods
+/// run under the lock of the outbox. Items that are [put back](Outbox::put_back) are not reported.
+pub trait OutboxTap<T>: std::fmt::Debug + Send + Sync {
+    /// An item was appended, or is held back. `tag` is that of [`Outbox::push_tagged`], or 0.
+    fn queued(&self, item: &OutboxItem<T>, tag: u64, is_held: bool);
+    /// The items that were held back were appended.
+    fn released(&self);
+    /// An item that was not held back was dropped.
+    fn removed(&self, item: &OutboxItem<T>);
+}
+
 /// What the connection has to do, as [`Outbox::poll_take`] tells it.
 #[derive(Debug)]
 pub enum OutboxAction {
@@ -151,6 +162,7 @@ struct OutboxQueue<T> {
     is_overrun: bool,
     state: OutboxState,
     reader_waker: Option<Waker>,
+    tap: Option<Arc<dyn OutboxTap<T>>>,
 }
 
 #[derive(Debug)]
@@ -185,6 +197,7 @@ impl<T> Outbox<T> {
             is_overrun: false,
             state: OutboxState::Open,
             reader_waker: None,
+            tap: None,
         };
         Self {
             queue: Mutex::new(queue),
@@ -206,6 +219,51 @@ impl<T> Outbox<T> {
     pub fn set_resumable(&self, overrun: Arc<Notify>) {
         // a stream becomes resumable once
         let _ = self.overrun_notify.set(overrun);
+    }
+
+    /// Reports the waiting items and all further ones to `tap`. With `first`, appends that item, and
+    /// leaves out those before it.
+    pub fn set_tap(&self, tap: Arc<dyn OutboxTap<T>>, first: Option<OutboxItem<T>>) {
+        let mut queue = self.queue.lock();
+        match first {
+            Some(first) if matches!(queue.state, OutboxState::Open) => {
+                queue.bytes = queue.bytes.saturating_add(first.bytes.len());
+                queue.items.push_back(first);
+                queue.wake_reader();
+            }
+            Some(_) => {}
+            None => queue.items.iter().for_each(|item| tap.queued(item, 0, false)),
+        }
+        queue.held_back.iter().for_each(|item| tap.queued(item, 0, true));
+        queue.tap = Some(tap);
+    }
+
+    /// Stops reporting items.
+    pub fn remove_tap(&self) {
+        self.queue.lock().tap = None;
+    }
+
+    /// Removes and returns the items that are not held back, and for which `is_obsolete` is true.
+    pub fn remove_obsolete(&self, is_obsolete: impl Fn(&[u8]) -> bool) -> Vec<OutboxItem<T>> {
+        let mut queue = self.queue.lock();
+        let (mut removed, mut returned_left) = (Vec::new(), queue.returned_bytes);
+        for item in std::mem::take(&mut queue.items) {
+            let bytes = item.bytes.len();
+            // items of an earlier outbox are in front
+            let returned = bytes.min(returned_left);
+            returned_left -= returned;
+            if !is_obsolete(&item.bytes) {
+                queue.items.push_back(item);
+                continue;
+            }
+            queue.bytes = queue.bytes.saturating_sub(bytes);
+            queue.returned_bytes -= returned;
+            queue.tap.iter().for_each(|tap| tap.removed(&item));
+            removed.push(item);
+        }
+        self.counted_bytes
+            .store(queue.bytes.saturating_sub(queue.returned_bytes), Ordering::Relaxed);
+        removed
     }
 
     /// Whether the connection has to end because the outbox has exceeded its size limit.
@@ -247,12 +305,21 @@ impl<T> Outbox<T> {
     /// # Errors
     /// Returns the item if the connection is closing or closed.
     pub fn push_returned(&self, item: OutboxItem<T>) -> Result<(), OutboxItem<T>> {
+        self.push_returned_tagged(item, 0)
+    }
+
+    /// As [`Self::push_returned`], with a number for the [`OutboxTap`].
+    ///
+    /// # Errors
+    /// Returns the item if the connection is closing or closed.
+    pub fn push_returned_tagged(&self, item: OutboxItem<T>, tag: u64) -> Result<(), OutboxItem<T>> {
         let mut queue = self.queue.lock();
         if !matches!(queue.state, OutboxState::Open) {
             return Err(item);
         }
         queue.bytes = queue.bytes.saturating_add(item.bytes.len());
         queue.returned_bytes = queue.returned_bytes.saturating_add(item.bytes.len());
+        queue.tap.iter().for_each(|tap| tap.queued(&item, tag, false));
         queue.items.push_back(item);
         queue.wake_reader();
         Ok(())
@@ -269,7 +336,19 @@ impl<T> Outbox<T> {
         token: T,
         rule: impl FnOnce(&[u8]) -> HoldRule,
     ) -> Result<(), OutboxError<T>> {
-        let item = OutboxItem { bytes, token };
+        self.push_tagged(OutboxItem { bytes, token }, 0, rule)
+    }
+
+    /// As [`Self::push_or_hold`], with a number for the [`OutboxTap`].
+    ///
+    /// # Errors
+    /// [`OutboxError`], with the item.
+    pub fn push_tagged(
+        &self,
+        item: OutboxItem<T>,
+        tag: u64,
+        rule: impl FnOnce(&[u8]) -> HoldRule,
+    ) -> Result<(), OutboxError<T>> {
         let mut queue = self.queue.lock();
         if !matches!(queue.state, OutboxState::Open) {
             return Err(OutboxError::Closed(item));
@@ -292,6 +371,7 @@ impl<T> Outbox<T> {
         queue.bytes = bytes;
         self.counted_bytes.store(counted_bytes, Ordering::Relaxed);
         let is_held_back = queue.hold_count > 0 && queue.holds(rule(&item.bytes));
+        queue.tap.iter().for_each(|tap| tap.queued(&item, tag, is_held_back));
         let items = if is_held_back { &mut queue.held_back } else { &mut queue.items };
         items.push_back(item);
         queue.wake_reader();
@@ -515,6 +595,7 @@ impl<T> OutboxQueue<T> {
 
     fn release_held_back(&mut self) {
         if !self.held_back.is_empty() {
+            self.tap.iter().for_each(|tap| tap.released());
             self.items.append(&mut self.held_back);
             self.wake_reader();
         }
@@ -522,9 +603,8 @@ impl<T> OutboxQueue<T> {
 
     fn take_items(&mut self) -> Vec<OutboxItem<T>> {
         (self.bytes, self.returned_bytes, self.over_limit_since) = (0, 0, None);
-        let mut items = std::mem::take(&mut self.items);
-        items.append(&mut self.held_back);
-        items.into()
+        self.release_held_back();
+        std::mem::take(&mut self.items).into()
     }
 }
 

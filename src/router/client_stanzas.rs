@@ -37,8 +37,7 @@ impl Router {
             HookVerdict::Ignore => return token.returned(),
         }
         if let Kind::Message(_) = stanza.kind {
-            let context = RouteContext { token, ..RouteContext::default() };
-            return self.send_message(stanza, context, Some(session));
+            return self.send_message(stanza, RouteContext::of_client(token), Some(session));
         }
         token.delivered();
         match stanza.kind {

@@ -13,8 +13,9 @@ use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::congestion::is_from_own_account;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::offline_rules::{OfflineDecision, decide_offline};
 use jabiru_session_manager::session::{
-    BoundSession, SessionRef, SessionWriteError, SessionWriteOutcome,
+    BoundSession, CARBONS, SessionRef, SessionWriteError, SessionWriteOutcome,
 };
 use jabiru_util::supervision::{fault, spawn};
 use jabiru_util::{debug, trace, warn};
@@ -119,6 +120,11 @@ impl Router {
     /// has none.
     pub fn copy_to_senders_sessions(&self, message: &Stanza, dedup_id: DedupId) {
         let copies = self.local_router.copies_for_sessions(message, CopySide::Sent);
+        if let Some(from) = message.from.as_ref().filter(|_| self.adoption.absences.is_recording())
+            && decide_offline(message) == OfflineDecision::Store
+        {
+            self.adoption.absences.note_missed(from.bare_str(), CARBONS);
+        }
         self.deliver_copies(copies, dedup_id);
     }
 
@@ -160,11 +166,7 @@ impl Router {
     ) {
         let OutboxItem { bytes, token } = item;
         fault("write", &bytes);
-        if self.hooks.is_refused_for_session(session_ref, &bytes) {
-            return token.returned();
-        } else if bytes.starts_with(b"<presence") {
-            self.presence.note_sender(session_ref, &bytes);
-        } else if self.refuse_unpermitted_iq(session_ref, &bytes) {
+        if self.is_kept_from(session_ref, &bytes) {
             return token.returned();
         }
         match self.modules.sessions.write(session_ref.number, bytes, token, context.dedup_id) {
@@ -192,6 +194,19 @@ impl Router {
                 self.reroute_unwritten(items);
             }
         }
+    }
+
+    /// Whether a stanza must not be written to a session of this node; its sender then has an error.
+    /// Notes the sender of presence.
+    pub(super) fn is_kept_from(&self, session_ref: SessionRef, bytes: &Bytes) -> bool {
+        if self.hooks.is_refused_for_session(session_ref, bytes) {
+            return true;
+        }
+        if bytes.starts_with(b"<presence") {
+            self.presence.note_sender(session_ref, bytes);
+            return false;
+        }
+        self.refuse_unpermitted_iq(session_ref, bytes)
     }
 
     /// Writes a stanza, such as presence, an event or a request, to one session of this node. If

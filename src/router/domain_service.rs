@@ -6,6 +6,7 @@
 //! other nodes. An envelope is a message between nodes, with a command and usually a stanza. If an
 //! envelope cannot be sent, or the receiving node is lost, the envelope is returned to its sender.
 
+use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 
@@ -15,8 +16,9 @@ use jabiru_cluster::envelope_token::EnvelopeToken;
 use jabiru_cluster::ephemeral_rows::RowChange;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
+use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
-use jabiru_session_manager::session::BoundSession;
+use jabiru_session_manager::session::{BoundSession, SessionNumber};
 use jabiru_xmpp::jid::{FullJid, Jid};
 use jabiru_xmpp::stanza::Stanza;
 
@@ -85,6 +87,26 @@ pub trait DomainService: fmt::Debug + Send + Sync {
     /// has sent the last one to the former session. The new session holds back stanzas until then.
     fn session_resumed(&self, session: &BoundSession, token: &DeliveryToken) {
         let _ = (session, token);
+    }
+
+    /// Handles the content of an envelope of this service that was meant for a lost node. `adopted`
+    /// are the sessions of that node that this one has adopted, by their numbers there. They are
+    /// written to with [`BoundSession::write_missed`].
+    fn receive_for_adopted(
+        &self,
+        content: &Bytes,
+        dedup_id: DedupId,
+        adopted: &HashMap<SessionNumber, Arc<BoundSession>>,
+    ) {
+        let _ = (content, dedup_id, adopted);
+    }
+
+    /// Called when resumable sessions of a lost node turn out to be lost as well.
+    fn sessions_not_adopted(&self) {}
+
+    /// Called when the node `by` had taken this one for lost. `sessions` were not adopted, and go on.
+    fn sessions_were_given_up(&self, by: NodeId, sessions: &[Arc<BoundSession>]) {
+        let _ = (by, sessions);
     }
 
     /// Reports in `work` what this service must still finish before this node stops.

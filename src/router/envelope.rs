@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use jabiru_cluster::envelope_token::{EnvelopeObserver, EnvelopeToken};
+use jabiru_cluster::node::NodeId;
 use jabiru_session_manager::access_model::AccessModel;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
@@ -116,6 +117,11 @@ pub enum EnvelopeCommand {
     /// The content is a list of stanzas from a chat room, with the sessions of the receiving node
     /// that get them.
     Occupants,
+    /// The content is a batch of steps for the copies of the sending node's sessions.
+    SessionCopies,
+    /// The content is an envelope that this lost node has not acknowledged. Handle it for the
+    /// sessions that the receiving node has adopted from it.
+    ForAdopted(NodeId),
 }
 
 impl EnvelopeCommand {
@@ -284,7 +290,6 @@ impl EnvelopeHeader {
 #[cfg(test)]
 mod tests {
     use jabiru_cluster::frame::ENVELOPE_BYTES_MAX;
-    use jabiru_cluster::node::NodeId;
     use jabiru_util::wire_format::WireFormatTest;
 
     use super::*;
@@ -355,6 +360,8 @@ mod tests {
             ("room, of a session", EnvelopeCommand::Room(Some(session_ref))),
             ("hall", EnvelopeCommand::RoomReplica),
             ("occupants", EnvelopeCommand::Occupants),
+            ("copies of sessions", EnvelopeCommand::SessionCopies),
+            ("for adopted", EnvelopeCommand::ForAdopted(session_ref.owner)),
         ] {
             let envelope = (
                 EnvelopeHeader { command, hops: 1, dedup_id: 300 },

@@ -679,6 +679,38 @@ pub trait OfflineClientHooks {
     fn client_connected(&self, modules: &Modules, account: &BareJid, resource: &str) {
         let _ = (modules, account, resource);
     }
+
+    /// Whether the extension can wake this client, whose stream may then sleep for much longer.
+    fn can_wake(&self, modules: &Modules, client: &jabiru_xmpp::jid::FullJid) -> bool {
+        let _ = (modules, client);
+        false
+    }
+
+    /// Called once for a stream, when it first sleeps and its client can be woken.
+    fn stream_sleeps(&self, router: &Arc<dyn RouterHandle>, client: &jabiru_xmpp::jid::FullJid) {
+        let _ = (router, client);
+    }
+
+    /// Called when a stream that has slept ends.
+    fn stream_ended(
+        &self,
+        router: &Arc<dyn RouterHandle>,
+        client: &jabiru_xmpp::jid::FullJid,
+        end: StreamEnd,
+    ) {
+        let _ = (router, client, end);
+    }
+}
+
+/// How a stream has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StreamEnd {
+    /// The client knows it, or is not to come back.
+    Known,
+    /// The server has ended it while the client slept.
+    Expired,
+    /// Its node is lost, and no other one has adopted it. Reported on the account's home node.
+    Lost,
 }
 
 /// Hooks for tracking which clients are online, and for delivering PEP events. The hooks must

@@ -13,13 +13,13 @@ use jabiru_session_manager::access_model::AccessModel;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
 use jabiru_session_manager::server_events::{EventKind, ServerEvent};
 use jabiru_session_manager::session::{BoundSession, SessionRef};
-use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::jid::{BareJid, FullJid};
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
 use crate::extension::{
     AccountJob, Effect, HookVerdict, Modules, PresenceHooks, RequestAnswer, RouterHandle,
-    VisibleAccounts, WaitingPlace,
+    StreamEnd, VisibleAccounts, WaitingPlace,
 };
 use crate::resumption::are_all_disconnected;
 use crate::{Router, RouterRef, session_ref};
@@ -182,8 +182,12 @@ impl ExtensionHooks {
         self.deliver_pep_event((&node, &access), event, true);
         let envelope =
             EnvelopeHeader::new(EnvelopeCommand::PepEvent { node, access }, 1).pack(&event.write());
-        for member in self.modules.cluster.members().others() {
-            self.modules.cluster.deliver(member.node.id, envelope.clone());
+        let members = self.modules.cluster.members();
+        // for an absent node the envelope comes back, and is kept for its sessions
+        let absent = self.router.adoption.absences.nodes().into_iter();
+        let absent = absent.filter(|node| !members.contains(*node));
+        for node in members.others().map(|member| member.node.id).chain(absent) {
+            self.modules.cluster.deliver(node, envelope.clone());
         }
     }
 
@@ -277,6 +281,26 @@ impl ExtensionHooks {
             if let Some((_, resource)) = own.and_then(|entry| entry.row.jid.split_once('/')) {
                 hooks.client_connected(&self.modules, account, resource);
             }
+        }
+    }
+
+    /// Whether an extension can wake this client while its stream sleeps.
+    pub fn can_wake(&self, client: &FullJid) -> bool {
+        let mut hooks = self.router.local_router.offline_client_hooks();
+        hooks.any(|hooks| hooks.can_wake(&self.modules, client))
+    }
+
+    /// Tells the extensions that the stream of a client that can be woken sleeps for the first time.
+    pub fn report_sleeping_stream(&self, client: &FullJid) {
+        for hooks in self.router.local_router.offline_client_hooks() {
+            hooks.stream_sleeps(&self.router.handle(), client);
+        }
+    }
+
+    /// Tells the extensions that a stream that has slept has ended.
+    pub fn report_stream_end(&self, client: &FullJid, end: StreamEnd) {
+        for hooks in self.router.local_router.offline_client_hooks() {
+            hooks.stream_ended(&self.router.handle(), client, end);
         }
     }
 

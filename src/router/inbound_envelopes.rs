@@ -84,11 +84,18 @@ impl Router {
                     self.receive_for_archive(stanza, party, context);
                 });
             }
+            EnvelopeCommand::SessionCopies => {
+                self.adoption.backups.receive(from, &stanza);
+                context.token.delivered();
+            }
+            EnvelopeCommand::ForAdopted(lost) => {
+                self.adoption.receive_missed(lost, &stanza, context.token);
+            }
             command => match self.service_with_command(&command) {
                 Some(service) => service.receive_envelope(from, command, stanza, context),
                 None => {
                     self.handle_untracked_command(from, command, stanza);
-                    context.token.delivered();
+                    self.adoption.backups.forward_when_mirrored(context.token);
                 }
             },
         }
@@ -98,8 +105,8 @@ impl Router {
         self.services().find(|service| service.has_command(command))
     }
 
-    /// Handles a command that needs no delivery token. The envelope is acknowledged as soon as this
-    /// function returns. The command either carries a stanza for many recipients, or asks for an
+    /// Handles a command that needs no delivery token. The envelope is acknowledged when this function
+    /// has returned, and the backup nodes have what it has written to sessions. The command either carries a stanza for many recipients, or asks for an
     /// action such as closing sessions.
     fn handle_untracked_command(&self, from: NodeId, command: EnvelopeCommand, stanza: Bytes) {
         match command {
@@ -151,7 +158,9 @@ impl Router {
             | EnvelopeCommand::Archive { .. }
             | EnvelopeCommand::Room(_)
             | EnvelopeCommand::RoomReplica
-            | EnvelopeCommand::Occupants => {}
+            | EnvelopeCommand::Occupants
+            | EnvelopeCommand::SessionCopies
+            | EnvelopeCommand::ForAdopted(_) => {}
         }
     }
 
@@ -204,11 +213,21 @@ impl Router {
             }
             return envelope_token.complete();
         }
-        if let Some(service) = self.service_with_command(&header.command) {
-            let (content, token) = (stanza, envelope_token);
-            let returned = ReturnedEnvelope { by, reason, envelope, header, content, token };
+        let (content, token) = (stanza, envelope_token);
+        let returned = ReturnedEnvelope { by, reason, envelope, header, content, token };
+        if let Some(returned) = self.adoption.park(returned) {
+            self.handle_undelivered(returned);
+        }
+    }
+
+    /// Handles a returned envelope for the recipients that no node has adopted.
+    pub(crate) fn handle_undelivered(&self, returned: ReturnedEnvelope) {
+        if let Some(service) = self.service_with_command(&returned.header.command) {
             return service.handle_returned_envelope(returned);
         }
+        self.adoption.absences.note_undelivered(&returned);
+        let ReturnedEnvelope { by, reason, header, content: stanza, token: envelope_token, .. } =
+            returned;
         let (context, sent) = retry_context(&header, envelope_token, reason);
         let (hops, is_repeated) = (context.hops, context.is_repeated);
         match header.command {
@@ -261,6 +280,12 @@ impl Router {
                 context.token.forwarded();
             }
             EnvelopeCommand::FromPredecessor(_) => context.token.returned(),
+            // the link of the batch fails, because its observer was dropped
+            EnvelopeCommand::SessionCopies => context.token.returned(),
+            // the adopting node is lost as well
+            EnvelopeCommand::ForAdopted(lost) => {
+                self.adoption.receive_missed(lost, &stanza, context.token);
+            }
             // commands of services, which have handled them above
             EnvelopeCommand::ComponentInstance(_)
             | EnvelopeCommand::RemoteServer

@@ -10,6 +10,7 @@ pub mod account_end;
 mod account_lookup;
 pub mod account_removal;
 pub mod account_requests;
+pub mod adoption;
 pub mod archive;
 pub mod client_stanzas;
 pub mod cluster_backpressure;
@@ -50,8 +51,9 @@ use jabiru_cluster::node::NodeId;
 use jabiru_session_manager::congestion::Congestion;
 use jabiru_session_manager::delivery::{self, DeliveryCandidate, DeliveryPlan};
 use jabiru_session_manager::delivery_token::Transit;
+use jabiru_session_manager::offline_rules::{OfflineDecision, decide_offline};
 use jabiru_session_manager::recovery::RecoverySender;
-use jabiru_session_manager::session::{DISCONNECTED, SessionRef};
+use jabiru_session_manager::session::{CARBONS, DISCONNECTED, SessionRef};
 use jabiru_store::engine::StoreError;
 use jabiru_util::account_queues::AccountQueues;
 use jabiru_util::{trace, warn};
@@ -63,6 +65,8 @@ use smallvec::SmallVec;
 
 use crate::account_commands::AccountCommands;
 use crate::account_removal::AccountRemoval;
+use crate::adoption::Adoption;
+use crate::adoption::absence::{FOR_ALL, STORED};
 use crate::archive::MessageArchive;
 use crate::domain_service::{DomainService, PrivilegedHooks};
 use crate::envelope::SessionRefs;
@@ -99,6 +103,8 @@ pub struct Router {
     pub offline: Arc<OfflineMessages>,
     /// Passes the stanzas of sessions on to the sessions that resume them.
     pub resumption: Arc<Resumption>,
+    /// Keeps the sessions of lost nodes going.
+    pub adoption: Arc<Adoption>,
     /// Removes accounts, and whatever they have left behind.
     pub removal: Arc<AccountRemoval>,
     commands: Arc<AccountCommands>,
@@ -144,7 +150,8 @@ pub struct UnfinishedWork {
     /// Messages from the offline store that are being delivered to sessions, or that were delivered
     /// and are not yet removed from the store.
     pub offline_deliveries: usize,
-    /// Envelopes to other nodes that are not acknowledged yet.
+    /// Envelopes to other nodes that are not acknowledged yet, plus the handovers of sessions that
+    /// have more to send.
     pub unacknowledged_envelopes: usize,
     /// Connections to other servers whose queues still contain stanzas.
     pub links: usize,
@@ -171,6 +178,7 @@ impl Router {
             presence: Presence::new(&this, &modules),
             offline: OfflineMessages::new(&this, &modules),
             resumption: Resumption::new(&this, &modules),
+            adoption: Adoption::new(&this, &modules),
             removal: AccountRemoval::new(&this, &modules),
             commands: AccountCommands::new(&this, &modules),
             loading: OwnerLoading::new(&this, &modules),
@@ -191,6 +199,7 @@ impl Router {
         router.commands.serve();
         router.offline.serve();
         router.resumption.serve();
+        router.adoption.serve();
         router.operator_stanzas.serve();
         router
     }
@@ -260,7 +269,8 @@ impl Router {
                 + self.loading.count()
                 + self.archive().waiting_count(),
             offline_deliveries: self.modules.offline.delivering_count(),
-            unacknowledged_envelopes: self.modules.cluster.undelivered(),
+            unacknowledged_envelopes: self.modules.cluster.undelivered()
+                + self.resumption.unfinished_count(),
             ..UnfinishedWork::default()
         };
         self.services().for_each(|service| service.add_unfinished_work(&mut work));
@@ -392,6 +402,19 @@ impl Router {
         let plan = delivery::plan(stanza.kind, to.resource(), &candidates);
         if matches!(plan, DeliveryPlan::Sessions(_) | DeliveryPlan::HomeNode) {
             stanza = accept(stanza);
+            let absences = &self.adoption.absences;
+            if is_message
+                && absences.is_recording()
+                && decide_offline(&stanza) == OfflineDecision::Store
+            {
+                let is_addressed = candidates.iter().any(|one| Some(one.resource) == to.resource());
+                let kind = match &plan {
+                    DeliveryPlan::Sessions(_) if is_addressed => CARBONS,
+                    DeliveryPlan::Sessions(_) => FOR_ALL,
+                    _ => STORED,
+                };
+                absences.note_missed(to.bare_str(), kind);
+            }
         }
         match plan {
             DeliveryPlan::Sessions(indexes)

@@ -55,8 +55,10 @@ impl NodeChanges {
         };
         for node in previous.difference(&current) {
             self.settle_loss();
-            self.router.presence.handle_lost_node(*node);
+            self.router.adoption.handle_lost_node(*node);
         }
+        self.router.adoption.backups.members_changed(members);
+        self.router.adoption.absences.members_changed(members);
         if !previous.is_subset(&current) {
             self.router.privileged_hooks().for_each(PrivilegedHooks::nodes_lost);
         }

@@ -14,6 +14,7 @@
 //! `c2s/resumption.rs` recognises the client when it resumes.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -21,17 +22,19 @@ use dashmap::DashMap;
 use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::node::NodeId;
-use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::protocol::{Capability, Protocol};
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_net::ack_window::AckWindow;
 use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::csi::CsiState;
+use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
 use jabiru_session_manager::offline_copies::{CopyStage, MessageToCopy, OfflineCopy};
 use jabiru_session_manager::offline_rules::{OfflineDecision, decide_offline};
 use jabiru_session_manager::session::{
-    BoundSession, CARBONS, DISCONNECTED, SessionNumber, SessionRef, SessionWriteError,
+    BoundSession, CARBONS, CONTINUED, DISCONNECTED, SessionNumber, SessionRef, SessionWriteError,
 };
+use jabiru_session_manager::session_mirror::written_attribute;
 use jabiru_session_manager::sessions::{SessionEntries, bound_at};
 use jabiru_util::supervision::spawn;
 use jabiru_util::unix_time::since_1970;
@@ -41,11 +44,13 @@ use smallvec::SmallVec;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 
+use crate::adoption::absence::FOR_ALL;
 use crate::dispatch::HOPS_MAX;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
-use crate::extension::Modules;
+use crate::extension::{CopySide, Effect, Modules};
 use crate::offline::{PendingOfflineCopies, is_worth_storing, with_delay};
 use crate::route_choices::RouteChoices;
+use crate::route_context::RouteContext;
 use crate::{RouterRef, session_ref};
 
 /// Time from the loss of a connection until the session is marked as disconnected. During this
@@ -163,6 +168,8 @@ pub struct Resumption {
     /// Sessions of this node whose clients have resumed their streams in new sessions. A new
     /// session can be on any node.
     former_sessions: DashMap<SessionNumber, FormerSession>,
+    /// Number of former sessions whose handover has not ended.
+    unfinished_count: AtomicUsize,
 }
 
 impl Resumption {
@@ -174,6 +181,7 @@ impl Resumption {
             awaiting_predecessor: DashMap::default(),
             unsettled: DashMap::default(),
             former_sessions: DashMap::default(),
+            unfinished_count: AtomicUsize::new(0),
         })
     }
 
@@ -224,19 +232,33 @@ impl Resumption {
     /// store. These are the messages queued in the session, and the unacknowledged ones in
     /// `uncertain`.
     ///
+    /// Sessions that were bound after `since` do not count as connected: they lack the messages. A
+    /// session that is marked already has come from another node, which has stored the copies.
+    ///
     /// Returns the messages that this call did not copy. The caller passes them to
     /// [`Self::notify_disconnected_client`].
     pub fn handle_lost_connection(
         &self,
         session: &BoundSession,
         uncertain: &mut AckWindow<OutboxItem<DeliveryToken>>,
+        since: Option<SystemTime>,
     ) -> Vec<Bytes> {
+        let was_asleep = session.is_asleep();
         self.modules.sessions.set_flag(session, DISCONNECTED, true);
         // this cannot fail, because nothing is written to a disconnected client
         let _ = session.set_csi_state(CsiState::Disconnected);
-        let entries = self.modules.sessions.of(session.jid.as_jid().bare_str());
-        let is_alone = are_all_disconnected(&entries);
-        let mut waiting = session.take_waiting();
+        let mut entries = self.modules.sessions.of(session.jid.as_jid().bare_str());
+        let has_connected = !are_all_disconnected(&entries);
+        if let Some(since) = since.map(|since| since_1970(since).as_millis()) {
+            entries.retain(|entry| {
+                entry.row.flags & CONTINUED != 0 || u128::from(bound_at(entry.row.bound)) < since
+            });
+        }
+        let is_alone = !was_asleep && are_all_disconnected(&entries);
+        let mut waiting = session.take_queued();
+        if let Some(mirror) = session.mirror() {
+            mirror.add_dedup_ids(uncertain.items_mut().chain(&mut waiting));
+        }
         let (mut only_here, mut pending) = (Vec::new(), PendingOfflineCopies::new());
         for item in uncertain.items_mut().chain(&mut waiting) {
             let copy = self.prepare_offline_copy(session, item, is_alone);
@@ -247,7 +269,39 @@ impl Resumption {
         }
         session.put_back(waiting);
         self.router.offline.store_copies(session.jid.bare(), None, pending);
+        if has_connected {
+            // this session may have had stored messages reserved
+            self.router.offline.request_fetch(&session.jid.bare());
+        }
         only_here
+    }
+
+    /// Lets the other devices of an account have a stored message that `session` fetches. A sleeping
+    /// one gets a carbon copy, because a client that resumes its stream reads no archive.
+    pub(crate) fn share_stored(&self, session: &BoundSession, message: &Bytes, dedup_id: DedupId) {
+        let account = session.jid.as_jid().bare_str();
+        let mut entries = self.modules.sessions.of(account);
+        entries.retain(|entry| {
+            entry.row.flags & DISCONNECTED != 0 && *entry.row.jid != *session.jid.as_str()
+        });
+        self.router.adoption.absences.note_missed(account, FOR_ALL);
+        if entries.is_empty() {
+            return;
+        }
+        let Ok(message) = Stanza::parse_bytes(message.clone()) else { return };
+        let side = CopySide::Received(&entries, &[]);
+        for copy in self.router.local_router.copies_for_sessions(&message, side) {
+            if let Effect::Write(to, copy) = copy {
+                // with the id of the original, which the session may have
+                let context = RouteContext { dedup_id, ..RouteContext::default() };
+                self.router.deliver(&copy, to.into_iter().collect(), context);
+            }
+        }
+    }
+
+    /// Number of handovers that have more to send to a successor.
+    pub(crate) fn unfinished_count(&self) -> usize {
+        self.unfinished_count.load(Ordering::SeqCst)
     }
 
     /// Reports messages that wait for a client whose connection is lost, so that an extension may
@@ -295,13 +349,16 @@ impl Resumption {
 
     /// Starts handing over the stanzas of `session` to its successor `to`, which may be on any
     /// node. `items` holds the stanzas that the client has not acknowledged. The successor receives
-    /// `items` first, followed by the messages that are still queued in `session`.
+    /// `items` first, followed by the messages that are still queued in `session`. `prepare` may drop
+    /// some of them. The caller must go on with [`Self::finish_former_session`].
     pub fn begin_handover(
         &self,
         session: &Arc<BoundSession>,
         mut items: Vec<OutboxItem<DeliveryToken>>,
         to: SessionRef,
+        prepare: impl FnOnce(&mut Vec<OutboxItem<DeliveryToken>>),
     ) {
+        self.unfinished_count.fetch_add(1, Ordering::SeqCst);
         // This is checked before the waiting messages are taken. If all stanzas of this session's
         // own predecessor have arrived, no later stanza belongs before the waiting messages.
         let has_all = !self.awaits_predecessor(session.number);
@@ -320,10 +377,14 @@ impl Resumption {
         if has_all {
             items.append(&mut waiting);
         }
+        prepare(&mut items);
+        if let Some(mirror) = session.mirror() {
+            mirror.add_dedup_ids(items.iter_mut().chain(&mut waiting));
+        }
         // if a stanza is returned to this session before it has ended, the session must not treat
         // it as a duplicate
         let all = items.iter().chain(&waiting);
-        all.for_each(|item| session.dedup_window().remove(item.token.dedup_id()));
+        session.dedup_window().remove_all(all.map(|item| item.token.dedup_id()));
         let (from_predecessor, late) = (Some(Vec::new()), Some(Vec::new()));
         let (number, session) = (session.number, Arc::clone(session));
         self.former_sessions.insert(
@@ -465,19 +526,30 @@ impl Resumption {
         }
         let result = match self.modules.sessions.local(number) {
             Some(session) => {
-                let dedup_id = token.dedup_id();
-                let token = match token.duty() {
-                    Some(Duty::Ack(..)) if dedup_id != 0 => {
-                        // another node may have stored a copy of this message, which this session
-                        // is about to fetch
-                        let copy =
-                            self.modules.offline.add_copy(&session.jid, (dedup_id, 0), token);
-                        copy.note_failed(CopyStage::Unknown);
-                        DeliveryToken::new(Duty::OfflineCopy(copy))
-                    }
-                    _ => token,
+                let (dedup_id, members) = (token.dedup_id(), self.modules.cluster.members());
+                let from = match token.duty() {
+                    Some(Duty::Ack(ack_duty, _)) => ack_duty.from(),
+                    _ => members.me(),
                 };
-                session.write_undelivered(stanza, token)
+                let is_remote = from != members.me();
+                // no other node must wait for a sleeping client, or send a stanza without an id again
+                let (sender, token) =
+                    match is_remote && (session.is_asleep() || !stanza.starts_with(b"<message")) {
+                        true => (token, DeliveryToken::default()),
+                        false => (DeliveryToken::default(), token),
+                    };
+                let token = match is_remote {
+                    true => self.token_of_moved(&session, &stanza, dedup_id, token),
+                    false => token,
+                };
+                // an older node describes a session with the ids of the stanzas that it has yet to send
+                let result =
+                    match members.supports(Capability::SessionBackups) && members.contains(from) {
+                        true => session.write_missed(OutboxItem { bytes: stanza, token }, dedup_id),
+                        false => session.write_undelivered(stanza, token),
+                    };
+                session.forward_when_mirrored(sender);
+                result
             }
             None => Err(OutboxItem { bytes: stanza, token }),
         };
@@ -493,9 +565,29 @@ impl Resumption {
         }
     }
 
+    /// The token of a stanza that comes to `session` from another node's queue. That node may have
+    /// stored a copy of a message, which this session is about to fetch.
+    pub fn token_of_moved(
+        &self,
+        session: &BoundSession,
+        stanza: &Bytes,
+        dedup_id: DedupId,
+        token: DeliveryToken,
+    ) -> DeliveryToken {
+        if dedup_id == 0
+            || !stanza.starts_with(b"<message")
+            || written_attribute(stanza, b" type='") == b"groupchat"
+        {
+            return token.with_dedup_id(dedup_id);
+        }
+        let copy = self.modules.offline.add_copy(&session.jid, (dedup_id, 0), token);
+        copy.note_failed(CopyStage::Unknown);
+        DeliveryToken::new(Duty::OfflineCopy(copy))
+    }
+
     /// Holds back new stanzas for `session`, a successor on this node, until it has received those
     /// of its predecessor on `node`, or that node is lost. After that, the session fetches its
-    /// offline messages.
+    /// offline messages, if it has a client. One without a client cannot be resumed until then.
     pub fn wait_for_predecessor(&self, session: &Arc<BoundSession>, node: NodeId) {
         let (this, session) = (Arc::clone(&self.router.resumption), Arc::clone(session));
         let last = session.sent_presence().last.clone();
@@ -509,15 +601,18 @@ impl Resumption {
             (watch::channel(()), watch::channel(()));
         self.awaiting_predecessor
             .insert(number, Successor { handover, announcement: Some(announcement), announced });
-        self.unsettled.insert(number, Unsettled::default());
+        let has_client =
+            session.mirror().is_none_or(|mirror| mirror.facts(|facts| facts.suspension.is_none()));
+        self.unsettled
+            .insert(number, Unsettled { expects_stored: !has_client, ..Unsettled::default() });
         spawn(async move {
             this.wait_for_step(node, HOLD_TIME_MAX, ended.changed()).await;
             this.awaiting_predecessor.remove(&number);
             let (guard, queued) = oneshot::channel::<()>();
             let first_batch = Transit::of(guard);
             match this.modules.sessions.local(number) {
-                Some(_) => this.router.offline.fetch(&session, None, first_batch),
-                None => drop(first_batch),
+                Some(_) if has_client => this.router.offline.fetch(&session, None, first_batch),
+                _ => drop(first_batch),
             }
             session.end_handover();
             drop(hold);
@@ -578,7 +673,8 @@ impl Resumption {
         token.forwarded();
     }
 
-    fn end_predecessor_wait(&self, number: SessionNumber) {
+    /// Lets the session `number` release what it has held back for the stanzas of its predecessor.
+    pub fn end_predecessor_wait(&self, number: SessionNumber) {
         // dropping the sender wakes the waiting task
         drop(self.awaiting_predecessor.remove(&number));
     }
@@ -589,6 +685,18 @@ impl Resumption {
     /// The successor may have ended too, leaving no session with this full JID. In that case, the
     /// stanzas are routed again, and unavailable presence is sent for `session`.
     pub async fn finish_former_session(&self, session: &BoundSession, to: SessionRef) {
+        let has_moved = self.forward_rest(session, to).await;
+        session.end_mirror();
+        self.end_handover(to);
+        self.unfinished_count.fetch_sub(1, Ordering::SeqCst);
+        if has_moved {
+            sleep(HANDOVER_TIME_MAX).await;
+            self.former_sessions.remove(&session.number);
+        }
+    }
+
+    /// Returns `false` if the client has no session any more.
+    async fn forward_rest(&self, session: &BoundSession, to: SessionRef) -> bool {
         self.router.hooks.report_connected_client(session);
         self.wait_for_step(to.owner, HANDOVER_TIME_MAX, session.ended()).await;
         self.modules.sessions.release(session);
@@ -607,7 +715,7 @@ impl Resumption {
             last.append(&mut behind);
             self.router.presence.send_unavailable(session);
             self.router.reroute_unwritten(last);
-            return self.end_handover(to);
+            return false;
         }
         self.send_to_successor(last, to);
         self.forward_late_stanzas(session.number, |former| &mut former.from_predecessor);
@@ -615,9 +723,7 @@ impl Resumption {
             self.forward_held_stanzas(session, behind, to),
             self.wait_for_senders(session, to)
         );
-        self.end_handover(to);
-        sleep(HANDOVER_TIME_MAX).await;
-        self.former_sessions.remove(&session.number);
+        true
     }
 
     /// Forwards what a former session has held back, when all stanzas of its own predecessor have
@@ -662,10 +768,11 @@ impl Resumption {
         tokio::join!(home_node, cluster.barrier());
         cluster.remove_row(session.number);
         // while this row was there, no node reported the client as lost with the successor's node
-        if !cluster.members().contains(to.owner)
-            && self.modules.sessions.successor_of(session).is_none()
-        {
-            self.router.presence.send_unavailable(session);
+        if !cluster.members().contains(to.owner) {
+            self.router.adoption.wait_until_known(to.owner).await;
+            if self.modules.sessions.successor_of(session).is_none() {
+                self.router.presence.send_unavailable(session);
+            }
         }
     }
 

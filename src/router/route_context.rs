@@ -1,7 +1,7 @@
 //! What a stanza carries with it while it is routed.
 
 use jabiru_session_manager::dedup::DedupId;
-use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
+use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
 
 use crate::envelope::SessionRefs;
 
@@ -39,4 +39,14 @@ pub struct RouteContext {
     /// Kept until the nodes of the recipient's sessions have the stanza. Later stanzas between the
     /// same addresses may be waiting for that.
     pub transit: Transit,
+}
+
+impl RouteContext {
+    /// The context of a client's message. After a resumption, the client may have sent it before.
+    pub(crate) fn of_client(token: DeliveryToken) -> Self {
+        let is_repeated =
+            matches!(token.duty(), Some(Duty::Client(client)) if client.is_repeated());
+        let dedup_id = if is_repeated { token.dedup_id() } else { 0 };
+        Self { token, is_repeated, dedup_id, ..Self::default() }
+    }
 }

@@ -1,11 +1,11 @@
-//! Stops the node without losing the stanzas that only this node has. The node first disconnects
-//! its clients and finishes its pending work. Then it closes its links (its connections to other
+//! Stops the node without losing the stanzas that only this node has. The node first hands its
+//! resumable sessions over, disconnects its other clients, and finishes its pending work. Then it closes its links (its connections to other
 //! servers) and leaves the cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use jabiru_admin::{Admin, lifecycle};
+use jabiru_admin::Admin;
 use jabiru_router::UnfinishedWork;
 use jabiru_util::drain::ShutdownResult;
 use tokio::task::spawn_blocking;
@@ -49,14 +49,21 @@ const IDLE_INTERVAL: Duration = Duration::from_millis(5);
 /// `is_well` is false if this node is no longer part of the cluster. The node then cannot deliver
 /// stanzas, and skips that step.
 pub(super) async fn stop(server: RunningServer, is_well: bool) -> String {
-    let sessions = server.sessions.count();
-    info!(sessions, "stopping");
+    info!(sessions = server.sessions.count(), "stopping");
     server.admin.draining.leave();
     let limit = match is_well {
         true => server.config.server.stop_time_max.get(),
         false => FAULT_DISCONNECT_TIME_MAX,
     };
     service_manager::report_stopping(limit + STOP_AFTER_CLIENTS_TIME_MAX + EXIT_TIME_MAX);
+    let begin = Instant::now();
+    // a quarter of the time is left for the clients whose sessions end
+    let handover = server.admin.draining.hand_over_before_stop();
+    if is_well && timeout_at(begin + limit * 3 / 4, handover).await.is_err() {
+        warn!("not all sessions were handed over in time: raise [server] stop_time_max");
+    }
+    let sessions = server.admin.draining.moved_by_stop();
+    let limit = limit.saturating_sub(begin.elapsed());
     let is_late = server.trigger.drain(limit).await == ShutdownResult::TimedOut;
     if is_late {
         warn!("some clients did not disconnect in time");
@@ -91,9 +98,9 @@ pub(super) async fn stop(server: RunningServer, is_well: bool) -> String {
         warn!("the disk did not accept the last events in time; the database is intact");
     }
     info!("stopped");
-    let (name, sessions) = (&server.cluster.me().name, lifecycle::session_count_text(sessions));
+    let name = &server.cluster.me().name;
     let late_text = if is_late { ", some of which did not disconnect in time" } else { "" };
-    format!("{name} has stopped: {sessions} asked to connect again{late_text}")
+    format!("{name} has stopped: {sessions}{late_text}")
 }
 
 /// Waits until this node has no work left that would be lost if it stopped.
@@ -106,7 +113,10 @@ async fn wait_for_pending_work(admin: &Admin) {
 }
 
 async fn wait_until_idle(admin: &Admin) {
-    while admin.router.unfinished_work() != UnfinishedWork::default() {
+    // a backup node that has not heard of the end of a session might adopt it
+    while admin.router.unfinished_work() != UnfinishedWork::default()
+        || !admin.router.adoption.backups.is_idle()
+    {
         sleep(IDLE_INTERVAL).await;
     }
 }

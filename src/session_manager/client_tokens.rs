@@ -8,6 +8,7 @@
 //! A message that is archived must also be on the disks of its archives.
 //!
 //! Presence and IQ stanzas are safe at once, because they have no purpose after the session ends.
+//! If the session has a backup node, an acknowledgement also waits until that node has its count.
 //!
 //! A client often requests an acknowledgement right after sending a message, before the message is
 //! safe. The answer might then only repeat the last acknowledgement. In that case, the server
@@ -21,19 +22,31 @@
 //! routed again if the task that handles it panics. These tokens acknowledge nothing.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Weak};
-use std::time::Instant;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use jabiru_cluster::hash::stable_hash;
 use jabiru_net::ack;
 use jabiru_net::outbox::Outbox;
 use jabiru_util::metrics;
 use jabiru_xmpp::jid::FullJid;
 use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::oneshot;
 
 use crate::dedup::DedupId;
 use crate::delivery_token::{DeliveryToken, Duty};
 use crate::recovery::{AbandonedMessage, RecoveryItem, RecoverySender};
+
+/// How long after a resumption a client's messages count as possibly sent before. A client sends
+/// those again at once. This is an unmeasured default.
+const RESEND_TIME: Duration = Duration::from_secs(5);
+
+/// Copies the count of a client's stanzas to the session's backup node.
+pub trait CountMirror: Send + Sync {
+    /// [`ClientTokens::mirrorable_count`] may have grown.
+    fn count_changed(&self);
+}
 
 /// Counts the stanzas that one client sends, and creates a delivery token for each of its messages.
 #[derive(Debug)]
@@ -45,6 +58,7 @@ pub struct ClientTokens {
     /// A random number from which the deduplication ids of the client's messages are derived. The
     /// recipient's session uses these ids to recognise a message that arrives twice.
     seed: u64,
+    mirror: OnceLock<Weak<dyn CountMirror>>,
     /// Metric of the time from the receipt of a message until it is safe. Kept here, so that it is
     /// not looked up for each message.
     delivery_time: ::metrics::Histogram,
@@ -79,6 +93,14 @@ struct StanzaCounts {
     is_requested: bool,
     /// Whether the client has requested an acknowledgement and is still waiting for it.
     is_unanswered: bool,
+    /// All stanzas up to this number have had their effect on the session.
+    processed: u64,
+    /// The count that the backup node has. `None` if the session has no backup node.
+    mirrored: Option<u64>,
+    /// Set while the client may send messages that another node has handled: when it has resumed.
+    resending_since: Option<Instant>,
+    /// Dropped when all stanzas are safe.
+    on_all_safe: Option<oneshot::Sender<()>>,
 }
 
 /// Responsibility for delivering a message from a client. It ends with a call of [`Self::done`]. If
@@ -96,6 +118,9 @@ pub struct ClientToken {
     since: Option<Instant>,
     tries: u8,
     is_done: bool,
+    /// A hash of the message, if the client may send it again on another node. Otherwise 0.
+    hash: u64,
+    is_repeated: bool,
 }
 
 impl ClientTokens {
@@ -106,16 +131,92 @@ impl ClientTokens {
         outbox: &Arc<Outbox<DeliveryToken>>,
         client: CountedClient,
     ) -> Arc<Self> {
+        Self::with_seed(received, rand::random(), outbox, client)
+    }
+
+    /// Like [`Self::new`], for a stream whose messages get the same deduplication ids on any node.
+    pub fn with_seed(
+        received: u32,
+        seed: u64,
+        outbox: &Arc<Outbox<DeliveryToken>>,
+        client: CountedClient,
+    ) -> Arc<Self> {
         let received = received.into();
         let count = StanzaCounts {
             received,
             safe: received,
             acknowledged: received,
+            processed: received,
             ..StanzaCounts::default()
         };
         let (count, outbox) = (Mutex::new(count), Arc::downgrade(outbox));
         let delivery_time = ::metrics::histogram!(metrics::DELIVERY_TIME);
-        Arc::new(Self { count, outbox, client, seed: rand::random(), delivery_time })
+        Arc::new(Self { count, outbox, client, seed, mirror: OnceLock::new(), delivery_time })
+    }
+
+    /// Makes `mirror` follow the count.
+    pub fn set_mirror(&self, mirror: Weak<dyn CountMirror>) {
+        // a stream becomes resumable once
+        let _ = self.mirror.set(mirror);
+    }
+
+    /// Sets whether acknowledgements wait for [`Self::note_mirrored`].
+    pub fn wait_for_mirror(&self, has_backup: bool) {
+        let mut count = self.lock();
+        count.mirrored = has_backup.then_some(count.mirrored.unwrap_or(count.acknowledged));
+        self.acknowledge_if_requested(count);
+    }
+
+    /// Notes that the backup node has the count `number`.
+    pub fn note_mirrored(&self, number: u64) {
+        let mut count = self.lock();
+        count.mirrored = count.mirrored.map(|mirrored| mirrored.max(number));
+        self.acknowledge_if_requested(count);
+    }
+
+    /// Notes that all stanzas so far were passed to the router.
+    pub fn note_processed(&self) {
+        let mut count = self.lock();
+        let before = count.mirrorable();
+        count.processed = count.received;
+        let has_grown = count.mirrorable() > before;
+        drop(count);
+        self.report_count(has_grown);
+    }
+
+    /// The count for the backup node: the stanzas that the client need not send again, even if this
+    /// node is lost.
+    pub fn mirrorable_count(&self) -> u64 {
+        self.lock().mirrorable()
+    }
+
+    /// The number of stanzas before the first one that is not safe.
+    pub fn safe_count(&self) -> u32 {
+        to_wire_count(self.lock().safe)
+    }
+
+    /// Waits until all stanzas are safe, or until another caller waits for that.
+    pub async fn wait_until_safe(&self) {
+        let (on_all_safe, all_safe) = oneshot::channel();
+        {
+            let mut count = self.lock();
+            if count.safe == count.received {
+                return;
+            }
+            count.on_all_safe = Some(on_all_safe);
+        }
+        let _ = all_safe.await;
+    }
+
+    /// Notes that the client is about to send messages again that may have been handled.
+    pub fn expect_repetitions(&self) {
+        self.lock().resending_since = Some(Instant::now());
+    }
+
+    fn report_count(&self, has_grown: bool) {
+        if has_grown && let Some(mirror) = self.mirror.get().and_then(Weak::upgrade) {
+            mirror.count_changed();
+        }
     }
 
     /// Counts a message, and returns its delivery token. `message` is the stanza as received.
@@ -128,13 +229,27 @@ impl ClientTokens {
     /// Creates the delivery token for a message from a client without stream management. The server
     /// sends that client no acknowledgements.
     pub fn unacknowledged_message(self: &Arc<Self>, message: Bytes) -> ClientToken {
-        let number = {
+        let (number, is_repeated) = {
             let mut count = self.lock();
+            // repetitions take a slower way, so the first new message waits for a pause
+            let is_idle = count.safe == count.received;
+            count.resending_since.take_if(|since| is_idle && since.elapsed() > RESEND_TIME);
             count.received += 1;
-            count.received
+            (count.received, count.resending_since.is_some())
         };
+        // a client that does not send a message again gives its number to another one
+        let hash = if self.mirror.get().is_some() { stable_hash(&message) } else { 0 };
         let client_tokens = Arc::clone(self);
-        ClientToken { client_tokens, number, message, since: None, tries: 0, is_done: false }
+        ClientToken {
+            client_tokens,
+            number,
+            message,
+            since: None,
+            tries: 0,
+            is_done: false,
+            hash,
+            is_repeated,
+        }
     }
 
     /// Counts a stanza that is not a message. Such a stanza is safe at once, because it has no
@@ -155,11 +270,7 @@ impl ClientTokens {
         count.safe == count.received
     }
 
-    /// Returns the number of received stanzas. A client that resumes its stream is told this
-    /// number, so that it does not send these stanzas again.
-    ///
-    /// The number includes messages that are not safe yet. The client need not resend those either,
-    /// because this node still has them.
+    /// Returns the number of received stanzas, including messages that are not safe yet.
     pub fn received_count(&self) -> u32 {
         to_wire_count(self.lock().received)
     }
@@ -175,8 +286,8 @@ impl ClientTokens {
     /// ([`Self::overdue_ack`]).
     pub fn requested_ack(&self) -> Option<u32> {
         let mut count = self.lock();
-        count.is_requested = count.safe < count.received;
-        count.is_unanswered = count.is_requested && count.safe == count.acknowledged;
+        count.is_requested = count.acknowledgeable() < count.received;
+        count.is_unanswered = count.is_requested && count.acknowledgeable() == count.acknowledged;
         (!count.is_unanswered).then(|| count.acknowledge())
     }
 
@@ -199,12 +310,24 @@ impl ClientTokens {
         if number <= count.safe || !count.safe_out_of_order.insert(number) {
             return false;
         }
+        let before = count.mirrorable();
         while count.safe_out_of_order.first().is_some_and(|first| *first == count.safe + 1) {
             count.safe_out_of_order.pop_first();
             count.safe += 1;
         }
-        if !count.is_requested || count.safe < count.received {
-            return true;
+        if count.safe == count.received {
+            count.on_all_safe = None;
+        }
+        let has_grown = count.mirrorable() > before;
+        self.acknowledge_if_requested(count);
+        self.report_count(has_grown);
+        true
+    }
+
+    /// Sends the acknowledgement that the client waits for, if it can cover all stanzas.
+    fn acknowledge_if_requested(&self, mut count: MutexGuard<'_, StanzaCounts>) {
+        if !count.is_requested || count.acknowledgeable() < count.received {
+            return;
         }
         count.is_requested = false;
         let h = count.acknowledge();
@@ -213,7 +336,6 @@ impl ClientTokens {
             // if the outbox is closed or full, the client will request the count again
             let _ = outbox.push(ack::answer(h), DeliveryToken::default());
         }
-        true
     }
 
     fn lock(&self) -> MutexGuard<'_, StanzaCounts> {
@@ -223,9 +345,17 @@ impl ClientTokens {
 
 impl StanzaCounts {
     fn acknowledge(&mut self) -> u32 {
-        self.acknowledged = self.safe;
+        self.acknowledged = self.acknowledgeable();
         self.is_unanswered = false;
-        to_wire_count(self.safe)
+        to_wire_count(self.acknowledged)
+    }
+
+    fn acknowledgeable(&self) -> u64 {
+        self.mirrored.map_or(self.safe, |mirrored| mirrored.min(self.safe))
+    }
+
+    fn mirrorable(&self) -> u64 {
+        self.safe.min(self.processed)
     }
 }
 
@@ -256,14 +386,19 @@ impl ClientToken {
         self.number > count.safe && !count.safe_out_of_order.contains(&self.number)
     }
 
+    /// Whether the client may have sent the message before it resumed its stream.
+    pub fn is_repeated(&self) -> bool {
+        self.is_repeated
+    }
+
     /// The message's deduplication id, by which a session recognises a message that arrives twice.
     /// The id stays the same if the router routes the message again after a failure.
     ///
     /// The id is computed from the stanza's number with SplitMix64. That distributes the bits
     /// evenly, so hash tables can use the id as its own hash.
     pub fn dedup_id(&self) -> DedupId {
-        let mut id =
-            self.client_tokens.seed.wrapping_add(self.number.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let (seed, number) = (self.client_tokens.seed ^ self.hash, to_wire_count(self.number));
+        let mut id = seed.wrapping_add(u64::from(number).wrapping_mul(0x9e37_79b9_7f4a_7c15));
         id = (id ^ (id >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         id = (id ^ (id >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         (id ^ (id >> 31)).max(1)
@@ -277,7 +412,7 @@ impl Drop for ClientToken {
         }
         let (client_tokens, message) = (Arc::clone(&self.client_tokens), self.message.clone());
         let (number, tries) = (self.number, self.tries.saturating_add(1));
-        let since = self.since;
+        let (since, hash, is_repeated) = (self.since, self.hash, self.is_repeated);
         self.client_tokens.client.recovery.send("said", move || {
             let (from, lang) =
                 (client_tokens.client.jid.clone(), client_tokens.client.lang.clone());
@@ -288,6 +423,8 @@ impl Drop for ClientToken {
                 since,
                 tries,
                 is_done: false,
+                hash,
+                is_repeated,
             };
             let token = DeliveryToken::new(Duty::Client(client_token));
             RecoveryItem::ClientMessage(AbandonedMessage { message, from, lang, tries, token })
@@ -296,7 +433,7 @@ impl Drop for ClientToken {
 }
 
 /// Converts a count to the value of `h`, which starts again at 0 after 2^32 - 1 (XEP-0198 §4).
-fn to_wire_count(number: u64) -> u32 {
+pub(super) fn to_wire_count(number: u64) -> u32 {
     u32::try_from(number % (1 << 32)).unwrap_or_default()
 }
 

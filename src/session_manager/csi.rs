@@ -66,6 +66,12 @@ impl CsiBuffer {
     /// Holds a stanza back if it can wait, and returns `None`. Otherwise returns the stanza, which
     /// the caller must send after the stanzas that [`Self::release`] returns.
     pub fn hold_back(&mut self, bytes: Bytes) -> Option<Bytes> {
+        self.hold_back_with(bytes, |_, _| {})
+    }
+
+    /// Like [`Self::hold_back`]. `report` gets a stanza with `true` if it is held back, and with
+    /// `false` if it is superseded.
+    pub fn hold_back_with(&mut self, bytes: Bytes, report: impl Fn(&Bytes, bool)) -> Option<Bytes> {
         let is_full = self.held_back.len() >= HELD_BACK_MAX
             || self.held_back_bytes + bytes.len() > HELD_BACK_BYTES_MAX;
         if self.state == CsiState::Active || is_full {
@@ -91,23 +97,25 @@ impl CsiBuffer {
                 let key = (author, HeldBackKind::ChatState);
                 if !is_chat_state {
                     // a sender who has sent a text is no longer typing
-                    self.remove(&key);
+                    self.remove(&key, &report);
                     return Some(bytes);
                 }
                 key
             }
             _ => return Some(bytes),
         };
-        self.remove(&key);
+        self.remove(&key, &report);
+        report(&bytes, true);
         self.count += 1;
         self.held_back_bytes += bytes.len();
         self.held_back.insert(key, (self.count, bytes));
         None
     }
 
-    fn remove(&mut self, key: &(Box<str>, HeldBackKind)) {
+    fn remove(&mut self, key: &(Box<str>, HeldBackKind), report: impl Fn(&Bytes, bool)) {
         if let Some((_, bytes)) = self.held_back.remove(key) {
             self.held_back_bytes -= bytes.len();
+            report(&bytes, false);
         }
     }
 

@@ -3,22 +3,32 @@
 //! deduplication ids of its messages, so that the client gets no message twice.
 
 use std::collections::VecDeque;
+use std::time::{Duration, Instant};
 
 use hashbrown::HashTable;
 
-/// Maximum number of deduplication ids that are remembered for a session. Recent ids are enough,
-/// because a node resends only its last messages when its connection to a peer breaks. This is an
-/// unmeasured default, chosen to exceed the number of messages that a session receives per second
-/// in a busy chat.
-const DEDUP_IDS_MAX: usize = 512;
+/// Number of deduplication ids that a session remembers whatever their age, besides those of its
+/// backlog. This is an unmeasured default, chosen to exceed the number of messages that a session
+/// receives per second in a busy chat.
+const DEDUP_IDS_MIN: usize = 512;
+
+/// Further ids are remembered for this time, within which a node sends again what a lost one had
+/// not acknowledged, and a room repeats its steps.
+const RECENT_TIME: Duration = Duration::from_secs(10);
+
+/// Maximum number of ids that are remembered because they are recent. This is an unmeasured default:
+/// the repeated steps of 16 rooms at their busiest.
+const RECENT_IDS_MAX: usize = 8_192;
+
+/// Old ids are dropped in groups of this size, so that the clock is rarely read.
+const GROUP_SIZE: usize = 64;
 
 /// Deduplication id of a message. It stays the same when the message is sent again on another
 /// route. 0 means that the message has no id. A message that has never left its first node needs no
 /// id, because no other node can send it again.
 pub type DedupId = u64;
 
-/// The latest deduplication ids of one session. If the window is full, a new id replaces the oldest
-/// one.
+/// The latest deduplication ids of one session.
 #[derive(Debug, Default)]
 pub struct DedupWindow {
     /// The ids in the order in which their messages arrived.
@@ -26,27 +36,55 @@ pub struct DedupWindow {
     /// The ids in the window, as a hash table for lookup. The ids are random, so each is its own
     /// hash.
     lookup: HashTable<DedupId>,
+    /// When each of the latest groups of ids was complete.
+    groups: VecDeque<Instant>,
+    /// Number of ids since the last group.
+    ungrouped_count: usize,
 }
 
 impl DedupWindow {
     /// Records that the session receives the message with this id. Returns `false` if the message
     /// is a duplicate.
     pub fn insert(&mut self, dedup_id: DedupId) -> bool {
+        self.insert_behind(dedup_id, || 0)
+    }
+
+    /// Like [`Self::insert`]. `backlog` counts the stanzas that the client has not acknowledged. Their
+    /// ids are kept, because their senders may send them again at any time.
+    pub fn insert_behind(&mut self, dedup_id: DedupId, backlog: impl FnOnce() -> usize) -> bool {
         if dedup_id == 0 {
             return true;
         }
         if self.lookup.find(dedup_id, |id| *id == dedup_id).is_some() {
             return false;
         }
-        if self.in_order.len() >= DEDUP_IDS_MAX
-            && let Some(first) = self.in_order.pop_front()
-            && let Ok(found) = self.lookup.find_entry(first, |id| *id == first)
-        {
-            found.remove();
-        }
         self.in_order.push_back(dedup_id);
         self.lookup.insert_unique(dedup_id, dedup_id, |id| *id);
+        self.ungrouped_count += 1;
+        if self.ungrouped_count == GROUP_SIZE {
+            self.end_group(Instant::now(), backlog());
+        }
         true
+    }
+
+    fn end_group(&mut self, now: Instant, backlog: usize) {
+        self.ungrouped_count = 0;
+        self.groups.push_back(now);
+        while self.groups.len() > RECENT_IDS_MAX / GROUP_SIZE
+            || self.groups.front().is_some_and(|end| now.duration_since(*end) > RECENT_TIME)
+        {
+            self.groups.pop_front();
+        }
+        let kept = (self.groups.len() * GROUP_SIZE).max(DEDUP_IDS_MIN + backlog);
+        for first in self.in_order.drain(..self.in_order.len().saturating_sub(kept)) {
+            if let Ok(found) = self.lookup.find_entry(first, |id| *id == first) {
+                found.remove();
+            }
+        }
+        if self.in_order.capacity() > 4 * kept {
+            self.in_order.shrink_to_fit();
+            self.lookup.shrink_to_fit(|id| *id);
+        }
     }
 
     /// Forgets the id of a message, so that the message is accepted if it arrives again.
@@ -55,10 +93,17 @@ impl DedupWindow {
     /// stream. If forwarding fails, a message may come back before the old session has ended. It
     /// must not be dropped as a duplicate then.
     pub fn remove(&mut self, dedup_id: DedupId) {
-        if let Ok(found) = self.lookup.find_entry(dedup_id, |id| *id == dedup_id) {
-            found.remove();
-            self.in_order.retain(|id| *id != dedup_id);
+        self.remove_all(std::iter::once(dedup_id));
+    }
+
+    /// Like [`Self::remove`], in a time that does not grow with the square of their number.
+    pub fn remove_all(&mut self, dedup_ids: impl Iterator<Item = DedupId>) {
+        for dedup_id in dedup_ids {
+            if let Ok(found) = self.lookup.find_entry(dedup_id, |id| *id == dedup_id) {
+                found.remove();
+            }
         }
+        self.in_order.retain(|dedup_id| self.lookup.find(*dedup_id, |id| id == dedup_id).is_some());
     }
 
     /// Whether the session has already received the message with this id.
@@ -89,10 +134,15 @@ mod tests {
     }
 
     #[test]
-    fn dedup_window_keeps_the_latest_ids() {
-        let mut window = DedupWindow::default();
-        assert!((1..=DEDUP_IDS_MAX as u64 + 1).all(|dedup_id| window.insert(dedup_id)));
-        assert_eq!(window.in_order.len(), DEDUP_IDS_MAX);
-        assert!(window.insert(1) && !window.insert(3));
+    fn dedup_window_keeps_recent_ids_and_those_of_the_backlog() {
+        let (mut window, count) = (DedupWindow::default(), (RECENT_IDS_MAX + GROUP_SIZE) as u64);
+        assert!((1..=count).all(|dedup_id| window.insert(dedup_id)));
+        assert!(window.in_order.len() <= RECENT_IDS_MAX && !window.contains(1));
+        assert!(window.contains(count - 4 * DEDUP_IDS_MIN as u64), "it is recent");
+        let later = Instant::now() + 2 * RECENT_TIME;
+        window.end_group(later, 1_000);
+        assert_eq!(window.in_order.len(), DEDUP_IDS_MIN + 1_000);
+        window.end_group(later, 0);
+        assert_eq!((window.in_order.len(), window.lookup.len()), (DEDUP_IDS_MIN, DEDUP_IDS_MIN));
     }
 }

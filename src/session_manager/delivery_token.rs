@@ -73,13 +73,7 @@ impl Transit {
     /// Keeps `token` from ending until the stanza has arrived. The node that holds the other end of
     /// the token learns of the arrival by its acknowledgement.
     pub fn delaying(token: &DeliveryToken) -> Self {
-        struct Share(DeliveryToken);
-        impl Drop for Share {
-            fn drop(&mut self) {
-                std::mem::take(&mut self.0).forwarded();
-            }
-        }
-        Self::of(Share(token.share()))
+        Self(Some(token.share().into_held()))
     }
 
     /// Like [`Self::delaying`], and also keeps the sender from getting an early acknowledgement.
@@ -207,6 +201,17 @@ impl DeliveryToken {
     /// Watching the original token would also wait for all its other holders.
     pub fn child(self) -> Self {
         Self::new(Duty::WithDedupId(self.dedup_id(), self))
+    }
+
+    /// Returns a value that ends this token as forwarded when its last clone is dropped.
+    pub fn into_held(self) -> Arc<dyn Any + Send + Sync> {
+        struct Share(DeliveryToken);
+        impl Drop for Share {
+            fn drop(&mut self) {
+                std::mem::take(&mut self.0).forwarded();
+            }
+        }
+        Arc::new(Share(self))
     }
 
     /// Returns an object that tells whether all holders have ended the token. It does not count as

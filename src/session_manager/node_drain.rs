@@ -1,5 +1,6 @@
 //! Drains this node: new clients are sent to other nodes. Connected clients stay until a deadline,
-//! if there is one, and are then asked to reconnect, a few at a time. New clients are also sent to
+//! if there is one, and are then asked to reconnect, a few at a time. Resumable sessions are
+//! handed over to other nodes, where their clients resume them. New clients are also sent to
 //! other nodes if this one takes long to join the cluster.
 //!
 //! A node "serves" if it has joined the cluster and is neither draining nor stopping. If no other
@@ -7,21 +8,25 @@
 //! continues even if all nodes are drained. The drain state is not saved: a node that is restarted
 //! accepts clients again.
 
-use std::sync::Arc;
+use std::fmt;
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
 
 use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::{NodeId, NodeState};
+use jabiru_cluster::protocol::Capability;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_util::info;
 use jabiru_util::supervision::spawn;
 use jabiru_xmpp::error::{StreamCondition, StreamError};
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, oneshot, watch};
-use tokio::task::AbortHandle;
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, interval, sleep, sleep_until, timeout};
 
+use crate::session::BoundSession;
 use crate::sessions::SessionRegistry;
 
 /// Asks a node where clients reach it: for its URL with the request [`WEBSOCKET`], and for its address
@@ -59,6 +64,41 @@ const PEER_WAIT_MAX: Duration = Duration::from_secs(1);
 const MOVE_BATCH_MAX: usize = 50;
 const MOVE_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Maximum number of sessions that are being handed over at a time. This is an unmeasured default.
+const HANDOVERS_MAX: usize = 256;
+
+/// Says whether a session goes on at another node.
+pub type Handover = Pin<Box<dyn Future<Output = bool> + Send>>;
+
+/// Hands resumable sessions over to other nodes.
+pub trait SessionMover: Send + Sync {
+    /// Closes the connection of `session`, if it has one, with `error`, and makes another node keep
+    /// the session for its client.
+    fn hand_over(self: Arc<Self>, session: Arc<BoundSession>, error: StreamError) -> Handover;
+}
+
+/// What has become of the sessions of a node that drains or stops.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct MovedSessions {
+    /// Sessions that go on at another node.
+    pub handed_over: usize,
+    /// Sessions that have ended, and whose clients have to log in again.
+    pub ended: usize,
+}
+
+impl fmt::Display for MovedSessions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let sessions =
+            |count: usize| format!("{count} session{}", if count == 1 { "" } else { "s" });
+        let (handed_over, ended) = (sessions(self.handed_over), sessions(self.ended));
+        match (self.handed_over, self.ended) {
+            (0, _) => write!(f, "{ended} asked to connect again"),
+            (_, 0) => write!(f, "{handed_over} handed over"),
+            _ => write!(f, "{handed_over} handed over, {ended} asked to connect again"),
+        }
+    }
+}
+
 /// The drain state of this node, and the addresses at which the other nodes accept clients.
 #[derive(Debug)]
 pub struct NodeDrain {
@@ -71,6 +111,9 @@ pub struct NodeDrain {
     /// The cached result of [`Self::wait_for_slow_join`]: whether new clients can be sent to
     /// another node while this one is joining the cluster.
     can_redirect: OnceCell<bool>,
+    mover: OnceLock<Weak<dyn SessionMover>>,
+    /// Number of sessions that [`Self::hand_over_before_stop`] has handed over.
+    handed_over_count: Mutex<usize>,
 }
 
 /// Where clients reach a node directly, bypassing load balancers. A field is empty if the node has
@@ -106,8 +149,8 @@ pub enum DrainOutcome {
     },
     /// The deadline has passed, and all clients were asked to reconnect.
     Moved {
-        /// Number of clients that were asked to reconnect.
-        moved: usize,
+        /// What has become of the sessions.
+        moved: MovedSessions,
     },
     /// No other node serves clients: sessions stay, and new clients are accepted.
     Alone {
@@ -144,6 +187,8 @@ impl NodeDrain {
             state: Mutex::default(),
             listeners_closed: watch::Sender::new(false),
             can_redirect: OnceCell::new(),
+            mover: OnceLock::new(),
+            handed_over_count: Mutex::new(0),
         });
         drain.cluster.serve_now(ENDPOINT, &drain, |drain, request| match request == WEBSOCKET {
             true => drain.endpoint.url.clone(),
@@ -216,6 +261,65 @@ impl NodeDrain {
         self.cluster.set_state(NodeState::Leaving);
     }
 
+    /// Sets what hands sessions over.
+    pub fn set_mover(&self, mover: Weak<dyn SessionMover>) {
+        // there is one listener for clients
+        let _ = self.mover.set(mover);
+    }
+
+    /// Hands all resumable sessions over to other nodes. This node must have announced that it
+    /// leaves. Safe to cancel.
+    pub async fn hand_over_before_stop(&self) {
+        let mut sessions = self.sessions.all_local();
+        sessions.retain(|session| session.mirror().is_some() && !session.is_handed_over());
+        let report = |_: &BoundSession, is_handed_over| {
+            *self.handed_over_count.lock() += usize::from(is_handed_over);
+        };
+        self.hand_over_each(sessions, || self.shutdown_error(), report).await;
+    }
+
+    /// What has become of the sessions of this stopping node, if those that it still has end now.
+    pub fn moved_by_stop(&self) -> MovedSessions {
+        let sessions = self.sessions.all_local();
+        let ended = sessions.iter().filter(|session| !session.is_handed_over()).count();
+        MovedSessions { handed_over: *self.handed_over_count.lock(), ended }
+    }
+
+    /// Tries to hand over each of `sessions`, and tells `report` whether that has worked.
+    async fn hand_over_each(
+        &self,
+        sessions: Vec<Arc<BoundSession>>,
+        error: impl Fn() -> StreamError,
+        mut report: impl FnMut(&BoundSession, bool),
+    ) {
+        let members = self.cluster.members();
+        let has_taker = members.supports(Capability::SessionBackups)
+            && members.others().any(|member| {
+                member.state != NodeState::Leaving && member.state != NodeState::Joining
+            });
+        let mover = self.mover.get().and_then(Weak::upgrade).filter(|_| has_taker);
+        let mut handovers = JoinSet::new();
+        let mut sessions = sessions.into_iter();
+        loop {
+            while handovers.len() < HANDOVERS_MAX
+                && let Some(session) = sessions.next()
+            {
+                let Some(mover) = mover.clone().filter(|_| session.mirror().is_some()) else {
+                    report(&session, false);
+                    continue;
+                };
+                // in a task of its own, because a handover must not be cancelled half way
+                let handover = spawn(mover.hand_over(Arc::clone(&session), error()));
+                handovers.spawn(async move { (session, handover.await.unwrap_or(false)) });
+            }
+            match handovers.join_next().await {
+                Some(Ok((session, is_handed_over))) => report(&session, is_handed_over),
+                Some(Err(_)) => {}
+                None => return,
+            }
+        }
+    }
+
     /// The deadline at which connected clients are asked to reconnect. `None` if there is none.
     pub fn deadline(&self) -> Option<SystemTime> {
         self.state.lock().deadline
@@ -266,6 +370,9 @@ impl NodeDrain {
     pub fn new_client_error(&self) -> Option<StreamError> {
         if self.is_joining() {
             return Some(self.redirect_error());
+        }
+        if self.state.lock().is_stopping {
+            return Some(self.shutdown_error());
         }
         let since = self.state.lock().since?;
         (since.elapsed() >= GRACE && self.others_serve()).then(|| self.redirect_error())
@@ -323,21 +430,32 @@ impl NodeDrain {
     }
 
     async fn move_all(&self) -> DrainOutcome {
-        let mut moved = 0;
+        let mut moved = MovedSessions::default();
         let mut ticks = interval(MOVE_INTERVAL);
         loop {
             ticks.tick().await;
             if !self.others_serve_soon().await {
                 return DrainOutcome::Alone { stay: self.sessions.count() };
             }
-            let sessions = self.sessions.some_local(MOVE_BATCH_MAX);
+            let mut sessions = self.sessions.some_local(HANDOVERS_MAX);
             if sessions.is_empty() {
                 return DrainOutcome::Moved { moved };
             }
-            for session in &sessions {
-                self.sessions.move_away(session, &self.redirect_error());
-            }
-            moved += sessions.len();
+            // sleeping clients cause no logins
+            let mut connected_count = 0;
+            sessions.retain(|session| {
+                connected_count += usize::from(!session.is_asleep());
+                !session.is_handed_over()
+                    && (session.is_asleep() || connected_count <= MOVE_BATCH_MAX)
+            });
+            let report = |session: &BoundSession, is_handed_over| match is_handed_over {
+                true => moved.handed_over += 1,
+                false => {
+                    self.sessions.move_away(session, &self.redirect_error());
+                    moved.ended += 1;
+                }
+            };
+            self.hand_over_each(sessions, || self.redirect_error(), report).await;
         }
     }
 

@@ -6,15 +6,17 @@
 //! stanza. A message that is sent again keeps its deduplication id, so that the session can drop
 //! the second copy.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddr;
+use std::ops::{Deref, DerefMut};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use jabiru_cluster::ephemeral_rows::SessionRow;
+pub use jabiru_cluster::ephemeral_table::RESUMABLE;
 use jabiru_net::outbox::{HoldRule, Outbox, OutboxError, OutboxItem};
 use jabiru_store::row_owners::AccountIncarnation;
 use jabiru_xmpp::error::{StreamCondition, StreamError};
@@ -27,6 +29,8 @@ use crate::csi::{CsiBuffer, CsiState};
 use crate::dedup::{DedupId, DedupWindow};
 use crate::delivery_token::{DeliveryToken, Duty};
 use crate::pep_interests::PepInterests;
+use crate::session_copy::{QueuePart, SessionStep};
+use crate::session_mirror::{SessionMirror, written_attribute};
 pub use crate::session_ref::{SessionNumber, SessionRef};
 pub use crate::write_outcome::{SessionWriteError, SessionWriteOutcome};
 
@@ -46,6 +50,10 @@ pub const BLOCKING: u8 = 4;
 /// While the account has no connected client that accepts messages, a message for this session goes
 /// to the offline store instead. This applies only to the kinds of messages that the store keeps.
 pub const DISCONNECTED: u8 = 8;
+
+/// Flag of a session row: the session continues an earlier one with the same full JID, which its
+/// client has resumed or its node has adopted.
+pub const CONTINUED: u8 = 32;
 
 /// Maximum number of addresses that a session remembers for directed presence. Recipients and
 /// senders are counted separately. At the limit:
@@ -110,6 +118,34 @@ pub struct BoundSession {
     /// Whether the session's row stays in the session table when the session is released.
     keeps_row: AtomicBool,
     is_moving: AtomicBool,
+    /// Set if the stream can be resumed.
+    mirror: OnceLock<Arc<SessionMirror>>,
+    is_handed_over: AtomicBool,
+    is_contested: AtomicBool,
+    is_dismissed: AtomicBool,
+}
+
+/// A locked part of a session's description. The backup node learns of changes to it.
+#[derive(Debug)]
+pub struct DescribedPart<'a, T> {
+    guard: MutexGuard<'a, T>,
+    mirror: Option<&'a Arc<SessionMirror>>,
+}
+
+impl<T> Deref for DescribedPart<'_, T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.guard
+    }
+}
+
+impl<T> DerefMut for DescribedPart<'_, T> {
+    fn deref_mut(&mut self) -> &mut T {
+        // the new description cannot be read before this lock is released
+        self.mirror.take().into_iter().for_each(|mirror| mirror.note_description_changed());
+        &mut self.guard
+    }
 }
 
 /// A guard that holds back a session's new messages, so that messages from the offline store are
@@ -153,7 +189,115 @@ impl BoundSession {
             handovers: AtomicU8::new(0),
             keeps_row: AtomicBool::new(false),
             is_moving: AtomicBool::new(false),
+            mirror: OnceLock::new(),
+            is_handed_over: AtomicBool::new(false),
+            is_contested: AtomicBool::new(false),
+            is_dismissed: AtomicBool::new(false),
         }
+    }
+
+    /// Makes `mirror` follow the session. `enabled` is the element from which on the client counts
+    /// stanzas, unless it counts all that wait.
+    pub fn set_mirror(&self, mirror: Arc<SessionMirror>, enabled: Option<Bytes>) {
+        let first = enabled.map(|bytes| OutboxItem { bytes, token: DeliveryToken::default() });
+        self.outbox.set_tap(Arc::<SessionMirror>::clone(self.mirror.get_or_init(|| mirror)), first);
+    }
+
+    /// Detaches the mirror from the outbox, which the connection goes on to use without this session.
+    pub fn detach_mirror(&self) {
+        self.outbox.remove_tap();
+    }
+
+    /// What keeps the copy of the session current. `None` if the stream cannot be resumed.
+    pub fn mirror(&self) -> Option<&Arc<SessionMirror>> {
+        self.mirror.get()
+    }
+
+    /// Deletes the copy of the session.
+    pub fn end_mirror(&self) {
+        self.mirror().into_iter().for_each(|mirror| mirror.end());
+    }
+
+    fn record(&self, step: SessionStep) {
+        self.mirror().into_iter().for_each(|mirror| mirror.record(step, Bytes::new()));
+    }
+
+    fn described<'a, T>(&'a self, part: &'a Mutex<T>) -> DescribedPart<'a, T> {
+        DescribedPart { guard: part.lock(), mirror: self.mirror() }
+    }
+
+    /// Notes that the session passes its stanzas to a successor, whose row will end it.
+    pub fn note_handed_over(&self) {
+        self.is_handed_over.store(true, Ordering::SeqCst);
+    }
+
+    /// Whether [`Self::note_handed_over`] was called.
+    pub fn is_handed_over(&self) -> bool {
+        self.is_handed_over.load(Ordering::SeqCst)
+    }
+
+    /// Sets whether this node is finding out if a later session continues the same stream. Returns
+    /// the value before.
+    pub fn set_contested(&self, is_contested: bool) -> bool {
+        self.is_contested.swap(is_contested, Ordering::SeqCst)
+    }
+
+    /// Like [`Self::end`], for a client that is not to be called back: it was replaced, kicked or
+    /// banned.
+    pub fn dismiss(&self, error: &StreamError) {
+        self.is_dismissed.store(true, Ordering::SeqCst);
+        self.end(error);
+    }
+
+    /// Whether [`Self::dismiss`] was called.
+    pub fn is_dismissed(&self) -> bool {
+        self.is_dismissed.load(Ordering::SeqCst)
+    }
+
+    /// Whether the session is marked as disconnected.
+    pub fn is_asleep(&self) -> bool {
+        self.row.lock().flags & DISCONNECTED != 0
+    }
+
+    /// Records that the session has had all stanzas with this id.
+    pub fn note_seen(&self, dedup_id: DedupId) {
+        if dedup_id != 0 && self.remember(dedup_id) {
+            self.record(SessionStep::Seen(dedup_id));
+        }
+    }
+
+    fn remember(&self, dedup_id: DedupId) -> bool {
+        let backlog = || {
+            self.mirror().map_or(0, |mirror| mirror.copy(|copy| copy.ready.len() + copy.held.len()))
+        };
+        self.dedup_window().insert_behind(dedup_id, backlog)
+    }
+
+    fn queued_ids(&self) -> HashSet<DedupId> {
+        let ids = |mirror: &Arc<SessionMirror>| {
+            mirror.copy(|copy| copy.stanzas().map(|(_, dedup_id)| *dedup_id).collect())
+        };
+        self.mirror().map(ids).unwrap_or_default()
+    }
+
+    /// The remembered ids of the messages that the client has acknowledged.
+    pub fn delivered_ids(&self) -> Vec<DedupId> {
+        let mut ids = self.dedup_window().dedup_ids();
+        let queued = self.queued_ids();
+        ids.retain(|dedup_id| !queued.contains(dedup_id));
+        ids
+    }
+
+    /// Forgets the ids of the messages that the client has acknowledged, to save memory. To be
+    /// called when the client has been away for so long that none of them can be repeated.
+    pub fn forget_delivered_ids(&self) {
+        let _no_writes = self.csi_buffer.lock();
+        let (queued, mut window) = (self.queued_ids(), DedupWindow::default());
+        for dedup_id in &queued {
+            window.insert_behind(*dedup_id, || queued.len());
+        }
+        *self.dedup_window() = window;
+        self.record(SessionStep::ForgetSeen);
     }
 
     /// The session's current row in the session table. Other nodes may not have received its last
@@ -172,26 +316,27 @@ impl BoundSession {
     pub fn change(&self, change: impl FnOnce(&mut SessionRow)) -> SessionRow {
         let mut row = self.row.lock();
         change(&mut row);
+        self.mirror().into_iter().for_each(|mirror| mirror.note_description_changed());
         row.clone()
     }
 
     /// The presence that the session has sent. The caller must hold the lock while it sends
     /// presence to the recipients, so that they receive the changes in order.
-    pub fn sent_presence(&self) -> MutexGuard<'_, SentPresence> {
-        self.sent_presence.lock()
+    pub fn sent_presence(&self) -> DescribedPart<'_, SentPresence> {
+        self.described(&self.sent_presence)
     }
 
     /// Sessions that have sent directed presence to this session. The caller must hold the lock
     /// while it writes presence to this session, so that the set agrees with what the client has
     /// received.
-    pub fn directed_from(&self) -> MutexGuard<'_, BTreeSet<FullJid>> {
-        self.directed_from.lock()
+    pub fn directed_from(&self) -> DescribedPart<'_, BTreeSet<FullJid>> {
+        self.described(&self.directed_from)
     }
 
     /// Other sessions that were reported to this client as unavailable because their node was lost.
     /// The set prevents a second report. A session is removed from the set when it comes back.
-    pub fn lost_sessions(&self) -> MutexGuard<'_, BTreeSet<FullJid>> {
-        self.lost_sessions.lock()
+    pub fn lost_sessions(&self) -> DescribedPart<'_, BTreeSet<FullJid>> {
+        self.described(&self.lost_sessions)
     }
 
     /// Deduplication ids of the messages that this session has received.
@@ -201,8 +346,8 @@ impl BoundSession {
 
     /// The PEP nodes whose events the client wants. The caller must hold the lock while it writes
     /// an event to this session, so that an old event does not follow a new one.
-    pub fn pep_interests(&self) -> MutexGuard<'_, PepInterests> {
-        self.pep_interests.lock()
+    pub fn pep_interests(&self) -> DescribedPart<'_, PepInterests> {
+        self.described(&self.pep_interests)
     }
 
     /// Returns the issuer of delivery tokens for this client's messages. Only clients without
@@ -245,6 +390,11 @@ impl BoundSession {
         self.handovers.fetch_sub(1, Ordering::SeqCst);
     }
 
+    /// Whether earlier stanzas for the client may still be elsewhere.
+    pub fn is_in_handover(&self) -> bool {
+        self.handovers.load(Ordering::SeqCst) > 0
+    }
+
     /// Leaves the session's row in the session table when the session is released. The caller must
     /// remove the row.
     pub fn keep_row(&self) {
@@ -270,27 +420,64 @@ impl BoundSession {
     ) -> Result<SessionWriteOutcome, SessionWriteError> {
         let mut csi_buffer = self.csi_buffer.lock();
         if dedup_id != 0 && self.dedup_window().contains(dedup_id) {
-            token.delivered();
+            self.forward_when_mirrored(token);
             return Ok(SessionWriteOutcome::Duplicate);
         }
         let is_disconnected = csi_buffer.state == CsiState::Disconnected;
-        // the client may stay disconnected for long, and the sender must not wait for it
-        let token = if is_disconnected { token.without_sender_duty() } else { token };
-        let Some(bytes) = csi_buffer.hold_back(bytes) else {
-            token.delivered();
+        // The client may stay disconnected for long, and the sender must not wait for it. Presence
+        // and IQs have no id: once the backup node has them, they must not be sent again.
+        let is_released = is_disconnected
+            || (self.mirror().is_some() && !bytes.starts_with(b"<message") && token.needs_ack());
+        let (sender, token) = match is_released {
+            true => (token.share(), token.without_sender_duty()),
+            false => (DeliveryToken::default(), token),
+        };
+        let result = self.queue(&mut csi_buffer, OutboxItem { bytes, token }, dedup_id);
+        self.forward_when_mirrored(sender);
+        result
+    }
+
+    fn queue(
+        &self,
+        csi_buffer: &mut CsiBuffer,
+        OutboxItem { bytes, token }: OutboxItem<DeliveryToken>,
+        dedup_id: DedupId,
+    ) -> Result<SessionWriteOutcome, SessionWriteError> {
+        let report = |stanza: &Bytes, is_held_back| match self.mirror() {
+            Some(mirror) if is_held_back => {
+                mirror.record(SessionStep::Queue(QueuePart::Deferred, 0), stanza.clone());
+            }
+            Some(mirror) => mirror.note_removed(QueuePart::Deferred, stanza),
+            None => {}
+        };
+        let Some(bytes) = csi_buffer.hold_back_with(bytes, report) else {
+            self.forward_when_mirrored(token);
             return Ok(SessionWriteOutcome::Written);
         };
-        if let Err(error) = self.push_all(csi_buffer.release()) {
+        if let Err(error) = self.push_deferred(csi_buffer) {
             return Err(error.with_item(OutboxItem { bytes, token }));
         }
+        let is_disconnected = csi_buffer.state == CsiState::Disconnected;
+        if is_disconnected && self.outbox.counted_bytes() > self.outbox.bytes_max() {
+            let full = self.check_overflow(Err(OutboxError::Full(OutboxItem { bytes, token })));
+            return full.map(|()| SessionWriteOutcome::Written);
+        }
         let unread = (is_disconnected && bytes.starts_with(b"<message")).then(|| bytes.clone());
-        self.push(bytes, token)?;
+        self.push(OutboxItem { bytes, token }, dedup_id)?;
         // record the id only after the outbox has accepted the message. A refused message is sent
         // again, and must not count as a duplicate then.
         if dedup_id != 0 {
-            self.dedup_window().insert(dedup_id);
+            self.remember(dedup_id);
         }
         Ok(unread.map_or(SessionWriteOutcome::Written, SessionWriteOutcome::AwaitsResumption))
+    }
+
+    /// Ends `token` when the backup node has what is queued, or at once if there is no such node.
+    pub fn forward_when_mirrored(&self, token: DeliveryToken) {
+        match self.mirror() {
+            Some(mirror) if token.duty().is_some() => mirror.forward_when_mirrored(token),
+            _ => token.delivered(),
+        }
     }
 
     /// Sets whether the client is active, inactive (XEP-0352) or disconnected.
@@ -302,14 +489,34 @@ impl BoundSession {
         let mut csi_buffer = self.csi_buffer.lock();
         csi_buffer.state = state;
         match state {
-            CsiState::Active => self.push_all(csi_buffer.release()),
+            CsiState::Active => self.push_deferred(&mut csi_buffer),
             CsiState::Inactive | CsiState::Disconnected => Ok(()),
         }
     }
 
-    /// Writes stanzas that were held back for an inactive client.
-    fn push_all(&self, stanzas: Vec<Bytes>) -> Result<(), SessionWriteError> {
-        stanzas.into_iter().try_for_each(|bytes| self.push(bytes, DeliveryToken::default()))
+    /// Writes the stanzas that were held back for an inactive client. For a disconnected one, they
+    /// replace the earlier presence of their senders.
+    fn push_deferred(&self, csi_buffer: &mut CsiBuffer) -> Result<(), SessionWriteError> {
+        let stanzas = csi_buffer.release();
+        if stanzas.is_empty() {
+            return Ok(());
+        }
+        if csi_buffer.state == CsiState::Disconnected {
+            let senders: HashSet<&[u8]> =
+                stanzas.iter().filter_map(|stanza| replaceable_sender(stanza)).collect();
+            let is_obsolete = |stanza: &[u8]| {
+                replaceable_sender(stanza).is_some_and(|sender| senders.contains(sender))
+            };
+            self.outbox
+                .remove_obsolete(is_obsolete)
+                .into_iter()
+                .for_each(|item| item.token.delivered());
+        }
+        for bytes in stanzas {
+            self.push(OutboxItem { bytes, token: DeliveryToken::default() }, 0)?;
+        }
+        self.record(SessionStep::ClearDeferred);
+        Ok(())
     }
 
     /// Holds back new messages until the returned value is dropped. The caller keeps it until all
@@ -320,12 +527,14 @@ impl BoundSession {
         MessageHold(Arc::clone(&self.outbox))
     }
 
-    fn push(&self, bytes: Bytes, token: DeliveryToken) -> Result<(), SessionWriteError> {
-        let is_stored = matches!(token.duty(), Some(Duty::OfflineStore(_)));
-        self.check_overflow(match is_stored {
-            true => self.outbox.push(bytes, token),
-            false => self.outbox.push_or_hold(bytes, token, |stanza| self.hold_rule(stanza)),
-        })
+    fn push(
+        &self,
+        item: OutboxItem<DeliveryToken>,
+        dedup_id: DedupId,
+    ) -> Result<(), SessionWriteError> {
+        let is_stored = matches!(item.token.duty(), Some(Duty::OfflineStore(_)));
+        let rule = |stanza: &[u8]| if is_stored { HoldRule::Never } else { self.hold_rule(stanza) };
+        self.check_overflow(self.outbox.push_tagged(item, dedup_id, rule))
     }
 
     /// Whether a stanza waits during a [`MessageHold`]. A new message does. Another stanza waits
@@ -334,7 +543,7 @@ impl BoundSession {
     /// During a handover, earlier stanzas of any sender may still come. Then only the server's own
     /// answers do not wait.
     fn hold_rule(&self, stanza: &[u8]) -> HoldRule {
-        let from = written_sender(stanza);
+        let from = written_attribute(stanza, b" from='");
         let mut flow = DefaultHasher::new();
         from.split(|byte| *byte == b'/').next().hash(&mut flow);
         let is_of_account = from.is_empty() || from == self.jid.as_jid().bare_str().as_bytes();
@@ -378,8 +587,46 @@ impl BoundSession {
     ) -> Result<(), OutboxItem<DeliveryToken>> {
         let dedup_id = token.dedup_id();
         self.outbox.push_returned(OutboxItem { bytes, token })?;
-        self.dedup_window().insert(dedup_id);
+        self.remember(dedup_id);
         Ok(())
+    }
+
+    /// Like [`Self::write_undelivered`], but drops a message that the session has had.
+    ///
+    /// # Errors
+    /// Returns the stanza if the session has ended or is ending.
+    pub fn write_missed(
+        &self,
+        item: OutboxItem<DeliveryToken>,
+        dedup_id: DedupId,
+    ) -> Result<(), OutboxItem<DeliveryToken>> {
+        let _no_writes = self.csi_buffer.lock();
+        // an answer of a component has the id of its request
+        let dedup_id = if item.bytes.starts_with(b"<message") { dedup_id } else { 0 };
+        if self.dedup_window().contains(dedup_id) {
+            // a stored copy stays until the client has the first one
+            item.token.stored();
+            return Ok(());
+        }
+        self.outbox.push_returned_tagged(item, dedup_id)?;
+        self.remember(dedup_id);
+        Ok(())
+    }
+
+    /// Holds back a stanza that the session's predecessor had held back.
+    pub fn hold_again(&self, item: OutboxItem<DeliveryToken>, dedup_id: DedupId) {
+        let pushed = self.outbox.push_tagged(item, dedup_id, |_| HoldRule::Always(0));
+        if let Err(OutboxError::Full(item)) = pushed {
+            drop(self.outbox.push_returned_tagged(item, dedup_id));
+        }
+    }
+
+    /// Like [`Self::take_waiting`], without the stanzas that are held back for an inactive client.
+    /// The caller puts them back.
+    pub fn take_queued(&self) -> Vec<OutboxItem<DeliveryToken>> {
+        let mut waiting = self.outbox.take_all();
+        waiting.retain(|item| is_stanza(&item.bytes));
+        waiting
     }
 
     /// Removes and returns all stanzas that are queued for the client. Queued elements that are not
@@ -468,12 +715,26 @@ impl BoundSession {
     }
 }
 
-/// The `from` of a stanza that this server has written. Empty if it has none.
-fn written_sender(stanza: &[u8]) -> &[u8] {
-    const START: &[u8] = b" from='";
-    let tag = stanza.split(|byte| *byte == b'>').next().unwrap_or_default();
-    let value = memchr::memmem::find(tag, START).and_then(|at| tag.get(at + START.len()..));
-    value.and_then(|value| value.split(|byte| *byte == b'\'').next()).unwrap_or_default()
+/// The sender of available or unavailable presence, which a later one of that sender makes obsolete.
+/// `None` for other stanzas, and for what a room tells an occupant about itself.
+fn replaceable_sender(stanza: &[u8]) -> Option<&[u8]> {
+    let is_replaceable = stanza.starts_with(b"<presence")
+        && matches!(written_attribute(stanza, b" type='"), b"" | b"unavailable")
+        && memchr::memmem::find(stanza, b"code='110'").is_none();
+    is_replaceable.then(|| written_attribute(stanza, b" from='"))
+}
+
+/// Drops from `items` all presence but the latest of each sender.
+pub fn keep_latest_presence(items: &mut Vec<OutboxItem<DeliveryToken>>) {
+    let mut senders = HashSet::new();
+    for item in std::mem::take(items).into_iter().rev() {
+        match replaceable_sender(&item.bytes).is_some_and(|sender| !senders.insert(sender.to_vec()))
+        {
+            true => item.token.delivered(),
+            false => items.push(item),
+        }
+    }
+    items.reverse();
 }
 
 /// Whether a stanza that this server has written is an IQ of the type `set`, such as a roster push.

@@ -10,7 +10,7 @@ use jabiru_xmpp::stanza::Stanza;
 use serde::{Deserialize, Serialize};
 
 use crate::dedup::DedupId;
-use crate::session::{BoundSession, DISCONNECTED};
+use crate::session::{BoundSession, CONTINUED, DISCONNECTED, RESUMABLE};
 
 /// The state of a session, apart from its connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,7 +19,7 @@ pub struct SessionHandover {
     pub jid: FullJid,
     /// The session's priority. `None` if the session is not available.
     pub priority: Option<i8>,
-    /// Flags of the session's row, such as `CARBONS`, but never `DISCONNECTED`.
+    /// Flags of the session's row, such as `CARBONS`, but none of those about its stream.
     pub flags: u8,
     /// The session's last broadcast presence, serialised. Empty if the session is not available.
     pub presence: Bytes,
@@ -30,14 +30,22 @@ pub struct SessionHandover {
     /// The full JIDs that were reported to this client as unavailable because their node was lost.
     /// A JID is removed when the client gets available presence from it again.
     pub lost_sessions: BTreeSet<FullJid>,
-    /// Ids of the latest messages that the session has received, used to detect duplicates. The
-    /// successor drops further copies of these messages.
+    /// Ids of the latest messages that the client has received. The successor drops further copies
+    /// of them. Messages that have yet to be handed over are left out: if the handover fails, they
+    /// reach the successor by another way.
     pub dedup_ids: Vec<DedupId>,
 }
 
 impl SessionHandover {
     /// The state of this session.
     pub fn of(session: &BoundSession) -> Self {
+        Self { dedup_ids: session.delivered_ids(), ..Self::without_ids(session) }
+    }
+
+    /// Like [`Self::of`], without the deduplication ids.
+    pub fn without_ids(session: &BoundSession) -> Self {
+        let directed_from = session.directed_from().clone();
+        let lost_sessions = session.lost_sessions().clone();
         let row = session.row();
         let (presence, directed_to) = {
             let sent_presence = session.sent_presence();
@@ -46,12 +54,12 @@ impl SessionHandover {
         Self {
             jid: session.jid.clone(),
             priority: row.priority,
-            flags: row.flags & !DISCONNECTED,
+            flags: row.flags & !(DISCONNECTED | RESUMABLE | CONTINUED),
             presence: presence.unwrap_or_default(),
             directed_to,
-            directed_from: session.directed_from().clone(),
-            lost_sessions: session.lost_sessions().clone(),
-            dedup_ids: session.dedup_window().dedup_ids(),
+            directed_from,
+            lost_sessions,
+            dedup_ids: Vec::new(),
         }
     }
 
@@ -66,8 +74,9 @@ impl SessionHandover {
         *session.directed_from() = self.directed_from;
         *session.lost_sessions() = self.lost_sessions;
         let mut dedup_window = session.dedup_window();
+        let count = self.dedup_ids.len();
         for dedup_id in self.dedup_ids {
-            dedup_window.insert(dedup_id);
+            dedup_window.insert_behind(dedup_id, || count);
         }
     }
 }

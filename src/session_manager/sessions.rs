@@ -4,9 +4,10 @@
 //! `delivery` decides which sessions get a message. `conflict` decides which of two sessions with
 //! the same full JID stays.
 
+use std::collections::HashSet;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
 use dashmap::DashMap;
@@ -15,12 +16,15 @@ use jabiru_cluster::ephemeral_rows::{EphemeralRow, RowChange, SessionRow};
 use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::node::NodeId;
+use jabiru_cluster::protocol::Capability;
+use jabiru_cluster::services::{Codec, Service};
 use jabiru_net::outbox::{Outbox, OutboxItem, OutboxLevel};
 use jabiru_util::metrics;
 use jabiru_util::unix_time::now_millis;
 use jabiru_util::{debug, info};
 use jabiru_xmpp::error::{StanzaCondition, StanzaError, StreamError};
 use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
+use parking_lot::Mutex;
 use rand::Rng;
 use smallvec::SmallVec;
 
@@ -30,8 +34,14 @@ use crate::conflict;
 use crate::congestion::Congestion;
 use crate::dedup::DedupId;
 use crate::delivery_token::DeliveryToken;
-use crate::session::{BoundSession, SessionNumber, SessionWriteError, SessionWriteOutcome};
+use crate::pep_interests::{PepInterests, PepNodeNames};
+use crate::session::{
+    BoundSession, CONTINUED, DISCONNECTED, RESUMABLE, SessionNumber, SessionRef, SessionWriteError,
+    SessionWriteOutcome,
+};
+use crate::session_description::SessionDescription;
 use crate::session_handover::SessionHandover;
+use crate::stream_facts::Since;
 
 /// Number of random bits in a resource that the server generates. This is enough to make collisions
 /// practically impossible.
@@ -45,6 +55,32 @@ const RESOURCE_BITS: u32 = 96;
 /// - The low bits are a counter. It orders sessions that were bound in the same millisecond.
 const STAMP_COUNTER_BITS: u32 = 16;
 
+/// How much later than all known stamps a new one is. An adopted session has the stamp of the lost one
+/// plus 1, and must not replace a session that was bound meanwhile.
+pub const STAMP_STEP: u64 = 16;
+
+/// Maximum number of different sets of PEP interests that adopted sessions share. A full table is
+/// cleared. This is an unmeasured default, far above the number of different clients in use.
+const SHARED_INTERESTS_MAX: usize = 256;
+
+/// Tells a node that a push notification was sent to the client of this session.
+pub const PUSH_SENT: Service<SessionNumber, ()> =
+    Service::new(124, "push for a sleeping session", Codec::POSTCARD, Codec::POSTCARD)
+        .since(Capability::SessionBackups.since());
+
+/// Decides between two sessions with the same full JID that may continue the same stream.
+pub trait StreamArbiter: Send + Sync {
+    /// Finds out whether `rival` continues the stream of `session`, and merges the two if it does.
+    /// Otherwise calls [`SessionRegistry::close_replaced`].
+    fn contest(self: Arc<Self>, session: Arc<BoundSession>, rival: SessionRef);
+}
+
+/// Learns of roster pushes, which sessions of absent nodes miss.
+pub trait RosterObserver: Send + Sync {
+    /// The roster of `account` has changed.
+    fn roster_changed(&self, account: &BareJid);
+}
+
 /// The session rows of one account, each with the node and the number of its session.
 pub type SessionEntries = SmallVec<[TableEntry<SessionRow>; 2]>;
 
@@ -56,6 +92,9 @@ pub struct SessionRegistry {
     local: DashMap<SessionNumber, Arc<BoundSession>, DefaultHashBuilder>,
     next: AtomicU64,
     config: Config,
+    arbiter: OnceLock<Weak<dyn StreamArbiter>>,
+    roster_observer: OnceLock<Weak<dyn RosterObserver>>,
+    shared_interests: Mutex<HashSet<PepNodeNames>>,
     /// Flow control: slows the clients that send faster than their recipients read.
     pub congestion: Arc<Congestion>,
     sessions_bound: ::metrics::Counter,
@@ -77,6 +116,9 @@ impl SessionRegistry {
             local: DashMap::default(),
             next: AtomicU64::new(1),
             config,
+            arbiter: OnceLock::new(),
+            roster_observer: OnceLock::new(),
+            shared_interests: Mutex::default(),
             sessions_bound: ::metrics::counter!(metrics::SESSIONS_BOUND),
             stanzas_out: ::metrics::counter!(metrics::STANZAS_OUT),
         }
@@ -100,7 +142,8 @@ impl SessionRegistry {
         outbox: Arc<Outbox<DeliveryToken>>,
     ) -> Result<Arc<BoundSession>, StanzaError> {
         let jid = self.choose_jid(account, resource)?;
-        let session = self.create(jid, (None, 0), address, outbox);
+        let bound = self.next_bind_stamp(account);
+        let session = self.create(jid, (None, 0, bound), address, outbox);
         self.publish(&session);
         self.sessions_bound.increment(1);
         info!(jid = %session.jid, session = session.number, %address, "session bound");
@@ -109,17 +152,94 @@ impl SessionRegistry {
 
     /// Creates the session that replaces an old one when a client resumes its stream (XEP-0198).
     /// `handover` is the state of the old session. Other nodes do not see the new session until
-    /// [`Self::publish`] is called.
+    /// [`Self::publish`] is called. `bound` is its bind stamp.
     pub fn resume(
         &self,
         handover: SessionHandover,
+        bound: u64,
         address: SocketAddr,
         outbox: Arc<Outbox<DeliveryToken>>,
     ) -> Arc<BoundSession> {
-        let row_state = (handover.priority, handover.flags);
+        let row_state = (handover.priority, handover.flags | RESUMABLE | CONTINUED, bound);
         let session = self.create(handover.jid.clone(), row_state, address, outbox);
         handover.apply_to(&session);
         session
+    }
+
+    /// Gives a successor the PEP interests of the session in `description`.
+    pub fn restore_interests(&self, session: &BoundSession, description: &SessionDescription) {
+        let (caps_hash, nodes) = &description.interests;
+        // without nodes, the client may not have answered the question about its capabilities
+        if nodes.is_empty() {
+            return;
+        }
+        let mut nodes = PepNodeNames::new(nodes.iter().cloned().collect());
+        {
+            let mut shared = self.shared_interests.lock();
+            if shared.len() >= SHARED_INTERESTS_MAX {
+                shared.clear();
+            }
+            nodes = shared.get(&nodes).cloned().unwrap_or(nodes);
+            shared.insert(Arc::clone(&nodes));
+        }
+        *session.pep_interests() = PepInterests { caps_hash: caps_hash.clone(), nodes };
+    }
+
+    /// Sets who decides between sessions that continue the same stream.
+    pub fn set_arbiter(&self, arbiter: Weak<dyn StreamArbiter>) {
+        // there is one listener for clients
+        let _ = self.arbiter.set(arbiter);
+    }
+
+    /// Sets who learns of [`Self::note_roster_change`].
+    pub fn set_roster_observer(&self, observer: Weak<dyn RosterObserver>) {
+        // there is one router
+        let _ = self.roster_observer.set(observer);
+    }
+
+    /// Notes that the sessions of `account` are due a roster push.
+    pub fn note_roster_change(&self, account: &BareJid) {
+        if let Some(observer) = self.roster_observer.get().and_then(Weak::upgrade) {
+            observer.roster_changed(account);
+        }
+    }
+
+    /// Makes a session the latest of its full JID, and later than the stamp `after`.
+    pub fn renew(&self, session: &BoundSession, after: u64) {
+        let bound = self.next_bind_stamp(&session.jid.bare()).max(after.saturating_add(1));
+        session.change(|row| (row.bound, row.flags) = (bound, row.flags | CONTINUED));
+        if self.local.contains_key(&session.number) {
+            self.publish(session);
+        }
+    }
+
+    /// Closes a session that a later one with its full JID has replaced.
+    pub fn close_replaced(&self, session: &BoundSession) {
+        self.close(session, &conflict::SessionCloseReason::Replaced.stream_error());
+    }
+
+    /// Tells the sleeping session of this client that it was sent a push notification. It then waits
+    /// only for the usual time.
+    pub fn note_push(&self, account: &BareJid, resource: &str) {
+        for entry in self.of(account.as_str()) {
+            let is_client = entry.row.jid.split_once('/').is_some_and(|(_, own)| own == resource);
+            if is_client && entry.row.flags & DISCONNECTED != 0 {
+                self.cluster.send_notice(PUSH_SENT, entry.owner, &entry.number);
+            }
+        }
+    }
+
+    /// Handles [`PUSH_SENT`].
+    pub fn note_push_here(&self, number: SessionNumber) {
+        let Some(mirror) = self.local(number).and_then(|session| session.mirror().cloned()) else {
+            return;
+        };
+        if mirror.facts(|facts| facts.suspension.is_some_and(|state| state.pushed.is_none())) {
+            mirror.change_facts(|facts| {
+                facts.suspension.iter_mut().for_each(|state| state.pushed = Some(Since::now()));
+            });
+            mirror.pushed.notify_one();
+        }
     }
 
     /// Publishes a session to all nodes. Each node ends its older sessions with the same full JID.
@@ -131,11 +251,10 @@ impl SessionRegistry {
     fn create(
         &self,
         jid: FullJid,
-        (priority, flags): (Option<i8>, u8),
+        (priority, flags, bound): (Option<i8>, u8, u64),
         address: SocketAddr,
         outbox: Arc<Outbox<DeliveryToken>>,
     ) -> Arc<BoundSession> {
-        let bound = self.next_bind_stamp(&jid.bare());
         let row = SessionRow { jid: jid.as_str().into(), priority, flags, bound };
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let incarnation = self.accounts.incarnation(&jid.bare()).unwrap_or_default();
@@ -153,6 +272,7 @@ impl SessionRegistry {
             self.congestion.release_client(session.number);
             if !session.keeps_row() {
                 self.cluster.remove_row(session.number);
+                session.end_mirror();
             }
             info!(jid = %session.jid, session = session.number, "session released");
         }
@@ -191,9 +311,10 @@ impl SessionRegistry {
     }
 
     /// The sessions of an account on all nodes, the latest first. Of several sessions with the same
-    /// full JID, only the latest is returned, because the others are about to end.
+    /// full JID, only the latest is returned, because the others are about to end. Resumable
+    /// sessions of a lost node are included until it is known whether they were adopted.
     pub fn of(&self, account: &str) -> SessionEntries {
-        let mut entries = self.cluster.tables().sessions.find(account);
+        let mut entries = self.cluster.tables().sessions.find_reachable(account);
         if entries.len() < 2 {
             return entries;
         }
@@ -256,7 +377,8 @@ impl SessionRegistry {
         dedup_id: DedupId,
     ) -> Result<SessionWriteOutcome, SessionWriteError> {
         let outbox = session.outbox();
-        if outbox.is_half_full() {
+        // a sleeping client must not slow its senders for hours
+        if outbox.is_half_full() && !session.is_asleep() {
             self.congestion.note_stanza((session.number, Arc::clone(outbox)), &bytes);
         }
         let result = session.write(bytes, token, dedup_id);
@@ -331,17 +453,31 @@ impl SessionRegistry {
     ///
     /// A session is replaced if a newer session has the same full JID. Of the remaining sessions,
     /// the newest `sessions_per_user_max` stay, and the older ones are surplus.
-    fn close_conflicting(&self, account: &BareJid) {
+    pub fn close_conflicting(&self, account: &BareJid) {
         let mut entries = self.cluster.tables().sessions.find(account.as_str());
         conflict::sort_latest_first(&mut entries);
         for to_close in conflict::sessions_to_close(&entries, self.config.sessions_per_user_max) {
             if to_close.entry.owner != self.me() {
                 continue;
             }
-            if let Some(session) = self.local(to_close.entry.number) {
-                debug!(jid = %session.jid, session = session.number, "closing a replaced or surplus session");
-                self.close(&session, &to_close.reason.stream_error());
+            let Some(session) = self.local(to_close.entry.number) else { continue };
+            let may_be_continued = session.mirror().is_some() && !session.is_handed_over();
+            let latest = entries.iter().find(|entry| entry.row.jid == to_close.entry.row.jid);
+            if let Some(rival) = latest
+                && to_close.reason == conflict::SessionCloseReason::Replaced
+                && may_be_continued
+                && rival.row.flags & CONTINUED != 0
+                && rival.owner != self.me()
+                && let Some(arbiter) = self.arbiter.get().and_then(Weak::upgrade)
+            {
+                if !session.set_contested(true) {
+                    arbiter
+                        .contest(session, SessionRef { owner: rival.owner, number: rival.number });
+                }
+                continue;
             }
+            debug!(jid = %session.jid, session = session.number, "closing a replaced or surplus session");
+            self.close(&session, &to_close.reason.stream_error());
         }
     }
 
@@ -349,7 +485,7 @@ impl SessionRegistry {
     /// are still written.
     fn close(&self, session: &BoundSession, error: &StreamError) {
         self.release(session);
-        session.end(error);
+        session.dismiss(error);
     }
 
     /// Looks up a session of this node by the session's number. Returns `None` if the session has
@@ -372,8 +508,11 @@ impl SessionRegistry {
     ) -> Result<FullJid, StanzaError> {
         let Some(resource) = resource else { return Ok(random_resource(account)) };
         let jid = account.with_resource(resource).map_err(|_| StanzaCondition::BadRequest)?;
-        let is_taken =
-            || self.of(account.as_str()).iter().any(|entry| *entry.row.jid == *jid.as_str());
+        // a sleeping session must not keep its own client out for days
+        let is_holder = |entry: &TableEntry<SessionRow>| {
+            *entry.row.jid == *jid.as_str() && entry.row.flags & DISCONNECTED == 0
+        };
+        let is_taken = || self.of(account.as_str()).iter().any(is_holder);
         match self.config.conflict {
             ConflictPolicy::Replace => Ok(jid),
             ConflictPolicy::Refuse if is_taken() => Err(StanzaCondition::Conflict.into()),
@@ -385,11 +524,11 @@ impl SessionRegistry {
     /// Returns the bind stamp for a new session: the number that orders the sessions of an account
     /// (see [`STAMP_COUNTER_BITS`]). The result is greater than the stamps of all known sessions of
     /// the account, even if the clocks of the nodes differ.
-    fn next_bind_stamp(&self, account: &BareJid) -> u64 {
+    pub fn next_bind_stamp(&self, account: &BareJid) -> u64 {
         let now = now_millis() << STAMP_COUNTER_BITS;
-        let entries = self.cluster.tables().sessions.find(account.as_str());
+        let entries = self.cluster.tables().sessions.find_reachable(account.as_str());
         let latest = entries.iter().map(|entry| entry.row.bound).max().unwrap_or(0);
-        now.max(latest.saturating_add(1))
+        now.max(latest.saturating_add(STAMP_STEP))
     }
 }
 

@@ -27,6 +27,10 @@ pub const ENVELOPES_TOO_LARGE: &str = "jabiru_cluster_too_large_total";
 pub const SESSIONS: &str = "jabiru_session_manager_sessions";
 /// Sessions that were bound on this node since its start.
 pub const SESSIONS_BOUND: &str = "jabiru_session_manager_bound_total";
+/// Sessions of lost nodes that this node has adopted since its start.
+pub const SESSIONS_ADOPTED: &str = "jabiru_session_manager_adopted_total";
+/// Sessions of other nodes of which this node has a copy. They are counted when the metrics are read.
+pub const SESSION_COPIES: &str = "jabiru_session_manager_copies";
 /// Connected nodes of the cluster, this one included.
 pub const NODES: &str = "jabiru_cluster_nodes";
 /// Number of nodes that are registered in the cluster, but that this node does not see as live
@@ -146,6 +150,8 @@ const DESCRIPTIONS: &[(&str, &str)] = &[
     ),
     (SESSIONS, "Sessions of clients on this node."),
     (SESSIONS_BOUND, "Sessions that were bound on this node since its start."),
+    (SESSIONS_ADOPTED, "Sessions of lost nodes that this node has adopted since its start."),
+    (SESSION_COPIES, "Sessions of other nodes of which this node has a copy."),
     (NODES, "Connected nodes of the cluster, this one included."),
     (NODES_GONE, "Nodes that belong to the cluster but are not connected to it."),
     (

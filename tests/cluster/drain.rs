@@ -210,7 +210,10 @@ fn drained_node_redirects_clients() {
     romeo.send(chat("romeo", "here").as_bytes());
     assert!(romeo.read_until("</message>").contains("id='here'"));
     let (code, output) = run_command(n0, &["drain", "--deadline", "0s"]);
-    assert_eq!((code, output.as_str()), (0, "n0 is drained: 1 session moved, 0 left\n"));
+    assert_eq!(
+        (code, output.as_str()),
+        (0, "n0 is drained: 1 session asked to connect again, 0 left\n")
+    );
     assert!(romeo.read_until("</stream:stream>").contains(&redirect));
     assert_eq!(run_command(n0, &["undrain"]), (0, "n0 serves again\n".into()));
     assert_eq!(run_command(n0, &["undrain"]), (0, "n0 serves: it did not drain\n".into()));

@@ -118,8 +118,8 @@ pub enum ClientStreamEvent<'a> {
     Registered(Result<(), StanzaError>),
     /// Result of [`ClientStreamAction::Bind`].
     Bound(Result<FullJid, StanzaError>),
-    /// Result of [`ClientStreamAction::Resume`]. It is `None` if the session cannot be resumed.
-    Resumed(Option<ResumedClientStream>),
+    /// Result of [`ClientStreamAction::Resume`]. The error is the `<failed/>` element.
+    Resumed(Result<ResumedClientStream, Bytes>),
     /// Result of [`ClientStreamAction::EnableFeatures`]: the `<enabled/>` element of stream
     /// management. Empty if the client did not request stream management.
     FeaturesEnabled(Bytes),
@@ -264,6 +264,8 @@ pub struct InlineFeatures {
     /// `Some` if the client requests stream management (XEP-0198). The value says whether it also
     /// requests resumption.
     pub stream_management: Option<bool>,
+    /// The longest time for resumption that the client wants.
+    pub resume_seconds_max: Option<u32>,
     /// The default language of the client's stanzas. Unlike the other fields, it comes from the
     /// stream header.
     pub lang: Option<String>,

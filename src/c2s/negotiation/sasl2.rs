@@ -6,7 +6,6 @@
 
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
-use jabiru_net::ack;
 use jabiru_sasl as sasl;
 use jabiru_sasl::failure::SaslFailure;
 use jabiru_sasl::hash::HashFunction;
@@ -243,6 +242,7 @@ impl Bind2Request {
             is_inactive: element.find("inactive", CLIENT_STATE).is_some(),
             stream_management: enable_sm
                 .map(|enable| matches!(enable.attribute("resume"), Some("true" | "1"))),
+            resume_seconds_max: enable_sm.and_then(|enable| enable.attribute("max")?.parse().ok()),
             lang: None,
         };
         let tag = element.find("tag", BIND2).map(Element::own_text);
@@ -306,16 +306,16 @@ impl Sasl2Completion {
 
     pub(super) fn handle_resume_result(
         mut self: Box<Self>,
-        result: Option<ResumedClientStream>,
+        result: Result<ResumedClientStream, Bytes>,
         cx: &mut ClientStreamContext<'_>,
     ) -> State {
         match result {
-            Some(ResumedClientStream { jid, resumed_element }) => {
+            Ok(ResumedClientStream { jid, resumed_element }) => {
                 self.content.extend_from_slice(&resumed_element);
                 self.establish(jid, true, cx)
             }
-            None => {
-                self.content.extend_from_slice(&ack::failed("item-not-found"));
+            Err(failed) => {
+                self.content.extend_from_slice(&failed);
                 self.bind(cx)
             }
         }

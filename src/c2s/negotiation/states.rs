@@ -362,15 +362,15 @@ impl ExpectBind {
 
     fn handle_resume_result(
         self,
-        result: Option<ResumedClientStream>,
+        result: Result<ResumedClientStream, bytes::Bytes>,
         cx: &mut ClientStreamContext<'_>,
     ) -> State {
         match result {
-            Some(ResumedClientStream { jid, resumed_element }) => {
+            Ok(ResumedClientStream { jid, resumed_element }) => {
                 cx.establish(vec![resumed_element], jid, self.lang)
             }
-            None => {
-                cx.send(ack::failed("item-not-found"));
+            Err(failed) => {
+                cx.send(failed);
                 State::ExpectBind(self)
             }
         }

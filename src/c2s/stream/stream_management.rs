@@ -15,11 +15,13 @@ use jabiru_net::ack_tracker::{AckRole, AckSettings};
 use jabiru_net::answer_timer::AnswerTimer;
 use jabiru_net::connection::StreamConnection;
 use jabiru_net::connections::resumption_table::ResumptionEntry;
-use jabiru_net::outbox::Outbox;
 use jabiru_session_manager::client_tokens::{ClientToken, ClientTokens, CountedClient};
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
 use jabiru_session_manager::guests::is_guest;
-use jabiru_session_manager::session::BoundSession;
+use jabiru_session_manager::session::{BoundSession, RESUMABLE};
+use jabiru_session_manager::session_copy::{SessionCopy, SessionStep};
+use jabiru_session_manager::session_mirror::SessionMirror;
+use jabiru_session_manager::stream_facts::StreamFacts;
 use jabiru_util::random_id::random_id;
 use jabiru_xml::head::Raw;
 use jabiru_xmpp::error::{StreamCondition, StreamError};
@@ -48,6 +50,16 @@ const ACK_DELAY_MAX: Duration = Duration::from_secs(1);
 /// A BOSH client may pause between two requests, so this limit exceeds the longest allowed pause
 /// (`PAUSE_MAX` in `bosh/exchange.rs`).
 pub(crate) const BOSH_ACK_TIME_MAX: Duration = Duration::from_secs(600);
+
+/// A client's `<enable/>`.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct EnableRequest {
+    pub(crate) is_resumable: bool,
+    /// The longest time for resumption that the client wants.
+    pub(crate) seconds_max: Option<u32>,
+    /// Whether it came with the login (XEP-0386), so that the client counts all stanzas.
+    pub(crate) is_inline: bool,
+}
 
 /// State of stream management on one stream.
 pub(crate) struct StreamManagementState {
@@ -159,6 +171,9 @@ impl C2sStream<'_> {
                     self.session.outbox().finish(ack::too_high(h, connection.sent_count()));
                     return Err(StreamCondition::UndefinedCondition.into());
                 }
+                if let Some(mirror) = self.session.mirror() {
+                    mirror.record(SessionStep::Acknowledge(h), Bytes::new());
+                }
             }
             ("enable", Some(_)) => {
                 self.send_element(ack::failed("unexpected-request"));
@@ -176,14 +191,13 @@ impl C2sStream<'_> {
         raw: &Raw,
         connection: &mut StreamConnection<DeliveryToken>,
     ) {
-        let (state, enabled) = self.listener.enable_stream_management(
-            &self.session,
-            self.session.outbox(),
-            raw.is_true("resume"),
-            self.lang.as_deref(),
-        );
-        // the client counts only the stanzas after this element
-        self.send_element(enabled);
+        let request = EnableRequest {
+            is_resumable: raw.is_true("resume"),
+            seconds_max: raw.number("max"),
+            is_inline: false,
+        };
+        let (state, _) =
+            self.listener.enable_stream_management(&self.session, request, self.lang.as_deref());
         connection.enable_acks(self.listener.ack_settings(connection.is_in_process()), None);
         self.stream_management = Some(Box::new(state));
     }
@@ -191,29 +205,49 @@ impl C2sStream<'_> {
 
 impl C2sListener {
     /// Enables stream management for a new stream, with resumption if the client has requested it.
-    /// Returns the state of stream management and the answer to the client.
+    /// Returns the state of stream management and the answer to the client, which is queued already
+    /// unless the request was inline.
     pub(crate) fn enable_stream_management(
         &self,
         session: &BoundSession,
-        outbox: &Arc<Outbox<DeliveryToken>>,
-        is_resumable: bool,
+        request: EnableRequest,
         lang: Option<&str>,
     ) -> (StreamManagementState, Bytes) {
-        let resume_time = self.config.resume_time_max.get();
+        let (outbox, usual) = (session.outbox(), self.config.resume_time_max.get());
         // a guest cannot log in again under its address
-        let is_resumable = is_resumable && !is_guest(session.jid.as_str());
-        let entry = (is_resumable && !resume_time.is_zero()).then(|| {
-            let id = random_id(&mut rand::rng());
-            let entry = self.resumption_table.insert(id.clone(), session.jid.bare());
-            entry.map(|entry| (entry, id))
-        });
-        let (entry, id) = entry.flatten().unzip();
-        if let Some(entry) = &entry {
-            outbox.set_resumable(Arc::clone(&entry.takeover));
-        }
-        let client_tokens = ClientTokens::new(0, outbox, self.counted_client(session, lang));
-        let enabled = ack::enabled(id.as_deref().map(|id| (id, resume_time.as_secs())));
-        (StreamManagementState::new(client_tokens, entry), enabled)
+        let is_resumable = request.is_resumable && !is_guest(session.jid.as_str());
+        let entry = (is_resumable && !usual.is_zero())
+            .then(|| self.resumption_table.insert(random_id(&mut rand::rng()), session.jid.bare()));
+        let client = self.counted_client(session, lang);
+        let Some(entry) = entry.flatten() else {
+            let enabled = ack::enabled(None);
+            if !request.is_inline {
+                // the client counts only the stanzas after this element; a full outbox ends the stream
+                let _ = outbox.push(enabled.clone(), DeliveryToken::default());
+            }
+            return (
+                StreamManagementState::new(ClientTokens::new(0, outbox, client), None),
+                enabled,
+            );
+        };
+        outbox.set_resumable(Arc::clone(&entry.takeover));
+        let facts = StreamFacts::new(entry.id().into(), request.seconds_max.filter(|max| *max > 0));
+        let longest = match self.router.hooks.can_wake(&session.jid) {
+            true => self.config.resume_time_with_push_max.get().max(usual),
+            false => usual,
+        };
+        let enabled = ack::enabled(Some((entry.id(), facts.granted(longest).as_secs())));
+        let client_tokens = ClientTokens::with_seed(0, facts.seed, outbox, client);
+        let mirror = SessionMirror::new(
+            session.number,
+            facts,
+            SessionCopy::default(),
+            Arc::clone(&client_tokens),
+        );
+        session.set_mirror(mirror, (!request.is_inline).then(|| enabled.clone()));
+        self.sessions.set_flag(session, RESUMABLE, true);
+        self.router.adoption.backups.fill(session);
+        (StreamManagementState::new(client_tokens, Some(entry)), enabled)
     }
 
     /// Collects what [`ClientTokens`] needs to count and track a client's stanzas. `lang` is the

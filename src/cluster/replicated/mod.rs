@@ -10,10 +10,13 @@
 //! When the home node is lost, the backup node takes over, and replays the steps whose effects may
 //! be unfinished. When another node becomes the home node, it fetches the state. States that
 //! existed on both sides of a network split are merged.
+//!
+//! [`mirror`] has the variant for many small states that must not wait for their backup node.
 
 mod handover;
 mod home_change;
 pub mod message;
+pub mod mirror;
 pub mod network;
 mod pipeline;
 mod replica;

@@ -38,6 +38,7 @@ mod fan_out;
 pub mod fields;
 pub mod fork;
 pub mod merge;
+mod missed_messages;
 mod nickname;
 pub(crate) mod operator_actions;
 pub mod operator_commands;

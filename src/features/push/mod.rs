@@ -9,6 +9,7 @@ mod notifier;
 mod rate_limiter;
 mod registrations;
 mod rooms;
+mod sleepers;
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -16,12 +17,12 @@ use std::time::Duration;
 
 use jabiru_router::extension::{
     Answer, Extension, ExtensionInfo, IqContext, IqReply, IqResult, Modules, OfflineClientHooks,
-    RouterHandle, WaitingPlace,
+    RouterHandle, StreamEnd, WaitingPlace,
 };
 use jabiru_util::unix_time::micros;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
-use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
 use jabiru_xmpp::kind::{IqType, Kind};
 use jabiru_xmpp::namespaces::{DATA, PUSH};
 use jabiru_xmpp::stanza::{ChildName, Stanza};
@@ -129,6 +130,11 @@ impl Extension for Push {
         self.notifier.handle_answer(router, number, answer);
     }
 
+    fn start(&self, router: &Arc<dyn RouterHandle>) {
+        let wake = sleepers::wake_after_start(Arc::clone(&self.notifier), Arc::clone(router));
+        jabiru_util::supervision::spawn(wake);
+    }
+
     fn offline_client_hooks(&self) -> Option<&dyn OfflineClientHooks> {
         Some(self)
     }
@@ -161,6 +167,18 @@ impl OfflineClientHooks for Push {
 
     fn client_connected(&self, modules: &Modules, account: &BareJid, resource: &str) {
         self.notifier.reset_push_state(modules, account, resource);
+    }
+
+    fn can_wake(&self, modules: &Modules, client: &FullJid) -> bool {
+        !self.notifier.keys_of_client(modules, &client.bare(), client.resource()).is_empty()
+    }
+
+    fn stream_sleeps(&self, router: &Arc<dyn RouterHandle>, client: &FullJid) {
+        sleepers::record(router, client);
+    }
+
+    fn stream_ended(&self, router: &Arc<dyn RouterHandle>, client: &FullJid, end: StreamEnd) {
+        sleepers::end(&self.notifier, router, client, end);
     }
 }
 

@@ -144,6 +144,32 @@ impl PushNotifier {
         }
     }
 
+    /// The registrations that the client with this resource has made.
+    pub(super) fn keys_of_client(
+        &self,
+        modules: &Modules,
+        account: &BareJid,
+        client: &str,
+    ) -> Vec<PushKey> {
+        let all = self.registrations.of(&modules.durable, account).unwrap_or_default();
+        let own = all.iter().filter(|registration| *registration.stored.client == *client);
+        own.map(|registration| registration.key.clone()).collect()
+    }
+
+    /// Sends a client one notification, so that it logs in.
+    pub(super) fn wake(
+        self: &Arc<Self>,
+        router: &Arc<dyn RouterHandle>,
+        account: &BareJid,
+        client: &str,
+    ) {
+        for key in self.keys_of_client(router.modules(), account, client) {
+            if let Some(wait) = self.add_messages(account, &key, 1) {
+                self.send_push_after(router, wait, account.clone(), key);
+            }
+        }
+    }
+
     /// Whether an account has registered push services, or may have.
     pub(super) fn has_push_services(&self, modules: &Modules, account: &BareJid) -> bool {
         self.registrations.of(&modules.durable, account).is_none_or(|all| !all.is_empty())
@@ -202,6 +228,7 @@ impl PushNotifier {
         let Ok(host) = Domain::parse(account.domain()) else { return };
         debug!(%account, service = %key.service, messages, "sending a push notification");
         metrics::PUSH_NOTIFICATIONS.count("sent");
+        modules.sessions.note_push(account, &registration.stored.client);
         let payload = notification_payload(registration, messages);
         // sent by the domain, because the service need not know the account
         let (from, to) = (Some(host.into()), Some(key.service.clone()));

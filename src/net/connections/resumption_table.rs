@@ -80,15 +80,50 @@ impl<K: PartialEq, R> ResumptionTable<K, R> {
         Some(ResumptionEntry { table: Arc::clone(self), id, takeover })
     }
 
+    /// Whether the table has a stream with this id.
+    pub fn contains(&self, id: &str) -> bool {
+        self.slots.lock().contains_key(id)
+    }
+
     /// Removes a stream from the table and returns its state, so that the caller can resume it. If
     /// the stream still has a connection, that connection is ended first. Returns `None` if `owner`
     /// has no such stream, or if the old connection does not end in time.
     pub async fn take_state(&self, id: &str, owner: &K) -> Option<R> {
         self.disconnect(id, owner).await;
+        self.take_disconnected(id, owner, |_| true)
+    }
+
+    /// Like [`Self::take_state`], but only if the stream has no connection and `is_wanted` accepts
+    /// its state.
+    pub async fn take_state_if(
+        &self,
+        id: &str,
+        owner: &K,
+        is_wanted: impl FnOnce(&R) -> bool,
+    ) -> Option<R> {
+        loop {
+            let changed = self.changed.notified();
+            tokio::pin!(changed);
+            changed.as_mut().enable();
+            let is_changing = |slot: &ResumptionSlot<K, R>| matches!(slot.state, State::Changing);
+            if !self.slots.lock().get(id).is_some_and(is_changing) {
+                return self.take_disconnected(id, owner, is_wanted);
+            }
+            changed.await;
+        }
+    }
+
+    fn take_disconnected(
+        &self,
+        id: &str,
+        owner: &K,
+        is_wanted: impl FnOnce(&R) -> bool,
+    ) -> Option<R> {
         let mut slots = self.slots.lock();
         let slot = slots.remove(id)?;
+        let is_wanted = matches!(&slot.state, State::Disconnected(stored, _) if is_wanted(stored));
         match slot.state {
-            State::Disconnected(stored, resumed_sender) if slot.owner == *owner => {
+            State::Disconnected(stored, resumed_sender) if slot.owner == *owner && is_wanted => {
                 drop(resumed_sender);
                 Some(*stored)
             }

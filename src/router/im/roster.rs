@@ -247,6 +247,7 @@ pub fn push(
     account: &BareJid,
     contact: &Contact,
 ) -> Result<Vec<Effect>, StoreError> {
+    modules.sessions.note_roster_change(account);
     let interested = interested_sessions(modules, account);
     if interested.is_empty() {
         return Ok(Vec::new());

@@ -213,6 +213,7 @@ impl OfflineMessages {
                 };
                 bytes += message.len();
                 fault("stored", &message);
+                self.router.resumption.share_stored(&session, &message, delivery.dedup_id());
                 let (dedup_id, token) =
                     (delivery.dedup_id(), DeliveryToken::new(Duty::OfflineStore(delivery)));
                 let returned = match self.modules.sessions.write(number, message, token, dedup_id) {

@@ -10,6 +10,7 @@ mod size;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use dashmap::DashMap;
 use hashbrown::DefaultHashBuilder;
 use jabiru_cluster::node::NodeId;
@@ -220,6 +221,14 @@ impl Presence {
     /// servers. It overtakes no earlier stanza of its sender.
     pub(crate) fn broadcast(&self, stanza: &Stanza, accounts: Vec<BareJid>) {
         let _choice = self.router.resumption.choices.begin();
+        let absences = &self.router.adoption.absences;
+        if absences.is_recording() && stanza.kind == Kind::Presence(PresenceType::Unavailable) {
+            let allowed = accounts.iter().map(|account| Jid::from(account.clone())).filter(|to| {
+                let copy = Stanza { to: Some(to.clone()), ..stanza.clone() };
+                self.router.local_router.filter_sent(&copy) == HookVerdict::Pass
+            });
+            absences.keep_presence(stanza, allowed.collect::<Vec<_>>().iter());
+        }
         let mut nodes: BTreeMap<NodeId, (Vec<Jid>, Vec<WayGuard>)> = BTreeMap::new();
         let mut copy = stanza.clone();
         for account in accounts {
@@ -307,6 +316,17 @@ impl Presence {
 
     /// Writes a presence stanza to the available sessions that `accounts` have on this node.
     pub(crate) fn write_to_accounts(&self, stanza: &Stanza, accounts: &[Jid]) {
+        let write = |session: &BoundSession, bytes| self.router.write_to_session(session, bytes);
+        self.write_to_accounts_with(stanza, accounts, write);
+    }
+
+    /// Like [`Self::write_to_accounts`], by means of `write`.
+    pub(crate) fn write_to_accounts_with(
+        &self,
+        stanza: &Stanza,
+        accounts: &[Jid],
+        write: impl Fn(&BoundSession, Bytes),
+    ) {
         let circular = Circular::new(stanza);
         let is_unavailable = stanza.kind == Kind::Presence(PresenceType::Unavailable);
         let from = stanza.from.as_ref().and_then(Jid::to_full);
@@ -328,19 +348,20 @@ impl Presence {
                 }
                 let mut directed_from = session.directed_from();
                 if let Some(from) = &from {
-                    let was_lost = match is_unavailable {
-                        true => session.lost_sessions().contains(from),
-                        false => session.lost_sessions().remove(from),
-                    };
-                    if is_unavailable && was_lost {
-                        continue;
+                    // each change makes the session's backup node get a new description
+                    let was_lost = session.lost_sessions().contains(from);
+                    match (was_lost, is_unavailable) {
+                        (true, true) => continue,
+                        (true, false) => drop(session.lost_sessions().remove(from)),
+                        (false, _) => {}
                     }
                     match is_unavailable {
-                        true => drop(directed_from.remove(from)),
+                        true if directed_from.contains(from) => drop(directed_from.remove(from)),
+                        true => {}
                         false => self.note_presence_received(session.number, from),
                     }
                 }
-                self.router.write_to_session(&session, circular.to(account));
+                write(&session, circular.to(account));
             }
         }
     }

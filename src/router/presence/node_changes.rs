@@ -6,6 +6,8 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_cluster::ephemeral_rows::SessionRow;
+use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::node::NodeId;
 use jabiru_session_manager::delivery_token::Transit;
 use jabiru_session_manager::server_events::{EventKind, ServerEvent};
@@ -13,7 +15,8 @@ use jabiru_session_manager::session::BoundSession;
 use jabiru_util::info;
 use jabiru_util::supervision::for_each_caught;
 use jabiru_xmpp::jid::{BareJid, FullJid};
-use jabiru_xmpp::kind::PresenceType;
+use jabiru_xmpp::kind::{Kind, PresenceType};
+use jabiru_xmpp::stanza::Stanza;
 
 use super::Presence;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
@@ -57,35 +60,45 @@ impl Presence {
         unannounced.insert(to);
     }
 
-    /// Reports the sessions of a lost node as unavailable.
-    pub(crate) fn handle_lost_node(&self, node: NodeId) {
-        let this = Arc::clone(&self.router.presence);
-        tokio::task::spawn_blocking(move || {
-            let (mut lost, mut all_sessions) = (SessionsOfLostNode::new(), Vec::new());
-            let mut stamps = Vec::new();
-            this.modules.cluster.tables().sessions.for_each_of(node, |entry| {
-                let Ok(jid) = FullJid::parse(&entry.row.jid) else { return };
-                all_sessions.push(jid.clone());
-                stamps.push(entry.row.bound);
-                if entry.row.priority.is_some() {
-                    lost.entry(jid.bare()).or_default().push(jid);
-                }
-            });
-            this.report_lost_sessions(all_sessions.iter().zip(stamps));
-            this.router.privileged_hooks().for_each(|hooks| hooks.sessions_lost(&all_sessions));
-            if lost.is_empty() {
-                return;
+    /// Reports sessions of a lost node as unavailable. Blocks.
+    pub(crate) fn report_lost_sessions(&self, node: NodeId, rows: &[TableEntry<SessionRow>]) {
+        let (mut lost, mut all_sessions) = (SessionsOfLostNode::new(), Vec::new());
+        let mut stamps = Vec::new();
+        for entry in rows {
+            let Ok(jid) = FullJid::parse(&entry.row.jid) else { continue };
+            all_sessions.push(jid.clone());
+            stamps.push(entry.row.bound);
+            if entry.row.priority.is_some() {
+                lost.entry(jid.bare()).or_default().push(jid);
             }
-            let sessions: usize = lost.values().map(Vec::len).sum();
-            info!(%node, sessions, "sessions were lost with their node");
-            this.tell_local_sessions_of_loss(&lost);
-            this.handle_lost_accounts(&lost);
-        });
+        }
+        self.report_ends(all_sessions.iter().zip(stamps));
+        self.router.privileged_hooks().for_each(|hooks| hooks.sessions_lost(&all_sessions));
+        if lost.is_empty() {
+            return;
+        }
+        let sessions: usize = lost.values().map(Vec::len).sum();
+        info!(%node, sessions, "sessions were lost with their node");
+        self.tell_local_sessions_of_loss(&lost);
+        self.handle_lost_accounts(&lost);
+    }
+
+    /// Whether a stanza is unavailable presence of a session that is available.
+    pub fn is_outdated_farewell(&self, stanza: &Bytes) -> bool {
+        let presence =
+            stanza.starts_with(b"<presence").then(|| Stanza::parse_start_tag(stanza).ok());
+        presence.flatten().is_some_and(|presence| {
+            presence.kind == Kind::Presence(PresenceType::Unavailable)
+                && presence
+                    .from
+                    .and_then(|from| from.to_full())
+                    .is_some_and(|from| self.is_available(&from))
+        })
     }
 
     /// Reports the end of those lost sessions, each with its bind stamp, whose accounts have this
     /// node as their home node.
-    fn report_lost_sessions<'a>(&self, lost: impl Iterator<Item = (&'a FullJid, u64)>) {
+    fn report_ends<'a>(&self, lost: impl Iterator<Item = (&'a FullJid, u64)>) {
         let events = &self.modules.accounts.events;
         let Some(listener) = events.listener_for(EventKind::SessionEnded) else { return };
         let is_own = |jid: &FullJid| self.router.home_node_of(&jid.bare()) == self.router.me();

@@ -155,6 +155,16 @@ impl Presence {
     /// the probed JIDs; a bare JID stands for all sessions of its account. Accounts whose presence
     /// the viewer may not see are skipped.
     pub(crate) fn answer_probe_here(&self, viewer: &Jid, addresses: &[Jid]) {
+        self.answer_probe_for(viewer, addresses, |_| true);
+    }
+
+    /// Like [`Self::answer_probe_here`], for the sessions that `is_asked` selects.
+    pub(crate) fn answer_probe_for(
+        &self,
+        viewer: &Jid,
+        addresses: &[Jid],
+        is_asked: impl Fn(&BoundSession) -> bool,
+    ) {
         for address in addresses {
             let account = address.bare();
             if self.modules.may_see(&account, viewer) != Ok(true) {
@@ -163,7 +173,7 @@ impl Presence {
             for session in self.modules.sessions.local_sessions(&account) {
                 let is_probed =
                     address.resource().is_none_or(|resource| resource == session.jid.resource());
-                if !is_probed || session.jid.as_jid() == viewer {
+                if !is_probed || !is_asked(&session) || session.jid.as_jid() == viewer {
                     continue;
                 }
                 // the lock is held while presence is sent, so that the session's next presence
@@ -188,6 +198,12 @@ impl Presence {
         spawn(Arc::clone(&this).resend_presence_to_groups(to));
         tokio::task::spawn_blocking(move || {
             for_each_caught(this.modules.sessions.all_local(), |session| {
+                // the session that it stands in for is back, and may have other presence by now
+                let adoption =
+                    session.mirror().and_then(|mirror| mirror.facts(|facts| facts.adoption));
+                if adoption.is_some_and(|from| this.modules.cluster.members().contains(from.node)) {
+                    return;
+                }
                 let account = session.jid.bare();
                 let contacts = this.contacts(&account);
                 // members of the account's shared groups get it from `resend_presence_to_groups`
@@ -251,10 +267,16 @@ impl Presence {
         let Some(from) = stanza.from.as_ref().and_then(Jid::to_full) else { return };
         match stanza.kind {
             Kind::Presence(PresenceType::Unavailable) => {
-                session.directed_from().remove(&from);
+                let mut directed_from = session.directed_from();
+                if directed_from.contains(&from) {
+                    directed_from.remove(&from);
+                }
             }
             Kind::Presence(PresenceType::Available) if self.modules.serves(from.domain()) => {
-                session.lost_sessions().remove(&from);
+                let was_lost = session.lost_sessions().contains(&from);
+                if was_lost {
+                    session.lost_sessions().remove(&from);
+                }
                 self.note_presence_received(session_ref.number, &from);
                 let (account, sender) = (session.jid.bare(), from.bare());
                 let contact = self.modules.contacts.contact(&account, &sender);
@@ -262,7 +284,10 @@ impl Presence {
                     sender == account || contact.is_ok_and(|contact| contact.is_subscribed_to());
                 let mut directed_from = session.directed_from();
                 // above the limit, the session is not told when this sender is lost
-                if !is_watched && directed_from.len() < DIRECTED_MAX {
+                if !is_watched
+                    && directed_from.len() < DIRECTED_MAX
+                    && !directed_from.contains(&from)
+                {
                     directed_from.insert(from);
                 }
             }

@@ -1,6 +1,7 @@
 //! Stream management for clients (XEP-0198): a client that has lost its connection resumes its
 //! session at any node, and gets the stanzas that it may have missed. Its contacts do not notice.
 
+mod backups;
 mod node_changes;
 mod sasl2;
 mod silent_clients;
@@ -95,13 +96,10 @@ fn messages_for_a_disconnected_client_survive_its_node() {
     send_numbered(&mut juliet, "romeo@localhost", 3);
     wait_for("the next message is stored", || stored(&nodes) == 2);
     nodes.list[0].kill();
-    let failed = romeo.resume(&nodes, 2);
-    assert!(failed.starts_with("<failed"), "{failed}");
-    let bind = "urn:ietf:params:xml:ns:xmpp-bind";
-    romeo.raw.send(format!("<iq type='set' id='b'><bind xmlns='{bind}'/></iq>").as_bytes());
-    romeo.raw.read_until("</iq>");
-    romeo.raw.send(b"<presence/>");
-    let received = romeo.raw.read_until("word 3.");
+    let resumed = romeo.resume(&nodes, 2);
+    assert!(resumed.starts_with("<resumed"), "{resumed}");
+    romeo.read_until("word 3.");
+    let received = romeo.received;
     assert_eq!(message_numbers(&received), [2, 3]);
 }
 

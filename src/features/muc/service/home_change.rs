@@ -1,6 +1,7 @@
 //! Rooms as replicated state: what a room does when its nodes or those of its occupants change.
 
 use std::cell::Cell;
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,13 +9,15 @@ use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::replicated::{Job, LoadFailed, Replicas, Replicated, Unfinished};
 use jabiru_router::im::presence;
 use jabiru_session_manager::delivery_token::DeliveryToken;
-use jabiru_session_manager::session::{BoundSession, SessionRef};
+use jabiru_session_manager::session::{BoundSession, CONTINUED, SessionRef};
 use jabiru_util::supervision::for_each_caught;
 use jabiru_xmpp::jid::{BareJid, Jid};
-use jabiru_xmpp::kind::PresenceType;
+use jabiru_xmpp::kind::{Kind, PresenceType};
 
 use crate::muc::exit::remove_lost_sessions;
+use crate::muc::handler::RoomInput;
 use crate::muc::history::merge_history;
+use crate::muc::missed_messages::missed_messages;
 use crate::muc::replica_merge::merge_replicas;
 use crate::muc::service::MucService;
 use crate::muc::service::archive::UnstoredMessages;
@@ -79,7 +82,11 @@ impl Replicated for MucService {
         let history = theirs.history.clone();
         self.learn_occupants(&theirs).await;
         let merged = self.replicas.update(room, |home| {
-            (home.state.jid.clone(), merge_replicas(&mut home.state, theirs, rand::random()))
+            let missed =
+                missed_messages(&home.state, &theirs, self.config_of(&theirs.jid).history_max);
+            let mut step = merge_replicas(&mut home.state, theirs, rand::random());
+            step.outputs.extend(missed(&home.state));
+            (home.state.jid.clone(), step)
         });
         if let Some((name, step)) = merged {
             self.carry_out_step(&name, step).await;
@@ -92,14 +99,23 @@ impl Replicated for MucService {
         }
     }
 
-    /// Removes the sessions of lost nodes.
+    /// Removes the sessions of lost nodes that do not go on elsewhere.
     async fn check(&self, room: &str) {
         let Ok(name) = BareJid::parse(room) else { return };
         self.apply_stored_row(&name).await;
         let lost = self.replicas.update(room, |home| {
             let (cluster, has_awaited) = (&self.modules.cluster, Cell::new(false));
             let members = cluster.members();
-            let is_lost = |SessionRef { owner, .. }| {
+            let sessions = home.state.occupants().flat_map(|occupant| &occupant.sessions);
+            let continued: HashSet<SessionRef> = sessions
+                .filter_map(|session| Some((session.session_ref?, &session.jid)))
+                .filter(|(known, jid)| !members.contains(known.owner) && self.goes_on(jid, *known))
+                .map(|(known, _)| known)
+                .collect();
+            let is_lost = |known @ SessionRef { owner, .. }| {
+                if continued.contains(&known) {
+                    return false;
+                }
                 // a node that has just joined does not see all others at once
                 let is_awaited = !members.contains(owner) && cluster.is_pending_member(owner);
                 has_awaited.set(has_awaited.get() || is_awaited);
@@ -118,6 +134,31 @@ impl Replicated for MucService {
 }
 
 impl MucService {
+    /// Whether the session `known` of a lost node was resumed or adopted, or may yet be adopted.
+    fn goes_on(&self, jid: &Jid, known: SessionRef) -> bool {
+        self.modules.sessions.of(jid.bare_str()).iter().any(|entry| {
+            *entry.row.jid == *jid.as_str()
+                && (entry.row.flags & CONTINUED != 0 || entry.owner == known.owner)
+        })
+    }
+
+    /// Lets unavailable presence remove whichever session the room has recorded for its sender, if
+    /// that address has no session. After a split, the room may know one that was merged into another.
+    pub(super) fn without_ended_session(&self, mut input: RoomInput) -> RoomInput {
+        if input.stanza.kind == Kind::Presence(PresenceType::Unavailable)
+            && let Some(from) = input.stanza.from.as_ref().filter(|_| input.session_ref.is_some())
+            && self
+                .modules
+                .sessions
+                .of(from.bare_str())
+                .iter()
+                .all(|entry| *entry.row.jid != *from.as_str())
+        {
+            input.session_ref = None;
+        }
+        input
+    }
+
     /// Sends presence probes to the rooms whose home node was lost, one for each occupant session
     /// on this node. A probe checks that the session is still in the room. `now` are the cluster
     /// members after a change.

@@ -6,9 +6,11 @@ use bytes::Bytes;
 use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
 use jabiru_router::UnfinishedWork;
+use jabiru_router::adoption::AdoptedSessions;
 use jabiru_router::domain_service::{DomainService, ReturnedEnvelope};
 use jabiru_router::envelope::EnvelopeCommand;
 use jabiru_router::route_context::RouteContext;
+use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::BoundSession;
 use jabiru_util::warn;
@@ -72,7 +74,10 @@ impl DomainService for MucService {
                 });
             }
             EnvelopeCommand::RoomReplica => self.replicas.receive(from, &content),
-            _ => self.receive_occupant_envelope(&content, context.dedup_id),
+            _ => {
+                self.receive_occupant_envelope(&content, context.dedup_id, None);
+                return self.router.adoption.backups.forward_when_mirrored(context.token);
+            }
         }
         context.token.delivered();
     }
@@ -97,6 +102,24 @@ impl DomainService for MucService {
     /// then, the rooms know only the previous session.
     fn session_resumed(&self, session: &BoundSession, token: &DeliveryToken) {
         self.probe_rooms(session, token, |_| true);
+    }
+
+    fn receive_for_adopted(&self, content: &Bytes, dedup_id: DedupId, adopted: &AdoptedSessions) {
+        self.receive_occupant_envelope(content, dedup_id, Some(adopted));
+    }
+
+    fn sessions_not_adopted(&self) {
+        self.replicas.members_changed();
+    }
+
+    /// The rooms of the other node have removed the sessions, and say so when they are asked.
+    fn sessions_were_given_up(&self, by: NodeId, sessions: &[Arc<BoundSession>]) {
+        let members = self.modules.cluster.members();
+        let is_there =
+            |room: &str| members.home_node(room.as_bytes()) == by && !self.replicas.is_home(room);
+        for session in sessions {
+            self.probe_rooms(session, &DeliveryToken::default(), is_there);
+        }
     }
 
     fn add_unfinished_work(&self, work: &mut UnfinishedWork) {

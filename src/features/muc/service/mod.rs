@@ -389,7 +389,9 @@ impl MucService {
         if home != self.router.me() && context.hops < HOPS_MAX {
             return self.send_to_room_node(home, input, context, None);
         }
-        let step = match self.open_room(name).await {
+        let opened = self.open_room(name).await;
+        let input = self.without_ended_session(input);
+        let step = match opened {
             Ok(()) => self.compute_step(name, &input, Origin::User).await,
             Err(LoadFailed) => Err(unavailable()),
         };

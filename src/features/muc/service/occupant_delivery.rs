@@ -15,6 +15,7 @@ use jabiru_cluster::envelope_token::{EnvelopeObserver, EnvelopeToken};
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::replicated::Unfinished;
 use jabiru_net::outbox::OutboxItem;
+use jabiru_router::adoption::AdoptedSessions;
 use jabiru_router::archive::rooms::{ArchivedRoomMessage, SenderVisibility};
 use jabiru_router::envelope::{EnvelopeCommand, EnvelopeHeader};
 use jabiru_router::extension::HookVerdict;
@@ -344,7 +345,8 @@ impl MucService {
         delivery_token: &DeliveryToken,
     ) {
         if node == self.router.me() {
-            return self.write_to_occupants(stanzas, dedup_id);
+            self.write_to_occupants(stanzas, dedup_id, None);
+            return self.router.adoption.backups.forward_when_mirrored(delivery_token.share());
         }
         let body = postcard::to_stdvec(stanzas).expect("it has only fields that postcard knows");
         let header = EnvelopeHeader { command: EnvelopeCommand::Occupants, hops: 1, dedup_id };
@@ -375,9 +377,15 @@ impl MucService {
     }
 
     /// Delivers an envelope from a room on another node to sessions of this node.
-    pub(super) fn receive_occupant_envelope(&self, body: &Bytes, dedup_id: DedupId) {
+    /// With `adopted`, the envelope was meant for a lost node, whose sessions these are now.
+    pub(super) fn receive_occupant_envelope(
+        &self,
+        body: &Bytes,
+        dedup_id: DedupId,
+        adopted: Option<&AdoptedSessions>,
+    ) {
         match postcard::from_bytes::<Vec<OccupantStanza>>(body) {
-            Ok(stanzas) => self.write_to_occupants(&stanzas, dedup_id),
+            Ok(stanzas) => self.write_to_occupants(&stanzas, dedup_id, adopted),
             Err(error) => warn!(%error, "cannot decode stanzas from a room"),
         }
     }
@@ -385,8 +393,14 @@ impl MucService {
     /// Writes stanzas from a room to sessions of this node. If a session was replaced through
     /// stream resumption, its stanzas are forwarded to the new session. Skips sessions that have
     /// already received the envelope with this `dedup_id`.
-    fn write_to_occupants(&self, stanzas: &[OccupantStanza], dedup_id: DedupId) {
-        let mut sessions: HashMap<SessionNumber, Option<Arc<BoundSession>>> = HashMap::new();
+    fn write_to_occupants(
+        &self,
+        stanzas: &[OccupantStanza],
+        dedup_id: DedupId,
+        adopted: Option<&AdoptedSessions>,
+    ) {
+        // with each session, the number of messages that it has got from this envelope
+        let mut sessions: HashMap<SessionNumber, Option<(Arc<BoundSession>, u64)>> = HashMap::new();
         for OccupantStanza { recipients, stanza } in stanzas {
             let Ok(mut stanza) = Stanza::parse_bytes(stanza.clone()) else {
                 warn!("cannot parse a stanza from a room");
@@ -395,27 +409,41 @@ impl MucService {
             let circular = Circular::new(&stanza);
             for number in recipients {
                 let session = sessions.entry(*number).or_insert_with(|| {
-                    let session = self.modules.sessions.local(*number);
-                    let session =
-                        session.or_else(|| self.router.resumption.former_session(*number));
-                    session.filter(|session| !session.dedup_window().contains(dedup_id))
+                    let session = match adopted {
+                        Some(adopted) => adopted.get(number).cloned(),
+                        None => (self.modules.sessions.local(*number))
+                            .or_else(|| self.router.resumption.former_session(*number)),
+                    };
+                    session
+                        .filter(|session| !session.dedup_window().contains(dedup_id))
+                        .zip(Some(0))
                 });
                 // a session that has ended and was not resumed leaves the room separately
-                let Some(session) = session else { continue };
+                let Some((session, count)) = session else { continue };
                 stanza.to = Some(session.jid.as_jid().clone());
                 if self.router.local_router.filter_arriving(&stanza) != HookVerdict::Pass {
                     trace!("stanza from a room dropped: the recipient blocks it");
                     continue;
                 }
                 update_joined_rooms(session, &stanza);
-                self.write_to_occupant(session, circular.to(session.jid.as_jid()), dedup_id);
+                let (bytes, mut own_id) = (circular.to(session.jid.as_jid()), 0);
+                if matches!(stanza.kind, Kind::Message(_)) {
+                    // the id goes with the message if the session moves
+                    own_id = dedup_id ^ count.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+                    *count += 1;
+                }
+                match adopted {
+                    Some(_) => {
+                        let item = OutboxItem { bytes, token: DeliveryToken::default() };
+                        drop(session.write_missed(item, own_id));
+                    }
+                    None => self.write_to_occupant(session, bytes, own_id),
+                }
             }
         }
         // The deduplication id is recorded only after all stanzas were written. If writing fails,
         // the envelope is delivered again, and must not be taken for a duplicate.
-        sessions.into_values().flatten().for_each(|session| {
-            session.dedup_window().insert(dedup_id);
-        });
+        sessions.into_values().flatten().for_each(|(session, _)| session.note_seen(dedup_id));
     }
 
     /// Writes a stanza from a room to a session of this node. If the client has meanwhile resumed
@@ -423,7 +451,7 @@ impl MucService {
     /// covers the time until the room learns of the new session.
     fn write_to_occupant(&self, session: &BoundSession, bytes: Bytes, dedup_id: DedupId) {
         let number = session.number;
-        match self.modules.sessions.write(number, bytes, DeliveryToken::default(), 0) {
+        match self.modules.sessions.write(number, bytes, DeliveryToken::default(), dedup_id) {
             Ok(SessionWriteOutcome::Written | SessionWriteOutcome::Duplicate) => {}
             Ok(SessionWriteOutcome::AwaitsResumption(message)) => {
                 self.router.hooks.report_messages_of_session(session, &[message]);
@@ -454,7 +482,9 @@ fn update_joined_rooms(session: &BoundSession, stanza: &Stanza) {
     match kind {
         PresenceType::Available if is_own() => {
             let mut sent_presence = session.sent_presence();
-            if sent_presence.directed_to.len() < DIRECTED_MAX {
+            if sent_presence.directed_to.len() < DIRECTED_MAX
+                && !sent_presence.directed_to.contains(from)
+            {
                 sent_presence.directed_to.insert(from.clone());
             }
         }

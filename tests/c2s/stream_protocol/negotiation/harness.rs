@@ -319,7 +319,9 @@ impl Harness {
                     let jid = account.with_resource("before").expect("a resource");
                     let element = ack::resumed(RESUMABLE_ID, 3);
                     ClientStreamEvent::Resumed(
-                        is_known.then_some(ResumedClientStream { jid, resumed_element: element }),
+                        is_known
+                            .then_some(ResumedClientStream { jid, resumed_element: element })
+                            .ok_or_else(|| ack::failed("item-not-found")),
                     )
                 }
             };

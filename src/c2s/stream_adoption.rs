@@ -1,0 +1,233 @@
+//! Streams that come to this node without their client: from the copy of a lost node's session, or
+//! from a node that drains or stops. They wait here to be resumed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use jabiru_cluster::node::{NodeId, NodeState};
+use jabiru_cluster::protocol::Capability;
+use jabiru_cluster::services::{Codec, Service};
+use jabiru_net::outbox::{Outbox, OutboxItem};
+use jabiru_router::adoption::StreamAdopter;
+use jabiru_router::resumption::SETTLE_TIME_MAX;
+use jabiru_session_manager::client_tokens::ClientTokens;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::node_drain::{Handover, SessionMover};
+use jabiru_session_manager::session::{BoundSession, DISCONNECTED, SessionRef};
+use jabiru_session_manager::session_copy::SessionCopy;
+use jabiru_session_manager::session_description::SessionDescription;
+use jabiru_session_manager::session_mirror::SessionMirror;
+use jabiru_session_manager::stream_facts::{AdoptedFrom, Suspension};
+use jabiru_xmpp::error::StreamError;
+use jabiru_xmpp::jid::BareJid;
+
+use crate::listener::C2sListener;
+use crate::stream_search::{
+    ANSWER_TIME_MAX, FoundStream, Purpose, StreamAnswer, StreamSearch, StreamTaking,
+};
+use crate::suspended_stream::SuspendedC2sStream;
+
+/// Asks a node to take this stream from the calling one, and to keep it for its client.
+const KEEP: Service<(BareJid, Box<str>), bool> =
+    Service::new(127, "keeping of a stream", Codec::POSTCARD, Codec::POSTCARD)
+        .deadline(ANSWER_TIME_MAX.saturating_mul(2).saturating_add(SETTLE_TIME_MAX))
+        .since(Capability::SessionBackups.since());
+
+/// How long before its adoption a session may have stopped getting stanzas: the time in which a
+/// silent host is noticed, with a margin.
+const UNNOTICED_LOSS_TIME: Duration = Duration::from_secs(3);
+
+impl C2sListener {
+    pub(super) fn serve_stream_adoption(self: &Arc<Self>) {
+        self.router.adoption.set_adopter(Arc::<Self>::downgrade(self));
+        self.draining.set_mover(Arc::<Self>::downgrade(self));
+        self.cluster.serve(KEEP, self, |listener, (account, id), reply| {
+            jabiru_util::supervision::spawn(async move {
+                let is_kept = listener.keep_stream(reply.from(), account, id).await;
+                reply.send(&is_kept);
+            });
+        });
+    }
+
+    /// Creates an unpublished session without a connection. The client may have the stanzas in
+    /// `copy.ready`, which become its window.
+    fn revive(
+        &self,
+        description: &SessionDescription,
+        mut copy: SessionCopy,
+        bound: u64,
+    ) -> SuspendedC2sStream {
+        let outbox = Arc::new(Outbox::with_bursts(self.config.outbox_bytes_max.bytes()));
+        let mut state = description.state.clone();
+        state.flags |= if description.is_asleep { DISCONNECTED } else { 0 };
+        let session = self.sessions.resume(state, bound, description.address, Arc::clone(&outbox));
+        self.sessions.restore_interests(&session, description);
+        let (facts, client) = (description.facts.clone(), self.counted_client(&session, None));
+        let tokens = ClientTokens::with_seed(copy.handled, facts.seed, &outbox, client);
+        let window = copy.window(|stanza, dedup_id| {
+            self.router.resumption.token_of_moved(
+                &session,
+                stanza,
+                dedup_id,
+                DeliveryToken::default(),
+            )
+        });
+        copy.keep_only_window();
+        session.set_mirror(SessionMirror::new(session.number, facts, copy, tokens), None);
+        SuspendedC2sStream { session, window, silence: Duration::ZERO }
+    }
+
+    /// Whether a session may go on: its account was not disabled or replaced meanwhile, and its
+    /// domain was not removed.
+    fn may_continue(&self, description: &SessionDescription) -> bool {
+        let account = description.state.jid.bare();
+        let incarnation =
+            self.accounts.incarnation(&account).map(|found| found.map(|one| one.tag()));
+        self.router.modules.serves(account.domain())
+            && self.accounts.may_be_used(&account) == Ok(true)
+            && (description.incarnation.is_none() || incarnation == Ok(description.incarnation))
+    }
+
+    /// Publishes a revived session, and keeps it for its client. Ends it if the table is full or this
+    /// node stops.
+    fn keep_revived(self: &Arc<Self>, suspended: SuspendedC2sStream, id: &str) -> bool {
+        let session = Arc::clone(&suspended.session);
+        let entry = self.resumption_table.insert(id.to_owned(), session.jid.bare());
+        let (Some(entry), Some(drain)) = (entry, self.shutdown_watch()) else {
+            self.router.resumption.end_predecessor_wait(session.number);
+            self.expire(suspended);
+            return false;
+        };
+        session.outbox().set_resumable(Arc::clone(&entry.takeover));
+        self.keep_suspended(entry, suspended, drain);
+        self.router.adoption.backups.fill(&session);
+        self.sessions.publish(&session);
+        self.router.resumption.report_resumed_session(&session);
+        true
+    }
+
+    async fn keep_stream(self: &Arc<Self>, owner: NodeId, account: BareJid, id: Box<str>) -> bool {
+        let members = self.cluster.members();
+        if members.get(members.me()).is_none_or(|me| me.state == NodeState::Leaving) {
+            return false;
+        }
+        let search = StreamSearch { account, id, h: None, resumptions: None };
+        // if the stream has moved, its client has resumed it
+        let StreamAnswer::Found(found) = self.find_only_at(owner, &search).await else {
+            return false;
+        };
+        let FoundStream {
+            from,
+            mut description,
+            handled,
+            may_repeat,
+            written: (acknowledged, ready),
+        } = *found;
+        let StreamSearch { account, id, .. } = search;
+        let Some(_arriving) = self.arriving_streams.begin(&id) else { return false };
+        if self.resumption_table.contains(&id) || self.shutdown_watch().is_none() {
+            return false;
+        }
+        description.facts.may_repeat = may_repeat;
+        let copy =
+            SessionCopy { handled, acknowledged, ready: ready.into(), ..SessionCopy::default() };
+        let mut suspended = self.revive(&description, copy, description.bound.saturating_add(1));
+        let session = Arc::clone(&suspended.session);
+        self.router.resumption.wait_for_predecessor(&session, owner);
+        let to = SessionRef { owner: members.me(), number: session.number };
+        self.moved_streams.remove(&id);
+        let taking = StreamTaking { account, id, from: from.number, to, purpose: Purpose::Move };
+        if !self.take_stream(owner, &taking).await {
+            suspended.window.take_all().into_iter().for_each(|item| item.token.stored());
+            self.discard_successor(&session);
+            return false;
+        }
+        self.keep_revived(suspended, &taking.id)
+    }
+}
+
+impl StreamAdopter for C2sListener {
+    fn adopt(self: Arc<Self>, lost: NodeId, mut copy: SessionCopy) -> Option<Arc<BoundSession>> {
+        let mut description = SessionDescription::in_copy(&copy)?;
+        let facts = &mut description.facts;
+        // a client that is resuming at this moment has failed to take the stream from the lost node
+        let _arriving = self.arriving_streams.begin(&facts.id);
+        if self.resumption_table.contains(&facts.id) {
+            return self.merge_copy(&description, &copy);
+        }
+        let queued = u32::try_from(copy.ready.len()).ok()?;
+        let silence = if facts.suspension.is_none() { UNNOTICED_LOSS_TIME } else { Duration::ZERO };
+        facts.suspension.get_or_insert(Suspension::of_lost_node(copy.acknowledged, queued));
+        facts.adoption.get_or_insert(AdoptedFrom { node: lost, known_count: queued });
+        facts.may_repeat = true;
+        if !self.may_continue(&description) {
+            return None;
+        }
+        let (held, deferred) = (std::mem::take(&mut copy.held), std::mem::take(&mut copy.deferred));
+        let mut suspended = self.revive(&description, copy, description.bound.saturating_add(1));
+        suspended.silence = silence;
+        let (session, resumption) = (Arc::clone(&suspended.session), &self.router.resumption);
+        for (bytes, _) in deferred {
+            drop(session.write_undelivered(bytes, DeliveryToken::default()));
+        }
+        resumption.wait_for_predecessor(&session, self.cluster.me().id);
+        for (bytes, dedup_id) in held {
+            let token =
+                resumption.token_of_moved(&session, &bytes, dedup_id, DeliveryToken::default());
+            session.hold_again(OutboxItem { bytes, token }, dedup_id);
+        }
+        self.keep_revived(suspended, &description.facts.id).then_some(session)
+    }
+}
+
+impl C2sListener {
+    /// Gives the messages of a copy to the session of this node that continues the same stream: its
+    /// client has resumed it here, or it was adopted at an earlier loss of the same node.
+    fn merge_copy(
+        &self,
+        description: &SessionDescription,
+        copy: &SessionCopy,
+    ) -> Option<Arc<BoundSession>> {
+        let session =
+            self.session_of_stream(&description.state.jid.bare(), &description.facts.id)?;
+        for (bytes, dedup_id) in copy.stanzas().filter(|(_, dedup_id)| *dedup_id != 0) {
+            let resumption = &self.router.resumption;
+            let token =
+                resumption.token_of_moved(&session, bytes, *dedup_id, DeliveryToken::default());
+            if let Err(item) =
+                session.write_missed(OutboxItem { bytes: bytes.clone(), token }, *dedup_id)
+            {
+                self.router.reroute_unwritten(vec![item]);
+            }
+        }
+        Some(session)
+    }
+}
+
+impl SessionMover for C2sListener {
+    fn hand_over(self: Arc<Self>, session: Arc<BoundSession>, error: StreamError) -> Handover {
+        Box::pin(async move {
+            let Some(mirror) = session.mirror() else { return false };
+            mirror.set_farewell(error);
+            let request = (session.jid.bare(), mirror.facts(|facts| facts.id.clone()));
+            let mut members = (*self.cluster.members()).clone();
+            members = members.with_others(|member| {
+                matches!(member.state, NodeState::Serving | NodeState::Draining)
+            });
+            if members.others().any(|member| member.state == NodeState::Serving) {
+                members = members.with_others(|member| member.state == NodeState::Serving);
+            }
+            while !session.is_handed_over()
+                && self.sessions.local(session.number).is_some()
+                && let Some(node) = members.backup_node(request.0.as_str().as_bytes(), members.me())
+            {
+                if self.cluster.call(KEEP, node, &request).await == Ok(true) {
+                    return true;
+                }
+                members = members.with_others(|member| member.node.id != node);
+            }
+            // the client may have been faster
+            session.is_handed_over()
+        })
+    }
+}

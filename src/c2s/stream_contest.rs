@@ -1,0 +1,119 @@
+//! Decides between two sessions that continue the same stream. They exist after a node was taken for
+//! lost and has come back, or after a client has resumed on both sides of a network split. The one
+//! that the client has used last stays, and gets the queue of the other.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use jabiru_cluster::protocol::Capability;
+use jabiru_cluster::services::{Codec, Service};
+use jabiru_router::resumption::SETTLE_TIME_MAX;
+use jabiru_session_manager::session::{BoundSession, SessionNumber, SessionRef};
+use jabiru_session_manager::sessions::StreamArbiter;
+use jabiru_session_manager::stream_facts::StreamRank;
+use jabiru_util::debug;
+use jabiru_util::supervision::spawn;
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+use crate::listener::C2sListener;
+use crate::stream_search::{ANSWER_TIME_MAX, Purpose, StreamTaking};
+
+/// Sent by the node of the earlier session to that of the later one.
+const CONTEST: Service<Challenge, Verdict> =
+    Service::new(128, "two sessions of one stream", Codec::POSTCARD, Codec::POSTCARD)
+        .deadline(ANSWER_TIME_MAX.saturating_add(SETTLE_TIME_MAX))
+        .since(Capability::SessionBackups.since());
+
+/// Pause before the rows are compared again, if nothing was decided. This is an unmeasured default.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Challenge {
+    id: Box<str>,
+    challenger: SessionRef,
+    rank: StreamRank,
+    rival: SessionNumber,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+enum Verdict {
+    /// The later session belongs to another stream, and replaces the earlier one.
+    OtherStream,
+    /// The earlier session stays. The later one has this bind stamp.
+    ChallengerStays(u64),
+    /// The later session has taken the earlier one's queue, or is gone itself.
+    Done,
+}
+
+impl C2sListener {
+    pub(super) fn serve_stream_contest(self: &Arc<Self>) {
+        self.sessions.set_arbiter(Arc::<Self>::downgrade(self));
+        self.cluster.serve_async(CONTEST, self, async |listener, challenge| {
+            listener.judge(challenge).await
+        });
+    }
+
+    async fn judge(&self, Challenge { id, challenger, rank, rival }: Challenge) -> Verdict {
+        let Some(session) = self.sessions.local(rival) else { return Verdict::Done };
+        let Some(mirror) = session.mirror().filter(|mirror| mirror.facts(|facts| facts.id == id))
+        else {
+            return Verdict::OtherStream;
+        };
+        self.router.resumption.wait_until_settled(rival).await;
+        if session.is_handed_over() || self.sessions.local(rival).is_none() {
+            return Verdict::Done;
+        }
+        if rank > mirror.facts(|facts| facts.rank()) {
+            return Verdict::ChallengerStays(session.row().bound);
+        }
+        self.take_queue(&session, id, challenger, 0).await;
+        Verdict::Done
+    }
+
+    /// Gives `session` the queue of `other`, which has the bind stamp `after` and ends.
+    async fn take_queue(
+        &self,
+        session: &Arc<BoundSession>,
+        id: Box<str>,
+        other: SessionRef,
+        after: u64,
+    ) {
+        let resumption = &self.router.resumption;
+        resumption.wait_for_predecessor(session, other.owner);
+        let to = SessionRef { owner: self.cluster.me().id, number: session.number };
+        let (account, purpose) = (session.jid.bare(), Purpose::Merge);
+        let taking = StreamTaking { account, id, from: other.number, to, purpose };
+        if !self.take_stream(other.owner, &taking).await {
+            return resumption.end_predecessor_wait(session.number);
+        }
+        debug!(jid = %session.jid, "merged two sessions of one stream");
+        self.moved_streams.remove(&taking.id);
+        self.sessions.renew(session, after);
+        resumption.report_resumed_session(session);
+    }
+}
+
+impl StreamArbiter for C2sListener {
+    fn contest(self: Arc<Self>, session: Arc<BoundSession>, rival: SessionRef) {
+        spawn(async move {
+            let Some(mirror) = session.mirror() else { return };
+            self.router.resumption.wait_until_settled(session.number).await;
+            let (id, rank) = mirror.facts(|facts| (facts.id.clone(), facts.rank()));
+            let challenger = SessionRef { owner: self.cluster.me().id, number: session.number };
+            let challenge = Challenge { id, challenger, rank, rival: rival.number };
+            let is_current =
+                || !session.is_handed_over() && self.sessions.local(session.number).is_some();
+            match self.cluster.call(CONTEST, rival.owner, &challenge).await {
+                Ok(Verdict::OtherStream) if is_current() => self.sessions.close_replaced(&session),
+                Ok(Verdict::ChallengerStays(stamp)) if is_current() => {
+                    self.take_queue(&session, challenge.id, rival, stamp).await;
+                }
+                _ => {}
+            }
+            sleep(RETRY_PAUSE).await;
+            session.set_contested(false);
+            self.sessions.close_conflicting(&session.jid.bare());
+        });
+    }
+}

@@ -1,0 +1,173 @@
+//! What happens to a stream while it waits to be resumed: it is marked as disconnected, sleeps, and
+//! ends when its time is over. A client that can be woken by push has much longer than others.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use jabiru_cluster::node::NodeState;
+use jabiru_net::connections::resumption_table::ResumptionEntry;
+use jabiru_net::outbox::OutboxItem;
+use jabiru_router::extension::StreamEnd;
+use jabiru_router::resumption::DISCONNECTED_AFTER;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::session::BoundSession;
+use jabiru_session_manager::session_mirror::SessionMirror;
+use jabiru_util::drain::ShutdownWatch;
+use jabiru_util::supervision::catch_panic;
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::kind::{Kind, MessageType};
+use jabiru_xmpp::stanza::Stanza;
+use tokio::time::{sleep, timeout};
+
+use crate::listener::C2sListener;
+use crate::suspended_stream::SuspendedC2sStream;
+
+/// How long a session sleeps before it forgets the ids of delivered messages: far longer than any
+/// node takes to send one again.
+const FORGET_AFTER: Duration = Duration::from_secs(60);
+
+impl C2sListener {
+    /// Keeps a stream without a connection until it is resumed or expires.
+    pub(super) fn keep_suspended(
+        self: &Arc<Self>,
+        entry: ResumptionEntry<BareJid, SuspendedC2sStream>,
+        suspended: SuspendedC2sStream,
+        mut drain: ShutdownWatch,
+    ) {
+        let (listener, session) = (Arc::clone(self), Arc::clone(&suspended.session));
+        // the shutdown of the node waits until this is dropped
+        let at_end = (Arc::clone(self), drain.clone());
+        let expiry = async move {
+            tokio::select! {
+                () = listener.wait_for_expiry(&session) => {}
+                () = session.ended() => {}
+                () = drain.started() => {}
+            }
+        };
+        entry.store_state(suspended, expiry, move |suspended| {
+            let (listener, _drain) = at_end;
+            listener.expire(suspended);
+        });
+    }
+
+    async fn wait_for_expiry(&self, session: &BoundSession) {
+        let Some(mirror) = session.mirror() else { return };
+        // boxed: a sleeping session does not need its memory
+        Box::pin(self.fall_asleep(session, mirror)).await;
+        let (usual, mut has_forgotten) = (self.config.resume_time_max.get(), false);
+        loop {
+            let can_wake = self.router.hooks.can_wake(&session.jid);
+            if can_wake && !mirror.facts(|facts| facts.is_recorded) {
+                mirror.change_facts(|facts| facts.is_recorded = true);
+                self.router.hooks.report_sleeping_stream(&session.jid);
+            }
+            let longest =
+                if can_wake { self.config.resume_time_with_push_max.get() } else { usual };
+            let left = mirror.facts(|facts| facts.time_left(usual, longest));
+            if left.is_zero() {
+                return;
+            }
+            let pause = if has_forgotten { left } else { left.min(FORGET_AFTER) };
+            if timeout(pause, mirror.pushed.notified()).await.is_err() && pause == FORGET_AFTER {
+                session.forget_delivered_ids();
+                has_forgotten = true;
+            }
+        }
+    }
+
+    async fn fall_asleep(&self, session: &BoundSession, mirror: &SessionMirror) {
+        let resumption = &self.router.resumption;
+        // the time counts from here, because a resumption may be waiting for the same event
+        resumption.wait_until_settled(session.number).await;
+        if !session.is_asleep() {
+            sleep(self.config.resume_time_max.get().min(DISCONNECTED_AFTER)).await;
+        }
+        let facts = mirror.facts(Clone::clone);
+        let only_here = self.resumption_table.change_state(&facts.id, |suspended| {
+            // an adopted session may lack messages for longer than other sessions have existed
+            let since = facts.adoption.and(lost_at(session).checked_sub(suspended.silence));
+            resumption.handle_lost_connection(&suspended.session, &mut suspended.window, since)
+        });
+        if let Some(only_here) = only_here
+            && facts.suspension.is_some_and(|suspension| suspension.pushed.is_none())
+        {
+            // the task that runs this must survive a panic
+            catch_panic(|| resumption.notify_disconnected_client(session, &only_here));
+        }
+    }
+
+    /// Ends a session that the client has not resumed in time, and routes its undelivered stanzas
+    /// again.
+    pub(super) fn expire(
+        &self,
+        SuspendedC2sStream { session, mut window, silence }: SuspendedC2sStream,
+    ) {
+        self.note_stream_end(&session, true);
+        self.sessions.release(&session);
+        let mut unwritten = window.take_all();
+        unwritten.extend(session.close());
+        let (from_rooms, others): (Vec<_>, Vec<_>) = unwritten.into_iter().partition(is_from_room);
+        let (router, since) = (&self.router, (lost_at(&session), silence));
+        router.resumption.handle_expiry(&session, others, since);
+        // a contact who sees that the client has left may write at once, and this message must not
+        // overtake the earlier ones
+        router.presence.send_unavailable(&session);
+        // Messages from rooms go back to their rooms as errors, so they are handled after the
+        // presence. If a room got an error first, it would tell the other occupants that it has
+        // removed the client because of the error.
+        router.resumption.handle_expiry(&session, from_rooms, since);
+    }
+
+    /// Remembers the count of a resumable stream that ends, and wakes its client if it does not know.
+    pub(super) fn note_stream_end(&self, session: &BoundSession, was_suspended: bool) {
+        let Some(mirror) = session.mirror() else { return };
+        let (id, is_recorded) = mirror.facts(|facts| (facts.id.clone(), facts.is_recorded));
+        self.ended_streams.insert(id, session.jid.bare(), &mirror.client_tokens);
+        let members = self.cluster.members();
+        let is_last = members.iter().all(|member| member.state == NodeState::Leaving);
+        if was_suspended && !session.is_dismissed() && self.router.hooks.can_wake(&session.jid) {
+            match is_last {
+                // the client is woken when a node runs again
+                true if !is_recorded => self.router.hooks.report_sleeping_stream(&session.jid),
+                true => {}
+                false => self.router.hooks.report_stream_end(&session.jid, StreamEnd::Expired),
+            }
+        } else if is_recorded {
+            self.router.hooks.report_stream_end(&session.jid, StreamEnd::Known);
+        }
+    }
+}
+
+/// When the connection of a suspended session was found to be lost.
+fn lost_at(session: &BoundSession) -> SystemTime {
+    let suspension = session.mirror().and_then(|mirror| mirror.facts(|facts| facts.suspension));
+    let now = SystemTime::now();
+    suspension.and_then(|suspension| now.checked_sub(suspension.lost.elapsed())).unwrap_or(now)
+}
+
+/// Whether a stanza is a message of a chat room to its occupants.
+fn is_from_room(item: &OutboxItem<DeliveryToken>) -> bool {
+    let stanza = Stanza::parse_bytes(item.bytes.clone());
+    stanza.is_ok_and(|stanza| stanza.kind == Kind::Message(MessageType::Groupchat))
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+
+    #[test]
+    fn only_messages_to_all_occupants_are_from_a_room() {
+        for (stanza, expected) in [
+            ("<message from='hall@r.d/R' type='groupchat'><body>hi</body></message>", true),
+            ("<message from='hall@r.d/R' type='chat'><body>hi</body></message>", false),
+            ("<presence from='hall@r.d/R'/>", false),
+            ("<message><body>type='groupchat'</body></message>", false),
+        ] {
+            let bytes = Bytes::from_static(stanza.as_bytes());
+            let item = OutboxItem { bytes, token: DeliveryToken::default() };
+            assert_eq!(is_from_room(&item), expected, "{stanza}");
+        }
+    }
+}

@@ -1,0 +1,345 @@
+//! The side of a resumption that is on the node with the stream: it describes the stream to another
+//! node, and then hands it over. Also finds that node.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::protocol::Capability;
+use jabiru_cluster::services::{Codec, Service};
+use jabiru_net::outbox::OutboxItem;
+use jabiru_router::resumption::SETTLE_TIME_MAX;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::session::{
+    BoundSession, SessionNumber, SessionRef, keep_latest_presence,
+};
+use jabiru_session_manager::session_copy::{CopiedStanza, SessionStep};
+use jabiru_session_manager::session_description::SessionDescription;
+use jabiru_util::supervision::spawn;
+use jabiru_xmpp::jid::BareJid;
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+use crate::listener::C2sListener;
+use crate::suspended_stream::SuspendedC2sStream;
+
+/// Asks a node for the description of a stream. That closes the stream's connection.
+const FIND: Service<StreamSearch, StreamAnswer> =
+    Service::new(125, "search for a stream", Codec::POSTCARD, Codec::POSTCARD)
+        .deadline(ANSWER_TIME_MAX.saturating_add(SETTLE_TIME_MAX))
+        .repeatable()
+        .since(Capability::SessionBackups.since());
+
+/// Asks the node that has a stream to hand it over. Of several such requests, one succeeds.
+const TAKE: Service<StreamTaking, bool> =
+    Service::new(126, "taking of a stream", Codec::POSTCARD, Codec::POSTCARD)
+        .deadline(ANSWER_TIME_MAX)
+        .since(Capability::SessionBackups.since());
+
+/// Time limit for another node to answer a request about a stream. That node may first have to
+/// close the client's old connection. This is an unmeasured default.
+pub(super) const ANSWER_TIME_MAX: Duration = Duration::from_secs(6);
+
+/// Upper bound for the wait until the client's last messages are safe. After it, the client is asked
+/// to send them again. Longer than a message to a silent client takes to be stored.
+const SAFE_TIME_MAX: Duration = Duration::from_millis(900);
+
+/// How often a search follows a stream to another node. This is an unmeasured default.
+const HOPS_MAX: usize = 4;
+
+/// Names a stream.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct StreamSearch {
+    pub(super) account: BareJid,
+    pub(super) id: Box<str>,
+    /// The client's count. `None` if a node, not the client, wants the stream.
+    pub(super) h: Option<u32>,
+    /// If set, the stream is not found once it was resumed more often than this.
+    pub(super) resumptions: Option<u32>,
+}
+
+/// What a node knows of a stream.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum StreamAnswer {
+    Unknown,
+    Moved(NodeId),
+    /// It has ended, after this many stanzas of the client.
+    Ended(u32),
+    /// Another connection has resumed it meanwhile.
+    Taken,
+    /// The client's count is impossible. The stream stays.
+    WrongCount {
+        handled: u32,
+        sent: u32,
+    },
+    Found(Box<FoundStream>),
+}
+
+/// The data from which a node creates the successor of a session.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct FoundStream {
+    pub(super) from: SessionRef,
+    pub(super) description: SessionDescription,
+    /// Number of the client's stanzas that it need not send again.
+    pub(super) handled: u32,
+    /// Whether some of the later ones may have been handled too.
+    pub(super) may_repeat: bool,
+    /// Without a client's count: its last acknowledgement, and the stanzas that it may have.
+    pub(super) written: (u32, Vec<CopiedStanza>),
+}
+
+/// Why a stream is taken.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Purpose {
+    /// The client resumes it with this count.
+    Resume(u32),
+    /// Its node drains or stops.
+    Move,
+    /// Another session continues the same stream, and stays.
+    Merge,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct StreamTaking {
+    pub(super) account: BareJid,
+    pub(super) id: Box<str>,
+    /// The session that was described.
+    pub(super) from: SessionNumber,
+    pub(super) to: SessionRef,
+    pub(super) purpose: Purpose,
+}
+
+impl C2sListener {
+    pub(super) fn serve_stream_search(self: &Arc<Self>) {
+        self.cluster
+            .serve_async(FIND, self, async |listener, search| listener.find_here(&search).await);
+        self.cluster
+            .serve_async(TAKE, self, async |listener, taking| listener.give_stream(&taking).await);
+    }
+
+    /// Finds a stream on the nodes that speak this node's protocol. If its node is lost, waits until
+    /// it is known whether another one has adopted it.
+    pub(super) async fn find_stream(&self, search: &StreamSearch) -> StreamAnswer {
+        let me = self.cluster.me().id;
+        if self.resumption_table.contains(&search.id)
+            && let answer @ (StreamAnswer::Found(_)
+            | StreamAnswer::WrongCount { .. }
+            | StreamAnswer::Taken) = self.find_at(me, search).await
+        {
+            return answer;
+        }
+        // a forged id, and one of a stream that has ended, take this way too
+        let members = self.cluster.members();
+        let owners = self.sessions.of(search.account.as_str()).into_iter().map(|entry| entry.owner);
+        let mut nodes: Vec<NodeId> = owners.collect();
+        nodes.sort_unstable();
+        nodes.dedup();
+        let (mut answer, mut unanswered) = self.find_among(&nodes, search).await;
+        if matches!(answer, StreamAnswer::Unknown | StreamAnswer::Ended(_)) {
+            unanswered.extend(nodes.iter().filter(|node| !members.contains(**node)));
+            for node in unanswered {
+                self.router.adoption.wait_until_known(node).await;
+            }
+            let all: Vec<NodeId> =
+                self.cluster.members().iter().map(|member| member.node.id).collect();
+            answer = self.find_among(&all, search).await.0;
+        }
+        answer
+    }
+
+    /// Asks `nodes` at the same time. Returns the best answer, and the nodes that have given none.
+    async fn find_among(
+        &self,
+        nodes: &[NodeId],
+        search: &StreamSearch,
+    ) -> (StreamAnswer, Vec<NodeId>) {
+        let calls: Vec<_> =
+            nodes.iter().map(|node| (*node, self.cluster.call(FIND, *node, search))).collect();
+        let (mut best, mut unanswered) = (StreamAnswer::Unknown, Vec::new());
+        for (node, call) in calls {
+            let answer = match call.await {
+                Ok(StreamAnswer::Moved(to)) => self.find_at(to, search).await,
+                Ok(answer) => answer,
+                Err(_) => {
+                    unanswered.push(node);
+                    continue;
+                }
+            };
+            match (answer, &best) {
+                (StreamAnswer::Unknown | StreamAnswer::Moved(_), _) => {}
+                (StreamAnswer::Ended(h), StreamAnswer::Ended(other)) if h <= *other => {}
+                (ended @ StreamAnswer::Ended(_), _) => best = ended,
+                (answer, _) => return (answer, Vec::new()),
+            }
+        }
+        (best, unanswered)
+    }
+
+    /// Asks `node`, and follows the stream if it has moved.
+    pub(super) async fn find_at(&self, mut node: NodeId, search: &StreamSearch) -> StreamAnswer {
+        for _ in 0..HOPS_MAX {
+            let answer = match node == self.cluster.me().id {
+                true => self.find_here(search).await,
+                false => self.find_only_at(node, search).await,
+            };
+            match answer {
+                StreamAnswer::Moved(to) => node = to,
+                answer => return answer,
+            }
+        }
+        StreamAnswer::Unknown
+    }
+
+    /// Asks `node`, and no other.
+    pub(super) async fn find_only_at(&self, node: NodeId, search: &StreamSearch) -> StreamAnswer {
+        self.cluster.call(FIND, node, search).await.unwrap_or(StreamAnswer::Unknown)
+    }
+
+    /// The session of this node that has the stream.
+    pub(super) fn session_of_stream(
+        &self,
+        account: &BareJid,
+        id: &str,
+    ) -> Option<Arc<BoundSession>> {
+        self.sessions.local_sessions(account).into_iter().find(|session| {
+            !session.is_handed_over()
+                && session.mirror().is_some_and(|mirror| mirror.facts(|facts| *facts.id == *id))
+        })
+    }
+
+    pub(super) async fn find_here(&self, search: &StreamSearch) -> StreamAnswer {
+        let StreamSearch { account, id, .. } = search;
+        for _ in 0..HOPS_MAX {
+            self.arriving_streams.wait_for(id).await;
+            let Some(session) = self.session_of_stream(account, id) else {
+                if self.arriving_streams.contains(id) {
+                    continue;
+                }
+                break;
+            };
+            if let Some(answer) = self.describe(&session, search).await {
+                return answer;
+            }
+        }
+        match (self.moved_streams.find(id), self.ended_streams.find(id, account)) {
+            (_, Some(handled)) => StreamAnswer::Ended(handled),
+            (Some(node), None) => StreamAnswer::Moved(node),
+            (None, None) => StreamAnswer::Unknown,
+        }
+    }
+
+    /// Returns `None` if the session has ended or was handed over meanwhile.
+    async fn describe(
+        &self,
+        session: &BoundSession,
+        search: &StreamSearch,
+    ) -> Option<StreamAnswer> {
+        let mirror = session.mirror()?;
+        let (tokens, facts) = (&mirror.client_tokens, mirror.facts(Clone::clone));
+        if search.resumptions.is_some_and(|known| facts.resumptions > known) {
+            return Some(StreamAnswer::Taken);
+        }
+        // a wrong count must not cost a connected client its connection
+        let (acknowledged, queued) = mirror.copy(|copy| (copy.acknowledged, copy.ready.len()));
+        if let (Some(h), None) = (search.h, facts.suspension)
+            && h.wrapping_sub(acknowledged) as usize > queued
+        {
+            let sent = acknowledged.wrapping_add(queued as u32);
+            return Some(StreamAnswer::WrongCount { handled: tokens.safe_count(), sent });
+        }
+        let (table, number) = (&self.resumption_table, session.number);
+        let is_same = |suspended: &SuspendedC2sStream| suspended.session.number == number;
+        table.read_state(&search.id, &search.account, is_same).await.filter(|is_same| *is_same)?;
+        self.router.resumption.wait_until_resumable(number).await;
+        let _ = timeout(SAFE_TIME_MAX, tokens.wait_until_safe()).await;
+        let mut description = SessionDescription::of(session)?;
+        let (suspension, handled) = (description.facts.suspension?, tokens.safe_count());
+        let (acknowledged, ready) = mirror.copy(|copy| (copy.acknowledged, copy.ready.clone()));
+        let Some(count) =
+            suspension.received_count(acknowledged, search.h.unwrap_or(suspension.sent))
+        else {
+            return Some(StreamAnswer::WrongCount { handled, sent: suspension.sent });
+        };
+        let mut written: Vec<CopiedStanza> = ready.into_iter().take(count as usize).collect();
+        description.state.dedup_ids = session.delivered_ids();
+        description.state.dedup_ids.extend(written.iter().map(|(_, dedup_id)| dedup_id));
+        if search.h.is_some() {
+            written.clear();
+        }
+        let may_repeat = facts.may_repeat || handled != tokens.received_count();
+        let from = SessionRef { owner: self.cluster.me().id, number };
+        let found = FoundStream {
+            from,
+            description,
+            handled,
+            may_repeat,
+            written: (acknowledged, written),
+        };
+        (!session.is_handed_over()).then(|| StreamAnswer::Found(Box::new(found)))
+    }
+
+    /// Asks the node `owner` to hand a stream over.
+    pub(super) async fn take_stream(&self, owner: NodeId, taking: &StreamTaking) -> bool {
+        match owner == self.cluster.me().id {
+            true => self.give_stream(taking).await,
+            false => self.cluster.call(TAKE, owner, taking).await == Ok(true),
+        }
+    }
+
+    pub(super) async fn give_stream(&self, taking: &StreamTaking) -> bool {
+        let StreamTaking { account, id, from, to, purpose } = taking;
+        if *purpose == Purpose::Merge {
+            self.resumption_table.read_state(id, account, |_| ()).await;
+        }
+        let is_described = |suspended: &SuspendedC2sStream| {
+            suspended.session.number == *from && self.sessions.local(*from).is_some()
+        };
+        let Some(SuspendedC2sStream { session, mut window, .. }) =
+            self.resumption_table.take_state_if(id, account, is_described).await
+        else {
+            return false;
+        };
+        if to.owner != self.cluster.me().id {
+            self.moved_streams.insert(id, to.owner, Instant::now());
+        }
+        session.note_handed_over();
+        let (acknowledged, mut items) = (window.acknowledged(), window.take_all());
+        let facts = session.mirror().map(|mirror| mirror.facts(Clone::clone));
+        let (suspension, adoption) =
+            facts.map(|facts| (facts.suspension, facts.adoption)).unwrap_or_default();
+        match *purpose {
+            Purpose::Resume(h) => {
+                let count = suspension.and_then(|state| state.received_count(acknowledged, h));
+                let count = (count.unwrap_or(0) as usize).min(items.len());
+                items.drain(..count).for_each(|item| item.token.delivered());
+                let step = SessionStep::Acknowledge(acknowledged.wrapping_add(count as u32));
+                session.mirror().into_iter().for_each(|mirror| mirror.record(step, Bytes::new()));
+            }
+            // the successor has them from the description
+            Purpose::Move => items.drain(..).for_each(|item| item.token.stored()),
+            Purpose::Merge => {
+                let count = adoption.map_or(0, |adoption| adoption.known_count as usize);
+                items.drain(..count.min(items.len())).for_each(|item| item.token.stored());
+            }
+        }
+        let prepare = |items: &mut Vec<OutboxItem<DeliveryToken>>| {
+            if *purpose == Purpose::Merge {
+                // Only messages have ids. Any other stanza of a session that the client has left may
+                // be older than what the client has now.
+                let is_outdated = |item: &mut OutboxItem<DeliveryToken>| match adoption {
+                    Some(_) => self.router.presence.is_outdated_farewell(&item.bytes),
+                    None => !item.bytes.starts_with(b"<message"),
+                };
+                items.extract_if(.., is_outdated).for_each(|item| item.token.delivered());
+            }
+            if session.is_asleep() {
+                keep_latest_presence(items);
+            }
+        };
+        self.router.resumption.begin_handover(&session, items, *to, prepare);
+        let (router, to) = (Arc::clone(&self.router), *to);
+        spawn(async move { router.resumption.finish_former_session(&session, to).await });
+        true
+    }
+}

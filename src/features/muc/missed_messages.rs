@@ -1,0 +1,49 @@
+//! What occupants have missed while their room existed twice, after a network split or while its home
+//! node was frozen. A session that both copies had has got the messages of both.
+
+use bytes::Bytes;
+use jabiru_xmpp::jid::Jid;
+
+use crate::muc::stanzas;
+use crate::muc::state::RoomState;
+use crate::muc::step::{RoomOutput, RoomRecipients};
+
+/// Compares two copies of a room before they are merged. The result takes the merged room, and
+/// returns the stanzas for the sessions that only one copy had: the other copy's messages or, if its
+/// history does not reach back to the split, the news that they have left, so that their clients
+/// enter again and read the archive.
+pub(super) fn missed_messages(
+    ours: &RoomState,
+    theirs: &RoomState,
+    history_max: usize,
+) -> impl FnOnce(&RoomState) -> Vec<RoomOutput> + use<> {
+    let sides = [(ours, theirs), (theirs, ours)].map(|(own, other)| {
+        let sessions = own.occupants().flat_map(|occupant| &occupant.sessions);
+        let only_here = sessions.filter(|session| other.occupant_by_jid(&session.jid).is_none());
+        let is_known = |message: &Bytes| own.history.iter().any(|known| known.message == *message);
+        let messages = other.history.iter().map(|one| &one.message);
+        let mut missed: Vec<Bytes> =
+            messages.rev().take_while(|one| !is_known(one)).cloned().collect();
+        missed.reverse();
+        (only_here.map(|session| session.jid.clone()).collect::<Vec<Jid>>(), missed)
+    });
+    move |merged| {
+        let mut outputs = Vec::new();
+        for (mut jids, missed) in sides.into_iter().filter(|(_, missed)| !missed.is_empty()) {
+            jids.retain(|jid| merged.occupant_by_jid(jid).is_some());
+            if missed.len() < history_max {
+                let to_all =
+                    |message| RoomOutput::Stanza(RoomRecipients::Addresses(jids.clone()), message);
+                outputs.extend(missed.into_iter().filter(|_| !jids.is_empty()).map(to_all));
+                continue;
+            }
+            for jid in jids {
+                let Some(occupant) = merged.occupant_by_jid(&jid) else { continue };
+                let left = stanzas::not_in_room(occupant.address.as_jid(), &[110, 332, 333]);
+                outputs
+                    .push(RoomOutput::Stanza(RoomRecipients::Addresses(vec![jid]), left.write()));
+            }
+        }
+        outputs
+    }
+}

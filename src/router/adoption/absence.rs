@@ -1,0 +1,433 @@
+//! Sessions of a node that was taken for lost and comes back, after it was frozen or cut off.
+//!
+//! While a node is absent, each other node notes what its sessions miss, and tells it when it is
+//! back. The node holds back new messages until then. For each session, one of these follows:
+//!
+//! - It was adopted, and the adopted session still exists: it gets that one's queue
+//!   (`c2s/stream_contest`).
+//! - It has missed only what is sent again: stored messages, presence and PEP events. It goes on.
+//! - Otherwise it is ended, so that its client logs in again and catches up.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use jabiru_cluster::ephemeral_rows::SessionRow;
+use jabiru_cluster::ephemeral_table::TableEntry;
+use jabiru_cluster::hash::stable_hash;
+use jabiru_cluster::members::{ClusterMember, ClusterMembers};
+use jabiru_cluster::node::{NodeId, NodeName};
+use jabiru_cluster::protocol::Capability;
+use jabiru_cluster::services::{CallError, Codec, Service};
+use jabiru_session_manager::congestion::is_from_own_account;
+use jabiru_session_manager::offline_rules::{OfflineDecision, decide_offline};
+use jabiru_session_manager::session::{BoundSession, CARBONS, INTERESTED, SessionNumber};
+use jabiru_session_manager::session_backups::SessionBackups;
+use jabiru_session_manager::sessions::RosterObserver;
+use jabiru_util::info;
+use jabiru_util::supervision::{for_each_caught, spawn};
+use jabiru_xmpp::error::{StreamCondition, StreamError};
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::{IqType, Kind, PresenceType};
+use jabiru_xmpp::stanza::{Stanza, is_stanza};
+use parking_lot::RwLock;
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+use crate::RouterRef;
+use crate::domain_service::ReturnedEnvelope;
+use crate::envelope::{EnvelopeCommand, EnvelopeHeader, address_batches};
+use crate::extension::Modules;
+
+/// Tells a node that is back what its sessions have missed.
+const MISSED: Service<MissedReport, ()> =
+    Service::new(131, "what the sessions of a node have missed", Codec::POSTCARD, Codec::POSTCARD)
+        .deadline(Duration::from_secs(10))
+        .repeatable()
+        .since(Capability::SessionBackups.since());
+
+/// Pause before a report is sent again to a member that cannot be reached yet.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+/// How long a node notes what the sessions of an absent one miss. If that node comes back later, they
+/// count as having missed everything. This is an unmeasured default.
+const RECORD_TIME_MAX: Duration = Duration::from_secs(15 * 60);
+
+/// Maximum size of the presence and PEP events that are kept for an absent node. Beyond it, its
+/// sessions count as having missed everything. This is an unmeasured default.
+const BACKLOG_BYTES_MAX: usize = 8 << 20;
+
+/// Maximum number of absent nodes that are remembered: the maximum size of a cluster. The one with
+/// the lowest id is forgotten first.
+const ABSENCES_MAX: usize = 256;
+
+/// Kind of a missed stanza: a message for all sessions of the account. [`CARBONS`] and
+/// [`INTERESTED`] stand for what only sessions with those flags get.
+pub const FOR_ALL: u8 = 128;
+
+/// Kind of a missed stanza: a stored message, which only one session of the account fetches.
+pub const STORED: u8 = 64;
+
+/// What the sessions of a node have missed while it was absent.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct MissedReport {
+    /// The kinds of stanzas for each account, by the hash of its name.
+    by_account: HashMap<u64, u8>,
+    /// Sessions that have missed a stanza that was addressed to them.
+    sessions: BTreeSet<SessionNumber>,
+    /// The number and the bind stamp of each adopted session.
+    adopted: Vec<(SessionNumber, u64)>,
+    /// Whether they may have missed more.
+    is_incomplete: bool,
+}
+
+#[derive(Debug)]
+struct Absence {
+    since: Instant,
+    name: Option<NodeName>,
+    /// The hashes of the accounts with a session there. `None` until the rows are read.
+    accounts: Option<HashSet<u64>>,
+    report: MissedReport,
+    /// Envelopes that the node gets when it is back.
+    backlog: Vec<Bytes>,
+    backlog_bytes: usize,
+}
+
+impl Absence {
+    fn has(&self, account: u64) -> bool {
+        self.accounts.as_ref().is_none_or(|accounts| accounts.contains(&account))
+    }
+
+    fn is_recording(&self) -> bool {
+        self.accounts.as_ref().is_none_or(|accounts| !accounts.is_empty())
+    }
+
+    fn stop_recording(&mut self) {
+        self.report.is_incomplete |= self.is_recording();
+        self.report.by_account = HashMap::new();
+        (self.accounts, self.backlog) = (Some(HashSet::new()), Vec::new());
+    }
+}
+
+/// See the top of this file.
+#[derive(Debug)]
+pub struct Absences {
+    router: RouterRef,
+    modules: Arc<Modules>,
+    backups: Arc<SessionBackups>,
+    by_node: RwLock<HashMap<NodeId, Absence>>,
+    /// Whether any absence is recording. It saves the way of a message a lock.
+    is_recording: AtomicBool,
+    /// The other members, as of the last change of membership.
+    arrivals: RwLock<HashMap<NodeId, ClusterMember>>,
+}
+
+impl RosterObserver for Absences {
+    fn roster_changed(&self, account: &BareJid) {
+        self.note_missed(account.as_str(), INTERESTED);
+    }
+}
+
+impl Absences {
+    pub(super) fn new(
+        router: &RouterRef,
+        modules: &Arc<Modules>,
+        backups: &Arc<SessionBackups>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            router: router.clone(),
+            modules: Arc::clone(modules),
+            backups: Arc::clone(backups),
+            by_node: RwLock::default(),
+            is_recording: AtomicBool::new(false),
+            arrivals: RwLock::default(),
+        })
+    }
+
+    pub(super) fn serve(self: &Arc<Self>) {
+        self.modules.sessions.set_roster_observer(Arc::<Self>::downgrade(self));
+        self.modules.cluster.serve(MISSED, self, |this, report, reply| {
+            this.handle_report(reply.from(), report);
+            reply.send(&());
+        });
+    }
+
+    fn change<T>(&self, change: impl FnOnce(&mut HashMap<NodeId, Absence>) -> T) -> T {
+        let mut by_node = self.by_node.write();
+        let result = change(&mut by_node);
+        self.is_recording.store(by_node.values().any(Absence::is_recording), Ordering::Relaxed);
+        result
+    }
+
+    fn change_of(&self, node: NodeId, change: impl FnOnce(&mut Absence)) {
+        self.change(|by_node| by_node.get_mut(&node).map(change));
+    }
+
+    pub(super) fn begin(self: &Arc<Self>, node: NodeId) {
+        let (since, report) = (Instant::now(), MissedReport::default());
+        let name = self.arrivals.read().get(&node).map(|member| member.node.name.clone());
+        self.change(|by_node| {
+            if by_node.len() >= ABSENCES_MAX
+                && let Some(oldest) = by_node.keys().min().copied()
+            {
+                by_node.remove(&oldest);
+            }
+            let absence = Absence {
+                since,
+                name,
+                accounts: None,
+                report,
+                backlog: Vec::new(),
+                backlog_bytes: 0,
+            };
+            by_node.insert(node, absence);
+        });
+        let this = Arc::clone(self);
+        spawn(async move {
+            sleep(RECORD_TIME_MAX).await;
+            this.change_of(node, |absence| {
+                if absence.since == since {
+                    absence.stop_recording();
+                }
+            });
+        });
+    }
+
+    pub(super) fn note_rows(&self, node: NodeId, rows: &[TableEntry<SessionRow>]) {
+        let account = |jid: &str| stable_hash(jid.split('/').next().unwrap_or(jid).as_bytes());
+        let accounts = rows.iter().map(|entry| account(&entry.row.jid)).collect();
+        self.change_of(node, |absence| absence.accounts = Some(accounts));
+    }
+
+    pub(super) fn note_adopted(&self, node: NodeId, adopted: Vec<(SessionNumber, u64)>) {
+        self.change_of(node, |absence| absence.report.adopted = adopted);
+    }
+
+    /// Notes that these sessions of an absent node have missed a stanza.
+    pub(crate) fn note_missed_by(
+        &self,
+        node: NodeId,
+        numbers: impl Iterator<Item = SessionNumber>,
+    ) {
+        self.change_of(node, |absence| absence.report.sessions.extend(numbers));
+    }
+
+    /// Notes an envelope that a lost node has not acknowledged, and that no adopted session has got.
+    pub(crate) fn note_undelivered(&self, returned: &ReturnedEnvelope) {
+        let stanza = || Stanza::parse_bytes(returned.content.clone()).ok();
+        match &returned.header.command {
+            EnvelopeCommand::PepEvent { .. } => self.keep(returned.by, returned.envelope.clone()),
+            EnvelopeCommand::Presence(accounts) => {
+                stanza().iter().for_each(|presence| self.keep_presence(presence, accounts.iter()));
+            }
+            EnvelopeCommand::Sessions(all) => {
+                // anything else is routed again, and noted then
+                let is_lost = |stanza: Stanza| {
+                    let is_push = stanza.kind == Kind::Iq(IqType::Set)
+                        && stanza.from == stanza.to.as_ref().map(|to| to.bare().into());
+                    let is_stored = matches!(stanza.kind, Kind::Message(_))
+                        && decide_offline(&stanza) == OfflineDecision::Store;
+                    is_push || is_from_own_account(&stanza) || (is_stored && all.len() > 1)
+                };
+                if self.is_recording() && stanza().is_some_and(is_lost) {
+                    let own = all.iter().filter(|one| one.owner == returned.by);
+                    self.note_missed_by(returned.by, own.map(|one| one.number));
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Whether sessions of a lost node may be missing stanzas.
+    pub fn is_recording(&self) -> bool {
+        self.is_recording.load(Ordering::Relaxed)
+    }
+
+    /// Notes that the sessions of `account` on absent nodes miss a stanza of this `kind`.
+    pub fn note_missed(&self, account: &str, kind: u8) {
+        if !self.is_recording() {
+            return;
+        }
+        let (account, members) = (stable_hash(account.as_bytes()), self.modules.cluster.members());
+        let is_new = |node: &NodeId, absence: &Absence| {
+            let known = absence.report.by_account.get(&account).copied().unwrap_or(0);
+            absence.has(account) && known & kind == 0 && !members.contains(*node)
+        };
+        if self.by_node.read().iter().any(|(node, absence)| is_new(node, absence)) {
+            for (node, absence) in self.by_node.write().iter_mut() {
+                if is_new(node, absence) {
+                    *absence.report.by_account.entry(account).or_default() |= kind;
+                }
+            }
+        }
+    }
+
+    /// The absent nodes that may have sessions.
+    pub(crate) fn nodes(&self) -> Vec<NodeId> {
+        let by_node = self.by_node.read();
+        by_node
+            .iter()
+            .filter(|(_, absence)| absence.is_recording())
+            .map(|(node, _)| *node)
+            .collect()
+    }
+
+    /// Keeps an envelope until `node` is back.
+    fn keep(&self, node: NodeId, envelope: Bytes) {
+        self.change_of(node, |absence| {
+            absence.backlog_bytes += envelope.len();
+            match absence.backlog_bytes <= BACKLOG_BYTES_MAX && absence.is_recording() {
+                true => absence.backlog.push(envelope),
+                false => absence.stop_recording(),
+            }
+        });
+    }
+
+    /// Keeps unavailable presence for the sessions that `accounts` have on absent nodes. Available
+    /// presence is sent again in any case.
+    pub(crate) fn keep_presence<'a>(
+        &self,
+        presence: &Stanza,
+        accounts: impl Iterator<Item = &'a Jid> + Clone,
+    ) {
+        if !self.is_recording() || presence.kind != Kind::Presence(PresenceType::Unavailable) {
+            return;
+        }
+        for node in self.nodes() {
+            let affected: Vec<Jid> = {
+                let by_node = self.by_node.read();
+                let has = |to: &&Jid| {
+                    by_node
+                        .get(&node)
+                        .is_some_and(|one| one.has(stable_hash(to.bare_str().as_bytes())))
+                };
+                accounts.clone().filter(has).cloned().collect()
+            };
+            for batch in address_batches(&affected) {
+                let header = EnvelopeHeader::new(EnvelopeCommand::Presence(batch.to_vec()), 1);
+                self.keep(node, header.pack(&Stanza { to: None, ..presence.clone() }.write()));
+            }
+        }
+    }
+
+    /// Informs the nodes that are back, and waits for the reports of those that may have taken this
+    /// one for lost. Must be called in order with the events of the cluster.
+    pub(crate) fn members_changed(&self, members: &ClusterMembers) {
+        let current = members.others().map(|member| (member.node.id, member.clone())).collect();
+        let former = std::mem::replace(&mut *self.arrivals.write(), current);
+        for member in members.others() {
+            let node = member.node.id;
+            let absence = self.change(|by_node| by_node.remove(&node));
+            let is_met_again =
+                former.get(&node).is_some_and(|former| former.arrival != member.arrival);
+            if (is_met_again || absence.is_some())
+                && members.node_supports(node, Capability::SessionBackups)
+            {
+                self.hold_until_reported(node);
+            }
+            if let Some(absence) = absence {
+                self.backups.begin_anew(node);
+                self.report(node, absence);
+            }
+        }
+        // a node that was restarted does not come back under its former id
+        let is_restarted = |name: &NodeName| members.named(name).is_some();
+        self.change(|by_node| {
+            by_node.retain(|_, absence| !absence.name.as_ref().is_some_and(is_restarted))
+        });
+    }
+
+    fn hold_until_reported(&self, node: NodeId) {
+        let sessions = self.modules.sessions.all_local();
+        let affected = sessions.iter().filter(|session| session.row().flags != 0);
+        let holds: Vec<_> = affected.map(|session| session.hold_messages()).collect();
+        let cluster = Arc::clone(&self.modules.cluster);
+        spawn(async move {
+            cluster.barrier_with(node).await;
+            drop(holds);
+        });
+    }
+
+    fn report(&self, node: NodeId, Absence { report, backlog, .. }: Absence) {
+        let cluster = Arc::clone(&self.modules.cluster);
+        let first = cluster.call(MISSED, node, &report);
+        for envelope in backlog.into_iter().filter(|envelope| !self.is_outdated(envelope)) {
+            cluster.deliver(node, envelope);
+        }
+        spawn(async move {
+            let mut result = first.await;
+            while matches!(result, Err(CallError::Unreachable | CallError::TimedOut))
+                && cluster.members().contains(node)
+            {
+                sleep(RETRY_PAUSE).await;
+                result = cluster.call(MISSED, node, &report).await;
+            }
+        });
+    }
+
+    /// Whether an envelope has unavailable presence of a session that is available again.
+    fn is_outdated(&self, envelope: &Bytes) -> bool {
+        let presence = EnvelopeHeader::unpack(envelope).ok().map(|(_, stanza)| stanza);
+        presence.is_some_and(|presence| self.router.presence.is_outdated_farewell(&presence))
+    }
+
+    fn handle_report(self: Arc<Self>, from: NodeId, report: MissedReport) {
+        self.backups.begin_anew(from);
+        let stamps: HashMap<SessionNumber, u64> = report.adopted.iter().copied().collect();
+        let (mut adopted, mut going_on, mut ended_count) = (Vec::new(), Vec::new(), 0);
+        for_each_caught(self.modules.sessions.all_local(), |session| {
+            match stamps.get(&session.number) {
+                Some(stamp) => adopted.push((session.hold_messages(), *stamp, session)),
+                None if self.has_missed(&session, &report) => {
+                    self.end(&session);
+                    ended_count += 1;
+                }
+                None => going_on.push(session),
+            }
+        });
+        if ended_count > 0 {
+            info!(node = %from, sessions = ended_count, "ended sessions that have missed stanzas while another node took this one for lost");
+        }
+        self.router.services().for_each(|service| service.sessions_were_given_up(from, &going_on));
+        spawn(async move {
+            self.modules.cluster.barrier().await;
+            for (_hold, stamp, session) in adopted {
+                // a session that has got the queue of the adopted one has a new stamp
+                if session.row().bound == stamp
+                    && self.modules.sessions.successor_of(&session).is_none()
+                {
+                    self.end(&session);
+                }
+            }
+        });
+    }
+
+    fn has_missed(&self, session: &BoundSession, report: &MissedReport) -> bool {
+        let account = session.jid.as_jid().bare_str();
+        let kinds = match report.is_incomplete {
+            true => CARBONS | INTERESTED | STORED,
+            false => report.by_account.get(&stable_hash(account.as_bytes())).copied().unwrap_or(0),
+        };
+        let row = session.row();
+        let receives = row.priority.is_some_and(|priority| priority >= 0);
+        let has_sibling = || self.modules.sessions.local_sessions(&session.jid.bare()).len() > 1;
+        report.sessions.contains(&session.number)
+            || kinds & row.flags & (CARBONS | INTERESTED) != 0
+            || (receives && (kinds & FOR_ALL != 0 || (kinds & STORED != 0 && has_sibling())))
+    }
+
+    /// Ends a session without writing what is queued, which would move its client past the gap.
+    fn end(&self, session: &BoundSession) {
+        if session.is_handed_over() {
+            return;
+        }
+        let text = "stanzas were missed while the server's nodes were separated; connect again";
+        self.modules.sessions.release(session);
+        let mut queued =
+            session.outbox().abort(StreamError::new(StreamCondition::Reset, text).last_words());
+        queued.retain(|item| is_stanza(&item.bytes));
+        self.router.reroute_in_task(queued);
+    }
+}

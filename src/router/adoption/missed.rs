@@ -1,0 +1,255 @@
+//! Brings the envelopes that a lost node has not acknowledged to the sessions that were adopted from
+//! it. Their stanzas are queued ahead of what those sessions hold back.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use jabiru_cluster::node::NodeId;
+use jabiru_net::outbox::OutboxItem;
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::session::{BoundSession, SessionNumber, SessionRef};
+use jabiru_util::warn;
+use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::stanza::Stanza;
+
+use super::{AdoptedSessions, Adoption, Loss};
+use crate::Router;
+use crate::domain_service::{ReturnedEnvelope, retry_context};
+use crate::envelope::{EnvelopeCommand, EnvelopeHeader, StanzaEnvelopeToken};
+use crate::extension::{AccountJob, Effect, Modules, RequestAnswer, RouterHandle};
+
+/// Whether an envelope with this command has stanzas for sessions of the receiving node.
+pub(super) fn is_for_sessions(command: &EnvelopeCommand) -> bool {
+    matches!(
+        command,
+        EnvelopeCommand::Sessions(_)
+            | EnvelopeCommand::FromPredecessor(_)
+            | EnvelopeCommand::Presence(_)
+            | EnvelopeCommand::AnswerProbe(_)
+            | EnvelopeCommand::PepEvent { .. }
+            | EnvelopeCommand::Occupants
+    )
+}
+
+/// The sessions of `node` that an envelope names. `None` if it is for any of them.
+fn named_sessions(command: &EnvelopeCommand, node: NodeId) -> Option<Vec<SessionNumber>> {
+    match command {
+        EnvelopeCommand::Sessions(all) => {
+            Some(all.iter().filter(|one| one.owner == node).map(|one| one.number).collect())
+        }
+        EnvelopeCommand::FromPredecessor(number) => Some(vec![*number]),
+        _ => None,
+    }
+}
+
+impl Adoption {
+    /// Sends an envelope to the nodes that have adopted its sessions. Returns it if other sessions
+    /// may need it too.
+    pub(super) fn pass_on(
+        &self,
+        loss: &Loss,
+        returned: ReturnedEnvelope,
+    ) -> Option<ReturnedEnvelope> {
+        let Some(adopters) = loss.adopters.get().filter(|adopters| !adopters.all.is_empty()) else {
+            return Some(returned);
+        };
+        let Some(numbers) = named_sessions(&returned.header.command, returned.by) else {
+            for adopter in &adopters.all {
+                self.send_missed(
+                    *adopter,
+                    &returned.envelope,
+                    returned.by,
+                    DeliveryToken::default(),
+                );
+            }
+            return Some(returned);
+        };
+        let nodes = numbers.iter().filter_map(|number| adopters.by_number.get(number));
+        let nodes: BTreeSet<NodeId> = nodes.copied().collect();
+        if nodes.is_empty() {
+            return Some(returned);
+        }
+        let others = numbers.into_iter().filter(|number| !adopters.by_number.contains_key(number));
+        self.absences.note_missed_by(returned.by, others);
+        let (context, _) = retry_context(&returned.header, returned.token, returned.reason);
+        for adopter in nodes {
+            self.send_missed(adopter, &returned.envelope, returned.by, context.token.share());
+        }
+        context.token.forwarded();
+        None
+    }
+
+    fn send_missed(&self, to: NodeId, envelope: &Bytes, lost: NodeId, token: DeliveryToken) {
+        if to == self.router.me() {
+            return self.receive_missed(lost, envelope, token);
+        }
+        let envelope = EnvelopeHeader::new(EnvelopeCommand::ForAdopted(lost), 1).pack(envelope);
+        let token = StanzaEnvelopeToken::envelope_token(token);
+        self.modules.cluster.deliver_with_token(to, envelope, token);
+    }
+
+    /// Handles an envelope that was meant for the node `lost`.
+    pub(crate) fn receive_missed(&self, lost: NodeId, envelope: &Bytes, token: DeliveryToken) {
+        let Ok((header, content)) = EnvelopeHeader::unpack(envelope) else {
+            warn!(%lost, "dropped an envelope for a lost node: its header is unreadable");
+            return token.returned();
+        };
+        let (loss, none) = (self.loss_of(lost), AdoptedSessions::new());
+        let adopted = loss.as_ref().and_then(|loss| loss.adopted_here.get());
+        let adopted = adopted.map_or(&none, |(adopted, _)| adopted);
+        if let Some(numbers) = named_sessions(&header.command, lost) {
+            let sessions = numbers.iter().filter_map(|number| adopted.get(number));
+            return self.write_named(
+                sessions,
+                OutboxItem { bytes: content, token },
+                header.dedup_id,
+            );
+        }
+        let router = &self.router;
+        match &header.command {
+            EnvelopeCommand::Presence(accounts) => router.parse_from_node(content, |stanza| {
+                router.presence.write_to_accounts_with(&stanza, accounts, |session, bytes| {
+                    write_if_adopted(lost, session, bytes);
+                });
+            }),
+            EnvelopeCommand::AnswerProbe(addresses) => router.parse_from_node(content, |probe| {
+                probe.from.iter().for_each(|viewer| {
+                    let is_asked = |session: &BoundSession| is_adopted_from(lost, session);
+                    router.presence.answer_probe_for(viewer, addresses, is_asked);
+                });
+            }),
+            EnvelopeCommand::PepEvent { node, access } => {
+                router.parse_from_node(content, |event| {
+                    let handle: Arc<dyn RouterHandle> = Arc::new(ForAdopted(router.shared(), lost));
+                    for hooks in router.local_router.presence_hooks() {
+                        hooks.deliver_pep_event(&handle, (node, access), &event, false);
+                    }
+                })
+            }
+            command => {
+                for service in router.services().filter(|service| service.has_command(command)) {
+                    service.receive_for_adopted(&content, header.dedup_id, adopted);
+                }
+            }
+        }
+        self.backups.forward_when_mirrored(token);
+    }
+
+    fn write_named<'a>(
+        &self,
+        sessions: impl Iterator<Item = &'a Arc<BoundSession>>,
+        OutboxItem { bytes, token }: OutboxItem<DeliveryToken>,
+        dedup_id: DedupId,
+    ) {
+        // the end of a handover
+        if bytes.is_empty() {
+            return token.delivered();
+        }
+        let (token, mut is_taken) = (token.with_dedup_id(dedup_id), false);
+        for session in sessions {
+            let session_ref = SessionRef { owner: self.router.me(), number: session.number };
+            if self.router.is_kept_from(session_ref, &bytes) {
+                is_taken = true;
+                continue;
+            }
+            // the sender keeps a message until the client or the offline store has it
+            let kept = if bytes.starts_with(b"<message") {
+                token.share()
+            } else {
+                DeliveryToken::default()
+            };
+            match session.write_missed(OutboxItem { bytes: bytes.clone(), token: kept }, dedup_id) {
+                Ok(()) => is_taken = true,
+                Err(item) => item.token.forwarded(),
+            }
+        }
+        match is_taken {
+            true => self.backups.forward_when_mirrored(token),
+            false => self.router.reroute_unwritten(vec![OutboxItem { bytes, token }]),
+        }
+    }
+
+    /// Answers with an error the requests that were lost with the node of an adopted session.
+    pub(super) fn answer_open_requests(&self, session: &BoundSession) {
+        let Some(mirror) = session.mirror() else { return };
+        for (_, request) in mirror.copy(|copy| copy.requests.clone()) {
+            let Some((id, to)) =
+                str::from_utf8(&request).ok().and_then(|text| text.split_once(' '))
+            else {
+                continue;
+            };
+            let (from, to) = (Some(session.jid.as_jid().clone()), Jid::parse(to).ok());
+            let request = Stanza::new(Kind::Iq(IqType::Get), from, to, Bytes::new());
+            let error = StanzaError::from(StanzaCondition::InternalServerError)
+                .with_type(ErrorType::Wait)
+                .with_text("a node of the server has failed; send the request again");
+            if let Some(answer) = (Stanza { id: Some(id.into()), ..request }).error(error) {
+                let item = OutboxItem { bytes: answer.write(), token: DeliveryToken::default() };
+                drop(session.write_missed(item, 0));
+            }
+        }
+    }
+}
+
+fn is_adopted_from(lost: NodeId, session: &BoundSession) -> bool {
+    let adoption = session.mirror().and_then(|mirror| mirror.facts(|facts| facts.adoption));
+    adoption.is_some_and(|adoption| adoption.node == lost)
+        || (adoption.is_some() && session.is_in_handover())
+}
+
+fn write_if_adopted(lost: NodeId, session: &BoundSession, bytes: Bytes) {
+    if is_adopted_from(lost, session) {
+        drop(session.write_missed(OutboxItem { bytes, token: DeliveryToken::default() }, 0));
+    }
+}
+
+/// The router for extensions that deliver an event again: it writes only to the sessions that were
+/// adopted from one node.
+#[derive(Debug)]
+struct ForAdopted(Arc<Router>, NodeId);
+
+impl RouterHandle for ForAdopted {
+    fn modules(&self) -> &Arc<Modules> {
+        &self.0.modules
+    }
+
+    fn apply_effects(&self, effects: Vec<Effect>) {
+        self.0.apply_effects(effects);
+    }
+
+    fn is_allowed(&self, stanza: &Stanza) -> bool {
+        self.0.is_allowed(stanza)
+    }
+
+    fn write_to_session(&self, session: &BoundSession, bytes: Bytes) {
+        write_if_adopted(self.1, session, bytes);
+    }
+
+    fn broadcast_presence(&self, presence: &Stanza, accounts: Vec<BareJid>) {
+        self.0.broadcast_presence(presence, accounts);
+    }
+
+    fn send_presence_to_observers(&self, presence: &Stanza) {
+        self.0.send_presence_to_observers(presence);
+    }
+
+    fn add_visible_accounts(&self, session: &BoundSession, accounts: Vec<BareJid>) {
+        self.0.add_visible_accounts(session, accounts);
+    }
+
+    fn add_viewers(&self, session: &BoundSession, presence: &Stanza, viewers: Vec<BareJid>) {
+        self.0.add_viewers(session, presence, viewers);
+    }
+
+    fn run_in_account_queue(&self, account: &str, job: AccountJob) -> bool {
+        RouterHandle::run_in_account_queue(&*self.0, account, job)
+    }
+
+    fn send_request(&self, request: Stanza) -> RequestAnswer<'_> {
+        self.0.send_request(request)
+    }
+}

@@ -1,0 +1,327 @@
+//! Adoption: when a node is lost, the backup nodes of its resumable sessions go on with them.
+//!
+//! 1. The rows of those sessions linger, so stanzas are still addressed to the lost node. They come
+//!    back at once, and are parked behind the envelopes that the node had not acknowledged.
+//! 2. Each backup node creates disconnected sessions from its copies, and publishes their rows. They
+//!    hold back new stanzas.
+//! 3. Each node asks all nodes what they have adopted, and passes its parked envelopes on (`missed`).
+//! 4. When all nodes have done so, the adopted sessions release what they have held back, and can be
+//!    resumed. Only sessions that no node has adopted are reported as lost.
+//!
+//! `absence` has what happens if the lost node comes back.
+
+pub mod absence;
+mod missed;
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use jabiru_cluster::core_events::ReturnReason;
+use jabiru_cluster::ephemeral_rows::SessionRow;
+use jabiru_cluster::ephemeral_table::TableEntry;
+use jabiru_cluster::events::{ClusterEvent, ClusterJob};
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::protocol::Capability;
+use jabiru_cluster::services::{Codec, Service};
+use jabiru_session_manager::session::{BoundSession, DISCONNECTED, RESUMABLE, SessionNumber};
+use jabiru_session_manager::session_backups::SessionBackups;
+use jabiru_session_manager::session_copy::SessionCopy;
+use jabiru_session_manager::sessions::{PUSH_SENT, SessionRegistry};
+use jabiru_util::supervision::{catch_panic, for_each_caught, spawn};
+use jabiru_util::{info, metrics};
+use jabiru_xmpp::jid::FullJid;
+use parking_lot::Mutex;
+use tokio::sync::{oneshot, watch};
+use tokio::task::spawn_blocking;
+
+use self::absence::Absences;
+use crate::RouterRef;
+use crate::domain_service::ReturnedEnvelope;
+use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
+use crate::extension::{Modules, StreamEnd};
+
+/// Asks a node which sessions of this lost node it has adopted: their numbers and bind stamps there.
+const ADOPTED: Service<NodeId, Vec<(SessionNumber, u64)>> =
+    Service::new(129, "adopted sessions", Codec::POSTCARD, Codec::POSTCARD)
+        .deadline(STEP_TIME_MAX)
+        .repeatable()
+        .since(Capability::SessionBackups.since());
+
+/// Asks a node to answer when it has passed on all that it had for the sessions of this lost node.
+const AWAIT_MISSED: Service<NodeId, ()> =
+    Service::new(130, "last stanzas for a lost node", Codec::POSTCARD, Codec::POSTCARD)
+        .deadline(STEP_TIME_MAX)
+        .repeatable()
+        .since(Capability::SessionBackups.since());
+
+/// Upper bound for another node to notice the same loss and to answer: longer than a node stays a
+/// member without any link (`CoreSettings::unreachable_max`).
+const STEP_TIME_MAX: Duration = Duration::from_secs(15);
+
+/// Maximum number of envelopes that are parked for one lost node: as many as the queue to it holds.
+/// Further ones are handled as if no session had been adopted.
+const PARKED_MAX: usize = 262_144;
+
+/// Turns copies into sessions whose clients can resume them.
+pub trait StreamAdopter: Send + Sync {
+    /// Creates and publishes a session that waits for [`Resumption::end_predecessor_wait`]. Returns
+    /// `None` if the session must not go on.
+    ///
+    /// [`Resumption::end_predecessor_wait`]: crate::resumption::Resumption::end_predecessor_wait
+    fn adopt(self: Arc<Self>, lost: NodeId, copy: SessionCopy) -> Option<Arc<BoundSession>>;
+}
+
+/// The sessions that this node has adopted from a lost one, by their numbers there.
+pub type AdoptedSessions = HashMap<SessionNumber, Arc<BoundSession>>;
+
+/// See the top of this file.
+#[derive(Debug)]
+pub struct Adoption {
+    router: RouterRef,
+    modules: Arc<Modules>,
+    /// The backup nodes of this node's sessions, and the copies of other nodes' sessions.
+    pub backups: Arc<SessionBackups>,
+    /// What the sessions of lost nodes miss.
+    pub absences: Arc<Absences>,
+    adopter: OnceLock<Weak<dyn StreamAdopter>>,
+    losses: Mutex<HashMap<NodeId, Arc<Loss>>>,
+}
+
+/// The loss of a node, until it is settled.
+#[derive(Debug)]
+struct Loss {
+    stage: watch::Sender<Stage>,
+    adopted_here: OnceLock<(AdoptedSessions, Vec<(SessionNumber, u64)>)>,
+    /// `None` when they were passed on. Used only in order with the events of the cluster.
+    parked: Mutex<Option<Vec<ReturnedEnvelope>>>,
+    adopters: OnceLock<Adopters>,
+}
+
+/// The nodes that have adopted sessions of a lost node.
+#[derive(Debug, Default)]
+struct Adopters {
+    all: BTreeSet<NodeId>,
+    by_number: HashMap<SessionNumber, NodeId>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Stage {
+    Noticed,
+    /// This node has adopted what it had copies of.
+    Adopted,
+    /// This node has passed on its last envelope, and no row of the lost node lingers.
+    Forwarded,
+    Settled,
+}
+
+impl Loss {
+    async fn reach(&self, stage: Stage) {
+        let _ = self.stage.subscribe().wait_for(|reached| *reached >= stage).await;
+    }
+}
+
+impl Adoption {
+    pub(crate) fn new(router: &RouterRef, modules: &Arc<Modules>) -> Arc<Self> {
+        let header = EnvelopeHeader::new(EnvelopeCommand::SessionCopies, 1).pack(&Bytes::new());
+        let backups = SessionBackups::new(&modules.cluster, &modules.sessions, header);
+        Arc::new(Self {
+            router: router.clone(),
+            modules: Arc::clone(modules),
+            absences: Absences::new(router, modules, &backups),
+            backups,
+            adopter: OnceLock::new(),
+            losses: Mutex::default(),
+        })
+    }
+
+    /// Answers the other nodes.
+    pub(crate) fn serve(self: &Arc<Self>) {
+        let cluster = &self.modules.cluster;
+        cluster.serve_async(ADOPTED, self, |this, lost| async move {
+            let loss = this.wait_for_stage(lost, Stage::Adopted).await;
+            let adopted = loss.as_ref().and_then(|loss| loss.adopted_here.get());
+            adopted.map(|(_, numbers)| numbers.clone()).unwrap_or_default()
+        });
+        cluster.serve_async(AWAIT_MISSED, self, |this, lost| async move {
+            this.wait_for_stage(lost, Stage::Forwarded).await;
+        });
+        cluster.serve_now(PUSH_SENT, &self.modules.sessions, SessionRegistry::note_push_here);
+        self.absences.serve();
+    }
+
+    /// Sets what creates adopted sessions.
+    pub fn set_adopter(&self, adopter: Weak<dyn StreamAdopter>) {
+        // there is one listener for clients
+        let _ = self.adopter.set(adopter);
+    }
+
+    /// Waits until `node` has answered, or is lost and this node knows where its sessions are.
+    pub async fn wait_until_known(&self, node: NodeId) {
+        self.wait_for_stage(node, Stage::Forwarded).await;
+    }
+
+    async fn wait_for_stage(&self, node: NodeId, stage: Stage) -> Option<Arc<Loss>> {
+        self.modules.cluster.barrier_with(node).await;
+        let loss = self.loss_of(node)?;
+        loss.reach(stage).await;
+        Some(loss)
+    }
+
+    fn loss_of(&self, node: NodeId) -> Option<Arc<Loss>> {
+        self.losses.lock().get(&node).cloned()
+    }
+
+    /// Begins the steps at the top of this file. Must be called in order with the events of the
+    /// cluster.
+    pub(crate) fn handle_lost_node(self: &Arc<Self>, node: NodeId) {
+        let loss = Arc::new(Loss {
+            stage: watch::Sender::new(Stage::Noticed),
+            adopted_here: OnceLock::new(),
+            parked: Mutex::new(Some(Vec::new())),
+            adopters: OnceLock::new(),
+        });
+        self.absences.begin(node);
+        let (this, copies) = (Arc::clone(self), self.backups.copies.take(node));
+        // the node may have come back and gone again before its former loss was settled
+        let former = self.losses.lock().insert(node, Arc::clone(&loss));
+        spawn(async move {
+            if let Some(former) = former {
+                former.reach(Stage::Forwarded).await;
+            }
+            this.settle(node, &loss, copies).await;
+            loss.stage.send_replace(Stage::Settled);
+            this.losses.lock().retain(|_, other| !Arc::ptr_eq(other, &loss));
+        });
+    }
+
+    async fn settle(
+        self: &Arc<Self>,
+        node: NodeId,
+        loss: &Arc<Loss>,
+        copies: HashMap<SessionNumber, Box<SessionCopy>>,
+    ) {
+        let (cluster, this, own_loss) = (&self.modules.cluster, Arc::clone(self), Arc::clone(loss));
+        let resumable = spawn_blocking(move || this.adopt_here(node, &own_loss, copies));
+        let resumable = resumable.await.unwrap_or_default();
+        loss.stage.send_replace(Stage::Adopted);
+        let (mut adopters, mut stamps) = (Adopters::default(), Vec::new());
+        if !resumable.is_empty() {
+            for (adopter, adopted) in cluster.call_all(ADOPTED, &node).await {
+                for (number, stamp) in adopted.unwrap_or_default() {
+                    adopters.all.insert(adopter.id);
+                    adopters.by_number.insert(number, adopter.id);
+                    stamps.push((number, stamp));
+                }
+            }
+            // the rows of the adopted sessions take the place of those that linger
+            cluster.barrier().await;
+        }
+        self.absences.note_adopted(node, stamps);
+        let adopters = loss.adopters.get_or_init(|| adopters);
+        cluster.tables().sessions.end_lingering(node);
+        self.router.resumption.choices.wait_for_open().await;
+        self.unpark(loss).await;
+        loss.stage.send_replace(Stage::Forwarded);
+        let mut lost = resumable;
+        lost.retain(|entry| !adopters.by_number.contains_key(&entry.number));
+        if !lost.is_empty() {
+            let this = Arc::clone(self);
+            spawn_blocking(move || this.report_unadopted(node, &lost));
+        }
+        if let Some((adopted, _)) = loss.adopted_here.get().filter(|(all, _)| !all.is_empty()) {
+            cluster.call_all(AWAIT_MISSED, &node).await;
+            cluster.barrier().await;
+            for_each_caught(adopted.values(), |session| {
+                self.answer_open_requests(session);
+                self.router.resumption.end_predecessor_wait(session.number);
+            });
+        }
+    }
+
+    /// Adopts the copies, and reports the sessions of the lost node that cannot be resumed. Returns
+    /// the rows of those that can.
+    fn adopt_here(
+        &self,
+        node: NodeId,
+        loss: &Loss,
+        mut copies: HashMap<SessionNumber, Box<SessionCopy>>,
+    ) -> Vec<TableEntry<SessionRow>> {
+        let (cluster, mut rows) = (&self.modules.cluster, Vec::new());
+        cluster.tables().sessions.for_each_of(node, |entry| rows.push(entry));
+        self.absences.note_rows(node, &rows);
+        let has_backups = cluster.members().supports(Capability::SessionBackups);
+        let (resumable, others): (Vec<_>, Vec<_>) =
+            rows.into_iter().partition(|entry| entry.row.flags & RESUMABLE != 0);
+        let (mut adopted, mut stamps) = (AdoptedSessions::new(), Vec::new());
+        let adopter = self.adopter.get().and_then(Weak::upgrade).filter(|_| has_backups);
+        // a session without a row has ended, even if its copy has not heard of that
+        for entry in &resumable {
+            if let (Some(adopter), Some(copy)) = (&adopter, copies.remove(&entry.number))
+                && let Some(Some(session)) = catch_panic(|| Arc::clone(adopter).adopt(node, *copy))
+            {
+                adopted.insert(entry.number, session);
+                stamps.push((entry.number, entry.row.bound));
+            }
+        }
+        if !adopted.is_empty() {
+            info!(%node, sessions = adopted.len(), "adopted sessions of a lost node");
+            metrics::add(metrics::SESSIONS_ADOPTED, adopted.len());
+        }
+        loss.adopted_here.get_or_init(|| (adopted, stamps));
+        let presence = Arc::clone(&self.router.presence);
+        spawn_blocking(move || presence.report_lost_sessions(node, &others));
+        resumable
+    }
+
+    fn report_unadopted(&self, node: NodeId, lost: &[TableEntry<SessionRow>]) {
+        self.router.presence.report_lost_sessions(node, lost);
+        self.router.services().for_each(|service| service.sessions_not_adopted());
+        for entry in lost.iter().filter(|entry| entry.row.flags & DISCONNECTED != 0) {
+            if let Ok(jid) = FullJid::parse(&entry.row.jid)
+                && self.router.home_node_of(&jid.bare()) == self.router.me()
+            {
+                self.router.hooks.report_stream_end(&jid, StreamEnd::Lost);
+            }
+        }
+    }
+
+    /// Keeps an envelope that a lost node has not acknowledged, if an adopted session may need it.
+    /// Otherwise returns it.
+    pub(crate) fn park(&self, returned: ReturnedEnvelope) -> Option<ReturnedEnvelope> {
+        let is_refused = matches!(returned.reason, ReturnReason::Full | ReturnReason::TooLarge);
+        if is_refused || !missed::is_for_sessions(&returned.header.command) {
+            return Some(returned);
+        }
+        let Some(loss) = self.loss_of(returned.by) else { return Some(returned) };
+        let mut parked = loss.parked.lock();
+        match parked.as_mut() {
+            Some(parked) if parked.len() < PARKED_MAX => {
+                parked.push(returned);
+                None
+            }
+            Some(_) => Some(returned),
+            None => {
+                drop(parked);
+                self.pass_on(&loss, returned)
+            }
+        }
+    }
+
+    /// Passes the parked envelopes on, behind all that have come back so far.
+    async fn unpark(self: &Arc<Self>, loss: &Arc<Loss>) {
+        let (this, loss, (done, is_done)) =
+            (Arc::clone(self), Arc::clone(loss), oneshot::channel());
+        self.modules.cluster.events.send(ClusterEvent::Job(ClusterJob::new(move || {
+            let parked = loss.parked.lock().take().unwrap_or_default();
+            for_each_caught(parked, |returned| {
+                if let Some(returned) = this.pass_on(&loss, returned) {
+                    this.router.handle_undelivered(returned);
+                }
+            });
+            let _ = done.send(());
+        })));
+        let _ = is_done.await;
+    }
+}

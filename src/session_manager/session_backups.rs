@@ -1,0 +1,215 @@
+//! Gives each resumable session of this node a backup node, and keeps the copies of other nodes'
+//! sessions.
+//!
+//! The backup node is the account's home node, or the next one if the session is there. A session
+//! keeps its backup node until that is lost.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use jabiru_cluster::envelope_token::{EnvelopeObserver, EnvelopeToken};
+use jabiru_cluster::handle::Cluster;
+use jabiru_cluster::members::ClusterMembers;
+use jabiru_cluster::node::NodeId;
+use jabiru_cluster::protocol::Capability;
+use jabiru_cluster::replicated::mirror::{BrokenStream, CopyChange, MirrorCopies};
+use jabiru_cluster::services::{Codec, Service};
+use jabiru_util::debug;
+use jabiru_util::supervision::{for_each_caught, spawn};
+use parking_lot::RwLock;
+use tokio::sync::{Mutex, oneshot};
+use tokio::task::{consume_budget, yield_now};
+use tokio::time::sleep;
+
+use crate::delivery_token::DeliveryToken;
+use crate::session::BoundSession;
+use crate::session_copy::SessionCopy;
+use crate::session_description::SessionDescription;
+use crate::session_mirror::BackupLink;
+use crate::sessions::SessionRegistry;
+
+/// Tells a node that the copies of its link with this epoch are gone.
+const COPIES_LOST: Service<u64, ()> =
+    Service::new(123, "lost copies of sessions", Codec::POSTCARD, Codec::POSTCARD)
+        .since(Capability::SessionBackups.since());
+
+/// Shortest time between two batches to one node. It bounds the envelopes of a busy link, and
+/// delays acknowledgements to clients by as much. This is an unmeasured default.
+const BATCH_INTERVAL: Duration = Duration::from_millis(8);
+
+/// Pause before the sessions of a link are copied again, if the link has failed although its node
+/// is a member. This is an unmeasured default.
+const REFILL_PAUSE: Duration = Duration::from_millis(200);
+
+/// See the top of this file.
+#[derive(Debug)]
+pub struct SessionBackups {
+    cluster: Arc<Cluster>,
+    sessions: Arc<SessionRegistry>,
+    /// Makes an envelope reach [`Self::receive`].
+    header: Bytes,
+    links: RwLock<HashMap<NodeId, Arc<BackupLink>>>,
+    last_epoch: AtomicU64,
+    /// Held by the task that looks for sessions without a backup node.
+    refilling: Mutex<()>,
+    /// The copies of other nodes' sessions.
+    pub copies: MirrorCopies<SessionCopy>,
+}
+
+/// Reports that a batch has arrived. It is dropped if the batch is returned.
+#[derive(Debug)]
+struct BatchObserver(oneshot::Sender<()>);
+
+impl EnvelopeObserver for BatchObserver {
+    fn on_processed(self: Arc<Self>) {
+        if let Some(Self(confirmed)) = Arc::into_inner(self) {
+            let _ = confirmed.send(());
+        }
+    }
+}
+
+impl SessionBackups {
+    /// Creates the backups of a node without sessions, and registers their service.
+    pub fn new(
+        cluster: &Arc<Cluster>,
+        sessions: &Arc<SessionRegistry>,
+        header: Bytes,
+    ) -> Arc<Self> {
+        let backups = Arc::new(Self {
+            cluster: Arc::clone(cluster),
+            sessions: Arc::clone(sessions),
+            header,
+            links: RwLock::default(),
+            last_epoch: AtomicU64::new(0),
+            refilling: Mutex::new(()),
+            copies: MirrorCopies::default(),
+        });
+        cluster.serve(COPIES_LOST, &backups, |backups, epoch, reply| {
+            let link = backups.links.read().get(&reply.from()).cloned();
+            link.iter().filter(|link| link.epoch() == epoch).for_each(|link| link.fail());
+        });
+        backups
+    }
+
+    /// Begins a copy of a resumable session, unless it has one or no other node can keep it.
+    pub fn fill(self: &Arc<Self>, session: &BoundSession) {
+        if let Some(mirror) = session.mirror() {
+            mirror.fill(self.link_for(session));
+        }
+    }
+
+    /// Ends `token` as forwarded when the backup nodes have all stanzas that are queued so far.
+    pub fn forward_when_mirrored(&self, token: DeliveryToken) {
+        if token.duty().is_none() {
+            return token.forwarded();
+        }
+        let held = token.into_held();
+        self.links.read().values().for_each(|link| link.hold(&held));
+    }
+
+    /// Applies a batch of the node `from` to the copies of its sessions.
+    pub fn receive(&self, from: NodeId, batch: &[u8]) {
+        if let Err(BrokenStream { epoch }) = self.copies.receive(from, batch) {
+            debug!(%from, "the copies of a node's sessions are outdated");
+            self.cluster.send_notice(COPIES_LOST, from, &epoch);
+        }
+    }
+
+    /// Finds other backup nodes for the sessions whose own is lost.
+    pub fn members_changed(self: &Arc<Self>, members: &ClusterMembers) {
+        let links: Vec<_> = self.links.read().values().cloned().collect();
+        links.iter().filter(|link| !members.contains(link.to())).for_each(|link| link.fail());
+        spawn(Arc::clone(self).refill());
+    }
+
+    /// Makes `node` delete its copies of this node's sessions, and copies them again. To be called
+    /// when the two nodes meet after one had lost the other.
+    pub fn begin_anew(self: &Arc<Self>, node: NodeId) {
+        let former = self.links.read().get(&node).cloned();
+        former.iter().for_each(|link| link.fail());
+        if self.cluster.members().supports(Capability::SessionBackups) {
+            // no session has the number 0: this only makes the link send its first batch
+            self.link_to(node).push(0, CopyChange::End, Bytes::new());
+        }
+    }
+
+    /// Whether the backup nodes have all steps so far.
+    pub fn is_idle(&self) -> bool {
+        self.links.read().values().all(|link| link.is_idle())
+    }
+
+    fn link_for(self: &Arc<Self>, session: &BoundSession) -> Option<Arc<BackupLink>> {
+        let members = self.cluster.members();
+        let account = session.jid.as_jid().bare_str();
+        let node = members.backup_node(account.as_bytes(), members.me())?;
+        members.supports(Capability::SessionBackups).then(|| self.link_to(node))
+    }
+
+    fn link_to(self: &Arc<Self>, node: NodeId) -> Arc<BackupLink> {
+        if let Some(link) = self.links.read().get(&node).filter(|link| !link.has_failed()) {
+            return Arc::clone(link);
+        }
+        let mut links = self.links.write();
+        if let Some(link) = links.get(&node).filter(|link| !link.has_failed()) {
+            return Arc::clone(link);
+        }
+        let link = BackupLink::new(node, self.last_epoch.fetch_add(1, Ordering::Relaxed) + 1);
+        links.insert(node, Arc::clone(&link));
+        spawn(Arc::clone(self).run_link(Arc::clone(&link)));
+        link
+    }
+
+    async fn run_link(self: Arc<Self>, link: Arc<BackupLink>) {
+        while !link.has_failed() {
+            link.due().await;
+            // the task that has woken this one may have more steps
+            yield_now().await;
+            let touched = link.take_touched().into_iter();
+            for_each_caught(touched.filter_map(|number| self.sessions.local(number)), |session| {
+                if let Some(mirror) = session.mirror() {
+                    mirror.catch_up(|| SessionDescription::of(&session)?.encode());
+                }
+            });
+            while let Some((number, batch)) = link.next_batch(&self.header) {
+                let (observer, confirmed) = oneshot::channel();
+                let token = EnvelopeToken::of(BatchObserver(observer));
+                self.cluster.deliver_with_token(link.to(), batch, token);
+                let link = Arc::clone(&link);
+                spawn(async move {
+                    match confirmed.await {
+                        Ok(()) => link.confirm(number),
+                        Err(_) => link.fail(),
+                    }
+                });
+            }
+            sleep(BATCH_INTERVAL).await;
+        }
+        link.fail();
+        self.links.write().retain(|_, other| !Arc::ptr_eq(other, &link));
+        if self.cluster.members().contains(link.to()) {
+            sleep(REFILL_PAUSE).await;
+        }
+        self.refill().await;
+    }
+
+    /// Boxed, because a link refills when it ends, and a refill may begin a link.
+    fn refill(self: Arc<Self>) -> std::pin::Pin<Box<dyn Future<Output = ()> + Send>> {
+        Box::pin(async move {
+            let _turn = self.refilling.lock().await;
+            for session in self.sessions.all_local() {
+                consume_budget().await;
+                let Some(mirror) = session.mirror().filter(|mirror| !mirror.has_backup()) else {
+                    continue;
+                };
+                let link = self.link_for(&session);
+                while link.as_ref().is_some_and(|link| link.is_busy()) {
+                    sleep(BATCH_INTERVAL).await;
+                }
+                mirror.fill(link);
+            }
+        })
+    }
+}

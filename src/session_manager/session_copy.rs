@@ -1,0 +1,215 @@
+//! The copy of a resumable session on its backup node, and the steps that keep it current. The
+//! session's own node applies the same steps to a copy of its own, from which it fills another
+//! backup node. Does no I/O.
+
+use std::collections::VecDeque;
+use std::time::Instant;
+
+use bytes::Bytes;
+use jabiru_cluster::replicated::mirror::MirroredState;
+use jabiru_net::ack_window::AckWindow;
+use jabiru_net::outbox::OutboxItem;
+use serde::{Deserialize, Serialize};
+
+use crate::dedup::DedupId;
+
+/// How many ids of stanzas that have left the queue a copy remembers, because their senders may not
+/// know of the delivery yet. This is an unmeasured default.
+const RECENT_IDS_MAX: usize = 256;
+
+/// Where a stanza waits for the client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum QueuePart {
+    /// Written, or about to be. The position here is the position in the stream.
+    Ready,
+    /// Held back until earlier stanzas are queued.
+    Held,
+    /// Held back while the client is inactive (XEP-0352).
+    Deferred,
+}
+
+/// One change of a session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SessionStep {
+    /// The payload is the session's encoded description.
+    Describe,
+    /// This many stanzas of the client are safe.
+    Handled(u32),
+    /// The payload is appended to a part of the queue.
+    Queue(QueuePart, DedupId),
+    /// The stanza at this index is superseded.
+    Remove(QueuePart, usize),
+    /// The held stanzas are ready.
+    Release,
+    /// The deferred stanzas were queued again.
+    ClearDeferred,
+    /// The client has received this many stanzas.
+    Acknowledge(u32),
+    /// The session has had the stanzas with this id.
+    Seen(DedupId),
+    /// No stanza that has left the queue can be repeated any more.
+    ForgetSeen,
+    /// The client's stanza with this number is a request. The payload is its id, a space and its
+    /// recipient.
+    Ask(u32),
+    /// The open request at this index is answered.
+    Answer(usize),
+}
+
+/// A stanza for the client, and its deduplication id or 0.
+pub type CopiedStanza = (Bytes, DedupId);
+
+/// What another node needs to go on with a session.
+#[derive(Debug, Clone, Default)]
+pub struct SessionCopy {
+    /// An encoded `SessionDescription`. It is decoded only for an adoption.
+    pub description: Bytes,
+    /// When `description` arrived.
+    pub described_at: Option<Instant>,
+    /// The server's `h`.
+    pub handled: u32,
+    /// The client's `h`: the number of stanzas before the first one in `ready`.
+    pub acknowledged: u32,
+    /// See [`QueuePart::Ready`].
+    pub ready: VecDeque<CopiedStanza>,
+    /// See [`QueuePart::Held`].
+    pub held: VecDeque<CopiedStanza>,
+    /// See [`QueuePart::Deferred`].
+    pub deferred: VecDeque<CopiedStanza>,
+    /// The latest ids of stanzas that have left the queue.
+    pub seen: VecDeque<DedupId>,
+    /// The number and the payload of each [`SessionStep::Ask`] without an answer.
+    pub requests: Vec<(u32, Bytes)>,
+}
+
+impl MirroredState for SessionCopy {
+    type Step = SessionStep;
+
+    fn apply_step(&mut self, step: SessionStep, payload: Bytes) {
+        match step {
+            SessionStep::Describe => {
+                (self.description, self.described_at) = (payload, Some(Instant::now()));
+            }
+            SessionStep::Handled(handled) => self.handled = handled,
+            SessionStep::Queue(part, dedup_id) => self.part(part).push_back((payload, dedup_id)),
+            SessionStep::Remove(part, index) => drop(self.part(part).remove(index)),
+            SessionStep::Release => self.ready.extend(std::mem::take(&mut self.held)),
+            SessionStep::ClearDeferred => self.deferred = VecDeque::new(),
+            SessionStep::Acknowledge(h) => {
+                let count = h.wrapping_sub(std::mem::replace(&mut self.acknowledged, h));
+                for _ in 0..count {
+                    let Some((_, dedup_id)) = self.ready.pop_front() else { break };
+                    self.remember(dedup_id);
+                }
+                if self.ready.is_empty() {
+                    self.ready.shrink_to(4);
+                }
+            }
+            SessionStep::Seen(dedup_id) => self.remember(dedup_id),
+            SessionStep::ForgetSeen => self.seen = VecDeque::new(),
+            SessionStep::Ask(number) => self.requests.push((number, payload)),
+            SessionStep::Answer(index) if index < self.requests.len() => {
+                self.requests.remove(index);
+            }
+            SessionStep::Answer(_) => {}
+        }
+    }
+}
+
+impl SessionCopy {
+    /// One part of the queue.
+    pub fn part(&mut self, part: QueuePart) -> &mut VecDeque<CopiedStanza> {
+        match part {
+            QueuePart::Ready => &mut self.ready,
+            QueuePart::Held => &mut self.held,
+            QueuePart::Deferred => &mut self.deferred,
+        }
+    }
+
+    /// All stanzas that the client has not acknowledged.
+    pub fn stanzas(&self) -> impl Iterator<Item = &CopiedStanza> {
+        self.ready.iter().chain(&self.held).chain(&self.deferred)
+    }
+
+    /// Passes to `visit` the steps that build this copy from an empty one, except its description
+    /// and `handled`.
+    pub fn for_each_step(&self, mut visit: impl FnMut(SessionStep, Bytes)) {
+        visit(SessionStep::Acknowledge(self.acknowledged), Bytes::new());
+        self.seen.iter().for_each(|dedup_id| visit(SessionStep::Seen(*dedup_id), Bytes::new()));
+        for (part, stanzas) in [
+            (QueuePart::Ready, &self.ready),
+            (QueuePart::Held, &self.held),
+            (QueuePart::Deferred, &self.deferred),
+        ] {
+            for (stanza, dedup_id) in stanzas {
+                visit(SessionStep::Queue(part, *dedup_id), stanza.clone());
+            }
+        }
+        for (number, request) in &self.requests {
+            visit(SessionStep::Ask(*number), request.clone());
+        }
+    }
+
+    /// The ready stanzas as unacknowledged ones, each with the token that `token` makes for it.
+    pub fn window<T>(&self, token: impl Fn(&Bytes, DedupId) -> T) -> AckWindow<OutboxItem<T>> {
+        let mut window = AckWindow::resumed(self.acknowledged);
+        for (bytes, dedup_id) in &self.ready {
+            let item = OutboxItem { bytes: bytes.clone(), token: token(bytes, *dedup_id) };
+            window.push(item, bytes.len());
+        }
+        window
+    }
+
+    /// Drops what a session that is created from this copy gets in other ways, and the requests that
+    /// the client sends again.
+    pub fn keep_only_window(&mut self) {
+        (self.description, self.held, self.deferred) = Default::default();
+        let handled = self.handled;
+        self.requests.retain(|(number, _)| handled.wrapping_sub(*number) < u32::MAX / 2);
+    }
+
+    fn remember(&mut self, dedup_id: DedupId) {
+        if dedup_id != 0 {
+            if self.seen.len() >= RECENT_IDS_MAX {
+                self.seen.pop_front();
+            }
+            self.seen.push_back(dedup_id);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use jabiru_cluster::node::NodeId;
+    use jabiru_cluster::replicated::mirror::{CopyChange, MirrorLink};
+    use jabiru_util::wire_format::WireFormatTest;
+
+    use super::*;
+
+    #[test]
+    fn steps_of_sessions_keep_their_wire_format() {
+        let link = MirrorLink::<SessionCopy>::new(NodeId::new(1, 1), 2);
+        let steps = [
+            SessionStep::Describe,
+            SessionStep::Handled(3),
+            SessionStep::Queue(QueuePart::Ready, 4),
+            SessionStep::Remove(QueuePart::Deferred, 5),
+            SessionStep::Release,
+            SessionStep::ClearDeferred,
+            SessionStep::Acknowledge(6),
+            SessionStep::Seen(7),
+            SessionStep::ForgetSeen,
+            SessionStep::Ask(8),
+            SessionStep::Answer(9),
+        ];
+        link.push(7, CopyChange::Begin, Bytes::new());
+        for step in steps {
+            link.push(7, CopyChange::Step(step), Bytes::from_static(b"<message/>"));
+        }
+        link.push(7, CopyChange::Complete, Bytes::new());
+        link.push(7, CopyChange::End, Bytes::new());
+        let mut wire_format = WireFormatTest::load("c2s", "copies of sessions");
+        wire_format.check_encoding("a batch", &link.next_batch(&[]).expect("a batch").1);
+        wire_format.finish();
+    }
+}

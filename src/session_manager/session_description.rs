@@ -1,0 +1,70 @@
+//! All that another node needs to know about a resumable session, except its queue and its counts.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::session::{BoundSession, DISCONNECTED};
+use crate::session_copy::SessionCopy;
+use crate::session_handover::SessionHandover;
+use crate::stream_facts::StreamFacts;
+
+/// Maximum size of a description that is sent to a backup node, which keeps a batch below the size
+/// of an envelope. Only a client with hundreds of the longest addresses in its directed presence
+/// exceeds it.
+const DESCRIPTION_BYTES_MAX: usize = 1 << 20;
+
+/// See the top of this file.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct SessionDescription {
+    /// Address, presence and flags.
+    pub state: SessionHandover,
+    /// The stream.
+    pub facts: StreamFacts,
+    /// Where the client has connected from.
+    pub address: SocketAddr,
+    /// Distinguishes the account from others that had its name.
+    pub incarnation: Option<u32>,
+    /// The bind stamp of the session's row.
+    pub bound: u64,
+    /// Whether the row is marked as disconnected.
+    pub is_asleep: bool,
+    /// The hash of the client's capabilities, and the PEP nodes that they name.
+    pub interests: (Box<str>, Vec<Box<str>>),
+}
+
+impl SessionDescription {
+    /// Describes a session, without its deduplication ids. `None` if it cannot be resumed.
+    pub fn of(session: &BoundSession) -> Option<Self> {
+        let mut facts = session.mirror()?.facts(StreamFacts::clone);
+        facts.add_age(Duration::ZERO);
+        let (row, interests) = (session.row(), session.pep_interests().clone());
+        Some(Self {
+            state: SessionHandover::without_ids(session),
+            facts,
+            address: session.address,
+            incarnation: session.incarnation.map(|incarnation| incarnation.tag()),
+            bound: row.bound,
+            is_asleep: row.flags & DISCONNECTED != 0,
+            interests: (interests.caps_hash, interests.nodes.iter().cloned().collect()),
+        })
+    }
+
+    /// Encodes the description for a backup node. `None` if it is too large.
+    pub fn encode(&self) -> Option<Bytes> {
+        let bytes = postcard::to_stdvec(self).ok()?;
+        (bytes.len() <= DESCRIPTION_BYTES_MAX).then(|| bytes.into())
+    }
+
+    /// The description in a copy, with the ids of all stanzas that the copy knows.
+    pub fn in_copy(copy: &SessionCopy) -> Option<Self> {
+        let mut description: Self = postcard::from_bytes(&copy.description).ok()?;
+        description.facts.add_age(copy.described_at?.elapsed());
+        let queued = copy.stanzas().map(|(_, dedup_id)| dedup_id);
+        let ids = copy.seen.iter().chain(queued).copied();
+        description.state.dedup_ids = ids.filter(|dedup_id| *dedup_id != 0).collect();
+        Some(description)
+    }
+}

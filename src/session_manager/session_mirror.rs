@@ -1,0 +1,319 @@
+//! The side of a session's backup that is on the session's own node. It follows the outbox, and
+//! turns each change into a step for the backup node. Writes to the client do not wait for that.
+//!
+//! A stanza is recognised by the address of its bytes, which the outbox never copies.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use jabiru_cluster::replicated::mirror::{CopyChange, Held, MirrorLink, MirroredState};
+use jabiru_net::outbox::{OutboxItem, OutboxTap};
+use jabiru_xmpp::error::StreamError;
+use jabiru_xmpp::stanza::is_stanza;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::client_tokens::{ClientTokens, CountMirror};
+use crate::dedup::DedupId;
+use crate::delivery_token::DeliveryToken;
+use crate::session_copy::{QueuePart, SessionCopy, SessionStep};
+use crate::session_ref::SessionNumber;
+use crate::stream_facts::StreamFacts;
+
+/// Maximum number of a client's unanswered requests that are followed. Beyond it, the oldest is
+/// forgotten. This is an unmeasured default.
+const REQUESTS_MAX: usize = 32;
+
+/// Requests with a longer id are not followed.
+const REQUEST_ID_BYTES_MAX: usize = 128;
+
+/// The stream of steps to one backup node.
+pub type BackupLink = MirrorLink<SessionCopy>;
+
+/// See the top of this file.
+#[derive(Debug)]
+pub struct SessionMirror {
+    number: SessionNumber,
+    /// The counts of the client's stanzas.
+    pub client_tokens: Arc<ClientTokens>,
+    /// Notified when the time for which the stream can be resumed has become shorter.
+    pub pushed: Notify,
+    /// Taken under the lock of the outbox. Only the lock of the link is taken while it is held.
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    /// Without a description.
+    copy: SessionCopy,
+    facts: StreamFacts,
+    link: Option<Arc<BackupLink>>,
+    /// Whether the link knows that the session has changes without a step.
+    is_touched: bool,
+    is_described: bool,
+    is_complete: bool,
+    has_ended: bool,
+    farewell: Option<Box<StreamError>>,
+}
+
+/// Lets the server acknowledge a client's stanzas up to this number when it is dropped.
+struct MirroredCount(Arc<ClientTokens>, u64);
+
+impl Drop for MirroredCount {
+    fn drop(&mut self) {
+        self.0.note_mirrored(self.1);
+    }
+}
+
+impl SessionMirror {
+    /// Creates a mirror without a backup node. `copy` has the stanzas that are not in the outbox.
+    pub fn new(
+        number: SessionNumber,
+        facts: StreamFacts,
+        copy: SessionCopy,
+        client_tokens: Arc<ClientTokens>,
+    ) -> Arc<Self> {
+        let state = Mutex::new(State {
+            copy,
+            facts,
+            link: None,
+            is_touched: false,
+            is_described: false,
+            is_complete: false,
+            has_ended: false,
+            farewell: None,
+        });
+        let mirror = Arc::new(Self { number, client_tokens, pushed: Notify::new(), state });
+        mirror.client_tokens.set_mirror(Arc::<Self>::downgrade(&mirror));
+        mirror
+    }
+
+    /// Reads the facts of the stream.
+    pub fn facts<T>(&self, read: impl FnOnce(&StreamFacts) -> T) -> T {
+        read(&self.state.lock().facts)
+    }
+
+    /// Changes the facts of the stream.
+    pub fn change_facts<T>(&self, change: impl FnOnce(&mut StreamFacts) -> T) -> T {
+        let result = change(&mut self.state.lock().facts);
+        self.note_description_changed();
+        result
+    }
+
+    /// Reads what a backup node has, or would get.
+    pub fn copy<T>(&self, read: impl FnOnce(&SessionCopy) -> T) -> T {
+        read(&self.state.lock().copy)
+    }
+
+    /// Sets the error with which the connection is closed when the stream is taken from it.
+    pub fn set_farewell(&self, error: StreamError) {
+        self.state.lock().farewell = Some(Box::new(error));
+    }
+
+    /// See [`Self::set_farewell`].
+    pub fn take_farewell(&self) -> Option<StreamError> {
+        self.state.lock().farewell.take().map(|error| *error)
+    }
+
+    /// Whether the session has a backup node, or needs none any more.
+    pub fn has_backup(&self) -> bool {
+        let state = self.state.lock();
+        state.has_ended || state.link.as_ref().is_some_and(|link| !link.has_failed())
+    }
+
+    /// Begins a copy on the node that `link` leads to. [`Self::catch_up`] completes it. Without a
+    /// link, the client's acknowledgements wait for no backup node.
+    pub fn fill(&self, link: Option<Arc<BackupLink>>) {
+        let has_link = link.is_some();
+        {
+            let mut state = self.state.lock();
+            if state.has_ended || state.link.as_ref().is_some_and(|link| !link.has_failed()) {
+                return;
+            }
+            if let Some(link) = &link {
+                link.push(self.number, CopyChange::Begin, Bytes::new());
+                state.copy.for_each_step(|step, payload| {
+                    link.push(self.number, CopyChange::Step(step), payload);
+                });
+                link.touch(self.number);
+                state.facts.copies += 1;
+            }
+            (state.link, state.is_touched) = (link, has_link);
+            (state.is_described, state.is_complete) = (false, false);
+        }
+        self.client_tokens.wait_for_mirror(has_link);
+    }
+
+    /// Sends the changes that have no step yet. `describe` encodes the session's description, or
+    /// returns `None` if it is too large; the session then has no copy until it fits again.
+    pub fn catch_up(&self, describe: impl FnOnce() -> Option<Bytes>) {
+        self.state.lock().is_touched = false;
+        // first the count: the description must show the effects of all stanzas that it counts
+        let count = self.client_tokens.mirrorable_count();
+        let was_described = std::mem::replace(&mut self.state.lock().is_described, true);
+        let description = (!was_described).then(describe);
+        let mirrored: Held = Arc::new(MirroredCount(Arc::clone(&self.client_tokens), count));
+        let mut state = self.state.lock();
+        let Some(link) = state.link.clone() else { return };
+        match description {
+            Some(None) => {
+                link.push(self.number, CopyChange::End, Bytes::new());
+                state.link = None;
+                drop(state);
+                return self.client_tokens.wait_for_mirror(false);
+            }
+            Some(Some(bytes)) => {
+                link.push(self.number, CopyChange::Step(SessionStep::Describe), bytes);
+            }
+            None => {}
+        }
+        let handled = crate::client_tokens::to_wire_count(count);
+        if handled != state.copy.handled || !state.is_complete {
+            self.step(&mut state, SessionStep::Handled(handled), Bytes::new());
+        }
+        if !was_described && !std::mem::replace(&mut state.is_complete, true) {
+            link.push(self.number, CopyChange::Complete, Bytes::new());
+        }
+        drop(state);
+        link.hold(&mirrored);
+    }
+
+    /// Deletes the copy.
+    pub fn end(&self) {
+        {
+            let mut state = self.state.lock();
+            state.has_ended = true;
+            if let Some(link) = state.link.take() {
+                link.push(self.number, CopyChange::End, Bytes::new());
+            }
+        }
+        self.client_tokens.wait_for_mirror(false);
+    }
+
+    /// Ends `token` as forwarded when the backup node has the steps so far.
+    pub fn forward_when_mirrored(&self, token: DeliveryToken) {
+        let link = self.state.lock().link.clone();
+        match link {
+            Some(link) if token.duty().is_some() => link.hold(&token.into_held()),
+            _ => token.forwarded(),
+        }
+    }
+
+    /// Makes the backup node get a new description.
+    pub fn note_description_changed(&self) {
+        let mut state = self.state.lock();
+        state.is_described = false;
+        self.touch(&mut state);
+    }
+
+    /// Notes a change that the outbox does not report.
+    pub fn record(&self, step: SessionStep, payload: Bytes) {
+        self.step(&mut self.state.lock(), step, payload);
+    }
+
+    /// Notes that a stanza was dropped from a part of the queue.
+    pub fn note_removed(&self, part: QueuePart, stanza: &Bytes) {
+        let mut state = self.state.lock();
+        let is_same = |(other, _): &(Bytes, DedupId)| other.as_ptr() == stanza.as_ptr();
+        if let Some(index) = state.copy.part(part).iter().rposition(is_same) {
+            self.step(&mut state, SessionStep::Remove(part, index), Bytes::new());
+        }
+    }
+
+    /// Notes that the client's latest stanza is a request to `to`. If the session is adopted before
+    /// the answer is queued, the client gets an error instead of waiting for ever.
+    pub fn note_request(&self, id: &str, to: &str) {
+        let is_plain = |byte: u8| byte.is_ascii_graphic() && !b"<>&'\"".contains(&byte);
+        if id.len() > REQUEST_ID_BYTES_MAX || !id.bytes().all(is_plain) {
+            return;
+        }
+        let number = self.client_tokens.received_count();
+        let mut state = self.state.lock();
+        if state.copy.requests.len() >= REQUESTS_MAX {
+            self.step(&mut state, SessionStep::Answer(0), Bytes::new());
+        }
+        self.step(&mut state, SessionStep::Ask(number), [id, to].join(" ").into());
+    }
+
+    /// Gives each of `items` whose token has no deduplication id the one that its copy has.
+    pub fn add_dedup_ids<'a>(
+        &self,
+        items: impl Iterator<Item = &'a mut OutboxItem<DeliveryToken>>,
+    ) {
+        let ids: HashMap<*const u8, DedupId> = self.copy(|copy| {
+            let named = copy.stanzas().filter(|(_, dedup_id)| *dedup_id != 0);
+            named.map(|(stanza, dedup_id)| (stanza.as_ptr(), *dedup_id)).collect()
+        });
+        for item in items.filter(|item| item.token.dedup_id() == 0) {
+            if let Some(dedup_id) = ids.get(&item.bytes.as_ptr()) {
+                item.token = std::mem::take(&mut item.token).with_dedup_id(*dedup_id);
+            }
+        }
+    }
+
+    fn step(&self, state: &mut State, step: SessionStep, payload: Bytes) {
+        if let Some(link) = &state.link {
+            link.push(self.number, CopyChange::Step(step), payload.clone());
+        }
+        state.copy.apply_step(step, payload);
+    }
+
+    fn touch(&self, state: &mut State) {
+        if let Some(link) = &state.link
+            && !std::mem::replace(&mut state.is_touched, true)
+        {
+            link.touch(self.number);
+        }
+    }
+}
+
+impl CountMirror for SessionMirror {
+    fn count_changed(&self) {
+        self.touch(&mut self.state.lock());
+    }
+}
+
+impl OutboxTap<DeliveryToken> for SessionMirror {
+    fn queued(&self, item: &OutboxItem<DeliveryToken>, tag: u64, is_held: bool) {
+        if !is_stanza(&item.bytes) {
+            return;
+        }
+        let dedup_id = match (item.bytes.starts_with(b"<message"), tag, item.token.dedup_id()) {
+            (false, ..) => 0,
+            // an offline copy of the message must be recognised on any node
+            (true, 0, 0) => rand::random::<DedupId>().max(1),
+            (true, 0, dedup_id) | (true, dedup_id, _) => dedup_id,
+        };
+        let part = if is_held { QueuePart::Held } else { QueuePart::Ready };
+        let mut state = self.state.lock();
+        self.step(&mut state, SessionStep::Queue(part, dedup_id), item.bytes.clone());
+        if !state.copy.requests.is_empty()
+            && item.bytes.starts_with(b"<iq")
+            && let id = written_attribute(&item.bytes, b" id='")
+            && let Some(index) = state
+                .copy
+                .requests
+                .iter()
+                .position(|(_, request)| request.split(|byte| *byte == b' ').next() == Some(id))
+        {
+            self.step(&mut state, SessionStep::Answer(index), Bytes::new());
+        }
+    }
+
+    fn released(&self) {
+        self.record(SessionStep::Release, Bytes::new());
+    }
+
+    fn removed(&self, item: &OutboxItem<DeliveryToken>) {
+        self.note_removed(QueuePart::Ready, &item.bytes);
+    }
+}
+
+/// An attribute of a stanza that this server has written, still escaped; empty if it has none.
+/// `start` is what precedes the value, such as ` from='`.
+pub fn written_attribute<'a>(stanza: &'a [u8], start: &[u8]) -> &'a [u8] {
+    let tag = stanza.split(|byte| *byte == b'>').next().unwrap_or_default();
+    let value = memchr::memmem::find(tag, start).and_then(|at| tag.get(at + start.len()..));
+    value.and_then(|value| value.split(|byte| *byte == b'\'').next()).unwrap_or_default()
+}

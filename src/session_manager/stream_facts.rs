@@ -1,0 +1,183 @@
+//! What is known about a resumable stream (XEP-0198 §5) beyond its session. It goes with the stream
+//! from node to node.
+
+use std::time::{Duration, Instant};
+
+use jabiru_cluster::node::NodeId;
+use serde::{Deserialize, Serialize};
+
+/// How many stanzas a client may have received that the backup node has not heard of. A higher
+/// count is taken for a wrong one. This is an unmeasured default: about what a client with the
+/// default `outbox_bytes_max` may leave unacknowledged.
+const UNMIRRORED_MAX: u32 = 8_192;
+
+/// A past moment. Other nodes get its age, because their clocks may differ.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Since {
+    /// The age at the time `at`.
+    millis: u64,
+    #[serde(skip, default = "Instant::now")]
+    at: Instant,
+}
+
+impl Since {
+    /// This moment.
+    pub fn now() -> Self {
+        Self { millis: 0, at: Instant::now() }
+    }
+
+    /// The age of the moment.
+    pub fn elapsed(self) -> Duration {
+        Duration::from_millis(self.millis).saturating_add(self.at.elapsed())
+    }
+
+    fn older_by(self, time: Duration) -> Self {
+        let millis = self.elapsed().saturating_add(time).as_millis();
+        Self { millis: u64::try_from(millis).unwrap_or(u64::MAX), at: Instant::now() }
+    }
+}
+
+/// The state of a stream without a connection.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Suspension {
+    /// Number of stanzas that were written to the client.
+    pub sent: u32,
+    /// `false` if the stream's node was lost while the client was connected. That node may have
+    /// written more or fewer stanzas than `sent`.
+    pub is_exact: bool,
+    /// When the connection was found to be lost.
+    pub lost: Since,
+    /// When the first push notification since then was sent.
+    pub pushed: Option<Since>,
+}
+
+impl Suspension {
+    /// The state of a stream whose node was lost, with `queued` stanzas behind the acknowledged ones.
+    pub fn of_lost_node(acknowledged: u32, queued: u32) -> Self {
+        let sent = acknowledged.wrapping_add(queued);
+        Self { sent, is_exact: false, lost: Since::now(), pushed: None }
+    }
+
+    /// How many stanzas of the queue a client has that resumes with the count `h`, after it had
+    /// acknowledged `acknowledged`. `None` if `h` is impossible.
+    pub fn received_count(&self, acknowledged: u32, h: u32) -> Option<u32> {
+        let (more, written) = (h.wrapping_sub(acknowledged), self.sent.wrapping_sub(acknowledged));
+        let unknown_max = if self.is_exact { 0 } else { UNMIRRORED_MAX };
+        (more <= written.saturating_add(unknown_max)).then_some(more.min(written))
+    }
+}
+
+/// Where a stream comes from that was adopted, and not resumed since.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AdoptedFrom {
+    /// The lost node, which may still run the stream.
+    pub node: NodeId,
+    /// Number of stanzas at the beginning of the queue that that node has had too.
+    pub known_count: u32,
+}
+
+/// See the top of this file.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct StreamFacts {
+    /// The id with which the client resumes the stream.
+    pub id: Box<str>,
+    /// The number from which the deduplication ids of the client's messages are derived.
+    pub seed: u64,
+    /// How often the client has resumed the stream.
+    pub resumptions: u32,
+    /// How many copies of the session were begun. Of two adopted copies, the later one is valid.
+    pub copies: u32,
+    /// The time for resumption that the client has asked for.
+    pub seconds_max: Option<u32>,
+    /// Whether it is on record that the client must be woken if the stream is lost.
+    pub is_recorded: bool,
+    /// Whether stanzas of the client may have been handled that the server's `h` does not count.
+    pub may_repeat: bool,
+    /// `None` while the client is connected.
+    pub suspension: Option<Suspension>,
+    /// See [`AdoptedFrom`].
+    pub adoption: Option<AdoptedFrom>,
+}
+
+/// Orders two sessions that continue the same stream: the greater one stays.
+pub type StreamRank = (u32, bool, bool, u32);
+
+impl StreamFacts {
+    /// The facts of a new stream.
+    pub fn new(id: Box<str>, seconds_max: Option<u32>) -> Self {
+        Self {
+            id,
+            seed: rand::random(),
+            resumptions: 0,
+            copies: 0,
+            seconds_max,
+            is_recorded: false,
+            may_repeat: false,
+            suspension: None,
+            adoption: None,
+        }
+    }
+
+    /// The session that the client has used last has the counts that agree with the client's.
+    pub fn rank(&self) -> StreamRank {
+        (self.resumptions, self.adoption.is_none(), self.suspension.is_none(), self.copies)
+    }
+
+    /// Brings the ages up to date for encoding, and adds `time` to them.
+    pub fn add_age(&mut self, time: Duration) {
+        if let Some(suspension) = &mut self.suspension {
+            suspension.lost = suspension.lost.older_by(time);
+            suspension.pushed = suspension.pushed.map(|pushed| pushed.older_by(time));
+        }
+    }
+
+    /// How much longer the suspended stream may be resumed. `usual` is the time for any client, and
+    /// `longest` that for this one as long as no push notification was sent to it.
+    pub fn time_left(&self, usual: Duration, longest: Duration) -> Duration {
+        let Some(Suspension { lost, pushed, .. }) = self.suspension else { return usual };
+        let after_push = pushed.map(|pushed| usual.saturating_sub(pushed.elapsed()));
+        let left = self.granted(longest.max(usual)).saturating_sub(lost.elapsed());
+        after_push.map_or(left, |after_push| after_push.min(left))
+    }
+
+    /// `time`, or less if the client has asked for less.
+    pub fn granted(&self, time: Duration) -> Duration {
+        self.seconds_max.map_or(time, |seconds| time.min(Duration::from_secs(seconds.into())))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn count_of_a_client_is_believed_only_if_the_node_was_lost() {
+        let exact = Suspension { sent: 2, is_exact: true, lost: Since::now(), pushed: None };
+        let received = |suspension: Suspension, h| suspension.received_count(u32::MAX, h);
+        assert_eq!(
+            [u32::MAX - 1, u32::MAX, 2, 3].map(|h| received(exact, h)),
+            [None, Some(0), Some(3), None]
+        );
+        let lost = Suspension { is_exact: false, ..exact };
+        assert_eq!(
+            [u32::MAX - 1, 1, 50, 1_000_000].map(|h| received(lost, h)),
+            [None, Some(2), Some(3), None]
+        );
+    }
+
+    #[test]
+    fn sleeping_stream_has_the_usual_time_after_a_push() {
+        let minutes = |count: u64| Duration::from_secs(60 * count);
+        let left = |seconds_max, asleep, pushed: Option<u64>| {
+            let ago = |count| Since::now().older_by(minutes(count));
+            let (lost, pushed) = (ago(asleep), pushed.map(ago));
+            let suspension = Some(Suspension { sent: 0, is_exact: true, lost, pushed });
+            let facts = StreamFacts { suspension, ..StreamFacts::new("id".into(), seconds_max) };
+            (facts.time_left(minutes(5), minutes(72 * 60)).as_secs() + 30) / 60
+        };
+        assert_eq!(left(None, 60, None), 71 * 60);
+        assert_eq!(left(None, 60, Some(2)), 3);
+        assert_eq!(left(None, 72 * 60, Some(1)), 0);
+        assert_eq!(left(Some(120), 1, None), 1);
+    }
+}

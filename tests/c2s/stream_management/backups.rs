@@ -1,0 +1,185 @@
+//! A resumable session outlives its node: the backup node adopts it after a kill, and `stop`,
+//! `drain` and `leave` hand it over.
+
+use std::thread;
+
+use super::{start, wait_for_ack};
+use crate::support::Nodes;
+use crate::support::raw::Raw;
+use crate::support::resumption::{
+    ResumableClient, SM, attribute, juliet, message_numbers, send_numbered,
+};
+
+const ROOM: &str = "hall@conference.localhost";
+
+fn enter(nick: &str) -> String {
+    format!("<presence to='{ROOM}/{nick}'><x xmlns='http://jabber.org/protocol/muc'/></presence>")
+}
+
+fn say(from: &mut Raw, number: usize) {
+    let body = format!("<body>word {number}.</body>");
+    from.send(format!("<message to='{ROOM}' type='groupchat'>{body}</message>").as_bytes());
+}
+
+/// Romeo at the first node and Juliet at the last one, both in a room. Romeo has sent two stanzas.
+fn meet(nodes: &Nodes) -> (ResumableClient, Raw) {
+    let mut romeo = ResumableClient::online(nodes, 0, "garden");
+    let mut juliet = juliet(nodes, nodes.list.len() - 1);
+    juliet.read_until("from='romeo@localhost/garden'");
+    juliet.send(enter("Juliet").as_bytes());
+    juliet.read_until("<subject");
+    let form = "<x xmlns='jabber:x:data' type='submit'/>";
+    let query = format!("<query xmlns='http://jabber.org/protocol/muc#owner'>{form}</query>");
+    juliet.send(format!("<iq type='set' id='open' to='{ROOM}'>{query}</iq>").as_bytes());
+    juliet.read_until("id='open'");
+    romeo.raw.send(enter("Romeo").as_bytes());
+    romeo.read_until("<subject");
+    romeo.raw.send(format!("<r xmlns='{SM}'/>").as_bytes());
+    romeo.read_until("h='2'");
+    (romeo, juliet)
+}
+
+#[track_caller]
+fn resume(romeo: &mut ResumableClient, nodes: &Nodes, at: usize) -> String {
+    let resumed = romeo.resume(nodes, at);
+    assert!(resumed.starts_with("<resumed"), "{resumed}");
+    resumed
+}
+
+/// Romeo is still in the room, and Juliet has not seen him leave.
+#[track_caller]
+fn check_nobody_noticed(romeo: &mut ResumableClient, juliet: &mut Raw) {
+    say(&mut romeo.raw, 99);
+    let received = juliet.read_until("word 99.");
+    assert!(!received.contains("unavailable") && !received.contains("type='error'"), "{received}");
+    romeo.read_until("word 99.");
+}
+
+/// Romeo's node ends by `end`, with a message in transit. Further messages are sent after that.
+fn check_session_outlives(end: impl FnOnce(&mut Nodes)) {
+    let mut nodes = start(3, "");
+    let (mut romeo, mut juliet) = meet(&nodes);
+    send_numbered(&mut juliet, "romeo@localhost", 1);
+    send_numbered(&mut juliet, "romeo@localhost", 2);
+    romeo.read_until("word 2.");
+    romeo.handled -= 1;
+    end(&mut nodes);
+    send_numbered(&mut juliet, "romeo@localhost", 3);
+    send_numbered(&mut juliet, "romeo@localhost/garden", 4);
+    say(&mut juliet, 5);
+    assert_eq!(attribute(&resume(&mut romeo, &nodes, 1), " h"), "2");
+    for number in 2..=5 {
+        romeo.read_until(&format!("word {number}."));
+    }
+    check_nobody_noticed(&mut romeo, &mut juliet);
+    let mut numbers = message_numbers(&romeo.received);
+    // the room's messages have no order in relation to the others
+    numbers.retain(|number| *number != 5);
+    assert_eq!(numbers, [2, 3, 4, 99]);
+    assert_eq!(romeo.received.matches("word 5.").count(), 1);
+}
+
+#[test]
+fn session_outlives_a_kill() {
+    check_session_outlives(|nodes| nodes.list[0].kill());
+}
+
+fn check_handover(command: &[&str]) {
+    check_session_outlives(|nodes| {
+        let output = nodes.list[0].jabiru(command, "");
+        assert!(command[0] == "leave" || output.contains("1 session handed over"), "{output}");
+    });
+}
+
+#[test]
+fn stop_hands_the_session_over() {
+    check_handover(&["stop"]);
+}
+
+#[test]
+fn drain_hands_the_session_over() {
+    check_handover(&["drain"]);
+}
+
+#[test]
+fn leave_hands_the_session_over() {
+    check_handover(&["leave", "--yes"]);
+}
+
+#[test]
+fn session_stays_in_its_room_when_its_former_node_is_killed() {
+    let mut nodes = start(3, "");
+    let (mut romeo, mut juliet) = meet(&nodes);
+    resume(&mut romeo, &nodes, 1);
+    nodes.list[0].kill();
+    check_nobody_noticed(&mut romeo, &mut juliet);
+}
+
+#[test]
+fn session_outlives_one_node_after_the_other() {
+    let mut nodes = start(3, "");
+    let (mut romeo, mut juliet) = meet(&nodes);
+    nodes.list[0].kill();
+    resume(&mut romeo, &nodes, 1);
+    say(&mut romeo.raw, 1);
+    romeo.raw.send(format!("<r xmlns='{SM}'/>").as_bytes());
+    romeo.read_until("h='3'");
+    nodes.list[1].kill();
+    assert_eq!(attribute(&resume(&mut romeo, &nodes, 2), " h"), "3");
+    check_nobody_noticed(&mut romeo, &mut juliet);
+}
+
+fn ask_to_resume(nodes: &Nodes, at: usize, id: &str, handled: usize) -> Raw {
+    let mut raw = Raw::direct(&nodes.list[at]);
+    raw.authenticate("romeo", "r0m30");
+    raw.send(format!("<resume xmlns='{SM}' h='{handled}' previd='{id}'/>").as_bytes());
+    raw
+}
+
+#[test]
+fn bad_resumptions_leave_an_adopted_session_alone() {
+    let mut nodes = start(3, "");
+    let mut romeo = ResumableClient::online(&nodes, 0, "garden");
+    wait_for_ack(&mut romeo.raw, 1);
+    nodes.list[0].kill();
+    let unknown = ask_to_resume(&nodes, 1, "unknown", 0).read_until("</failed>");
+    assert!(unknown.contains("<item-not-found"), "{unknown}");
+    let mut other_user = Raw::direct(&nodes.list[2]);
+    other_user.authenticate("juliet", "jul13t");
+    other_user.send(format!("<resume xmlns='{SM}' h='0' previd='{}'/>", romeo.id).as_bytes());
+    let foreign = other_user.read_until("</failed>");
+    assert!(foreign.contains("<item-not-found") && !foreign.contains(" h="), "{foreign}");
+    let too_high = ask_to_resume(&nodes, 2, &romeo.id, 100_000).read_until("</failed>");
+    assert!(too_high.contains("<handled-count-too-high"), "{too_high}");
+    resume(&mut romeo, &nodes, 1);
+}
+
+#[test]
+fn one_of_two_resumptions_wins() {
+    let mut nodes = start(3, "");
+    let mut romeo = ResumableClient::online(&nodes, 0, "garden");
+    wait_for_ack(&mut romeo.raw, 1);
+    nodes.list[0].kill();
+    let mut streams = [1, 2].map(|at| {
+        let mut raw = Raw::direct(&nodes.list[at]);
+        raw.authenticate("romeo", "r0m30");
+        raw
+    });
+    let resume = format!("<resume xmlns='{SM}' h='{}' previd='{}'/>", romeo.handled, romeo.id);
+    streams.iter_mut().for_each(|raw| raw.send(resume.as_bytes()));
+    let answers = streams.each_mut().map(|raw| raw.read_until("/>"));
+    send_numbered(&mut juliet(&nodes, 1), "romeo@localhost/garden", 1);
+    // the loser is refused, or is resumed and then closed in favour of the winner
+    let has_message = |(mut raw, mut received): (Raw, String)| {
+        let is_decided = |text: &str| ["<failed", "word 1."].iter().any(|end| text.contains(end));
+        while !is_decided(&received) && raw.read_more(&mut received) {}
+        (received.contains("word 1."), raw)
+    };
+    let readers: Vec<_> = streams
+        .into_iter()
+        .zip(answers)
+        .map(|stream| thread::spawn(move || has_message(stream)))
+        .collect();
+    let ends: Vec<_> = readers.into_iter().map(|one| one.join().expect("no panic")).collect();
+    assert_eq!(ends.iter().filter(|(has_message, _)| *has_message).count(), 1);
+}
