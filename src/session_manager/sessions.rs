@@ -8,6 +8,7 @@ use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use dashmap::DashMap;
@@ -63,6 +64,36 @@ pub const STAMP_STEP: u64 = 16;
 /// cleared. This is an unmeasured default, far above the number of different clients in use.
 const SHARED_INTERESTS_MAX: usize = 256;
 
+/// For how long, at least, a node remembers that a session of another node was replaced: longer than
+/// the handover to a successor takes, and then the news that a node is lost.
+const REPLACED_MEMORY_TIME: Duration = Duration::from_secs(30);
+
+/// Resumable sessions of other nodes, with their bind stamps, that were seen beside a later session
+/// with the same full JID.
+#[derive(Debug)]
+struct ReplacedSessions {
+    since: Instant,
+    recent: HashSet<(SessionRef, u64)>,
+    older: HashSet<(SessionRef, u64)>,
+}
+
+impl ReplacedSessions {
+    fn key(entry: &TableEntry<SessionRow>) -> (SessionRef, u64) {
+        (SessionRef { owner: entry.owner, number: entry.number }, entry.row.bound)
+    }
+
+    fn insert(&mut self, entry: &TableEntry<SessionRow>) {
+        if self.since.elapsed() > REPLACED_MEMORY_TIME {
+            (self.since, self.older) = (Instant::now(), std::mem::take(&mut self.recent));
+        }
+        self.recent.insert(Self::key(entry));
+    }
+
+    fn contains(&self, entry: &TableEntry<SessionRow>) -> bool {
+        [&self.recent, &self.older].iter().any(|all| all.contains(&Self::key(entry)))
+    }
+}
+
 /// Tells a node that a push notification was sent to the client of this session.
 pub const PUSH_SENT: Service<SessionNumber, ()> =
     Service::new(124, "push for a sleeping session", Codec::POSTCARD, Codec::POSTCARD)
@@ -95,6 +126,7 @@ pub struct SessionRegistry {
     arbiter: OnceLock<Weak<dyn StreamArbiter>>,
     roster_observer: OnceLock<Weak<dyn RosterObserver>>,
     shared_interests: Mutex<HashSet<PepNodeNames>>,
+    replaced: Mutex<ReplacedSessions>,
     /// Flow control: slows the clients that send faster than their recipients read.
     pub congestion: Arc<Congestion>,
     sessions_bound: ::metrics::Counter,
@@ -119,6 +151,11 @@ impl SessionRegistry {
             arbiter: OnceLock::new(),
             roster_observer: OnceLock::new(),
             shared_interests: Mutex::default(),
+            replaced: Mutex::new(ReplacedSessions {
+                since: Instant::now(),
+                recent: HashSet::new(),
+                older: HashSet::new(),
+            }),
             sessions_bound: ::metrics::counter!(metrics::SESSIONS_BOUND),
             stanzas_out: ::metrics::counter!(metrics::STANZAS_OUT),
         }
@@ -211,6 +248,17 @@ impl SessionRegistry {
         if self.local.contains_key(&session.number) {
             self.publish(session);
         }
+    }
+
+    /// Whether a session of another node had a successor, which has ended since. Its client has left,
+    /// although its row is still there.
+    pub fn has_outlived_successor(&self, entry: &TableEntry<SessionRow>) -> bool {
+        let account = entry.row.jid.split('/').next().unwrap_or_default();
+        let is_later = |other: &TableEntry<SessionRow>| {
+            other.row.jid == entry.row.jid && other.row.bound > entry.row.bound
+        };
+        let was_replaced = self.replaced.lock().contains(entry);
+        was_replaced && !self.of(account).iter().any(is_later)
     }
 
     /// Closes a session that a later one with its full JID has replaced.
@@ -458,6 +506,11 @@ impl SessionRegistry {
         conflict::sort_latest_first(&mut entries);
         for to_close in conflict::sessions_to_close(&entries, self.config.sessions_per_user_max) {
             if to_close.entry.owner != self.me() {
+                if to_close.entry.row.flags & RESUMABLE != 0
+                    && to_close.reason == conflict::SessionCloseReason::Replaced
+                {
+                    self.replaced.lock().insert(to_close.entry);
+                }
                 continue;
             }
             let Some(session) = self.local(to_close.entry.number) else { continue };

@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use jabiru_xmpp::jid::Jid;
 
+use crate::muc::config::Config;
 use crate::muc::stanzas;
 use crate::muc::state::RoomState;
 use crate::muc::step::{RoomOutput, RoomRecipients};
@@ -15,23 +16,27 @@ use crate::muc::step::{RoomOutput, RoomRecipients};
 pub(super) fn missed_messages(
     ours: &RoomState,
     theirs: &RoomState,
-    history_max: usize,
+    config: &Config,
 ) -> impl FnOnce(&RoomState) -> Vec<RoomOutput> + use<> {
     let sides = [(ours, theirs), (theirs, ours)].map(|(own, other)| {
         let sessions = own.occupants().flat_map(|occupant| &occupant.sessions);
         let only_here = sessions.filter(|session| other.occupant_by_jid(&session.jid).is_none());
         let is_known = |message: &Bytes| own.history.iter().any(|known| known.message == *message);
-        let messages = other.history.iter().map(|one| &one.message);
-        let mut missed: Vec<Bytes> =
-            messages.rev().take_while(|one| !is_known(one)).cloned().collect();
-        missed.reverse();
-        (only_here.map(|session| session.jid.clone()).collect::<Vec<Jid>>(), missed)
+        let messages = || other.history.iter().map(|one| &one.message);
+        let first_known = messages().position(is_known);
+        let later = messages().skip(first_known.unwrap_or(0));
+        let missed: Vec<Bytes> = later.filter(|one| !is_known(one)).cloned().collect();
+        // a history is cut by size too, by whole messages
+        let is_short = other.history.len() < config.history_max
+            && messages().map(Bytes::len).sum::<usize>() < config.history_bytes_max.bytes() / 2;
+        let jids: Vec<Jid> = only_here.map(|session| session.jid.clone()).collect();
+        (jids, missed, first_known.is_some() || is_short)
     });
     move |merged| {
         let mut outputs = Vec::new();
-        for (mut jids, missed) in sides.into_iter().filter(|(_, missed)| !missed.is_empty()) {
+        for (mut jids, missed, is_complete) in sides.into_iter().filter(|side| !side.1.is_empty()) {
             jids.retain(|jid| merged.occupant_by_jid(jid).is_some());
-            if missed.len() < history_max {
+            if is_complete {
                 let to_all =
                     |message| RoomOutput::Stanza(RoomRecipients::Addresses(jids.clone()), message);
                 outputs.extend(missed.into_iter().filter(|_| !jids.is_empty()).map(to_all));

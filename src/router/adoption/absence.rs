@@ -59,6 +59,10 @@ const RECORD_TIME_MAX: Duration = Duration::from_secs(15 * 60);
 /// sessions count as having missed everything. This is an unmeasured default.
 const BACKLOG_BYTES_MAX: usize = 8 << 20;
 
+/// Maximum number of accounts that are noted for an absent node, which keeps its report below 1 MiB.
+/// Beyond it, its sessions count as having missed everything.
+const ACCOUNTS_MAX: usize = 80_000;
+
 /// Maximum number of absent nodes that are remembered: the maximum size of a cluster. The one with
 /// the lowest id is forgotten first.
 const ABSENCES_MAX: usize = 256;
@@ -87,7 +91,8 @@ struct MissedReport {
 struct Absence {
     since: Instant,
     name: Option<NodeName>,
-    /// The hashes of the accounts with a session there. `None` until the rows are read.
+    is_recording: bool,
+    /// The hashes of the accounts that had a session there at its loss. `None` until the rows are read.
     accounts: Option<HashSet<u64>>,
     report: MissedReport,
     /// Envelopes that the node gets when it is back.
@@ -101,11 +106,11 @@ impl Absence {
     }
 
     fn is_recording(&self) -> bool {
-        self.accounts.as_ref().is_none_or(|accounts| !accounts.is_empty())
+        self.is_recording
     }
 
     fn stop_recording(&mut self) {
-        self.report.is_incomplete |= self.is_recording();
+        (self.is_recording, self.report.is_incomplete) = (false, true);
         self.report.by_account = HashMap::new();
         (self.accounts, self.backlog) = (Some(HashSet::new()), Vec::new());
     }
@@ -177,6 +182,7 @@ impl Absences {
             let absence = Absence {
                 since,
                 name,
+                is_recording: true,
                 accounts: None,
                 report,
                 backlog: Vec::new(),
@@ -253,14 +259,18 @@ impl Absences {
         let (account, members) = (stable_hash(account.as_bytes()), self.modules.cluster.members());
         let is_new = |node: &NodeId, absence: &Absence| {
             let known = absence.report.by_account.get(&account).copied().unwrap_or(0);
-            absence.has(account) && known & kind == 0 && !members.contains(*node)
+            // any account: clients also log in at a node that is cut off
+            absence.is_recording && known & kind == 0 && !members.contains(*node)
         };
         if self.by_node.read().iter().any(|(node, absence)| is_new(node, absence)) {
-            for (node, absence) in self.by_node.write().iter_mut() {
-                if is_new(node, absence) {
+            self.change(|by_node| {
+                for (_, absence) in by_node.iter_mut().filter(|(node, one)| is_new(node, one)) {
                     *absence.report.by_account.entry(account).or_default() |= kind;
+                    if absence.report.by_account.len() > ACCOUNTS_MAX {
+                        absence.stop_recording();
+                    }
                 }
-            }
+            });
         }
     }
 

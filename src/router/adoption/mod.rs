@@ -252,6 +252,8 @@ impl Adoption {
         cluster.tables().sessions.for_each_of(node, |entry| rows.push(entry));
         self.absences.note_rows(node, &rows);
         let has_backups = cluster.members().supports(Capability::SessionBackups);
+        // of a session and its successor, the successor goes on
+        rows.sort_unstable_by_key(|entry| std::cmp::Reverse(entry.row.bound));
         let (resumable, others): (Vec<_>, Vec<_>) =
             rows.into_iter().partition(|entry| entry.row.flags & RESUMABLE != 0);
         let (mut adopted, mut stamps) = (AdoptedSessions::new(), Vec::new());
@@ -259,6 +261,7 @@ impl Adoption {
         // a session without a row has ended, even if its copy has not heard of that
         for entry in &resumable {
             if let (Some(adopter), Some(copy)) = (&adopter, copies.remove(&entry.number))
+                && !self.modules.sessions.has_outlived_successor(entry)
                 && let Some(Some(session)) = catch_panic(|| Arc::clone(adopter).adopt(node, *copy))
             {
                 adopted.insert(entry.number, session);

@@ -98,12 +98,12 @@ fn stop_hands_the_session_over() {
 
 #[test]
 fn drain_hands_the_session_over() {
-    check_handover(&["drain"]);
+    check_handover(&["drain", "--deadline", "0s"]);
 }
 
 #[test]
 fn leave_hands_the_session_over() {
-    check_handover(&["leave", "--yes"]);
+    check_handover(&["leave"]);
 }
 
 #[test]

@@ -82,8 +82,7 @@ impl Replicated for MucService {
         let history = theirs.history.clone();
         self.learn_occupants(&theirs).await;
         let merged = self.replicas.update(room, |home| {
-            let missed =
-                missed_messages(&home.state, &theirs, self.config_of(&theirs.jid).history_max);
+            let missed = missed_messages(&home.state, &theirs, self.config_of(&theirs.jid));
             let mut step = merge_replicas(&mut home.state, theirs, rand::random());
             step.outputs.extend(missed(&home.state));
             (home.state.jid.clone(), step)
