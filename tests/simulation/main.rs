@@ -2,7 +2,8 @@
 //! two to nine nodes, or many. The network loses, delays, cuts and resets connections. Nodes are
 //! killed, frozen, restarted or leave, while they change rows and send envelopes. `durable`
 //! simulates durable tables with their disks, `replicated` replicated state, `rooms` chat rooms,
-//! `order` the ways of stanzas. Sockets are tested by the program `cluster`.
+//! `order` the ways of stanzas, `sessions` the copies of sessions. Sockets are tested by the program
+//! `cluster`.
 //!
 //! The faults of a `Run` are drawn from its seed. When they are over, the run checks the
 //! invariants that `checks` lists. A run that fails prints its seed.
@@ -20,6 +21,7 @@ mod order;
 mod replicated;
 mod rooms;
 mod run;
+mod sessions;
 mod world;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -156,4 +158,9 @@ fn same_seed_gives_the_same_run() {
     assert_eq!(once, again);
     let (once, again) = (durable::Run::new(7).trace_of_run(), durable::Run::new(7).trace_of_run());
     assert_eq!(once, again);
+}
+
+#[test]
+fn copies_of_sessions_survive_a_kill_at_any_step() {
+    simulate("sessions", SEEDS / 10, sessions::run_and_check);
 }

@@ -4,12 +4,13 @@
 use std::thread;
 
 use super::{start, wait_for_ack};
-use crate::support::Nodes;
 use crate::support::raw::Raw;
 use crate::support::resumption::{
     ResumableClient, SM, attribute, juliet, message_numbers, send_numbered,
 };
+use crate::support::{Nodes, wait_for};
 
+const COPIES: &str = "jabiru_session_manager_copies";
 const ROOM: &str = "hall@conference.localhost";
 
 fn enter(nick: &str) -> String {
@@ -127,6 +128,78 @@ fn session_outlives_one_node_after_the_other() {
     nodes.list[1].kill();
     assert_eq!(attribute(&resume(&mut romeo, &nodes, 2), " h"), "3");
     check_nobody_noticed(&mut romeo, &mut juliet);
+}
+
+#[test]
+fn session_gets_another_backup_node() {
+    let mut nodes = start(3, "");
+    let mut romeo = ResumableClient::online(&nodes, 0, "garden");
+    wait_for_ack(&mut romeo.raw, 1);
+    let has_copy = |nodes: &Nodes, at: usize| nodes.list[at].metric(COPIES) > 0.0;
+    wait_for("a node has the copy", || has_copy(&nodes, 1) || has_copy(&nodes, 2));
+    let (backup, other) = if has_copy(&nodes, 1) { (1, 2) } else { (2, 1) };
+    nodes.list[backup].kill();
+    wait_for("the other node has a copy", || has_copy(&nodes, other));
+    nodes.list[0].kill();
+    assert_eq!(attribute(&resume(&mut romeo, &nodes, other), " h"), "1");
+}
+
+/// Freezes the first node until the last one has given it up.
+fn freeze(nodes: &Nodes) {
+    nodes.list[0].signal("-STOP");
+    wait_for("the node is given up", || nodes.list[2].metric("jabiru_cluster_nodes_gone") > 0.0);
+}
+
+#[test]
+fn session_of_a_frozen_node_gets_what_it_has_missed() {
+    let nodes = start(3, "");
+    let (mut romeo, mut juliet) = meet(&nodes);
+    freeze(&nodes);
+    send_numbered(&mut juliet, "romeo@localhost", 1);
+    say(&mut juliet, 2);
+    let received = juliet.read_until("word 2.");
+    assert!(!received.contains("unavailable"), "{received}");
+    nodes.list[0].signal("-CONT");
+    nodes.wait_until_all_agree();
+    send_numbered(&mut juliet, "romeo@localhost", 3);
+    romeo.read_until("word 3.");
+    check_nobody_noticed(&mut romeo, &mut juliet);
+    let mut numbers = message_numbers(&romeo.received);
+    numbers[..2].sort_unstable();
+    assert_eq!(numbers, [1, 2, 3, 99]);
+}
+
+#[test]
+fn session_without_a_copy_is_ended_if_it_has_missed_a_message() {
+    let nodes = start(3, "");
+    let [mut phone, mut desk] = [(0, "phone"), (1, "desk")].map(|(at, resource)| {
+        let mut raw = Raw::direct(&nodes.list[at]);
+        raw.bind("romeo", "r0m30", resource);
+        raw.send(b"<presence/>");
+        raw.read_until("<presence");
+        raw
+    });
+    let mut juliet = juliet(&nodes, 2);
+    juliet.read_until("from='romeo@localhost/phone'");
+    freeze(&nodes);
+    send_numbered(&mut juliet, "romeo@localhost", 1);
+    desk.read_until("word 1.");
+    nodes.list[0].signal("-CONT");
+    let end = phone.read_until_closed();
+    assert!(end.contains("<reset"), "{end}");
+}
+
+#[test]
+fn session_stays_ended_when_its_former_node_is_killed() {
+    let mut nodes = start(3, "");
+    let mut romeo = ResumableClient::online(&nodes, 0, "garden");
+    wait_for_ack(&mut romeo.raw, 1);
+    resume(&mut romeo, &nodes, 2);
+    nodes.list[0].kill();
+    romeo.raw.send(b"</stream:stream>");
+    romeo.raw.read_until_closed();
+    nodes.wait_until_those_agree(&[1, 2]);
+    wait_for("no session is left", || nodes.list[1].sessions().is_empty());
 }
 
 fn ask_to_resume(nodes: &Nodes, at: usize, id: &str, handled: usize) -> Raw {

@@ -5,6 +5,7 @@ mod backups;
 mod node_changes;
 mod sasl2;
 mod silent_clients;
+mod sleeping_phones;
 mod stored_copies;
 
 use crate::support::raw::Raw;
@@ -14,7 +15,11 @@ use crate::support::resumption::{
 use crate::support::{Nodes, wait_for};
 
 fn start(count: usize, c2s_keys: &str) -> Nodes {
-    let mut nodes = Nodes::prepare(count, "");
+    start_with(count, c2s_keys, "")
+}
+
+fn start_with(count: usize, c2s_keys: &str, sections: &str) -> Nodes {
+    let mut nodes = Nodes::prepare(count, sections);
     for node in &mut nodes.list {
         node.configure("[c2s]\n", &format!("[c2s]\n{c2s_keys}\n"));
         node.start();
