@@ -64,11 +64,14 @@ fn check_session_outlives(end: impl FnOnce(&mut Nodes)) {
     send_numbered(&mut juliet, "romeo@localhost", 2);
     romeo.read_until("word 2.");
     romeo.handled -= 1;
+    // this acknowledgement shows that the copy has both messages; otherwise both may come again
+    romeo.raw.send(b"<iq type='result' id='none' to='localhost'/>");
+    wait_for_ack(&mut romeo.raw, 3);
     end(&mut nodes);
     send_numbered(&mut juliet, "romeo@localhost", 3);
     send_numbered(&mut juliet, "romeo@localhost/garden", 4);
     say(&mut juliet, 5);
-    assert_eq!(attribute(&resume(&mut romeo, &nodes, 1), " h"), "2");
+    assert_eq!(attribute(&resume(&mut romeo, &nodes, 1), " h"), "3");
     for number in 2..=5 {
         romeo.read_until(&format!("word {number}."));
     }
