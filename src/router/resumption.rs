@@ -276,13 +276,14 @@ impl Resumption {
         only_here
     }
 
-    /// Lets the other devices of an account have a stored message that `session` fetches. A sleeping
-    /// one gets a carbon copy, because a client that resumes its stream reads no archive.
+    /// Lets the other devices of an account have a stored message that `session` fetches. One that
+    /// sleeps or has resumed gets a carbon copy, because a client that resumes reads no archive.
     pub(crate) fn share_stored(&self, session: &BoundSession, message: &Bytes, dedup_id: DedupId) {
         let account = session.jid.as_jid().bare_str();
         let mut entries = self.modules.sessions.of(account);
         entries.retain(|entry| {
-            entry.row.flags & DISCONNECTED != 0 && *entry.row.jid != *session.jid.as_str()
+            entry.row.flags & (DISCONNECTED | CONTINUED) != 0
+                && *entry.row.jid != *session.jid.as_str()
         });
         self.router.adoption.absences.note_missed(account, FOR_ALL);
         if entries.is_empty() {

@@ -389,12 +389,14 @@ impl Absences {
         let (mut adopted, mut going_on, mut ended_count) = (Vec::new(), Vec::new(), 0);
         for_each_caught(self.modules.sessions.all_local(), |session| {
             match stamps.get(&session.number) {
-                Some(stamp) => adopted.push((session.hold_messages(), *stamp, session)),
-                None if self.has_missed(&session, &report) => {
+                Some(stamp) if !self.shares_stored(&session, &report) => {
+                    adopted.push((session.hold_messages(), *stamp, session));
+                }
+                None if !self.has_missed(&session, &report) => going_on.push(session),
+                _ => {
                     self.end(&session);
                     ended_count += 1;
                 }
-                None => going_on.push(session),
             }
         });
         if ended_count > 0 {
@@ -412,6 +414,15 @@ impl Absences {
                 }
             }
         });
+    }
+
+    /// Whether messages were stored that another session may fetch. The queue of an adopted session
+    /// does not have them.
+    fn shares_stored(&self, session: &BoundSession, report: &MissedReport) -> bool {
+        let account = session.jid.as_jid().bare_str();
+        let kinds = report.by_account.get(&stable_hash(account.as_bytes()));
+        (report.is_incomplete || kinds.is_some_and(|kinds| kinds & STORED != 0))
+            && self.modules.sessions.of(account).len() > 1
     }
 
     fn has_missed(&self, session: &BoundSession, report: &MissedReport) -> bool {

@@ -205,6 +205,31 @@ fn session_stays_ended_when_its_former_node_is_killed() {
     wait_for("no session is left", || nodes.list[1].sessions().is_empty());
 }
 
+#[test]
+fn stored_message_reaches_both_devices_when_they_resume() {
+    let nodes = start(1, "");
+    let mut devices = ["phone", "desk"].map(|name| ResumableClient::online(&nodes, 0, name));
+    for device in &mut devices {
+        device.raw.send(b"<iq type='set' id='c'><enable xmlns='urn:xmpp:carbons:2'/></iq>");
+        device.read_until("id='c'");
+        device.raw = Raw::plain(&nodes.list[0]);
+    }
+    let ask = |command: &[&str]| nodes.list[0].jabiru(command, "");
+    wait_for("both are away", || ask(&["sessions"]).matches("away").count() == 2);
+    let mut juliet = juliet(&nodes, 0);
+    send_numbered(&mut juliet, "romeo@localhost", 1);
+    wait_for("it is stored", || ask(&["offline", "romeo@localhost"]).contains("juliet@localhost"));
+    thread::scope(|scope| {
+        for device in &mut devices {
+            let nodes = &nodes;
+            scope.spawn(move || {
+                resume(device, nodes, 0);
+                device.read_until("word 1.");
+            });
+        }
+    });
+}
+
 fn ask_to_resume(nodes: &Nodes, at: usize, id: &str, handled: usize) -> Raw {
     let mut raw = Raw::direct(&nodes.list[at]);
     raw.authenticate("romeo", "r0m30");
