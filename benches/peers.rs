@@ -8,10 +8,13 @@
 //! `JABIRU_RUNS` is the number of runs of each measurement, 5 by default. Medians and ranges are
 //! printed as in `benches/README.md`, and all figures are written to `target/bench-peers.json`.
 //!
+//! With PostgreSQL and S3: `database-chat`, `database-login`, `database-accounts`, `database-page`,
+//! `database-file`. They all have message archives.
+//!
 //! If `JABIRU_BEFORE` is the path of another optimized build of Jabiru, that build is measured in
 //! turn with the other servers.
 //!
-//! Only `archive` and some runs of `quiet` use message archives, with the defaults of each server:
+//! `archive` and some runs of `quiet` use message archives too, with the defaults of each server:
 //! Jabiru and Prosody keep 10,000 messages of an account, ejabberd has no such limit. ejabberd
 //! archives in SQLite, Prosody in files. Only Jabiru syncs every message to the disk.
 
@@ -22,6 +25,10 @@ mod support;
 
 #[path = "peers/archive.rs"]
 mod archive;
+#[path = "peers/database.rs"]
+mod database;
+#[path = "peers/database_sizes.rs"]
+mod database_sizes;
 #[path = "peers/ejabberd.rs"]
 mod ejabberd;
 #[path = "peers/growth.rs"]
@@ -38,6 +45,8 @@ mod resumption;
 mod server;
 #[path = "peers/table.rs"]
 mod table;
+#[path = "peers/with_postgres.rs"]
+mod with_postgres;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -285,7 +294,7 @@ fn main() {
             table.save(&results_file);
         }
     }
-    let others: [StandalonePart; 10] = [
+    let others: &[StandalonePart] = &[
         ("memory", |setup, table| memory(setup, false, table)),
         ("memory-tls", |setup, table| memory(setup, true, table)),
         ("across", across),
@@ -295,6 +304,11 @@ fn main() {
         ("both-cores", growth::both_cores),
         ("growth", growth::growth),
         ("archive", archive::archive),
+        ("database-chat", database::chat),
+        ("database-login", database::login),
+        ("database-accounts", database_sizes::accounts),
+        ("database-page", database_sizes::page),
+        ("database-file", database_sizes::file),
         ("quiet", quiet::quiet),
     ];
     for (_, part) in others.iter().filter(|(name, _)| wanted(name)) {

@@ -103,6 +103,17 @@ impl Ejabberd {
         assert_eq!(output, "ok", "{} has no archives in SQLite", node.name);
     }
 
+    /// Makes all nodes forget what they have read from their database.
+    pub fn empty_caches(&self) {
+        let names: Vec<String> = self.nodes.iter().map(|node| format!("'{}'", node.name)).collect();
+        let clear = format!(
+            "lists:usort([rpc:call(N,ets_cache,clear,[C]) || N <- [{}], \
+             C <- rpc:call(N,ets_cache,all,[])])",
+            names.join(",")
+        );
+        assert_eq!(self.nodes[0].eval(&clear), "[ok]");
+    }
+
     /// The port for components of each node.
     pub fn component_ports(&self) -> Vec<u16> {
         self.nodes.iter().map(|node| node.component).collect()
@@ -241,7 +252,7 @@ fn config(plain: u16, direct: u16, component: u16, certificate_file: &Path) -> S
          hosts: {{ gw.localhost: {{ password: s3cret }}, \
          echo.localhost: {{ password: s3cret }} }} }}\n\
          domain_balancing:\n  gw.localhost: {{ type: bare_source, component_number: 12 }}\n\
-         auth_method: internal\nauth_password_format: scram\nauth_scram_hash: sha\n\
+         auth_password_format: scram\nauth_scram_hash: sha\n\
          registration_timeout: infinity\n\
          shaper_rules:\n  max_user_sessions: infinity\n  max_user_offline_messages: 5000\n\
          modules:\n  mod_roster: {{}}\n  mod_offline: {{}}\n  mod_ping: {{}}\n\

@@ -1,5 +1,6 @@
 //! CPU time and memory of processes.
 
+use std::collections::BTreeSet;
 use std::fs;
 
 /// Clock ticks per second in `/proc`; the same on every Linux.
@@ -14,14 +15,38 @@ pub struct Usage {
     pub memory: u64,
 }
 
-/// Adds up the CPU time and the memory of these processes. Processes that have ended count as 0.
+/// Adds up the CPU time and the memory of these processes, and the CPU time of their children, such
+/// as those of a database. Processes that have ended count as 0.
 pub fn usage(pids: &[u32]) -> Usage {
     let mut sum = Usage::default();
     for pid in pids {
-        sum.cpu += cpu_time(*pid).unwrap_or(0.0);
+        sum.cpu += ended_children_cpu_time(*pid).unwrap_or(0.0);
         sum.memory += resident_bytes(*pid).unwrap_or(0);
     }
+    let all: BTreeSet<u32> = pids.iter().flat_map(children).chain(pids.iter().copied()).collect();
+    sum.cpu += all.into_iter().filter_map(cpu_time).sum::<f64>();
     sum
+}
+
+/// The running children of the first thread of a process.
+fn children(pid: &u32) -> Vec<u32> {
+    let list = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
+    list.split_whitespace().filter_map(|child| child.parse().ok()).collect()
+}
+
+fn ended_children_cpu_time(pid: u32) -> Option<f64> {
+    time_in_stat(pid, 13)
+}
+
+/// The sum of a time in user mode and the next field, the time in kernel mode, in seconds. `field`
+/// counts from the one behind the name.
+fn time_in_stat(pid: u32, field: usize) -> Option<f64> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    // the name of the process is in brackets, and may contain spaces
+    let mut fields = stat.rsplit_once(')')?.1.split_whitespace().skip(field);
+    let user: f64 = fields.next()?.parse().ok()?;
+    let system: f64 = fields.next()?.parse().ok()?;
+    Some((user + system) / TICKS_PER_SECOND)
 }
 
 /// CPU time of this process in seconds. If it grows by almost a second per second, the load
@@ -32,12 +57,7 @@ pub fn own_cpu_time() -> f64 {
 
 /// CPU time of a process in seconds.
 fn cpu_time(pid: u32) -> Option<f64> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // the name of the process is in brackets, and may contain spaces
-    let mut fields = stat.rsplit_once(')')?.1.split_whitespace().skip(11);
-    let user: f64 = fields.next()?.parse().ok()?;
-    let system: f64 = fields.next()?.parse().ok()?;
-    let rounded = (user + system) / TICKS_PER_SECOND;
+    let rounded = time_in_stat(pid, 11)?;
     // The kernel rounds both times of a process down, but not those of its threads. If the first
     // thread has used all of the time, as in the relay, its exact time is that of the process.
     let exact = first_thread_cpu_time(pid)

@@ -25,6 +25,7 @@ mod fanout;
 mod machine;
 mod relay;
 mod report;
+mod roster;
 mod scan;
 mod service;
 mod sessions;
@@ -78,6 +79,7 @@ pub struct Target {
     #[arg(long, default_value_t = 1)]
     sources: u8,
     /// Process id of the server, to measure its CPU time and memory. Can be given several times.
+    /// The CPU time of its child processes counts too.
     #[arg(long)]
     pid: Vec<u32>,
     /// Print one line of JSON instead of text.
@@ -121,6 +123,14 @@ enum Command {
         /// How often all clients log in.
         #[arg(long, default_value_t = 1)]
         rounds: usize,
+    },
+    /// Log each client in once and fetch its roster, and measure logins per second.
+    Roster {
+        #[command(flatten)]
+        target: Target,
+        /// Each client also becomes available.
+        #[arg(long)]
+        presence: bool,
     },
     /// Log all clients in, and measure the server's memory for idle sessions.
     Idle {
@@ -201,6 +211,7 @@ fn main() -> ExitCode {
             match cli.what {
                 Command::Register { target } => sessions::register(&target).await,
                 Command::Login { target, rounds } => sessions::login(&target, rounds).await,
+                Command::Roster { target, presence } => roster::log_in(&target, presence).await,
                 Command::Idle { target } => sessions::idle(&target).await,
                 Command::Chat { target, chat } => chat::run_closed_loop(&target, &chat).await,
                 Command::Rate { target, chat, rate } => {

@@ -31,7 +31,7 @@ const RECONNECT_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// Runs `job` for each number below `count`, at most `at_once` at a time. Returns the results in
 /// the order of the numbers.
-async fn run_concurrently<T, F>(
+pub async fn run_concurrently<T, F>(
     count: usize,
     at_once: usize,
     job: impl Fn(usize) -> F,

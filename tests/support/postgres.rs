@@ -42,7 +42,8 @@ fn server_user() -> Option<(u32, u32)> {
     is_root.then(|| ["-u", "-g"].map(|flag| id(flag).trim().parse().expect("a number")).into())
 }
 
-fn program(name: &str) -> PathBuf {
+/// The path of a program of the newest PostgreSQL.
+pub fn program(name: &str) -> PathBuf {
     let missing = "this test needs PostgreSQL: apt install postgresql";
     let versions = fs::read_dir("/usr/lib/postgresql").expect(missing).flatten();
     let programs = versions.map(|version| version.path().join("bin").join(name));
@@ -147,6 +148,11 @@ impl Drop for Supervised {
 
 impl Postgres {
     pub fn start() -> Self {
+        Self::start_with("max_connections = 400\nshared_buffers = 16MB\nfsync = off\n")
+    }
+
+    /// `settings` are lines of `postgresql.conf`.
+    pub fn start_with(settings: &str) -> Self {
         let mut postgres = Self { process: Supervised::new(), port: free_port() };
         let mut initdb = postgres.process.command(&program("initdb"));
         initdb.args([
@@ -162,10 +168,7 @@ impl Postgres {
             "--no-sync",
         ]);
         deadline::succeed(&mut initdb, "");
-        postgres.configure(
-            "postgresql.conf",
-            "max_connections = 400\nshared_buffers = 16MB\nfsync = off\n",
-        );
+        postgres.configure("postgresql.conf", settings);
         postgres.run();
         postgres
     }
@@ -221,6 +224,11 @@ impl Postgres {
         deadline::succeed(Command::new("kill").args(["-STOP", &pid]), "");
         let children = deadline::succeed(Command::new("pgrep").args(["-P", &pid]), "");
         deadline::succeed(Command::new("kill").arg("-STOP").args(children.lines()), "");
+    }
+
+    /// The process whose children serve the connections.
+    pub fn pid(&self) -> u32 {
+        self.process.pid().parse().expect("a number")
     }
 
     pub fn promote(&self) {

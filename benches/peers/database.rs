@@ -1,0 +1,112 @@
+//! Measures three nodes with PostgreSQL beside ejabberd with the same server: archived chat, and
+//! logins of accounts that no node has in memory.
+
+use serde_json::Value;
+
+use crate::Setup;
+use crate::ours::{self, Ours};
+use crate::server::{DOMAIN, Service};
+use crate::support::Node;
+use crate::table::Table;
+use crate::with_postgres::{Database, WithPostgres};
+
+const NODES: usize = 3;
+
+/// Number of messages per second in the measurement at a usual load.
+const RATE: &str = "500";
+
+/// Number of accounts that log in, and of the contacts that each has among them.
+const ACCOUNTS: usize = 1_000;
+const CONTACTS: usize = 50;
+
+/// Runs the part `database-chat`. Jabiru with its embedded store is measured in the same turns.
+pub fn chat(setup: &Setup, table: &mut Table) {
+    let database = Database::start(setup);
+    let (ours, ejabberd) = (database.ours(setup, NODES, ""), database.ejabberd(setup, NODES));
+    let embedded = Ours::start_with(setup.placements(NODES), ours::ARCHIVES);
+    let at_rate = format!("at {RATE} a second");
+    let loads = [("chat", "saturated", &[][..]), ("rate", &at_rate, &["--rate", RATE])];
+    for run in 0..setup.runs {
+        for (at, (subcommand, load, extra)) in loads.into_iter().enumerate() {
+            let args = [&["--warm", "1", "--seconds", "4"], extra].concat();
+            let measure = |service: &dyn Service| {
+                setup.load_with_accounts(loads.len() * run + at, subcommand, service, &args)
+            };
+            let in_database = measure_archived(&ours, "jabiru.records", measure);
+            let theirs = measure_archived(&ejabberd, "archive", measure);
+            let on_disks = measure(&embedded);
+            for (store, results) in [("PostgreSQL", &in_database), ("embedded", &on_disks)] {
+                let row = |what: &str| format!("archived chat, {load}, Jabiru {store}, {what}");
+                for (name, results) in [(ours.name(), results), (ejabberd.name(), &theirs)] {
+                    let figure = &results["messages_a_cpu_second"];
+                    table.add(&row("messages a CPU second"), name, figure);
+                    table.add(&row("p99 ms"), name, &results["p99_milliseconds"]);
+                }
+                table.check_delivery(ours.name(), results);
+            }
+            table.check_delivery(ejabberd.name(), &theirs);
+        }
+    }
+}
+
+/// Runs `measure`, and checks that the table `archive` has got both copies of each message while
+/// the load was running. A backlog would hide a part of the CPU time.
+fn measure_archived<S: Service>(
+    service: &WithPostgres<S>,
+    archive: &str,
+    measure: impl Fn(&dyn Service) -> Value,
+) -> Value {
+    let count = || -> u64 {
+        service.sql(&format!("SELECT count(*) FROM {archive}")).parse().expect("a number")
+    };
+    let before = count();
+    let results = measure(service);
+    let written = count() - before;
+    service.settle();
+    let late = count() - before - written;
+    let messages = results["messages"].as_u64().expect("a count");
+    assert!(
+        written >= 2 * messages && late <= written / 100,
+        "{}: {written} rows for {messages} messages, and {late} later",
+        service.name()
+    );
+    results
+}
+
+/// Runs the part `database-login`. Jabiru imports the accounts from ejabberd's database.
+pub fn login(setup: &Setup, table: &mut Table) {
+    let database = Database::start(setup);
+    let (mut ours, ejabberd) = (database.ours(setup, NODES, ""), database.ejabberd(setup, NODES));
+    let accounts = ACCOUNTS.to_string();
+    setup.load("register", &ejabberd, false, &["--users", &accounts]);
+    // contacts are mutual, and do not log in one after the other
+    ejabberd.sql(&format!(
+        "INSERT INTO rosterusers \
+         SELECT 'load' || account, 'load' || contact || '@{DOMAIN}', 'Contact ' || contact, \
+             'B', 'N', '', 'N', '', 'item' \
+         FROM generate_series(0, {ACCOUNTS} - 1) account, \
+             generate_series(-{CONTACTS} / 2, {CONTACTS} / 2) step, \
+             mod(account + 19 * step + {ACCOUNTS}, {ACCOUNTS}) contact \
+         WHERE step <> 0"
+    ));
+    let dump = ejabberd.dump(setup).display().to_string();
+    ours.service.nodes.list[0].jabiru(&["import", &dump, "--domain", DOMAIN], "");
+    for _ in 0..setup.runs {
+        for (what, extra) in [("roster", &[][..]), ("roster and presence", &["--presence"])] {
+            let row = format!("cold logins with {CONTACTS} contacts, {what}, a CPU second");
+            let args = [&["--users", &accounts], extra].concat();
+            let mut measure = |service: &dyn Service| {
+                let results = setup.load("roster", service, true, &args);
+                assert_eq!(results["contacts"], ACCOUNTS * CONTACTS, "{}", service.name());
+                table.add(&row, service.name(), &results["logins_a_cpu_second"]);
+            };
+            ours.service.nodes.list.iter_mut().for_each(Node::kill);
+            ours.settle();
+            ejabberd.settle();
+            ejabberd.service.empty_caches();
+            measure(&ejabberd);
+            ours.service.heal();
+            measure(&ours);
+        }
+    }
+}

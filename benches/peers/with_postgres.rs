@@ -1,0 +1,123 @@
+//! Runs Jabiru and ejabberd with all their data in one PostgreSQL server, whose CPU time counts as
+//! theirs. The server has its default settings, and shares the core of the nodes.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::Command;
+use std::rc::Rc;
+
+use crate::Setup;
+use crate::ejabberd::Ejabberd;
+use crate::ours::{self, Ours};
+use crate::server::{CORES, Service};
+use crate::support::deadline;
+use crate::support::postgres::{self, Postgres};
+
+/// The tables of ejabberd, from Debian's package.
+const EJABBERD_SCHEMA: &str = "/usr/share/ejabberd/sql/pg.sql";
+
+/// A PostgreSQL server with a database for each service.
+#[derive(Clone)]
+pub struct Database(Rc<Postgres>);
+
+/// A service together with its database.
+pub struct WithPostgres<S> {
+    pub service: S,
+    pub database: Database,
+    /// The URL of the service's own database.
+    pub url: String,
+}
+
+impl Database {
+    pub fn start(setup: &Setup) -> Database {
+        let server = Postgres::start_with("");
+        if !setup.shares_cores {
+            let pid = server.pid().to_string();
+            let children = deadline::succeed(Command::new("pgrep").args(["-P", &pid]), "");
+            for process in children.lines().chain([&*pid]) {
+                deadline::succeed(Command::new("taskset").args(["-cp", CORES[0], process]), "");
+            }
+        }
+        Database(Rc::new(server))
+    }
+
+    /// Starts nodes of Jabiru with the default configuration. `extra` is appended to it.
+    pub fn ours(&self, setup: &Setup, nodes: usize, extra: &str) -> WithPostgres<Ours> {
+        let (_, url) = self.create();
+        let config = format!("{}[database]\nurl = \"{url}\"\n{extra}", ours::ARCHIVES);
+        let service = Ours::start_with(setup.placements(nodes), &config);
+        WithPostgres { service, database: self.clone(), url }
+    }
+
+    /// Starts nodes of ejabberd with accounts, rosters, offline messages and archives in SQL.
+    pub fn ejabberd(&self, setup: &Setup, nodes: usize) -> WithPostgres<Ejabberd> {
+        let (name, url) = self.create();
+        postgres::psql(&url, &format!("\\i {EJABBERD_SCHEMA}"));
+        let config = format!(
+            "  mod_mam: {{ default: always, assume_mam_usage: true }}\ndefault_db: sql\n\
+             sql_type: pgsql\nsql_server: 127.0.0.1\nsql_port: {}\nsql_database: {name}\n\
+             sql_username: jabiru\nsql_password: unused\n",
+            self.0.port
+        );
+        let folder = tempfile::tempdir_in(setup.folder.path()).expect("a folder").keep();
+        let certificate = setup.write_certificate_file();
+        let service = Ejabberd::start_with(setup.placements(nodes), &folder, &certificate, &config);
+        WithPostgres { service, database: self.clone(), url }
+    }
+
+    /// Returns the name and the URL of a new database.
+    fn create(&self) -> (String, String) {
+        let name = format!("service_{:08x}", rand::random::<u32>());
+        self.0.sql(&format!("CREATE DATABASE {name}"));
+        let url = format!("postgres://jabiru@127.0.0.1:{}/{name}", self.0.port);
+        (name, url)
+    }
+}
+
+impl<S> WithPostgres<S> {
+    #[track_caller]
+    pub fn sql(&self, sql: &str) -> String {
+        postgres::psql(&self.url, sql)
+    }
+
+    /// Does the background work that this service has caused, which would otherwise count for the
+    /// service that is measured next.
+    pub fn settle(&self) {
+        self.sql("VACUUM ANALYZE; CHECKPOINT");
+    }
+
+    /// Writes a dump of the service's database, and returns its path.
+    pub fn dump(&self, setup: &Setup) -> PathBuf {
+        let path = setup.folder.path().join("dump.sql");
+        let mut dump = Command::new(postgres::program("pg_dump"));
+        deadline::succeed(dump.args(["-d", &self.url, "-f"]).arg(&path), "");
+        path
+    }
+}
+
+impl<S: Service> Service for WithPostgres<S> {
+    fn name(&self) -> &'static str {
+        self.service.name()
+    }
+
+    /// The load generator also counts the CPU time of the database's child processes.
+    fn pids(&self) -> Vec<u32> {
+        [self.database.0.pid()].into_iter().chain(self.service.pids()).collect()
+    }
+
+    fn client_addresses(&self, tls: bool) -> Vec<SocketAddr> {
+        self.service.client_addresses(tls)
+    }
+
+    fn component_address(&self) -> Option<SocketAddr> {
+        self.service.component_address()
+    }
+
+    fn heal(&mut self) -> bool {
+        self.service.heal()
+    }
+
+    fn kill_last(&mut self) {
+        self.service.kill_last();
+    }
+}
