@@ -21,6 +21,7 @@ use jabiru_store::log::store::{ErasedRanges, Retention};
 use jabiru_store::table::OwnerTable;
 use jabiru_util::supervision::is_fault_wanted;
 use jabiru_util::warn;
+use tokio::runtime::Handle;
 use tokio::time::sleep;
 
 use crate::archive::store::record::{LoggedMessage, archive_id, record_id};
@@ -131,7 +132,12 @@ impl ArchiveStorage {
         }
         let erase = move |storage: &Self, _: &str| {
             for (owner, all) in &ranges {
-                all.iter().try_for_each(|range| storage.remove_hidden(owner, range))?;
+                for range in all {
+                    storage.remove_hidden(owner, range, false)?;
+                    if storage.durable.is_in_database() && storage.is_home(owner) {
+                        storage.remove_hidden(owner, range, true)?;
+                    }
+                }
             }
             let policy = &*storage.deletions;
             let first_kept = &|owner: &str| policy.first_stored(owner);
@@ -187,16 +193,21 @@ impl ArchiveStorage {
 
     /// Adds to this node's log the removals of the hidden messages in `range`. The home node sends
     /// its removals only to the present keepers of the archive, and none for a former account.
+    /// With `in_database`, removes them from the database instead.
     fn remove_hidden(
         &self,
         owner: &str,
         range: &RangeInclusive<RecordId>,
+        in_database: bool,
     ) -> Result<(), StoreError> {
         let (log, name) = (self.open_log()?.log(), Arc::<str>::from(owner));
         // the log drops earlier records without removals
         let mut from = Some(self.deletions.first_stored(owner).max(*range.start()));
         while let Some(start) = from.filter(|from| range.contains(from)) {
-            let mut records = log.records_from(owner, start, READ_MAX)?;
+            let mut records = match in_database {
+                true => self.records()?.records_from(owner, start, READ_MAX)?,
+                false => log.records_from(owner, start, READ_MAX)?,
+            };
             from = records.last().and_then(|last| last.id.next());
             let view = self.deletions.view(owner)?;
             let is_hidden = |record: &LogRecord| {
@@ -215,7 +226,12 @@ impl ArchiveStorage {
                 owner: Arc::clone(&name),
                 record: LogRecord { id: record.id, value: None },
             };
-            log.append(&records.iter().map(removal).collect::<Vec<_>>())?;
+            let removals: Vec<_> = records.iter().map(removal).collect();
+            if in_database && !removals.is_empty() {
+                Handle::current().block_on(self.records()?.append_all(removals))?;
+            } else {
+                log.append(&removals)?;
+            }
         }
         Ok(())
     }
