@@ -28,6 +28,9 @@ const FAILING_PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// The key whose home node tidies the bucket.
 const TIDYING_KEY: &[u8] = b"bucket";
 
+/// How long the removal of an account waits for the bucket. Unmeasured default.
+const ERASURE_TIME_MAX: Duration = Duration::from_secs(5);
+
 impl Uploads {
     /// Whether this node has `[upload.s3]`.
     pub fn has_bucket(&self) -> bool {
@@ -75,12 +78,13 @@ impl Uploads {
         Ok(())
     }
 
-    /// Deletes files of removed accounts. If that fails, the next tidying repeats it.
+    /// Deletes files of removed accounts. If that fails or takes long, the next tidying repeats it.
     pub(super) async fn erase_from_bucket(&self, files: &[FileId]) {
-        if let Some(bucket) = &self.bucket
-            && let Err(error) = bucket.remove(files).await
-        {
-            debug!(%error, "cannot delete files of a removed account yet");
+        let Some(bucket) = &self.bucket else { return };
+        match tokio::time::timeout(ERASURE_TIME_MAX, bucket.remove(files)).await {
+            Ok(Ok(_)) => {}
+            Ok(Err(error)) => debug!(%error, "cannot delete files of a removed account yet"),
+            Err(_) => debug!("the files of a removed account are not all deleted yet"),
         }
     }
 
