@@ -170,6 +170,14 @@ groups:
           summary: "the disk of {{ $labels.instance }} takes longer than half a second for changes"
           description: "See what else uses the disk (`iotop`), and whether it is failing (`smartctl -a`)."
 
+      - alert: JabiruDatabaseRefuses
+        expr: jabiru_database_refusing == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The database refuses statements of {{ $labels.instance }}: changes fail, or archives are spooled"
+          description: "Its disk may be full, or rights are missing. `jabiru status` has the server's words."
+
       - alert: JabiruDatabaseAway
         expr: jabiru_database_away == 1
         for: 1m

@@ -22,6 +22,7 @@ tests:
   - interval: 1m
     input_series:
       - {series: 'jabiru_database_away{instance="a"}', values: "0 0 1x20"}
+      - {series: 'jabiru_database_refusing{instance="b"}', values: "0 0 1x20"}
       - {series: 'jabiru_database_spool_bytes{instance="a"}', values: "0+10x20"}
       - {series: 'jabiru_database_spool_bytes_max{instance="a"}', values: "200x20"}
     alert_rule_test:
@@ -34,6 +35,13 @@ tests:
             exp_annotations:
               summary: "a cannot use the database: chat goes on, but logins and changes fail"
               description: "Start the database or promote its standby. `jabiru check` names what is wrong."
+      - eval_time: 5m
+        alertname: JabiruDatabaseRefuses
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: b}
+            exp_annotations:
+              summary: "The database refuses statements of b: changes fail, or archives are spooled"
+              description: "Its disk may be full, or rights are missing. `jabiru status` has the server's words."
       - eval_time: 15m
         alertname: JabiruSpoolFilling
         exp_alerts:

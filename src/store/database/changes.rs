@@ -25,7 +25,7 @@ use crate::engine::memory::MemoryStore;
 use crate::engine::{Store, StoreError, StoreWrite, StoredRows};
 use crate::intent::IntentOutcome;
 use crate::layout::{KeySpace, row_key};
-use crate::row::{DurableRow, hlc_from_millis};
+use crate::row::hlc_from_millis;
 
 /// Size from which no further change joins a statement, in bytes.
 const BATCH_BYTES: usize = 512 << 10;
@@ -39,6 +39,8 @@ struct WaitingChange {
     id: u64,
     changes: Vec<DurableChange>,
     begun: Instant,
+    /// The rows from which it was computed, for the parts that fail on a conflict.
+    read: FormerRows,
     /// Why the change is not made, according to the last plan.
     refusal: Option<ChangeError>,
     caller: oneshot::Sender<ChangeResult>,
@@ -66,20 +68,14 @@ impl ChangeQueues {
 }
 
 impl WaitingChange {
-    /// Whether another change has written a row from which this one was computed.
-    fn has_conflict(&self, before: &FormerRows, now: &FormerRows) -> bool {
-        self.changes.iter().zip(0..).any(|(change, index)| {
-            let (before, now) = (before.get(&change.stored_key), now.get(&change.stored_key));
-            let row = now.and_then(|row| DurableRow::decode(row.as_ref()?));
-            let is_own = row.is_some_and(|row| row.change_id == self.id.wrapping_add(index));
-            change.fails_on_conflict && before != now && !is_own
-        })
-    }
-}
-
-fn note_conflicts(batch: &mut [WaitingChange], before: &FormerRows, now: &FormerRows) {
-    for waiting in batch.iter_mut().filter(|waiting| waiting.has_conflict(before, now)) {
-        waiting.refusal = Some(ChangeError::Conflict);
+    /// Refuses this change if another one has written a row from which it was computed.
+    fn note_conflict(&mut self, now: &FormerRows) {
+        for change in self.changes.iter().filter(|change| change.fails_on_conflict) {
+            let now = now.get(&change.stored_key).cloned().flatten();
+            if *self.read.entry(change.stored_key.clone()).or_insert_with(|| now.clone()) != now {
+                self.refusal = Some(ChangeError::Conflict);
+            }
+        }
     }
 }
 
@@ -92,7 +88,13 @@ impl Database {
         changes: Vec<DurableChange>,
     ) -> ChangeResult {
         let (caller, result) = oneshot::channel();
-        let waiting = WaitingChange { id, changes, begun: Instant::now(), refusal: None, caller };
+        // the copy may change while the change waits for its turn
+        let computed = changes.iter().filter(|change| change.fails_on_conflict);
+        let read = computed.filter_map(|DurableChange { stored_key: key, .. }| {
+            Some((key.clone(), self.cache.read(&owner, |copy| copy.get(key))??))
+        });
+        let (read, begun) = (read.collect(), Instant::now());
+        let waiting = WaitingChange { id, changes, begun, read, refusal: None, caller };
         let has_task = {
             let mut queues = self.change_queues.0.lock();
             let has_task = queues.contains_key(&owner);
@@ -134,9 +136,10 @@ impl Database {
         batch: &mut [WaitingChange],
         begun: Instant,
     ) -> Result<Option<OwnerUpdate>, DatabaseError> {
-        let (mut version, mut former) = self.former_rows(owner, batch, begun).await?;
         let (mut pauses, mut is_compared) = (RETRY_PAUSES, false);
         loop {
+            let (version, former) = self.former_rows(owner, batch, begun).await?;
+            batch.iter_mut().for_each(|waiting| waiting.note_conflict(&former));
             let rows = self.plan(batch, &former)?;
             if rows.is_empty() {
                 if is_compared || !self.may_miss_updates() {
@@ -145,9 +148,6 @@ impl Database {
                 // without a write, nothing else checks the version
                 is_compared = true;
                 self.read_patiently(owner, Extent::Small, begun).await?;
-                let before = std::mem::take(&mut former);
-                (version, former) = self.former_rows(owner, batch, begun).await?;
-                note_conflicts(batch, &before, &former);
                 continue;
             }
             let update =
@@ -165,22 +165,17 @@ impl Database {
                 return Ok(Some(update));
             }
             metrics::CONFLICTS.add(1);
-            self.read_patiently(owner, Extent::Small, begun).await?;
-            let before = std::mem::take(&mut former);
-            (version, former) = self.former_rows(owner, batch, begun).await?;
-            if version == update.to {
+            // the owner has left `version`, so no try that is still under way can succeed
+            let was_written = self.client.query_patiently(begun, || items::was_written(&update));
+            if single_int(was_written.await?) == 1 {
                 // an earlier try was committed, and its answer was lost
                 return Ok(Some(update));
             }
-            note_conflicts(batch, &before, &former);
+            self.read_patiently(owner, Extent::Small, begun).await?;
             if begun.elapsed() > self.client.wait_time_max() {
                 return Err(changes_too_fast());
             }
             sleep(Jitter::Shorten.apply(pauses.next_pause(), rand::random())).await;
-            // what has arrived during the pause would only cause another conflict
-            if !batch.iter().flat_map(|waiting| &waiting.changes).any(|one| one.fails_on_conflict) {
-                (version, former) = self.former_rows(owner, batch, begun).await?;
-            }
         }
     }
 

@@ -7,12 +7,17 @@ use super::config::Config;
 use super::migrations::{self, SHARDED_TABLES, VERSION};
 use super::sql::{DatabaseError, Parameter, Statement, single_int};
 
+/// Finds the lowest of the server's limits for the connections of this user.
+const CONNECTIONS_MAX: &str = "SELECT least(current_setting('max_connections')::bigint, \
+    (SELECT nullif(rolconnlimit, -1) FROM pg_roles WHERE rolname = current_user), \
+    (SELECT nullif(datconnlimit, -1) FROM pg_database WHERE datname = current_database()))";
+
 /// What a check has found in a database that can be used.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckedDatabase {
     /// The server, its version and that of the schema.
     pub description: String,
-    /// Settings with which confirmed changes can be lost.
+    /// Settings with which confirmed changes can be lost, or nodes can be locked out.
     pub warnings: Vec<String>,
 }
 
@@ -26,6 +31,10 @@ pub async fn check(config: &Config) -> Result<CheckedDatabase, DatabaseError> {
     let schema = &config.schema;
     let version = migrations::version(&client, schema).await?.unwrap_or(0);
     check_rights(&client, schema, version).await?;
+    if version > 0 {
+        client.probe_tables();
+        client.find_primary().await?;
+    }
     let setting = async |name: &str| {
         let name = Parameter::Text(name.into());
         let rows =
@@ -39,6 +48,15 @@ pub async fn check(config: &Config) -> Result<CheckedDatabase, DatabaseError> {
             warnings
                 .push(format!("{name} is off: a crash of the database loses confirmed changes"));
         }
+    }
+    // other engines have no such limits
+    let connections = client.query(Statement::new("upkeep", CONNECTIONS_MAX, [])).await;
+    let (allowed, wanted) = (connections.map_or(i64::MAX, single_int), config.connections_max + 1);
+    if usize::try_from(allowed).is_ok_and(|allowed| allowed < wanted) {
+        warnings.push(format!(
+            "the server allows {allowed} connections, and each node takes up to {wanted}: a node \
+             that gets none cannot use the database; lower connections_max"
+        ));
     }
     let standbys = Statement::new("upkeep", "SELECT count(*) FROM pg_stat_replication", []);
     // other engines have no such view
@@ -80,9 +98,19 @@ async fn check_rights(
     if !migrations::has_schema(client, schema).await? {
         let test = "has_database_privilege(current_database(), 'CREATE')".to_owned();
         needed.push((test, "CREATE on the database".to_owned()));
-    } else if version < VERSION {
-        let test = format!("has_schema_privilege('{schema}', 'CREATE')");
-        needed.push((test, format!("CREATE on the schema {schema}")));
+    } else {
+        for right in ["USAGE"].into_iter().chain((version < VERSION).then_some("CREATE")) {
+            let test = format!("has_schema_privilege('{schema}', '{right}')");
+            needed.push((test, format!("{right} on the schema {schema}")));
+        }
+    }
+    if (1..VERSION).contains(&version) {
+        let test = "pg_has_role((SELECT relowner FROM pg_class \
+                    WHERE oid = '{s}.owners'::regclass), 'USAGE')";
+        needed.push((
+            test.into(),
+            format!("to alter the tables of {schema}: only their owner has it"),
+        ));
     }
     for table in SHARDED_TABLES.into_iter().chain(["state"]).filter(|_| version > 0) {
         for right in ["SELECT", "INSERT", "UPDATE", "DELETE"] {

@@ -5,7 +5,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
@@ -22,6 +22,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::config::Config;
 use super::driver::{Connection, Server};
 use super::metrics;
+use super::refusals::Refusals;
 use super::sql::{DatabaseError, Row, Statement};
 
 /// When a statement has taken this long, a probe finds out whether the server is frozen or the
@@ -59,10 +60,13 @@ pub(super) struct Client {
     primary: AtomicUsize,
     /// The name of the schema, in quotes.
     schema: String,
+    /// Whether the schema is complete, so that a probe can read from it.
+    has_tables: AtomicBool,
     runtime: Handle,
     permits: Semaphore,
     outage: watch::Sender<Option<Outage>>,
     suspicion: Notify,
+    pub(super) refusals: Refusals,
     wait_time_max: Duration,
 }
 
@@ -85,10 +89,12 @@ impl Client {
             servers,
             primary: AtomicUsize::new(0),
             schema: format!("\"{}\"", config.schema),
+            has_tables: AtomicBool::new(false),
             runtime: handle,
             permits: Semaphore::new(config.connections_max),
             outage: watch::Sender::new(None),
             suspicion: Notify::new(),
+            refusals: Refusals::default(),
             wait_time_max: config.wait_time_max.get(),
         }))
     }
@@ -186,9 +192,9 @@ impl Client {
         self.on_own_thread(async move {
             let errors = parking_lot::Mutex::new(Vec::new());
             let probes = client.servers.iter().enumerate().map(|(index, server)| {
-                let errors = &errors;
+                let (client, errors) = (&client, &errors);
                 Box::pin(async move {
-                    let probed = probe(server).await;
+                    let probed = client.probe(server).await;
                     probed.map(|()| index).map_err(|error| errors.lock().push((index, error)))
                 })
             });
@@ -215,15 +221,45 @@ impl Client {
         self.runtime.spawn(critical("probes of the database", Arc::clone(self).watch()));
     }
 
+    /// Makes the probes read from the tables. A distributed database then counts as away for as
+    /// long as one of its workers is, and not only from each failed statement to the next probe.
+    pub(super) fn probe_tables(&self) {
+        self.has_tables.store(true, Ordering::Relaxed);
+    }
+
+    /// Checks that a server answers, and accepts writes.
+    async fn probe(&self, server: &Server) -> Result<(), DatabaseError> {
+        let statement = |text: &str| Statement::new("upkeep", text, []);
+        let ask = async {
+            let connection = server.connection().await?;
+            let is_standby = statement("SELECT current_setting('transaction_read_only')");
+            if connection.run(&is_standby).await?.first_mut().is_none_or(|row| row.text() != "off")
+            {
+                return Err(DatabaseError::Away("it is a standby, or accepts no writes".into()));
+            }
+            if self.has_tables.load(Ordering::Relaxed) {
+                // finds nothing, in the index of each shard
+                let all_shards =
+                    format!("SELECT version FROM {}.owners WHERE owner < ''", self.schema);
+                connection.run(&statement(&all_shards)).await?;
+            }
+            connection.release();
+            Ok(())
+        };
+        timeout(PROBE_TIME_MAX, ask).await.unwrap_or_else(|_| Err(no_answer()))
+    }
+
     async fn watch(self: Arc<Self>) {
         loop {
             let _ = timeout(PROBE_INTERVAL, self.suspicion.notified()).await;
+            // lets old ones expire
+            self.refusals.latest();
             if !self.is_away() {
-                let mut probed = probe(self.server()).await;
+                let mut probed = self.probe(self.server()).await;
                 if probed.as_ref().is_err_and(|error| *error != no_answer()) {
                     // a single connection may have been cut
                     self.server().close_idle();
-                    probed = probe(self.server()).await;
+                    probed = self.probe(self.server()).await;
                 }
                 match probed {
                     Ok(()) => continue,
@@ -291,7 +327,9 @@ impl Client {
             tries += 1;
             metrics::STATEMENTS.count(statement.reason);
             let server = self.server();
-            let error = match self.watched(statement.time_max, run_at(server, statement)).await {
+            let result = self.watched(statement.time_max, run_at(server, statement)).await;
+            self.refusals.note(statement, &result);
+            let error = match result {
                 Ok(rows) => return Ok(rows),
                 Err(error) => error,
             };
@@ -355,20 +393,6 @@ async fn run_at(server: &Server, statement: &Statement) -> Result<Vec<Row>, Data
         connection.release();
     }
     result
-}
-
-/// Checks that a server answers, and accepts writes.
-async fn probe(server: &Server) -> Result<(), DatabaseError> {
-    let statement = Statement::new("upkeep", "SELECT current_setting('transaction_read_only')", []);
-    let ask = async {
-        let connection = server.connection().await?;
-        if connection.run(&statement).await?.first_mut().is_none_or(|row| row.text() != "off") {
-            return Err(DatabaseError::Away("it is a standby, or accepts no writes".into()));
-        }
-        connection.release();
-        Ok(())
-    };
-    timeout(PROBE_TIME_MAX, ask).await.unwrap_or_else(|_| Err(no_answer()))
 }
 
 struct ThreadWaker(std::thread::Thread);

@@ -87,6 +87,11 @@ impl Config {
             ),
             (!is_name, "database.schema", "expected 1 to 63 of the characters a-z, 0-9 and _"),
             (
+                self.schema.starts_with("pg_"),
+                "database.schema",
+                "PostgreSQL reserves the prefix pg_",
+            ),
+            (
                 !(2..=1_000).contains(&self.connections_max),
                 "database.connections_max",
                 "expected a number from 2 to 1000",
@@ -118,7 +123,7 @@ mod tests {
     #[test]
     fn schema_that_would_change_a_statement_is_refused() {
         assert_eq!(Config::default().faults(), []);
-        for schema in ["", "a\"b", "a;b", "A", "a b", &"a".repeat(64)] {
+        for schema in ["", "a\"b", "a;b", "A", "a b", "pg_a", &"a".repeat(64)] {
             let faults = Config { schema: schema.into(), ..Config::default() }.faults();
             assert_eq!(faults.first().map(|(key, _)| *key), Some("database.schema"), "{schema}");
         }

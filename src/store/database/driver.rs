@@ -6,12 +6,17 @@
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use deadpool_postgres::{Manager, Object, Pool, PoolError};
 use jabiru_net::peer_certificate::Roots;
 use jabiru_util::error_chain::error_chain;
 use jabiru_util::units::read_text;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
 use tokio_postgres::config::{Host, SslMode};
+use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres_rustls::MakeRustlsConnect;
 use zeroize::Zeroizing;
@@ -24,15 +29,22 @@ const DEFAULT_PORT: u16 = 5432;
 /// Connections beyond `connections_max`: one to probe the server, and those of backups.
 const SPARE_CONNECTIONS: usize = 4;
 
+/// For how long statements share the open connections after the server has refused a further one.
+const FULL_TIME: Duration = Duration::from_secs(5);
+
 /// One host of the URL. Each has a pool of its own, because the driver would wait for a frozen
 /// host for ever and never try the next.
 pub(super) struct Server {
     name: String,
     pool: Pool,
+    /// Until when no further connection is opened.
+    full_until: Mutex<Instant>,
+    /// Told of each connection that is released or closed.
+    freed: Arc<Notify>,
 }
 
 /// A connection. It is closed when it is dropped, unless it was released.
-pub(super) struct Connection(Option<Object>);
+pub(super) struct Connection(Option<Object>, Arc<Notify>);
 
 fn unusable(text: impl Into<String>) -> DatabaseError {
     DatabaseError::Unusable(text.into())
@@ -47,7 +59,18 @@ fn read_secret(key: &str, path: &Path) -> Result<Zeroizing<String>, DatabaseErro
 fn parse_url(url: &str) -> Result<tokio_postgres::Config, DatabaseError> {
     // with TLS, the certificate and its name are always verified
     let url = Zeroizing::new(url.trim().replace("sslmode=verify-full", "sslmode=require"));
-    let is_url = url.starts_with("postgres://") || url.starts_with("postgresql://");
+    for (parameter, advice) in [
+        ("sslrootcert=", "name that file in ca_file"),
+        ("sslmode=verify-ca", "write sslmode=verify-full"),
+        ("sslcert=", "log in with a password"),
+    ] {
+        if url.split_once('?').is_some_and(|(_, query)| query.contains(parameter)) {
+            return Err(unusable(format!("database.url: {parameter} is not supported: {advice}")));
+        }
+    }
+    // behind a further `@`, the driver would take the rest of the password for the host
+    let is_url = (url.starts_with("postgres://") || url.starts_with("postgresql://"))
+        && url.matches('@').count() <= 1;
     // the driver's error could quote a part of the password
     let parsed = url.parse::<tokio_postgres::Config>().ok().filter(|parsed| {
         let (hosts, ports) = (parsed.get_hosts().len(), parsed.get_ports().len());
@@ -141,7 +164,8 @@ impl Server {
             let pool = Pool::builder(Manager::new(one, tls.clone()))
                 .max_size(config.connections_max + SPARE_CONNECTIONS)
                 .build();
-            Ok(Self { name, pool: pool.map_err(|error| unusable(error.to_string()))? })
+            let pool = pool.map_err(|error| unusable(error.to_string()))?;
+            Ok(Self { name, pool, full_until: Mutex::new(Instant::now()), freed: Arc::default() })
         };
         url.get_hosts().iter().enumerate().map(server).collect()
     }
@@ -151,11 +175,27 @@ impl Server {
         &self.name
     }
 
+    /// An idle connection or a new one. If the server allows no more, waits for one of those in use.
     pub(super) async fn connection(&self) -> Result<Connection, DatabaseError> {
-        match self.pool.get().await {
-            Ok(object) => Ok(Connection(Some(object))),
-            Err(PoolError::Backend(error)) => Err(convert(&error)),
-            Err(error) => Err(DatabaseError::Away(error.to_string())),
+        loop {
+            let (status, is_full) = (self.pool.status(), Instant::now() < *self.full_until.lock());
+            if is_full && status.size > 0 && status.available == 0 {
+                let _ = timeout(FULL_TIME, self.freed.notified()).await;
+                continue;
+            }
+            match self.pool.get().await {
+                Ok(object) => return Ok(Connection(Some(object), Arc::clone(&self.freed))),
+                Err(PoolError::Backend(error))
+                    if error.code() == Some(&SqlState::TOO_MANY_CONNECTIONS)
+                        && self.pool.status().size > 0 =>
+                {
+                    *self.full_until.lock() = Instant::now() + FULL_TIME;
+                    // a connection may have become idle during the attempt
+                    self.freed.notify_waiters();
+                }
+                Err(PoolError::Backend(error)) => return Err(convert(&error)),
+                Err(error) => return Err(DatabaseError::Away(error.to_string())),
+            }
         }
     }
 
@@ -186,6 +226,7 @@ impl Connection {
 impl Drop for Connection {
     fn drop(&mut self) {
         drop(self.0.take().map(Object::take));
+        self.1.notify_one();
     }
 }
 
@@ -219,7 +260,11 @@ fn convert(error: &tokio_postgres::Error) -> DatabaseError {
     match error.as_db_error() {
         // only the message: the details quote rows
         Some(error) => DatabaseError::of_code(error.code().code(), error.message().into()),
-        None => DatabaseError::Away(error_chain(error)),
+        None => DatabaseError::Away(error_chain(error).replace(
+            "Other(OtherError(CaUsedAsEndEntity))",
+            "it is that of an authority; make the server's with basicConstraints=CA:FALSE and a \
+             subjectAltName",
+        )),
     }
 }
 
@@ -242,9 +287,14 @@ mod tests {
 
     #[test]
     fn wrong_url_is_refused_without_being_quoted() {
-        for url in
-            ["mysql://a:hush@b/c", "postgres://a:hush@b/c?hush=1", "host=hush", "postgres://b"]
-        {
+        for url in [
+            "mysql://a:hush@b/c",
+            "postgres://a:hush@b/c?hush=1",
+            "host=hush",
+            "postgres://b",
+            "postgres://a:b@hush@c/d",
+            "postgres://a:hush@b/c?sslrootcert=hush",
+        ] {
             let error = names(url).expect_err(url);
             assert!(error.starts_with("database.url") && !error.contains("hush"), "{error}");
         }

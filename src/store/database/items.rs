@@ -75,11 +75,12 @@ pub(super) fn load(owners: &[&[u8]], extent: Extent, now_millis: u64) -> Stateme
         Extent::Small => "CASE WHEN is_small THEN value END",
         Extent::Whole => "value",
     };
+    // unless the union is a subquery, Citus reads its two halves at different moments
     let text = format!(
-        "SELECT owner, NULL::bytea, NULL::bytea, version, change FROM {{s}}.owners \
-         WHERE owner = ANY($1) \
-         UNION ALL SELECT owner, key || tail, {value}, 0, 0 FROM {{s}}.items \
-         WHERE owner = ANY($1) AND (expires IS NULL OR expires > $2)"
+        "SELECT * FROM (SELECT owner, NULL::bytea AS key, NULL::bytea AS value, version, change \
+             FROM {{s}}.owners WHERE owner = ANY($1) \
+             UNION ALL SELECT owner, key || tail, {value}, 0, 0 FROM {{s}}.items \
+             WHERE owner = ANY($1) AND (expires IS NULL OR expires > $2)) AS found"
     );
     Statement::new("load", text, [owner_ids(owners.iter().copied()), Parameter::count(now_millis)])
 }
@@ -120,11 +121,20 @@ pub(super) fn write(
     rows: &StoredRows,
 ) -> Statement {
     let check = match update.from.is_stored() {
-        true => {
+        true if update.from.has_writer_of(update.to) => {
             "UPDATE {s}.owners SET version = $2, change = $3 \
              WHERE owner = $1 AND version = $2 - 1 AND change = $4"
         }
-        false => "INSERT INTO {s}.owners SELECT $1, $2, $3 WHERE $4 = 0 ON CONFLICT DO NOTHING",
+        // the last changes of 32 other writers are remembered
+        true => {
+            "UPDATE {s}.owners SET version = $2, change = $3, earlier = change \
+                 || ARRAY(SELECT id FROM unnest(earlier[1:31]) AS id WHERE id >> 32 <> $3 >> 32) \
+             WHERE owner = $1 AND version = $2 - 1 AND change = $4"
+        }
+        false => {
+            "INSERT INTO {s}.owners (owner, version, change) SELECT $1, $2, $3 WHERE $4 = 0 \
+             ON CONFLICT DO NOTHING"
+        }
     };
     let text = format!(
         "WITH checked AS ({check} RETURNING 1), \
@@ -170,6 +180,14 @@ pub(super) fn write(
         texts(|item| item.details.clone()),
     ];
     Statement::new("change", text, parameters)
+}
+
+/// The result is 1 if `update` is this process's last committed change of its owner, and else 0.
+pub(super) fn was_written(update: &OwnerUpdate) -> Statement {
+    let text =
+        "SELECT count(*) FROM {s}.owners WHERE owner = $1 AND (change = $2 OR $2 = ANY(earlier))";
+    let parameters = [Parameter::Bytes(owner_id(&update.owner)), Parameter::Int(update.to.change)];
+    Statement::new("versions", text, parameters)
 }
 
 /// Reads rows of all owners in the order of their keys. Without `has_values`, the rows are empty.

@@ -28,6 +28,11 @@ pub(super) const BLOCKING_LOADS: Metric = metric(
 pub(super) const AWAY: Metric =
     metric("jabiru_database_away", "1 if this node cannot use its database at present, else 0.");
 
+pub(super) const REFUSING: Metric = metric(
+    "jabiru_database_refusing",
+    "1 if the database answers, but has refused this node's last statement of some kind, else 0.",
+);
+
 pub(super) const CACHE_BYTES: Metric =
     metric("jabiru_database_cache_bytes", "Memory that this node's copies of rows take.");
 
@@ -46,6 +51,7 @@ pub const ALL: &[Metric] = &[
     CONFLICTS,
     BLOCKING_LOADS,
     AWAY,
+    REFUSING,
     CACHE_BYTES,
     SPOOL_BYTES,
     SPOOL_BYTES_MAX,

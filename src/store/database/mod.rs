@@ -29,6 +29,7 @@ mod phase;
 mod reads;
 mod record_table;
 mod records;
+mod refusals;
 mod seam;
 mod spool;
 mod updates;
@@ -240,6 +241,7 @@ impl OpenDatabase {
             match opened.await {
                 Ok((id, phase)) => {
                     phase::check_belonging(store, &id, phase)?;
+                    client.probe_tables();
                     return Ok(Self { client, config: config.clone(), id, phase });
                 }
                 Err::<_, DatabaseError>(error) if error.is_temporary() => {
@@ -374,7 +376,10 @@ impl Database {
             phase: self.phase(),
             server: self.client.server_name().into(),
             away_since: outage.as_ref().map(|outage| outage.since_millis),
-            fault: outage.map(|outage| outage.reason).or_else(|| self.fault.lock().clone()),
+            fault: outage
+                .map(|outage| outage.reason)
+                .or_else(|| self.fault.lock().clone())
+                .or_else(|| self.client.refusals.latest()),
             cache_bytes: self.cache.bytes() as u64,
             spool_bytes: self.spooled_bytes.load(Ordering::Relaxed),
             spool_bytes_max: self.spool_bytes_max,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -24,12 +25,15 @@ const COPY_OVERHEAD_BYTES: usize = 256;
 /// is loaded with its owner until then.
 const KEYED_TOMBSTONES_KEPT: Duration = Duration::from_secs(86_400);
 
+/// Tells the changes of this process from those of others.
+static WRITER: LazyLock<i32> = LazyLock::new(rand::random);
+
 /// The version of an owner. The default is that of an owner that the database does not have.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Version {
     /// How many changes the owner has had.
     pub(super) number: i64,
-    /// The random id of the last one.
+    /// The random id of the last one. Its upper half is the same for all changes of a process.
     pub(super) change: i64,
 }
 
@@ -87,7 +91,12 @@ impl Version {
     }
 
     pub(super) fn next(self) -> Self {
-        Self { number: self.number + 1, change: rand::random() }
+        let change = (i64::from(*WRITER) << 32) | i64::from(rand::random::<u32>());
+        Self { number: self.number + 1, change }
+    }
+
+    pub(super) fn has_writer_of(self, other: Self) -> bool {
+        self.change >> 32 == other.change >> 32
     }
 }
 

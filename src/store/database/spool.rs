@@ -12,7 +12,7 @@ use jabiru_util::supervision::spawn_critical;
 use jabiru_util::{info, warn};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::items::DELETED_MAX;
 use super::record_table::{self, DescribeRecord};
@@ -34,6 +34,10 @@ const BATCH_BYTES: usize = 2 << 20;
 
 /// How long an insert may delay the acknowledgements of its messages before they are spooled.
 const INSERT_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// Shortest time from the beginning of an insert to that of the next. A statement with its commit
+/// costs the database as much as 30 rows, and acknowledgements wait for it.
+const INSERT_INTERVAL: Duration = Duration::from_millis(30);
 
 /// For how long after such an insert all records are spooled.
 const SLOW_PAUSE: Duration = Duration::from_secs(5);
@@ -123,7 +127,7 @@ impl Spool {
                 records.extend(further);
                 callers.push(caller);
             }
-            let client = &self.database.client;
+            let (client, begun) = (&self.database.client, Instant::now());
             let mut is_inserted = false;
             if !client.is_away() && Instant::now() >= slow_until {
                 let insert = client.query(record_table::insert(&records, self.describe));
@@ -138,6 +142,9 @@ impl Spool {
             };
             // a caller may be gone
             callers.into_iter().for_each(|caller| drop(caller.send(result.clone())));
+            if bytes < BATCH_BYTES {
+                sleep_until(begun + INSERT_INTERVAL).await;
+            }
         }
     }
 
