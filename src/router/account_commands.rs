@@ -43,6 +43,8 @@ impl AccountCommands {
 
     async fn execute(&self, account: &BareJid, command: AccountCommand) -> AccountCommandResult {
         let accounts = &self.modules.accounts;
+        // waits for a database that is away
+        self.modules.durable.load(account.as_str()).await?;
         let exists = matches!(command, AccountCommand::Add(_)) || accounts.exists(account)?;
         match command {
             AccountCommand::Add(credentials) => {

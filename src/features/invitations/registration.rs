@@ -234,6 +234,8 @@ impl Invites {
             if !policy.is_open {
                 return Err(RegisterError::Closed);
             }
+            // waits for a database that is away
+            self.durable.load(applicant.account.as_str()).await?;
             if self.accounts.is_name_kept(applicant.account)? {
                 return Err(RegisterError::Taken);
             }
