@@ -21,6 +21,7 @@ fn check(nodes: &Nodes, settings: &[String]) -> (bool, String) {
 fn check_names_each_fault_and_no_secret() {
     let mut server = Postgres::start();
     server.sql(&format!("CREATE USER plain PASSWORD '{PASSWORD}'"));
+    server.sql("CREATE SCHEMA given; GRANT CREATE ON SCHEMA given TO plain");
     server.stop();
     server.configure("pg_hba.conf", "host all plain 127.0.0.1/32 scram-sha-256\n");
     for (from, to) in [("cert.pem", "server.crt"), ("key.pem", "server.key")] {
@@ -55,6 +56,10 @@ fn check_names_each_fault_and_no_secret() {
             false,
             "lacks the right CREATE",
         ),
+        (vec![own(&format!("plain:a@{PASSWORD}"))], false, "written as %40"),
+        (vec![format!("{named}?sslrootcert=ca.pem")], false, "name that file in ca_file"),
+        (vec!["connections_max=400".into()], true, "the server allows 400 connections"),
+        (vec![own(&format!("plain:{PASSWORD}")), "schema=given".into()], false, "right USAGE"),
         (vec![url("jabiru", "127.0.0.1", standby.port)], false, "it is a standby"),
         (vec![url("jabiru", "127.0.0.1", free_port())], false, "Connection refused"),
         (vec![format!("url=mysql://a:{PASSWORD}@b/c")], false, "expected postgres://"),
@@ -66,7 +71,7 @@ fn check_names_each_fault_and_no_secret() {
 
     start_all(&mut nodes);
     nodes.list[0].stop();
-    assert!(check(&nodes, &[]).1.contains("has version 1"));
+    assert!(check(&nodes, &[]).1.contains("has version 2"));
     schema.sql("INSERT INTO S.migrations VALUES (999)");
     let (has_passed, text) = check(&nodes, &[]);
     assert!(!has_passed && text.contains("is newer than this program"), "{text}");

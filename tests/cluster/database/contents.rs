@@ -1,6 +1,8 @@
 //! All data is in the database, and the nodes need none of their own.
 
 use super::*;
+use crate::copies::{expect_files, upload};
+use crate::support::s3::S3Server;
 use crate::support::wait_for;
 
 const PUBSUB: &str = "<pubsub xmlns='http://jabber.org/protocol/pubsub'>";
@@ -64,6 +66,8 @@ fn empty_nodes_have_everything_and_a_backup_leads_back() {
     let backup = nodes.folder.path().join("backup").display().to_string();
     nodes.list[1].jabiru(&["backup", &backup], "");
     kill_and_empty(&mut nodes);
+    // and all three upgrade it from its first version
+    schema.sql("ALTER TABLE S.owners DROP earlier; DELETE FROM S.migrations WHERE version > 1");
     start_all(&mut nodes);
     assert_eq!(
         nodes.list[2].accounts(),
@@ -128,14 +132,7 @@ fn chat_reads_nothing_and_a_start_reads_no_account() {
 fn both_sides_of_a_split_change_one_account() {
     let schema = Schema::anywhere();
     let mut nodes = start(2, &schema.sections, &["romeo", "tybalt"]);
-    // with another cookie, the nodes miss each other as in a split
-    let cookie = nodes.folder.path().join("other").display().to_string();
-    crate::support::succeed(&["cookie", "--write", &cookie], "");
-    nodes.list[1].kill();
-    nodes.list[1].configure("../cookie", "../other");
-    nodes.list[1].start();
-    nodes.wait_until_those_agree(&[0]);
-    nodes.wait_until_those_agree(&[1]);
+    split_off(&mut nodes, 1);
     let [mut here, mut there] = [0, 1].map(|at| Person::online(&nodes.list[at], "romeo"));
     for number in 0..5 {
         here.add_contact(&format!("here{number}"));
@@ -164,4 +161,34 @@ fn removed_account_loses_what_others_have_granted_it() {
     node.jabiru(&["user", "remove", "juliet@localhost"], "");
     wait_for("the approval ends", || schema.sql(grants) == "0");
     assert_eq!(schema.sql("SELECT count(*) FROM S.items WHERE name = 'juliet@localhost'"), "0");
+}
+
+#[test]
+fn files_keep_their_addresses_when_all_disks_are_lost() {
+    let Some(s3) = S3Server::start() else { return };
+    let schema = Schema::anywhere();
+    let mut nodes = start(3, &format!("{}{}", schema.sections, s3.section()), &["romeo"]);
+    let uploads = upload(&nodes.list[0], "romeo", &[1, 100_000]);
+    kill_and_empty(&mut nodes);
+    start_all(&mut nodes);
+    nodes.list.iter().for_each(|node| expect_files(node, &uploads));
+    nodes.list[1].jabiru(&["user", "remove", "romeo@localhost"], "");
+    wait_for("the account's files are erased", || s3.objects().is_empty());
+}
+
+#[test]
+fn former_account_leaves_the_database_although_its_name_is_used_again() {
+    let schema = Schema::anywhere();
+    let mut nodes = start(1, &schema.sections, &["romeo"]);
+    let texts = || schema.sql("SELECT DISTINCT body FROM S.messages ORDER BY 1");
+    Person::online(&nodes.list[0], "romeo").say("romeo", "former");
+    wait_for("the message is archived", || texts() == "former");
+    nodes.list[0].jabiru(&["user", "remove", "romeo@localhost"], "");
+    nodes.account("romeo", "secret");
+    Person::online(&nodes.list[0], "romeo").say("romeo", "present");
+    wait_for("the message is archived", || texts().contains("present"));
+    nodes.list[0].stop();
+    nodes.list[0].placement.set("JABIRU_FAULT", "erase:soon:9");
+    nodes.list[0].start();
+    wait_for("the former message is erased", || texts() == "present");
 }

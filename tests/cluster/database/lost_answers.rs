@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, RwLock};
 
 use super::*;
 use crate::support::wait_for;
@@ -13,6 +13,8 @@ use crate::support::wait_for;
 enum Fault {
     /// The statement is committed, and the connection is cut before its answer.
     Cut,
+    /// Like [`Fault::Cut`], when nothing holds this lock.
+    CutLater(&'static RwLock<()>),
     /// The statement is answered with this SQLSTATE in place of being carried out.
     Refuse(&'static str),
     /// The statement is committed, and answered with this SQLSTATE.
@@ -29,8 +31,8 @@ fn error_response(code: &str) -> Vec<u8> {
     [b"E", &length[..], fields.as_bytes(), b"Z\0\0\0\x05I"].concat()
 }
 
-fn relay(mut client: TcpStream, port: u16, faults: &Faults) -> std::io::Result<()> {
-    let mut server = TcpStream::connect(("127.0.0.1", port))?;
+fn relay(mut client: TcpStream, address: &str, faults: &Faults) -> std::io::Result<()> {
+    let mut server = TcpStream::connect(address)?;
     let (is_muted, (answered, has_answered)) =
         (Arc::new(AtomicBool::new(false)), std::sync::mpsc::channel());
     let (mut from, mut to, muted) =
@@ -57,6 +59,10 @@ fn relay(mut client: TcpStream, port: u16, faults: &Faults) -> std::io::Result<(
         server.write_all(&buffer[..count])?;
         match fault.filter(|_| has_answered.recv().is_ok()) {
             Some(Fault::Deny(code)) => client.write_all(&error_response(code))?,
+            Some(Fault::CutLater(lock)) => {
+                drop(lock.read());
+                break;
+            }
             Some(_) => break,
             None => {}
         }
@@ -64,19 +70,56 @@ fn relay(mut client: TcpStream, port: u16, faults: &Faults) -> std::io::Result<(
     client.shutdown(Shutdown::Both).and(server.shutdown(Shutdown::Both))
 }
 
-#[test]
-fn change_is_made_once_whatever_becomes_of_its_answer() {
-    let (server, faults) = (Postgres::start(), Faults::default());
+/// Starts a proxy before the database of `schema`, and returns its address.
+fn start_proxy(schema: &Schema, faults: &Faults) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let schema = Schema::at(&postgres::url(listener.local_addr().expect("bound").port()));
-    let (port, planned) = (server.port, Arc::clone(&faults));
+    let own = listener.local_addr().expect("bound").to_string();
+    let (address, planned) = (schema.address().to_owned(), Arc::clone(faults));
     std::thread::spawn(move || {
         for client in listener.incoming().flatten() {
-            let faults = Arc::clone(&planned);
-            std::thread::spawn(move || relay(client, port, &faults));
+            let (address, faults) = (address.clone(), Arc::clone(&planned));
+            std::thread::spawn(move || relay(client, &address, &faults));
         }
     });
-    let nodes = start(1, &schema.sections, &["romeo", "juliet"]);
+    own
+}
+
+#[test]
+fn row_that_is_removed_before_its_answer_is_missed_stays_removed() {
+    static ANSWER: RwLock<()> = RwLock::new(());
+    let (schema, faults) = (Schema::anywhere(), Faults::default());
+    let mut nodes = Nodes::prepare(2, &schema.sections);
+    nodes.list[0].configure(schema.address(), &start_proxy(&schema, &faults));
+    start_all(&mut nodes);
+    nodes.account("romeo", "secret");
+    split_off(&mut nodes, 1);
+    let [mut here, mut there] = [0, 1].map(|at| Person::online(&nodes.list[at], "romeo"));
+    let item = |attributes: &str| {
+        format!(
+            "<query xmlns='jabber:iq:roster'><item jid='ghost@localhost' {attributes}/></query>"
+        )
+    };
+    let held = ANSWER.write().expect("no panic");
+    faults.lock().expect("no panic").push_back(Fault::CutLater(&ANSWER));
+    here.send(&format!("<iq type='set' id='late'>{}</iq>", item("")));
+    wait_for("the other node has the contact", || there.roster().contains("ghost"));
+    there.set(&item("subscription='remove'"));
+    there.add_contact("juliet");
+    drop(held);
+    here.hear("id='late'");
+    assert!(!here.received.contains("<error"), "{}", here.received);
+    assert_eq!(schema.sql("SELECT contact FROM S.contacts"), "juliet@localhost");
+    wait_for("the first node has both changes", || {
+        let roster = here.roster();
+        roster.contains("juliet") && !roster.contains("ghost")
+    });
+}
+
+#[test]
+fn change_is_made_once_whatever_becomes_of_its_answer() {
+    let (schema, faults) = (Schema::anywhere(), Faults::default());
+    let sections = schema.sections.replace(schema.address(), &start_proxy(&schema, &faults));
+    let nodes = start(1, &sections, &["romeo", "juliet"]);
     let mut romeo = Person::online(&nodes.list[0], "romeo");
     let all = [Fault::Cut, Fault::Refuse("40001"), Fault::Deny("40003"), Fault::Refuse("40003")];
     let is_over = || faults.lock().expect("no panic").is_empty();

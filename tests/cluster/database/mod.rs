@@ -17,7 +17,7 @@ struct Schema {
     name: String,
     /// `[archive]` and `[database]`, to which keys can be appended.
     sections: String,
-    _server: Option<Postgres>,
+    server: Option<Postgres>,
 }
 
 impl Schema {
@@ -27,12 +27,18 @@ impl Schema {
         }
         let server = Postgres::start();
         let schema = Self::at(&server.url());
-        Self { _server: Some(server), ..schema }
+        Self { server: Some(server), ..schema }
     }
 
     fn at(url: &str) -> Self {
         let (section, name) = postgres::section(url);
-        Self { url: url.into(), name, sections: format!("[archive]\n{section}"), _server: None }
+        Self { url: url.into(), name, sections: format!("[archive]\n{section}"), server: None }
+    }
+
+    /// The host and port of the URL.
+    fn address(&self) -> &str {
+        let rest = self.url.split_once('@').expect("a user").1;
+        rest.split(['/', '?']).next().expect("a host")
     }
 
     /// Runs SQL in which `S.` stands for the schema.
@@ -40,6 +46,18 @@ impl Schema {
     fn sql(&self, sql: &str) -> String {
         postgres::psql(&self.url, &sql.replace("S.", &format!("{}.", self.name)))
     }
+}
+
+/// Gives a node another cookie, so that it misses the others as in a split.
+fn split_off(nodes: &mut Nodes, at: usize) {
+    let cookie = nodes.folder.path().join("other").display().to_string();
+    crate::support::succeed(&["cookie", "--write", &cookie], "");
+    nodes.list[at].kill();
+    nodes.list[at].configure("../cookie", "../other");
+    nodes.list[at].start();
+    let others: Vec<usize> = (0..nodes.list.len()).filter(|other| *other != at).collect();
+    nodes.wait_until_those_agree(&others);
+    nodes.wait_until_those_agree(&[at]);
 }
 
 /// Starts all nodes at the same moment.

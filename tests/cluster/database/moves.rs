@@ -19,8 +19,7 @@ fn restart_with(node: &mut Node, sections: &str) {
 
 #[test]
 fn running_cluster_moves_and_goes_on_after_a_kill() {
-    let server = Postgres::start();
-    let schema = Schema::at(&server.url());
+    let schema = Schema::anywhere();
     let mut nodes = start(3, "[archive]\n[database]\n", &["romeo", "juliet", "nurse", "zeno"]);
     nodes.list.iter().for_each(|node| node.configure("[database]\n", ""));
     fill(&nodes);
@@ -45,7 +44,8 @@ fn running_cluster_moves_and_goes_on_after_a_kill() {
     let owner = "substring(sha256('zeno@localhost') FOR 16)";
     let hold = format!("BEGIN; INSERT INTO {}.owners VALUES ({owner}, 0, 0);\n", schema.name);
     holder.stdin.as_mut().expect("a pipe").write_all(hold.as_bytes()).expect("it runs");
-    let holders = "SELECT count(*) FROM pg_stat_activity WHERE backend_xid IS NOT NULL";
+    let holders = "SELECT count(*) FROM pg_stat_activity \
+                   WHERE state = 'idle in transaction' AND query LIKE 'INSERT INTO S.owners%'";
     wait_for("the transaction is open", || schema.sql(holders) == "1");
     let mut command = Command::new(JABIRU);
     command.args(move_command(&nodes.list[0])).stdout(Stdio::null()).stderr(Stdio::null());
@@ -88,8 +88,8 @@ fn running_cluster_moves_and_goes_on_after_a_kill() {
 
 #[test]
 fn node_refuses_a_database_that_is_not_its_own() {
-    let server = Postgres::start();
-    let [used, empty] = [(); 2].map(|()| Schema::at(&server.url()));
+    let used = Schema::anywhere();
+    let empty = Schema::at(&used.url);
     let mut owner = start(1, &used.sections, &["romeo"]);
     // the mark is the second row, after that of the node
     wait_for("the node has its mark", || owner.list[0].metric("jabiru_store_rows") == 2.0);

@@ -1,8 +1,10 @@
 //! The database is stopped, frozen and replaced while people chat.
 
+use std::process::Command;
+
 use super::*;
 use crate::support::raw::HEADER;
-use crate::support::wait_for;
+use crate::support::{deadline, wait_for};
 
 fn wait_until_away(nodes: &Nodes, is_away: bool) {
     for node in &nodes.list {
@@ -11,11 +13,75 @@ fn wait_until_away(nodes: &Nodes, is_away: bool) {
     }
 }
 
+/// The commands that stop and start the database of `JABIRU_DATABASE`, or one of its workers.
+const COMMANDS: [&str; 2] = ["JABIRU_DATABASE_STOP", "JABIRU_DATABASE_START"];
+
+impl Schema {
+    fn stoppable() -> Self {
+        if let Some(url) = postgres::url_of_environment()
+            && std::env::var(COMMANDS[0]).is_ok()
+        {
+            return Self::at(url);
+        }
+        let server = Postgres::start();
+        let schema = Self::at(&server.url());
+        Self { server: Some(server), ..schema }
+    }
+
+    fn set_running(&mut self, is_running: bool) {
+        match &mut self.server {
+            Some(server) if is_running => server.run(),
+            Some(server) => server.stop(),
+            None => {
+                let name = COMMANDS[usize::from(is_running)];
+                let command = std::env::var(name).expect(name);
+                deadline::succeed(Command::new("sh").args(["-c", &command]), "");
+            }
+        }
+    }
+}
+
+#[test]
+fn few_connections_are_shared_refusals_are_alarms_and_a_new_account_waits() {
+    let mut server = Postgres::start();
+    server.sql("CREATE USER few CONNECTION LIMIT 2; GRANT CREATE ON DATABASE postgres TO few");
+    let schema = Schema::at(&server.url().replace("jabiru@", "few@"));
+    let nodes = start(1, &schema.sections.replace("_max = 4", "_max = 20"), &[]);
+    let schema = Schema { url: server.url(), ..schema };
+    let node = &nodes.list[0];
+    let names = numbered("user", 6);
+    names.iter().for_each(|name| nodes.account(name, "secret"));
+    let mut people: Vec<Person> = names.iter().map(|name| Person::online(node, name)).collect();
+    std::thread::scope(|scope| {
+        for person in &mut people {
+            scope.spawn(|| numbered("c", 5).iter().for_each(|one| person.add_contact(one)));
+        }
+    });
+    assert_eq!(node.metric("jabiru_database_errors_total"), 0.0);
+
+    let status = || node.status().expect("it runs").to_string();
+    schema.sql("REVOKE INSERT ON S.records FROM few");
+    people[0].say(&names[1], "refused");
+    wait_for("the refusal is an alarm", || status().contains("permission denied"));
+    assert_eq!(node.metric("jabiru_database_refusing"), 1.0);
+    schema.sql("GRANT INSERT ON S.records TO few");
+    wait_for("the alarm ends", || !status().contains("permission denied"));
+
+    server.stop();
+    wait_until_away(&nodes, true);
+    let loads = || node.metric("jabiru_database_blocking_loads_total");
+    let before = loads();
+    std::thread::scope(|scope| {
+        scope.spawn(|| nodes.account("late", "secret"));
+        server.run();
+    });
+    assert_eq!(loads(), before, "only a load that waits outlasts an outage");
+}
+
 #[test]
 fn chat_goes_on_while_the_database_is_stopped() {
-    let mut server = Postgres::start();
-    let schema = Schema::at(&server.url());
-    let sections = format!("{}wait_time_max = \"2s\"\n", schema.sections);
+    let mut schema = Schema::stoppable();
+    let sections = format!("{}wait_time_max = \"2s\"\n[guests]\nenabled = true\n", schema.sections);
     let mut nodes = start(3, &sections, &["romeo", "juliet", "tybalt", "nurse"]);
     // afterwards no node has a copy of an account
     kill_and_empty(&mut nodes);
@@ -28,7 +94,11 @@ fn chat_goes_on_while_the_database_is_stopped() {
     romeo.say("juliet", "before");
     juliet.hear("<body>before");
 
-    server.stop();
+    schema.set_running(false);
+    if schema.server.is_none() {
+        // until then, the other workers of a distributed database are used
+        wait_until_away(&nodes, true);
+    }
     romeo.say("nurse", "unstored");
     let during = numbered("during", 20);
     during.iter().for_each(|text| romeo.say("juliet", text));
@@ -52,6 +122,15 @@ fn chat_goes_on_while_the_database_is_stopped() {
     let auth = "<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl' mechanism='PLAIN'>AG51cnNlAHNlY3JldA==</auth>";
     nurse.send(format!("{HEADER}{auth}").as_bytes());
     assert!(nurse.read_until("</failure>").contains("<temporary-auth-failure"));
+    let mut guest = Raw::direct(&nodes.list[2]);
+    let auth = "<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl' mechanism='ANONYMOUS'/>";
+    guest.send(format!("{HEADER}{auth}").as_bytes());
+    guest.read_until("<success");
+    let bind = "<iq type='set' id='b'><bind xmlns='urn:ietf:params:xml:ns:xmpp-bind'/></iq>";
+    guest.send(format!("{HEADER}{bind}").as_bytes());
+    guest.read_until("</iq>");
+    guest.send(b"<message to='romeo@localhost' type='chat'><body>of a guest</body></message>");
+    romeo.hear("<body>of a guest");
     assert!(nodes.list[0].http("/readyz").starts_with("HTTP/1.1 200"));
     let status = nodes.list[0].status().expect("it runs").to_string();
     assert!(
@@ -59,8 +138,9 @@ fn chat_goes_on_while_the_database_is_stopped() {
         "{status}"
     );
 
-    server.run();
+    schema.set_running(true);
     wait_until_away(&nodes, false);
+    assert_eq!(nodes.list[0].log().matches("the database is away:").count(), 1);
     let all: Vec<String> = ["before".to_owned()].into_iter().chain(during).collect();
     assert_eq!(juliet.archive(""), all);
     assert!(!juliet.received.contains("blocked"));
