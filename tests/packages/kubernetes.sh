@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# An API server of Kubernetes, without machines, takes packaging/kubernetes/jabiru.yaml, and its
-# controllers make all pods, although none is ready.
+# An API server of Kubernetes, without machines, takes packaging/kubernetes/jabiru.yaml and its variant
+# without volumes, and its controllers make all pods, although none is ready.
 # The programs come from conda-forge by micromamba.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -23,6 +23,7 @@ clean_up() {
 }
 trap clean_up EXIT
 manifest=$PWD/packaging/kubernetes/jabiru.yaml
+stateless=$PWD/packaging/kubernetes-stateless
 cd "$folder"
 
 # run COMMAND...: in the background, with a log
@@ -66,3 +67,10 @@ kubectl create secret generic jabiru-cookie --from-literal cookie=0123456789abcd
 kubectl apply --validate=strict --filename "$manifest"
 until_done kubectl get pod jabiru-0 jabiru-1 jabiru-2
 kubectl get services,poddisruptionbudgets,pods
+
+kubectl create namespace stateless
+kubectl apply --namespace stateless --validate=strict --kustomize "$stateless"
+until_done kubectl get --namespace stateless pod jabiru-0 jabiru-1 jabiru-2
+claims=$(kubectl get --namespace stateless persistentvolumeclaims --output name)
+[ -z "$claims" ] || { echo "the variant without volumes has $claims" >&2; exit 1; }
+kubectl get --namespace stateless pods
