@@ -1,5 +1,5 @@
 //! Runs Jabiru and ejabberd with all their data in one PostgreSQL server, whose CPU time counts as
-//! theirs. The server has its default settings, and shares the core of the nodes.
+//! theirs. The server has its default settings, and shares the core of the load generator.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -35,7 +35,7 @@ impl Database {
             let pid = server.pid().to_string();
             let children = deadline::succeed(Command::new("pgrep").args(["-P", &pid]), "");
             for process in children.lines().chain([&*pid]) {
-                deadline::succeed(Command::new("taskset").args(["-cp", CORES[0], process]), "");
+                deadline::succeed(Command::new("taskset").args(["-cp", CORES[1], process]), "");
             }
         }
         Database(Rc::new(server))
