@@ -160,7 +160,9 @@ impl C2sListener {
             };
             // of two resumptions at once, the one that comes second to take the stream gives up
             resumptions = Some(found.description.facts.resumptions);
-            if let Some(resumed) = self.take_for_client(&claim, *found, connection).await {
+            if self.router.adoption.absences.are_absent(&found.absent).await
+                && let Some(resumed) = self.take_for_client(&claim, *found, connection).await
+            {
                 return Ok(resumed);
             }
         }
@@ -253,8 +255,10 @@ impl C2sListener {
                     is_asleep: false,
                     interests: Default::default(),
                 };
-                let (from, written) = (SessionRef { owner, number: 0 }, Default::default());
-                let found = FoundStream { from, description, handled, may_repeat: false, written };
+                let (from, (written, absent)) =
+                    (SessionRef { owner, number: 0 }, Default::default());
+                let found =
+                    FoundStream { from, description, handled, may_repeat: false, written, absent };
                 return StreamAnswer::Found(Box::new(found));
             }
         }

@@ -122,7 +122,11 @@ impl C2sListener {
             handled,
             may_repeat,
             written: (acknowledged, ready),
+            absent,
         } = *found;
+        if !self.router.adoption.absences.are_absent(&absent).await {
+            return false;
+        }
         let StreamSearch { account, id, .. } = search;
         let Some(_arriving) = self.arriving_streams.begin(&id) else { return false };
         if self.resumption_table.contains(&id) || self.shutdown_watch().is_none() {
@@ -157,8 +161,12 @@ impl StreamAdopter for C2sListener {
         }
         let queued = u32::try_from(copy.ready.len()).ok()?;
         let silence = if facts.suspension.is_none() { UNNOTICED_LOSS_TIME } else { Duration::ZERO };
-        facts.suspension.get_or_insert(Suspension::of_lost_node(copy.acknowledged, queued));
-        facts.adoption.get_or_insert(AdoptedFrom { node: lost, known_count: queued });
+        let is_silent = self.cluster.members().is_silent(lost);
+        let suspension = Suspension::of_lost_node(copy.acknowledged, queued);
+        facts.suspension.get_or_insert(suspension).is_exact |= is_silent;
+        if is_silent || facts.adoption.is_none() {
+            facts.adoption = Some(AdoptedFrom { node: lost, known_count: queued, is_silent });
+        }
         facts.may_repeat = true;
         if !self.may_continue(&description) {
             return None;

@@ -91,6 +91,8 @@ impl C2sListener {
         self.moved_streams.remove(&taking.id);
         self.sessions.renew(session, after);
         resumption.report_resumed_session(session);
+        self.router.adoption.absences.note_merged(session.number);
+        self.router.presence.exchange_again(session);
     }
 }
 

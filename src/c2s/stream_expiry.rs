@@ -122,7 +122,10 @@ impl C2sListener {
     pub(super) fn note_stream_end(&self, session: &BoundSession, was_suspended: bool) {
         let Some(mirror) = session.mirror() else { return };
         let (id, is_recorded) = mirror.facts(|facts| (facts.id.clone(), facts.is_recorded));
-        self.ended_streams.insert(id, session.jid.bare(), &mirror.client_tokens);
+        // a silent node may have acknowledged more
+        if !session.adoption().is_some_and(|from| from.is_silent) {
+            self.ended_streams.insert(id, session.jid.bare(), &mirror.client_tokens);
+        }
         let members = self.cluster.members();
         let is_last = members.iter().all(|member| member.state == NodeState::Leaving);
         if was_suspended && !session.is_dismissed() && self.router.hooks.can_wake(&session.jid) {

@@ -10,7 +10,7 @@ use jabiru_cluster::protocol::Capability;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_net::outbox::OutboxItem;
 use jabiru_router::resumption::SETTLE_TIME_MAX;
-use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
 use jabiru_session_manager::session::{
     BoundSession, SessionNumber, SessionRef, keep_latest_presence,
 };
@@ -87,6 +87,8 @@ pub(super) struct FoundStream {
     pub(super) may_repeat: bool,
     /// Without a client's count: its last acknowledgement, and the stanzas that it may have.
     pub(super) written: (u32, Vec<CopiedStanza>),
+    /// The nodes that have yet to report what the session has missed.
+    pub(super) absent: Vec<NodeId>,
 }
 
 /// Why a stream is taken.
@@ -211,6 +213,7 @@ impl C2sListener {
     pub(super) async fn find_here(&self, search: &StreamSearch) -> StreamAnswer {
         let StreamSearch { account, id, .. } = search;
         for _ in 0..HOPS_MAX {
+            self.router.adoption.absences.wait_for_reports().await;
             self.arriving_streams.wait_for(id).await;
             let Some(session) = self.session_of_stream(account, id) else {
                 if self.arriving_streams.contains(id) {
@@ -240,6 +243,16 @@ impl C2sListener {
         if search.resumptions.is_some_and(|known| facts.resumptions > known) {
             return Some(StreamAnswer::Taken);
         }
+        if let Some(from) = facts.adoption.filter(|_| search.h.is_some())
+            && self.cluster.members().contains(from.node)
+        {
+            // that node is back, and knows what the client was told last
+            return Some(StreamAnswer::Moved(from.node));
+        }
+        let absences = &self.router.adoption.absences;
+        if absences.wait_for_merge(session.number).await {
+            return None;
+        }
         // a wrong count must not cost a connected client its connection
         let (acknowledged, queued) = mirror.copy(|copy| (copy.acknowledged, copy.ready.len()));
         if let (Some(h), None) = (search.h, facts.suspension)
@@ -259,7 +272,11 @@ impl C2sListener {
         let Some(count) =
             suspension.received_count(acknowledged, search.h.unwrap_or(suspension.sent))
         else {
-            return Some(StreamAnswer::WrongCount { handled, sent: suspension.sent });
+            return Some(match facts.adoption.is_some_and(|from| from.is_silent) {
+                // the stream has gone on without this copy, so its counts are outdated
+                true => StreamAnswer::Unknown,
+                false => StreamAnswer::WrongCount { handled, sent: suspension.sent },
+            });
         };
         let mut written: Vec<CopiedStanza> = ready.into_iter().take(count as usize).collect();
         description.state.dedup_ids = session.delivered_ids();
@@ -275,6 +292,7 @@ impl C2sListener {
             handled,
             may_repeat,
             written: (acknowledged, written),
+            absent: absences.unreported_nodes(number)?,
         };
         (!session.is_handed_over()).then(|| StreamAnswer::Found(Box::new(found)))
     }
@@ -319,8 +337,16 @@ impl C2sListener {
             // the successor has them from the description
             Purpose::Move => items.drain(..).for_each(|item| item.token.stored()),
             Purpose::Merge => {
+                self.router.adoption.absences.note_merged(session.number);
+                // a node that is still lost may have died while it passed these to its successor
+                let is_back =
+                    adoption.is_some_and(|from| self.cluster.members().contains(from.node));
                 let count = adoption.map_or(0, |adoption| adoption.known_count as usize);
-                items.drain(..count.min(items.len())).for_each(|item| item.token.stored());
+                let is_known = |item: &mut OutboxItem<DeliveryToken>| {
+                    is_back || !item.bytes.starts_with(b"<message")
+                };
+                let known = items.extract_if(..count.min(items.len()), is_known);
+                known.for_each(|item| item.token.stored());
             }
         }
         let prepare = |items: &mut Vec<OutboxItem<DeliveryToken>>| {
@@ -333,6 +359,10 @@ impl C2sListener {
                 };
                 items.extract_if(.., is_outdated).for_each(|item| item.token.delivered());
             }
+            if !matches!(purpose, Purpose::Resume(_)) {
+                // the successor may sleep, and must not take the place of the disk
+                items.iter_mut().for_each(keep_stored_copy);
+            }
             if session.is_asleep() {
                 keep_latest_presence(items);
             }
@@ -341,5 +371,13 @@ impl C2sListener {
         let (router, to) = (Arc::clone(&self.router), *to);
         spawn(async move { router.resumption.finish_former_session(&session, to).await });
         true
+    }
+}
+
+/// Lets the offline copy of a message stay, whatever becomes of the message.
+fn keep_stored_copy(item: &mut OutboxItem<DeliveryToken>) {
+    if matches!(item.token.duty(), Some(Duty::OfflineCopy(copy)) if copy.is_stored()) {
+        let only_id = DeliveryToken::default().with_dedup_id(item.token.dedup_id());
+        std::mem::replace(&mut item.token, only_id).stored();
     }
 }

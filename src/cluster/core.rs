@@ -40,6 +40,8 @@ pub struct ClusterCore {
     pub(super) reliable_delivery: ReliableDelivery,
     pub(super) counts: CoreCounts,
     members: Arc<ClusterMembers>,
+    /// The latest nodes for which [`ClusterMembers::is_silent`] holds.
+    silent: Vec<NodeId>,
     last_tick: Moment,
     /// When the next [`CoreEvent::Tick`] is due.
     tick_next: Moment,
@@ -67,6 +69,7 @@ impl ClusterCore {
         ClusterCore {
             me: me.id,
             members: Arc::new(membership.members()),
+            silent: Vec::new(),
             membership,
             replicator: Replicator::new(me.id, tables, &settings),
             settings,
@@ -436,6 +439,7 @@ impl ClusterCore {
         if !self.replicator.add_replica(id) {
             self.counts.nodes_refused += 1;
         }
+        self.silent.retain(|silent| *silent != id);
         self.replicator.set_visible(id, true);
         if self.replicator.version_of(id) > 0 {
             self.counts.shown_again += 1;
@@ -449,6 +453,10 @@ impl ClusterCore {
 
     fn hide_peer(&mut self, id: NodeId, cause: DepartureCause, out: &mut Vec<CoreAction>) {
         self.counts.hidden += 1;
+        if matches!(cause, DepartureCause::Silent | DepartureCause::Unreachable) {
+            self.silent.insert(0, id);
+            self.silent.truncate(self.settings.nodes_max);
+        }
         if let Some(peer) = self.membership.peers.get(&id) {
             let (node, nodes) = (peer.node.clone(), self.membership.members().count());
             out.push(CoreAction::MemberLost { node, cause, nodes });
@@ -466,7 +474,7 @@ impl ClusterCore {
     }
 
     pub(super) fn emit_members(&mut self, out: &mut Vec<CoreAction>) {
-        let members = self.membership.members();
+        let members = self.membership.members().with_silent(self.silent.clone());
         if *self.members != members {
             self.members = Arc::new(members);
             out.push(CoreAction::Members(self.members.clone()));

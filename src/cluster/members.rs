@@ -30,6 +30,8 @@ pub struct ClusterMembers {
     is_store_writable: bool,
     /// The members that speak less than [`Protocol::NEWEST`] with this node.
     older: Vec<(NodeId, Protocol)>,
+    /// See [`Self::is_silent`].
+    silent: Vec<NodeId>,
 }
 
 /// Returns the state that a node announces to the other nodes. This is normally `state`.
@@ -60,7 +62,20 @@ impl ClusterMembers {
         let mut list: Vec<ClusterMember> = others.into_iter().chain([me]).collect();
         list.sort_by_key(|member| member.node.id);
         list.dedup_by_key(|member| member.node.id);
-        ClusterMembers { me: id, list, is_store_writable: true, older: Vec::new() }
+        let (older, silent) = Default::default();
+        ClusterMembers { me: id, list, is_store_writable: true, older, silent }
+    }
+
+    /// Sets the nodes for which [`Self::is_silent`] holds.
+    #[must_use]
+    pub(super) fn with_silent(self, silent: Vec<NodeId>) -> Self {
+        ClusterMembers { silent, ..self }
+    }
+
+    /// Whether a former member was lost without a sign that its process has ended. It may be frozen,
+    /// or serve clients on the other side of a network split.
+    pub fn is_silent(&self, id: NodeId) -> bool {
+        self.silent.contains(&id)
     }
 
     /// Sets the protocols of members. The others speak [`Protocol::NEWEST`].

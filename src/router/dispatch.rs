@@ -102,8 +102,17 @@ impl Router {
     ///
     /// `dedup_id` is the deduplication id of the original message, or 0 if it has none. The copies
     /// get an id that is derived from it. So if the original is sent again, no session gets its
-    /// copy twice.
-    pub(super) fn deliver_copies(&self, copies: Vec<Effect>, dedup_id: DedupId) {
+    /// copy twice. `token` is a share of the original's, and ends when the backup nodes of this node's
+    /// sessions have the copies.
+    pub(super) fn deliver_copies(
+        &self,
+        copies: Vec<Effect>,
+        dedup_id: DedupId,
+        token: DeliveryToken,
+    ) {
+        if copies.is_empty() {
+            return token.forwarded();
+        }
         for copy in copies {
             match copy {
                 Effect::Write(session_refs, copy) if dedup_id != 0 => {
@@ -113,19 +122,25 @@ impl Router {
                 other => self.apply_effects(vec![other]),
             }
         }
+        self.adoption.backups.forward_when_mirrored(token);
     }
 
     /// Sends carbon copies of a message to the other sessions of its sender, an account of this
     /// server. `dedup_id` is the id by which duplicates of the message are recognised, or 0 if it
     /// has none.
-    pub fn copy_to_senders_sessions(&self, message: &Stanza, dedup_id: DedupId) {
+    pub fn copy_to_senders_sessions(
+        &self,
+        message: &Stanza,
+        dedup_id: DedupId,
+        token: &DeliveryToken,
+    ) {
         let copies = self.local_router.copies_for_sessions(message, CopySide::Sent);
         if let Some(from) = message.from.as_ref().filter(|_| self.adoption.absences.is_recording())
             && decide_offline(message) == OfflineDecision::Store
         {
             self.adoption.absences.note_missed(from.bare_str(), CARBONS);
         }
-        self.deliver_copies(copies, dedup_id);
+        self.deliver_copies(copies, dedup_id, token.share());
     }
 
     /// Writes a stanza to the sessions in `session_refs` that are on this node. These sessions

@@ -66,7 +66,7 @@ use smallvec::SmallVec;
 use crate::account_commands::AccountCommands;
 use crate::account_removal::AccountRemoval;
 use crate::adoption::Adoption;
-use crate::adoption::absence::{FOR_ALL, STORED};
+use crate::adoption::report::{FOR_ALL, STORED};
 use crate::archive::MessageArchive;
 use crate::domain_service::{DomainService, PrivilegedHooks};
 use crate::envelope::SessionRefs;
@@ -399,7 +399,14 @@ impl Router {
                 is_disconnected: entry.row.flags & DISCONNECTED != 0,
             })
             .collect();
-        let plan = delivery::plan(stanza.kind, to.resource(), &candidates);
+        let plan = match delivery::plan(stanza.kind, to.resource(), &candidates) {
+            DeliveryPlan::Sessions(indexes)
+                if is_message && is_better_stored(&stanza, &indexes, &entries) =>
+            {
+                DeliveryPlan::HomeNode
+            }
+            plan => plan,
+        };
         if matches!(plan, DeliveryPlan::Sessions(_) | DeliveryPlan::HomeNode) {
             stanza = accept(stanza);
             let absences = &self.adoption.absences;
@@ -417,11 +424,6 @@ impl Router {
             }
         }
         match plan {
-            DeliveryPlan::Sessions(indexes)
-                if is_message && is_better_stored(&stanza, &indexes, &entries) =>
-            {
-                self.send_to_home_node(stanza, context);
-            }
             DeliveryPlan::Sessions(indexes) => {
                 let session_refs: SessionRefs = indexes
                     .iter()
@@ -437,8 +439,10 @@ impl Router {
                 }
                 let dedup_id =
                     if context.dedup_id == 0 { context.token.dedup_id() } else { context.dedup_id };
+                let token =
+                    if copies.is_empty() { Default::default() } else { context.token.share() };
                 self.deliver(&stanza, session_refs, context);
-                self.deliver_copies(copies, dedup_id);
+                self.deliver_copies(copies, dedup_id, token);
             }
             DeliveryPlan::HomeNode => self.send_to_home_node(stanza, context),
             DeliveryPlan::Account => self.answer_for_account(stanza, &to.bare(), context),

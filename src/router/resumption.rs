@@ -44,7 +44,7 @@ use smallvec::SmallVec;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 
-use crate::adoption::absence::FOR_ALL;
+use crate::adoption::report::FOR_ALL;
 use crate::dispatch::HOPS_MAX;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
 use crate::extension::{CopySide, Effect, Modules};
@@ -276,13 +276,14 @@ impl Resumption {
         only_here
     }
 
-    /// Lets the other devices of an account have a stored message that `session` fetches. One that
-    /// sleeps or has resumed gets a carbon copy, because a client that resumes reads no archive.
+    /// Sends a carbon copy of a stored message that `session` fetches to each other session of the
+    /// account that accepts messages. The message was stored while those were disconnected or cut off,
+    /// and a client that keeps its session reads no archive.
     pub(crate) fn share_stored(&self, session: &BoundSession, message: &Bytes, dedup_id: DedupId) {
         let account = session.jid.as_jid().bare_str();
         let mut entries = self.modules.sessions.of(account);
         entries.retain(|entry| {
-            entry.row.flags & (DISCONNECTED | CONTINUED) != 0
+            entry.row.priority.is_some_and(|priority| priority >= 0)
                 && *entry.row.jid != *session.jid.as_str()
         });
         self.router.adoption.absences.note_missed(account, FOR_ALL);

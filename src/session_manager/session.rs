@@ -32,6 +32,7 @@ use crate::pep_interests::PepInterests;
 use crate::session_copy::{QueuePart, SessionStep};
 use crate::session_mirror::{SessionMirror, written_attribute};
 pub use crate::session_ref::{SessionNumber, SessionRef};
+use crate::stream_facts::AdoptedFrom;
 pub use crate::write_outcome::{SessionWriteError, SessionWriteOutcome};
 
 /// Flag of a session row: the client has requested the roster and gets roster pushes (RFC 6121
@@ -211,6 +212,11 @@ impl BoundSession {
     /// What keeps the copy of the session current. `None` if the stream cannot be resumed.
     pub fn mirror(&self) -> Option<&Arc<SessionMirror>> {
         self.mirror.get()
+    }
+
+    /// Where the session was adopted from, unless its client has resumed it since.
+    pub fn adoption(&self) -> Option<AdoptedFrom> {
+        self.mirror()?.facts(|facts| facts.adoption)
     }
 
     /// Deletes the copy of the session.

@@ -3,6 +3,10 @@
 //!
 //! The backup node is the account's home node, or the next one if the session is there. A session
 //! keeps its backup node until that is lost.
+//!
+//! A backup node that falls silent may adopt its copies, which become outdated. It refuses a client
+//! that has received more stanzas than the copy has. So before this node acknowledges anything more
+//! to the client, it sends a stanza that no such copy has.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,6 +23,10 @@ use jabiru_cluster::replicated::mirror::{BrokenStream, CopyChange, MirrorCopies}
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_util::debug;
 use jabiru_util::supervision::{for_each_caught, spawn};
+use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::namespaces::PING;
+use jabiru_xmpp::stanza::Stanza;
 use parking_lot::RwLock;
 use tokio::sync::{Mutex, oneshot};
 use tokio::task::{consume_budget, yield_now};
@@ -208,8 +216,22 @@ impl SessionBackups {
                 while link.as_ref().is_some_and(|link| link.is_busy()) {
                     sleep(BATCH_INTERVAL).await;
                 }
+                let former = mirror.last_backup_node();
+                if former.is_some_and(|former| self.cluster.members().is_silent(former)) {
+                    outdate_copy(&session);
+                }
                 mirror.fill(link);
             }
         })
     }
+}
+
+/// See the top of this file. The client's answer is ignored.
+fn outdate_copy(session: &BoundSession) {
+    let (from, to) = (Jid::parse(session.jid.domain()).ok(), Some(session.jid.as_jid().clone()));
+    let ping =
+        Stanza::new(Kind::Iq(IqType::Get), from, to, format!("<ping xmlns='{PING}'/>").into());
+    let ping = Stanza { id: Some("backup".into()), ..ping };
+    // this fails if the session is ending
+    let _ = session.write_undelivered(ping.write(), DeliveryToken::default());
 }

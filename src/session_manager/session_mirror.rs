@@ -4,9 +4,10 @@
 //! A stanza is recognised by the address of its bytes, which the outbox never copies.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use jabiru_cluster::node::NodeId;
 use jabiru_cluster::replicated::mirror::{CopyChange, Held, MirrorLink, MirroredState};
 use jabiru_net::outbox::{OutboxItem, OutboxTap};
 use jabiru_xmpp::error::StreamError;
@@ -57,12 +58,15 @@ struct State {
     farewell: Option<Box<StreamError>>,
 }
 
-/// Lets the server acknowledge a client's stanzas up to this number when it is dropped.
-struct MirroredCount(Arc<ClientTokens>, u64);
+/// Lets the server acknowledge a client's stanzas up to this number when it is dropped, unless the
+/// link has failed.
+struct MirroredCount(Arc<ClientTokens>, u64, Weak<BackupLink>);
 
 impl Drop for MirroredCount {
     fn drop(&mut self) {
-        self.0.note_mirrored(self.1);
+        if self.2.upgrade().is_some_and(|link| !link.has_failed()) {
+            self.0.note_mirrored(self.1);
+        }
     }
 }
 
@@ -153,7 +157,6 @@ impl SessionMirror {
         let count = self.client_tokens.mirrorable_count();
         let was_described = std::mem::replace(&mut self.state.lock().is_described, true);
         let description = (!was_described).then(describe);
-        let mirrored: Held = Arc::new(MirroredCount(Arc::clone(&self.client_tokens), count));
         let mut state = self.state.lock();
         let Some(link) = state.link.clone() else { return };
         match description {
@@ -176,7 +179,14 @@ impl SessionMirror {
             link.push(self.number, CopyChange::Complete, Bytes::new());
         }
         drop(state);
+        let (tokens, weak_link) = (Arc::clone(&self.client_tokens), Arc::downgrade(&link));
+        let mirrored: Held = Arc::new(MirroredCount(tokens, count, weak_link));
         link.hold(&mirrored);
+    }
+
+    /// The node that has got the last steps, whether it still does or not.
+    pub fn last_backup_node(&self) -> Option<NodeId> {
+        self.state.lock().link.as_ref().map(|link| link.to())
     }
 
     /// Deletes the copy.

@@ -245,9 +245,7 @@ impl SessionRegistry {
     pub fn renew(&self, session: &BoundSession, after: u64) {
         let bound = self.next_bind_stamp(&session.jid.bare()).max(after.saturating_add(1));
         session.change(|row| (row.bound, row.flags) = (bound, row.flags | CONTINUED));
-        if self.local.contains_key(&session.number) {
-            self.publish(session);
-        }
+        self.publish(session);
     }
 
     /// Whether a session of another node had a successor, which has ended since. Its client has left,
@@ -292,8 +290,10 @@ impl SessionRegistry {
 
     /// Publishes a session to all nodes. Each node ends its older sessions with the same full JID.
     pub fn publish(&self, session: &BoundSession) {
-        self.cluster.put_row(session.number, EphemeralRow::Session(session.row()));
-        self.close_conflicting(&session.jid.bare());
+        if self.local.contains_key(&session.number) {
+            self.cluster.put_row(session.number, EphemeralRow::Session(session.row()));
+            self.close_conflicting(&session.jid.bare());
+        }
     }
 
     fn create(

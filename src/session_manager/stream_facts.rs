@@ -42,8 +42,8 @@ impl Since {
 pub struct Suspension {
     /// Number of stanzas that were written to the client.
     pub sent: u32,
-    /// `false` if the stream's node was lost while the client was connected. That node may have
-    /// written more or fewer stanzas than `sent`.
+    /// `false` if the stream's node was killed while the client was connected. That node may have
+    /// written more stanzas than `sent`.
     pub is_exact: bool,
     /// When the connection was found to be lost.
     pub lost: Since,
@@ -74,6 +74,8 @@ pub struct AdoptedFrom {
     pub node: NodeId,
     /// Number of stanzas at the beginning of the queue that that node has had too.
     pub known_count: u32,
+    /// Whether that node fell silent, and so may have gone on serving the client.
+    pub is_silent: bool,
 }
 
 /// See the top of this file.

@@ -478,7 +478,11 @@ impl ArchiveRouter {
                     context.token.delivered();
                 }
                 _ => {
-                    router.copy_to_senders_sessions(&add_to_archive(stanza), dedup_id);
+                    router.copy_to_senders_sessions(
+                        &add_to_archive(stanza),
+                        dedup_id,
+                        &context.token,
+                    );
                     context.token.delivered();
                 }
             }

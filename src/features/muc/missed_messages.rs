@@ -1,5 +1,6 @@
 //! What occupants have missed while their room existed twice, after a network split or while its home
-//! node was frozen. A session that both copies had has got the messages of both.
+//! node was frozen. A session that had entered before has got the messages of both copies, if both
+//! still have it: one has written to the session that was adopted.
 
 use bytes::Bytes;
 use jabiru_xmpp::jid::Jid;
@@ -20,7 +21,11 @@ pub(super) fn missed_messages(
 ) -> impl FnOnce(&RoomState) -> Vec<RoomOutput> + use<> {
     let sides = [(ours, theirs), (theirs, ours)].map(|(own, other)| {
         let sessions = own.occupants().flat_map(|occupant| &occupant.sessions);
-        let only_here = sessions.filter(|session| other.occupant_by_jid(&session.jid).is_none());
+        let only_here = sessions.filter(|session| {
+            let mut there =
+                other.occupant_by_jid(&session.jid).into_iter().flat_map(|one| &one.sessions);
+            !there.any(|one| one.jid == session.jid && one.entry_step == session.entry_step)
+        });
         let is_known = |message: &Bytes| own.history.iter().any(|known| known.message == *message);
         let messages = || other.history.iter().map(|one| &one.message);
         let first_known = messages().position(is_known);

@@ -3,12 +3,15 @@
 //! While a node is absent, each other node notes what its sessions miss, and tells it when it is
 //! back. The node holds back new messages until then. For each session, one of these follows:
 //!
-//! - It was adopted, and the adopted session still exists: it gets that one's queue
-//!   (`c2s/stream_contest`).
+//! - The other side has a session of the same stream, which has got all that this one has missed. The
+//!   two are merged (`c2s/stream_contest`), and both are ended if that fails.
 //! - It has missed only what is sent again: stored messages, presence and PEP events. It goes on.
 //! - Otherwise it is ended, so that its client logs in again and catches up.
+//!
+//! A session must not escape this by moving. So it stays on its node until it is judged, and moves only
+//! to a node from which the same nodes are absent.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -22,8 +25,9 @@ use jabiru_cluster::node::{NodeId, NodeName};
 use jabiru_cluster::protocol::Capability;
 use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_session_manager::congestion::is_from_own_account;
+use jabiru_session_manager::delivery_token::Transit;
 use jabiru_session_manager::offline_rules::{OfflineDecision, decide_offline};
-use jabiru_session_manager::session::{BoundSession, CARBONS, INTERESTED, SessionNumber};
+use jabiru_session_manager::session::{BoundSession, INTERESTED, MessageHold, SessionNumber};
 use jabiru_session_manager::session_backups::SessionBackups;
 use jabiru_session_manager::sessions::RosterObserver;
 use jabiru_util::info;
@@ -32,10 +36,11 @@ use jabiru_xmpp::error::{StreamCondition, StreamError};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{IqType, Kind, PresenceType};
 use jabiru_xmpp::stanza::{Stanza, is_stanza};
-use parking_lot::RwLock;
-use serde::{Deserialize, Serialize};
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::watch;
 use tokio::time::sleep;
 
+use super::report::{Consequence, Missed, MissedReport};
 use crate::RouterRef;
 use crate::domain_service::ReturnedEnvelope;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader, address_batches};
@@ -59,7 +64,7 @@ const RECORD_TIME_MAX: Duration = Duration::from_secs(15 * 60);
 /// sessions count as having missed everything. This is an unmeasured default.
 const BACKLOG_BYTES_MAX: usize = 8 << 20;
 
-/// Maximum number of accounts that are noted for an absent node, which keeps its report below 1 MiB.
+/// Maximum number of accounts that are noted for an absent node, which keeps its report at a few MiB.
 /// Beyond it, its sessions count as having missed everything.
 const ACCOUNTS_MAX: usize = 80_000;
 
@@ -67,24 +72,37 @@ const ACCOUNTS_MAX: usize = 80_000;
 /// the lowest id is forgotten first.
 const ABSENCES_MAX: usize = 256;
 
-/// Kind of a missed stanza: a message for all sessions of the account. [`CARBONS`] and
-/// [`INTERESTED`] stand for what only sessions with those flags get.
-pub const FOR_ALL: u8 = 128;
+/// How long a session waits for its merge before it is ended. A merge takes a few round trips. This is an
+/// unmeasured default, below the time for which a client waits for `<resumed/>`.
+const MERGE_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Kind of a missed stanza: a stored message, which only one session of the account fetches.
-pub const STORED: u8 = 64;
+/// Holds back all that would move a client past a gap: messages, and roster pushes too.
+#[derive(Debug)]
+struct GapHold {
+    session: Arc<BoundSession>,
+    _messages: MessageHold,
+}
 
-/// What the sessions of a node have missed while it was absent.
-#[derive(Debug, Default, Serialize, Deserialize)]
-struct MissedReport {
-    /// The kinds of stanzas for each account, by the hash of its name.
-    by_account: HashMap<u64, u8>,
-    /// Sessions that have missed a stanza that was addressed to them.
-    sessions: BTreeSet<SessionNumber>,
-    /// The number and the bind stamp of each adopted session.
-    adopted: Vec<(SessionNumber, u64)>,
-    /// Whether they may have missed more.
-    is_incomplete: bool,
+impl GapHold {
+    fn new(session: Arc<BoundSession>) -> Self {
+        session.begin_handover();
+        Self { _messages: session.hold_messages(), session }
+    }
+}
+
+impl Drop for GapHold {
+    fn drop(&mut self) {
+        self.session.end_handover();
+    }
+}
+
+/// The sessions that are merged with another one of the same stream.
+#[derive(Debug, Default)]
+struct Merges {
+    /// The sender is dropped when the session is merged or ended.
+    awaited: HashMap<SessionNumber, (GapHold, watch::Sender<()>)>,
+    /// For reports that come after the merge.
+    done: HashMap<SessionNumber, Instant>,
 }
 
 #[derive(Debug)]
@@ -127,6 +145,9 @@ pub struct Absences {
     is_recording: AtomicBool,
     /// The other members, as of the last change of membership.
     arrivals: RwLock<HashMap<NodeId, ClusterMember>>,
+    /// Number of members whose report may be on its way.
+    unreported_count: watch::Sender<usize>,
+    merges: Mutex<Merges>,
 }
 
 impl RosterObserver for Absences {
@@ -148,6 +169,8 @@ impl Absences {
             by_node: RwLock::default(),
             is_recording: AtomicBool::new(false),
             arrivals: RwLock::default(),
+            unreported_count: watch::Sender::new(0),
+            merges: Mutex::default(),
         })
     }
 
@@ -193,6 +216,7 @@ impl Absences {
         let this = Arc::clone(self);
         spawn(async move {
             sleep(RECORD_TIME_MAX).await;
+            this.merges.lock().done.retain(|_, at| at.elapsed() < RECORD_TIME_MAX);
             this.change_of(node, |absence| {
                 if absence.since == since {
                     absence.stop_recording();
@@ -207,8 +231,8 @@ impl Absences {
         self.change_of(node, |absence| absence.accounts = Some(accounts));
     }
 
-    pub(super) fn note_adopted(&self, node: NodeId, adopted: Vec<(SessionNumber, u64)>) {
-        self.change_of(node, |absence| absence.report.adopted = adopted);
+    pub(super) fn note_adopted(&self, node: NodeId, numbers: impl Iterator<Item = SessionNumber>) {
+        self.change_of(node, |absence| absence.report.adopted.extend(numbers));
     }
 
     /// Notes that these sessions of an absent node have missed a stanza.
@@ -256,16 +280,19 @@ impl Absences {
         if !self.is_recording() {
             return;
         }
-        let (account, members) = (stable_hash(account.as_bytes()), self.modules.cluster.members());
-        let is_new = |node: &NodeId, absence: &Absence| {
-            let known = absence.report.by_account.get(&account).copied().unwrap_or(0);
-            // any account: clients also log in at a node that is cut off
-            absence.is_recording && known & kind == 0 && !members.contains(*node)
+        let missed =
+            Missed::new(kind, self.modules.sessions.of(account).iter().map(|one| &one.row));
+        let account = stable_hash(account.as_bytes());
+        // any account: clients also log in at a node that is cut off
+        let is_new = |absence: &Absence| {
+            let known = absence.report.by_account.get(&account);
+            absence.is_recording && !known.is_some_and(|known| known.covers(&missed))
         };
-        if self.by_node.read().iter().any(|(node, absence)| is_new(node, absence)) {
+        if self.by_node.read().values().any(is_new) {
             self.change(|by_node| {
-                for (_, absence) in by_node.iter_mut().filter(|(node, one)| is_new(node, one)) {
-                    *absence.report.by_account.entry(account).or_default() |= kind;
+                for absence in by_node.values_mut().filter(|absence| is_new(absence)) {
+                    let known = absence.report.by_account.entry(account);
+                    known.or_insert_with(|| missed.clone()).add(&missed);
                     if absence.report.by_account.len() > ACCOUNTS_MAX {
                         absence.stop_recording();
                     }
@@ -324,11 +351,13 @@ impl Absences {
 
     /// Informs the nodes that are back, and waits for the reports of those that may have taken this
     /// one for lost. Must be called in order with the events of the cluster.
-    pub(crate) fn members_changed(&self, members: &ClusterMembers) {
+    pub(crate) fn members_changed(self: &Arc<Self>, members: &ClusterMembers) {
         let current = members.others().map(|member| (member.node.id, member.clone())).collect();
         let former = std::mem::replace(&mut *self.arrivals.write(), current);
         for member in members.others() {
             let node = member.node.id;
+            // its loss may not be settled yet
+            self.router.adoption.for_each_parked(node, |parked| self.note_undelivered(parked));
             let absence = self.change(|by_node| by_node.remove(&node));
             let is_met_again =
                 former.get(&node).is_some_and(|former| former.arrival != member.arrival);
@@ -349,18 +378,67 @@ impl Absences {
         });
     }
 
-    fn hold_until_reported(&self, node: NodeId) {
-        let sessions = self.modules.sessions.all_local();
-        let affected = sessions.iter().filter(|session| session.row().flags != 0);
-        let holds: Vec<_> = affected.map(|session| session.hold_messages()).collect();
-        let cluster = Arc::clone(&self.modules.cluster);
+    fn hold_until_reported(self: &Arc<Self>, node: NodeId) {
+        let sessions = self.modules.sessions.all_local().into_iter();
+        let affected =
+            sessions.filter(|session| session.is_available() || session.row().flags != 0);
+        let (holds, this): (Vec<_>, _) = (affected.map(GapHold::new).collect(), Arc::clone(self));
+        self.unreported_count.send_modify(|count| *count += 1);
         spawn(async move {
-            cluster.barrier_with(node).await;
+            this.modules.cluster.barrier_with(node).await;
             drop(holds);
+            this.unreported_count.send_modify(|count| *count -= 1);
         });
     }
 
-    fn report(&self, node: NodeId, Absence { report, backlog, .. }: Absence) {
+    /// Waits until the members that may have taken this node for lost have said so.
+    pub async fn wait_for_reports(&self) {
+        let _ = self.unreported_count.subscribe().wait_for(|count| *count == 0).await;
+    }
+
+    /// Waits until the session `number` is merged or ended, if a report demands that. Returns whether
+    /// one does.
+    pub async fn wait_for_merge(&self, number: SessionNumber) -> bool {
+        let end = self.merges.lock().awaited.get(&number).map(|(_, end)| end.subscribe());
+        let Some(mut end) = end else { return false };
+        let _ = end.changed().await;
+        true
+    }
+
+    /// The silent nodes, which may report on the session `number` when they are back. `None` if the
+    /// session must not move now.
+    pub fn unreported_nodes(&self, number: SessionNumber) -> Option<Vec<NodeId>> {
+        let members = self.modules.cluster.members();
+        let may_return = |node: &NodeId| members.is_silent(*node) || members.contains(*node);
+        let nodes = self.by_node.read().keys().copied().filter(may_return).collect();
+        let is_judged = *self.unreported_count.borrow() == 0
+            && !self.merges.lock().awaited.contains_key(&number)
+            && self.modules.sessions.local(number).is_some();
+        is_judged.then_some(nodes)
+    }
+
+    /// Whether `nodes` are lost for this node too, so that a session that comes here gets their reports.
+    pub async fn are_absent(&self, nodes: &[NodeId]) -> bool {
+        for node in nodes {
+            // this node may be about to notice the loss
+            self.modules.cluster.barrier_with(*node).await;
+        }
+        let members = self.modules.cluster.members();
+        !nodes.iter().any(|node| members.contains(*node))
+    }
+
+    /// Notes that the session `number` has given its queue to another one of its stream, or gets that
+    /// one's.
+    pub fn note_merged(&self, number: SessionNumber) {
+        let mut merges = self.merges.lock();
+        merges.done.insert(number, Instant::now());
+        let awaited = merges.awaited.remove(&number);
+        drop(merges);
+        drop(awaited);
+    }
+
+    fn report(&self, node: NodeId, Absence { since, mut report, backlog, .. }: Absence) {
+        report.time = since.elapsed();
         let cluster = Arc::clone(&self.modules.cluster);
         let first = cluster.call(MISSED, node, &report);
         for envelope in backlog.into_iter().filter(|envelope| !self.is_outdated(envelope)) {
@@ -385,64 +463,57 @@ impl Absences {
 
     fn handle_report(self: Arc<Self>, from: NodeId, report: MissedReport) {
         self.backups.begin_anew(from);
-        let stamps: HashMap<SessionNumber, u64> = report.adopted.iter().copied().collect();
-        let (mut adopted, mut going_on, mut ended_count) = (Vec::new(), Vec::new(), 0);
+        let (mut unmerged, mut going_on, mut ended_count) = (Vec::new(), Vec::new(), 0);
         for_each_caught(self.modules.sessions.all_local(), |session| {
-            match stamps.get(&session.number) {
-                Some(stamp) if !self.shares_stored(&session, &report) => {
-                    adopted.push((session.hold_messages(), *stamp, session));
+            match self.consequence(&session, from, &report) {
+                Consequence::GoesOn => going_on.push(session),
+                Consequence::Fetches => {
+                    self.router.offline.fetch(&session, None, Transit::default());
+                    going_on.push(session);
                 }
-                None if !self.has_missed(&session, &report) => going_on.push(session),
-                _ => {
-                    self.end(&session);
-                    ended_count += 1;
+                Consequence::NeedsMerge => {
+                    let (mut merges, number) = (self.merges.lock(), session.number);
+                    if merges.done.get(&number).is_none_or(|at| at.elapsed() > report.time) {
+                        let wait = || (GapHold::new(session), watch::Sender::new(()));
+                        merges.awaited.entry(number).or_insert_with(wait);
+                        unmerged.push(number);
+                    }
                 }
+                Consequence::Ends => ended_count += usize::from(self.end(&session)),
             }
         });
-        if ended_count > 0 {
-            info!(node = %from, sessions = ended_count, "ended sessions that have missed stanzas while another node took this one for lost");
-        }
+        log_ended(from, ended_count);
         self.router.services().for_each(|service| service.sessions_were_given_up(from, &going_on));
         spawn(async move {
-            self.modules.cluster.barrier().await;
-            for (_hold, stamp, session) in adopted {
-                // a session that has got the queue of the adopted one has a new stamp
-                if session.row().bound == stamp
-                    && self.modules.sessions.successor_of(&session).is_none()
-                {
-                    self.end(&session);
-                }
-            }
+            sleep(MERGE_TIME_MAX).await;
+            let awaited =
+                unmerged.iter().filter_map(|number| self.merges.lock().awaited.remove(number));
+            log_ended(from, awaited.filter(|(hold, _)| self.end(&hold.session)).count());
         });
     }
 
-    /// Whether messages were stored that another session may fetch. The queue of an adopted session
-    /// does not have them.
-    fn shares_stored(&self, session: &BoundSession, report: &MissedReport) -> bool {
-        let account = session.jid.as_jid().bare_str();
-        let kinds = report.by_account.get(&stable_hash(account.as_bytes()));
-        (report.is_incomplete || kinds.is_some_and(|kinds| kinds & STORED != 0))
-            && self.modules.sessions.of(account).len() > 1
+    fn consequence(
+        &self,
+        session: &BoundSession,
+        by: NodeId,
+        report: &MissedReport,
+    ) -> Consequence {
+        let entries = self.modules.sessions.of(session.jid.as_jid().bare_str());
+        let rows = entries.iter().map(|entry| &entry.row);
+        match (report.consequence((session.number, &session.row()), rows), session.adoption()) {
+            // what a stand-in has missed does not matter to the session that gets its queue
+            (_, Some(from)) if from.node == by => Consequence::NeedsMerge,
+            (Consequence::Ends, Some(from)) if from.is_silent => Consequence::NeedsMerge,
+            (Consequence::NeedsMerge, _) if session.mirror().is_none() => Consequence::Ends,
+            (consequence, _) => consequence,
+        }
     }
 
-    fn has_missed(&self, session: &BoundSession, report: &MissedReport) -> bool {
-        let account = session.jid.as_jid().bare_str();
-        let kinds = match report.is_incomplete {
-            true => CARBONS | INTERESTED | STORED,
-            false => report.by_account.get(&stable_hash(account.as_bytes())).copied().unwrap_or(0),
-        };
-        let row = session.row();
-        let receives = row.priority.is_some_and(|priority| priority >= 0);
-        let has_sibling = || self.modules.sessions.local_sessions(&session.jid.bare()).len() > 1;
-        report.sessions.contains(&session.number)
-            || kinds & row.flags & (CARBONS | INTERESTED) != 0
-            || (receives && (kinds & FOR_ALL != 0 || (kinds & STORED != 0 && has_sibling())))
-    }
-
-    /// Ends a session without writing what is queued, which would move its client past the gap.
-    fn end(&self, session: &BoundSession) {
-        if session.is_handed_over() {
-            return;
+    /// Ends a session without writing what is queued, which would move its client past the gap. Returns
+    /// `false` if it is over already.
+    fn end(&self, session: &BoundSession) -> bool {
+        if session.is_handed_over() || self.modules.sessions.local(session.number).is_none() {
+            return false;
         }
         let text = "stanzas were missed while the server's nodes were separated; connect again";
         self.modules.sessions.release(session);
@@ -450,5 +521,12 @@ impl Absences {
             session.outbox().abort(StreamError::new(StreamCondition::Reset, text).last_words());
         queued.retain(|item| is_stanza(&item.bytes));
         self.router.reroute_in_task(queued);
+        true
+    }
+}
+
+fn log_ended(node: NodeId, sessions: usize) {
+    if sessions > 0 {
+        info!(%node, sessions, "ended sessions that have missed stanzas while another node took this one for lost");
     }
 }

@@ -100,7 +100,7 @@ impl Adoption {
         };
         let (loss, none) = (self.loss_of(lost), AdoptedSessions::new());
         let adopted = loss.as_ref().and_then(|loss| loss.adopted_here.get());
-        let adopted = adopted.map_or(&none, |(adopted, _)| adopted);
+        let adopted = adopted.unwrap_or(&none);
         if let Some(numbers) = named_sessions(&header.command, lost) {
             let sessions = numbers.iter().filter_map(|number| adopted.get(number));
             return self.write_named(
@@ -196,7 +196,7 @@ impl Adoption {
 }
 
 fn is_adopted_from(lost: NodeId, session: &BoundSession) -> bool {
-    let adoption = session.mirror().and_then(|mirror| mirror.facts(|facts| facts.adoption));
+    let adoption = session.adoption();
     adoption.is_some_and(|adoption| adoption.node == lost)
         || (adoption.is_some() && session.is_in_handover())
 }

@@ -8,10 +8,11 @@
 //! 4. When all nodes have done so, the adopted sessions release what they have held back, and can be
 //!    resumed. Only sessions that no node has adopted are reported as lost.
 //!
-//! `absence` has what happens if the lost node comes back.
+//! `absence` and `report` have what happens if the lost node comes back.
 
 pub mod absence;
 mod missed;
+pub(crate) mod report;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, OnceLock, Weak};
@@ -42,8 +43,8 @@ use crate::domain_service::ReturnedEnvelope;
 use crate::envelope::{EnvelopeCommand, EnvelopeHeader};
 use crate::extension::{Modules, StreamEnd};
 
-/// Asks a node which sessions of this lost node it has adopted: their numbers and bind stamps there.
-const ADOPTED: Service<NodeId, Vec<(SessionNumber, u64)>> =
+/// Asks a node which sessions of this lost node it has adopted: their numbers there.
+const ADOPTED: Service<NodeId, Vec<SessionNumber>> =
     Service::new(129, "adopted sessions", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(STEP_TIME_MAX)
         .repeatable()
@@ -93,7 +94,7 @@ pub struct Adoption {
 #[derive(Debug)]
 struct Loss {
     stage: watch::Sender<Stage>,
-    adopted_here: OnceLock<(AdoptedSessions, Vec<(SessionNumber, u64)>)>,
+    adopted_here: OnceLock<AdoptedSessions>,
     /// `None` when they were passed on. Used only in order with the events of the cluster.
     parked: Mutex<Option<Vec<ReturnedEnvelope>>>,
     adopters: OnceLock<Adopters>,
@@ -142,7 +143,7 @@ impl Adoption {
         cluster.serve_async(ADOPTED, self, |this, lost| async move {
             let loss = this.wait_for_stage(lost, Stage::Adopted).await;
             let adopted = loss.as_ref().and_then(|loss| loss.adopted_here.get());
-            adopted.map(|(_, numbers)| numbers.clone()).unwrap_or_default()
+            adopted.into_iter().flat_map(HashMap::keys).copied().collect::<Vec<_>>()
         });
         cluster.serve_async(AWAIT_MISSED, self, |this, lost| async move {
             this.wait_for_stage(lost, Stage::Forwarded).await;
@@ -206,19 +207,18 @@ impl Adoption {
         let resumable = spawn_blocking(move || this.adopt_here(node, &own_loss, copies));
         let resumable = resumable.await.unwrap_or_default();
         loss.stage.send_replace(Stage::Adopted);
-        let (mut adopters, mut stamps) = (Adopters::default(), Vec::new());
+        let mut adopters = Adopters::default();
         if !resumable.is_empty() {
             for (adopter, adopted) in cluster.call_all(ADOPTED, &node).await {
-                for (number, stamp) in adopted.unwrap_or_default() {
+                for number in adopted.unwrap_or_default() {
                     adopters.all.insert(adopter.id);
                     adopters.by_number.insert(number, adopter.id);
-                    stamps.push((number, stamp));
                 }
             }
             // the rows of the adopted sessions take the place of those that linger
             cluster.barrier().await;
         }
-        self.absences.note_adopted(node, stamps);
+        self.absences.note_adopted(node, adopters.by_number.keys().copied());
         let adopters = loss.adopters.get_or_init(|| adopters);
         cluster.tables().sessions.end_lingering(node);
         self.router.resumption.choices.wait_for_open().await;
@@ -230,7 +230,7 @@ impl Adoption {
             let this = Arc::clone(self);
             spawn_blocking(move || this.report_unadopted(node, &lost));
         }
-        if let Some((adopted, _)) = loss.adopted_here.get().filter(|(all, _)| !all.is_empty()) {
+        if let Some(adopted) = loss.adopted_here.get().filter(|all| !all.is_empty()) {
             cluster.call_all(AWAIT_MISSED, &node).await;
             cluster.barrier().await;
             for_each_caught(adopted.values(), |session| {
@@ -256,7 +256,7 @@ impl Adoption {
         rows.sort_unstable_by_key(|entry| std::cmp::Reverse(entry.row.bound));
         let (resumable, others): (Vec<_>, Vec<_>) =
             rows.into_iter().partition(|entry| entry.row.flags & RESUMABLE != 0);
-        let (mut adopted, mut stamps) = (AdoptedSessions::new(), Vec::new());
+        let mut adopted = AdoptedSessions::new();
         let adopter = self.adopter.get().and_then(Weak::upgrade).filter(|_| has_backups);
         // a session without a row has ended, even if its copy has not heard of that
         for entry in &resumable {
@@ -265,14 +265,13 @@ impl Adoption {
                 && let Some(Some(session)) = catch_panic(|| Arc::clone(adopter).adopt(node, *copy))
             {
                 adopted.insert(entry.number, session);
-                stamps.push((entry.number, entry.row.bound));
             }
         }
         if !adopted.is_empty() {
             info!(%node, sessions = adopted.len(), "adopted sessions of a lost node");
             metrics::add(metrics::SESSIONS_ADOPTED, adopted.len());
         }
-        loss.adopted_here.get_or_init(|| (adopted, stamps));
+        loss.adopted_here.get_or_init(|| adopted);
         let presence = Arc::clone(&self.router.presence);
         spawn_blocking(move || presence.report_lost_sessions(node, &others));
         resumable
@@ -309,6 +308,13 @@ impl Adoption {
                 drop(parked);
                 self.pass_on(&loss, returned)
             }
+        }
+    }
+
+    /// Passes the envelopes that are parked for `node` to `visit`.
+    pub(crate) fn for_each_parked(&self, node: NodeId, visit: impl FnMut(&ReturnedEnvelope)) {
+        if let Some(loss) = self.loss_of(node) {
+            loss.parked.lock().iter().flatten().for_each(visit);
         }
     }
 

@@ -71,6 +71,23 @@ impl Presence {
         }
     }
 
+    /// Sends the presence of a session, and fetches that of its contacts. To be called when it was
+    /// merged with another session, which may have had or sent older presence.
+    pub fn exchange_again(&self, session: &BoundSession) {
+        let account = session.jid.bare();
+        let contacts = self.contacts(&account);
+        match &session.sent_presence().last {
+            Some(last) => self.broadcast(last, self.watchers(&account, &contacts)),
+            None => return,
+        }
+        self.probe_contacts(session, &account, &contacts);
+    }
+
+    /// Whether a session was adopted from a node that is back, and may have other presence by now.
+    fn is_stand_in(&self, session: &BoundSession) -> bool {
+        session.adoption().is_some_and(|from| self.modules.cluster.members().contains(from.node))
+    }
+
     /// Answers a probe from another server or a client (RFC 6121 §4.3.2).
     pub(crate) fn answer_probe(&self, stanza: &Stanza) {
         let (Some(viewer), Some(to)) = (&stanza.from, &stanza.to) else { return };
@@ -155,7 +172,7 @@ impl Presence {
     /// the probed JIDs; a bare JID stands for all sessions of its account. Accounts whose presence
     /// the viewer may not see are skipped.
     pub(crate) fn answer_probe_here(&self, viewer: &Jid, addresses: &[Jid]) {
-        self.answer_probe_for(viewer, addresses, |_| true);
+        self.answer_probe_for(viewer, addresses, |session| !self.is_stand_in(session));
     }
 
     /// Like [`Self::answer_probe_here`], for the sessions that `is_asked` selects.
@@ -196,25 +213,28 @@ impl Presence {
         self.router.privileged_hooks().for_each(|hooks| hooks.node_needs_presence(to));
         let this = Arc::clone(&self.router.presence);
         spawn(Arc::clone(&this).resend_presence_to_groups(to));
-        tokio::task::spawn_blocking(move || {
-            for_each_caught(this.modules.sessions.all_local(), |session| {
-                // the session that it stands in for is back, and may have other presence by now
-                let adoption =
-                    session.mirror().and_then(|mirror| mirror.facts(|facts| facts.adoption));
-                if adoption.is_some_and(|from| this.modules.cluster.members().contains(from.node)) {
-                    return;
-                }
-                let account = session.jid.bare();
-                let contacts = this.contacts(&account);
-                // members of the account's shared groups get it from `resend_presence_to_groups`
-                let accounts = contacts.watchers(&account, |_| false);
-                let accounts: Vec<Jid> = accounts.into_iter().map(Jid::from).collect();
-                let sent_presence = session.sent_presence();
-                if let Some(last) = &sent_presence.last {
-                    this.send_to_node(to, last, &accounts);
-                }
+        spawn(async move {
+            // only then is it known which sessions go on
+            this.router.adoption.absences.wait_for_reports().await;
+            tokio::task::spawn_blocking(move || {
+                for_each_caught(this.modules.sessions.all_local(), |session| {
+                    this.resend_presence_of(&session, to);
+                });
             });
         });
+    }
+
+    fn resend_presence_of(&self, session: &BoundSession, to: NodeId) {
+        if self.is_stand_in(session) || self.modules.sessions.successor_of(session).is_some() {
+            return;
+        }
+        let account = session.jid.bare();
+        // members of the account's shared groups get it from `resend_presence_to_groups`
+        let accounts = self.contacts(&account).watchers(&account, |_| false);
+        let accounts: Vec<Jid> = accounts.into_iter().map(Jid::from).collect();
+        if let Some(last) = &session.sent_presence().last {
+            self.send_to_node(to, last, &accounts);
+        }
     }
 
     /// Resends presence for shared groups after the node `to` has reconnected. Each session of this
