@@ -70,11 +70,11 @@ impl Client {
         response
     }
 
-    /// Logs in. The requests go alternately to two nodes.
+    /// Authenticates. The requests go alternately to two nodes.
     #[track_caller]
-    fn log_in(nodes: &[Node], user: &str, password: &str) -> Client {
+    fn authenticate(nodes: [&Node; 2], user: &str, password: &str) -> Client {
         use base64::Engine as _;
-        let (first, sid) = create_session(&nodes[0]);
+        let (first, sid) = create_session(nodes[0]);
         assert!(first.contains("<mechanism>PLAIN</mechanism>"), "{first}");
         assert!(first.contains(" from='localhost'"), "{first}");
         let mut client = Client { sid, rid: 100 };
@@ -82,12 +82,19 @@ impl Client {
         let plain = base64::engine::general_purpose::STANDARD.encode(plain);
         let sasl = "urn:ietf:params:xml:ns:xmpp-sasl";
         let auth = format!("<auth xmlns='{sasl}' mechanism='PLAIN'>{plain}</auth>");
-        let response = client.send_next(&nodes[1], &auth).response();
+        let response = client.send_next(nodes[1], &auth).response();
         assert!(response.contains("<success "), "{response}");
         client.rid += 1;
         let restart = "xmpp:restart='true'";
-        let response = client.send_with_rid(&nodes[0], client.rid, restart, "").response();
+        let response = client.send_with_rid(nodes[0], client.rid, restart, "").response();
         assert!(response.contains("urn:ietf:params:xml:ns:xmpp-bind"), "{response}");
+        client
+    }
+
+    /// Logs in. The requests go alternately to two nodes.
+    #[track_caller]
+    fn log_in(nodes: &[Node], user: &str, password: &str) -> Client {
+        let mut client = Self::authenticate([&nodes[0], &nodes[1]], user, password);
         let bind =
             "<bind xmlns='urn:ietf:params:xml:ns:xmpp-bind'><resource>bosh</resource></bind>";
         let bind = format!("<iq xmlns='jabber:client' type='set' id='b'>{bind}</iq>");
@@ -205,6 +212,32 @@ fn check_long_answer(nodes: &Nodes) {
     assert!(roster.ends_with("</iq></body>"));
     let again = romeo.send_with_rid(there, romeo.rid, "", &request).response();
     assert!(again == roster, "a repeated request has the same response");
+}
+
+#[test]
+fn session_is_resumed_after_a_kill() {
+    const SM: &str = "urn:xmpp:sm:3";
+    let mut nodes = start();
+    let mut romeo = Client::log_in(&nodes.list, "romeo", "secret");
+    let enable = format!("<enable xmlns='{SM}' resume='true'/>");
+    let enabled = romeo.send_next(&nodes.list[0], &enable).response();
+    let id = crate::support::resumption::attribute(&enabled, " id");
+    let counted = format!(
+        "<iq xmlns='jabber:client' type='result' id='none' to='localhost'/><r xmlns='{SM}'/>"
+    );
+    let request = romeo.send_next(&nodes.list[0], &counted);
+    romeo.read_until(&nodes.list[0], request, "h='1'");
+    nodes.list[0].kill();
+    let node = &nodes.list[1];
+    online(node, "juliet").send(message("romeo@localhost/bosh", "Ay me").as_bytes());
+    let mut romeo = Client::authenticate([node, node], "romeo", "secret");
+    let request = romeo.send_next(node, &format!("<resume xmlns='{SM}' h='0' previd='{id}'/>"));
+    let response = request.response();
+    assert!(response.contains("<resumed") && response.contains("h='1'"), "{response}");
+    if !response.contains("Ay me") {
+        let request = romeo.send_next(node, "");
+        romeo.read_until(node, request, "Ay me");
+    }
 }
 
 #[test]

@@ -1,29 +1,32 @@
 //! A resumable session outlives its node: the backup node adopts it after a kill, and `stop`,
 //! `drain` and `leave` hand it over.
 
-use std::thread;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use jabiru::sasl::hash::HashFunction;
 
-use super::{start, wait_for_ack};
+use super::{start, start_with, wait_for_ack};
+use crate::support::component::Component;
 use crate::support::raw::Raw;
 use crate::support::resumption::{
     ResumableClient, SM, attribute, juliet, message_numbers, send_numbered,
 };
-use crate::support::{Nodes, wait_for};
+use crate::support::{Node, Nodes, wait_for};
 
 const COPIES: &str = "jabiru_session_manager_copies";
 const ROOM: &str = "hall@conference.localhost";
 
-fn enter(nick: &str) -> String {
+pub(super) fn enter(nick: &str) -> String {
     format!("<presence to='{ROOM}/{nick}'><x xmlns='http://jabber.org/protocol/muc'/></presence>")
 }
 
-fn say(from: &mut Raw, number: usize) {
+pub(super) fn say(from: &mut Raw, number: usize) {
     let body = format!("<body>word {number}.</body>");
     from.send(format!("<message to='{ROOM}' type='groupchat'>{body}</message>").as_bytes());
 }
 
 /// Romeo at the first node and Juliet at the last one, both in a room. Romeo has sent two stanzas.
-fn meet(nodes: &Nodes) -> (ResumableClient, Raw) {
+pub(super) fn meet(nodes: &Nodes) -> (ResumableClient, Raw) {
     let mut romeo = ResumableClient::online(nodes, 0, "garden");
     let mut juliet = juliet(nodes, nodes.list.len() - 1);
     juliet.read_until("from='romeo@localhost/garden'");
@@ -41,7 +44,7 @@ fn meet(nodes: &Nodes) -> (ResumableClient, Raw) {
 }
 
 #[track_caller]
-fn resume(romeo: &mut ResumableClient, nodes: &Nodes, at: usize) -> String {
+pub(super) fn resume(romeo: &mut ResumableClient, nodes: &Nodes, at: usize) -> String {
     let resumed = romeo.resume(nodes, at);
     assert!(resumed.starts_with("<resumed"), "{resumed}");
     resumed
@@ -49,7 +52,7 @@ fn resume(romeo: &mut ResumableClient, nodes: &Nodes, at: usize) -> String {
 
 /// Romeo is still in the room, and Juliet has not seen him leave.
 #[track_caller]
-fn check_nobody_noticed(romeo: &mut ResumableClient, juliet: &mut Raw) {
+pub(super) fn check_nobody_noticed(romeo: &mut ResumableClient, juliet: &mut Raw) {
     say(&mut romeo.raw, 99);
     let received = juliet.read_until("word 99.");
     assert!(!received.contains("unavailable") && !received.contains("type='error'"), "{received}");
@@ -147,51 +150,6 @@ fn session_gets_another_backup_node() {
     assert_eq!(attribute(&resume(&mut romeo, &nodes, other), " h"), "1");
 }
 
-/// Freezes the first node until the last one has given it up.
-fn freeze(nodes: &Nodes) {
-    nodes.list[0].signal("-STOP");
-    wait_for("the node is given up", || nodes.list[2].metric("jabiru_cluster_nodes_gone") > 0.0);
-}
-
-#[test]
-fn session_of_a_frozen_node_gets_what_it_has_missed() {
-    let nodes = start(3, "");
-    let (mut romeo, mut juliet) = meet(&nodes);
-    freeze(&nodes);
-    send_numbered(&mut juliet, "romeo@localhost", 1);
-    say(&mut juliet, 2);
-    let received = juliet.read_until("word 2.");
-    assert!(!received.contains("unavailable"), "{received}");
-    nodes.list[0].signal("-CONT");
-    nodes.wait_until_all_agree();
-    send_numbered(&mut juliet, "romeo@localhost", 3);
-    romeo.read_until("word 3.");
-    check_nobody_noticed(&mut romeo, &mut juliet);
-    let mut numbers = message_numbers(&romeo.received);
-    numbers[..2].sort_unstable();
-    assert_eq!(numbers, [1, 2, 3, 99]);
-}
-
-#[test]
-fn session_without_a_copy_is_ended_if_it_has_missed_a_message() {
-    let nodes = start(3, "");
-    let [mut phone, mut desk] = [(0, "phone"), (1, "desk")].map(|(at, resource)| {
-        let mut raw = Raw::direct(&nodes.list[at]);
-        raw.bind("romeo", "r0m30", resource);
-        raw.send(b"<presence/>");
-        raw.read_until("<presence");
-        raw
-    });
-    let mut juliet = juliet(&nodes, 2);
-    juliet.read_until("from='romeo@localhost/phone'");
-    freeze(&nodes);
-    send_numbered(&mut juliet, "romeo@localhost", 1);
-    desk.read_until("word 1.");
-    nodes.list[0].signal("-CONT");
-    let end = phone.read_until_closed();
-    assert!(end.contains("<reset"), "{end}");
-}
-
 #[test]
 fn session_stays_ended_when_its_former_node_is_killed() {
     let mut nodes = start(3, "");
@@ -205,29 +163,139 @@ fn session_stays_ended_when_its_former_node_is_killed() {
     wait_for("no session is left", || nodes.list[1].sessions().is_empty());
 }
 
+/// Romeo's phone and desktop computer, both at the first node and with carbons.
+pub(super) fn two_devices(nodes: &Nodes) -> [ResumableClient; 2] {
+    ["phone", "desk"].map(|name| {
+        let mut device = ResumableClient::online(nodes, 0, name);
+        let enable = "<iq type='set' id='c'><enable xmlns='urn:xmpp:carbons:2'/></iq>";
+        device.raw.send(format!("{enable}<r xmlns='{SM}'/>").as_bytes());
+        device.read_until("id='c'");
+        device.read_until("h='2'");
+        device
+    })
+}
+
+/// Waits until both devices are away, and lets `juliet` leave a message for them.
+pub(super) fn store_for_two_devices(node: &Node, juliet: &mut Raw) {
+    wait_for("both are away", || node.jabiru(&["sessions"], "").matches("away").count() == 2);
+    send_numbered(juliet, "romeo@localhost", 1);
+    let stored = || node.jabiru(&["offline", "romeo@localhost"], "");
+    wait_for("it is stored", || stored().contains("juliet@localhost"));
+}
+
 #[test]
 fn stored_message_reaches_both_devices_when_they_resume() {
-    let nodes = start(1, "");
-    let mut devices = ["phone", "desk"].map(|name| ResumableClient::online(&nodes, 0, name));
-    for device in &mut devices {
-        device.raw.send(b"<iq type='set' id='c'><enable xmlns='urn:xmpp:carbons:2'/></iq>");
-        device.read_until("id='c'");
-        device.raw = Raw::plain(&nodes.list[0]);
-    }
-    let ask = |command: &[&str]| nodes.list[0].jabiru(command, "");
-    wait_for("both are away", || ask(&["sessions"]).matches("away").count() == 2);
-    let mut juliet = juliet(&nodes, 0);
-    send_numbered(&mut juliet, "romeo@localhost", 1);
-    wait_for("it is stored", || ask(&["offline", "romeo@localhost"]).contains("juliet@localhost"));
-    thread::scope(|scope| {
-        for device in &mut devices {
-            let nodes = &nodes;
-            scope.spawn(move || {
-                resume(device, nodes, 0);
-                device.read_until("word 1.");
-            });
-        }
-    });
+    let nodes = start(2, "");
+    let mut devices = two_devices(&nodes);
+    devices.iter_mut().for_each(|device| device.raw = Raw::plain(&nodes.list[0]));
+    store_for_two_devices(&nodes.list[0], &mut juliet(&nodes, 0));
+    // neither fetches the message before the other node has heard of its resumption
+    nodes.list[1].signal("-STOP");
+    devices.iter_mut().for_each(|device| drop(resume(device, &nodes, 0)));
+    nodes.list[1].signal("-CONT");
+    devices.iter_mut().for_each(|device| device.read_until("word 1."));
+}
+
+#[test]
+fn carbons_and_client_state_outlive_a_kill() {
+    let mut nodes = start(2, "");
+    let mut juliet = juliet(&nodes, 1);
+    let [mut phone, mut desk] = two_devices(&nodes);
+    phone.read_until("from='juliet@localhost/balcony'");
+    let ask_for_ack = format!("<iq type='result' id='none' to='localhost'/><r xmlns='{SM}'/>");
+    phone.raw.send(format!("<inactive xmlns='urn:xmpp:csi:0'/>{ask_for_ack}").as_bytes());
+    phone.read_until("h='3'");
+    juliet.send(b"<presence><status>deferred</status></presence>");
+    desk.read_until("deferred");
+    desk.raw.send(ask_for_ack.as_bytes());
+    desk.read_until("h='3'");
+    nodes.list[0].kill();
+    resume(&mut desk, &nodes, 1);
+    send_numbered(&mut desk.raw, "juliet@localhost", 1);
+    resume(&mut phone, &nodes, 1);
+    phone.read_until("<status>deferred</status>");
+    phone.read_until("word 1.");
+    assert!(phone.received.contains("<sent xmlns='urn:xmpp:carbons:2'>"), "{}", phone.received);
+}
+
+/// For the session, a room behind a component is like one on another server: it has sent it directed
+/// presence, and must not take that back.
+#[test]
+fn room_of_another_service_keeps_its_occupant_after_a_kill() {
+    let config = "[component.domains.\"rooms.localhost\"]\nsecret = \"s\"\n";
+    let mut nodes = start_with(2, "", config);
+    let mut service = Component::online(&nodes.list[1], "rooms.localhost", "s");
+    let mut romeo = ResumableClient::online(&nodes, 0, "garden");
+    romeo.raw.send(b"<presence to='hall@rooms.localhost/Romeo'/>");
+    service.read_until("hall@rooms.localhost/Romeo");
+    romeo.raw.send(format!("<r xmlns='{SM}'/>").as_bytes());
+    romeo.read_until("h='2'");
+    nodes.list[0].kill();
+    let addresses = "from='hall@rooms.localhost/Nurse' to='romeo@localhost/garden'";
+    service.send(&format!("<message {addresses} type='groupchat'><body>word 1.</body></message>"));
+    resume(&mut romeo, &nodes, 1);
+    romeo.read_until("word 1.");
+    send_numbered(&mut romeo.raw, "hall@rooms.localhost/Nurse", 2);
+    let received = service.read_until("word 2.");
+    assert!(!received.contains("unavailable") && !received.contains("error"), "{received}");
+    romeo.raw.send(b"</stream:stream>");
+    service.read_until("type='unavailable'");
+}
+
+#[test]
+fn interest_in_events_outlives_a_kill() {
+    let mut nodes = start(2, "");
+    let mut romeo = ResumableClient::online(&nodes, 0, "garden");
+    let hash = STANDARD.encode(HashFunction::Sha1.digest(b"client/pc//<mood+notify<"));
+    let caps =
+        format!("<c xmlns='http://jabber.org/protocol/caps' hash='sha-1' node='n' ver='{hash}'/>");
+    romeo.raw.send(format!("<presence>{caps}</presence>").as_bytes());
+    romeo.read_until("disco#info");
+    let request = &romeo.received[romeo.received.rfind("<iq").expect("a request")..];
+    let (id, from) = (attribute(request, " id"), attribute(request, " from"));
+    let info = "<identity category='client' type='pc'/><feature var='mood+notify'/>";
+    let info = format!(
+        "<query xmlns='http://jabber.org/protocol/disco#info' node='n#{hash}'>{info}</query>"
+    );
+    romeo.raw.send(format!("<iq type='result' id='{id}' to='{from}'>{info}</iq>").as_bytes());
+    let mut juliet = juliet(&nodes, 1);
+    let mut publish = |mood: &str| {
+        let item =
+            format!("<publish node='mood'><item><mood xmlns='mood'>{mood}</mood></item></publish>");
+        let pubsub = format!("<pubsub xmlns='http://jabber.org/protocol/pubsub'>{item}</pubsub>");
+        juliet.send(format!("<iq type='set' id='{mood}'>{pubsub}</iq>").as_bytes());
+        juliet.read_until(&format!("id='{mood}'"));
+    };
+    publish("calm");
+    romeo.read_until(">calm<");
+    romeo
+        .raw
+        .send(format!("<iq type='result' id='none' to='localhost'/><r xmlns='{SM}'/>").as_bytes());
+    romeo.read_until("h='4'");
+    nodes.list[0].kill();
+    publish("anxious");
+    resume(&mut romeo, &nodes, 1);
+    romeo.read_until(">anxious<");
+    publish("glad");
+    romeo.read_until(">glad<");
+}
+
+#[test]
+fn session_of_a_web_client_outlives_a_kill() {
+    let mut nodes = start(2, "");
+    let mut romeo = Raw::web(&nodes.list[0]);
+    romeo.bind("romeo", "r0m30", "garden");
+    romeo.send(
+        format!("<enable xmlns='{SM}' resume='true'/><presence/><r xmlns='{SM}'/>").as_bytes(),
+    );
+    let id = attribute(&romeo.read_until("h='1'"), " id");
+    nodes.list[0].kill();
+    send_numbered(&mut juliet(&nodes, 1), "romeo@localhost/garden", 1);
+    let mut romeo = Raw::web(&nodes.list[1]);
+    romeo.authenticate("romeo", "r0m30");
+    romeo.send(format!("<resume xmlns='{SM}' h='1' previd='{id}'/>").as_bytes());
+    let received = romeo.read_until("word 1.");
+    assert!(received.starts_with("<resumed"), "{received}");
 }
 
 fn ask_to_resume(nodes: &Nodes, at: usize, id: &str, handled: usize) -> Raw {
@@ -252,7 +320,44 @@ fn bad_resumptions_leave_an_adopted_session_alone() {
     assert!(foreign.contains("<item-not-found") && !foreign.contains(" h="), "{foreign}");
     let too_high = ask_to_resume(&nodes, 2, &romeo.id, 100_000).read_until("</failed>");
     assert!(too_high.contains("<handled-count-too-high"), "{too_high}");
+    assert_eq!(attribute(&too_high, " h"), "1");
     resume(&mut romeo, &nodes, 1);
+    send_numbered(&mut romeo.raw, "juliet@localhost", 1);
+    romeo.raw.send(b"</stream:stream>");
+    romeo.raw.read_until_closed();
+    let used = ask_to_resume(&nodes, 2, &romeo.id, romeo.handled).read_until("</failed>");
+    assert!(used.contains("<item-not-found") && attribute(&used, " h") == "2", "{used}");
+}
+
+/// Resumes the stream at the last two nodes at once. The winner takes the place of `romeo.raw`.
+fn check_one_resumption_wins(
+    nodes: &Nodes,
+    romeo: &mut ResumableClient,
+    juliet: &mut Raw,
+    number: usize,
+) {
+    let mut streams = [1, 2].map(|at| {
+        let mut raw = Raw::direct(&nodes.list[at]);
+        raw.authenticate("romeo", "r0m30");
+        raw
+    });
+    // without a further acknowledgement, each resumption brings all messages so far
+    let resume = format!("<resume xmlns='{SM}' h='{}' previd='{}'/>", romeo.handled, romeo.id);
+    streams.iter_mut().for_each(|raw| raw.send(resume.as_bytes()));
+    let answers = streams.each_mut().map(|raw| raw.read_until("/>"));
+    send_numbered(juliet, "romeo@localhost/garden", number);
+    // the loser is refused, or is resumed and then closed in favour of the winner
+    let word = format!("word {number}.");
+    let read = |(mut raw, mut received): (Raw, String)| {
+        let is_decided = |text: &str| text.contains("<failed") || text.contains(&word);
+        while !is_decided(&received) && raw.read_more(&mut received) {}
+        received.contains(&word).then(|| (raw, message_numbers(&received)))
+    };
+    let mut winners: Vec<_> = streams.into_iter().zip(answers).filter_map(read).collect();
+    assert_eq!(winners.len(), 1);
+    let (raw, numbers) = winners.remove(0);
+    assert_eq!(numbers, Vec::from_iter(1..=number));
+    romeo.raw = raw;
 }
 
 #[test]
@@ -261,26 +366,9 @@ fn one_of_two_resumptions_wins() {
     let mut romeo = ResumableClient::online(&nodes, 0, "garden");
     wait_for_ack(&mut romeo.raw, 1);
     nodes.list[0].kill();
-    let mut streams = [1, 2].map(|at| {
-        let mut raw = Raw::direct(&nodes.list[at]);
-        raw.authenticate("romeo", "r0m30");
-        raw
-    });
-    let resume = format!("<resume xmlns='{SM}' h='{}' previd='{}'/>", romeo.handled, romeo.id);
-    streams.iter_mut().for_each(|raw| raw.send(resume.as_bytes()));
-    let answers = streams.each_mut().map(|raw| raw.read_until("/>"));
-    send_numbered(&mut juliet(&nodes, 1), "romeo@localhost/garden", 1);
-    // the loser is refused, or is resumed and then closed in favour of the winner
-    let has_message = |(mut raw, mut received): (Raw, String)| {
-        let is_decided = |text: &str| ["<failed", "word 1."].iter().any(|end| text.contains(end));
-        while !is_decided(&received) && raw.read_more(&mut received) {}
-        (received.contains("word 1."), raw)
-    };
-    let readers: Vec<_> = streams
-        .into_iter()
-        .zip(answers)
-        .map(|stream| thread::spawn(move || has_message(stream)))
-        .collect();
-    let ends: Vec<_> = readers.into_iter().map(|one| one.join().expect("no panic")).collect();
-    assert_eq!(ends.iter().filter(|(has_message, _)| *has_message).count(), 1);
+    let mut juliet = juliet(&nodes, 1);
+    let rounds =
+        std::env::var("JABIRU_ROUNDS").map_or(8, |rounds| rounds.parse().expect("a number"));
+    (1..=rounds)
+        .for_each(|number| check_one_resumption_wins(&nodes, &mut romeo, &mut juliet, number));
 }

@@ -6,6 +6,7 @@ mod node_changes;
 mod sasl2;
 mod silent_clients;
 mod sleeping_phones;
+mod splits;
 mod stored_copies;
 
 use crate::support::raw::Raw;

@@ -89,6 +89,23 @@ fn sasl2_resumes_on_another_node_with_the_first_answer() {
 }
 
 #[test]
+fn sasl2_resumes_after_a_kill() {
+    let mut nodes = start(2, "");
+    let mut romeo = with_password(&nodes, 0, &new_session());
+    let first = read_success(&mut romeo);
+    let (own, id) = (jid(&first), attribute(&first, " id"));
+    romeo.send(b"<presence/>");
+    super::wait_for_ack(&mut romeo, 1);
+    nodes.list[0].kill();
+    send_numbered(&mut juliet(&nodes, 1), &own, 1);
+    let resume = format!("<resume xmlns='{SM}' h='1' previd='{id}'/>{}", new_session());
+    let mut romeo = with_password(&nodes, 1, &resume);
+    let again = read_success(&mut romeo);
+    assert!(again.contains("<resumed") && !again.contains("<bound"), "{again}");
+    assert_eq!(message_numbers(&romeo.read_more_until(again, "word 1.")), [1]);
+}
+
+#[test]
 fn bind2_enables_carbons_and_stream_management() {
     let nodes = start(1, "");
     let mut phone = with_password(&nodes, 0, &new_session());

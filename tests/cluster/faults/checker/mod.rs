@@ -33,15 +33,6 @@ const PROMISED: [Invariant; 11] = [
     Invariant::Presence,
 ];
 
-/// The part of [`PROMISED`] that concerns only the archives.
-const OF_ARCHIVES: &[Invariant] = PROMISED.split_at(6).0;
-
-/// What the long tests judge: archives and files, and with `JABIRU_DEVICES` all of [`PROMISED`].
-/// A session on a node that was cut off still misses stanzas (`docs/limits.md`).
-fn judged() -> &'static [Invariant] {
-    if std::env::var_os("JABIRU_DEVICES").is_some() { &PROMISED } else { PROMISED.split_at(7).0 }
-}
-
 /// Runs a schedule, prints a line about it, and returns its violations of `invariants`.
 fn violations(schedule: &Schedule, invariants: &[Invariant]) -> Vec<Violation> {
     let mut found = Vec::new();
@@ -70,14 +61,12 @@ fn check_all(schedules: impl IntoIterator<Item = Schedule>, invariants: &[Invari
 
 #[test]
 fn archives_survive_a_split_and_a_kill() {
-    // a phone that resumes on both sides of a split can send a message twice
-    let schedule = Schedule::of(3, &[Fault::Isolate, Fault::KillRestart]);
-    check_all([Schedule { do_phones_roam: false, ..schedule }], OF_ARCHIVES);
+    check_all([Schedule::of(3, &[Fault::Isolate, Fault::KillRestart])], &PROMISED);
 }
 
 #[test]
 fn archives_survive_the_kill_of_all_nodes_and_forget_a_removed_account() {
-    check_all([Schedule::of(3, &[Fault::RemoveAccount, Fault::KillAll])], OF_ARCHIVES);
+    check_all([Schedule::of(3, &[Fault::RemoveAccount, Fault::KillAll])], &PROMISED);
 }
 
 /// No cluster survives this, so the checker must say that acknowledged messages are lost.
@@ -102,11 +91,10 @@ fn each_fault_alone() {
         Fault::AbortUpload => Schedule::of(3, &[fault, Fault::ReplaceDisks]),
         _ => Schedule::of(3, &[fault]),
     };
-    check_all(Fault::SURVIVED.into_iter().filter(is_wanted).map(alone), judged());
+    check_all(Fault::SURVIVED.into_iter().filter(is_wanted).map(alone), &PROMISED);
 }
 
 #[test]
-#[ignore = "fails: a session ends with its node"]
 fn devices_do_not_notice_a_stop_or_a_kill() {
     let invariants = [&PROMISED[..], &[Invariant::Seamless]].concat();
     let schedules = [Fault::StopRestart, Fault::KillRestart].map(|fault| Schedule::of(3, &[fault]));
@@ -119,5 +107,5 @@ fn random_schedules() {
     let seeds = std::env::var("JABIRU_SEEDS").unwrap_or_else(|_| "0..200".to_owned());
     let (first, end) = seeds.split_once("..").expect("JABIRU_SEEDS=FIRST..END");
     let [first, end] = [first, end].map(|seed| seed.parse::<u64>().expect("a number"));
-    check_all((first..end).map(Schedule::from_seed), judged());
+    check_all((first..end).map(Schedule::from_seed), &PROMISED);
 }

@@ -1,0 +1,172 @@
+//! Sessions of a node that the others have given up, and that comes back: each gets what it has missed,
+//! or is ended so that its client catches up. Two nodes that are frozen in turn are the two sides of
+//! a split.
+
+use super::backups::{
+    check_nobody_noticed, enter, meet, resume, say, store_for_two_devices, two_devices,
+};
+use super::{start, start_with, wait_for_ack};
+use crate::support::raw::Raw;
+use crate::support::resumption::{ResumableClient, SM, juliet, message_numbers, send_numbered};
+use crate::support::{Nodes, wait_for};
+
+/// Freezes one node and thaws the others, until they have given it up.
+fn freeze(nodes: &Nodes, frozen: usize) {
+    nodes.list[frozen].signal("-STOP");
+    for (_, node) in nodes.list.iter().enumerate().filter(|(at, _)| *at != frozen) {
+        node.signal("-CONT");
+        wait_for("the node is given up", || node.metric("jabiru_cluster_nodes_gone") > 0.0);
+    }
+}
+
+fn thaw(nodes: &Nodes, frozen: usize) {
+    nodes.list[frozen].signal("-CONT");
+    nodes.wait_until_all_agree();
+}
+
+/// Romeo at the first node, with a complete copy of his session.
+fn romeo(nodes: &Nodes) -> ResumableClient {
+    let mut romeo = ResumableClient::online(nodes, 0, "garden");
+    wait_for_ack(&mut romeo.raw, 1);
+    romeo
+}
+
+/// Juliet, who is not available.
+fn sender(nodes: &Nodes, at: usize) -> Raw {
+    let mut raw = Raw::direct(&nodes.list[at]);
+    raw.bind("juliet", "jul13t", &format!("at{at}"));
+    raw
+}
+
+#[test]
+fn session_of_a_frozen_node_gets_what_it_has_missed() {
+    let nodes = start(3, "");
+    let (mut romeo, mut juliet) = meet(&nodes);
+    freeze(&nodes, 0);
+    send_numbered(&mut juliet, "romeo@localhost", 1);
+    juliet.send(b"<presence><status>waiting</status></presence>");
+    say(&mut juliet, 2);
+    let received = juliet.read_until("word 2.");
+    assert!(!received.contains("unavailable"), "{received}");
+    thaw(&nodes, 0);
+    send_numbered(&mut juliet, "romeo@localhost", 3);
+    romeo.read_until("word 3.");
+    romeo.read_until("<status>waiting</status>");
+    check_nobody_noticed(&mut romeo, &mut juliet);
+    let mut numbers = message_numbers(&romeo.received);
+    numbers[..2].sort_unstable();
+    assert_eq!(numbers, [1, 2, 3, 99]);
+}
+
+#[test]
+fn session_without_a_copy_is_ended_if_it_has_missed_a_message() {
+    let nodes = start(2, "");
+    let [mut phone, mut desk] = [(0, "phone"), (1, "desk")].map(|(at, resource)| {
+        let mut raw = Raw::direct(&nodes.list[at]);
+        raw.bind("romeo", "r0m30", resource);
+        raw.send(b"<presence/>");
+        raw.read_until("<presence");
+        raw
+    });
+    let mut juliet = juliet(&nodes, 1);
+    juliet.read_until("from='romeo@localhost/phone'");
+    freeze(&nodes, 0);
+    send_numbered(&mut juliet, "romeo@localhost", 1);
+    desk.read_until("word 1.");
+    nodes.list[0].signal("-CONT");
+    let end = phone.read_until_closed();
+    assert!(end.contains("<reset"), "{end}");
+}
+
+#[test]
+fn session_is_ended_for_good_if_it_has_missed_a_roster_change() {
+    let nodes = start(2, "");
+    let mut romeo = romeo(&nodes);
+    let request = "<iq type='get' id='roster'><query xmlns='jabber:iq:roster'/></iq>";
+    romeo.raw.send(format!("{request}<r xmlns='{SM}'/>").as_bytes());
+    romeo.read_until("id='roster'");
+    romeo.read_until("h='2'");
+    freeze(&nodes, 0);
+    nodes.list[1].jabiru(&["roster", "romeo@localhost", "add", "nurse@other.example"], "");
+    nodes.list[0].signal("-CONT");
+    let end = romeo.raw.read_until_closed();
+    assert!(end.contains("<reset"), "{end}");
+    let failed = romeo.resume(&nodes, 1);
+    assert!(failed.starts_with("<failed"), "the adopted session is over too: {failed}");
+}
+
+#[test]
+fn neither_of_two_devices_goes_on_without_a_message_that_was_stored_for_both() {
+    let nodes = start(2, "");
+    let devices = two_devices(&nodes);
+    freeze(&nodes, 0);
+    store_for_two_devices(&nodes.list[1], &mut sender(&nodes, 1));
+    thaw(&nodes, 0);
+    send_numbered(&mut sender(&nodes, 1), "romeo@localhost", 2);
+    for ResumableClient { mut raw, received, .. } in devices {
+        let received = raw.read_more_until_any(received, &["word 2.", "<reset"]);
+        let numbers = message_numbers(&received);
+        assert!(
+            numbers == [1, 2] || (numbers.is_empty() && received.contains("<reset")),
+            "{received}"
+        );
+    }
+}
+
+#[test]
+fn outdated_copy_is_not_resumed() {
+    let nodes = start_with(2, "", "[archive]\nenabled = true\n");
+    let mut romeo = romeo(&nodes);
+    freeze(&nodes, 1);
+    send_numbered(&mut romeo.raw, "juliet@localhost", 1);
+    romeo.raw.send(format!("<r xmlns='{SM}'/>").as_bytes());
+    romeo.read_until("h='2'");
+    freeze(&nodes, 0);
+    // the copy would say `h='1'`, which is less than the client was told
+    let failed = romeo.resume(&nodes, 1);
+    assert!(failed.starts_with("<failed") && !failed.contains(" h="), "{failed}");
+}
+
+#[test]
+fn session_with_the_connection_stays_and_gets_the_queue_of_the_other_side() {
+    let nodes = start(2, "");
+    let mut romeo = romeo(&nodes);
+    freeze(&nodes, 1);
+    // the client's connection is dead, so this does not reach it
+    send_numbered(&mut sender(&nodes, 0), "romeo@localhost", 1);
+    romeo.raw.read_until("word 1.");
+    freeze(&nodes, 0);
+    let dead = std::mem::replace(&mut romeo.raw, Raw::plain(&nodes.list[1]));
+    resume(&mut romeo, &nodes, 1);
+    let mut juliet = sender(&nodes, 1);
+    send_numbered(&mut juliet, "romeo@localhost", 2);
+    romeo.read_until("word 2.");
+    thaw(&nodes, 0);
+    send_numbered(&mut juliet, "romeo@localhost", 3);
+    romeo.read_until("word 3.");
+    assert_eq!(message_numbers(&romeo.received), [2, 1, 3]);
+    wait_for("one session is left", || {
+        nodes.list[0].sessions().iter().filter(|jid| jid.starts_with("romeo")).count() == 1
+    });
+    drop(dead);
+}
+
+#[test]
+fn new_session_gets_what_a_room_has_said_to_its_address_on_the_other_side() {
+    let nodes = start(2, "");
+    let (mut romeo, _juliet) = meet(&nodes);
+    freeze(&nodes, 1);
+    say(&mut romeo.raw, 1);
+    romeo.read_until("word 1.");
+    // an unacknowledged message would be passed on to the new session
+    let acknowledgement = format!("<a xmlns='{SM}' h='{}'/>", romeo.handled);
+    romeo.raw.send(format!("{acknowledgement}<iq type='get' id='done'/>").as_bytes());
+    romeo.read_until("id='done'");
+    freeze(&nodes, 0);
+    let mut again = ResumableClient::online(&nodes, 1, "garden");
+    again.raw.send(enter("Romeo").as_bytes());
+    again.read_until("<subject");
+    assert!(!again.received.contains("word 1."), "{}", again.received);
+    thaw(&nodes, 0);
+    again.read_until("word 1.");
+}
