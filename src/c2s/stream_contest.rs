@@ -106,7 +106,8 @@ impl StreamArbiter for C2sListener {
             let challenge = Challenge { id, challenger, rank, rival: rival.number };
             let is_current =
                 || !session.is_handed_over() && self.sessions.local(session.number).is_some();
-            match self.cluster.call(CONTEST, rival.owner, &challenge).await {
+            let verdict = self.cluster.call(CONTEST, rival.owner, &challenge).await;
+            match verdict {
                 Ok(Verdict::OtherStream) if is_current() => self.sessions.close_replaced(&session),
                 Ok(Verdict::ChallengerStays(stamp)) if is_current() => {
                     self.take_queue(&session, challenge.id, rival, stamp).await;
@@ -114,6 +115,14 @@ impl StreamArbiter for C2sListener {
                 _ => {}
             }
             sleep(RETRY_PAUSE).await;
+            // the client has resumed the stream elsewhere, and has ended it before the merge
+            if session.adoption().is_some()
+                && !matches!(verdict, Ok(Verdict::ChallengerStays(_)))
+                && is_current()
+                && self.sessions.successor_of(&session).is_none()
+            {
+                self.sessions.close_replaced(&session);
+            }
             session.set_contested(false);
             self.sessions.close_conflicting(&session.jid.bare());
         });

@@ -218,7 +218,10 @@ fn check_long_answer(nodes: &Nodes) {
 fn session_is_resumed_after_a_kill() {
     const SM: &str = "urn:xmpp:sm:3";
     let mut nodes = start();
-    let mut romeo = Client::log_in(&nodes.list, "romeo", "secret");
+    let mut romeo = Client::authenticate([&nodes.list[0], &nodes.list[1]], "romeo", "secret");
+    let bind = "<bind xmlns='urn:ietf:params:xml:ns:xmpp-bind'><resource>bosh</resource></bind>";
+    let bind = format!("<iq xmlns='jabber:client' type='set' id='b'>{bind}</iq>");
+    romeo.send_next(&nodes.list[0], &bind).response();
     let enable = format!("<enable xmlns='{SM}' resume='true'/>");
     let enabled = romeo.send_next(&nodes.list[0], &enable).response();
     let id = crate::support::resumption::attribute(&enabled, " id");
