@@ -15,7 +15,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use dashmap::DashMap;
@@ -38,6 +38,7 @@ use jabiru_session_manager::session_mirror::written_attribute;
 use jabiru_session_manager::sessions::{SessionEntries, bound_at};
 use jabiru_util::supervision::spawn;
 use jabiru_util::unix_time::since_1970;
+use jabiru_util::warn;
 use jabiru_xmpp::kind::Kind;
 use jabiru_xmpp::stanza::Stanza;
 use smallvec::SmallVec;
@@ -608,7 +609,16 @@ impl Resumption {
         self.unsettled
             .insert(number, Unsettled { expects_stored: !has_client, ..Unsettled::default() });
         spawn(async move {
-            this.wait_for_step(node, HOLD_TIME_MAX, ended.changed()).await;
+            let begin = Instant::now();
+            if !this.wait_for_step(node, HOLD_TIME_MAX, ended.changed()).await {
+                if !this.modules.cluster.members().contains(node) {
+                    // its last envelope may have arrived
+                    this.modules.cluster.barrier_with(node).await;
+                }
+                if this.awaits_predecessor(number) {
+                    this.handle_broken_handover(&session, node, begin.elapsed());
+                }
+            }
             this.awaiting_predecessor.remove(&number);
             let (guard, queued) = oneshot::channel::<()>();
             let first_batch = Transit::of(guard);
@@ -621,6 +631,20 @@ impl Resumption {
             let _ = queued.await;
             this.unsettled.remove(&number);
         });
+    }
+
+    /// Keeps a client from going on without the rest of its predecessor's stanzas. If `node` is lost,
+    /// its backup node has them. The handover has begun `time` ago.
+    fn handle_broken_handover(&self, session: &Arc<BoundSession>, node: NodeId, time: Duration) {
+        let (members, absences) = (self.modules.cluster.members(), &self.router.adoption.absences);
+        if !members.supports(Capability::SessionBackups) {
+            return;
+        }
+        if !members.contains(node) {
+            absences.demand_merges(node, vec![Arc::clone(session)], time);
+        } else if absences.end(session) {
+            warn!(jid = %session.jid, %node, "ended a resumed session: its stanzas have not arrived in time");
+        }
     }
 
     /// Notes whether messages may have been stored for the predecessor of `session`. To be called
@@ -654,14 +678,16 @@ impl Resumption {
         }
     }
 
-    /// Waits until `step` is done, or until `node`, which has to do it, is lost.
-    async fn wait_for_step(&self, node: NodeId, time_max: Duration, step: impl Future) {
+    /// Waits until `step` is done, or until `node`, which has to do it, is lost. Returns whether it is
+    /// done.
+    async fn wait_for_step(&self, node: NodeId, time_max: Duration, step: impl Future) -> bool {
         let mut members = self.modules.cluster.watch_members();
         tokio::select! {
-            _ = timeout(time_max, step) => {}
+            biased;
+            result = timeout(time_max, step) => result.is_ok(),
             // a node that is no member yet can resume sessions too
             _ = members.wait_for(|members| !members.contains(node)),
-                if self.modules.cluster.members().contains(node) => {}
+                if self.modules.cluster.members().contains(node) => false,
         }
     }
 
@@ -689,7 +715,10 @@ impl Resumption {
     pub async fn finish_former_session(&self, session: &BoundSession, to: SessionRef) {
         let has_moved = self.forward_rest(session, to).await;
         session.end_mirror();
-        self.end_handover(to);
+        // a successor that has not appeared in time lacks stanzas, and must not go on
+        if has_moved || session.is_dismissed() {
+            self.end_handover(to);
+        }
         self.unfinished_count.fetch_sub(1, Ordering::SeqCst);
         if has_moved {
             sleep(HANDOVER_TIME_MAX).await;

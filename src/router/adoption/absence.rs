@@ -266,6 +266,9 @@ impl Absences {
                     self.note_missed_by(returned.by, own.map(|one| one.number));
                 }
             }
+            EnvelopeCommand::FromPredecessor(number) => {
+                self.note_missed_by(returned.by, std::iter::once(*number));
+            }
             _ => {}
         }
     }
@@ -364,10 +367,14 @@ impl Absences {
             if (is_met_again || absence.is_some())
                 && members.node_supports(node, Capability::SessionBackups)
             {
-                self.hold_until_reported(node);
+                self.hold_until_reported(Some(node));
             }
             if let Some(absence) = absence {
                 self.backups.begin_anew(node);
+                let mut stand_ins = self.modules.sessions.all_local();
+                stand_ins
+                    .retain(|session| session.adoption().is_some_and(|from| from.node == node));
+                self.demand_merges(node, stand_ins, absence.since.elapsed());
                 self.report(node, absence);
             }
         }
@@ -378,14 +385,18 @@ impl Absences {
         });
     }
 
-    fn hold_until_reported(self: &Arc<Self>, node: NodeId) {
+    /// `None` stands for all members.
+    fn hold_until_reported(self: &Arc<Self>, node: Option<NodeId>) {
         let sessions = self.modules.sessions.all_local().into_iter();
         let affected =
             sessions.filter(|session| session.is_available() || session.row().flags != 0);
         let (holds, this): (Vec<_>, _) = (affected.map(GapHold::new).collect(), Arc::clone(self));
         self.unreported_count.send_modify(|count| *count += 1);
         spawn(async move {
-            this.modules.cluster.barrier_with(node).await;
+            match node {
+                Some(node) => this.modules.cluster.barrier_with(node).await,
+                None => this.modules.cluster.barrier().await,
+            }
             drop(holds);
             this.unreported_count.send_modify(|count| *count -= 1);
         });
@@ -463,46 +474,56 @@ impl Absences {
 
     fn handle_report(self: Arc<Self>, from: NodeId, report: MissedReport) {
         self.backups.begin_anew(from);
+        // a node that was frozen has lost no other, and does not know that they have given it up too
+        self.hold_until_reported(None);
         let (mut unmerged, mut going_on, mut ended_count) = (Vec::new(), Vec::new(), 0);
         for_each_caught(self.modules.sessions.all_local(), |session| {
-            match self.consequence(&session, from, &report) {
+            match self.consequence(&session, &report) {
                 Consequence::GoesOn => going_on.push(session),
                 Consequence::Fetches => {
                     self.router.offline.fetch(&session, None, Transit::default());
                     going_on.push(session);
                 }
-                Consequence::NeedsMerge => {
-                    let (mut merges, number) = (self.merges.lock(), session.number);
-                    if merges.done.get(&number).is_none_or(|at| at.elapsed() > report.time) {
-                        let wait = || (GapHold::new(session), watch::Sender::new(()));
-                        merges.awaited.entry(number).or_insert_with(wait);
-                        unmerged.push(number);
-                    }
-                }
+                Consequence::NeedsMerge => unmerged.push(session),
                 Consequence::Ends => ended_count += usize::from(self.end(&session)),
             }
         });
         log_ended(from, ended_count);
         self.router.services().for_each(|service| service.sessions_were_given_up(from, &going_on));
+        self.demand_merges(from, unmerged, report.time);
+    }
+
+    /// Ends those of `sessions` that were not merged within the last `time`, and are not merged soon.
+    /// They lack stanzas of `node` until then, and hold back new ones.
+    pub(crate) fn demand_merges(
+        self: &Arc<Self>,
+        node: NodeId,
+        sessions: Vec<Arc<BoundSession>>,
+        time: Duration,
+    ) {
+        let (this, mut merges, mut numbers) = (Arc::clone(self), self.merges.lock(), Vec::new());
+        for session in sessions {
+            let number = session.number;
+            if merges.done.get(&number).is_none_or(|at| at.elapsed() > time) {
+                let wait = || (GapHold::new(session), watch::Sender::new(()));
+                merges.awaited.entry(number).or_insert_with(wait);
+                numbers.push(number);
+            }
+        }
+        drop(merges);
         spawn(async move {
             sleep(MERGE_TIME_MAX).await;
             let awaited =
-                unmerged.iter().filter_map(|number| self.merges.lock().awaited.remove(number));
-            log_ended(from, awaited.filter(|(hold, _)| self.end(&hold.session)).count());
+                numbers.iter().filter_map(|number| this.merges.lock().awaited.remove(number));
+            log_ended(node, awaited.filter(|(hold, _)| this.end(&hold.session)).count());
         });
     }
 
-    fn consequence(
-        &self,
-        session: &BoundSession,
-        by: NodeId,
-        report: &MissedReport,
-    ) -> Consequence {
+    fn consequence(&self, session: &BoundSession, report: &MissedReport) -> Consequence {
         let entries = self.modules.sessions.of(session.jid.as_jid().bare_str());
         let rows = entries.iter().map(|entry| &entry.row);
         match (report.consequence((session.number, &session.row()), rows), session.adoption()) {
             // what a stand-in has missed does not matter to the session that gets its queue
-            (_, Some(from)) if from.node == by => Consequence::NeedsMerge,
             (Consequence::Ends, Some(from)) if from.is_silent => Consequence::NeedsMerge,
             (Consequence::NeedsMerge, _) if session.mirror().is_none() => Consequence::Ends,
             (consequence, _) => consequence,
@@ -511,7 +532,7 @@ impl Absences {
 
     /// Ends a session without writing what is queued, which would move its client past the gap. Returns
     /// `false` if it is over already.
-    fn end(&self, session: &BoundSession) -> bool {
+    pub(crate) fn end(&self, session: &BoundSession) -> bool {
         if session.is_handed_over() || self.modules.sessions.local(session.number).is_none() {
             return false;
         }
@@ -527,6 +548,6 @@ impl Absences {
 
 fn log_ended(node: NodeId, sessions: usize) {
     if sessions > 0 {
-        info!(%node, sessions, "ended sessions that have missed stanzas while another node took this one for lost");
+        info!(%node, sessions, "ended sessions that have missed stanzas while this node was separated from another one");
     }
 }
