@@ -181,12 +181,14 @@ async fn home_call_that_must_not_run_twice_fails_with_its_node() {
     let mut keys = (0..).map(|number| format!("user{number}@example.org"));
     let key = keys.find(|key| a.cluster.members().home_node(key.as_bytes()) == b.id());
     let key = key.expect("b has keys");
-    b.is_running.send_replace(false);
-    let cluster = Arc::clone(&a.cluster);
-    let call = cluster.call_home_once(NAME, &key, &key);
+    let unanswered = Service::<(), ()>::new(203, "unanswered", Codec::POSTCARD, Codec::POSTCARD);
+    let (replies, mut arrived) = tokio::sync::mpsc::unbounded_channel();
+    let replies = Arc::new(replies);
+    b.cluster.serve(unanswered, &replies, |replies, (), reply| drop(replies.send(reply)));
+    let call = a.cluster.call_home_once(unanswered.deadline(TIME_MAX), &key, &());
     let (answer, ()) = tokio::join!(call, async {
         // a request that has not left this node may be sent again
-        tokio::time::sleep(Duration::from_millis(200)).await;
+        let _reply = in_time(arrived.recv()).await;
         b.stop().await;
     });
     assert_eq!(answer, Err(CallError::Lost));
