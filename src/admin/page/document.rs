@@ -31,8 +31,10 @@ pub(super) struct PageDocument {
 }
 
 impl PageDocument {
-    /// Puts the style sheet and the script into the empty elements that `html` has for them.
+    /// Puts the style sheet, behind that of all pages, and the script into the empty elements that
+    /// `html` has for them.
     pub(super) fn new(html: &str, style: &str, script: &str) -> Self {
+        let style = &[include_str!("common.css"), style].concat();
         let text = html.replace("<style></style>", &format!("<style>{style}</style>"));
         let text = text.replace("<script></script>", &format!("<script>{script}</script>"));
         let hash = |part: &str| STANDARD.encode(HashFunction::Sha256.digest(part.as_bytes()));
