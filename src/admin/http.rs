@@ -9,13 +9,14 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, SystemTime};
 
+use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
-use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use axum::{Extension, Router};
+use hyper::body::Incoming;
 use hyper::server::conn::http1::Builder;
+use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use jabiru_cluster::node::NodeState;
@@ -43,7 +44,11 @@ use crate::safe_to_stop::{self, StopObstacle};
 ///
 /// At the limit, a new connection replaces the oldest idle one, so idle connections never block a
 /// health check. If no connection is idle, the new one is closed.
-const CONNECTIONS_MAX: usize = 64;
+pub const CONNECTIONS_MAX: usize = 64;
+
+/// The same for a listener of the API. A message holds its connection until it is on a disk, and
+/// each worker of an application has a connection of its own. This is an unmeasured default.
+pub const API_CONNECTIONS_MAX: usize = 1_024;
 
 /// Time limit for receiving the headers of a request, counted from the start of the connection or
 /// from the previous response. The same limit applies to a TLS handshake. This is an unmeasured
@@ -178,7 +183,7 @@ pub async fn serve(health: Arc<ProcessHealth>, metrics: PrometheusHandle, listen
         .route("/metrics", get(render_metrics))
         .fallback(status_page)
         .with_state(MonitoringState { health, metrics });
-    serve_routes(routes, listener, None).await;
+    serve_routes(routes, listener, None, CONNECTIONS_MAX).await;
 }
 
 /// An open connection: the task that serves it, and the progress of its current request.
@@ -276,19 +281,15 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for ResponseTracker<T> {
     }
 }
 
-async fn track_request(
-    State(progress): State<Arc<RequestProgress>>,
-    request: Request,
-    next: Next,
-) -> Response {
-    progress.is_busy.store(true, Ordering::Relaxed);
-    let response = next.run(request).await;
-    progress.has_response.store(true, Ordering::Relaxed);
-    response
-}
-
 /// Serves `routes`, over TLS if `tls` is given. Never returns.
-pub async fn serve_routes(routes: Router, listener: TcpListener, tls: Option<Arc<ServerConfig>>) {
+pub async fn serve_routes(
+    routes: Router,
+    listener: TcpListener,
+    tls: Option<Arc<ServerConfig>>,
+    connections_max: usize,
+) {
+    // a router that still has handlers would build a service from one for each request
+    let routes = routes.with_state(());
     let mut connections: VecDeque<HttpConnection> = VecDeque::new();
     loop {
         let (tcp, client) = match listener.accept().await {
@@ -300,7 +301,7 @@ pub async fn serve_routes(routes: Router, listener: TcpListener, tls: Option<Arc
             }
         };
         connections.retain(|connection| !connection.task.is_finished());
-        if connections.len() >= CONNECTIONS_MAX {
+        if connections.len() >= connections_max {
             // a connection is not closed before its request is answered
             let is_idle =
                 |connection: &HttpConnection| !connection.progress.is_busy.load(Ordering::Relaxed);
@@ -313,16 +314,15 @@ pub async fn serve_routes(routes: Router, listener: TcpListener, tls: Option<Arc
         let _ = tcp.set_nodelay(true);
         let progress = Arc::<RequestProgress>::default();
         let own_address = tcp.local_addr().ok().map(|address| address.ip().to_canonical());
-        let routes = routes
-            .clone()
-            .layer(Extension(ClientIp(client)))
-            .layer(Extension(IsLocalClient::new(client, own_address)))
-            .layer(from_fn_with_state(Arc::clone(&progress), track_request));
+        let origin = (ClientIp(client), IsLocalClient::new(client, own_address));
+        let routes = routes.clone();
         let (tls, tracked) = (tls.clone(), Arc::clone(&progress));
         let connection = spawn(async move {
-            let Some(tls) = tls else { return serve_connection(tcp, routes, tracked).await };
+            let Some(tls) = tls else {
+                return serve_connection(tcp, routes, origin, tracked).await;
+            };
             match timeout(HEADER_TIME_MAX, TlsAcceptor::from(tls).accept(tcp)).await {
-                Ok(Ok(tls)) => serve_connection(tls, routes, tracked).await,
+                Ok(Ok(tls)) => serve_connection(tls, routes, origin, tracked).await,
                 Ok(Err(error)) => debug!(%error, "TLS handshake of an HTTP connection failed"),
                 Err(_) => debug!("TLS handshake of an HTTP connection timed out"),
             }
@@ -335,13 +335,27 @@ pub async fn serve_routes(routes: Router, listener: TcpListener, tls: Option<Arc
 async fn serve_connection(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     routes: Router,
+    (client, is_local): (ClientIp, IsLocalClient),
     progress: Arc<RequestProgress>,
 ) {
-    let stream = ResponseTracker { stream, progress, write_timer: None };
+    let stream = ResponseTracker { stream, progress: Arc::clone(&progress), write_timer: None };
+    // not a layer of the router, which would be copied into each route for each connection
+    let routes = TowerToHyperService::new(routes);
+    let service = service_fn(|mut request: Request<Incoming>| {
+        progress.is_busy.store(true, Ordering::Relaxed);
+        request.extensions_mut().insert(client);
+        request.extensions_mut().insert(is_local);
+        let (response, progress) = (routes.call(request), Arc::clone(&progress));
+        async move {
+            let response = response.await;
+            progress.has_response.store(true, Ordering::Relaxed);
+            response
+        }
+    });
     let connection = Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_TIME_MAX)
-        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(routes));
+        .serve_connection(TokioIo::new(stream), service);
     tokio::pin!(connection);
     let ended = tokio::select! {
         ended = connection.as_mut() => ended,
@@ -469,7 +483,7 @@ mod tests {
         let address = listener.local_addr().expect("bound");
         let routes = Router::new().route("/long", get_route(|| async { vec![b'x'; LONG] }));
         let routes = routes.route("/short", get_route(|| async { "short" }));
-        tokio::spawn(serve_routes(routes, listener, None));
+        tokio::spawn(serve_routes(routes, listener, None, CONNECTIONS_MAX));
         let mut reader = TcpStream::connect(address).await.expect("it listens");
         let request = b"GET /long HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n";
         reader.write_all(request).await.expect("sent");

@@ -107,7 +107,8 @@ pub(super) fn start(
         async move { answer.ok_or((StatusCode::NOT_FOUND, "there is nothing at this path\n")) }
     });
     for listener in listeners {
-        spawn_critical("ACME challenges", http::serve_routes(routes.clone(), listener, None));
+        let serving = http::serve_routes(routes.clone(), listener, None, http::CONNECTIONS_MAX);
+        spawn_critical("ACME challenges", serving);
     }
     if acme.is_enabled() {
         spawn_critical("ordered certificates", Arc::clone(acme).install());

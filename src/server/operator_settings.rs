@@ -133,7 +133,8 @@ pub(super) fn serve_api(
     for (listener, is_secure) in listeners {
         let tls =
             is_secure.then(|| certificates.server_config(None, &[b"http/1.1"])).transpose()?;
-        spawn_critical("HTTP API", http::serve_routes(routes.clone(), listener, tls));
+        let serving = http::serve_routes(routes.clone(), listener, tls, http::API_CONNECTIONS_MAX);
+        spawn_critical("HTTP API", serving);
     }
     Ok(())
 }
