@@ -463,7 +463,11 @@ async fn try_import_part(
     let changes = converter.into_changes();
     barrier.wait().await;
     if !settings.is_dry && !first.is_empty() {
-        write_changes(admin, first).await?;
+        let events = &admin.modules.accounts.events;
+        events
+            .creation(&jid, write_changes(admin, first))
+            .await
+            .map_err(|error| error.to_string())??;
         // this node must have read the new account before it writes rows that refer to it
         admin.durable.flush().await;
     }

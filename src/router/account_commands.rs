@@ -9,7 +9,6 @@ use jabiru_session_manager::account_commands::{
 };
 use jabiru_session_manager::accounts::AccountBan;
 use jabiru_session_manager::guests::is_guest;
-use jabiru_session_manager::server_events::EventKind;
 use jabiru_session_manager::vcards::VCARDS;
 use jabiru_store::change::{ChangeConfirmation, ChangeError};
 use jabiru_util::info;
@@ -107,16 +106,9 @@ impl AccountCommands {
             return Err(ChangeError::Exists.into());
         }
         self.router.removal.free_name(account).await?;
-        let listener = self.modules.accounts.events.listener_for(EventKind::AccountCreated);
-        if let Some(listener) = listener {
-            listener.begin_creation(account).await?;
-        }
-        let added = self.modules.accounts.add(account, credentials).await;
-        if let Some(listener) = listener {
-            // after an error the note stays, and the listener ends the creation by itself
-            let _ = listener.end_creation(account).await;
-        }
-        let confirmation = added?;
+        let accounts = &self.modules.accounts;
+        let adding = accounts.add(account, credentials);
+        let confirmation = accounts.events.creation(account, adding).await??;
         info!(%account, "account added");
         self.router.hooks.welcome_account(account);
         Ok(confirmation)

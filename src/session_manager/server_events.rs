@@ -71,15 +71,9 @@ pub enum ServerEvent<'a> {
     AccountRemoved(&'a BareJid, u64),
     /// A client has bound a resource, with this bind stamp.
     SessionStarted(&'a FullJid, u64),
-    /// A session has ended, and cannot be resumed.
-    SessionEnded {
-        /// The address of the session.
-        jid: &'a FullJid,
-        /// The bind stamp of the session.
-        bound: u64,
-        /// Whether a later session has the same address.
-        is_replaced: bool,
-    },
+    /// The session with this bind stamp has ended, and no later one has its address. The sessions of
+    /// a lost node are not reported.
+    SessionEnded(&'a FullJid, u64),
     /// A user has reported abuse.
     ReportMade {
         /// The id of the report.
@@ -107,7 +101,7 @@ pub trait EventListener: fmt::Debug + Send + Sync {
     fn follow(&self, account: &str, guard: Transit);
 
     /// Notes that `account` is about to be created, so that another node can report it if this one
-    /// dies. Called in the account queue of the home node.
+    /// dies.
     fn begin_creation<'a>(&'a self, account: &'a BareJid) -> ListenerFuture<'a>;
 
     /// Reports `account` as created if it exists, and removes the note.
@@ -142,7 +136,7 @@ impl ServerEvent<'_> {
             Self::AccountCreated(..) => EventKind::AccountCreated,
             Self::AccountRemoved(..) => EventKind::AccountRemoved,
             Self::SessionStarted(..) => EventKind::SessionStarted,
-            Self::SessionEnded { .. } => EventKind::SessionEnded,
+            Self::SessionEnded(..) => EventKind::SessionEnded,
             Self::ReportMade { .. } => EventKind::ReportMade,
         }
     }
@@ -180,6 +174,27 @@ impl ServerEvents {
     /// Reports an event. The future waits until it is stored, for some seconds at most.
     pub fn report_and_wait(&self, event: ServerEvent<'_>) -> impl Future<Output = ()> + use<> {
         self.wait(event.kind(), |listener, guard| listener.take(event, guard))
+    }
+
+    /// Runs `create`, and reports `account` if it exists then.
+    ///
+    /// # Errors
+    /// If the creation cannot be noted. `create` does not run.
+    pub async fn creation<T>(
+        &self,
+        account: &BareJid,
+        create: impl Future<Output = T>,
+    ) -> Result<T, ChangeError> {
+        let listener = self.listener_for(EventKind::AccountCreated);
+        if let Some(listener) = listener {
+            listener.begin_creation(account).await?;
+        }
+        let created = create.await;
+        if let Some(listener) = listener {
+            // after an error the note stays, and the listener ends the creation by itself
+            let _ = listener.end_creation(account).await;
+        }
+        Ok(created)
     }
 
     /// If events of this kind are wanted, waits until those of `account` that this node has

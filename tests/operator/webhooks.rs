@@ -14,7 +14,9 @@ use serde_json::{Value, json};
 
 use crate::chat_api::{online, text};
 use crate::http_api::{ALL_SCOPES, check, nodes, token};
-use crate::support::{Nodes, deadline, wait_for, wait_within};
+use crate::support::raw::Raw;
+use crate::support::wire::attribute;
+use crate::support::{Node, Nodes, deadline, wait_for, wait_within};
 
 const SECRET: &str = "whsec_AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 
@@ -202,6 +204,79 @@ fn no_event_is_lost_while_the_receiver_is_away_and_a_node_is_killed() {
             got.iter().map(|body| body.trim()).collect::<Vec<_>>()
         );
     }
+}
+
+const START: &str = "session.started";
+const END: &str = "session.ended";
+
+#[test]
+fn a_session_ends_once_whichever_nodes_are_killed() {
+    let (receiver, mut nodes, _, _secret) =
+        Receiver::start(3, &format!("events = {:?}", [START, END]));
+    ["romeo", "juliet", "nurse"].iter().for_each(|user| nodes.account(user, "secret"));
+    let has = |user: &str, kinds: &[&str]| receiver.kinds_of(&format!("{user}@localhost")) == kinds;
+    let (_romeo, mut juliet) = (online(&nodes.list[0], "romeo"), online(&nodes.list[0], "juliet"));
+    juliet.send(b"<enable xmlns='urn:xmpp:sm:3' resume='true'/>");
+    let enabled = juliet.read_until("<enabled");
+    let id = attribute(enabled.split_once("<enabled").unwrap().1, "id").expect("an id");
+    // the answer to this request comes when the backup node has the session
+    juliet.send(b"<presence/><r xmlns='urn:xmpp:sm:3'/>");
+    juliet.read_until("h='1'");
+    nodes.wait_until_all_agree();
+    nodes.list[0].kill();
+    wait_for("the end is reported", || has("romeo", &[START, END]));
+
+    // an adopted session goes on, until a later one replaces it
+    let mut juliet = Raw::direct(&nodes.list[1]);
+    juliet.authenticate("juliet", "secret");
+    juliet.send(format!("<resume xmlns='urn:xmpp:sm:3' previd='{id}' h='0'/>").as_bytes());
+    juliet.read_until("<resumed");
+    let _later = (online(&nodes.list[2], "juliet"), online(&nodes.list[1], "nurse"));
+    wait_for("the next session is reported", || has("juliet", &[START, END, START]));
+    assert_eq!(receiver.events_of("juliet@localhost")[1]["data"]["is_replaced"], true);
+
+    nodes.list[1..].iter().for_each(|node| node.signal("-STOP"));
+    nodes.list[1..].iter_mut().for_each(Node::kill);
+    nodes.list.iter_mut().for_each(Node::spawn);
+    wait_for("the ends are reported after the restart", || {
+        has("juliet", &[START, END, START, END]) && has("nurse", &[START, END])
+    });
+    assert!(has("romeo", &[START, END]));
+}
+
+#[test]
+fn a_session_whose_node_was_taken_for_lost_starts_again() {
+    let (receiver, nodes, _, _secret) = Receiver::start(2, &format!("events = {:?}", [START, END]));
+    nodes.account("romeo", "secret");
+    let has = |kinds: &[&str]| receiver.kinds_of("romeo@localhost") == kinds;
+    let mut romeo = online(&nodes.list[0], "romeo");
+    nodes.list[0].signal("-STOP");
+    wait_for("the end is reported", || has(&[START, END]));
+    nodes.list[0].signal("-CONT");
+    wait_for("the session is reported again", || has(&[START, END, START]));
+    romeo.send(b"</stream:stream>");
+    wait_for("its true end is reported", || has(&[START, END, START, END]));
+}
+
+#[test]
+fn an_import_reports_each_new_account_once() {
+    let (receiver, nodes, ports, folder) = Receiver::start(1, ALL_EVENTS);
+    let file = folder.path().join("users.xml");
+    let users = "<server-data xmlns='urn:xmpp:pie:0'><host jid='localhost'>\
+                 <user name='romeo' password='secret'/></host></server-data>";
+    fs::write(&file, users).unwrap();
+    (0..2).for_each(|_| drop(nodes.list[0].jabiru(&["import", file.to_str().unwrap()], "")));
+    check(
+        ports[0],
+        "DELETE /accounts/romeo@localhost",
+        &token(&nodes, "all", ALL_SCOPES),
+        None,
+        204,
+    );
+    let kinds = || receiver.kinds_of("romeo@localhost");
+    wait_for("the removal is reported", || kinds().contains(&"account.removed".into()));
+    assert_eq!(kinds(), ["account.created", "account.removed"]);
+    assert_eq!(receiver.taken.lock().unwrap().len(), 2);
 }
 
 #[test]

@@ -41,6 +41,26 @@ pub(super) struct Event {
     pub(super) body: Bytes,
 }
 
+/// What a node tells the home node of a part. Part of the protocol between nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Report {
+    Event(Event),
+    /// The home node makes the events.
+    Session(SessionChange),
+}
+
+/// A session has started or ended.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SessionChange {
+    pub(super) jid: Box<str>,
+    /// The bind stamp that the session has at that time.
+    pub(super) bound: u64,
+    /// For a start, the number that makes the ids of the session's events.
+    pub(super) start: Option<u64>,
+    /// In milliseconds since 1970.
+    pub(super) millis: u64,
+}
+
 #[derive(Serialize)]
 struct Payload {
     #[serde(rename = "type")]
@@ -49,11 +69,15 @@ struct Payload {
     data: Value,
 }
 
-impl Event {
+impl Report {
     /// `None` for a message that no person has written, such as a receipt.
     pub(super) fn of(modules: &Modules, event: ServerEvent<'_>) -> Option<Self> {
         let random_if_none = |id| if id == 0 { rand::random() } else { id };
-        let (account, (address, number), mut data) = match event {
+        let session = |jid: &FullJid, bound, start| {
+            let (jid, millis) = (jid.as_str().into(), now_millis());
+            Some(Self::Session(SessionChange { jid, bound, start, millis }))
+        };
+        let (account, source, data) = match event {
             ServerEvent::MessageSent(message, dedup_id) => {
                 let (from, to) = message.from.as_ref().zip(message.to.as_ref())?;
                 let is_local = modules.serves(from.domain());
@@ -85,28 +109,64 @@ impl Event {
             | ServerEvent::AccountRemoved(account, created) => {
                 (account.as_str(), (account.as_str(), created), json!({}))
             }
-            ServerEvent::SessionStarted(jid, bound) => {
-                (jid.as_jid().bare_str(), (jid.as_str(), bound), session_data(jid))
-            }
-            ServerEvent::SessionEnded { jid, bound, is_replaced } => {
-                let mut data = session_data(jid);
-                data["is_replaced"] = is_replaced.into();
-                (jid.as_jid().bare_str(), (jid.as_str(), bound), data)
-            }
+            ServerEvent::SessionStarted(jid, bound) => return session(jid, bound, Some(bound)),
+            ServerEvent::SessionEnded(jid, bound) => return session(jid, bound, None),
             ServerEvent::ReportMade { id, reporter, reported, reason, text } => {
                 let data =
                     json!({ "id": id, "reported": reported, "reason": reason, "text": text });
                 (reporter.as_str(), (id, 0), data)
             }
         };
-        let kind = event.kind();
+        Event::new(event.kind(), account, source, data, now_millis()).map(Self::Event)
+    }
+
+    /// The account or room whose events are delivered in order.
+    pub(super) fn account(&self) -> &str {
+        match self {
+            Self::Event(event) => &event.account,
+            Self::Session(change) => account_of(&change.jid),
+        }
+    }
+
+    /// What the report counts against limits.
+    pub(super) fn bytes(&self) -> usize {
+        match self {
+            Self::Event(event) => event.bytes(),
+            // a row and two events, in whose JSON a character of the address may be escaped
+            Self::Session(change) => 8 * (change.jid.len() + OVERHEAD_BYTES),
+        }
+    }
+}
+
+impl Event {
+    /// `is_replaced` is a field of the end of a session.
+    pub(super) fn of_session(
+        kind: EventKind,
+        (jid, number): (&str, u64),
+        is_replaced: Option<bool>,
+        millis: u64,
+    ) -> Option<Self> {
+        let mut data = json!({ "jid": jid, "is_guest": is_guest(jid) });
+        if let Some(is_replaced) = is_replaced {
+            data["is_replaced"] = is_replaced.into();
+        }
+        Self::new(kind, account_of(jid), (jid, number), data, millis)
+    }
+
+    /// The id is a digest of the kind, the address and the number.
+    fn new(
+        kind: EventKind,
+        account: &str,
+        (address, number): (&str, u64),
+        mut data: Value,
+        millis: u64,
+    ) -> Option<Self> {
         data[if kind == EventKind::RoomMessage { "room" } else { "account" }] = account.into();
         let digest = Sha256::new()
             .chain_update([kind as u8])
             .chain_update(number.to_be_bytes())
             .chain_update(address)
             .finalize();
-        let millis = now_millis();
         let timestamp = utc_millis(system_time(Duration::from_millis(millis)));
         let body = serde_json::to_vec(&Payload { kind, timestamp, data }).ok()?.into();
         Some(Self { id: *digest.first_chunk()?, account: account.into(), millis, body })
@@ -118,8 +178,9 @@ impl Event {
     }
 }
 
-fn session_data(jid: &FullJid) -> Value {
-    json!({ "jid": jid.as_str(), "is_guest": is_guest(jid.as_str()) })
+/// The bare JID of a session.
+pub(super) fn account_of(jid: &str) -> &str {
+    jid.split_once('/').map_or(jid, |(account, _)| account)
 }
 
 /// The fields of a message. `archive` is the owner of the archive that has added its id.

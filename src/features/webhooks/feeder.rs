@@ -15,7 +15,7 @@ use jabiru_util::warn;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
-use crate::webhooks::event::Event;
+use crate::webhooks::event::Report;
 use crate::webhooks::metrics;
 use crate::webhooks::outbox::{APPEND, Append, Appended, BATCH_BYTES_MAX};
 
@@ -41,7 +41,7 @@ pub(super) struct Feeder {
 #[derive(Debug, Default)]
 struct Queue {
     /// The events that are not stored yet, including the batch that is under way.
-    events: VecDeque<Event>,
+    events: VecDeque<Report>,
     bytes: usize,
     /// How many events were removed from `events` so far.
     stored: u64,
@@ -57,7 +57,7 @@ impl Feeder {
     }
 
     /// Queues an event.
-    pub(super) fn push(self: &Arc<Self>, event: Event) {
+    pub(super) fn push(self: &Arc<Self>, event: Report) {
         let mut queue = self.queue.lock();
         if queue.bytes + event.bytes() > WAITING_BYTES_MAX {
             return metrics::count_dropped("not stored", 1);
@@ -100,9 +100,9 @@ impl Feeder {
         }
     }
 
-    fn next_batch(&self) -> Vec<Event> {
+    fn next_batch(&self) -> Vec<Report> {
         let mut bytes = 0;
-        let has_space = |event: &&Event| {
+        let has_space = |event: &&Report| {
             let had_space = bytes < BATCH_BYTES_MAX;
             bytes += event.bytes();
             had_space
@@ -117,10 +117,10 @@ impl Feeder {
     }
 
     /// Removes a stored batch. Returns its guards, and whether no event is left.
-    fn finish_batch(&self, batch: &[Event]) -> (Vec<(u64, Transit)>, bool) {
+    fn finish_batch(&self, batch: &[Report]) -> (Vec<(u64, Transit)>, bool) {
         let queue = &mut *self.queue.lock();
         queue.events.drain(..batch.len());
-        queue.bytes -= batch.iter().map(Event::bytes).sum::<usize>();
+        queue.bytes -= batch.iter().map(Report::bytes).sum::<usize>();
         queue.stored += batch.len() as u64;
         queue.is_late = false;
         let due = queue.guards.partition_point(|(number, _)| *number <= queue.stored);

@@ -5,7 +5,8 @@
 //!    node of the account's part of the outbox (`feeder`, `outbox`). What has caused the event is
 //!    acknowledged when the event is stored.
 //! 2. That node stores batches of events as durable rows (`part`), posts the oldest events
-//!    (`window`, `receiver`), and removes the rows that are delivered.
+//!    (`window`, `receiver`), and removes the rows that are delivered. It also makes the events of
+//!    sessions (`open_sessions`).
 //! 3. If it is lost, the next home node reads the rows and goes on.
 
 pub mod config;
@@ -13,13 +14,14 @@ mod creations;
 mod event;
 mod feeder;
 mod metrics;
+mod open_sessions;
 mod outbox;
 mod part;
 pub mod receiver;
 mod row_keys;
 mod window;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::fmt;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
@@ -30,6 +32,7 @@ use jabiru_router::extension::{Modules, RouterHandle};
 use jabiru_session_manager::delivery_token::Transit;
 use jabiru_session_manager::server_events::{EventListener, ListenerFuture, ServerEvent};
 use jabiru_store::engine::StoreError;
+use jabiru_store::table::OwnerTable;
 use jabiru_util::backoff::Backoff;
 use jabiru_util::metrics::Metric;
 use jabiru_util::supervision::{spawn, spawn_critical};
@@ -41,15 +44,16 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::feature::Feature;
-use crate::webhooks::event::Event;
+use crate::webhooks::event::Report;
 use crate::webhooks::feeder::Feeder;
+use crate::webhooks::open_sessions::OPEN_SESSIONS;
 use crate::webhooks::outbox::{APPEND, Append, Appended, OUTBOXES, PARTS};
 use crate::webhooks::part::{Batch, Level, Part};
 use crate::webhooks::receiver::Receiver;
 use crate::webhooks::window::Window;
 
 pub(crate) const FEATURE: Feature = Feature {
-    tables: &[OUTBOXES.schema(), creations::CREATIONS.schema()],
+    tables: &[OUTBOXES.schema(), OPEN_SESSIONS.schema(), creations::CREATIONS.schema()],
     start: Webhooks::start,
     ..Feature::NONE
 };
@@ -136,7 +140,7 @@ impl Webhooks {
         };
         let new: Vec<_> = self.receivers.borrow().iter().map(feed).collect();
         *feeds = new;
-        let kinds = feeds.iter().flat_map(|(receiver, _)| receiver.config.events.iter().copied());
+        let kinds = feeds.iter().flat_map(|(receiver, _)| receiver.reported.iter().copied());
         modules.accounts.events.set_wanted(kinds);
     }
 
@@ -203,15 +207,22 @@ impl Webhooks {
         self: &Arc<Self>,
         router: &Arc<dyn RouterHandle>,
     ) -> Result<(), StoreError> {
-        let durable = &self.modules().durable;
-        let (mut names, mut from) = (BTreeSet::new(), Some(Vec::new()));
+        self.open_parts_in(&OUTBOXES).await?;
+        self.open_parts_in(&OPEN_SESSIONS).await?;
+        creations::end_interrupted(router).await
+    }
+
+    async fn open_parts_in<V>(
+        self: &Arc<Self>,
+        table: &OwnerTable<[u8], V>,
+    ) -> Result<(), StoreError> {
+        let mut from = Some(Vec::new());
         while let Some(start) = from {
-            let page = durable.scan_owners(&OUTBOXES, &start, 256).await?;
-            names.extend(page.rows);
+            let page = self.modules().durable.scan_owners(table, &start, 256).await?;
+            page.rows.iter().for_each(|name| drop(self.open_part(name)));
             from = page.next;
         }
-        names.iter().for_each(|name| drop(self.open_part(name)));
-        creations::end_interrupted(router).await
+        Ok(())
     }
 
     /// Returns whether this node has any part.
@@ -236,10 +247,10 @@ fn feeder_of<'a>(feeders: &'a [Arc<Feeder>], account: &str) -> Option<&'a Arc<Fe
 impl EventListener for Webhooks {
     fn take(&self, event: ServerEvent<'_>, guard: Transit) {
         let kind = event.kind();
-        let Some(event) = Event::of(self.modules(), event) else { return };
+        let Some(event) = Report::of(self.modules(), event) else { return };
         let feeds = self.feeds.read();
-        let wanting = feeds.iter().filter(|(receiver, _)| receiver.config.events.contains(&kind));
-        for feeder in wanting.filter_map(|(_, feeders)| feeder_of(feeders, &event.account)) {
+        let wanting = feeds.iter().filter(|(receiver, _)| receiver.reported.contains(&kind));
+        for feeder in wanting.filter_map(|(_, feeders)| feeder_of(feeders, event.account())) {
             feeder.push(event.clone());
             feeder.hold(&guard);
         }

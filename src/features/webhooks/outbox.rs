@@ -13,7 +13,7 @@ use jabiru_store::schema::BackupPolicy;
 use jabiru_store::table::OwnerTable;
 use serde::{Deserialize, Serialize};
 
-use crate::webhooks::event::Event;
+use crate::webhooks::event::{Event, Report};
 
 /// Number of parts of an outbox. It never changes: nodes must agree on the part of an account.
 /// More parts would share the work more evenly, and make smaller batches.
@@ -46,7 +46,7 @@ pub(super) struct Row {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Append {
     pub(super) part: Box<str>,
-    pub(super) events: Vec<Event>,
+    pub(super) events: Vec<Report>,
 }
 
 /// The answer of [`APPEND`].
@@ -85,9 +85,15 @@ pub(super) fn webhook_of(part: &str) -> &str {
     part.split(' ').nth(1).unwrap_or_default()
 }
 
+/// The number of a part.
+pub(super) fn number_of(part: &str) -> Option<u64> {
+    part.rsplit(' ').next()?.parse().ok()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::webhooks::event::SessionChange;
 
     #[test]
     fn rows_and_requests_of_webhooks_keep_their_format() {
@@ -96,8 +102,10 @@ mod tests {
         let row = Row { place: 7, events: vec![event.clone()] };
         assert_eq!(row.encode(), [&[7, 1][..], &bytes].concat());
         assert_eq!(Row::decode([&row.encode()[..], b"later"].concat().into()), Some(row));
-        let request = Append { part: "p".into(), events: vec![event] };
-        assert_eq!(postcard::to_stdvec(&request).unwrap(), [&[1, b'p', 1][..], &bytes].concat());
+        let change = SessionChange { jid: "j".into(), bound: 3, start: Some(4), millis: 5 };
+        let events = vec![Report::Event(event), Report::Session(change)];
+        let expected = [&[1, b'p', 2, 0][..], &bytes, &[1, 1, b'j', 3, 1, 4, 5]].concat();
+        assert_eq!(postcard::to_stdvec(&Append { part: "p".into(), events }).unwrap(), expected);
         assert_eq!(webhook_of(&part_name("crm", 3)), "crm");
     }
 }

@@ -2,13 +2,16 @@
 //! window that delivers them, and removes the rows that are delivered.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
+use std::iter::from_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use jabiru_cluster::node::NodeState;
+use jabiru_cluster::protocol::Capability;
 use jabiru_cluster::services::Reply;
 use jabiru_router::extension::Modules;
+use jabiru_session_manager::server_events::EventKind;
 use jabiru_store::change::DurableChange;
 use jabiru_store::engine::StoreError;
 use jabiru_util::backoff::Backoff;
@@ -20,8 +23,9 @@ use tokio::task::{JoinSet, yield_now};
 use tokio::time::sleep_until;
 
 use crate::webhooks::config::OUTBOX_BYTES_DEFAULT;
-use crate::webhooks::event::Event;
+use crate::webhooks::event::{Event, Report};
 use crate::webhooks::metrics;
+use crate::webhooks::open_sessions::OpenSessions;
 use crate::webhooks::outbox::{Appended, BATCH_BYTES_MAX, OUTBOXES, PARTS, Row};
 use crate::webhooks::row_keys::RowKeys;
 use crate::webhooks::window::Window;
@@ -36,6 +40,10 @@ const REMOVALS_MAX: usize = 500;
 /// Pauses between searches for rows that other nodes have written. Such rows arrive after a change
 /// of the members, with which the pauses begin again.
 const SEARCH_PAUSES: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(3_600));
+
+/// How long a session may differ from what was reported. Its report is probably on its way, behind
+/// other events of its account, or its node is back at once. Unmeasured default.
+const CORRECTION_PAUSE: Duration = Duration::from_secs(1);
 
 /// Pause after the store has failed.
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);
@@ -53,7 +61,7 @@ const SMALL_ROW_BYTES: usize = 3 << 10;
 type Key = Arc<[u8]>;
 
 /// Events to store, and the way to the node that waits for that.
-pub(super) type Batch = (Vec<Event>, Reply<Appended>);
+pub(super) type Batch = (Vec<Report>, Reply<Appended>);
 
 /// How full a part is, for metrics.
 #[derive(Debug, Default)]
@@ -69,6 +77,7 @@ pub(super) struct Part {
     window: Arc<Window>,
     level: Arc<Level>,
     keys: RowKeys,
+    sessions: OpenSessions,
     /// The number and the size of the events of each row that is not delivered.
     rows: HashMap<Key, (usize, usize)>,
     /// Their sums.
@@ -105,6 +114,7 @@ impl Part {
         level: Arc<Level>,
     ) -> Self {
         Self {
+            sessions: OpenSessions::new(name.clone(), Arc::clone(&modules)),
             name,
             modules,
             window,
@@ -124,13 +134,14 @@ impl Part {
     /// Works until another node is the home node, or a webhook that is not configured has no events.
     pub(super) async fn run(mut self, batches: &mut mpsc::Receiver<Batch>) {
         let mut members = self.modules.cluster.watch_members();
+        let mut receivers = self.window.watch_receivers();
         // older events of the former home node must be delivered first
         self.modules.cluster.barrier().await;
         while is_home(&self.modules, &self.name) && !self.search().await {
             sleep_until((Instant::now() + FAILURE_PAUSE).into()).await;
         }
         let mut searches = SEARCH_PAUSES;
-        let mut search_at = Instant::now() + searches.next_pause();
+        let (mut search_at, mut correction_at) = (Instant::now(), Instant::now());
         let mut removal_at = None;
         while is_home(&self.modules, &self.name) {
             self.take_delivered();
@@ -145,21 +156,28 @@ impl Part {
                 Some(batch) = batches.recv() => self.store(batch, batches).await,
                 () = self.window.progress.notified() => {}
                 _ = members.changed() => {
-                    (self.keys, searches) = (RowKeys::new(), SEARCH_PAUSES);
-                    search_at = Instant::now() + searches.next_pause();
+                    (self.keys, searches, search_at) = (RowKeys::new(), SEARCH_PAUSES, Instant::now());
+                    self.sessions.members_changed();
                 }
+                Ok(()) = receivers.changed() => (searches, search_at) = (SEARCH_PAUSES, Instant::now()),
                 () = sleep_until(removal_at.unwrap_or(search_at).into()), if removal_at.is_some() => {
                     self.commit(Vec::new()).await;
                     removal_at = None;
                 }
-                () = sleep_until(search_at.into()) => {
-                    // behind a backlog, a row that is found later loses nothing
-                    if self.backlog.is_empty() && !self.search().await {
+                () = sleep_until(correction_at.into()), if self.sessions.has_doubts() => {
+                    if !self.correct_sessions().await {
+                        searches.reset();
+                        search_at = Instant::now() + searches.next_pause();
+                    }
+                }
+                () = sleep_until(search_at.into()), if !self.sessions.has_doubts() => {
+                    if !self.search_again().await {
                         searches.reset();
                     }
+                    correction_at = Instant::now() + CORRECTION_PAUSE;
                     search_at = Instant::now() + searches.next_pause();
-                    let is_empty = self.rows.is_empty() && self.delivered.is_empty();
-                    if is_empty && self.window.receiver().is_none() {
+                    let is_empty = self.rows.is_empty() && self.delivered.is_empty() && batches.is_empty();
+                    if is_empty && !self.sessions.has_doubts() && self.window.receiver().is_none() {
                         return;
                     }
                 }
@@ -192,6 +210,50 @@ impl Part {
             yield_now().await;
         }
         true
+    }
+
+    /// Whether the webhook has an event of sessions.
+    fn follows_sessions(&self) -> bool {
+        self.window.receiver().is_some_and(|one| one.reported.contains(&EventKind::SessionEnded))
+    }
+
+    /// Looks for rows of other nodes, and for sessions that are not as they were reported. Returns
+    /// whether it could.
+    async fn search_again(&mut self) -> bool {
+        if !self.modules.cluster.members().supports(Capability::FurtherTables) {
+            return true;
+        }
+        if let Err(error) = self.sessions.compare(self.follows_sessions()).await {
+            return self.note_failure(&error);
+        }
+        // behind a backlog, a row that is found later loses nothing
+        !self.backlog.is_empty() || self.search().await
+    }
+
+    /// Reports the ends of sessions that no node has reported, and the starts of those that were
+    /// taken for lost or are older than the webhook. Returns whether there were none.
+    async fn correct_sessions(&mut self) -> bool {
+        let changes = self.sessions.corrections();
+        if changes.is_empty() {
+            return true;
+        }
+        // the events that another node has stored with its changes of the sessions come first
+        if !self.search().await {
+            return false;
+        }
+        let mut reports = changes.into_iter().map(Report::Session).peekable();
+        while reports.peek().is_some() && is_home(&self.modules, &self.name) {
+            let mut bytes = 0;
+            let mut has_space = |report: &Report| {
+                bytes += report.bytes();
+                bytes <= BATCH_BYTES_MAX
+            };
+            let batch = from_fn(|| reports.next_if(&mut has_space)).collect();
+            if !self.store_reports(batch).await {
+                break;
+            }
+        }
+        false
     }
 
     /// Moves the oldest rows into the window. Returns `false` if the store has failed.
@@ -232,14 +294,13 @@ impl Part {
     /// Stores a batch and those that wait behind it as one row, and answers them.
     async fn store(&mut self, (mut events, reply): Batch, more: &mut mpsc::Receiver<Batch>) {
         let mut replies = vec![reply];
-        while bytes_of(&events) < BATCH_BYTES_MAX / 2
+        while events.iter().map(Report::bytes).sum::<usize>() < BATCH_BYTES_MAX / 2
             && let Ok((further, reply)) = more.try_recv()
         {
             events.extend(further);
             replies.push(reply);
         }
-        self.drop_surplus(&mut events);
-        let is_stored = events.is_empty() || self.append(events).await;
+        let is_stored = self.store_reports(events).await;
         let answer = match (is_stored, is_home(&self.modules, &self.name)) {
             // the new home node may have read the part without this row
             (_, false) => Appended::Elsewhere,
@@ -247,6 +308,38 @@ impl Part {
             (false, true) => Appended::Failed,
         };
         replies.into_iter().for_each(|reply| reply.send(&answer));
+    }
+
+    /// Stores the events of `reports`, with what they change of the sessions. Returns whether it
+    /// could.
+    async fn store_reports(&mut self, reports: Vec<Report>) -> bool {
+        if let Err(error) = self.sessions.load().await {
+            return self.note_failure(&error);
+        }
+        let (receiver, follows_sessions) = (self.window.receiver(), self.follows_sessions());
+        let is_wanted =
+            |kind| receiver.as_ref().is_some_and(|one| one.config.events.contains(&kind));
+        let mut events = Vec::with_capacity(reports.len());
+        for report in reports {
+            match report {
+                Report::Event(event) => events.push(event),
+                // if this node gets the webhook later, it finds the session then
+                Report::Session(change) if change.start.is_some() && !follows_sessions => {}
+                Report::Session(change) => {
+                    let made = self.sessions.apply(change).into_iter();
+                    events
+                        .extend(made.filter(|(kind, _)| is_wanted(*kind)).map(|(_, event)| event));
+                }
+            }
+        }
+        self.drop_surplus(&mut events);
+        let changes = self.sessions.take_changes();
+        let is_stored = match events.is_empty() {
+            true => changes.is_empty() || self.commit(changes).await,
+            false => self.append(events, changes).await,
+        };
+        self.sessions.end_commit(is_stored);
+        is_stored
     }
 
     fn bytes_max(&self) -> usize {
@@ -271,11 +364,11 @@ impl Part {
         }
     }
 
-    /// Stores events behind all others. Returns whether it could.
-    async fn append(&mut self, mut events: Vec<Event>) -> bool {
+    /// Stores events behind all others, in one commit with `changes`. Returns whether it could.
+    async fn append(&mut self, mut events: Vec<Event>, mut changes: Vec<DurableChange>) -> bool {
         let is_small = bytes_of(&events) < SMALL_ROW_BYTES;
         let mut place = micros(SystemTime::now()).max(self.last_place + 1);
-        let (mut changes, mut joined) = (Vec::new(), Vec::new());
+        let mut joined = Vec::new();
         if self.tail.len() >= JOINED_ROWS && is_small {
             joined = std::mem::take(&mut self.tail);
             place = joined.first().map_or(place, |(_, row)| row.place);

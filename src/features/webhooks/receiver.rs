@@ -1,5 +1,6 @@
 //! Posts events to one receiver, signed as the Standard Webhooks specification says.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use data_encoding::HEXLOWER;
 use hmac::{Hmac, Mac};
 use jabiru_net::http_client::header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use jabiru_net::http_client::{HttpClient, HttpLimits, Method, Repeat};
+use jabiru_session_manager::server_events::EventKind;
 use jabiru_util::error_chain::error_chain;
 use jabiru_util::log_rate_limiter::LogRateLimiter;
 use jabiru_util::units::read_text;
@@ -22,7 +24,7 @@ use zeroize::Zeroizing;
 
 use crate::webhooks::config::WebhookConfig;
 use crate::webhooks::event::Event;
-use crate::webhooks::metrics;
+use crate::webhooks::{metrics, open_sessions};
 
 /// Maximum number of requests that one node has under way to a receiver. Others wait.
 const REQUESTS_MAX: usize = 64;
@@ -44,6 +46,8 @@ const SECRET_BYTES_MIN: usize = 24;
 pub struct Receiver {
     pub(super) config: WebhookConfig,
     pub(super) name: Box<str>,
+    /// What nodes report to its outbox: its events, and for one of sessions also the other.
+    pub(super) reported: BTreeSet<EventKind>,
     client: HttpClient,
     /// Each signs every request, so that a secret can be replaced without a gap.
     keys: Vec<Hmac<Sha256>>,
@@ -84,7 +88,12 @@ impl Receiver {
                  bytes in base64, as `echo whsec_$(openssl rand -base64 32)` prints"
             )
         })?;
+        let mut reported = config.events.clone();
+        if open_sessions::KINDS.iter().any(|kind| reported.contains(kind)) {
+            reported.extend(open_sessions::KINDS);
+        }
         Ok(Self {
+            reported,
             config: config.clone(),
             name: config.outbox_name().into(),
             client,

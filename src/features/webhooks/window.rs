@@ -60,6 +60,13 @@ impl Window {
         self.receivers.borrow().iter().find(|receiver| receiver.name == self.webhook).cloned()
     }
 
+    /// Tells of each reload of the configuration from here on.
+    pub(super) fn watch_receivers(&self) -> Receivers {
+        let mut receivers = self.receivers.clone();
+        receivers.mark_unchanged();
+        receivers
+    }
+
     pub(super) fn has_space(&self) -> bool {
         self.state.lock().bytes < WINDOW_BYTES_MAX
     }

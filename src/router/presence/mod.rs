@@ -149,11 +149,11 @@ impl Presence {
 
     /// Reports that a session has ended for good.
     pub fn report_end(&self, session: &BoundSession) {
-        if let Some(listener) = self.modules.accounts.events.listener_for(EventKind::SessionEnded) {
-            let is_replaced = self.modules.sessions.successor_of(session).is_some();
-            let (jid, bound) = (&session.jid, session.row().bound);
-            listener
-                .take(ServerEvent::SessionEnded { jid, bound, is_replaced }, Transit::default());
+        if let Some(listener) = self.modules.accounts.events.listener_for(EventKind::SessionEnded)
+            && self.modules.sessions.successor_of(session).is_none()
+        {
+            let ended = ServerEvent::SessionEnded(&session.jid, session.row().bound);
+            listener.take(ended, Transit::default());
         }
     }
 

@@ -9,8 +9,6 @@ use bytes::Bytes;
 use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::node::NodeId;
-use jabiru_session_manager::delivery_token::Transit;
-use jabiru_session_manager::server_events::{EventKind, ServerEvent};
 use jabiru_session_manager::session::BoundSession;
 use jabiru_util::info;
 use jabiru_util::supervision::for_each_caught;
@@ -63,16 +61,13 @@ impl Presence {
     /// Reports sessions of a lost node as unavailable. Blocks.
     pub(crate) fn report_lost_sessions(&self, node: NodeId, rows: &[TableEntry<SessionRow>]) {
         let (mut lost, mut all_sessions) = (SessionsOfLostNode::new(), Vec::new());
-        let mut stamps = Vec::new();
         for entry in rows {
             let Ok(jid) = FullJid::parse(&entry.row.jid) else { continue };
             all_sessions.push(jid.clone());
-            stamps.push(entry.row.bound);
             if entry.row.priority.is_some() {
                 lost.entry(jid.bare()).or_default().push(jid);
             }
         }
-        self.report_ends(all_sessions.iter().zip(stamps));
         self.router.privileged_hooks().for_each(|hooks| hooks.sessions_lost(&all_sessions));
         if lost.is_empty() {
             return;
@@ -94,20 +89,6 @@ impl Presence {
                     .and_then(|from| from.to_full())
                     .is_some_and(|from| self.is_available(&from))
         })
-    }
-
-    /// Reports the end of those lost sessions, each with its bind stamp, whose accounts have this
-    /// node as their home node.
-    fn report_ends<'a>(&self, lost: impl Iterator<Item = (&'a FullJid, u64)>) {
-        let events = &self.modules.accounts.events;
-        let Some(listener) = events.listener_for(EventKind::SessionEnded) else { return };
-        let is_own = |jid: &FullJid| self.router.home_node_of(&jid.bare()) == self.router.me();
-        for (jid, bound) in lost.filter(|(jid, _)| is_own(jid)) {
-            let sessions = self.modules.sessions.of(jid.as_jid().bare_str());
-            let is_replaced = sessions.iter().any(|entry| *entry.row.jid == *jid.as_str());
-            listener
-                .take(ServerEvent::SessionEnded { jid, bound, is_replaced }, Transit::default());
-        }
     }
 
     /// Tells this node's sessions that the `lost` sessions are offline. Each local session gets
