@@ -463,6 +463,7 @@ struct BanReason {
     /// `user@domain`
     account: String,
     #[serde(default)]
+    #[schema(max_length = 1023)]
     reason: String,
 }
 

@@ -266,6 +266,7 @@ struct BlockTerms {
     domain: String,
     /// Reason; may be empty.
     #[serde(default)]
+    #[schema(max_length = 1023)]
     reason: String,
     /// How long the block lasts: a whole number followed by `s`, `m`, `h` or `d`. If this field is
     /// omitted, the block lasts until it is removed.

@@ -28,15 +28,31 @@ pub(super) fn text(from: &str, to: &str, body: &str) -> String {
 
 /// Sends a message with an `Idempotency-Key`.
 fn send_with_key(port: u16, token: &str, key: &str, body: &str) -> (u16, Value) {
+    finish_request(begin_request((port, "/messages"), token, key, body), body)
+}
+
+/// Sends the head of a `POST`, and waits until the server asks for the body or refuses.
+fn begin_request((port, path): (u16, &str), token: &str, key: &str, body: &str) -> TcpStream {
     let mut tcp = TcpStream::connect(("127.0.0.1", port)).expect("the API listens");
     tcp.set_read_timeout(Some(STEP_TIME_MAX)).expect("a timeout");
-    let request = format!(
-        "POST /api/v1/messages HTTP/1.1\r\nhost: x\r\nconnection: close\r\nidempotency-key: {key}\r\n\
+    let head = format!(
+        "POST /api/v1{path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\nidempotency-key: {key}\r\n\
          authorization: Bearer {token}\r\ncontent-type: application/json\r\n\
-         content-length: {}\r\n\r\n{body}",
+         expect: 100-continue\r\ncontent-length: {}\r\n\r\n",
         body.len()
     );
-    tcp.write_all(request.as_bytes()).expect("sent");
+    tcp.write_all(head.as_bytes()).expect("sent");
+    assert_eq!(tcp.peek(&mut [0]).expect("an answer"), 1, "the connection is closed");
+    tcp
+}
+
+fn finish_request(mut tcp: TcpStream, body: &str) -> (u16, Value) {
+    let mut start = [0; 25];
+    tcp.peek(&mut start).expect("an answer");
+    if start == *b"HTTP/1.1 100 Continue\r\n\r\n" {
+        tcp.read_exact(&mut start).expect("it is there");
+        tcp.write_all(body.as_bytes()).expect("sent");
+    }
     let mut answer = String::new();
     tcp.read_to_string(&mut answer).expect("an answer");
     let (head, body) = answer.split_once("\r\n\r\n").expect("a head");
@@ -106,6 +122,33 @@ fn a_message_is_sent_once_archived_and_copied_at_any_node() {
         assert_eq!(keyed(ports[1 + key % 2], key), *first);
     }
     assert_eq!(bodies(&read("juliet", "")).len(), 11);
+}
+
+#[test]
+fn two_hundred_workers_of_an_application_send_at_once() {
+    let (nodes, ports) = nodes(1, SETTINGS);
+    let all = &token(&nodes, "all", ALL_SCOPES);
+    nodes.account("romeo", "secret");
+    let _romeo = online(&nodes.list[0], "romeo");
+    let body = &text("localhost", "romeo@localhost", "hello");
+    let begin =
+        |number: u32| begin_request((ports[0], "/messages"), all, &number.to_string(), body);
+    let requests = Vec::from_iter((0..200).map(begin));
+    std::thread::scope(|scope| {
+        for tcp in requests {
+            scope.spawn(|| assert_eq!(finish_request(tcp, body).0, 201));
+        }
+    });
+
+    // an operation that would send the message twice says so
+    let room = (ports[0], "/rooms/hall@conference.localhost/messages");
+    let (status, problem) = finish_request(begin_request(room, all, "k", "{}"), "{}");
+    assert_eq!((status, &problem["field"]), (422, &json!("Idempotency-Key")));
+    let lifetime = |seconds| format!(r#"{{"valid_seconds": {seconds}}}"#);
+    for (seconds, status) in [("60.0", 201), ("60.5", 422)] {
+        let line = "POST /accounts/romeo@localhost/login-tokens";
+        check(ports[0], line, all, Some(&lifetime(seconds)), status);
+    }
 }
 
 #[test]

@@ -462,7 +462,13 @@ fn tls_is_supported_and_the_api_is_off_by_default() {
 /// schemathesis derives valid and invalid requests from the description, and checks the answers.
 #[test]
 fn answers_match_the_openapi_description() {
-    let (nodes, ports) = nodes(1, "requests_per_second_max = 0");
+    let (nodes, ports) = nodes(1, "requests_per_second_max = 0\n[archive]");
+    // the domains of the examples
+    nodes.list[0].configure(
+        "\"other.localhost\"]",
+        "\"other.localhost\", \"example.org\", \"example.com\"]",
+    );
+    nodes.list[0].jabiru(&["reload"], "");
     let document = request(ports[0], "GET /openapi.json", "", None);
     assert_eq!((document.status, &document.body["openapi"]), (200, &json!("3.1.0")));
     let paths = document.body["paths"].as_object().expect("paths").values();
@@ -483,6 +489,8 @@ fn answers_match_the_openapi_description() {
         .arg(root.join("tests/operator/schemathesis.toml"))
         .args(["run", &format!("http://127.0.0.1:{}/api/v1/openapi.json", ports[0])])
         .current_dir(nodes.folder.path())
+        .env("SCHEMATHESIS_HOOKS", root.join("tests/operator/schemathesis_formats.py"))
+        .env("PYTHONDONTWRITEBYTECODE", "1")
         .env("API_TOKEN", &all);
     deadline::succeed(&mut schemathesis, "");
     assert!(nodes.list[0].status().is_some(), "the node still serves");

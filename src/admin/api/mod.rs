@@ -4,6 +4,7 @@
 
 pub mod config;
 
+mod field_forms;
 mod openapi;
 mod operation;
 mod problem;

@@ -4,8 +4,8 @@ use jabiru_features::operator::endpoint::{Endpoint, Schemas};
 use serde_json::{Map, Value, json};
 use utoipa::{PartialSchema, ToSchema};
 
-use crate::api::PREFIX;
 use crate::api::problem::Problem;
+use crate::api::{PREFIX, field_forms};
 
 /// Error responses of every request that needs a token.
 const COMMON_ERRORS: [(u16, &str); 5] = [
@@ -36,8 +36,8 @@ pub(super) fn document(endpoints: &[Endpoint]) -> Value {
         "info": {
             "title": "Jabiru",
             "description": "Sends and reads messages, and administers accounts, sessions, chat \
-                rooms and servers of the whole \
-                            cluster, at any node. `jabiru api token add` makes a token.",
+                rooms and servers of the whole cluster, at any node. `jabiru api token add` \
+                makes a token.",
             "license": { "name": "MIT OR Apache-2.0", "identifier": "MIT OR Apache-2.0" },
             "version": env!("CARGO_PKG_VERSION"),
         },
@@ -65,6 +65,7 @@ fn operation(endpoint: &Endpoint, components: &mut Map<String, Value>) -> Value 
         "security": [{ "token": [endpoint.scope.word()] }],
     });
     let (name, mut input) = split((endpoint.input)(), components).unwrap_or_default();
+    field_forms::add_to(&mut input);
     let mut parameters: Vec<Value> =
         endpoint.path_fields().map(|field| take_parameter(&mut input, field, "path")).collect();
     if let Some((header, field)) = endpoint.header {

@@ -39,6 +39,11 @@ pub(super) async fn run(
     let Path(path) = Path::from_request_parts(&mut head, &()).await.map_err(unreadable)?;
     let mut input = HttpInput { path, ..HttpInput::default() };
     check_reach(endpoint, &input)?;
+    if let Some((name, advice)) = endpoint.refused_header
+        && head.headers.contains_key(name)
+    {
+        return Err(Problem::invalid_field(name, advice));
+    }
     if let Some((name, field)) = endpoint.header {
         input.path.extend(read_header(&head.headers, name)?.map(|value| (field.to_owned(), value)));
     }

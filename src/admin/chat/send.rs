@@ -50,7 +50,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
 #[serde(deny_unknown_fields)]
 struct NewMessage {
     /// The sender: an account, or a domain of this server.
-    #[schema(example = "romeo@example.org")]
+    #[schema(example = "romeo@example.org", format = "xmpp-address")]
     from: Option<String>,
     /// The recipient: a person, here or on another server, or a chat room.
     #[schema(example = "juliet@example.org")]

@@ -235,6 +235,7 @@ struct InvitationOptions {
     is_reusable: bool,
     /// How long the invitation is valid, in seconds. If it is null, the configured lifetime
     /// applies.
+    #[schema(minimum = 60, maximum = 31622400)]
     valid_seconds: Option<u32>,
 }
 

@@ -211,6 +211,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
         .action(post)
         .command("room send", "Send a message to a chat room.")
         .http("post_to_room", "POST /rooms/{room}/messages", Scope::RoomsWrite)
+        .without_header("Idempotency-Key", "POST /messages sends to a room once for each key")
         .status(201, "sent, and on disk if the room is archived")
         .missing(MISSING)
         .status(409, "the author may not speak in the room, or the text is too long for it");

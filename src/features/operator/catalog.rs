@@ -209,6 +209,7 @@ impl<'a, I: DeserializeOwned + Send + 'static, O: Send + 'static> Declaration<'a
             is_invalid_missing: false,
             checks_domains: false,
             header: None,
+            refused_header: None,
             input: schemas_of::<I>,
             output: O::describe,
             run: Box::new(move |parts, request| {

@@ -11,6 +11,7 @@ use serde::de::{
     DeserializeOwned, DeserializeSeed, Deserializer, IntoDeserializer, MapAccess, Visitor,
 };
 use serde::{Serialize, forward_to_deserialize_any};
+use serde_json::{Map, Value};
 use utoipa::ToSchema;
 use utoipa::openapi::{RefOr, Schema};
 
@@ -51,6 +52,8 @@ pub struct Endpoint {
     pub checks_domains: bool,
     /// A header of the request, and the field of the input that gets its value.
     pub header: Option<(&'static str, &'static str)>,
+    /// A header that the operation does not honour, and what its callers are told.
+    pub refused_header: Option<(&'static str, &'static str)>,
     /// Describes the input.
     pub input: fn() -> Schemas,
     /// Describes the output; empty if the response has no body.
@@ -96,6 +99,12 @@ impl Endpoint {
     /// Takes the text field `field` of the input from the header `name`, which is optional.
     pub fn with_header(&mut self, name: &'static str, field: &'static str) -> &mut Self {
         self.header = Some((name, field));
+        self
+    }
+
+    /// Refuses requests with the header `name`, on which their callers would rely in vain.
+    pub fn without_header(&mut self, name: &'static str, advice: &'static str) -> &mut Self {
+        self.refused_header = Some((name, advice));
         self
     }
 
@@ -172,11 +181,27 @@ impl HttpInput {
         if body.trim_ascii_start().starts_with(b"[") {
             return Err(ActionError::argument("body", "expected an object"));
         }
-        let mut json = serde_json::Deserializer::from_slice(&body);
-        let input = read_fields(path, &mut json)?;
-        json.end().map_err(|error| ActionError::argument("body", error))?;
-        Ok(input)
+        let read = |path, body: &[u8]| {
+            let mut json = serde_json::Deserializer::from_slice(body);
+            let input = read_fields(path, &mut json)?;
+            json.end().map_err(|error| ActionError::argument("body", error))?;
+            Ok(input)
+        };
+        read(path.clone(), &body)
+            .or_else(|error| with_integers(&body).map_or(Err(error), |body| read(path, &body)))
     }
+}
+
+/// For JSON Schema, 7.0 is an integer. Returns the object with 7, if it has such a field.
+fn with_integers(body: &[u8]) -> Option<Vec<u8>> {
+    let mut fields: Map<String, Value> = serde_json::from_slice(body).ok()?;
+    let mut is_changed = false;
+    for value in fields.values_mut().filter(|value| value.is_f64()) {
+        // a whole number is printed without a fraction
+        *value = value.as_f64()?.to_string().parse::<i64>().ok()?.into();
+        is_changed = true;
+    }
+    serde_json::to_vec(&fields).ok().filter(|_| is_changed)
 }
 
 /// Reads the fields of the path and those of `inner`. An error names the invalid field. For one

@@ -256,6 +256,7 @@ struct NewNodeAffiliation {
     /// The address of the user, here or on another server.
     user: String,
     /// One of owner, publisher, publish-only, member, none and outcast.
+    #[schema(pattern = "^(owner|publisher|publish-only|member|none|outcast)$")]
     affiliation: String,
 }
 
@@ -270,6 +271,7 @@ struct ItemListQuery {
     #[schema(example = "news")]
     node: String,
     /// Where the page starts: the value of `next` from the previous page.
+    #[schema(pattern = "^[0-9]{1,19} ")]
     #[arg(skip)]
     from: Option<String>,
 }
@@ -282,6 +284,7 @@ struct NodeListQuery {
     address: Option<String>,
     /// Where the page starts: the value of `next` from the previous page.
     #[arg(skip)]
+    #[schema(pattern = "^([0-9a-f]{2})*$")]
     from: Option<String>,
     /// Maximum number of nodes on a page of the nodes of services. A page may have fewer even if it
     /// is not the last.
