@@ -5,6 +5,7 @@
 //! `scripts/bench peers` builds what is needed and runs all parts. Arguments select some of them:
 //! `chat`, `chat-managed`, `chat-tls`, `latency`, `login`, `component`, `memory`, `memory-tls`,
 //! `across`, `presence`, `storm`, `resumption`, `both-cores`, `growth`, `archive`, `quiet`.
+//! With archives, for applications: `api`, `webhooks`, `unused`.
 //! `JABIRU_RUNS` is the number of runs of each measurement, 5 by default. Medians and ranges are
 //! printed as in `benches/README.md`, and all figures are written to `target/bench-peers.json`.
 //!
@@ -20,6 +21,8 @@
 #[path = "../tests/support/mod.rs"]
 mod support;
 
+#[path = "peers/applications.rs"]
+mod applications;
 #[path = "peers/archive.rs"]
 mod archive;
 #[path = "peers/ejabberd.rs"]
@@ -285,11 +288,14 @@ fn main() {
             table.save(&results_file);
         }
     }
-    let others: [StandalonePart; 10] = [
+    let others: &[StandalonePart] = &[
         ("memory", |setup, table| memory(setup, false, table)),
         ("memory-tls", |setup, table| memory(setup, true, table)),
         ("across", across),
         ("presence", presence),
+        ("api", applications::api),
+        ("webhooks", applications::webhooks),
+        ("unused", applications::unused),
         ("storm", storm),
         ("resumption", resumption::resumption),
         ("both-cores", growth::both_cores),

@@ -68,7 +68,7 @@ pub struct Shared {
     pub received: Cell<u64>,
     /// Number of messages that a server has returned as errors.
     pub bounced: Cell<u64>,
-    sent: Cell<u64>,
+    pub sent: Cell<u64>,
     /// Number of messages received since the start, without duplicates.
     arrived: Cell<u64>,
     doubled: Cell<u64>,
@@ -124,11 +124,11 @@ impl Shared {
         }))
     }
 
-    fn micros(&self) -> u64 {
+    pub fn micros(&self) -> u64 {
         u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
-    fn record(&self, received: &mut Received, id: &str) {
+    pub fn record(&self, received: &mut Received, id: &str) {
         let Some((number, time)) = id.split_once('.') else { return };
         let (Ok(number), Ok(time)) = (number.parse(), time.parse::<u64>()) else { return };
         let before = (received.count, received.doubled, received.overtaken);
@@ -243,7 +243,7 @@ impl ChatClient {
     }
 
     /// Receives messages and sends none.
-    async fn receive(mut self) -> anyhow::Result<()> {
+    pub async fn receive(mut self) -> anyhow::Result<()> {
         loop {
             self.read().await?;
             self.process_input();
@@ -254,7 +254,7 @@ impl ChatClient {
 
 /// Sends one message per `interval`, regardless of what arrives. The senders take turns.
 /// The first message is due at `begin`.
-async fn send_at_rate(
+pub async fn send_at_rate(
     mut senders: Vec<ChatClient>,
     begin: Duration,
     interval: Duration,
@@ -288,7 +288,7 @@ async fn send_at_rate(
 
 /// Connects all clients of a chat, and makes them available. With `--bare`, the clients only
 /// connect to the relay.
-async fn connect_clients(target: &Target, chat: &Chat) -> anyhow::Result<Vec<Client>> {
+pub async fn connect_clients(target: &Target, chat: &Chat) -> anyhow::Result<Vec<Client>> {
     let count = target.users / 2 * 2;
     if !chat.bare {
         let mut clients = log_all_in(target, count).await?;
@@ -319,7 +319,7 @@ async fn log_in_idle(target: &Target, count: usize) -> anyhow::Result<Vec<Client
     log_all_in(&others, count).await
 }
 
-fn body(chat: &Chat) -> Rc<str> {
+pub fn body(chat: &Chat) -> Rc<str> {
     "x".repeat(chat.body).into()
 }
 
@@ -359,7 +359,7 @@ pub async fn run_fixed_rate(target: &Target, chat: &Chat, rate: u64) -> anyhow::
 }
 
 /// The work of one or several clients during a measurement.
-type ClientTask = Pin<Box<dyn Future<Output = anyhow::Result<()>>>>;
+pub type ClientTask = Pin<Box<dyn Future<Output = anyhow::Result<()>>>>;
 
 /// Runs `tasks`, measures after a warm-up, waits for the last messages, and prints the results.
 pub async fn measure<T>(

@@ -18,6 +18,7 @@
 #![allow(unreachable_pub)]
 
 mod account;
+mod application;
 mod archive;
 mod chat;
 mod client;
@@ -145,6 +146,28 @@ enum Command {
         #[arg(long)]
         rate: u64,
     },
+    /// An application posts messages to an HTTP API: one connection for each user, who receives them.
+    Post {
+        #[command(flatten)]
+        target: Target,
+        #[command(flatten)]
+        chat: chat::Chat,
+        #[command(flatten)]
+        api: application::Api,
+    },
+    /// Like `rate`, but measures the webhook events `message.sent`, which this program receives.
+    Events {
+        #[command(flatten)]
+        target: Target,
+        #[command(flatten)]
+        chat: chat::Chat,
+        /// Messages per second, of all clients together.
+        #[arg(long)]
+        rate: u64,
+        /// The address in the webhook's URL.
+        #[arg(long)]
+        listen: SocketAddr,
+    },
     /// One account changes its presence, which all others receive as its contacts.
     Presence {
         #[command(flatten)]
@@ -205,6 +228,12 @@ fn main() -> ExitCode {
                 Command::Chat { target, chat } => chat::run_closed_loop(&target, &chat).await,
                 Command::Rate { target, chat, rate } => {
                     chat::run_fixed_rate(&target, &chat, rate).await
+                }
+                Command::Post { target, chat, api } => {
+                    application::post(&target, &chat, &api).await
+                }
+                Command::Events { target, chat, rate, listen } => {
+                    application::events(&target, &chat, rate, listen).await
                 }
                 Command::Presence { target, changes } => fanout::presence(&target, changes).await,
                 Command::Component { target, service, chat } => {
