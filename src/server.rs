@@ -44,6 +44,7 @@ use jabiru_cluster::history::ClusterHistoryEvent;
 use jabiru_cluster::node::ClusterNode;
 use jabiru_component::delivery::ComponentService;
 use jabiru_features as features;
+use jabiru_features::departed_guests::forget_departed_guests;
 use jabiru_features::guests::Guests;
 use jabiru_features::muc::service::MucService;
 use jabiru_features::webhooks::Webhooks;
@@ -347,6 +348,7 @@ pub async fn serve(
 
     router.removal.finish_removals();
     spawn_critical("removals of accounts", Arc::clone(&router.removal).complete_removals());
+    spawn_critical("departed guests", forget_departed_guests(Arc::clone(&router)));
     spawn_critical("recovery", Arc::clone(&router).recover_abandoned(abandoned));
     spawn_critical(
         "sessions of removed accounts",

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jabiru_router::domains::DomainOwner;
 use jabiru_router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext, Modules};
+use jabiru_session_manager::guests::is_guest;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::kind::{IqType, Kind};
@@ -90,6 +91,11 @@ impl Extension for Disco {
                 }
                 (DISCO_INFO, IqAddressee::Host) => {
                     with_delegated_features(cx, host_info(&offer), 'h')
+                }
+                // XEP-0175: a guest has none of the features of an account
+                (DISCO_INFO, IqAddressee::Account) if is_for_guest(request) => {
+                    info("account", "anonymous", &[], |_| &[])
+                        .child(Element::new("feature", DISCO_INFO).attr("var", DISCO_INFO))
                 }
                 (DISCO_INFO, IqAddressee::Account) => {
                     with_delegated_features(cx, account_info(&offer.extensions), 'a')
@@ -223,6 +229,10 @@ fn host_items(cx: &IqContext<'_>, offer: &DomainOffer<'_>) -> Element {
         let item = Element::new("item", DISCO_ITEMS).attr("jid", domain);
         query.child(if name.is_empty() { item } else { item.attr("name", name) })
     })
+}
+
+fn is_for_guest(request: &Stanza) -> bool {
+    request.to.as_ref().or(request.from.as_ref()).is_some_and(|jid| is_guest(jid.as_str()))
 }
 
 /// Service discovery information of an account.

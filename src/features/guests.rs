@@ -12,12 +12,13 @@ use jabiru_router::domains::DomainOwner;
 use jabiru_router::extension::Modules;
 use jabiru_session_manager::session::{BoundSession, SessionNumber};
 use jabiru_util::units::{Size, Span};
+use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{IqType, Kind};
 use jabiru_xmpp::namespaces::{
-    BLOCKING, CARBONS, DISCO_INFO, DISCO_ITEMS, MAM, PING, PRIVATE, PUBSUB, ROSTER, TIME, VCARD,
-    VERSION,
+    BLOCKING, CARBONS, DISCO_INFO, DISCO_ITEMS, MAM, MUC_USER, PING, PRIVATE, PUBSUB, ROSTER, TIME,
+    VCARD, VERSION,
 };
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
@@ -153,7 +154,7 @@ impl Guests {
                 "the stanza is too large for a guest",
             );
         }
-        if stanza.to.as_ref().is_some_and(|to| !belongs_to(modules, to, domain)) {
+        if stanza.to.iter().chain(&invited(stanza)).any(|to| !belongs_to(modules, to, domain)) {
             return refusal(StanzaCondition::NotAllowed, "a guest cannot write to other domains");
         }
         match is_allowed(stanza) {
@@ -168,6 +169,13 @@ impl Guests {
 fn belongs_to(modules: &Modules, to: &Jid, domain: &str) -> bool {
     let rooms = &modules.settings::<DomainOwner>(domain).muc_domains;
     modules.owner_of(to.domain()) == Some(domain) || rooms.iter().any(|one| **one == *to.domain())
+}
+
+/// The addresses to which a room would pass on a message's invitations, or its refusal of one.
+fn invited(stanza: &Stanza) -> Vec<Jid> {
+    let elements = stanza.elements().unwrap_or_default();
+    let requests = elements.iter().filter(|x| x.is("x", MUC_USER)).flat_map(Element::elements);
+    requests.filter_map(|request| Jid::parse(request.attribute("to")?).ok()).collect()
 }
 
 fn is_allowed(stanza: &Stanza) -> bool {

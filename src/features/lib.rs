@@ -10,6 +10,7 @@ pub mod caps;
 pub mod carbons;
 pub mod config;
 pub mod contact_addresses;
+pub mod departed_guests;
 pub mod disco;
 pub mod external_service;
 pub mod external_services;

@@ -5,7 +5,7 @@ use jabiru_xmpp::jid::{BareJid, Domain};
 use rand::RngCore;
 
 /// How the name of a guest begins.
-const PREFIX: &str = "guest~";
+pub const PREFIX: &str = "guest~";
 
 /// Number of hexadecimal digits behind the prefix. They are random, so no name is used twice.
 const DIGITS: usize = 24;

@@ -59,6 +59,28 @@ fn a_guest_chats_within_limits_and_leaves_nothing() {
         "{answer}"
     );
 
+    visitor.send(format!("<iq type='get' id='d' to='{bare}'><query xmlns='http://jabber.org/protocol/disco#info'/></iq>").as_bytes());
+    let info = visitor.read_until("</iq>");
+    assert!(info.contains("anonymous") && !info.contains("pubsub"), "{info}");
+
+    let run = |line: &str| nodes.list[1].jabiru(&Vec::from_iter(line.split(' ')), "");
+    let (room, node) = ("help@conference.localhost", "pubsub.localhost news");
+    run(&format!("room create {room}"));
+    run(&format!("room affiliate {room} member {bare}"));
+    run(&format!("pubsub add {node}"));
+    run(&format!("pubsub subscribe {node} {bare}"));
+    let rights = || {
+        [format!("room members {room}"), format!("pubsub show {node}")]
+            .map(|line| run(&line).contains(bare))
+    };
+    visitor.send(
+        format!("<presence to='{room}/G'><x xmlns='http://jabber.org/protocol/muc'/></presence>")
+            .as_bytes(),
+    );
+    visitor.read_until("<subject");
+    let invitation = format!(
+        "<message to='{room}'><x xmlns='http://jabber.org/protocol/muc#user'><invite to='a@other.localhost'/></x></message>"
+    );
     let large =
         format!("<message to='romeo@localhost'><body>{}</body></message>", "x".repeat(17_000));
     for (stanza, condition) in [
@@ -79,12 +101,14 @@ fn a_guest_chats_within_limits_and_leaves_nothing() {
         ("<message to='a@other.localhost'><body>x</body></message>", "not-allowed"),
         ("<message to='a@elsewhere.example'><body>x</body></message>", "not-allowed"),
         ("<message to='a@remote.localhost'><body>x</body></message>", "not-allowed"),
+        (&invitation, "not-allowed"),
         (&large, "policy-violation"),
     ] {
         visitor.send(stanza.as_bytes());
         let answer = visitor.read_until("</error>");
         assert!(answer.contains(condition), "{stanza}: {answer}");
     }
+    assert_eq!(rights(), [true; 2]);
     visitor.send(b"</stream:stream>");
     visitor.read_until_closed();
     wait_for("the guest has left", || nodes.list[1].sessions().len() == 1);
@@ -93,6 +117,7 @@ fn a_guest_chats_within_limits_and_leaves_nothing() {
     );
     romeo.read_until("service-unavailable");
     assert_eq!(nodes.list[0].accounts(), ["romeo@localhost"]);
+    wait_for("the guest's rights have ended", || rights() == [false; 2]);
     assert!(guest(&nodes.list[0]).1.contains("<jid>"), "its place is free");
 }
 

@@ -179,6 +179,17 @@ impl AccountRemoval {
         Ok(marked)
     }
 
+    /// Tells the listeners of guests who have left.
+    ///
+    /// # Errors
+    /// If a listener fails. The call can be repeated.
+    pub async fn end_guests(&self, guests: &[&BareJid]) -> Result<(), ChangeError> {
+        for guests in guests.chunks(ADDRESSES_MAX) {
+            self.announce_end(self.ending_now(guests.iter().copied())?).await?;
+        }
+        Ok(())
+    }
+
     /// Makes sure that nothing is left of a former account with this name, which is about to be
     /// given to a new one. To be called like [`Self::remove_account`].
     pub(crate) async fn free_name(&self, account: &BareJid) -> Result<(), AccountCommandError> {

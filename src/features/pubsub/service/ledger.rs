@@ -27,8 +27,7 @@ pub(in crate::pubsub) const DIRECTORY: OwnerTable<str, ()> =
     OwnerTable::of_names(163, "open pubsub nodes");
 /// For each user, the nodes in which it may have an affiliation or a subscription, by
 /// [`RowOwner::name`].
-pub(in crate::pubsub) const LINKS: OwnerTable<str, Link> =
-    OwnerTable::of_names(164, "pubsub nodes of users");
+pub(crate) const LINKS: OwnerTable<str, Link> = OwnerTable::of_names(164, "pubsub nodes of users");
 /// For each payer, the bytes that are reserved for each of its nodes, by [`RowOwner::name`].
 pub(in crate::pubsub) const USAGE: OwnerTable<str, u64> =
     OwnerTable::of_names(165, "storage of pubsub nodes");
@@ -48,7 +47,7 @@ const LINKS_MAX: usize = 5_000;
 /// Who has brought a link about. Each kind has its own limit, so that owners cannot use up
 /// that of a user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::pubsub) enum Link {
+pub(crate) enum Link {
     ByUser,
     ByOwner,
 }

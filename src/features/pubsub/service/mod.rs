@@ -9,7 +9,7 @@ mod account_end;
 mod entry;
 mod fan_out;
 mod home;
-pub(super) mod ledger;
+pub(crate) mod ledger;
 mod names;
 
 use std::sync::{Arc, OnceLock, Weak};
