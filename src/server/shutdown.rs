@@ -79,6 +79,10 @@ pub(super) async fn stop(server: RunningServer, is_well: bool) -> String {
         let work = server.admin.router.unfinished_work();
         warn!(?work, "some work was not finished in time and may be lost");
     }
+    let events = server.admin.modules.accounts.events.waiting_count();
+    if events > 0 {
+        warn!(events, "events of webhooks could not be stored, and are lost");
+    }
     server.admin.s2s_links.stop();
     if timeout_at(s2s_deadline, wait_for_s2s_links(&server.admin)).await.is_err() {
         warn!("some links to other servers were not closed in time");

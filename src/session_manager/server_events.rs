@@ -109,6 +109,9 @@ pub trait EventListener: fmt::Debug + Send + Sync {
 
     /// The number of events that only this node's memory has.
     fn waiting_count(&self) -> usize;
+
+    /// How many of them the store has not taken in time.
+    fn late_count(&self) -> usize;
 }
 
 /// Passes the events that are wanted to the listener.
@@ -206,6 +209,11 @@ impl ServerEvents {
     /// The number of events that only this node's memory has.
     pub fn waiting_count(&self) -> usize {
         self.listener.get().map_or(0, |listener| listener.waiting_count())
+    }
+
+    /// How many of them the store has not taken in time.
+    pub fn late_count(&self) -> usize {
+        self.listener.get().map_or(0, |listener| listener.late_count())
     }
 
     fn wait(

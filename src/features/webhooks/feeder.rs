@@ -49,6 +49,8 @@ struct Queue {
     guards: VecDeque<(u64, Transit)>,
     /// Whether the batch that is under way has exceeded [`HOLD_TIME_MAX`].
     is_late: bool,
+    /// Whether a try to store that batch has failed.
+    has_failed: bool,
 }
 
 impl Feeder {
@@ -81,6 +83,12 @@ impl Feeder {
     /// The number of events that are not stored yet.
     pub(super) fn waiting_count(&self) -> usize {
         self.queue.lock().events.len()
+    }
+
+    /// The same, if they wait for longer than [`HOLD_TIME_MAX`] or a try to store them has failed.
+    pub(super) fn late_count(&self) -> usize {
+        let queue = self.queue.lock();
+        if queue.is_late || queue.has_failed { queue.events.len() } else { 0 }
     }
 
     async fn run(self: Arc<Self>) {
@@ -122,7 +130,7 @@ impl Feeder {
         queue.events.drain(..batch.len());
         queue.bytes -= batch.iter().map(Report::bytes).sum::<usize>();
         queue.stored += batch.len() as u64;
-        queue.is_late = false;
+        (queue.is_late, queue.has_failed) = (false, false);
         let due = queue.guards.partition_point(|(number, _)| *number <= queue.stored);
         (queue.guards.drain(..due).collect(), queue.events.is_empty())
     }
@@ -136,6 +144,7 @@ impl Feeder {
             if self.cluster.call_home(APPEND, &self.part, request).await == Ok(Appended::Done) {
                 return;
             }
+            self.queue.lock().has_failed = true;
             sleep(pauses.next_pause()).await;
         }
     }

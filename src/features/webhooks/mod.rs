@@ -274,6 +274,11 @@ impl EventListener for Webhooks {
         let feeds = self.feeds.read();
         feeds.iter().flat_map(|(_, feeders)| feeders).map(|feeder| feeder.waiting_count()).sum()
     }
+
+    fn late_count(&self) -> usize {
+        let feeds = self.feeds.read();
+        feeds.iter().flat_map(|(_, feeders)| feeders).map(|feeder| feeder.late_count()).sum()
+    }
 }
 
 // not derived: the modules print this state in turn
