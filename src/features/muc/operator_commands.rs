@@ -89,6 +89,7 @@ macro_rules! with_settings {
             moderated: Option<bool>,
             /// The password for entering; empty for none.
             #[arg(long)]
+            #[schema(pattern = r"^[^\u0000-\u0008\u000b\u000c\u000e-\u001f\ufffe\uffff]*$")]
             password: Option<String>,
             /// Who sees real addresses.
             #[arg(long)]

@@ -451,15 +451,14 @@ async fn list(modules: &Modules, query: NodeListQuery) -> ActionResult<NodeList>
             "a caller that is limited to domains must give it",
         ));
     }
+    let from = HEXLOWER.decode(query.from.unwrap_or_default().as_bytes());
+    let from = from.map_err(|error| ActionError::argument("from", error))?;
     catch_up(modules).await;
     let (owners, next) = match &address {
         Some(account) if account.local().is_some() => (vec![RowOwner::of_account(account)], None),
         _ => {
             let start = address.iter().map(|service| format!("{service}/")).collect::<String>();
-            let from = HEXLOWER.decode(query.from.unwrap_or_default().as_bytes());
-            let from = from
-                .map_err(|error| ActionError::argument("from", error))?
-                .max(start.clone().into_bytes());
+            let from = from.max(start.clone().into_bytes());
             let page = modules.durable.scan_owners(&OF_SERVICES.nodes, &from, limit).await?;
             let next = page.next.filter(|next| next.starts_with(start.as_bytes()));
             (page.rows.iter().filter_map(|name| RowOwner::parse(name)).collect(), next)

@@ -134,7 +134,8 @@ await shown("There are no invitations");
 
 await section("Rooms");
 await shown("market@conference.other.localhost");
-await page.getByRole("link", { name: "ball@conference.localhost" }).click();
+await tabTo("ball@conference.localhost1 occupant");
+await focused("ball@conference.localhost");
 await shown("moderator");
 await shown(`Feast ${markup}`);
 await look("rooms");
