@@ -319,7 +319,8 @@ impl Device {
             "<message to='{address}' type='{kind}' id='{text}'><body>{text}</body></message>"
         );
         let index = self.history().sent.len();
-        self.history().sent.push(Sent { text, to: to.to_owned(), ..Sent::default() });
+        let sent = Sent { text, to: to.to_owned(), session: self.sessions, ..Sent::default() };
+        self.history().sent.push(sent);
         self.output += &xml;
         self.unacknowledged.push_back((xml, Some(index)));
     }

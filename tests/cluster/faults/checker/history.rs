@@ -29,6 +29,8 @@ pub struct Sent {
     pub is_refused: bool,
     /// Whether it was sent again after a resumption.
     pub is_resent: bool,
+    /// The number of the device's session. A resumption does not change it.
+    pub session: usize,
 }
 
 /// A message that a client has received, at once or from an archive.
@@ -87,7 +89,7 @@ pub struct History {
     pub room_history: Vec<Seen>,
     pub rosters: BTreeMap<String, BTreeSet<String>>,
     pub uploads: Vec<Upload>,
-    /// The files that have text of a removed account.
+    /// The files that have text that was deleted.
     pub remains: Vec<String>,
 }
 

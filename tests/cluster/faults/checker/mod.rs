@@ -4,7 +4,8 @@
 //!
 //! `JABIRU_SEEDS=0..300` chooses the schedules of `random_schedules`, `JABIRU_FAULTS=Freeze,Split`
 //! the rows of `each_fault_alone`, and `JABIRU_PROGRAM` another build of the server.
-//! `JABIRU_KEEP=FOLDER` saves the history and the logs of the last run.
+//! `JABIRU_KEEP=FOLDER` saves the history and the logs of the last run, and in folders of their own
+//! those of runs that fail.
 
 mod device;
 mod history;
@@ -13,6 +14,7 @@ mod schedule;
 mod verdict;
 
 use std::collections::BTreeSet;
+use std::panic::catch_unwind;
 
 use self::schedule::{Fault, Schedule};
 use self::verdict::{Invariant, Violation};
@@ -50,7 +52,9 @@ fn violations(schedule: &Schedule, invariants: &[Invariant]) -> Vec<Violation> {
         found = verdict::judge(&history, invariants);
         let broken: BTreeSet<Invariant> = found.iter().map(|one| one.invariant).collect();
         let acknowledged = history.sent().filter(|(_, sent)| sent.is_acknowledged).count();
-        eprintln!("{schedule:?}: {acknowledged} acknowledged messages, violated: {broken:?}");
+        let doubled = verdict::messages_with_two_ids(&history).len();
+        let counts = format!("{acknowledged} acknowledged messages, {doubled} with two ids");
+        eprintln!("{schedule:?}: {counts}, violated: {broken:?}");
         for invariant in broken {
             let all: Vec<_> = found.iter().filter(|one| one.invariant == invariant).collect();
             all.iter()
@@ -63,7 +67,10 @@ fn violations(schedule: &Schedule, invariants: &[Invariant]) -> Vec<Violation> {
 
 #[track_caller]
 fn check_all(schedules: impl IntoIterator<Item = Schedule>, invariants: &[Invariant]) {
-    let has_failed = |schedule: &Schedule| !violations(schedule, invariants).is_empty();
+    // a cluster that does not agree, or does not answer, ends only its own run
+    let has_failed = |schedule: &Schedule| {
+        !catch_unwind(|| violations(schedule, invariants).is_empty()).unwrap_or(false)
+    };
     let failed: Vec<Schedule> = schedules.into_iter().filter(has_failed).collect();
     assert!(failed.is_empty(), "{failed:#?}");
 }

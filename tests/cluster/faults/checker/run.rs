@@ -1,5 +1,7 @@
 //! Applies a schedule to a real cluster while devices use it, and collects the history.
 
+mod deletions;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::net::SocketAddr;
@@ -18,7 +20,7 @@ use super::device::{Device, USERS, World, archive_query, page_end, parse, roster
 use super::history::{DeviceHistory, DeviceKind, History, Probe, ROOM, Seen, Upload};
 use super::schedule::{Fault, Schedule};
 use super::verdict::{Invariant, judge};
-use crate::erasure::{files_in, files_with};
+use crate::erasure::files_in;
 use crate::faults::delay::Delay;
 use crate::faults::net::TestNetwork;
 use crate::support::deadline::succeed;
@@ -27,7 +29,11 @@ use crate::support::wire::{Wire, attribute, trust};
 use crate::support::{Node, Nodes, STEP_TIME_MAX, files};
 
 const CONFIG: &str = "[archive]\nenabled = true\n\
-    [muc.flood]\nmessages_per_minute_max = 0\npresence_per_minute_max = 0\nrequests_per_minute_max = 0";
+    [muc.flood]\nmessages_per_minute_max = 0\npresence_per_minute_max = 0\nrequests_per_minute_max = 0\n\
+    [domain.'other.localhost'.archive]\nmessages_max = 10";
+
+/// For version 0.1.0, which has neither limits against floods nor settings of domains.
+const RELEASED_CONFIG: &str = "[archive]\nenabled = true";
 
 /// How long a fault lasts.
 const FAULT_TIME: Duration = Duration::from_secs(4);
@@ -40,9 +46,6 @@ const SETTLING_TIME_MAX: Duration = Duration::from_secs(12);
 
 /// Number of ids after which each archive is read at the end, besides those that it lacks.
 const PROBES: usize = 4;
-
-/// The text in the messages of removed accounts.
-const SECRET: &str = "text-of-a-removed-account";
 
 const FILE: &[u8] = &[7; 20_000];
 
@@ -75,7 +78,8 @@ struct Run<'a> {
     world: Arc<World>,
     devices: Vec<Arc<Mutex<DeviceHistory>>>,
     uploads: Vec<Upload>,
-    removed_accounts: usize,
+    /// Number of accounts that were made for deletions.
+    writers: usize,
 }
 
 /// A session that sends one request at a time.
@@ -114,9 +118,13 @@ pub async fn run(schedule: &Schedule, invariants: &[Invariant]) -> History {
     drop(tasks);
     assert!(history.sent().any(|(_, sent)| sent.is_acknowledged), "the devices have done nothing");
     if let Some(folder) = std::env::var_os("JABIRU_KEEP").map(PathBuf::from) {
-        fs::write(folder.join("history"), format!("{history:#?}")).expect("writable");
-        for node in &run.nodes.list {
-            fs::write(folder.join(&node.name), node.log()).expect("writable");
+        run.save(&history, &folder);
+        if !judge(&history, invariants).is_empty() {
+            let faults = schedule.faults.iter().map(|fault| format!("-{fault:?}"));
+            run.save(
+                &history,
+                &folder.join(format!("{}{}", schedule.seed, String::from_iter(faults))),
+            );
         }
     }
     run.heal(false);
@@ -185,7 +193,11 @@ impl<'a> Run<'a> {
     async fn start(schedule: &'a Schedule) -> Self {
         let has = |fault| schedule.faults.contains(&fault);
         let network = TestNetwork::build(schedule.nodes + usize::from(has(Fault::ReplaceNodes)));
-        let mut nodes = Nodes::prepare_at(network.placements(), CONFIG);
+        let program = std::env::var("JABIRU_PROGRAM").ok();
+        let version = |program: &String| succeed(Command::new(program).arg("--version"), "");
+        let is_released = program.as_ref().is_some_and(|path| version(path).contains(" 0.1.0"));
+        let config = if is_released { RELEASED_CONFIG } else { CONFIG };
+        let mut nodes = Nodes::prepare_at(network.placements(), config);
         let library = nodes.folder.path().join("failing.so");
         if has(Fault::FailReads) {
             let mut compiler = Command::new("cc");
@@ -195,10 +207,10 @@ impl<'a> Run<'a> {
             );
         }
         for Node { placement, folder, .. } in &mut nodes.list {
-            if let Ok(program) = std::env::var("JABIRU_PROGRAM") {
-                placement.program = program;
+            if let Some(program) = &program {
+                placement.program.clone_from(program);
             }
-            if has(Fault::RemoveAccount) {
+            if schedule.faults.iter().any(|fault| fault.is_deletion()) {
                 placement.set("JABIRU_FAULT", "erase:soon:9");
             }
             if has(Fault::FailReads) {
@@ -225,7 +237,7 @@ impl<'a> Run<'a> {
             world: Arc::new(World { do_phones_roam: schedule.do_phones_roam, ..World::default() }),
             devices: Vec::new(),
             uploads: Vec::new(),
-            removed_accounts: 0,
+            writers: 0,
         };
         let field = "<field var='muc#roomconfig_persistentroom'><value>1</value></field>";
         let form = format!("<x xmlns='jabber:x:data' type='submit'>{field}</x>");
@@ -254,6 +266,14 @@ impl<'a> Run<'a> {
         sleep(CALM_TIME / 2).await;
         self.world.is_busy.store(true, Ordering::Relaxed);
         tasks
+    }
+
+    fn save(&self, history: &History, folder: &Path) {
+        fs::create_dir_all(folder).expect("writable");
+        fs::write(folder.join("history"), format!("{history:#?}")).expect("writable");
+        for node in &self.nodes.list {
+            fs::write(folder.join(&node.name), node.log()).expect("writable");
+        }
     }
 
     fn running(&self) -> Vec<usize> {
@@ -363,6 +383,9 @@ impl<'a> Run<'a> {
                 fs::remove_file(marker).expect("removed");
             }
             Fault::RemoveAccount => self.remove_account(at).await,
+            Fault::Retract => self.retract().await,
+            Fault::Purge => self.purge(at).await,
+            Fault::OverfillArchive => self.overfill_archive().await,
             Fault::AbortUpload => self.upload(false).await,
             Fault::LoseArchives => {
                 self.restart(&all, |data| {
@@ -385,25 +408,6 @@ impl<'a> Run<'a> {
         node.name.push('x');
         self.publish_addresses();
         self.nodes.wait_until_all_agree();
-    }
-
-    /// Removes an account that has a message in its archive and among its offline messages.
-    async fn remove_account(&mut self, at: usize) {
-        self.removed_accounts += 1;
-        let user = format!("gone{}", self.removed_accounts);
-        self.nodes.account(&user, &user);
-        let mut visitor = self.visitor(&user).await;
-        let message =
-            format!("<message to='{user}@localhost' type='chat'><body>{SECRET}</body></message>");
-        visitor.ask("<enable xmlns='urn:xmpp:sm:3'/>", "<enabled").await;
-        visitor.ask(&format!("{message}<r xmlns='urn:xmpp:sm:3'/>"), "h='1'").await;
-        assert!(!self.remains().is_empty(), "the checker does not find the text");
-        self.nodes.list[at].jabiru(&["user", "remove", &format!("{user}@localhost")], "");
-    }
-
-    fn remains(&self) -> Vec<String> {
-        let all = self.nodes.list.iter().flat_map(|node| files_with(&node.folder, SECRET));
-        all.map(|path| path.display().to_string()).collect()
     }
 
     async fn upload(&mut self, waits_for_answer: bool) {
@@ -460,7 +464,7 @@ impl<'a> Run<'a> {
                 ..upload.clone()
             });
         }
-        if self.removed_accounts > 0 {
+        if self.writers > 0 {
             history.remains = self.remains();
         }
         history

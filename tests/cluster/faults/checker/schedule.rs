@@ -27,6 +27,12 @@ pub enum Fault {
     /// A node cannot read the files of its archives.
     FailReads,
     RemoveAccount,
+    /// The author retracts a message that waits for its recipient.
+    Retract,
+    /// An operator purges the archives of a domain.
+    Purge,
+    /// An archive grows far beyond its limit.
+    OverfillArchive,
     /// A client disconnects as soon as it has sent a file.
     AbortUpload,
     /// The archives of all nodes are deleted. It shows that the checker can fail.
@@ -50,7 +56,7 @@ pub struct Schedule {
 
 impl Fault {
     /// The faults that a cluster must survive.
-    pub const SURVIVED: [Self; 13] = [
+    pub const SURVIVED: [Self; 16] = [
         Self::Freeze,
         Self::Isolate,
         Self::Split,
@@ -63,8 +69,16 @@ impl Fault {
         Self::EmptyJournal,
         Self::FailReads,
         Self::RemoveAccount,
+        Self::Retract,
+        Self::Purge,
+        Self::OverfillArchive,
         Self::AbortUpload,
     ];
+
+    /// Whether a text must leave the disks.
+    pub fn is_deletion(self) -> bool {
+        matches!(self, Self::RemoveAccount | Self::Retract | Self::Purge | Self::OverfillArchive)
+    }
 
     /// Whether all disks keep their data.
     pub fn is_transient(self) -> bool {

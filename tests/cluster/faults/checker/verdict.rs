@@ -16,11 +16,12 @@ pub enum Invariant {
     StableIds,
     /// Catching up after an id misses nothing.
     CatchUp,
-    /// An archive has each message once, and the acknowledged ones of a device in their order.
+    /// An archive has each message once. It has those of a session in their order, and the
+    /// acknowledged ones of a device also across its sessions.
     Order,
     /// The history of the room is the end of its archive.
     History,
-    /// No file has text of a removed account.
+    /// No file has text that was removed, retracted or purged, or is far beyond its archive's limit.
     Erased,
     /// Every node serves a confirmed file; all or none serve an unconfirmed one.
     Files,
@@ -102,17 +103,26 @@ fn unstored(history: &History) -> Vec<String> {
     lost.map(|(archive, text)| format!("the archive of {archive} lacks {text}")).collect()
 }
 
-fn unstable_ids(history: &History) -> Vec<String> {
-    let (mut found, mut ids) = (Vec::new(), BTreeMap::<_, BTreeSet<&str>>::new());
+/// The archive and the text of each message that clients know by more than one id, with these ids.
+pub fn messages_with_two_ids(history: &History) -> BTreeMap<(&str, &str), BTreeSet<&str>> {
+    let mut ids = BTreeMap::<_, BTreeSet<&str>>::new();
     let seen = history.devices.iter().flat_map(|device| &device.seen);
-    for seen in seen.chain(history.archives.values().flatten()).filter(|seen| seen.archive != ROOM)
-    {
-        ids.entry((&seen.archive, &seen.text)).or_default().extend(seen.id.as_deref());
+    for seen in seen.chain(history.archives.values().flatten()) {
+        ids.entry((seen.archive.as_str(), seen.text.as_str()))
+            .or_default()
+            .extend(seen.id.as_deref());
     }
+    ids.retain(|_, ids| ids.len() > 1);
+    ids
+}
+
+fn unstable_ids(history: &History) -> Vec<String> {
     let is_resent =
         |text: &str| history.sent().any(|(_, sent)| sent.is_resent && sent.text == text);
-    let changed = ids.iter().filter(|((_, text), ids)| ids.len() > 1 && !is_resent(text));
-    found.extend(changed.map(|(message, ids)| format!("{message:?} has the ids {ids:?}")));
+    let changed = messages_with_two_ids(history).into_iter();
+    let changed = changed.filter(|((archive, text), _)| *archive != ROOM && !is_resent(text));
+    let mut found: Vec<String> =
+        changed.map(|(message, ids)| format!("{message:?} has the ids {ids:?}")).collect();
     for device in &history.devices {
         found
             .extend(device.void_ids.iter().map(|id| format!("{id} was void for {}", device.jid())));
@@ -151,9 +161,9 @@ fn incomplete_catch_ups(history: &History) -> Vec<String> {
 }
 
 fn disorder(history: &History) -> Vec<String> {
-    let acknowledged = history.sent().filter(|(_, sent)| sent.is_acknowledged).enumerate();
-    let numbers: BTreeMap<&str, (String, usize)> = acknowledged
-        .map(|(number, (device, sent))| (sent.text.as_str(), (device.jid(), number)))
+    let numbered = history.sent().enumerate();
+    let sent: BTreeMap<&str, _> = numbered
+        .map(|(number, (device, sent))| (sent.text.as_str(), (device.jid(), sent, number)))
         .collect();
     let mut found = Vec::new();
     for (name, archive) in &history.archives {
@@ -161,12 +171,16 @@ fn disorder(history: &History) -> Vec<String> {
         for text in archive.iter().map(|seen| seen.text.as_str()) {
             if !all.insert(text) {
                 found.push(format!("the archive of {name} has {text} twice"));
+                continue;
             }
-            let Some((device, number)) = numbers.get(text) else { continue };
-            let before = latest.insert(device, (*number, text)).filter(|(last, _)| last > number);
+            let Some((device, sent, number)) = sent.get(text) else { continue };
+            // `None` stands for all sessions
+            let orders =
+                sent.is_acknowledged.then_some(None).into_iter().chain([Some(sent.session)]);
+            let before = orders.filter_map(|order| latest.insert((device, order), (*number, text)));
+            let later = before.filter(|(last, _)| last > number).max();
             found.extend(
-                before
-                    .map(|(_, before)| format!("the archive of {name} has {text} after {before}")),
+                later.map(|(_, later)| format!("the archive of {name} has {text} after {later}")),
             );
         }
     }
@@ -267,7 +281,7 @@ mod tests {
     #[test]
     fn each_invariant_notices_its_own_defect_and_no_other() {
         type Defect = fn(&mut History);
-        let defects: [(Invariant, Defect); 15] = [
+        let defects: [(Invariant, Defect); 16] = [
             (Invariant::Stored, |all| all.archives.get_mut("b").expect("there").clear()),
             (Invariant::StableIds, |all| all.devices[1].seen[0].id = Some("other".into())),
             (Invariant::StableIds, |all| all.devices[2].void_ids.push("id".into())),
@@ -275,6 +289,10 @@ mod tests {
             (Invariant::CatchUp, |all| all.probes[0].texts = Some(BTreeSet::new())),
             (Invariant::CatchUp, |all| all.devices[2].seen.clear()),
             (Invariant::Order, |all| all.archives.get_mut("b").expect("there").reverse()),
+            (Invariant::Order, |all| {
+                all.devices[0].sent[0].is_acknowledged = false;
+                all.archives.get_mut("b").expect("there").reverse();
+            }),
             (Invariant::History, |all| all.room_history.clear()),
             (Invariant::Erased, |all| all.remains.push("a file".into())),
             (Invariant::Files, |all| all.uploads[0].served[1] = false),
