@@ -12,6 +12,7 @@
 
 #![allow(unreachable_pub)]
 
+mod archives;
 mod checks;
 mod durable;
 mod events;
@@ -119,6 +120,19 @@ fn invariants_hold_with_many_nodes() {
 #[test]
 fn durable_rows_survive_and_converge() {
     simulate("durable rows", SEEDS, |seed| durable::Run::new(seed).run_and_check());
+}
+
+/// Number of runs of the archives, which are long: one for each ten others.
+fn archive_seeds() -> u64 {
+    env_number("JABIRU_SEEDS").unwrap_or(SEEDS).div_ceil(10)
+}
+
+#[test]
+fn archive_log_copies_stay_and_end_equal() {
+    let play = |seed| archives::ArchiveRun::new(seed).play();
+    simulate_seeds("archives", archive_seeds(), play);
+    // this seed has failed before
+    play(390);
 }
 
 #[test]

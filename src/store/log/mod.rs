@@ -92,6 +92,4 @@ pub mod driver;
 pub mod fuzzing;
 
 #[cfg(test)]
-mod simulation;
-#[cfg(test)]
 mod speed;

@@ -22,13 +22,13 @@ use jabiru_cluster::node::{ClusterNode, NodeId, NodeName, NodeState};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use crate::engine::StoreError;
-use crate::log::events::{ReadAction, ReplicationAction, ReplicationEvent};
-use crate::log::keepers::keepers;
-use crate::log::record::{LogRecord, OwnedRecord, RecordId};
-use crate::log::record_store::{OwnerPage, RangeDigest, RecordStore, StorePosition};
-use crate::log::replication::ReplicationCore;
-use crate::log::requests::{self, LogRequest};
+use jabiru_store::engine::StoreError;
+use jabiru_store::log::events::{ReadAction, ReplicationAction, ReplicationEvent};
+use jabiru_store::log::keepers::keepers;
+use jabiru_store::log::record::{LogRecord, OwnedRecord, RecordId};
+use jabiru_store::log::record_store::{OwnerPage, RangeDigest, RecordStore, StorePosition};
+use jabiru_store::log::replication::ReplicationCore;
+use jabiru_store::log::requests::{self, LogRequest};
 
 /// A time since the start of the simulation, or a span of time, in milliseconds.
 type Time = u64;
@@ -203,7 +203,7 @@ struct Machine {
     is_gone: bool,
 }
 
-struct ArchiveRun {
+pub struct ArchiveRun {
     now: Time,
     random: StdRng,
     machines: Vec<Machine>,
@@ -233,7 +233,7 @@ fn name_of(machine: usize) -> NodeName {
 }
 
 impl ArchiveRun {
-    fn new(seed: u64) -> Self {
+    pub fn new(seed: u64) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
         let machines = random.random_range(1..=6);
         let loss = if random.random_bool(0.3) { 0.05 } else { 0.0 };
@@ -262,7 +262,7 @@ impl ArchiveRun {
     }
 
     /// Runs the whole simulation, and checks the result.
-    fn play(mut self) {
+    pub fn play(mut self) {
         self.run_for(3 * SECOND);
         for _ in 0..self.random.random_range(1..8) {
             self.fault();
@@ -778,22 +778,4 @@ impl ArchiveRun {
             }
         }
     }
-}
-
-/// Random seeds with which the simulation has failed in the past. They are run in addition to the
-/// regular seeds.
-const FORMER_FAILURES: [u64; 1] = [390];
-
-/// Runs the simulation with consecutive seeds, starting at 0. The environment variable
-/// `JABIRU_SEEDS` sets the number of seeds. If `JABIRU_SEED` is set, only that seed is run.
-#[test]
-fn archive_log_copies_stay_and_end_equal() {
-    let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    if let Some(seed) = number("JABIRU_SEED") {
-        return ArchiveRun::new(seed).play();
-    }
-    let fails = |seed: &u64| std::panic::catch_unwind(|| ArchiveRun::new(*seed).play()).is_err();
-    let seeds = (0..number("JABIRU_SEEDS").unwrap_or(15)).chain(FORMER_FAILURES);
-    let first_failed = seeds.into_iter().find(fails);
-    assert_eq!(first_failed, None, "this seed fails; JABIRU_SEED repeats it");
 }
