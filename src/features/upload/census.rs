@@ -13,7 +13,7 @@ use jabiru_cluster::home_node::rendezvous_hash;
 use jabiru_cluster::members::{ClusterMember, ClusterMembers};
 use jabiru_cluster::node::{NodeId, NodeName, NodeState};
 use jabiru_cluster::protocol::Protocol;
-use jabiru_cluster::services::{Codec, Service};
+use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_store::engine::StoreError;
 use jabiru_store::log::keepers::COPIES;
 use jabiru_store::log::replication::DISKS_MIN;
@@ -28,8 +28,13 @@ use crate::upload::{Uploads, files_error};
 /// Lists the files of a node behind the given one. `None` if its folder cannot be read.
 const LIST: Service<FileId, Option<ListedFiles>> =
     Service::new(81, "list of files", Codec::POSTCARD, Codec::POSTCARD)
-        .deadline(Duration::from_secs(30))
+        .repeatable()
         .since(Protocol::V4);
+
+/// How long a node may take to list its files. Most answer at once, so the first request is soon
+/// taken for lost.
+const LIST_DEADLINES: [Duration; 3] =
+    [Duration::from_secs(1), Duration::from_secs(4), Duration::from_secs(30)];
 
 /// Number of files in one answer, which then has about 600 kB.
 const LISTED_FILES: usize = 20_000;
@@ -195,10 +200,24 @@ impl Uploads {
     ) -> Result<ListedFiles, StoreError> {
         let listed = match node == self.cluster.me().id {
             true => Ok(self.list_files(after).await),
-            false => self.cluster.call(LIST, node, &after).await,
+            false => self.request_list(node, after).await,
         };
         let listed = listed.map_err(|_| files_error(format!("{name} does not list its files")))?;
         listed.ok_or_else(|| files_error(format!("{name} cannot read its folder of files")))
+    }
+
+    async fn request_list(
+        &self,
+        node: NodeId,
+        after: FileId,
+    ) -> Result<Option<ListedFiles>, CallError> {
+        for deadline in LIST_DEADLINES {
+            match self.cluster.call(LIST.deadline(deadline), node, &after).await {
+                Err(CallError::TimedOut) => {}
+                result => return result,
+            }
+        }
+        Err(CallError::TimedOut)
     }
 
     async fn list_files(&self, after: FileId) -> Option<ListedFiles> {

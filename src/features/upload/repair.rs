@@ -34,6 +34,7 @@ use crate::upload::{Uploads, files_error};
 /// Asks a node to fetch this file, of this size, from the caller, or without one to count again.
 const KEEP: Service<Option<(FileId, u64)>, ()> =
     Service::new(82, "further copies of files", Codec::POSTCARD, Codec::POSTCARD)
+        .repeatable()
         .since(Protocol::V4);
 
 /// Time between two rounds if nothing happens. It is at least so many times as long as the count.
@@ -154,12 +155,17 @@ impl Uploads {
     /// Makes missing copies whenever there may be some. Never returns.
     pub async fn keep_copies(self: Arc<Self>) {
         let (mut members, mut pauses) = (self.cluster.watch_members(), RETRY_PAUSES);
+        let mut last_key = None;
         loop {
             // without the rows, this node would not know which files were deleted
             while !self.durable.has_caught_up() {
                 sleep(ROWS_CHECK_INTERVAL).await;
             }
             let (present, start) = self.round_start();
+            // failures with other members say nothing about this round
+            if last_key.replace(start.0.clone()).is_some_and(|last| last != start.0) {
+                pauses = RETRY_PAUSES;
+            }
             let result = self.run_round(&present, &start.0).await;
             let pause = {
                 let mut state = self.repair.state.lock();
@@ -176,6 +182,7 @@ impl Uploads {
             let ended = Instant::now();
             while ended.elapsed() < pause && self.round_start().1 == start {
                 tokio::select! {
+                    () = sleep(pause.saturating_sub(ended.elapsed())) => {}
                     () = self.repair.wake.notified() => {}
                     Ok(()) = members.changed() => {}
                     () = aligned_sleep(CHECK_INTERVAL) => {}

@@ -590,7 +590,8 @@ impl ReplicatedLog {
         node: NodeId,
         request: LogRequest,
     ) -> Result<T, StoreError> {
-        let answer = self.cluster.call(LOG.deadline(ANSWER_TIME_MAX), node, &request).await;
+        let service = LOG.repeatable().deadline(ANSWER_TIME_MAX);
+        let answer = self.cluster.call(service, node, &request).await;
         let answer = answer.map_err(|error| self.unanswered(node, &error.to_string()))?;
         if answer == NO_ANSWER {
             let reason =
@@ -708,8 +709,11 @@ impl ReplicatedLog {
                 let Some(log) = self.weak_self.upgrade() else { return };
                 // the time limit needs the runtime, also in threads of this file
                 let _runtime = self.runtime.enter();
+                // new records go to another node if there is no answer, and are too large to be kept
+                let is_repeatable = !matches!(body, LogRequest::Store(_));
+                let service = if is_repeatable { LOG.repeatable() } else { LOG };
                 // sent here and not in the task, so that records arrive in their order
-                let call = self.cluster.call(LOG.deadline(timeout), to, &body);
+                let call = self.cluster.call(service.deadline(timeout), to, &body);
                 self.runtime.spawn(async move {
                     log.handle_event(ReplicationEvent::Answer { request, answer: call.await.ok() });
                 });

@@ -367,16 +367,13 @@ impl Scenario {
 }
 
 /// Whether a node sees `count` nodes, and reports no problem except wrong clocks, which some tests
-/// cause, and missing copies.
+/// cause.
 fn is_healthy(node: &crate::support::Node, count: usize) -> bool {
     let Some(verdict) = node.verdict() else { return false };
     let Some(rest) = verdict.strip_prefix(&format!("{count} nodes")) else { return false };
     let faults = rest.strip_prefix(": ").map(|faults| faults.split("; "));
-    // stored copies are repaired in the background, and archives have a check of their own
-    let is_of_copies =
-        |fault: &str| fault.contains(" is comparing its ") || fault.contains(" lacks ");
-    let is_allowed = |fault: &str| fault.starts_with("the clocks of") || is_of_copies(fault);
-    rest == ", all agree" || faults.is_some_and(|mut faults| faults.all(is_allowed))
+    rest == ", all agree"
+        || faults.is_some_and(|mut faults| faults.all(|fault| fault.starts_with("the clocks of")))
 }
 
 /// Number of nodes that answer this one, including itself.

@@ -30,6 +30,7 @@ use crate::log::requests::{ListRequest, ListedOwner, ListedOwners, list_owners};
 const SIZES: Service<ListRequest, Option<(ListedOwners, Vec<u64>)>> =
     Service::new(80, "sizes of archives", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(ANSWER_TIME_MAX)
+        .repeatable()
         .since(Protocol::V4);
 
 /// How long a comparison may take before the first survey begins.
