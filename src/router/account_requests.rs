@@ -30,6 +30,18 @@ use crate::im::subscriptions::{self, SubscriptionAttempt};
 use crate::route_context::RouteContext;
 use jabiru_util::account_queues::AccountQueueFull;
 
+/// Whether `stanza` is a request of a client of this server whose session this node does not know.
+fn is_from_unknown_session(router: &Router, stanza: &Stanza) -> bool {
+    let Some(from) = stanza.from.as_ref().filter(|_| stanza.kind.is_request()) else {
+        return false;
+    };
+    let is_known = || {
+        let sessions = router.modules.sessions.of(from.bare_str());
+        sessions.iter().any(|entry| *entry.row.jid == *from.as_str())
+    };
+    from.resource().is_some() && router.modules.serves(from.domain()) && !is_known()
+}
+
 impl Router {
     /// Handles a stanza that is addressed to one of this server's domains, or to the subdomain of
     /// an extension.
@@ -278,6 +290,11 @@ impl Router {
                 let needs_error = !context.token.is_recoverable();
                 let reply_duty = needs_error.then(|| ReplyDuty::new(router.recovery(), &stanza));
                 router.wait_for_lost_node_changes().await;
+                // The row of a session can arrive after its request, if changes of rows were lost
+                // with a link. Without the row, the answer would be dropped.
+                if context.hops > 0 && is_from_unknown_session(&router, &stanza) {
+                    router.modules.cluster.barrier().await;
+                }
                 job(router, stanza).await;
                 reply_duty.into_iter().for_each(ReplyDuty::done);
                 context.token.delivered();
