@@ -35,7 +35,11 @@ impl ArchiveStorage {
         after: Option<ArchiveId>,
     ) -> Result<Vec<ArchiveEntry>, StoreError> {
         let Some(log) = &self.log else {
-            return self.log_error.clone().map_or(Ok(Vec::new()), Err);
+            self.log_error.clone().map_or(Ok(()), Err)?;
+            // archives are off, so rows are not moved
+            return self
+                .blocking(owner, move |storage, owner| storage.rows_after(owner, after))
+                .await;
         };
         self.move_rows(owner).await?;
         let view = self.deletions.view(owner)?;

@@ -96,6 +96,10 @@ pub(crate) fn message_row(owner: &str, id: ArchiveId, record: &ArchiveRecord) ->
     MESSAGE_ROWS.put(owner, &id, &record.encode().into())
 }
 
+fn decode_row((id, value): (ArchiveId, Bytes)) -> Option<ArchiveEntry> {
+    Some(ArchiveEntry { id, record: ArchiveRecord::decode(&value)? })
+}
+
 /// Returns the record that holds the message of a row, and the removal of the record that it
 /// replaces, if any. `taken` are the log's records with the message's time.
 fn place_message(
@@ -304,14 +308,31 @@ impl ArchiveStorage {
         Ok(ids)
     }
 
+    /// The next unexpired messages of `owner` in rows. The list is empty only if there are no more.
+    pub(super) fn rows_after(
+        &self,
+        owner: &str,
+        after: Option<ArchiveId>,
+    ) -> Result<Vec<ArchiveEntry>, StoreError> {
+        let unexpired = archive_id(self.deletions.first_unexpired_of(owner));
+        let first = after.map_or(Some(unexpired), ArchiveId::next).map(|id| id.max(unexpired));
+        let mut from = first.map(|first| first.key().max(FIRST_KEY.to_vec()));
+        while let Some(start) = from {
+            let Page { rows, next } = self.next_rows(owner, &start)?;
+            let entries: Vec<_> = rows.into_iter().filter_map(decode_row).collect();
+            if !entries.is_empty() {
+                return Ok(entries);
+            }
+            from = next;
+        }
+        Ok(Vec::new())
+    }
+
     /// The newest message of `owner` in a row. It is the last to be moved, so no search is needed.
     pub(super) fn last_row(&self, owner: &str) -> Result<Option<ArchiveEntry>, StoreError> {
         let last =
             self.durable.loaded(owner)?.page_back(&MESSAGE_ROWS, Some(END_KEY), 1)?.rows.pop();
-        let decode = |(id, value): (ArchiveId, Bytes)| {
-            Some(ArchiveEntry { id, record: ArchiveRecord::decode(&value)? })
-        };
-        Ok(last.and_then(decode))
+        Ok(last.and_then(decode_row))
     }
 
     /// Whether `owner` has a row or the tombstone of one. Nearly all owners have neither.
