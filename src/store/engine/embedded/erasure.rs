@@ -12,7 +12,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use jabiru_util::supervision::{catch_panic, is_fault_wanted, spawn_critical_thread};
 use jabiru_util::warn;
@@ -22,9 +22,17 @@ use redb::{Database, Durability};
 use super::{EmbeddedStore, OpenDatabase, ROWS, apply, open, open_writable};
 use crate::engine::{StoreError, StoreReader, StoreWrite};
 
-/// How often the file is replaced if anything was removed. A removed value is promised to be gone within
-/// an hour, which allows for one failed attempt.
-const INTERVAL: Duration = Duration::from_secs(20 * 60);
+/// Time from the beginning of one replacement of the file to the next, if anything was removed. A
+/// removed value is promised to be gone within an hour, which allows for a failed attempt and a
+/// slow copy.
+const INTERVAL: Duration = Duration::from_secs(40 * 60);
+
+/// Time to the first attempt, and to the next one after a failure.
+const SHORT_PAUSE: Duration = Duration::from_secs(5 * 60);
+
+/// For so long a copy pauses after each batch as long as the batch has taken, which leaves the disk
+/// and a core to clients half of the time.
+const PACED_TIME_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// How often it is checked whether the former file is still being read.
 const READERS_PAUSE: Duration = Duration::from_millis(100);
@@ -93,17 +101,21 @@ fn write_copy(copy: &Database, batch: &[StoreWrite]) -> Result<(), redb::Error> 
 impl EmbeddedStore {
     /// Shares the store, and starts a thread that calls [`Self::erase`] as long as it exists.
     pub fn erased_regularly(self) -> Arc<Self> {
-        let is_tested = is_fault_wanted("erase", b"soon");
-        let interval = if is_tested { Duration::from_secs(1) } else { INTERVAL };
+        let tested = is_fault_wanted("erase", b"soon").then_some(Duration::from_secs(1));
         let store = Arc::new(self);
         let weak = Arc::downgrade(&store);
         let erase = move || {
+            let mut pause = SHORT_PAUSE;
             loop {
-                sleep(interval);
+                sleep(tested.unwrap_or(pause));
                 let Some(store) = weak.upgrade() else { return };
+                let begin = Instant::now();
                 // redb panics if it finds some kinds of damage
-                if let Some(Err(error)) = catch_panic(|| store.erase()) {
+                let result = catch_panic(|| store.erase());
+                pause = INTERVAL.saturating_sub(begin.elapsed()).max(SHORT_PAUSE);
+                if let Some(Err(error)) = result {
                     warn!(%error, "cannot rewrite the store: removed data stays in its file");
+                    pause = SHORT_PAUSE;
                 }
             }
         };
@@ -177,6 +189,7 @@ impl EmbeddedStore {
 
     fn copy_rows(&self, copy: &Database) -> Result<(), StoreError> {
         let (mut batch, mut bytes, mut from) = (Vec::new(), 0, Vec::new());
+        let (begin, mut batch_begin) = (Instant::now(), Instant::now());
         loop {
             // a snapshot for the whole copy would keep redb from using its free pages
             let rows = self.scan(&[], &from, READ_ROWS)?;
@@ -185,7 +198,10 @@ impl EmbeddedStore {
             batch.extend(rows.into_iter().map(|(key, value)| StoreWrite::Put(key, value)));
             if next.is_none() || bytes >= BATCH_BYTES {
                 write_copy(copy, &batch).map_err(|error| self.failed(&error))?;
-                (batch, bytes) = (Vec::new(), 0);
+                if next.is_some() && begin.elapsed() < PACED_TIME_MAX {
+                    sleep(batch_begin.elapsed());
+                }
+                (batch, bytes, batch_begin) = (Vec::new(), 0, Instant::now());
             }
             let Some(next) = next else { return Ok(()) };
             from = next;
