@@ -1,15 +1,18 @@
 //! Answers queries of archives, both of accounts and of chat rooms.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::{QueriedMessage, QueriedPage};
+use jabiru_util::{debug, warn};
 use jabiru_xml::element::Element;
-use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::namespaces::CLIENT;
 use jabiru_xmpp::stanza::Stanza;
+use tokio::time::timeout;
 
 use crate::archive::mam_request::{self, MamQuery, NamedAs};
 use crate::archive::mam_xml;
@@ -18,6 +21,26 @@ use crate::archive::store::imported_ids::MessageFinder;
 use crate::archive::store::overlaps::{PageCursor, QueryOrigin, select_unseen};
 use crate::archive::store::paging::{ArchiveEntries, ArchivePage, ArchivePageError, ArchiveQuery};
 use crate::archive::store::record::ArchiveEntry;
+use crate::archive::store::sequence::has_hole;
+
+/// Time after which a query gets an error. It is longer than the waits for other nodes and for the
+/// latest messages together, after which a query is still answered.
+const QUERY_TIME_MAX: Duration = Duration::from_secs(45);
+
+fn try_later(text: &'static str) -> StanzaError {
+    let error = StanzaError::from(StanzaCondition::InternalServerError);
+    error.with_type(ErrorType::Wait).with_text(text)
+}
+
+async fn in_time<T>(
+    owner: &BareJid,
+    read: impl Future<Output = Result<T, StanzaError>>,
+) -> Result<T, StanzaError> {
+    timeout(QUERY_TIME_MAX, read).await.unwrap_or_else(|_| {
+        warn!(%owner, "a query of an archive is refused: a disk or the database does not answer");
+        Err(try_later("the archive cannot be read in time"))
+    })
+}
 
 /// Answers a request for the query form or for metadata (XEP-0313 §4.1.5, §5); `child` is the name
 /// of the requested element.
@@ -33,10 +56,11 @@ pub async fn form_or_metadata(
     match child {
         "query" => Ok(mam_xml::query_form().to_bytes(CLIENT)),
         "metadata" => {
-            store.wait_until_complete(owner).await?;
-            let first_and_last =
-                store.storage.page(owner.as_str(), |reader| reader.first_and_last()).await?;
-            Ok(mam_xml::metadata(first_and_last).to_bytes(CLIENT))
+            let read = async {
+                store.wait_until_complete(owner).await?;
+                Ok(store.storage.page(owner.as_str(), |reader| reader.first_and_last()).await?)
+            };
+            Ok(mam_xml::metadata(in_time(owner, read).await?).to_bytes(CLIENT))
         }
         _ => Err(StanzaCondition::BadRequest.into()),
     }
@@ -52,14 +76,23 @@ pub async fn form_or_metadata(
 /// # Errors
 ///
 /// Those of [`mam_request::parse_query`] and of `restrict`, `item-not-found` for unknown message
-/// ids, or an error of the storage.
+/// ids, or an error of the storage. That includes a page with a hole, and a read that takes too long.
 pub async fn read_page(
     store: &Arc<ArchiveStore>,
     owner: &BareJid,
     element: Element,
     restrict: impl FnOnce(ArchiveQuery) -> Result<ArchiveQuery, StanzaError> + Send + 'static,
 ) -> Result<(MamQuery, ArchivePage), StanzaError> {
-    store.wait_until_complete(owner).await?;
+    in_time(owner, read_complete_page(store, owner, element, restrict)).await
+}
+
+async fn read_complete_page(
+    store: &Arc<ArchiveStore>,
+    owner: &BareJid,
+    element: Element,
+    restrict: impl FnOnce(ArchiveQuery) -> Result<ArchiveQuery, StanzaError> + Send + 'static,
+) -> Result<(MamQuery, ArchivePage), StanzaError> {
+    let has_all = store.wait_until_complete(owner).await?;
     let overlaps = store.overlaps(owner.as_str()).await?;
     let (store, owner) = (Arc::clone(store), owner.clone());
     let read = tokio::task::spawn_blocking(move || {
@@ -68,7 +101,12 @@ pub async fn read_page(
         let find = &mut |id: &str, named| find_place(&store, &mut finder, (id, named), &mut origin);
         let request = mam_request::parse_query(&element, find)?;
         let request = MamQuery { query: restrict(request.query)?, ..request };
-        match select_unseen(&finder.messages, &request.query, origin, &overlaps) {
+        let messages = &finder.messages;
+        match select_unseen(messages, &request.query, origin, &overlaps) {
+            Ok(page) if !has_all && has_hole(messages, &page, |id| messages.keeps_place(id))? => {
+                debug!(%owner, "a query is refused: a node that is away has a part of the page");
+                Err(try_later("a part of the archive is on a server that cannot be reached"))
+            }
             Ok(page) => Ok((request, page)),
             Err(ArchivePageError::UnknownId) => Err(StanzaCondition::ItemNotFound.into()),
             Err(ArchivePageError::Store(error)) => Err(error.into()),

@@ -31,25 +31,19 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 
-use crate::archive::store::overlaps::{NumberedPlace, Overlap, find_duplicates, find_stretches};
-use crate::archive::store::paging::ArchiveEntries;
-use crate::archive::store::record::{RESENT_MICROS_MAX, archive_id};
+use crate::archive::store::overlaps::Overlap;
+use crate::archive::store::record::archive_id;
+use crate::archive::store::sequence::{
+    HANDOVER_MICROS_MAX, check_archive, may_be_late, new_overlap,
+};
 use crate::archive::store::storage::ArchiveReader;
 use crate::archive::store::{ArchiveStore, STORED_TIME_MAX};
 
 /// The overlaps of each archive. A row has only a key: [`Overlap::key`].
 pub(crate) const OVERLAPS: OwnerTable<[u8], ()> = OwnerTable::of_accounts(66, "archive overlaps");
 
-/// Number of messages or rows that are read at once.
+/// Number of rows that are read at once.
 const READ_ROWS: usize = 64;
-
-/// Age up to which a message from another node has arrived without delay, in microseconds. This is
-/// an unmeasured default.
-const PROMPT_MICROS_MAX: u64 = 1_000_000;
-
-/// How long two nodes may both act as the home node while they are connected, in microseconds.
-/// This is an unmeasured default, longer than it takes to notice that a node is lost.
-const HANDOVER_MICROS_MAX: u64 = 10_000_000;
 
 /// How far the clock of another node may be ahead, in microseconds.
 const CLOCK_AHEAD_MICROS_MAX: u64 = 60_000_000;
@@ -85,54 +79,6 @@ impl LateMessages {
     }
 }
 
-/// Reads the places and numbers of the messages from `first` on, and of the earlier ones that
-/// may belong to the same overlap or are after the time `since`.
-fn read_numbers(
-    reader: &impl ArchiveEntries,
-    first: ArchiveId,
-    since: u64,
-) -> Result<Vec<NumberedPlace>, StoreError> {
-    let (mut messages, mut least): (Vec<NumberedPlace>, _) = (Vec::new(), u64::MAX);
-    loop {
-        let entries = reader.before(messages.last().map(|(id, _)| *id), READ_ROWS)?;
-        let mut is_needed = false;
-        for entry in entries {
-            let number = entry.record.number;
-            if entry.id >= first || number >= least {
-                (least, is_needed) = (least.min(number), true);
-            }
-            is_needed |= entry.id.micros >= since;
-            messages.push((entry.id, number));
-        }
-        if !is_needed {
-            messages.reverse();
-            return Ok(messages);
-        }
-    }
-}
-
-/// Finds the overlaps that messages from `first` on belong to, and the superfluous copies.
-fn check_archive(
-    reader: &ArchiveReader<'_>,
-    first: ArchiveId,
-) -> Result<(Vec<Overlap>, Vec<ArchiveId>), StoreError> {
-    let latest = read_numbers(reader, first, u64::MAX)?;
-    if find_stretches(&latest).is_empty() && find_duplicates(&latest).is_empty() {
-        return Ok(Default::default());
-    }
-    let all = read_numbers(reader, first, first.micros.saturating_sub(RESENT_MICROS_MAX))?;
-    let Some((until, _)) = all.last().copied() else { return Ok(Default::default()) };
-    let mut messages = Vec::new();
-    for (id, number) in all {
-        // imported and restored messages have numbers of their own
-        messages.extend((!reader.keeps_place(id)?).then_some((id, number)));
-    }
-    let stretches = find_stretches(&messages).into_iter().filter(|stretch| *stretch.end() >= first);
-    let overlaps =
-        stretches.map(|range| Overlap { first: *range.start(), last: *range.end(), until });
-    Ok((overlaps.collect(), find_duplicates(&messages)))
-}
-
 fn node_ids(members: &ClusterMembers) -> Vec<NodeId> {
     members.iter().map(|member| member.node.id).collect()
 }
@@ -158,12 +104,8 @@ impl ArchiveStore {
             let id = archive_id(id);
             let tail = self.tails.get(&*owner).map(|tail| Arc::clone(&tail));
             let last_own = tail.map(|tail| tail.lock().note_replicated(id));
-            let is_delayed = !has_caught_up || id.micros.saturating_add(PROMPT_MICROS_MAX) < now;
-            let is_suspect = match last_own {
-                Some(own) => is_delayed || own.saturating_add(HANDOVER_MICROS_MAX) >= id.micros,
-                None => is_delayed && self.storage.is_home(&owner),
-            };
-            if is_suspect {
+            let now = has_caught_up.then_some(now);
+            if may_be_late(id, now, last_own, || self.storage.is_home(&owner)) {
                 let mut unchecked = self.late_messages.unchecked.lock();
                 let new = UncheckedMessages { first: id, count: 0 };
                 let messages = unchecked.entry((*owner).into()).or_insert(new);
@@ -212,20 +154,16 @@ impl ArchiveStore {
             std::iter::from_fn(|| received.try_recv().ok()).for_each(|all| self.note_received(all));
         }
         let Some(unchecked) = late.unchecked.lock().get(owner).copied() else { return Ok(()) };
-        let check = move |reader: &ArchiveReader<'_>| check_archive(reader, unchecked.first);
+        let check = move |reader: &ArchiveReader<'_>| {
+            check_archive(reader, unchecked.first, |id| reader.keeps_place(id))
+        };
         let (found, duplicates) = self.storage.page(owner, check).await?;
         if !found.is_empty() {
             let known = self.overlaps(owner).await?;
             let tail = self.tails.get(owner).map(|tail| Arc::clone(&tail));
             let last_own = tail.map_or(0, |tail| tail.lock().last_assigned);
-            let last_own = ArchiveId { micros: last_own, dedup_id: u64::MAX };
-            for overlap in found {
-                // if another node has found it, only this node's own messages remain to be added
-                let stretch = Overlap { until: overlap.last, ..overlap };
-                let is_known = known.iter().any(|known| known.includes(&stretch));
-                let until = last_own.max(if is_known { overlap.last } else { overlap.until });
-                self.note_overlap(owner, Overlap { until, ..overlap }, &known);
-            }
+            let new = found.into_iter().filter_map(|found| new_overlap(found, &known, last_own));
+            new.for_each(|overlap| self.note_overlap(owner, overlap));
         }
         if !duplicates.is_empty() {
             let removal = self.storage.remove(owner, &duplicates);
@@ -238,10 +176,7 @@ impl ArchiveStore {
         Ok(())
     }
 
-    fn note_overlap(&self, owner: &str, overlap: Overlap, known: &[Overlap]) {
-        if known.iter().any(|known| known.includes(&overlap)) {
-            return;
-        }
+    fn note_overlap(&self, owner: &str, overlap: Overlap) {
         let mut unstored = self.late_messages.unstored.lock();
         let overlaps = unstored.entry(owner.into()).or_default();
         if overlaps.is_empty() {

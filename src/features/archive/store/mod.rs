@@ -20,6 +20,7 @@ mod reader;
 pub mod record;
 mod retention;
 mod rooms;
+pub mod sequence;
 pub(super) mod storage;
 mod write_queue;
 mod writer;
@@ -45,6 +46,7 @@ use jabiru_session_manager::per_domain::PerDomain;
 use jabiru_session_manager::row_cache::AccountRowCache;
 use jabiru_store::DurableTables;
 use jabiru_store::change::{ChangeConfirmation, ChangeError};
+use jabiru_store::copies::absent_nodes;
 use jabiru_store::engine::StoreError;
 use jabiru_store::log::record::VALUE_BYTES_MAX;
 use jabiru_store::row_owners::AccountIncarnation;
@@ -58,6 +60,7 @@ use tokio::time::timeout;
 use crate::archive::metrics;
 use crate::archive::store::late_messages::LateMessages;
 use crate::archive::store::record::{ArchiveRecord, RESENT_MICROS_MAX};
+use crate::archive::store::sequence::may_lack_messages;
 use crate::archive::store::storage::ArchiveStorage;
 use crate::archive::store::write_queue::{ArchiveWrite, ArchiveWriteQueue};
 
@@ -335,24 +338,28 @@ impl ArchiveStore {
     }
 
     /// Waits until this node can read all messages of an archive. The wait for queued messages has
-    /// a time limit, so the latest ones may still be missing afterwards.
+    /// a time limit, so the latest ones may still be missing afterwards. Returns `false` if
+    /// nodes that cannot be asked may have acknowledged messages that this one lacks.
     ///
     /// # Errors
     /// [`StoreError`] if a read would have a gap.
-    pub async fn wait_until_complete(&self, owner: &BareJid) -> Result<(), StoreError> {
+    pub async fn wait_until_complete(&self, owner: &BareJid) -> Result<bool, StoreError> {
         self.offline.wait_for_sync().await;
         if timeout(STORED_TIME_MAX, self.wait_until_stored(owner.as_str())).await.is_err() {
             // they follow those on disks, so a later query returns them
             debug!(%owner, "an archive is read without its latest messages: no disk has them yet");
         }
-        self.storage.complete(owner.as_str()).await?;
-        self.check_received(owner.as_str()).await
+        let is_complete = self.storage.complete(owner.as_str()).await?;
+        self.check_received(owner.as_str()).await?;
+        let cluster = self.durable.cluster();
+        let (others, absent) = (cluster.members().others().count(), absent_nodes(cluster).len());
+        Ok(is_complete && !may_lack_messages(others, absent))
     }
 
     /// Like [`Self::wait_until_complete`], without a time limit.
     async fn complete(&self, owner: &BareJid) -> Result<(), StoreError> {
         self.wait_until_stored(owner.as_str()).await;
-        self.storage.complete(owner.as_str()).await
+        self.storage.complete(owner.as_str()).await.map(drop)
     }
 
     async fn wait_until_stored(&self, owner: &str) {

@@ -171,20 +171,21 @@ impl ArchiveStorage {
     }
 
     /// Brings all stored messages of `owner` into this node's log: those that only other nodes
-    /// have, as far as these answer, and those in rows.
+    /// have, as far as these answer, and those in rows. Returns whether all members have answered.
     ///
     /// # Errors
     /// [`StoreError`] if a read would have a gap: this node knows that it lacks records, or rows
     /// cannot be moved.
-    pub(crate) async fn complete(self: &Arc<Self>, owner: &str) -> Result<(), StoreError> {
+    pub(crate) async fn complete(self: &Arc<Self>, owner: &str) -> Result<bool, StoreError> {
+        let mut is_complete = true;
         if let Some(log) = &self.log {
-            let is_complete = log.complete(owner).await;
+            is_complete = log.complete(owner).await;
             log.check_whole(owner, is_complete)?;
             if !is_complete {
                 debug!(%owner, "another node has not sent its part of an archive");
             }
         }
-        self.move_rows(owner).await.map(drop)
+        self.move_rows(owner).await.map(|_| is_complete)
     }
 
     /// Runs `read`, which reads from the disk, on a thread that may block.

@@ -1,0 +1,133 @@
+//! What the sequence numbers of an archive tell a node: numbers that repeat show that two home
+//! nodes have written to it, and numbers that are left out show a hole. No I/O but the reads of
+//! the archive.
+
+use std::collections::HashSet;
+
+use jabiru_router::archive::id::ArchiveId;
+use jabiru_store::engine::StoreError;
+
+use crate::archive::store::overlaps::{NumberedPlace, Overlap, find_duplicates, find_stretches};
+use crate::archive::store::paging::{ArchiveEntries, ArchivePage};
+use crate::archive::store::record::RESENT_MICROS_MAX;
+
+/// Number of messages that are read at once.
+const READ_MAX: usize = 64;
+
+/// Age up to which a message from another node has arrived without delay, in microseconds. This is
+/// an unmeasured default.
+const PROMPT_MICROS_MAX: u64 = 1_000_000;
+
+/// How long two nodes may both act as the home node while they are connected, in microseconds.
+/// This is an unmeasured default, longer than it takes to notice that a node is lost.
+pub(super) const HANDOVER_MICROS_MAX: u64 = 10_000_000;
+
+/// Whether a message from another node calls for [`check_archive`]. `now` is `None` while this node
+/// lacks data of others. `last_own` is the last position that this node has assigned in the
+/// archive, if it has its end in memory.
+pub fn may_be_late(
+    id: ArchiveId,
+    now: Option<u64>,
+    last_own: Option<u64>,
+    is_home: impl FnOnce() -> bool,
+) -> bool {
+    let is_delayed = now.is_none_or(|now| id.micros.saturating_add(PROMPT_MICROS_MAX) < now);
+    match last_own {
+        Some(own) => is_delayed || own.saturating_add(HANDOVER_MICROS_MAX) >= id.micros,
+        None => is_delayed && is_home(),
+    }
+}
+
+/// Reads the places and numbers of the messages from `first` to before `end`, and of the earlier
+/// ones that may belong to the same overlap or are after the time `since`.
+fn read_numbers(
+    reader: &impl ArchiveEntries,
+    (first, end): (ArchiveId, Option<ArchiveId>),
+    since: u64,
+) -> Result<Vec<NumberedPlace>, StoreError> {
+    let (mut messages, mut least): (Vec<NumberedPlace>, _) = (Vec::new(), u64::MAX);
+    loop {
+        let entries = reader.before(messages.last().map(|(id, _)| *id).or(end), READ_MAX)?;
+        let mut is_needed = false;
+        for entry in entries {
+            let number = entry.record.number;
+            if entry.id >= first || number >= least {
+                (least, is_needed) = (least.min(number), true);
+            }
+            is_needed |= entry.id.micros >= since;
+            messages.push((entry.id, number));
+        }
+        if !is_needed {
+            messages.reverse();
+            return Ok(messages);
+        }
+    }
+}
+
+/// Finds the overlaps that messages from `first` on belong to, and the superfluous copies.
+/// `keeps_place` selects imported and restored messages, which have numbers of their own.
+///
+/// # Errors
+/// [`StoreError`].
+pub fn check_archive(
+    reader: &impl ArchiveEntries,
+    first: ArchiveId,
+    keeps_place: impl Fn(ArchiveId) -> Result<bool, StoreError>,
+) -> Result<(Vec<Overlap>, Vec<ArchiveId>), StoreError> {
+    let latest = read_numbers(reader, (first, None), u64::MAX)?;
+    if find_stretches(&latest).is_empty() && find_duplicates(&latest).is_empty() {
+        return Ok(Default::default());
+    }
+    let all = read_numbers(reader, (first, None), first.micros.saturating_sub(RESENT_MICROS_MAX))?;
+    let Some((until, _)) = all.last().copied() else { return Ok(Default::default()) };
+    let mut messages = Vec::new();
+    for (id, number) in all {
+        messages.extend((!keeps_place(id)?).then_some((id, number)));
+    }
+    let stretches = find_stretches(&messages).into_iter().filter(|stretch| *stretch.end() >= first);
+    let overlaps =
+        stretches.map(|range| Overlap { first: *range.start(), last: *range.end(), until });
+    Ok((overlaps.collect(), find_duplicates(&messages)))
+}
+
+/// What must be added to the `known` overlaps for one that [`check_archive`] has found. `last_own`
+/// is the last position that this node has assigned.
+pub fn new_overlap(found: Overlap, known: &[Overlap], last_own: u64) -> Option<Overlap> {
+    let is_known = |overlap: &Overlap| known.iter().any(|known| known.includes(overlap));
+    // if another node has found it, only this node's own messages remain to be added
+    let stretch = Overlap { until: found.last, ..found };
+    let until = if is_known(&stretch) { found.last } else { found.until };
+    let until = until.max(ArchiveId { micros: last_own, dedup_id: u64::MAX });
+    Some(Overlap { until, ..found }).filter(|overlap| !is_known(overlap))
+}
+
+/// Whether a node with so many other members, and so many absent nodes, may lack a message that
+/// two disks have, or that a node without others has acknowledged.
+pub fn may_lack_messages(others: usize, absent: usize) -> bool {
+    absent > others.min(1)
+}
+
+/// Whether a number is left out within `page` or just before it. A node that was away gets new
+/// messages before it has fetched the older ones. If it is cut off in between, a client that reads
+/// across the hole would never ask for them again.
+///
+/// # Errors
+/// [`StoreError`].
+pub fn has_hole(
+    reader: &impl ArchiveEntries,
+    page: &ArchivePage,
+    keeps_place: impl Fn(ArchiveId) -> Result<bool, StoreError>,
+) -> Result<bool, StoreError> {
+    let Some((first, last)) = page.entries.first().zip(page.entries.last()) else {
+        return Ok(false);
+    };
+    let messages = read_numbers(reader, (first.id, last.id.next()), u64::MAX)?;
+    let numbers: HashSet<u64> = messages.iter().map(|(_, number)| *number).collect();
+    for ((previous, _), (id, number)) in messages.iter().zip(messages.iter().skip(1)) {
+        let is_behind_gap = *id >= first.id && *number > 1 && !numbers.contains(&(number - 1));
+        if is_behind_gap && !keeps_place(*previous)? && !keeps_place(*id)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
