@@ -468,6 +468,24 @@ impl OfflineStore {
         Ok(keys.len())
     }
 
+    /// Deletes the messages of an account that `is_meant` selects. It gets the deduplication id and
+    /// the stanza of each, the newest first.
+    ///
+    /// # Errors
+    /// [`ChangeError`] if the change cannot be stored.
+    pub async fn remove_where(
+        &self,
+        account: &BareJid,
+        mut is_meant: impl FnMut(DedupId, Bytes) -> bool,
+    ) -> Result<(), ChangeError> {
+        let messages = self.durable.load(account.as_str()).await?.all(&OFFLINE)?;
+        let meant = messages.into_iter().rev().filter_map(|(rest, message)| {
+            is_meant(dedup_id_of(&rest), message).then(|| key_of(account.as_str(), &rest))
+        });
+        let keys: Vec<_> = meant.collect();
+        self.remove(&keys).await
+    }
+
     /// Deletes old messages of an account: those whose time is less than `before`, in microseconds
     /// since 1970. Each call deletes at most `BATCH_MESSAGES_MAX` messages, the oldest first.
     /// Returns the number of deleted messages, which is 0 once no old message is left.

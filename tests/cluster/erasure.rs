@@ -90,6 +90,72 @@ fn retracted_and_purged_messages_and_closed_rooms_are_erased() {
     wait_for_disks(&nodes, "text-of-note", 0);
 }
 
+fn chat(raw: &mut Raw, id: &str, content: &str) {
+    let attributes = format!("to='juliet@localhost' type='chat' id='{id}'");
+    raw.send(format!("<message {attributes}>{content}</message>").as_bytes());
+}
+
+fn retraction(id: &str) -> String {
+    format!("<retract xmlns='urn:xmpp:message-retract:1' id='{id}'/>")
+}
+
+fn archive_of(nodes: &Nodes, user: &str) -> String {
+    let mut raw = Raw::direct(&nodes.list[1]);
+    raw.bind(user, "secret", "reader");
+    raw.send(b"<iq type='set' id='a'><query xmlns='urn:xmpp:mam:2'/></iq>");
+    raw.read_until("</iq>")
+}
+
+fn archive_ids(answer: &str) -> Vec<&str> {
+    answer.split("<result ").skip(1).filter_map(|result| attribute(result, "id")).collect()
+}
+
+#[test]
+fn message_that_its_author_retracts_leaves_both_archives_and_the_offline_store() {
+    let mut nodes = start("");
+    ["juliet", "tybalt"].iter().for_each(|user| nodes.account(user, "secret"));
+    let (mut romeo, mut tybalt) = (log_in(&nodes), Raw::direct(&nodes.list[1]));
+    tybalt.bind("tybalt", "secret", "street");
+    let correction = "<replace xmlns='urn:xmpp:message-correct:0' id='m2'/>";
+    chat(&mut romeo, "m1", "<body>text-that-stays</body>");
+    chat(&mut romeo, "m2", "<body>text-of-error</body>");
+    chat(&mut romeo, "m3", &format!("<body>text-of-error, corrected</body>{correction}"));
+    wait_for_disks(&nodes, "text-of-error, corrected", 3);
+    let before = ["romeo", "juliet"].map(|user| archive_of(&nodes, user));
+    nodes.list[2].kill();
+    chat(&mut tybalt, "r1", &retraction("m1"));
+    wait_for("Tybalt has tried", || archive_of(&nodes, "juliet").contains("<retract "));
+    chat(&mut romeo, "r2", &retraction("m2"));
+    wait_for("Romeo has retracted", || archive_of(&nodes, "juliet").contains("<retracted "));
+    nodes.list[2].start();
+    wait_for_disks(&nodes, "text-of-error", 0);
+    for (user, before) in ["romeo", "juliet"].into_iter().zip(before) {
+        let after = archive_of(&nodes, user);
+        assert_eq!(archive_ids(&after)[..3], archive_ids(&before), "{after}");
+        assert_eq!(after.matches("<retracted ").count(), 2, "{after}");
+        assert!(after.contains("text-that-stays") && after.contains(&retraction("m2")), "{after}");
+    }
+    let mut juliet = Raw::direct(&nodes.list[2]);
+    juliet.bind("juliet", "secret", "balcony");
+    juliet.send(b"<presence/>");
+    juliet.read_until("text-that-stays");
+}
+
+#[test]
+fn retracted_offline_message_is_removed_without_archives() {
+    let mut nodes = Nodes::prepare(1, "[archive]\nenabled = false");
+    nodes.list[0].placement.set("JABIRU_FAULT", "erase:soon:9");
+    nodes.list[0].start();
+    ["romeo", "juliet"].iter().for_each(|user| nodes.account(user, "secret"));
+    let mut romeo = log_in(&nodes);
+    chat(&mut romeo, "m1", "<body>text-that-stays</body>");
+    chat(&mut romeo, "m2", "<body>text-of-error</body>");
+    wait_for_disks(&nodes, "text-of-error", 1);
+    chat(&mut romeo, "r", &retraction("m2"));
+    wait_for_disks(&nodes, "text-of-error", 0);
+    wait_for_disks(&nodes, "text-that-stays", 1);
+}
+
 #[test]
 fn former_account_is_erased_although_its_name_is_used_again() {
     let mut nodes = start("");

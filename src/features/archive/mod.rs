@@ -15,6 +15,7 @@ mod routing;
 pub mod store;
 mod stored_notices;
 
+use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
 
 use jabiru_router::archive::MessageArchive;
@@ -22,21 +23,24 @@ use jabiru_router::archive::config::Config;
 use jabiru_router::archive::routing::ArchiveRouting;
 use jabiru_router::extension::{
     AccountEndListener, Answer, Effect, Extension, ExtensionInfo, IqContext, IqReply, IqResult,
-    Modules, RouterHandle, StanzaHooks,
+    Modules, OfflineClientHooks, RouterHandle, StanzaHooks, WaitingPlace,
 };
 use jabiru_session_manager::session::SessionRef;
 use jabiru_store::schema::TableSchema;
+use jabiru_util::supervision::spawn_critical;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::StanzaCondition;
 use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::kind::{IqType, Kind};
-use jabiru_xmpp::namespaces::{CLIENT, MAM, MAM_EXTENDED, RESULT_SET, STANZA_ID};
+use jabiru_xmpp::namespaces::{CLIENT, MAM, MAM_EXTENDED, RESULT_SET, RETRACTION, STANZA_ID};
 use jabiru_xmpp::stanza::{ChildName, Stanza};
 
 use crate::archive::mam_request::MamQuery;
 use crate::archive::quota::ArchiveQuota;
 use crate::archive::routing::ArchiveRouter;
 use crate::archive::store::ArchiveStore;
+use crate::archive::store::chat_retraction::{Retraction, TOMBSTONES};
+use crate::archive::store::retractions::{Retractions, retract_offline_messages};
 use crate::archive::stored_notices::StoredNotices;
 
 /// The durable tables of this feature.
@@ -48,6 +52,7 @@ pub const TABLES: &[TableSchema] = &[
     quota::COUNTERS.schema(),
     store::late_messages::OVERLAPS.schema(),
     store::storage::ERASURES.schema(),
+    store::retractions::RETRACTIONS.schema(),
 ];
 
 /// The extension that owns the archives and answers clients' queries.
@@ -59,6 +64,7 @@ pub struct MessageArchiveManagement {
     /// `None` if archives are turned off.
     quota: Option<Arc<ArchiveQuota>>,
     notices: Arc<StoredNotices>,
+    retractions: Arc<Retractions>,
 }
 
 /// All extensions for archives. If archives are turned off, the extensions announce no features.
@@ -75,6 +81,7 @@ pub fn all(config: &Config) -> Vec<Box<dyn Extension>> {
             store: OnceLock::new(),
             quota: config.enabled.then(|| ArchiveQuota::new(config.clone())),
             notices: Arc::default(),
+            retractions: Arc::default(),
         }),
         announcement("XEP-0359: Unique and Stable Stanza IDs", &[STANZA_ID]),
         announcement("XEP-0059: Result Set Management", &[RESULT_SET]),
@@ -110,9 +117,11 @@ impl Extension for MessageArchiveManagement {
         let info =
             ExtensionInfo { specification, metrics: metrics::ALL, ..ExtensionInfo::default() };
         match self.config.enabled {
-            true => {
-                ExtensionInfo { account_features: &[MAM, MAM_EXTENDED], requests: &[MAM], ..info }
-            }
+            true => ExtensionInfo {
+                account_features: &[MAM, MAM_EXTENDED, RETRACTION, TOMBSTONES],
+                requests: &[MAM],
+                ..info
+            },
             false => info,
         }
     }
@@ -158,6 +167,14 @@ impl Extension for MessageArchiveManagement {
         if let Some(quota) = &self.quota {
             quota.start(router.modules(), self.store(router.modules()));
         }
+        if self.config.enabled {
+            let store = Arc::clone(self.store(router.modules()));
+            spawn_critical("retractions", Arc::clone(&self.retractions).carry_out(store));
+        }
+    }
+
+    fn offline_client_hooks(&self) -> Option<&dyn OfflineClientHooks> {
+        Some(self)
     }
 
     fn stanza_hooks(&self) -> Option<Arc<dyn StanzaHooks>> {
@@ -174,7 +191,26 @@ impl Extension for MessageArchiveManagement {
     }
 
     fn archive_routing(&self) -> Option<Arc<dyn ArchiveRouting>> {
-        Some(ArchiveRouter::new(Arc::clone(&self.notices)))
+        Some(ArchiveRouter::new(Arc::clone(&self.notices), Arc::clone(&self.retractions)))
+    }
+}
+
+impl OfflineClientHooks for MessageArchiveManagement {
+    fn messages_waiting(
+        &self,
+        router: &Arc<dyn RouterHandle>,
+        account: &BareJid,
+        place: WaitingPlace<'_>,
+        messages: &mut dyn Iterator<Item = Cow<'_, Stanza>>,
+    ) {
+        if !matches!(place, WaitingPlace::OfflineStore) {
+            return;
+        }
+        let retractions: Vec<_> =
+            messages.filter_map(|message| Retraction::read(&message, account)).collect();
+        if !retractions.is_empty() {
+            retract_offline_messages(router, account, retractions);
+        }
     }
 }
 

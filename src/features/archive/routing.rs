@@ -39,6 +39,8 @@ use jabiru_xmpp::kind::Kind;
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::archive::metrics;
+use crate::archive::store::chat_retraction::Retraction;
+use crate::archive::store::retractions::Retractions;
 use crate::archive::stored_notices::StoredNotices;
 
 /// Limit for one account's queue of resent messages. They wait there while this node checks whether
@@ -73,6 +75,7 @@ pub(super) struct ArchiveRouter {
     /// node checks whether they are already archived.
     retries: DashMap<Box<str>, ArchiveRetries>,
     notices: Arc<StoredNotices>,
+    retractions: Arc<Retractions>,
 }
 
 fn queue_full() -> StanzaError {
@@ -183,12 +186,13 @@ impl ArchiveRouting for ArchiveRouter {
 }
 
 impl ArchiveRouter {
-    pub(super) fn new(notices: Arc<StoredNotices>) -> Arc<Self> {
+    pub(super) fn new(notices: Arc<StoredNotices>, retractions: Arc<Retractions>) -> Arc<Self> {
         Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
             transfers: Arc::default(),
             retries: DashMap::new(),
             notices,
+            retractions,
         })
     }
 
@@ -433,12 +437,15 @@ impl ArchiveRouter {
         let is_only_here = !context.is_repeated
             && matches!(context.token.duty(), Some(Duty::RecipientArchive(..)))
             && context.token.dedup_id() == dedup_id;
-        let is_archived = Cell::new(false);
+        let archived_id = Cell::new(None);
         // the archive's share of the delivery token; ended below if the message is not archived
-        let archive_token = Cell::new(match known.is_none() && router.archive().is_on() {
+        let archive_token = match known.is_none() && router.archive().is_on() {
             true => self.notices.share_with_archive(&context.token),
             false => DeliveryToken::default(),
-        });
+        };
+        let retraction =
+            Retraction::read(&stanza, &account).map(|read| (read, archive_token.share()));
+        let archive_token = Cell::new(archive_token);
         let origin =
             MessageOrigin { dedup_id, sent_micros: context.time, is_repeated: context.is_repeated };
         let submission = context.token.submission().cloned();
@@ -451,7 +458,7 @@ impl ArchiveRouter {
                 }
                 let id =
                     known.or_else(|| archive.add(&contact, &stanza, origin, archive_token.take()));
-                is_archived.set(id.is_some());
+                archived_id.set(id);
                 if let (Some(submission), Some(id)) = (&submission, id) {
                     submission.note_archived(&account, id.to_string());
                 }
@@ -484,11 +491,17 @@ impl ArchiveRouter {
             }
         });
         archive_token.take().returned();
+        if let Some((retraction, token)) = retraction {
+            match archived_id.get() {
+                Some(id) => self.retractions.add(router, &account, (id, retraction), token),
+                None => token.returned(),
+            }
+        }
         if let (Err(error), Some((stanza, context))) = (result, message) {
             warn!(%account, %error, "cannot read archiving preferences: the message is refused");
             return self.refuse_archive(router, &stanza, party, context, error.into());
         }
-        if let Some(message) = reported.filter(|_| is_archived.get()) {
+        if let Some(message) = reported.filter(|_| archived_id.get().is_some()) {
             router.hooks.report_archived_message(&account, &message);
         }
     }

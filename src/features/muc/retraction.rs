@@ -3,6 +3,7 @@
 //! tombstone: a message without its content.
 
 use bytes::Bytes;
+use jabiru_router::archive::content;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::rooms::{ArchivedRoomMessage, RoomArchiveState};
 use jabiru_xml::element::Element;
@@ -50,12 +51,7 @@ impl RetractionRequest {
 /// The id of a message that its author retracts with `message`.
 fn retracted_id(message: &Stanza) -> Option<String> {
     memchr::memmem::find(&message.payload, b"retract")?;
-    let elements = message.elements().ok()?;
-    let is_old = |one: &&Element| {
-        one.is("apply-to", FASTENING) && one.find("retract", OLD_RETRACTION).is_some()
-    };
-    let retraction = elements.iter().find(|element| element.is("retract", RETRACTION));
-    Some(retraction.or_else(|| elements.iter().find(is_old))?.attribute("id")?.to_owned())
+    content::retracted_id(&message.elements().ok()?).map(str::to_owned)
 }
 
 /// The id of the message that a moderator or an author asks to retract; `None`: the stanza is no

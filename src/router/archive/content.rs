@@ -79,6 +79,16 @@ pub fn amends_earlier_message(element: &Element) -> bool {
         || (element.is("apply-to", FASTENING) && element.find("retract", OLD_RETRACTION).is_some())
 }
 
+/// The id of the message that a message with these children retracts (XEP-0424, also before
+/// version 0.4).
+pub fn retracted_id(children: &[Element]) -> Option<&str> {
+    let is_old = |one: &&Element| {
+        one.is("apply-to", FASTENING) && one.find("retract", OLD_RETRACTION).is_some()
+    };
+    let retraction = children.iter().find(|element| element.is("retract", RETRACTION));
+    retraction.or_else(|| children.iter().find(is_old))?.attribute("id")
+}
+
 /// Whether this is a message of type `chat` or `normal`, the types of one-to-one conversations.
 pub fn is_conversation(kind: Kind) -> bool {
     matches!(kind, Kind::Message(MessageType::Chat | MessageType::Normal))

@@ -11,6 +11,7 @@
 //! of an archive (`Tail`) is the in-memory state needed to append to it.
 
 mod account_data;
+pub mod chat_retraction;
 pub mod imported_ids;
 pub(super) mod late_messages;
 mod online_accounts;
@@ -19,6 +20,7 @@ pub mod paging;
 mod reader;
 pub mod record;
 mod retention;
+pub(super) mod retractions;
 mod rooms;
 pub mod sequence;
 pub(super) mod storage;

@@ -5,10 +5,11 @@ use jabiru_router::archive::id::ArchiveId;
 use jabiru_store::log::record::{LogRecord, RecordId};
 use jabiru_store::row_owners::AccountIncarnation;
 use jabiru_xmpp::jid::Jid;
-use jabiru_xmpp::kind::{Kind, MessageType};
-use jabiru_xmpp::namespaces::{DELAY, OCCUPANT_ID, RETRACTION, STANZA_ID};
+use jabiru_xmpp::namespaces::{DELAY, RETRACTION, STANZA_ID};
 use jabiru_xmpp::stanza::Stanza;
 use serde::{Deserialize, Serialize};
+
+use crate::archive::store::chat_retraction::IDENTIFYING;
 
 /// An archived message, as it is encoded in a row of the durable table or in a record of the log.
 /// New fields are only added at the end, because the encoded form has no field names.
@@ -199,16 +200,15 @@ impl ArchiveRecord {
         Some((Self { imported_id, ..record }, rest.unwrap_or_default()))
     }
 
-    /// Whether the record is a tombstone: the placeholder that remains in a room's archive after a
-    /// moderator has retracted a message (XEP-0425).
+    /// Whether the record is a tombstone: the placeholder that remains of a retracted message
+    /// (XEP-0424, XEP-0425).
     pub fn is_tombstone(&self) -> bool {
         let message = Stanza::parse_bytes(self.message.clone()).ok();
-        let is_of_room = |message: &Stanza| message.kind == Kind::Message(MessageType::Groupchat);
-        let elements = message.filter(is_of_room).and_then(|message| message.elements().ok());
-        let mut elements = elements.unwrap_or_default();
+        let mut elements = message.and_then(|message| message.elements().ok()).unwrap_or_default();
         // a sender can add `<retracted/>` to a message, so it must be the only content
         elements.retain(|element| {
-            !(element.is("occupant-id", OCCUPANT_ID)
+            let is_empty = element.elements().next().is_none() && element.own_text().is_empty();
+            !(is_empty && IDENTIFYING.iter().any(|(name, ns)| element.is(name, ns))
                 || element.is("stanza-id", STANZA_ID)
                 || element.is("delay", DELAY))
         });
@@ -303,7 +303,8 @@ mod tests {
         check("groupchat", retracted, true);
         check("groupchat", &format!("<stanza-id xmlns='{STANZA_ID}' id='1'/>{retracted}"), true);
         check("groupchat", &format!("<body>x</body>{retracted}"), false);
-        check("chat", retracted, false);
+        check("chat", &format!("<origin-id xmlns='{STANZA_ID}' id='1'/>{retracted}"), true);
+        check("chat", &format!("<origin-id xmlns='{STANZA_ID}'>x</origin-id>{retracted}"), false);
         check("groupchat", &format!("<x xmlns='y'>{retracted}</x>"), false);
         check("groupchat", "<body>x</body><retracted xmlns='y' id='1'/>", false);
     }

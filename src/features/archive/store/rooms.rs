@@ -25,7 +25,7 @@ use tokio::task::block_in_place;
 use crate::archive::store::ArchiveStore;
 use crate::archive::store::paging::ArchiveEntries;
 use crate::archive::store::record::{ArchiveEntry, ArchiveRecord};
-use crate::archive::store::storage::{ArchiveReader, message_row};
+use crate::archive::store::storage::ArchiveReader;
 use crate::archive::store::write_queue::ArchiveWrite;
 
 /// Runs `read`, which may block this thread because it reads from the disk. Meanwhile, the async
@@ -179,12 +179,8 @@ impl ArchiveStore {
         else {
             return Ok(());
         };
-        // as a row, because a record cannot be changed: `storage` then makes a copy
         let record = ArchiveRecord { message, ..record };
-        self.durable.change([message_row(room.as_str(), id, &record)]).await?;
-        self.durable.flush().await;
-        self.storage.complete(room.as_str()).await?;
-        self.storage.erase_replaced(room.as_str(), id).await
+        self.storage.replace(room.as_str(), &[ArchiveEntry { id, record }]).await
     }
 
     /// Reads the position of the last message in a room's archive from the disk, so that new

@@ -23,8 +23,9 @@ use jabiru_util::supervision::is_fault_wanted;
 use jabiru_util::warn;
 use tokio::time::sleep;
 
-use crate::archive::store::record::{LoggedMessage, archive_id, record_id};
+use crate::archive::store::record::{ArchiveEntry, LoggedMessage, archive_id, record_id};
 use crate::archive::store::storage::ArchiveStorage;
+use crate::archive::store::storage::message_rows::message_row;
 
 /// The ranges of ids in which deleted messages are erased. A row has only a key: the last and the
 /// first id of a range. A range of one id is a retracted message.
@@ -39,6 +40,9 @@ const FIRST_PAUSE: Duration = Duration::from_secs(60);
 
 /// Number of rows or records that are read at a time.
 const READ_MAX: usize = 256;
+
+/// Number of messages that one change replaces.
+const REPLACED_MAX: usize = 16;
 
 fn key_of(range: &RangeInclusive<RecordId>) -> Vec<u8> {
     [range.end(), range.start()].map(|id| archive_id(*id).key()).concat()
@@ -59,13 +63,29 @@ impl ArchiveStorage {
         }
     }
 
-    /// Makes all nodes erase a message that has been replaced by a copy.
-    pub(crate) async fn erase_replaced(
-        &self,
+    /// Replaces retracted messages by their tombstones, and makes all nodes erase them.
+    pub(crate) async fn replace(
+        self: &Arc<Self>,
         owner: &str,
-        id: ArchiveId,
+        tombstones: &[ArchiveEntry],
     ) -> Result<(), ChangeError> {
-        self.note_erasure(owner, record_id(id)..=record_id(id)).await
+        let changes_of = |ArchiveEntry { id, record }: &ArchiveEntry| {
+            let range = record_id(*id)..=record_id(*id);
+            let erasure = self.can_erase().then(|| ERASURES.put(owner, &key_of(&range), &()));
+            // as a row, because a record cannot be changed: `message_rows` makes a copy
+            erasure.into_iter().chain([message_row(owner, *id, record)])
+        };
+        for batch in tombstones.chunks(REPLACED_MAX) {
+            let changes: Vec<_> = batch.iter().flat_map(changes_of).collect();
+            self.durable.change(changes).await?;
+        }
+        self.durable.flush().await;
+        Ok(self.complete(owner).await.map(drop)?)
+    }
+
+    /// Whether all members have the table [`ERASURES`].
+    fn can_erase(&self) -> bool {
+        self.durable.cluster().members().version() >= Protocol::V4
     }
 
     async fn note_erasure(
@@ -73,8 +93,7 @@ impl ArchiveStorage {
         owner: &str,
         new: RangeInclusive<RecordId>,
     ) -> Result<(), ChangeError> {
-        // older versions have no such table
-        if self.durable.cluster().members().version() < Protocol::V4 {
+        if !self.can_erase() {
             return Ok(());
         }
         let mut changes = vec![ERASURES.put(owner, &key_of(&new), &())];
@@ -193,10 +212,12 @@ impl ArchiveStorage {
         range: &RangeInclusive<RecordId>,
     ) -> Result<(), StoreError> {
         let (log, name) = (self.open_log()?.log(), Arc::<str>::from(owner));
+        let is_retracted = range.start() == range.end();
         // the log drops earlier records without removals
         let mut from = Some(self.deletions.first_stored(owner).max(*range.start()));
         while let Some(start) = from.filter(|from| range.contains(from)) {
-            let mut records = log.records_from(owner, start, READ_MAX)?;
+            let mut records =
+                log.records_from(owner, start, if is_retracted { 1 } else { READ_MAX })?;
             from = records.last().and_then(|last| last.id.next());
             let view = self.deletions.view(owner)?;
             let is_hidden = |record: &LogRecord| {
@@ -208,7 +229,6 @@ impl ArchiveStorage {
                         || view.has_restored && record.id < view.mark && message.restored_below < Some(view.mark)
                 })
             };
-            let is_retracted = range.start() == range.end();
             records
                 .retain(|record| range.contains(&record.id) && (is_retracted || is_hidden(record)));
             let removal = |record: &LogRecord| OwnedRecord {

@@ -125,7 +125,7 @@ fn place_message(
     let step = if is_hidden { step.wrapping_neg() } else { step };
     while is_hidden && id == record_id(row.id) || taken.iter().any(|record| record.id == id) {
         id = RecordId::new(id.micros(), id.random().wrapping_add(step));
-        message.record.imported_id = Some(public_id.as_str().into());
+        message.record.imported_id.get_or_insert_with(|| public_id.as_str().into());
     }
     message.restored_below = Some(view.mark).filter(|mark| id < *mark);
     (message.at(id), replaced)

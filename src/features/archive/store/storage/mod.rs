@@ -63,7 +63,7 @@ pub(crate) struct ArchiveStorage {
     mover: RowMover,
 }
 
-fn storage_error(reason: impl ToString) -> StoreError {
+pub(super) fn storage_error(reason: impl ToString) -> StoreError {
     StoreError { place: STORE_NAME.into(), reason: reason.to_string().into() }
 }
 

@@ -1,0 +1,228 @@
+//! Retractions in one-to-one chats (XEP-0424): which messages one means, and what remains of them.
+//! No I/O.
+
+use std::collections::HashMap;
+use std::sync::LazyLock;
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use jabiru_router::archive::content::{is_conversation, retracted_id};
+use jabiru_store::table::PostcardValue;
+use jabiru_xml::element::Element;
+use jabiru_xml::escape::may_hold;
+use jabiru_xmpp::date::utc;
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::namespaces::{CLIENT, MUC_USER, OCCUPANT_ID, RETRACTION, STANZA_ID};
+use jabiru_xmpp::stanza::Stanza;
+use memchr::memmem::Finder;
+use serde::{Deserialize, Serialize};
+
+/// The feature of an archive that replaces retracted messages.
+pub const TOMBSTONES: &str = "urn:xmpp:message-retract:1#tombstone";
+
+/// Corrections of messages (XEP-0308).
+const CORRECTION: &str = "urn:xmpp:message-correct:0";
+
+/// Maximum length of the id of a message that can be retracted, in bytes.
+const ID_BYTES_MAX: usize = 1_023;
+
+/// The children that say whose message it is and which. A tombstone keeps them, with only their id.
+pub(super) const IDENTIFYING: [(&str, &str); 4] = [
+    ("origin-id", STANZA_ID),
+    ("replace", CORRECTION),
+    ("occupant-id", OCCUPANT_ID),
+    ("x", MUC_USER),
+];
+
+/// Built once, because every message is searched.
+static RETRACTION_FINDER: LazyLock<Finder<'static>> =
+    LazyLock::new(|| Finder::new("urn:xmpp:message-retract:"));
+
+/// A request of an author to retract a message. It is stored, so new fields go at the end.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Retraction {
+    /// See [`direction`].
+    direction: String,
+    /// The `id` or the `<origin-id/>` of the retracted message.
+    target: String,
+    /// The `id` of the retraction.
+    id: String,
+}
+
+impl PostcardValue for Retraction {}
+
+/// Finds what retractions mean, among the messages of one account from the newest to the oldest.
+/// Each retraction has a label `T`.
+#[derive(Debug)]
+pub(super) struct RetractionSearch<'a, T> {
+    owner: &'a BareJid,
+    /// The retractions whose message has not been found, by direction and target.
+    open: HashMap<(String, String), Vec<T>>,
+}
+
+fn child_id<'a>(children: &'a [Element], name: &str, ns: &str) -> Option<&'a str> {
+    children.iter().find(|child| child.is(name, ns))?.attribute("id")
+}
+
+/// Names the author and the recipient of a message of the account `owner`. Any device of an account
+/// may retract, but the occupants of a room share its bare address.
+fn direction(message: &Stanza, children: &[Element], owner: &BareJid) -> Option<String> {
+    let (from, to) = message.from.as_ref().zip(message.to.as_ref())?;
+    let is_of_room = children.iter().any(|child| child.is("x", MUC_USER));
+    let occupant = match child_id(children, "occupant-id", OCCUPANT_ID) {
+        _ if from.bare_str() == owner.as_str() => "",
+        Some(id) if id.len() <= ID_BYTES_MAX => id,
+        None if !is_of_room => "",
+        _ => from.as_str(),
+    };
+    Some(format!("{}\0{}\0{occupant}", from.bare_str(), to.bare_str()))
+}
+
+impl Retraction {
+    /// The retraction in a message from or to the account `owner`, if it has one.
+    pub fn read(message: &Stanza, owner: &BareJid) -> Option<Self> {
+        let may_retract =
+            [&message.payload, &message.extra].iter().any(|xml| may_hold(xml, &RETRACTION_FINDER));
+        if !may_retract || !is_conversation(message.kind) {
+            return None;
+        }
+        let children = message.elements().ok()?;
+        let is_short = |id: &&str| id.len() <= ID_BYTES_MAX;
+        Some(Self {
+            direction: direction(message, &children, owner)?,
+            target: retracted_id(&children).filter(is_short)?.to_owned(),
+            id: message.id.as_deref().filter(is_short).unwrap_or_default().to_owned(),
+        })
+    }
+
+    /// What remains of `message` if it is retracted at the time `stamp`.
+    pub(super) fn tombstone(&self, message: Stanza, stamp: SystemTime) -> Bytes {
+        let (children, mut payload) = (message.elements().unwrap_or_default(), Vec::new());
+        for (name, ns) in IDENTIFYING {
+            let Some(child) = children.iter().find(|child| child.is(name, ns)) else { continue };
+            let id = child.attribute("id").into_iter();
+            id.fold(Element::new(name, ns), |kept, id| kept.attr("id", id))
+                .write(CLIENT, &mut payload);
+        }
+        let retracted = Element::new("retracted", RETRACTION).attr("id", self.id.as_str());
+        retracted.attr("stamp", utc(stamp)).write(CLIENT, &mut payload);
+        Stanza { payload: payload.into(), extra: Bytes::new(), ..message }.write()
+    }
+}
+
+impl<'a, T: Copy> RetractionSearch<'a, T> {
+    pub(super) fn new(owner: &'a BareJid) -> Self {
+        Self { owner, open: HashMap::new() }
+    }
+
+    /// Adds a retraction that is newer than all further messages.
+    pub(super) fn add(&mut self, retraction: &Retraction, label: T) {
+        let key = (retraction.direction.clone(), retraction.target.clone());
+        self.open.entry(key).or_default().push(label);
+    }
+
+    /// The retractions whose message has not been found.
+    pub(super) fn open(&self) -> impl Iterator<Item = T> {
+        self.open.values().flatten().copied()
+    }
+
+    /// Returns the retraction that means the next message, if there is one. A retraction means the
+    /// latest message with its id, and the corrections of that message, which repeat its text.
+    pub(super) fn check(&mut self, message: &Stanza) -> Option<T> {
+        if self.open.is_empty() {
+            return None;
+        }
+        // other devices still need a retraction
+        let children = message.elements().ok().filter(|all| retracted_id(all).is_none())?;
+        let direction = direction(message, &children, self.owner)?;
+        let key = |id: &str| (direction.clone(), id.to_owned());
+        let ids = [message.id.as_deref(), child_id(&children, "origin-id", STANZA_ID)];
+        let found: Vec<T> = ids
+            .into_iter()
+            .flatten()
+            .filter_map(|id| self.open.remove(&key(id)))
+            .flatten()
+            .collect();
+        let corrected = child_id(&children, "replace", CORRECTION);
+        let of_corrected = corrected.and_then(|id| self.open.get(&key(id))?.first());
+        found.first().or(of_corrected).copied()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::UNIX_EPOCH;
+
+    use jabiru_util::wire_format::WireFormatTest;
+
+    use super::*;
+
+    const RETRACT: &str = "<retract xmlns='urn:xmpp:message-retract:1' id='1'/>";
+
+    fn message(from: &str, id: &str, content: &str) -> Stanza {
+        let xml =
+            format!("<message from='{from}' to='me@im' id='{id}' type='chat'>{content}</message>");
+        Stanza::parse_bytes(xml.into()).expect("a stanza")
+    }
+
+    fn retraction(from: &str, content: &str) -> Retraction {
+        let owner = BareJid::parse("me@im").expect("an address");
+        Retraction::read(&message(from, "r", content), &owner).expect("a retraction")
+    }
+
+    /// Which of `messages` a retraction means. They are the newest first.
+    fn meant(retraction: &Retraction, messages: &[Stanza]) -> Vec<bool> {
+        let owner = BareJid::parse("me@im").expect("an address");
+        let mut search = RetractionSearch::new(&owner);
+        search.add(retraction, ());
+        messages.iter().map(|message| search.check(message).is_some()).collect()
+    }
+
+    #[test]
+    fn retraction_means_the_latest_message_of_its_author_and_its_corrections() {
+        let retraction = retraction("ann@im/phone", RETRACT);
+        let messages = [
+            message("bob@im/desk", "1", "<body>of another</body>"),
+            message("ann@im/desk", "2", &format!("<replace xmlns='{CORRECTION}' id='1'/>")),
+            message("ann@im/desk", "3", &format!("<origin-id xmlns='{STANZA_ID}' id='1'/>")),
+            message("ann@im/desk", "1", "<body>older</body>"),
+        ];
+        assert_eq!(meant(&retraction, &messages), [false, true, true, false]);
+        let tombstone = |message| Stanza::parse_bytes(retraction.tombstone(message, UNIX_EPOCH));
+        let tombstones = messages.map(|message| tombstone(message).expect("a stanza"));
+        assert_eq!(
+            meant(&retraction, &tombstones),
+            [false, true, true, false],
+            "if it is repeated"
+        );
+    }
+
+    #[test]
+    fn occupant_retracts_no_private_message_of_another() {
+        let occupant = |id: &str| format!("<occupant-id xmlns='{OCCUPANT_ID}' id='{id}'/>");
+        let x = format!("<x xmlns='{MUC_USER}'/>");
+        for (from, marks, written, is_meant) in [
+            ("r@c/New", occupant("a"), occupant("a"), true),
+            ("r@c/Ann", occupant("b"), occupant("a"), false),
+            ("r@c/Ann", x.clone(), x.clone(), true),
+            ("r@c/Bob", x.clone(), x.clone(), false),
+            ("r@c/Bob", String::new(), x.clone(), false),
+        ] {
+            let retraction = retraction(from, &format!("{RETRACT}{marks}"));
+            assert_eq!(
+                meant(&retraction, &[message("r@c/Ann", "1", &written)]),
+                [is_meant],
+                "{from}"
+            );
+        }
+    }
+
+    #[test]
+    fn retractions_keep_their_wire_format() {
+        let mut wire_format = WireFormatTest::load("archive", "retractions");
+        let encode = |one: &Retraction| postcard::to_stdvec(one).expect("plain");
+        let decode = |bytes: &[u8]| postcard::from_bytes(bytes).ok();
+        wire_format.check_codec("a retraction", &retraction("a@im/x", RETRACT), encode, decode);
+        wire_format.finish();
+    }
+}

@@ -1,0 +1,256 @@
+//! Carries out retractions in one-to-one chats: replaces the message by a tombstone in the
+//! account's archive, and removes it from the offline messages.
+//!
+//! A retraction is first written as a row, which its sender's acknowledgement waits for. So it is
+//! carried out even if the home node is killed, or if the message is on a node that is away.
+
+use std::collections::{BTreeSet, HashSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use jabiru_cluster::protocol::Protocol;
+use jabiru_router::Router;
+use jabiru_router::archive::id::ArchiveId;
+use jabiru_router::extension::RouterHandle;
+use jabiru_session_manager::dedup::DedupId;
+use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_store::change::ChangeError;
+use jabiru_store::copies::absent_nodes;
+use jabiru_store::engine::StoreError;
+use jabiru_store::table::OwnerTable;
+use jabiru_util::aligned_sleep::aligned_sleep;
+use jabiru_util::warn;
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::stanza::Stanza;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::sleep;
+
+use crate::archive::store::ArchiveStore;
+use crate::archive::store::chat_retraction::{Retraction, RetractionSearch};
+use crate::archive::store::paging::ArchiveEntries;
+use crate::archive::store::record::{ArchiveEntry, ArchiveRecord};
+use crate::archive::store::storage::storage_error;
+
+/// The retractions that have not been carried out, by their ids in the archive.
+pub(crate) const RETRACTIONS: OwnerTable<ArchiveId, Retraction> =
+    OwnerTable::of_accounts(68, "retractions");
+
+/// Number of messages or owners that are read at a time.
+const READ_MAX: usize = 64;
+
+/// Number of accounts whose retractions are carried out at the same time.
+const ACCOUNTS_MAX: usize = 16;
+
+/// A search is followed by a pause of so many times its duration. One for an unknown id reads the
+/// whole archive, and any sender can ask for that.
+const SEARCH_PAUSE_FACTOR: u32 = 4;
+
+/// How often this node looks whether it may have further rows.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The pause after a failure.
+const RETRY_PAUSE: Duration = Duration::from_secs(5);
+
+/// The accounts that have rows in [`RETRACTIONS`] for this node to carry out.
+#[derive(Debug, Default)]
+pub(crate) struct Retractions {
+    due: Mutex<BTreeSet<String>>,
+    has_due: Notify,
+}
+
+/// What a search of an archive has found.
+#[derive(Debug, Default)]
+struct RetractedMessages {
+    /// The tombstones of those that still have their content.
+    tombstones: Vec<ArchiveEntry>,
+    dedup_ids: HashSet<DedupId>,
+    /// The retractions whose message is not in the archive.
+    open: HashSet<ArchiveId>,
+    search_time: Duration,
+}
+
+impl Retractions {
+    /// Stores a retraction that has the id `id` in the archive of `account`. `token` ends then.
+    pub(crate) fn add(
+        self: &Arc<Self>,
+        router: &Router,
+        account: &BareJid,
+        (id, retraction): (ArchiveId, Retraction),
+        token: DeliveryToken,
+    ) {
+        // older versions have no such table, and would keep the message beside its tombstone
+        if router.modules.cluster.members().version() < Protocol::V4 {
+            return token.returned();
+        }
+        let (this, durable) = (Arc::clone(self), Arc::clone(&router.modules.durable));
+        let owner = account.as_str().to_owned();
+        let store = |token: DeliveryToken| async move {
+            if let Err(error) = durable.change([RETRACTIONS.put(&owner, &id, &retraction)]).await {
+                warn!(account = %owner, %error, "cannot store a retraction: its message stays");
+            }
+            token.returned();
+            this.due.lock().insert(owner);
+            this.has_due.notify_one();
+        };
+        let queue = format!("retractions {account}");
+        if let Err(refused) = router.account_queues.push_with(&queue, token, store) {
+            warn!(%account, "too many retractions wait for the disk: a message stays");
+            refused.0.returned();
+        }
+    }
+
+    /// Carries out retractions; runs until the process ends.
+    pub(crate) async fn carry_out(self: Arc<Self>, store: Arc<ArchiveStore>) {
+        let mut searched = None;
+        loop {
+            // other nodes leave rows behind, or bring the messages that rows wait for
+            let cluster = store.durable.cluster();
+            let state = Some((cluster.members(), absent_nodes(cluster).len()));
+            if searched != state && store.has_caught_up() {
+                match store.accounts_with_retractions().await {
+                    Ok(accounts) => {
+                        self.due.lock().extend(accounts);
+                        searched = state;
+                    }
+                    Err(_) => sleep(RETRY_PAUSE).await,
+                }
+            }
+            let due = Vec::from_iter(std::mem::take(&mut *self.due.lock()));
+            for accounts in due.chunks(ACCOUNTS_MAX) {
+                let has_caught_up = store.has_caught_up();
+                let accounts = accounts.iter().filter_map(|account| BareJid::parse(account).ok());
+                let mut running: JoinSet<_> = accounts
+                    .map(|account| Arc::clone(&store).retract(account, has_caught_up))
+                    .collect();
+                let (mut pause, mut failure) = (Duration::ZERO, None);
+                while let Some(result) = running.join_next().await {
+                    // a panic has been logged
+                    match result.unwrap_or(Ok(Duration::ZERO)) {
+                        Ok(search_time) => pause += search_time * SEARCH_PAUSE_FACTOR,
+                        Err(error) => failure = Some(error),
+                    }
+                }
+                if let Some(error) = &failure {
+                    warn!(%error, "cannot retract a message; trying again");
+                    pause += RETRY_PAUSE;
+                }
+                searched = searched.filter(|_| has_caught_up && failure.is_none());
+                sleep(pause).await;
+            }
+            tokio::select! {
+                () = self.has_due.notified() => {}
+                () = aligned_sleep(CHECK_INTERVAL) => {}
+            }
+        }
+    }
+}
+
+/// Removes the offline messages that `retractions` mean, which have just been stored behind them.
+/// This needs no archive, and also finds messages that a session has given back long after.
+pub(crate) fn retract_offline_messages(
+    router: &Arc<dyn RouterHandle>,
+    account: &BareJid,
+    mut retractions: Vec<Retraction>,
+) {
+    let (offline, owner) = (Arc::clone(&router.modules().offline), account.clone());
+    let job = async move {
+        let mut search = RetractionSearch::new(&owner);
+        let is_meant = |_, message| {
+            let Ok(message) = Stanza::parse_bytes(message) else { return false };
+            let read = Retraction::read(&message, &owner);
+            if let Some(at) = retractions.iter().position(|new| Some(new) == read.as_ref()) {
+                search.add(&retractions.swap_remove(at), ());
+            }
+            search.check(&message).is_some()
+        };
+        if let Err(error) = offline.remove_where(&owner, is_meant).await {
+            warn!(account = %owner, %error, "cannot remove a retracted offline message");
+        }
+    };
+    // if the queue is full, the recipient gets the message and then its retraction
+    router.run_in_account_queue(account.as_str(), Box::pin(job));
+}
+
+impl ArchiveStore {
+    /// The accounts of this home node that have rows in [`RETRACTIONS`].
+    async fn accounts_with_retractions(&self) -> Result<Vec<String>, StoreError> {
+        let (mut accounts, mut from) = (Vec::new(), Some(Vec::new()));
+        while let Some(start) = from {
+            let owners = self.durable.scan_owners(&RETRACTIONS, &start, READ_MAX).await?;
+            accounts.extend(owners.rows.into_iter().filter(|owner| self.storage.is_home(owner)));
+            from = owners.next;
+        }
+        Ok(accounts)
+    }
+
+    /// Carries out the retractions of an account, and returns how long the search has taken.
+    async fn retract(
+        self: Arc<Self>,
+        account: BareJid,
+        has_caught_up: bool,
+    ) -> Result<Duration, ChangeError> {
+        let owner = account.as_str();
+        self.durable.flush().await;
+        let rows = self.durable.load(owner).await?.all(&RETRACTIONS)?;
+        let ids: Vec<ArchiveId> = rows.iter().map(|(id, _)| *id).collect();
+        let is_whole = has_caught_up && absent_nodes(self.durable.cluster()).is_empty();
+        self.complete(&account).await?;
+        let (store, name) = (Arc::clone(&self), account.clone());
+        let search = spawn_blocking(move || store.find_retracted(&name, &rows));
+        let found = search.await.map_err(storage_error)??;
+        self.storage.replace(owner, &found.tombstones).await?;
+        if !found.dedup_ids.is_empty() {
+            self.offline.remove_where(&account, |id, _| found.dedup_ids.contains(&id)).await?;
+        }
+        let since = self.now_micros().saturating_sub(self.config_of(owner).keep_micros());
+        let is_done = |id: &&ArchiveId| is_whole || !found.open.contains(*id) || id.micros < since;
+        let removals: Vec<_> =
+            ids.iter().filter(is_done).map(|id| RETRACTIONS.remove(owner, id)).collect();
+        for batch in removals.chunks(READ_MAX) {
+            self.durable.change(batch.to_vec()).await?;
+        }
+        Ok(found.search_time)
+    }
+
+    /// Reads an archive backwards from its latest retraction, until all have their messages.
+    fn find_retracted(
+        &self,
+        account: &BareJid,
+        rows: &[(ArchiveId, Retraction)],
+    ) -> Result<RetractedMessages, StoreError> {
+        let (begin, mut finder, mut waiting) = (Instant::now(), self.finder(account)?, Vec::new());
+        for row in rows {
+            let place = finder.find(&row.0.to_string())?.map_or(row.0, |entry| entry.id);
+            waiting.push((place, row));
+        }
+        waiting.sort_by_key(|(place, _)| *place);
+        let (mut search, mut found) =
+            (RetractionSearch::new(account), RetractedMessages::default());
+        let mut before = waiting.last().map(|(place, _)| *place);
+        while before.is_some() && (!waiting.is_empty() || search.open().next().is_some()) {
+            let entries = finder.messages.before(before, READ_MAX)?;
+            before = entries.last().map(|oldest| oldest.id);
+            for entry in entries {
+                while let Some((_, row)) = waiting.pop_if(|(place, _)| *place > entry.id) {
+                    search.add(&row.1, row);
+                }
+                let Ok(message) = Stanza::parse_bytes(entry.record.message.clone()) else {
+                    continue;
+                };
+                let Some((id, retraction)) = search.check(&message) else { continue };
+                found.dedup_ids.extend(entry.own_id().map(|own| own.dedup_id));
+                if !entry.record.is_tombstone() {
+                    let stamp = UNIX_EPOCH + Duration::from_micros(id.micros);
+                    let message = retraction.tombstone(message, stamp);
+                    let record = ArchiveRecord { message, ..entry.record };
+                    found.tombstones.push(ArchiveEntry { id: entry.id, record });
+                }
+            }
+        }
+        let open = search.open().chain(waiting.into_iter().map(|(_, row)| row));
+        found.open = open.map(|(id, _)| *id).collect();
+        Ok(RetractedMessages { search_time: begin.elapsed(), ..found })
+    }
+}
