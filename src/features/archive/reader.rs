@@ -102,8 +102,9 @@ async fn read_complete_page(
         let request = mam_request::parse_query(&element, find)?;
         let request = MamQuery { query: restrict(request.query)?, ..request };
         let messages = &finder.messages;
+        let is_explained = |one, next| messages.explains_gap(one, next);
         match select_unseen(messages, &request.query, origin, &overlaps) {
-            Ok(page) if !has_all && has_hole(messages, &page, |id| messages.keeps_place(id))? => {
+            Ok(page) if !has_all && has_hole(messages, &page, is_explained)? => {
                 debug!(%owner, "a query is refused: a node that is away has a part of the page");
                 Err(try_later("a part of the archive is on a server that cannot be reached"))
             }

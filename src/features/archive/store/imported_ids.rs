@@ -100,7 +100,8 @@ impl MessageFinder<'_> {
     pub fn find(&mut self, id: &str) -> Result<Option<ArchiveEntry>, StoreError> {
         if let Ok(own) = id.parse::<ArchiveId>() {
             let found = find_entry(&self.messages, own).transpose();
-            if let Some(entry) = found.or_else(|| find_later(&self.messages, own).transpose()) {
+            let found = found.or_else(|| find_later(&self.messages, own).transpose());
+            if let Some(entry) = found.or_else(|| find_earlier(&self.messages, own).transpose()) {
                 return entry.map(Some);
             }
         }
@@ -137,6 +138,26 @@ fn find_later(
         }
         limit = READ_ROWS;
     }
+}
+
+/// Finds the first copy of a message that two home nodes have archived, by the id of the second.
+fn find_earlier(
+    messages: &impl ArchiveEntries,
+    id: ArchiveId,
+) -> Result<Option<ArchiveEntry>, StoreError> {
+    let (mut before, since) = (Some(id), id.micros.saturating_sub(RESENT_MICROS_MAX));
+    while before.is_some() {
+        let entries = messages.before(before, READ_ROWS)?;
+        before = entries.last().map(|oldest| oldest.id).filter(|oldest| oldest.micros >= since);
+        let is_same = |entry: &ArchiveEntry| {
+            entry.id.micros >= since
+                && entry.own_id().is_some_and(|own| own.dedup_id == id.dedup_id)
+        };
+        if let Some(found) = entries.into_iter().find(is_same) {
+            return Ok(Some(found));
+        }
+    }
+    Ok(None)
 }
 
 /// Finds the message with the position `micros` that clients know by `id` instead of its own.

@@ -7,7 +7,8 @@
 //! return it to the clients that may lack it (`overlaps`).
 //!
 //! Two home nodes may also archive the same message, if the first was lost before it could
-//! acknowledge the message. Only the last copy is kept.
+//! acknowledge the message. Only the first copy is kept: the later one may come from a node that
+//! has stood still, behind later messages of the same sender.
 
 use std::collections::{BTreeMap, HashMap};
 use std::future::poll_fn;
@@ -166,6 +167,11 @@ impl ArchiveStore {
             new.for_each(|overlap| self.note_overlap(owner, overlap));
         }
         if !duplicates.is_empty() {
+            // all nodes must keep the same copy, and older versions keep the last
+            let keeps_first = self.durable.cluster().members().version() >= Protocol::V4;
+            let superfluous =
+                |[earlier, later]: [ArchiveId; 2]| if keeps_first { later } else { earlier };
+            let duplicates: Vec<_> = duplicates.into_iter().map(superfluous).collect();
             let removal = self.storage.remove(owner, &duplicates);
             timeout(STORED_TIME_MAX, removal).await.unwrap_or(Ok(()))?;
         }

@@ -111,15 +111,14 @@ pub fn find_stretches(messages: &[NumberedPlace]) -> Vec<RangeInclusive<ArchiveI
     stretches
 }
 
-/// Returns the copies of messages that are in `messages` again at a later place. Every node keeps
-/// the last copy that it knows, so no node removes the one that all others keep.
-pub fn find_duplicates(messages: &[NumberedPlace]) -> Vec<ArchiveId> {
+/// Returns the earlier and the later place of each message that is in `messages` twice.
+pub fn find_duplicates(messages: &[NumberedPlace]) -> Vec<[ArchiveId; 2]> {
     let mut latest = HashMap::new();
-    let earlier_copy = |(id, _): &NumberedPlace| {
+    let with_earlier_copy = |(id, _): &NumberedPlace| {
         let earlier = latest.insert(id.dedup_id, *id)?;
-        (id.micros - earlier.micros <= RESENT_MICROS_MAX).then_some(earlier)
+        (id.micros - earlier.micros <= RESENT_MICROS_MAX).then_some([earlier, *id])
     };
-    messages.iter().filter_map(earlier_copy).collect()
+    messages.iter().filter_map(with_earlier_copy).collect()
 }
 
 fn digest(overlaps: &[Overlap]) -> u64 {

@@ -64,7 +64,7 @@ fn read_numbers(
     }
 }
 
-/// Finds the overlaps that messages from `first` on belong to, and the superfluous copies.
+/// Finds the overlaps that messages from `first` on belong to, and the copies of messages.
 /// `keeps_place` selects imported and restored messages, which have numbers of their own.
 ///
 /// # Errors
@@ -73,7 +73,7 @@ pub fn check_archive(
     reader: &impl ArchiveEntries,
     first: ArchiveId,
     keeps_place: impl Fn(ArchiveId) -> Result<bool, StoreError>,
-) -> Result<(Vec<Overlap>, Vec<ArchiveId>), StoreError> {
+) -> Result<(Vec<Overlap>, Vec<[ArchiveId; 2]>), StoreError> {
     let latest = read_numbers(reader, (first, None), u64::MAX)?;
     if find_stretches(&latest).is_empty() && find_duplicates(&latest).is_empty() {
         return Ok(Default::default());
@@ -109,14 +109,15 @@ pub fn may_lack_messages(others: usize, absent: usize) -> bool {
 
 /// Whether a number is left out within `page` or just before it. A node that was away gets new
 /// messages before it has fetched the older ones. If it is cut off in between, a client that reads
-/// across the hole would never ask for them again.
+/// across the hole would never ask for them again. `is_explained` says whether the numbers of two
+/// neighbours need not follow each other.
 ///
 /// # Errors
 /// [`StoreError`].
 pub fn has_hole(
     reader: &impl ArchiveEntries,
     page: &ArchivePage,
-    keeps_place: impl Fn(ArchiveId) -> Result<bool, StoreError>,
+    is_explained: impl Fn(ArchiveId, ArchiveId) -> Result<bool, StoreError>,
 ) -> Result<bool, StoreError> {
     let Some((first, last)) = page.entries.first().zip(page.entries.last()) else {
         return Ok(false);
@@ -125,7 +126,7 @@ pub fn has_hole(
     let numbers: HashSet<u64> = messages.iter().map(|(_, number)| *number).collect();
     for ((previous, _), (id, number)) in messages.iter().zip(messages.iter().skip(1)) {
         let is_behind_gap = *id >= first.id && *number > 1 && !numbers.contains(&(number - 1));
-        if is_behind_gap && !keeps_place(*previous)? && !keeps_place(*id)? {
+        if is_behind_gap && !is_explained(*previous, *id)? {
             return Ok(true);
         }
     }

@@ -110,10 +110,13 @@ fn simulated_clients_miss_no_message_of_another_home_node() {
 }
 
 #[test]
-fn only_the_last_copy_of_a_message_stays() {
+fn copies_of_a_message_are_found_in_pairs() {
     let id = |micros, dedup_id| ArchiveId { micros, dedup_id };
     let ids = [id(1, 7), id(2, 8), id(3, 7), id(4, 7), id(3 + RESENT_MICROS_MAX, 8)];
-    assert_eq!(find_duplicates(&ids.map(|id| (id, 1))), [id(1, 7), id(3, 7)]);
+    assert_eq!(
+        find_duplicates(&ids.map(|id| (id, 1))),
+        [[id(1, 7), id(3, 7)], [id(3, 7), id(4, 7)]]
+    );
 }
 
 #[test]

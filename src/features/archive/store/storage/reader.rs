@@ -74,6 +74,14 @@ impl ArchiveReader<'_> {
         Ok(message.is_some_and(|message| message.keeps_place))
     }
 
+    /// Whether numbers may be left out between two messages that follow each other: one of them
+    /// has a number from elsewhere, or a message between them was removed.
+    pub(crate) fn explains_gap(&self, one: ArchiveId, next: ArchiveId) -> Result<bool, StoreError> {
+        let both =
+            self.log.records_with_removals(self.owner, record_id(one)..=record_id(next), 3)?;
+        Ok(both.len() > 2 || self.keeps_place(one)? || self.keeps_place(next)?)
+    }
+
     /// Reads the next batch of messages, starting at the id `from`. It is empty only at the end.
     fn read(
         &self,
