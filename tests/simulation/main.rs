@@ -1,7 +1,7 @@
 //! Simulates a whole cluster in one thread, with all random choices from one seed. The cluster has
 //! two to nine nodes, or many. The network loses, delays, cuts and resets connections. Nodes are
 //! killed, frozen, restarted or leave, while they change rows and send envelopes. `durable`
-//! simulates durable tables with their disks, `replicated` replicated state, `rooms` chat rooms,
+//! simulates durable tables with their disks, `archives` the log and devices that catch up, `replicated` replicated state, `rooms` chat rooms,
 //! `order` the ways of stanzas, `sessions` the copies of sessions. Sockets are tested by the program
 //! `cluster`.
 //!

@@ -9,10 +9,14 @@
 //!   had;
 //! - in the end, all nodes that keep an archive have the same records, with all confirmed ones and
 //!   without removed ones.
+//!
+//! `devices` adds clients that catch up, and the verdict of the fault checker.
+
+mod devices;
 
 use std::cell::RefCell;
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -169,6 +173,20 @@ enum RunEvent {
     },
 }
 
+/// What the user of the log learns.
+enum LogNews {
+    /// It is time for a message or a query.
+    Idle,
+    /// Records of another node are on the disk of a machine.
+    Received(usize, Vec<OwnedRecord>),
+    Confirmed(Vec<OwnedRecord>),
+    /// The end of [`ArchiveRun::complete`], with its number and its result.
+    Completed(NodeId, u64, bool),
+}
+
+/// Adds records in the place of [`ArchiveRun::work`].
+type LogUser<'a> = &'a mut dyn FnMut(&mut ArchiveRun, LogNews);
+
 struct Run {
     id: NodeId,
     started: Time,
@@ -181,6 +199,8 @@ struct Run {
     syncing: Vec<(u64, Vec<OwnedRecord>)>,
     /// The number of writes started, and the number of writes finished.
     writes: (u64, u64),
+    /// The unfinished writes of records that other nodes have sent.
+    foreign_writes: BTreeSet<u64>,
     store_requests: BTreeMap<u64, (NodeId, u64)>,
     appends: BTreeMap<u64, Vec<OwnedRecord>>,
     /// The expected result of each fetch in progress, by the number of the
@@ -226,6 +246,8 @@ pub struct ArchiveRun {
     /// Whether messages between nodes may have been lost. If so, a node may lack records until the
     /// nodes next compare their archives.
     has_loss: bool,
+    /// What the [`LogUser`] has not been told yet.
+    news: VecDeque<LogNews>,
 }
 
 fn name_of(machine: usize) -> NodeName {
@@ -254,6 +276,7 @@ impl ArchiveRun {
             weakly_confirmed: BTreeSet::new(),
             removed: BTreeSet::new(),
             has_loss: loss > 0.0,
+            news: VecDeque::new(),
         };
         simulation.machines.resize_with(machines, Machine::default);
         (0..machines).for_each(|machine| simulation.start(machine));
@@ -263,24 +286,32 @@ impl ArchiveRun {
 
     /// Runs the whole simulation, and checks the result.
     pub fn play(mut self) {
-        self.run_for(3 * SECOND);
+        self.play_with(&mut |run, news| {
+            if let LogNews::Idle = news {
+                run.work();
+            }
+        });
+    }
+
+    fn play_with(&mut self, user: LogUser<'_>) {
+        self.run_for(3 * SECOND, user);
         for _ in 0..self.random.random_range(1..8) {
             self.fault();
             let pause = self.random.random_range(0..20 * SECOND);
-            self.run_for(pause);
+            self.run_for(pause, user);
         }
         self.end_faults();
         for _ in 0..self.random.random_range(0..3) {
             // every record has reached all nodes that keep it
             self.is_busy = false;
-            self.run_for(3 * MINUTE);
+            self.run_for(3 * MINUTE, user);
             self.replace_or_damage();
             (self.is_busy, self.pause_max) = (true, 20 * SECOND);
             // the others have taken over the archives of a machine that does not come back
-            self.run_for(18 * MINUTE);
+            self.run_for(18 * MINUTE, user);
         }
         self.is_busy = false;
-        self.run_for(3 * MINUTE);
+        self.run_for(3 * MINUTE, user);
         self.check_end();
     }
 
@@ -392,7 +423,7 @@ impl ArchiveRun {
         self.put(after, Event::OfRun(run, event));
     }
 
-    fn run_for(&mut self, span: Time) {
+    fn run_for(&mut self, span: Time, user: LogUser<'_>) {
         let end = self.now + span;
         while let Some(Reverse((at, number))) =
             self.events.peek().copied().filter(|next| next.0.0 <= end)
@@ -401,6 +432,9 @@ impl ArchiveRun {
             self.now = at;
             let event = self.waiting.remove(&number).expect("each happens once");
             self.happen(event);
+            while let Some(news) = self.news.pop_front() {
+                user(self, news);
+            }
         }
         self.now = end;
     }
@@ -411,9 +445,7 @@ impl ArchiveRun {
             Event::Heal => self.sides = None,
             Event::Mend(machine) => self.machines[machine].is_disk_failing = false,
             Event::Work => {
-                if self.is_busy {
-                    self.work();
-                }
+                self.news.extend(self.is_busy.then_some(LogNews::Idle));
                 let pause = self.random.random_range(10..self.pause_max);
                 self.put(pause, Event::Work);
             }
@@ -461,6 +493,7 @@ impl ArchiveRun {
             unsynced: Vec::new(),
             syncing: Vec::new(),
             writes: (0, 0),
+            foreign_writes: BTreeSet::new(),
             store_requests: BTreeMap::new(),
             appends: BTreeMap::new(),
             completions: BTreeMap::new(),
@@ -559,6 +592,9 @@ impl ArchiveRun {
                         true => Err(error.clone()),
                         false => self.machines[machine].log.append(&records),
                     };
+                    if self.run_of(machine).foreign_writes.remove(&write) && result.is_ok() {
+                        self.news.push_back(LogNews::Received(machine, records));
+                    }
                     self.handle(machine, ReplicationEvent::Written { write, result });
                 }
                 self.sync(machine);
@@ -638,7 +674,8 @@ impl ArchiveRun {
                     self.run_of(machine).store_requests.remove(&number).expect("a request");
                 self.send_answer(machine, from, request, Some(body));
             }
-            ReplicationAction::Write { write, records, .. } => {
+            ReplicationAction::Write { write, records, is_foreign } => {
+                self.run_of(machine).foreign_writes.extend(is_foreign.then_some(write));
                 self.run_of(machine).writes.0 += 1;
                 self.run_of(machine).unsynced.push((write, records));
                 self.sync(machine);
@@ -656,6 +693,7 @@ impl ArchiveRun {
                 }
             }
             ReplicationAction::FinishCompletion { number, is_complete } => {
+                self.news.push_back(LogNews::Completed(id, number, is_complete));
                 let (owner, expected) =
                     self.run_of(machine).completions.remove(&number).expect("it was requested");
                 let state = self.machines[machine].log.0.borrow();
@@ -671,19 +709,23 @@ impl ArchiveRun {
 
     // --- records
 
-    fn work(&mut self) {
+    /// Chooses one of the first `owners`, and returns it with the machine that a random node takes
+    /// for its home node, if it reaches that.
+    fn choose_owner(&mut self, owners: u64) -> Option<(Arc<str>, usize)> {
         let machine = self.random.random_range(0..self.machines.len());
-        let Some(run) = &self.machines[machine].run else { return };
-        let owner: Arc<str> = format!("u{}@im", self.random.random_range(0..OWNERS)).into();
+        let run = self.machines[machine].run.as_ref()?;
+        let owner: Arc<str> = format!("u{}@im", self.random.random_range(0..owners)).into();
         let home = run.members.home_node(owner.as_bytes());
         let is_home = |machine: &Machine| {
             machine.frozen_until <= self.now
                 && machine.run.as_ref().is_some_and(|run| run.id == home)
         };
-        let Some(home_machine) = self.machines.iter().position(is_home) else { return };
-        if home_machine != machine && !self.is_reachable(machine, home_machine) {
-            return;
-        }
+        let home = self.machines.iter().position(is_home)?;
+        (home == machine || self.is_reachable(machine, home)).then_some((owner, home))
+    }
+
+    fn work(&mut self) {
+        let Some((owner, home_machine)) = self.choose_owner(OWNERS) else { return };
         if self.random.random_bool(0.2) {
             return self.complete(home_machine, owner);
         }
@@ -733,6 +775,7 @@ impl ArchiveRun {
     }
 
     fn confirm(&mut self, disks: usize, records: Vec<OwnedRecord>) {
+        self.news.push_back(LogNews::Confirmed(records.clone()));
         for OwnedRecord { owner, record } in records {
             let has_record = |machine: &&Machine| {
                 let state = machine.log.0.borrow();
