@@ -250,3 +250,16 @@ fn backup_brings_files_and_archives_back_to_an_empty_cluster() {
     let printed = node.jabiru(&["restore", "--all", &full], "");
     assert!(printed.contains("0 files restored, 5 left as they are"), "{printed}");
 }
+
+#[test]
+fn export_has_restored_messages_while_archives_are_off() {
+    let (mut nodes, _) = start_with_data(1, 1);
+    let backup = nodes.folder.path().join("backup").display().to_string();
+    let node = &mut nodes.list[0];
+    node.jabiru(&["backup", "--without-files", &backup], "");
+    node.configure("[archive]\nenabled = true", "[archive]\nenabled = false");
+    replace(node);
+    node.jabiru(&["restore", "--all", &backup], "");
+    let export = node.jabiru(&["export", "juliet@localhost"], "");
+    assert_eq!(export.matches("<result ").count(), MESSAGE_COUNT, "{export}");
+}
