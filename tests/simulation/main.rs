@@ -1,7 +1,7 @@
 //! Simulates a whole cluster in one thread, with all random choices from one seed. The cluster has
 //! two to nine nodes, or many. The network loses, delays, cuts and resets connections. Nodes are
 //! killed, frozen, restarted or leave, while they change rows and send envelopes. `durable`
-//! simulates durable tables with their disks, `replicated` replicated state, `rooms` chat rooms,
+//! simulates durable tables with their disks, `archives` the log and devices that catch up, `replicated` replicated state, `rooms` chat rooms,
 //! `order` the ways of stanzas, `sessions` the copies of sessions. Sockets are tested by the program
 //! `cluster`.
 //!
@@ -12,6 +12,7 @@
 
 #![allow(unreachable_pub)]
 
+mod archives;
 mod checks;
 mod durable;
 mod events;
@@ -119,6 +120,19 @@ fn invariants_hold_with_many_nodes() {
 #[test]
 fn durable_rows_survive_and_converge() {
     simulate("durable rows", SEEDS, |seed| durable::Run::new(seed).run_and_check());
+}
+
+/// Number of runs of the archives, which are long: one for each ten others.
+fn archive_seeds() -> u64 {
+    env_number("JABIRU_SEEDS").unwrap_or(SEEDS).div_ceil(10)
+}
+
+#[test]
+fn archive_log_copies_stay_and_end_equal() {
+    let play = |seed| archives::ArchiveRun::new(seed).play();
+    simulate_seeds("archives", archive_seeds(), play);
+    // this seed has failed before
+    play(390);
 }
 
 #[test]
