@@ -11,6 +11,7 @@ use jabiru_cluster::protocol::Capability;
 use jabiru_session_manager::delivery_token::Transit;
 use jabiru_util::backoff::Backoff;
 use jabiru_util::supervision::spawn;
+use jabiru_util::unix_time::now_millis;
 use jabiru_util::warn;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
@@ -29,6 +30,13 @@ const HOLD_TIME_MAX: Duration = Duration::from_secs(8);
 
 /// Pauses between tries to store a batch.
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
+
+/// After a batch of this many events that was not full, the next one waits for the beat.
+const BUSY_EVENTS: usize = 4;
+
+/// Busy feeders send at the same multiples of this time, so that their batches share a commit. At
+/// 10,000 events a second, commits without a pause took 30% of the node's CPU time.
+const BEAT_MILLIS: u64 = 25;
 
 /// The way into one part of an outbox. It has a task while events wait.
 #[derive(Debug)]
@@ -104,6 +112,10 @@ impl Feeder {
             let (_guards, is_empty) = self.finish_batch(&request.events);
             if is_empty {
                 return;
+            }
+            let bytes: usize = request.events.iter().map(Report::bytes).sum();
+            if request.events.len() >= BUSY_EVENTS && bytes < BATCH_BYTES_MAX {
+                sleep(Duration::from_millis(BEAT_MILLIS - now_millis() % BEAT_MILLIS)).await;
             }
         }
     }
