@@ -316,8 +316,12 @@ impl C2sListener {
                 let step = SessionStep::Acknowledge(acknowledged.wrapping_add(count as u32));
                 session.mirror().into_iter().for_each(|mirror| mirror.record(step, Bytes::new()));
             }
-            // the successor has them from the description
-            Purpose::Move => items.drain(..).for_each(|item| item.token.stored()),
+            // the successor has the written ones from the description
+            Purpose::Move => {
+                let written = suspension.map_or(0, |state| state.sent.wrapping_sub(acknowledged));
+                let count = (written as usize).min(items.len());
+                items.drain(..count).for_each(|item| item.token.stored());
+            }
             Purpose::Merge => {
                 let count = adoption.map_or(0, |adoption| adoption.known_count as usize);
                 items.drain(..count.min(items.len())).for_each(|item| item.token.stored());
