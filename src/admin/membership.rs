@@ -15,6 +15,7 @@ use jabiru_cluster::node::{NodeName, NodeState};
 use jabiru_cluster::peer::DepartureCause;
 use jabiru_cluster::seeds;
 use jabiru_cluster::services::{Codec, MESSAGE_BYTES_MAX, Service};
+use jabiru_session_manager::node_drain::MovedSessions;
 use jabiru_util::supervision::spawn;
 use jabiru_util::{info, warn};
 use serde::Serialize;
@@ -178,9 +179,14 @@ async fn leave_local(admin: &Arc<Admin>) -> Result<String, String> {
     // from here on, other nodes are the home nodes of this node's accounts
     cluster.set_state(NodeState::Leaving);
     let handed_over = match hand_over(admin).await {
-        Ok(text) => {
+        Ok(mut text) => {
             // other nodes refuse a removed one
-            admin.draining.hand_over_before_stop().await;
+            let departure = admin.draining.departure();
+            departure.hand_over(None).await;
+            let handed_over = departure.outcome().handed_over;
+            if handed_over > 0 {
+                text += &format!(", {}", MovedSessions { handed_over, ..MovedSessions::default() });
+            }
             admin.registry.remove(&me.name).await.map(|_| text).map_err(|why| why.to_string())
         }
         failure => failure,

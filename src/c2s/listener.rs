@@ -37,6 +37,10 @@ use crate::logins::Logins;
 use crate::negotiation::ClientStreamSettings;
 use crate::suspended_stream::{ArrivingStreams, EndedStreams, MovedStreams, SuspendedC2sStream};
 
+/// How many resumable streams a node keeps for each connection that it may have. Most phones sleep
+/// most of the time, and a node also takes the streams of others. This is an unmeasured default.
+const STREAMS_PER_CONNECTION_MAX: usize = 10;
+
 /// The ALPN protocol id of client streams (XEP-0368 §3).
 const ALPN: &[u8] = b"xmpp-client";
 
@@ -165,7 +169,9 @@ impl C2sListener {
         let websocket_tls = certificates.server_config(None, &[WEB_ALPN])?;
         let negotiation_settings = Mutex::new(Arc::new(negotiation_settings));
         Ok(Self {
-            resumption_table: ResumptionTable::new(config.connections_max),
+            resumption_table: ResumptionTable::new(
+                config.connections_max.saturating_mul(STREAMS_PER_CONNECTION_MAX),
+            ),
             moved_streams: MovedStreams::default(),
             arriving_streams: ArrivingStreams::default(),
             ended_streams: EndedStreams::default(),

@@ -248,6 +248,12 @@ impl C2sStream<'_> {
                 }
                 () = &mut shutdown => {
                     let error = self.listener.draining.shutdown_error();
+                    if let Some(mirror) = self.session.mirror()
+                        && self.listener.draining.is_left_to_backup(&self.session)
+                    {
+                        mirror.set_farewell(error);
+                        return C2sStreamEnd::ResumedElsewhere;
+                    }
                     self.listener.sessions.move_away(&self.session, &error);
                     return C2sStreamEnd::Redirected;
                 }

@@ -1,6 +1,7 @@
 //! What happens to a stream while it waits to be resumed: it is marked as disconnected, sleeps, and
 //! ends when its time is over. A client that can be woken by push has much longer than others.
 
+use std::future::pending;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -17,6 +18,7 @@ use jabiru_util::supervision::catch_panic;
 use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::kind::{Kind, MessageType};
 use jabiru_xmpp::stanza::Stanza;
+use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use crate::listener::C2sListener;
@@ -25,6 +27,10 @@ use crate::suspended_stream::SuspendedC2sStream;
 /// How long a session sleeps before it forgets the ids of delivered messages: far longer than any
 /// node takes to send one again.
 const FORGET_AFTER: Duration = Duration::from_secs(60);
+
+/// How often a sleeping session checks that its client can still be woken. The client may have moved
+/// its push registration to another session. This is an unmeasured default.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
 impl C2sListener {
     /// Keeps a stream without a connection until it is resumed or expires.
@@ -36,16 +42,25 @@ impl C2sListener {
     ) {
         let (listener, session) = (Arc::clone(self), Arc::clone(&suspended.session));
         // the shutdown of the node waits until this is dropped
-        let at_end = (Arc::clone(self), drain.clone());
-        let expiry = async move {
+        let unfinished = Arc::new(Mutex::new(Some(drain.clone())));
+        let at_end = (Arc::clone(self), Arc::clone(&unfinished));
+        // boxed: the task that runs it would reserve its memory twice
+        let expiry = Box::pin(async move {
+            let shutdown = async {
+                drain.started().await;
+                if listener.draining.is_left_to_backup(&session) {
+                    drop((drain, unfinished.lock().take()));
+                    pending::<()>().await;
+                }
+            };
             tokio::select! {
                 () = listener.wait_for_expiry(&session) => {}
                 () = session.ended() => {}
-                () = drain.started() => {}
+                () = shutdown => {}
             }
-        };
+        });
         entry.store_state(suspended, expiry, move |suspended| {
-            let (listener, _drain) = at_end;
+            let (listener, _unfinished) = at_end;
             listener.expire(suspended);
         });
     }
@@ -54,32 +69,34 @@ impl C2sListener {
         let Some(mirror) = session.mirror() else { return };
         // boxed: a sleeping session does not need its memory
         Box::pin(self.fall_asleep(session, mirror)).await;
-        let (usual, mut has_forgotten) = (self.config.resume_time_max.get(), false);
+        let mut interval = FORGET_AFTER;
         loop {
-            let can_wake = self.router.hooks.can_wake(&session.jid);
-            if can_wake && !mirror.facts(|facts| facts.is_recorded) {
-                mirror.change_facts(|facts| facts.is_recorded = true);
-                self.router.hooks.report_sleeping_stream(&session.jid);
-            }
-            let longest =
-                if can_wake { self.config.resume_time_with_push_max.get() } else { usual };
-            let left = mirror.facts(|facts| facts.time_left(usual, longest));
-            if left.is_zero() {
+            let pause = self.time_left(session, mirror).min(interval);
+            if pause.is_zero() {
                 return;
             }
-            let pause = if has_forgotten { left } else { left.min(FORGET_AFTER) };
-            if timeout(pause, mirror.pushed.notified()).await.is_err() && pause == FORGET_AFTER {
+            if timeout(pause, mirror.pushed.notified()).await.is_err() && pause == interval {
                 session.forget_delivered_ids();
-                has_forgotten = true;
+                interval = RECHECK_INTERVAL;
             }
         }
     }
 
+    fn time_left(&self, session: &BoundSession, mirror: &SessionMirror) -> Duration {
+        let usual = self.config.resume_time_max.get();
+        let longest = match self.router.hooks.can_wake(&session.jid) {
+            true => self.config.resume_time_with_push_max.get(),
+            false => usual,
+        };
+        mirror.facts(|facts| facts.time_left(usual, longest))
+    }
+
     async fn fall_asleep(&self, session: &BoundSession, mirror: &SessionMirror) {
-        let resumption = &self.router.resumption;
+        let (resumption, hooks) = (&self.router.resumption, &self.router.hooks);
         // the time counts from here, because a resumption may be waiting for the same event
         resumption.wait_until_settled(session.number).await;
-        if !session.is_asleep() {
+        let was_asleep = session.is_asleep();
+        if !was_asleep {
             sleep(self.config.resume_time_max.get().min(DISCONNECTED_AFTER)).await;
         }
         let facts = mirror.facts(Clone::clone);
@@ -88,11 +105,20 @@ impl C2sListener {
             let since = facts.adoption.and(lost_at(session).checked_sub(suspended.silence));
             resumption.handle_lost_connection(&suspended.session, &mut suspended.window, since)
         });
-        if let Some(only_here) = only_here
-            && facts.suspension.is_some_and(|suspension| suspension.pushed.is_none())
-        {
+        let Some(only_here) = only_here else { return };
+        if facts.suspension.is_some_and(|suspension| suspension.pushed.is_none()) {
             // the task that runs this must survive a panic
-            catch_panic(|| resumption.notify_disconnected_client(session, &only_here));
+            catch_panic(|| match was_asleep {
+                // it has come from another node: a notification that is due must not be cancelled
+                true => hooks.report_messages_of_session(session, &only_here),
+                false => resumption.notify_disconnected_client(session, &only_here),
+            });
+        }
+        if hooks.can_wake(&session.jid) {
+            if !facts.is_recorded {
+                mirror.change_facts(|facts| facts.is_recorded = true);
+            }
+            hooks.report_sleeping_stream(&session.jid);
         }
     }
 
@@ -103,7 +129,6 @@ impl C2sListener {
         SuspendedC2sStream { session, mut window, silence }: SuspendedC2sStream,
     ) {
         self.note_stream_end(&session, true);
-        self.sessions.release(&session);
         let mut unwritten = window.take_all();
         unwritten.extend(session.close());
         let (from_rooms, others): (Vec<_>, Vec<_>) = unwritten.into_iter().partition(is_from_room);
@@ -118,22 +143,25 @@ impl C2sListener {
         router.resumption.handle_expiry(&session, from_rooms, since);
     }
 
-    /// Remembers the count of a resumable stream that ends, and wakes its client if it does not know.
+    /// Releases the session of a resumable stream that ends, and remembers its count. Wakes its client
+    /// if it is the server that ends the stream.
     pub(super) fn note_stream_end(&self, session: &BoundSession, was_suspended: bool) {
         let Some(mirror) = session.mirror() else { return };
         let (id, is_recorded) = mirror.facts(|facts| (facts.id.clone(), facts.is_recorded));
         self.ended_streams.insert(id, session.jid.bare(), &mirror.client_tokens);
-        let members = self.cluster.members();
-        let is_last = members.iter().all(|member| member.state == NodeState::Leaving);
-        if was_suspended && !session.is_dismissed() && self.router.hooks.can_wake(&session.jid) {
-            match is_last {
-                // the client is woken when a node runs again
-                true if !is_recorded => self.router.hooks.report_sleeping_stream(&session.jid),
-                true => {}
-                false => self.router.hooks.report_stream_end(&session.jid, StreamEnd::Expired),
+        // a client that has a session is not woken
+        self.sessions.release(session);
+        let (hooks, client) = (&self.router.hooks, &session.jid);
+        let is_by_server = (was_suspended || session.is_moving()) && !session.is_dismissed();
+        if is_by_server && hooks.can_wake(client) {
+            // if this node stops before a push service has answered, another one finds the record
+            hooks.report_sleeping_stream(client);
+            if self.cluster.members().iter().any(|member| member.state != NodeState::Leaving) {
+                let end = if was_suspended { StreamEnd::Expired } else { StreamEnd::Lost };
+                hooks.report_stream_end(client, end);
             }
         } else if is_recorded {
-            self.router.hooks.report_stream_end(&session.jid, StreamEnd::Known);
+            hooks.report_stream_end(client, StreamEnd::Known);
         }
     }
 }

@@ -686,7 +686,7 @@ pub trait OfflineClientHooks {
         false
     }
 
-    /// Called once for a stream, when it first sleeps and its client can be woken.
+    /// Called when a stream begins to sleep on this node, if its client can be woken.
     fn stream_sleeps(&self, router: &Arc<dyn RouterHandle>, client: &jabiru_xmpp::jid::FullJid) {
         let _ = (router, client);
     }
@@ -709,7 +709,7 @@ pub enum StreamEnd {
     Known,
     /// The server has ended it while the client slept.
     Expired,
-    /// Its node is lost, and no other one has adopted it. Reported on the account's home node.
+    /// Its node is lost or stops, and no other one has it. The client may come back by itself.
     Lost,
 }
 

@@ -290,7 +290,7 @@ impl ExtensionHooks {
         hooks.any(|hooks| hooks.can_wake(&self.modules, client))
     }
 
-    /// Tells the extensions that the stream of a client that can be woken sleeps for the first time.
+    /// Tells the extensions that the stream of a client that can be woken sleeps.
     pub fn report_sleeping_stream(&self, client: &FullJid) {
         for hooks in self.router.local_router.offline_client_hooks() {
             hooks.stream_sleeps(&self.router.handle(), client);

@@ -698,8 +698,16 @@ impl Resumption {
 
     /// Returns `false` if the client has no session any more.
     async fn forward_rest(&self, session: &BoundSession, to: SessionRef) -> bool {
-        self.router.hooks.report_connected_client(session);
         self.wait_for_step(to.owner, HANDOVER_TIME_MAX, session.ended()).await;
+        // a session that moves in its sleep must still get the push notification that is due
+        if self
+            .modules
+            .sessions
+            .successor_of(session)
+            .is_none_or(|row| row.flags & DISCONNECTED == 0)
+        {
+            self.router.hooks.report_connected_client(session);
+        }
         self.modules.sessions.release(session);
         // whether a session with the same full JID exists: `to`, or a session that has resumed `to`
         // and gets the forwarded stanzas from it

@@ -1,6 +1,6 @@
 //! Stops the node without losing the stanzas that only this node has. The node first hands its
-//! resumable sessions over, disconnects its other clients, and finishes its pending work. Then it closes its links (its connections to other
-//! servers) and leaves the cluster.
+//! resumable sessions over, disconnects its other clients, and finishes its pending work. Then it
+//! closes its links (its connections to other servers) and leaves the cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,12 +57,14 @@ pub(super) async fn stop(server: RunningServer, is_well: bool) -> String {
     };
     service_manager::report_stopping(limit + STOP_AFTER_CLIENTS_TIME_MAX + EXIT_TIME_MAX);
     let begin = Instant::now();
-    // a quarter of the time is left for the clients whose sessions end
-    let handover = server.admin.draining.hand_over_before_stop();
-    if is_well && timeout_at(begin + limit * 3 / 4, handover).await.is_err() {
-        warn!("not all sessions were handed over in time: raise [server] stop_time_max");
+    let draining = Arc::clone(&server.admin.draining);
+    let departure = draining.departure();
+    if is_well {
+        // a quarter of the time is left for the clients whose sessions end
+        let handover = departure.hand_over(Some(begin + limit / 2));
+        let _ = timeout_at(begin + limit * 3 / 4, handover).await;
+        departure.leave_rest_to_backups();
     }
-    let sessions = server.admin.draining.moved_by_stop();
     let limit = limit.saturating_sub(begin.elapsed());
     let is_late = server.trigger.drain(limit).await == ShutdownResult::TimedOut;
     if is_late {
@@ -83,6 +85,7 @@ pub(super) async fn stop(server: RunningServer, is_well: bool) -> String {
     if timeout_at(s2s_deadline, wait_for_s2s_links(&server.admin)).await.is_err() {
         warn!("some links to other servers were not closed in time");
     }
+    let sessions = departure.outcome();
     // a removed node keeps its cluster port open until the process ends, because the node that has
     // removed it waits until the port is closed
     let is_removed = server.admin.registry.is_removed(&server.cluster.me().name);
@@ -97,7 +100,7 @@ pub(super) async fn stop(server: RunningServer, is_well: bool) -> String {
     if timeout_at(deadline, closed).await.is_err() {
         warn!("the disk did not accept the last events in time; the database is intact");
     }
-    info!("stopped");
+    info!(%sessions, "stopped");
     let name = &server.cluster.me().name;
     let late_text = if is_late { ", some of which did not disconnect in time" } else { "" };
     format!("{name} has stopped: {sessions}{late_text}")

@@ -82,20 +82,74 @@ pub trait SessionMover: Send + Sync {
 pub struct MovedSessions {
     /// Sessions that go on at another node.
     pub handed_over: usize,
-    /// Sessions that have ended, and whose clients have to log in again.
+    /// Sessions that their backup nodes adopt when this node has gone.
+    pub left_to_backups: usize,
+    /// Sessions that have ended, and whose clients were told to log in again.
     pub ended: usize,
+    /// Sessions that have ended while their clients had no connection.
+    pub ended_asleep: usize,
+}
+
+impl MovedSessions {
+    fn count_ended(&mut self, session: &BoundSession) {
+        *if session.is_asleep() { &mut self.ended_asleep } else { &mut self.ended } += 1;
+    }
 }
 
 impl fmt::Display for MovedSessions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let sessions =
-            |count: usize| format!("{count} session{}", if count == 1 { "" } else { "s" });
-        let (handed_over, ended) = (sessions(self.handed_over), sessions(self.ended));
-        match (self.handed_over, self.ended) {
-            (0, _) => write!(f, "{ended} asked to connect again"),
-            (_, 0) => write!(f, "{handed_over} handed over"),
-            _ => write!(f, "{handed_over} handed over, {ended} asked to connect again"),
+        let mut parts = vec![
+            (self.handed_over, "handed over"),
+            (self.left_to_backups, "left to backup nodes"),
+            (self.ended, "asked to connect again"),
+            (self.ended_asleep, "without a connection ended"),
+        ];
+        parts.retain(|(count, _)| *count > 0);
+        if parts.is_empty() {
+            parts.push((0, "asked to connect again"));
         }
+        let text = |(count, what): &(usize, &str)| {
+            format!("{count} session{} {what}", if *count == 1 { "" } else { "s" })
+        };
+        f.write_str(&parts.iter().map(text).collect::<Vec<_>>().join(", "))
+    }
+}
+
+/// The sessions that a node had when it began to stop or to leave.
+#[derive(Debug)]
+pub struct Departure<'a> {
+    drain: &'a NodeDrain,
+    sessions: Vec<Arc<BoundSession>>,
+}
+
+impl Departure<'_> {
+    /// Hands the resumable sessions over to other nodes, but begins no handover after `deadline`.
+    /// This node must have announced that it leaves. Safe to cancel.
+    pub async fn hand_over(&self, deadline: Option<Instant>) {
+        let is_in_time = || deadline.is_none_or(|deadline| Instant::now() < deadline);
+        let sessions = self.sessions.clone().into_iter().take_while(|_| is_in_time());
+        self.drain.hand_over_each(sessions, || self.drain.shutdown_error(), |_, _| {}).await;
+    }
+
+    /// Keeps the remaining resumable sessions from ending with this node, so that they are adopted
+    /// as after a kill.
+    pub fn leave_rest_to_backups(&self) {
+        self.drain.state.lock().leaves_sessions = true;
+    }
+
+    /// What has become of the sessions, if this node goes now.
+    pub fn outcome(&self) -> MovedSessions {
+        let mut moved = MovedSessions::default();
+        for session in &self.sessions {
+            if session.is_handed_over() {
+                moved.handed_over += 1;
+            } else if self.drain.is_left_to_backup(session) {
+                moved.left_to_backups += 1;
+            } else {
+                moved.count_ended(session);
+            }
+        }
+        moved
     }
 }
 
@@ -112,8 +166,6 @@ pub struct NodeDrain {
     /// another node while this one is joining the cluster.
     can_redirect: OnceCell<bool>,
     mover: OnceLock<Weak<dyn SessionMover>>,
-    /// Number of sessions that [`Self::hand_over_before_stop`] has handed over.
-    handed_over_count: Mutex<usize>,
 }
 
 /// Where clients reach a node directly, bypassing load balancers. A field is empty if the node has
@@ -132,6 +184,8 @@ struct State {
     since: Option<Instant>,
     /// Whether this node is stopping. Then its drain state does not change any more.
     is_stopping: bool,
+    /// See [`Departure::leave_rest_to_backups`].
+    leaves_sessions: bool,
     deadline: Option<SystemTime>,
     task: Option<AbortHandle>,
     /// The addresses at which the other serving nodes accept clients. A redirect uses the first
@@ -188,7 +242,6 @@ impl NodeDrain {
             listeners_closed: watch::Sender::new(false),
             can_redirect: OnceCell::new(),
             mover: OnceLock::new(),
-            handed_over_count: Mutex::new(0),
         });
         drain.cluster.serve_now(ENDPOINT, &drain, |drain, request| match request == WEBSOCKET {
             true => drain.endpoint.url.clone(),
@@ -267,28 +320,25 @@ impl NodeDrain {
         let _ = self.mover.set(mover);
     }
 
-    /// Hands all resumable sessions over to other nodes. This node must have announced that it
-    /// leaves. Safe to cancel.
-    pub async fn hand_over_before_stop(&self) {
+    /// Notes the sessions of this node, which stops or leaves.
+    pub fn departure(&self) -> Departure<'_> {
         let mut sessions = self.sessions.all_local();
-        sessions.retain(|session| session.mirror().is_some() && !session.is_handed_over());
-        let report = |_: &BoundSession, is_handed_over| {
-            *self.handed_over_count.lock() += usize::from(is_handed_over);
-        };
-        self.hand_over_each(sessions, || self.shutdown_error(), report).await;
+        sessions.retain(|session| !session.is_handed_over());
+        Departure { drain: self, sessions }
     }
 
-    /// What has become of the sessions of this stopping node, if those that it still has end now.
-    pub fn moved_by_stop(&self) -> MovedSessions {
-        let sessions = self.sessions.all_local();
-        let ended = sessions.iter().filter(|session| !session.is_handed_over()).count();
-        MovedSessions { handed_over: *self.handed_over_count.lock(), ended }
+    /// Whether `session` must not end although this node stops, because its backup node adopts it.
+    pub fn is_left_to_backup(&self, session: &BoundSession) -> bool {
+        let (members, leaves_sessions) =
+            (self.cluster.members(), self.state.lock().leaves_sessions);
+        let backup = session.mirror().and_then(|mirror| members.get(mirror.backup_node()?));
+        leaves_sessions && backup.is_some_and(|backup| backup.state != NodeState::Leaving)
     }
 
     /// Tries to hand over each of `sessions`, and tells `report` whether that has worked.
     async fn hand_over_each(
         &self,
-        sessions: Vec<Arc<BoundSession>>,
+        mut sessions: impl Iterator<Item = Arc<BoundSession>>,
         error: impl Fn() -> StreamError,
         mut report: impl FnMut(&BoundSession, bool),
     ) {
@@ -299,7 +349,6 @@ impl NodeDrain {
             });
         let mover = self.mover.get().and_then(Weak::upgrade).filter(|_| has_taker);
         let mut handovers = JoinSet::new();
-        let mut sessions = sessions.into_iter();
         loop {
             while handovers.len() < HANDOVERS_MAX
                 && let Some(session) = sessions.next()
@@ -452,10 +501,10 @@ impl NodeDrain {
                 true => moved.handed_over += 1,
                 false => {
                     self.sessions.move_away(session, &self.redirect_error());
-                    moved.ended += 1;
+                    moved.count_ended(session);
                 }
             };
-            self.hand_over_each(sessions, || self.redirect_error(), report).await;
+            self.hand_over_each(sessions.into_iter(), || self.redirect_error(), report).await;
         }
     }
 

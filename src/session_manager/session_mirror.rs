@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jabiru_cluster::node::NodeId;
 use jabiru_cluster::replicated::mirror::{CopyChange, Held, MirrorLink, MirroredState};
 use jabiru_net::outbox::{OutboxItem, OutboxTap};
 use jabiru_xmpp::error::StreamError;
@@ -120,6 +121,11 @@ impl SessionMirror {
     pub fn has_backup(&self) -> bool {
         let state = self.state.lock();
         state.has_ended || state.link.as_ref().is_some_and(|link| !link.has_failed())
+    }
+
+    /// The node that has a copy of the session, or is getting one.
+    pub fn backup_node(&self) -> Option<NodeId> {
+        self.state.lock().link.as_ref().filter(|link| !link.has_failed()).map(|link| link.to())
     }
 
     /// Begins a copy on the node that `link` leads to. [`Self::catch_up`] completes it. Without a

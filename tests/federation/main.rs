@@ -21,4 +21,5 @@ mod publishing;
 mod pubsub_service;
 mod rate_limits;
 mod services;
+mod sleeping_phones;
 mod spam;

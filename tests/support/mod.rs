@@ -5,6 +5,7 @@
 pub mod balancer;
 pub mod client;
 pub mod component;
+pub mod crowds;
 pub mod deadline;
 pub mod disk;
 pub mod files;

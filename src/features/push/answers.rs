@@ -74,6 +74,7 @@ impl PushNotifier {
         let next = match parse_response(answer) {
             PushResponse::Accepted => {
                 self.with_rate_limiter(&account, key, |limiter| limiter.note_accepted());
+                self.note_woken(router, &account, &registration.stored.client);
                 return metrics::PUSH_NOTIFICATIONS.count("taken");
             }
             PushResponse::TemporaryError => {

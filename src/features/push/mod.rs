@@ -10,6 +10,7 @@ mod rate_limiter;
 mod registrations;
 mod rooms;
 mod sleepers;
+mod waking_clients;
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -131,7 +132,7 @@ impl Extension for Push {
     }
 
     fn start(&self, router: &Arc<dyn RouterHandle>) {
-        let wake = sleepers::wake_after_start(Arc::clone(&self.notifier), Arc::clone(router));
+        let wake = Arc::clone(&self.notifier).watch_sleepers(Arc::clone(router));
         jabiru_util::supervision::spawn(wake);
     }
 
@@ -170,7 +171,8 @@ impl OfflineClientHooks for Push {
     }
 
     fn can_wake(&self, modules: &Modules, client: &FullJid) -> bool {
-        !self.notifier.keys_of_client(modules, &client.bare(), client.resource()).is_empty()
+        // a read that fails must not end the stream
+        self.notifier.keys_of_client(modules, client).is_none_or(|keys| !keys.is_empty())
     }
 
     fn stream_sleeps(&self, router: &Arc<dyn RouterHandle>, client: &FullJid) {
@@ -178,7 +180,7 @@ impl OfflineClientHooks for Push {
     }
 
     fn stream_ended(&self, router: &Arc<dyn RouterHandle>, client: &FullJid, end: StreamEnd) {
-        sleepers::end(&self.notifier, router, client, end);
+        self.notifier.handle_stream_end(router, client, end);
     }
 }
 

@@ -26,6 +26,7 @@ use crate::push::metrics;
 use crate::push::notification::notification_payload;
 use crate::push::rate_limiter::PushRateLimiter;
 use crate::push::registrations::{PushKey, PushRegistration, PushRegistrations};
+use crate::push::waking_clients::WakingClients;
 
 /// Maximum number of accounts for which this node keeps push rate limiters. That many take about 75
 /// MB (not measured), and are more than the members of the largest room by default.
@@ -45,6 +46,7 @@ pub(super) struct PushNotifier {
     pub(super) registrations: PushRegistrations,
     rate_limiters: DashMap<BareJid, HashMap<PushKey, PushRateLimiter>>,
     pub(super) pending_answers: DashMap<u64, SentPushNotification>,
+    pub(super) waking: WakingClients,
     limiters_sweep: Sweep,
     pub(super) answers_sweep: Sweep,
 }
@@ -144,32 +146,6 @@ impl PushNotifier {
         }
     }
 
-    /// The registrations that the client with this resource has made.
-    pub(super) fn keys_of_client(
-        &self,
-        modules: &Modules,
-        account: &BareJid,
-        client: &str,
-    ) -> Vec<PushKey> {
-        let all = self.registrations.of(&modules.durable, account).unwrap_or_default();
-        let own = all.iter().filter(|registration| *registration.stored.client == *client);
-        own.map(|registration| registration.key.clone()).collect()
-    }
-
-    /// Sends a client one notification, so that it logs in.
-    pub(super) fn wake(
-        self: &Arc<Self>,
-        router: &Arc<dyn RouterHandle>,
-        account: &BareJid,
-        client: &str,
-    ) {
-        for key in self.keys_of_client(router.modules(), account, client) {
-            if let Some(wait) = self.add_messages(account, &key, 1) {
-                self.send_push_after(router, wait, account.clone(), key);
-            }
-        }
-    }
-
     /// Whether an account has registered push services, or may have.
     pub(super) fn has_push_services(&self, modules: &Modules, account: &BareJid) -> bool {
         self.registrations.of(&modules.durable, account).is_none_or(|all| !all.is_empty())
@@ -206,12 +182,17 @@ impl PushNotifier {
         account: BareJid,
         key: PushKey,
     ) {
-        let (notifier, router) = (Arc::clone(self), Arc::clone(router));
+        let queue = (wait == RETURN_TIME).then(|| format!("push {account}"));
+        let (notifier, own_router) = (Arc::clone(self), Arc::clone(router));
         // in a task of its own, because the caller may hold locks
-        spawn(async move {
+        let task = spawn(async move {
             sleep(wait).await;
-            notifier.send_push(&*router, &account, &key);
+            notifier.send_push(&*own_router, &account, &key);
         });
+        // a node that stops waits for its queues, and so for a sleeping client's first notification
+        if let Some(queue) = queue {
+            router.run_in_account_queue(&queue, Box::pin(async move { drop(task.await) }));
+        }
     }
 
     /// Sends a scheduled notification, unless the client has connected since it was scheduled.

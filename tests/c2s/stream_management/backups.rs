@@ -91,7 +91,7 @@ fn session_outlives_a_kill() {
 fn check_handover(command: &[&str]) {
     check_session_outlives(|nodes| {
         let output = nodes.list[0].jabiru(command, "");
-        assert!(command[0] == "leave" || output.contains("1 session handed over"), "{output}");
+        assert!(output.contains("1 session handed over"), "{output}");
     });
 }
 

@@ -2,17 +2,21 @@
 //! is woken when the server ends it.
 
 use crate::support::component::Component;
+use crate::support::crowds::{enter_room, open_room, room_message};
 use crate::support::raw::Raw;
-use crate::support::resumption::{ResumableClient, SM, attribute, juliet, send_numbered};
+use crate::support::resumption::{
+    ResumableClient, SM, attribute, juliet, message_numbers, send_numbered,
+};
 use crate::support::{Nodes, wait_for};
 
 const SERVICE: &str = "push.localhost";
+const ROOM: &str = "hall@conference.localhost";
 
 fn start(count: usize, c2s_keys: &str) -> Nodes {
     super::start_with(
         count,
         c2s_keys,
-        &format!("[component.domains.\"{SERVICE}\"]\nsecret = \"s\"\n"),
+        &format!("[archive]\nenabled = true\n[component.domains.\"{SERVICE}\"]\nsecret = \"s\"\n"),
     )
 }
 
@@ -20,12 +24,17 @@ fn service(nodes: &Nodes, at: usize) -> Component {
     Component::online(&nodes.list[at], SERVICE, "s")
 }
 
-/// Romeo's phone registers for push at the first node, and loses its connection.
-fn fall_asleep(nodes: &Nodes) -> ResumableClient {
+/// Romeo's phone registers for push at the first node.
+fn register(nodes: &Nodes) -> ResumableClient {
     let mut phone = ResumableClient::online(nodes, 0, "phone");
     let enable = format!("<enable xmlns='urn:xmpp:push:0' jid='{SERVICE}' node='n'/>");
     phone.raw.send(format!("<iq type='set' id='push'>{enable}</iq>").as_bytes());
     phone.read_until("id='push'");
+    phone
+}
+
+fn fall_asleep(nodes: &Nodes) -> ResumableClient {
+    let mut phone = register(nodes);
     phone.raw = Raw::plain(&nodes.list[0]);
     phone
 }
@@ -74,7 +83,98 @@ fn phone_is_woken_after_a_restart_of_all_nodes() {
     let mut nodes = start(1, "");
     let _phone = fall_asleep(&nodes);
     wait_until_away(&nodes);
-    nodes.list[0].stop();
+    let output = nodes.list[0].jabiru(&["stop"], "");
+    assert_eq!(output, "n0 has stopped: 1 session without a connection ended\n");
+    nodes.list[0].wait();
     nodes.list[0].start();
     service(&nodes, 0).read_until("<publish node='n'");
+    // the service has not accepted that notification
+    nodes.list[0].kill();
+    nodes.list[0].start();
+    service(&nodes, 0).read_until("<publish node='n'");
+}
+
+/// Juliet opens the room at the last node. Then the phone enters it, and falls asleep.
+fn sleep_in_room(nodes: &Nodes) -> (ResumableClient, Raw) {
+    let mut juliet = juliet(nodes, nodes.list.len() - 1);
+    juliet.send((enter_room(ROOM, "Juliet") + &open_room(ROOM)).as_bytes());
+    juliet.read_until("id='open'");
+    let mut phone = register(nodes);
+    phone.raw.send(enter_room(ROOM, "Romeo").as_bytes());
+    phone.read_until("<subject");
+    phone.raw = Raw::plain(&nodes.list[0]);
+    wait_until_away(nodes);
+    (phone, juliet)
+}
+
+#[test]
+fn sleeping_phone_keeps_its_messages_and_the_latest_presence_from_node_to_node() {
+    let mut nodes = start(3, "");
+    let (mut phone, mut juliet) = sleep_in_room(&nodes);
+    for number in 1..=3 {
+        juliet.send(format!("<presence><status>mood {number}.</status></presence>").as_bytes());
+        juliet.send(room_message(ROOM, &format!("word {number}.")).as_bytes());
+    }
+    juliet.read_until("word 3.");
+    // this account's backup node is the second one
+    nodes.list[0].kill();
+    wait_for("it is adopted", || nodes.list[1].log().contains("adopted sessions"));
+    let output = nodes.list[1].jabiru(&["stop"], "");
+    assert_eq!(output, "n1 has stopped: 1 session handed over\n");
+    let resumed = phone.resume(&nodes, 2);
+    assert!(resumed.starts_with("<resumed"), "{resumed}");
+    juliet.send(room_message(ROOM, "word 4.").as_bytes());
+    phone.read_until("word 4.");
+    assert_eq!(message_numbers(&phone.received), [1, 2, 3, 4]);
+    let moods = Vec::from_iter(phone.received.split("mood ").skip(1).map(|rest| &rest[..1]));
+    assert_eq!(moods, ["3"]);
+    assert!(!juliet.read_until("word 4.").contains("unavailable"));
+}
+
+#[test]
+fn phone_is_woken_when_too_much_waits_for_it() {
+    let nodes = start(1, "outbox_bytes_max = \"16KiB\"");
+    let mut service = service(&nodes, 0);
+    let (mut phone, mut juliet) = sleep_in_room(&nodes);
+    // no message of this type causes a notification by itself
+    let body = format!("<body>{}</body>", "x".repeat(5_000));
+    let headline = format!("<message to='romeo@localhost/phone' type='headline'>{body}</message>");
+    juliet.send(headline.repeat(5).as_bytes());
+    juliet.read_until("type='unavailable'");
+    service.read_until("<publish node='n'");
+    let failed = phone.resume(&nodes, 0);
+    assert!(failed.starts_with("<failed"), "{failed}");
+}
+
+#[test]
+fn phone_is_woken_when_both_nodes_with_its_session_are_killed() {
+    let mut nodes = start(3, "");
+    let mut service = service(&nodes, 2);
+    let (mut phone, _juliet) = sleep_in_room(&nodes);
+    // frozen first, so that it cannot replace its backup node, which is the second one
+    nodes.list[0].signal("-STOP");
+    nodes.list[1].kill();
+    nodes.list[0].kill();
+    service.read_until("<publish node='n'");
+    let failed = phone.resume(&nodes, 2);
+    assert!(failed.starts_with("<failed"), "{failed}");
+}
+
+#[test]
+fn stop_without_time_leaves_sessions_to_their_backup_nodes() {
+    let mut nodes = start(2, "");
+    nodes.list[0].configure("[server]\n", "[server]\nstop_time_max = \"0s\"\n");
+    nodes.list[0].jabiru(&["reload"], "");
+    let (phone, mut juliet) = sleep_in_room(&nodes);
+    let mut desk = ResumableClient::online(&nodes, 0, "desk");
+    super::wait_for_ack(&mut desk.raw, 1);
+    let output = nodes.list[0].jabiru(&["stop"], "");
+    assert!(output.starts_with("n0 has stopped: 2 sessions left to backup nodes"), "{output}");
+    nodes.list[0].wait();
+    for mut device in [phone, desk] {
+        let resumed = device.resume(&nodes, 1);
+        assert!(resumed.starts_with("<resumed"), "{resumed}");
+    }
+    juliet.send(room_message(ROOM, "word 1.").as_bytes());
+    assert!(!juliet.read_until("word 1.").contains("unavailable"));
 }

@@ -1,0 +1,51 @@
+//! A phone that sleeps stays in the rooms of other servers, which do nothing for absent members.
+
+use crate::servers::authority::CertificateKind;
+use crate::servers::person::Person;
+use crate::servers::service::{Plan, Service, prepare};
+use crate::services::{A, B};
+use crate::support::component::Component;
+use crate::support::crowds::{enter_room, open_room, room_message};
+use crate::support::wait_for;
+
+const ROOMS: &str = "conference.b.example";
+const ROOM: &str = "hall@conference.b.example";
+const PUSH: &str = "push.a.example";
+
+#[test]
+fn room_of_another_server_wakes_a_phone_whose_node_was_killed() {
+    let ours =
+        Plan::new(A).nodes(2).add_config(&format!("[component.domains.{PUSH:?}]\nsecret = 's'"));
+    let theirs = Plan::new(B).certificate(CertificateKind::Names(vec![ROOMS.into()]));
+    let services = prepare(vec![ours, theirs]);
+    // only the certificate and the other server know the name
+    let node = &services[1].nodes.list[0];
+    node.configure(&format!("[{B:?}, {ROOMS:?}]"), &format!("[{B:?}]"));
+    node.configure(&format!("\n{ROOMS:?} = "), "\n\"unused.example\" = ");
+    for node in &services[0].nodes.list {
+        node.configure("[c2s]", "[c2s]\nresume_time_max = '2s'");
+    }
+    let mut services: Vec<Service> = services.into_iter().map(Service::started).collect();
+    let mut push = Component::online(&services[0].nodes.list[1], PUSH, "s");
+    let mut romeo = Person::online(&services[1], 0, "romeo");
+    romeo.send(&(enter_room(ROOM, "Romeo") + &open_room(ROOM)));
+    romeo.read_until("id='open'");
+    let mut phone = Person::online(&services[0], 0, "juliet");
+    let enable = format!("<enable xmlns='urn:xmpp:push:0' jid='{PUSH}' node='n'/>");
+    phone.send("<enable xmlns='urn:xmpp:sm:3' resume='true'/>");
+    phone.send(&format!("<iq type='set' id='push'>{enable}</iq>"));
+    phone.read_until("id='push'");
+    phone.send(&enter_room(ROOM, "Juliet"));
+    phone.read_until("<subject");
+    drop(phone);
+    let nodes = &mut services[0].nodes.list;
+    wait_for("the phone is away", || nodes[1].jabiru(&["sessions"], "").contains("away"));
+    nodes[0].kill();
+
+    romeo.send(&room_message(ROOM, "wake up"));
+    push.read_until("<publish node='n'");
+    assert!(!romeo.read_until("wake up").contains("unavailable"));
+    // the phone does not come: it leaves the room, and is called to enter it again
+    romeo.read_until("type='unavailable'");
+    push.read_until("<publish node='n'");
+}
