@@ -12,6 +12,7 @@
     ping NAME TO                                by XEP-0199
     manage NAME JID PASSWORD PORT               connects, with stream management (XEP-0198)
     break NAME PORT                             loses its connection, and goes on by another
+    return NAME PORT                            connects there whenever it has lost its connection
     avatar NAME BYTES                           publishes a picture (XEP-0084)
     picture NAME JID ID                         fetches one
     open NAME NODE TEXT                         publishes to a node that must be open, and makes it so
@@ -179,6 +180,9 @@ class Managed(Client):
         self.transport.abort()
         await gone
         self.connect("127.0.0.1", int(port))
+
+    def return_to(self, port):
+        self.add_event_handler("disconnected", lambda _: self.connect("127.0.0.1", int(port)))
 
 
 class Publishing(Managed):
@@ -363,6 +367,8 @@ async def main(ca):
             connect(ca, name, words[0], words[1], words[2], "direct", "managed")
         elif command == "break":
             await clients[name].break_off(words[0])
+        elif command == "return":
+            clients[name].return_to(words[0])
         elif command == "avatar":
             await report(clients[name], "did avatar", clients[name].show(int(words[0])))
         elif command == "picture":

@@ -4,15 +4,17 @@
 //     connect NAME JID PASSWORD URL
 //     say NAME TO TEXT
 //     break NAME URL          loses its connection without a word, and comes back there
+//     return NAME URL         comes back there when it has lost its connection
 //     close NAME
 //     meta URL                where the host of this says that its WebSocket is
 //
 // Every line of the output is something that happened to a client:
 //     NAME online JID | NAME heard FROM TEXT | NAME resumed | NAME offline
-//     NAME error TEXT | meta URL
+//     NAME loses JID | NAME returns | NAME error TEXT | meta URL
 
 import { webcrypto } from "node:crypto";
 import { setDefaultResultOrder } from "node:dns";
+import { once } from "node:events";
 import { createRequire } from "node:module";
 import { createInterface } from "node:readline";
 import { pathToFileURL } from "node:url";
@@ -44,18 +46,25 @@ const commands = {
     xmpp.on("stanza", (stanza) => {
       const body = stanza.is("message") && stanza.getChildText("body");
       if (body) say(name, "heard", stanza.attrs.from, body);
+      if (stanza.attrs.type === "unavailable") say(name, "loses", stanza.attrs.from);
     });
     xmpp.on("error", (error) => say(name, "error", error));
     xmpp.on("offline", () => say(name, "offline"));
     xmpp.streamManagement.on("resumed", () => say(name, "resumed"));
     xmpp.start().catch(() => {});
   },
-  say(name, to, ...text) {
+  async say(name, to, ...text) {
+    // the library passes on messages while it still verifies the login, but does not count what is sent then
+    if (clients[name].status !== "online") await once(clients[name].streamManagement, "resumed");
     clients[name].send(xml("message", { type: "chat", to }, xml("body", {}, text.join(" "))));
   },
   break(name, service) {
     clients[name].options.service = service;
     clients[name].socket.socket.close();
+  },
+  return(name, service) {
+    clients[name].options.service = service;
+    say(name, "returns");
   },
   close(name) {
     clients[name].stop();

@@ -2,7 +2,10 @@
 //! session at any node, and gets the stanzas that it may have missed. Its contacts do not notice.
 
 mod backups;
+mod kill_at_each_step;
+mod libraries;
 mod node_changes;
+mod rolling_restart;
 mod sasl2;
 mod silent_clients;
 mod sleeping_phones;

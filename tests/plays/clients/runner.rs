@@ -1,6 +1,7 @@
 //! Runs the scenario of one client on one server, and returns the outcome of each section.
 
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -243,6 +244,14 @@ impl ScenarioRun<'_> {
                 connection.disconnect();
                 Ok(())
             }
+            ScenarioStep::KillNode => {
+                let mut nodes = self.server.nodes()?;
+                nodes.list[0].kill();
+                nodes.list[0].start();
+                nodes.wait_until_all_agree();
+                Ok(())
+            }
+            ScenarioStep::ExpectResumption => self.check_resumption(participant),
             ScenarioStep::GoOnline
                 if self
                     .open_connections
@@ -277,7 +286,9 @@ impl ScenarioRun<'_> {
         transport: Transport,
     ) -> Result<(), StepError> {
         self.connection_count += 1;
-        let addresses = &self.server.addresses[self.connection_count % self.server.addresses.len()];
+        // the first node is that of real clients, and may be killed
+        let all = &self.server.addresses[usize::from(self.scenario.starts_program())..];
+        let addresses = &all[self.connection_count % all.len()];
         let mut connection = ScenarioConnection::connect(
             addresses,
             transport,
@@ -318,6 +329,38 @@ impl ScenarioRun<'_> {
             self.services.push((from.to_owned(), false, received.clone()));
         }
         self.last.push(received);
+        Ok(())
+    }
+
+    fn check_resumption(&mut self, participant: ParticipantIndex) -> Result<(), StepError> {
+        let user = format!("{}@localhost/", self.user(participant));
+        let deadline = Instant::now() + programs::TIMEOUT;
+        loop {
+            let log = self.server.nodes()?.list[0].log();
+            let mut lines = log.rsplit("starting node").next().unwrap_or_default().lines();
+            match lines.find(|line| line.contains(&user)) {
+                Some(line) if line.contains("session resumed") => break,
+                Some(line) => return Err(format!("it has not resumed its session: {line}")),
+                None if Instant::now() > deadline => return Err("it has not come back".into()),
+                None => std::thread::sleep(Duration::from_millis(100)),
+            }
+        }
+        let has_left = |tree: &&Tree| tree.attribute("type") == Some("unavailable");
+        for connection in self.open_connections.values_mut().filter(|one| one.is_open()) {
+            connection.queue("<iq type='get' id='unnoticed'><ping xmlns='urn:xmpp:ping'/></iq>");
+            connection.wait_for_match("an answer", |received| {
+                // each scenario has begun with sessions of this resource
+                let is_earlier = |tree: &&Tree| {
+                    tree.attribute("from").is_some_and(|from| from.ends_with("/before"))
+                };
+                match received.iter().filter(has_left).find(|tree| !is_earlier(tree)) {
+                    Some(presence) => Err(format!("another session has got {presence}")),
+                    None => {
+                        Ok(received.iter().position(|one| one.attribute("id") == Some("unnoticed")))
+                    }
+                }
+            })?;
+        }
         Ok(())
     }
 

@@ -115,6 +115,10 @@ pub enum ScenarioStep {
     Download(String),
     /// Closes the socket without closing the stream.
     Disconnect,
+    /// Kills the node of the real client, and starts it again.
+    KillNode,
+    /// The real client resumes its session, and no other session sees it leave.
+    ExpectResumption,
     /// Logs in and sends available presence, unless it is online.
     GoOnline,
     /// Starts a real client with the script of this name.
@@ -285,6 +289,8 @@ fn parse_step(text: &str) -> Result<ScenarioStep, String> {
         ("connects by WebSocket", None) => ScenarioStep::Connect(Transport::WebSocket),
         ("starts TLS", None) => ScenarioStep::StartTls,
         ("is cut off", None) => ScenarioStep::Disconnect,
+        ("loses its node", None) => ScenarioStep::KillNode,
+        ("resumes unnoticed", None) => ScenarioStep::ExpectResumption,
         ("comes online", None) => ScenarioStep::GoOnline,
         ("types", Some(text)) => ScenarioStep::TypeLine(text.to_owned()),
         ("shows", Some(text)) => ScenarioStep::ExpectShown(text.to_owned()),

@@ -5,6 +5,7 @@ use std::fs;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use tempfile::TempDir;
@@ -33,7 +34,7 @@ pub struct TestServer {
 }
 
 enum ServerProcess {
-    Nodes { _nodes: Nodes },
+    Nodes(Mutex<Nodes>),
     Peer { child: Child, folder: TempDir },
 }
 
@@ -58,7 +59,7 @@ impl TestServer {
         TestServer {
             name: "Jabiru",
             addresses: addresses.collect(),
-            process: ServerProcess::Nodes { _nodes: nodes },
+            process: ServerProcess::Nodes(Mutex::new(nodes)),
         }
     }
 
@@ -137,6 +138,14 @@ impl TestServer {
         match answer.attribute("type") {
             Some("result") => Ok(()),
             _ => Err(format!("no account: {answer}")),
+        }
+    }
+
+    /// The nodes of this build.
+    pub fn nodes(&self) -> Result<MutexGuard<'_, Nodes>, StepError> {
+        match &self.process {
+            ServerProcess::Nodes(nodes) => nodes.lock().map_err(|error| error.to_string()),
+            ServerProcess::Peer { .. } => Err(format!("{} has no nodes", self.name)),
         }
     }
 

@@ -45,6 +45,10 @@ pub struct World {
     /// Whether devices send messages, change their status and lose their connections.
     pub is_busy: AtomicBool,
     pub do_phones_roam: bool,
+    /// Three accounts that are contacts, instead of [`USERS`].
+    pub users: Vec<String>,
+    /// The time between two actions of a device, instead of [`TICK`].
+    pub tick: Option<Duration>,
 }
 
 /// How far a device has read an archive.
@@ -225,7 +229,7 @@ impl Device {
                 self.receive(&element?.ok_or(io::ErrorKind::UnexpectedEof)?);
                 continue;
             }
-            next_tick = Instant::now() + TICK;
+            next_tick = Instant::now() + self.world.tick.unwrap_or(TICK);
             let is_busy = self.world.is_busy.load(Ordering::Relaxed);
             let kind = self.history().kind;
             let roams = kind == DeviceKind::Phone && self.world.do_phones_roam;
@@ -303,7 +307,9 @@ impl Device {
     /// Does what a user does.
     fn act(&mut self) {
         let user = self.history().user.clone();
-        let others: Vec<&str> = USERS.into_iter().filter(|other| *other != user).collect();
+        let world = Arc::clone(&self.world);
+        let users = world.users.iter().map(String::as_str).chain(USERS).take(USERS.len());
+        let others: Vec<&str> = users.filter(|other| *other != user).collect();
         let (to, address, kind) = match self.random.random_range(0..20) {
             0 => return self.send_status(),
             1 => {

@@ -6,6 +6,7 @@
 //! the rows of `each_fault_alone`, and `JABIRU_PROGRAM` another build of the server.
 //! `JABIRU_KEEP=FOLDER` saves the history and the logs of the last run.
 
+mod crowd;
 mod device;
 mod history;
 mod run;

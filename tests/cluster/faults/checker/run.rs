@@ -79,9 +79,9 @@ struct Run<'a> {
 }
 
 /// A session that sends one request at a time.
-struct Visitor {
-    wire: Wire,
-    user: String,
+pub struct Visitor {
+    pub wire: Wire,
+    pub user: String,
 }
 
 /// Runs a schedule. Returns once `invariants` hold, or the cluster has had time enough for that.
@@ -149,7 +149,7 @@ impl Visitor {
     }
 
     /// Reads an archive after an id. `None` if that is refused.
-    async fn read(&mut self, archive: &str, mut after: Option<String>) -> Option<Vec<Seen>> {
+    pub async fn read(&mut self, archive: &str, mut after: Option<String>) -> Option<Vec<Seen>> {
         let mut all = Vec::new();
         for _ in 0..1_000 {
             let page =
@@ -165,7 +165,7 @@ impl Visitor {
     }
 
     /// Enters the room, sends `request`, and leaves. Returns the room's history.
-    async fn visit_room(&mut self, request: Option<&str>) -> Vec<Seen> {
+    pub async fn visit_room(&mut self, request: Option<&str>) -> Vec<Seen> {
         let x = "<x xmlns='http://jabber.org/protocol/muc'/>";
         let welcome =
             self.ask(&format!("<presence to='{ROOM}/guest'>{x}</presence>"), "<subject").await;
