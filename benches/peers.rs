@@ -5,6 +5,7 @@
 //! `scripts/bench peers` builds what is needed and runs all parts. Arguments select some of them:
 //! `chat`, `chat-managed`, `chat-tls`, `latency`, `login`, `component`, `memory`, `memory-tls`,
 //! `across`, `presence`, `storm`, `resumption`, `both-cores`, `growth`, `archive`, `quiet`.
+//! `failover`, `mirroring` and `sleeping` measure the backups of sessions.
 //! `JABIRU_RUNS` is the number of runs of each measurement, 5 by default. Medians and ranges are
 //! printed as in `benches/README.md`, and all figures are written to `target/bench-peers.json`.
 //!
@@ -22,6 +23,8 @@ mod support;
 
 #[path = "peers/archive.rs"]
 mod archive;
+#[path = "peers/backups.rs"]
+mod backups;
 #[path = "peers/ejabberd.rs"]
 mod ejabberd;
 #[path = "peers/growth.rs"]
@@ -285,13 +288,16 @@ fn main() {
             table.save(&results_file);
         }
     }
-    let others: [StandalonePart; 10] = [
+    let others: &[StandalonePart] = &[
         ("memory", |setup, table| memory(setup, false, table)),
         ("memory-tls", |setup, table| memory(setup, true, table)),
         ("across", across),
         ("presence", presence),
         ("storm", storm),
         ("resumption", resumption::resumption),
+        ("failover", backups::failover),
+        ("mirroring", backups::mirroring),
+        ("sleeping", backups::sleeping),
         ("both-cores", growth::both_cores),
         ("growth", growth::growth),
         ("archive", archive::archive),

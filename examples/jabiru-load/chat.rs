@@ -54,6 +54,9 @@ pub struct Chat {
     /// Use stream management (XEP-0198), as current clients do.
     #[arg(long)]
     pub managed: bool,
+    /// With `--managed`: do not ask for streams that can be resumed.
+    #[arg(long, requires = "managed")]
+    pub without_resumption: bool,
     /// Connect to `jabiru-load relay` instead of a server.
     #[arg(long, conflicts_with = "managed")]
     pub bare: bool,
@@ -296,7 +299,7 @@ async fn connect_clients(target: &Target, chat: &Chat) -> anyhow::Result<Vec<Cli
             client.send("<presence/>").await?;
             client.read_until("presence").await?;
             if chat.managed {
-                client.enable_stream_management().await?;
+                client.enable_stream_management(!chat.without_resumption).await?;
             }
         }
         return Ok(clients);

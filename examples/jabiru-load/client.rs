@@ -129,30 +129,41 @@ impl Dialer {
     /// Like [`Self::login`], after `failed` failed attempts. After each, the next server is used.
     pub async fn login_after(&self, number: usize, failed: usize) -> anyhow::Result<Client> {
         let login = async {
-            let mut client = self.connect_and_open(number, failed).await?;
-            let user = self.user(number);
-            let password = password(&user);
-            match self.target.mechanism {
-                Mechanism::Plain => client.authenticate_plain(&user, &password).await?,
-                Mechanism::Scram1 => {
-                    let mechanism = (HashFunction::Sha1, "SCRAM-SHA-1");
-                    client.authenticate_scram(mechanism, &user, &password, &self.salted).await?;
-                }
-                Mechanism::Scram256 => {
-                    let mechanism = (HashFunction::Sha256, "SCRAM-SHA-256");
-                    client.authenticate_scram(mechanism, &user, &password, &self.salted).await?;
-                }
-            }
-            client.open(&self.target.domain).await?;
-            let resource = format!("<resource>r{number}</resource>");
-            let bind = format!("<bind xmlns='{BIND}'>{resource}</bind>");
-            client.send(&format!("<iq type='set' id='bind'>{bind}</iq>")).await?;
-            client.read_until("iq").await?;
-            client.jid = self.jid(number);
+            let mut client = self.authenticate(number, failed).await?;
+            self.bind(&mut client, number).await?;
             anyhow::Ok(client)
         };
         let user = self.user(number);
         timeout(RESPONSE_TIME_MAX, login).await.context("a login takes too long")?.context(user)
+    }
+
+    /// Like [`Self::login_after`], without binding a resource.
+    pub async fn authenticate(&self, number: usize, failed: usize) -> anyhow::Result<Client> {
+        let mut client = self.connect_and_open(number, failed).await?;
+        let user = self.user(number);
+        let password = password(&user);
+        match self.target.mechanism {
+            Mechanism::Plain => client.authenticate_plain(&user, &password).await?,
+            Mechanism::Scram1 => {
+                let mechanism = (HashFunction::Sha1, "SCRAM-SHA-1");
+                client.authenticate_scram(mechanism, &user, &password, &self.salted).await?;
+            }
+            Mechanism::Scram256 => {
+                let mechanism = (HashFunction::Sha256, "SCRAM-SHA-256");
+                client.authenticate_scram(mechanism, &user, &password, &self.salted).await?;
+            }
+        }
+        client.open(&self.target.domain).await?;
+        Ok(client)
+    }
+
+    /// Binds the resource of a session.
+    pub async fn bind(&self, client: &mut Client, number: usize) -> anyhow::Result<()> {
+        let bind = format!("<bind xmlns='{BIND}'><resource>r{number}</resource></bind>");
+        client.send(&format!("<iq type='set' id='bind'>{bind}</iq>")).await?;
+        client.read_until("iq").await?;
+        client.jid = self.jid(number);
+        Ok(())
     }
 
     /// Creates the account of a session. It is no error if the account exists already.
@@ -279,8 +290,8 @@ impl Client {
     }
 
     /// Turns stream management on (XEP-0198).
-    pub async fn enable_stream_management(&mut self) -> anyhow::Result<()> {
-        self.send("<enable xmlns='urn:xmpp:sm:3' resume='true'/>").await?;
+    pub async fn enable_stream_management(&mut self, is_resumable: bool) -> anyhow::Result<()> {
+        self.send(&format!("<enable xmlns='urn:xmpp:sm:3' resume='{is_resumable}'/>")).await?;
         self.read_until("enabled").await?;
         self.is_managed = true;
         Ok(())

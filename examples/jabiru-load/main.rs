@@ -19,15 +19,20 @@
 
 mod account;
 mod archive;
+mod broadcast;
 mod chat;
 mod client;
+mod contacts;
+mod failover;
 mod fanout;
 mod machine;
+mod managed;
 mod relay;
 mod report;
 mod scan;
 mod service;
 mod sessions;
+mod sleep;
 
 use std::net::SocketAddr;
 use std::process::ExitCode;
@@ -179,6 +184,36 @@ enum Command {
         #[arg(long)]
         kill: u32,
     },
+    /// Subscribe the accounts to each other's presence.
+    Befriend {
+        #[command(flatten)]
+        target: Target,
+        /// Number of contacts of each account; an even number.
+        #[arg(long, default_value_t = 4)]
+        contacts: usize,
+    },
+    /// All clients come online with streams that can be resumed: the first of each account at any
+    /// server but the last, the others at the last one. That is killed, and its clients come back.
+    Failover {
+        #[command(flatten)]
+        target: Target,
+        /// Process id of the last server.
+        #[arg(long)]
+        kill: u32,
+    },
+    /// Clients with stream management take turns to change their presence, or to write in rooms.
+    Broadcast {
+        #[command(flatten)]
+        target: Target,
+        #[command(flatten)]
+        options: broadcast::Broadcast,
+    },
+    /// Phones register for push at the first server and lose their connections. Measures the memory
+    /// of their sessions.
+    Sleep {
+        #[command(flatten)]
+        target: Target,
+    },
     /// Only copy bytes between pairs of clients that run `chat --bare`: the maximum that any server
     /// could reach on this machine.
     Relay {
@@ -212,6 +247,14 @@ fn main() -> ExitCode {
                 }
                 Command::Page { target, page } => archive::read_pages(&target, &page).await,
                 Command::Storm { target, kill } => sessions::storm(&target, kill).await,
+                Command::Befriend { target, contacts } => {
+                    contacts::befriend(&target, contacts).await
+                }
+                Command::Failover { target, kill } => failover::failover(&target, kill).await,
+                Command::Broadcast { target, options } => {
+                    broadcast::broadcast(&target, &options).await
+                }
+                Command::Sleep { target } => sleep::sleep(&target).await,
                 Command::Relay { listen } => relay::serve(listen).await,
             }
         })

@@ -24,14 +24,14 @@ const WARM_UP_DIVISOR: usize = 20;
 
 /// Pause of a client before its next attempt to log in. Real clients wait longer, but their pauses
 /// would hide how fast the server is.
-const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
+pub const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
 
 /// Time limit for a client to log in again.
-const RECONNECT_TIME_MAX: Duration = Duration::from_secs(300);
+pub const RECONNECT_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// Runs `job` for each number below `count`, at most `at_once` at a time. Returns the results in
 /// the order of the numbers.
-async fn run_concurrently<T, F>(
+pub async fn run_concurrently<T, F>(
     count: usize,
     at_once: usize,
     job: impl Fn(usize) -> F,
