@@ -6,6 +6,7 @@
 //! `chat`, `chat-managed`, `chat-tls`, `latency`, `login`, `component`, `memory`, `memory-tls`,
 //! `across`, `presence`, `storm`, `resumption`, `both-cores`, `growth`, `archive`, `quiet`.
 //! `failover`, `mirroring` and `sleeping` measure the backups of sessions.
+//! With archives, for applications: `api`, `webhooks`, `unused`.
 //! `JABIRU_RUNS` is the number of runs of each measurement, 5 by default. Medians and ranges are
 //! printed as in `benches/README.md`, and all figures are written to `target/bench-peers.json`.
 //!
@@ -21,6 +22,8 @@
 #[path = "../tests/support/mod.rs"]
 mod support;
 
+#[path = "peers/applications.rs"]
+mod applications;
 #[path = "peers/archive.rs"]
 mod archive;
 #[path = "peers/backups.rs"]
@@ -293,6 +296,9 @@ fn main() {
         ("memory-tls", |setup, table| memory(setup, true, table)),
         ("across", across),
         ("presence", presence),
+        ("api", applications::api),
+        ("webhooks", applications::webhooks),
+        ("unused", applications::unused),
         ("storm", storm),
         ("resumption", resumption::resumption),
         ("failover", backups::failover),
