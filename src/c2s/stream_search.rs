@@ -154,8 +154,10 @@ impl C2sListener {
         nodes: &[NodeId],
         search: &StreamSearch,
     ) -> (StreamAnswer, Vec<NodeId>) {
-        let calls: Vec<_> =
+        let mut calls: Vec<_> =
             nodes.iter().map(|node| (*node, self.cluster.call(FIND, *node, search))).collect();
+        // this node first: a search that is still open when the stream arrives closes its connection
+        calls.sort_by_key(|(node, _)| *node != self.cluster.me().id);
         let (mut best, mut unanswered) = (StreamAnswer::Unknown, Vec::new());
         for (node, call) in calls {
             let answer = match call.await {
