@@ -7,6 +7,7 @@
 //! `JABIRU_KEEP=FOLDER` saves the history and the logs of the last run, and in folders of their own
 //! those of runs that fail.
 
+mod crowd;
 mod device;
 mod history;
 mod run;
