@@ -18,16 +18,22 @@
 #![allow(unreachable_pub)]
 
 mod account;
+mod application;
 mod archive;
+mod broadcast;
 mod chat;
 mod client;
+mod contacts;
+mod failover;
 mod fanout;
 mod machine;
+mod managed;
 mod relay;
 mod report;
 mod scan;
 mod service;
 mod sessions;
+mod sleep;
 
 use std::net::SocketAddr;
 use std::process::ExitCode;
@@ -145,6 +151,28 @@ enum Command {
         #[arg(long)]
         rate: u64,
     },
+    /// An application posts messages to an HTTP API: one connection for each user, who receives them.
+    Post {
+        #[command(flatten)]
+        target: Target,
+        #[command(flatten)]
+        chat: chat::Chat,
+        #[command(flatten)]
+        api: application::Api,
+    },
+    /// Like `rate`, but measures the webhook events `message.sent`, which this program receives.
+    Events {
+        #[command(flatten)]
+        target: Target,
+        #[command(flatten)]
+        chat: chat::Chat,
+        /// Messages per second, of all clients together.
+        #[arg(long)]
+        rate: u64,
+        /// The address in the webhook's URL.
+        #[arg(long)]
+        listen: SocketAddr,
+    },
     /// One account changes its presence, which all others receive as its contacts.
     Presence {
         #[command(flatten)]
@@ -179,6 +207,36 @@ enum Command {
         #[arg(long)]
         kill: u32,
     },
+    /// Subscribe the accounts to each other's presence.
+    Befriend {
+        #[command(flatten)]
+        target: Target,
+        /// Number of contacts of each account; an even number.
+        #[arg(long, default_value_t = 4)]
+        contacts: usize,
+    },
+    /// All clients come online with streams that can be resumed: the first of each account at any
+    /// server but the last, the others at the last one. That is killed, and its clients come back.
+    Failover {
+        #[command(flatten)]
+        target: Target,
+        /// Process id of the last server.
+        #[arg(long)]
+        kill: u32,
+    },
+    /// Clients with stream management take turns to change their presence, or to write in rooms.
+    Broadcast {
+        #[command(flatten)]
+        target: Target,
+        #[command(flatten)]
+        options: broadcast::Broadcast,
+    },
+    /// Phones register for push at the first server and lose their connections. Measures the memory
+    /// of their sessions.
+    Sleep {
+        #[command(flatten)]
+        target: Target,
+    },
     /// Only copy bytes between pairs of clients that run `chat --bare`: the maximum that any server
     /// could reach on this machine.
     Relay {
@@ -206,12 +264,26 @@ fn main() -> ExitCode {
                 Command::Rate { target, chat, rate } => {
                     chat::run_fixed_rate(&target, &chat, rate).await
                 }
+                Command::Post { target, chat, api } => {
+                    application::post(&target, &chat, &api).await
+                }
+                Command::Events { target, chat, rate, listen } => {
+                    application::events(&target, &chat, rate, listen).await
+                }
                 Command::Presence { target, changes } => fanout::presence(&target, changes).await,
                 Command::Component { target, service, chat } => {
                     service::component(&target, &service, &chat).await
                 }
                 Command::Page { target, page } => archive::read_pages(&target, &page).await,
                 Command::Storm { target, kill } => sessions::storm(&target, kill).await,
+                Command::Befriend { target, contacts } => {
+                    contacts::befriend(&target, contacts).await
+                }
+                Command::Failover { target, kill } => failover::failover(&target, kill).await,
+                Command::Broadcast { target, options } => {
+                    broadcast::broadcast(&target, &options).await
+                }
+                Command::Sleep { target } => sleep::sleep(&target).await,
                 Command::Relay { listen } => relay::serve(listen).await,
             }
         })

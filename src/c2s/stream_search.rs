@@ -156,8 +156,10 @@ impl C2sListener {
         nodes: &[NodeId],
         search: &StreamSearch,
     ) -> (StreamAnswer, Vec<NodeId>) {
-        let calls: Vec<_> =
+        let mut calls: Vec<_> =
             nodes.iter().map(|node| (*node, self.cluster.call(FIND, *node, search))).collect();
+        // this node first: a search that is still open when the stream arrives closes its connection
+        calls.sort_by_key(|(node, _)| *node != self.cluster.me().id);
         let (mut best, mut unanswered) = (StreamAnswer::Unknown, Vec::new());
         for (node, call) in calls {
             let answer = match call.await {
@@ -334,8 +336,12 @@ impl C2sListener {
                 let step = SessionStep::Acknowledge(acknowledged.wrapping_add(count as u32));
                 session.mirror().into_iter().for_each(|mirror| mirror.record(step, Bytes::new()));
             }
-            // the successor has them from the description
-            Purpose::Move => items.drain(..).for_each(|item| item.token.stored()),
+            // the successor has the written ones from the description
+            Purpose::Move => {
+                let written = suspension.map_or(0, |state| state.sent.wrapping_sub(acknowledged));
+                let count = (written as usize).min(items.len());
+                items.drain(..count).for_each(|item| item.token.stored());
+            }
             Purpose::Merge => {
                 self.router.adoption.absences.note_merged(session.number);
                 // a node that is still lost may have died while it passed these to its successor

@@ -126,6 +126,11 @@ impl SessionMirror {
         state.has_ended || state.link.as_ref().is_some_and(|link| !link.has_failed())
     }
 
+    /// The node that has a copy of the session, or is getting one.
+    pub fn backup_node(&self) -> Option<NodeId> {
+        self.state.lock().link.as_ref().filter(|link| !link.has_failed()).map(|link| link.to())
+    }
+
     /// Begins a copy on the node that `link` leads to. [`Self::catch_up`] completes it. Without a
     /// link, the client's acknowledgements wait for no backup node.
     pub fn fill(&self, link: Option<Arc<BackupLink>>) {

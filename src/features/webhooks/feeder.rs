@@ -11,11 +11,12 @@ use jabiru_cluster::protocol::Capability;
 use jabiru_session_manager::delivery_token::Transit;
 use jabiru_util::backoff::Backoff;
 use jabiru_util::supervision::spawn;
+use jabiru_util::unix_time::now_millis;
 use jabiru_util::warn;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
-use crate::webhooks::event::Event;
+use crate::webhooks::event::Report;
 use crate::webhooks::metrics;
 use crate::webhooks::outbox::{APPEND, Append, Appended, BATCH_BYTES_MAX};
 
@@ -30,6 +31,13 @@ const HOLD_TIME_MAX: Duration = Duration::from_secs(8);
 /// Pauses between tries to store a batch.
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 
+/// After a batch of this many events that was not full, the next one waits for the beat.
+const BUSY_EVENTS: usize = 4;
+
+/// Busy feeders send at the same multiples of this time, so that their batches share a commit. At
+/// 10,000 events a second, commits without a pause took 30% of the node's CPU time.
+const BEAT_MILLIS: u64 = 25;
+
 /// The way into one part of an outbox. It has a task while events wait.
 #[derive(Debug)]
 pub(super) struct Feeder {
@@ -41,7 +49,7 @@ pub(super) struct Feeder {
 #[derive(Debug, Default)]
 struct Queue {
     /// The events that are not stored yet, including the batch that is under way.
-    events: VecDeque<Event>,
+    events: VecDeque<Report>,
     bytes: usize,
     /// How many events were removed from `events` so far.
     stored: u64,
@@ -49,6 +57,8 @@ struct Queue {
     guards: VecDeque<(u64, Transit)>,
     /// Whether the batch that is under way has exceeded [`HOLD_TIME_MAX`].
     is_late: bool,
+    /// Whether a try to store that batch has failed.
+    has_failed: bool,
 }
 
 impl Feeder {
@@ -57,7 +67,7 @@ impl Feeder {
     }
 
     /// Queues an event.
-    pub(super) fn push(self: &Arc<Self>, event: Event) {
+    pub(super) fn push(self: &Arc<Self>, event: Report) {
         let mut queue = self.queue.lock();
         if queue.bytes + event.bytes() > WAITING_BYTES_MAX {
             return metrics::count_dropped("not stored", 1);
@@ -83,6 +93,12 @@ impl Feeder {
         self.queue.lock().events.len()
     }
 
+    /// The same, if they wait for longer than [`HOLD_TIME_MAX`] or a try to store them has failed.
+    pub(super) fn late_count(&self) -> usize {
+        let queue = self.queue.lock();
+        if queue.is_late || queue.has_failed { queue.events.len() } else { 0 }
+    }
+
     async fn run(self: Arc<Self>) {
         loop {
             let request = Append { part: self.part.clone(), events: self.next_batch() };
@@ -97,12 +113,16 @@ impl Feeder {
             if is_empty {
                 return;
             }
+            let bytes: usize = request.events.iter().map(Report::bytes).sum();
+            if request.events.len() >= BUSY_EVENTS && bytes < BATCH_BYTES_MAX {
+                sleep(Duration::from_millis(BEAT_MILLIS - now_millis() % BEAT_MILLIS)).await;
+            }
         }
     }
 
-    fn next_batch(&self) -> Vec<Event> {
+    fn next_batch(&self) -> Vec<Report> {
         let mut bytes = 0;
-        let has_space = |event: &&Event| {
+        let has_space = |event: &&Report| {
             let had_space = bytes < BATCH_BYTES_MAX;
             bytes += event.bytes();
             had_space
@@ -117,12 +137,12 @@ impl Feeder {
     }
 
     /// Removes a stored batch. Returns its guards, and whether no event is left.
-    fn finish_batch(&self, batch: &[Event]) -> (Vec<(u64, Transit)>, bool) {
+    fn finish_batch(&self, batch: &[Report]) -> (Vec<(u64, Transit)>, bool) {
         let queue = &mut *self.queue.lock();
         queue.events.drain(..batch.len());
-        queue.bytes -= batch.iter().map(Event::bytes).sum::<usize>();
+        queue.bytes -= batch.iter().map(Report::bytes).sum::<usize>();
         queue.stored += batch.len() as u64;
-        queue.is_late = false;
+        (queue.is_late, queue.has_failed) = (false, false);
         let due = queue.guards.partition_point(|(number, _)| *number <= queue.stored);
         (queue.guards.drain(..due).collect(), queue.events.is_empty())
     }
@@ -136,6 +156,7 @@ impl Feeder {
             if self.cluster.call_home(APPEND, &self.part, request).await == Ok(Appended::Done) {
                 return;
             }
+            self.queue.lock().has_failed = true;
             sleep(pauses.next_pause()).await;
         }
     }
