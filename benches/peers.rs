@@ -5,6 +5,7 @@
 //! `scripts/bench peers` builds what is needed and runs all parts. Arguments select some of them:
 //! `chat`, `chat-managed`, `chat-tls`, `latency`, `login`, `component`, `memory`, `memory-tls`,
 //! `across`, `presence`, `storm`, `resumption`, `both-cores`, `growth`, `archive`, `quiet`.
+//! `room`, `publish` and `members` measure groups, with archives.
 //! `JABIRU_RUNS` is the number of runs of each measurement, 5 by default. Medians and ranges are
 //! printed as in `benches/README.md`, and all figures are written to `target/bench-peers.json`.
 //!
@@ -24,6 +25,8 @@ mod support;
 mod archive;
 #[path = "peers/ejabberd.rs"]
 mod ejabberd;
+#[path = "peers/groups.rs"]
+mod groups;
 #[path = "peers/growth.rs"]
 mod growth;
 #[path = "peers/ours.rs"]
@@ -285,11 +288,14 @@ fn main() {
             table.save(&results_file);
         }
     }
-    let others: [StandalonePart; 10] = [
+    let others: &[StandalonePart] = &[
         ("memory", |setup, table| memory(setup, false, table)),
         ("memory-tls", |setup, table| memory(setup, true, table)),
         ("across", across),
         ("presence", presence),
+        ("room", groups::room),
+        ("publish", groups::publish),
+        ("members", groups::members),
         ("storm", storm),
         ("resumption", resumption::resumption),
         ("both-cores", growth::both_cores),

@@ -19,9 +19,11 @@
 
 mod account;
 mod archive;
+mod audience;
 mod chat;
 mod client;
 mod fanout;
+mod groups;
 mod machine;
 mod relay;
 mod report;
@@ -153,6 +155,30 @@ enum Command {
         #[arg(long, default_value_t = 100)]
         changes: usize,
     },
+    /// All clients enter a chat room. Measures the last entries, and the delivery of messages.
+    Room {
+        #[command(flatten)]
+        target: Target,
+        #[command(flatten)]
+        group: groups::Group,
+    },
+    /// All clients subscribe to a node (XEP-0060). Measures the delivery of its items.
+    Publish {
+        #[command(flatten)]
+        target: Target,
+        #[command(flatten)]
+        group: groups::Group,
+    },
+    /// One member of a chat room is added and removed again and again. Measures each change.
+    Members {
+        #[command(flatten)]
+        target: Target,
+        #[command(flatten)]
+        group: groups::Group,
+        /// Number of other members that are added first. With 0, the room may exist already.
+        #[arg(long, default_value_t = 250)]
+        members: usize,
+    },
     /// Users write to a component, which returns every message.
     Component {
         #[command(flatten)]
@@ -207,6 +233,11 @@ fn main() -> ExitCode {
                     chat::run_fixed_rate(&target, &chat, rate).await
                 }
                 Command::Presence { target, changes } => fanout::presence(&target, changes).await,
+                Command::Room { target, group } => groups::room(&target, &group).await,
+                Command::Publish { target, group } => groups::publish(&target, &group).await,
+                Command::Members { target, group, members } => {
+                    groups::members(&target, &group, members).await
+                }
                 Command::Component { target, service, chat } => {
                     service::component(&target, &service, &chat).await
                 }

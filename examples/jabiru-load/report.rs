@@ -11,13 +11,12 @@ pub struct Report {
 impl Report {
     /// Adds a figure, rounded to three digits or more.
     pub fn figure(&mut self, name: &'static str, figure: f64) {
-        let digits = match figure.abs() {
-            figure if figure >= 1_000.0 => 0,
-            figure if figure >= 10.0 => 1,
-            _ => 3,
-        };
-        let scale = 10f64.powi(digits);
-        self.lines.push((name, Value::from((figure * scale).round() / scale)));
+        self.lines.push((name, Value::from(round(figure))));
+    }
+
+    /// Adds a figure that was measured several times.
+    pub fn figures(&mut self, name: &'static str, figures: &[f64]) {
+        self.lines.push((name, figures.iter().copied().map(round).collect()));
     }
 
     /// Adds a count.
@@ -38,4 +37,14 @@ impl Report {
             println!("{:width$}  {value}", name.replace('_', " "));
         }
     }
+}
+
+fn round(figure: f64) -> f64 {
+    let digits = match figure.abs() {
+        figure if figure >= 1_000.0 => 0,
+        figure if figure >= 10.0 => 1,
+        _ => 3,
+    };
+    let scale = 10f64.powi(digits);
+    (figure * scale).round() / scale
 }
