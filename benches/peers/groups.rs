@@ -50,7 +50,9 @@ fn start() -> (Vec<Box<dyn Service>>, Setup) {
 fn load(setup: &Setup, service: &dyn Service, users: usize, command: &str) -> Value {
     let users = ["--users", &users.to_string(), "--sources", SOURCES];
     setup.load("register", service, false, &users);
-    let command = format!("{command} --mechanism plain --rounds {}", setup.runs);
+    // Jabiru offers PLAIN only with TLS
+    let mechanism = if service.name().starts_with("Jabiru") { "scram1" } else { "plain" };
+    let command = format!("{command} --mechanism {mechanism} --rounds {}", setup.runs);
     let words: Vec<&str> = command.split(' ').chain(users).collect();
     setup.load(words[0], service, false, &words[1..])
 }
