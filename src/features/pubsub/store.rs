@@ -19,6 +19,7 @@ use jabiru_xmpp::jid::{BareJid, Jid};
 use serde::{Deserialize, Serialize};
 
 use crate::pubsub::affiliation::Affiliation;
+use crate::pubsub::creator_mark::{CreatorMark, Marked};
 use crate::pubsub::options::NodeOptions;
 
 /// The tables for one kind of nodes. The key of a node is its name. The other keys are the name of
@@ -26,11 +27,11 @@ use crate::pubsub::options::NodeOptions;
 #[derive(Debug)]
 pub(crate) struct Tables {
     pub(crate) nodes: OwnerTable<str, NodeOptions>,
-    pub(crate) items: OwnerTable<str, Item>,
-    pub(crate) subscribers: OwnerTable<str, Subscriber>,
-    pub(crate) affiliations: OwnerTable<str, Affiliation>,
+    pub(crate) items: OwnerTable<str, Marked<Item>>,
+    pub(crate) subscribers: OwnerTable<str, Marked<Subscriber>>,
+    pub(crate) affiliations: OwnerTable<str, Marked<Affiliation>>,
     /// Subscriptions that wait for approval.
-    pub(crate) pending: OwnerTable<str, Subscriber>,
+    pub(crate) pending: OwnerTable<str, Marked<Subscriber>>,
 }
 
 pub(crate) const OF_ACCOUNTS: Tables = Tables {
@@ -230,6 +231,35 @@ impl<'a> NodeStore<'a> {
         self.durable.loaded(self.owner)
     }
 
+    /// The mark of a service's node that exists.
+    fn mark(&self) -> Result<Option<CreatorMark>, StoreError> {
+        let node = self.owner.split_once('/').map(|(_, node)| self.node(node)).transpose()?;
+        Ok(node.flatten().and_then(|node| node.origin).map(|origin| CreatorMark::of(&origin.payer)))
+    }
+
+    /// The caller has read the node before, so reading it again does not fail.
+    fn marked<V>(&self, value: V) -> Marked<V> {
+        Marked(value, self.mark().ok().flatten())
+    }
+
+    fn get<V: RowValue>(
+        &self,
+        table: &OwnerTable<str, Marked<V>>,
+        key: &str,
+    ) -> Result<Option<V>, StoreError> {
+        let Some(row) = self.rows()?.get(table, key)? else { return Ok(None) };
+        Ok(row.of_node(self.mark()?))
+    }
+
+    fn starting_with<V: RowValue>(
+        &self,
+        table: &OwnerTable<str, Marked<V>>,
+        prefix: &[u8],
+    ) -> Result<Vec<(String, V)>, StoreError> {
+        let (rows, mark) = (self.rows()?.starting_with(table, prefix)?, self.mark()?);
+        Ok(rows.into_iter().filter_map(|(key, row)| Some((key, row.of_node(mark)?))).collect())
+    }
+
     /// A counter that increases by one with each write to a node or an item, and with other writes.
     ///
     /// # Errors
@@ -283,7 +313,7 @@ impl<'a> NodeStore<'a> {
     /// # Errors
     /// [`StoreError`].
     pub fn item(&self, node: &str, id: &str) -> Result<Option<Item>, StoreError> {
-        let Some(item) = self.rows()?.get(&self.tables().items, &key_in(node, id))? else {
+        let Some(item) = self.get(&self.tables().items, &key_in(node, id))? else {
             return Ok(None);
         };
         Ok((item.time >= self.live_since(node)?).then_some(item))
@@ -314,7 +344,7 @@ impl<'a> NodeStore<'a> {
     /// [`StoreError`].
     pub fn stored_items(&self, node: &str) -> Result<Vec<(String, Item)>, StoreError> {
         let prefix = key_in(node, "");
-        let mut items = self.rows()?.starting_with(&self.tables().items, prefix.as_bytes())?;
+        let mut items = self.starting_with(&self.tables().items, prefix.as_bytes())?;
         items.iter_mut().for_each(|(key, _)| key.replace_range(..prefix.len(), ""));
         items.sort_by(|(a_id, a), (b_id, b)| (b.time, b_id.as_str()).cmp(&(a.time, a_id.as_str())));
         Ok(items)
@@ -331,7 +361,7 @@ impl<'a> NodeStore<'a> {
     ///
     /// [`StoreError`].
     pub fn item_metadata(&self) -> Result<Vec<ItemMetadata>, StoreError> {
-        let rows = self.rows()?.all(&self.tables().items)?;
+        let rows = self.starting_with(&self.tables().items, b"")?;
         let metadata = |(key, Item { time, payload, publisher }): (String, Item)| {
             let (node, id) = split_key(&key)?;
             let bytes = self.item_bytes(node, id, &payload);
@@ -349,8 +379,7 @@ impl<'a> NodeStore<'a> {
     ///
     /// [`StoreError`].
     pub fn subscribers(&self, node: &str) -> Result<Vec<Jid>, StoreError> {
-        let rows =
-            self.rows()?.starting_with(&self.tables().subscribers, key_in(node, "").as_bytes())?;
+        let rows = self.starting_with(&self.tables().subscribers, key_in(node, "").as_bytes())?;
         Ok(rows.into_iter().map(|(_, subscriber)| subscriber.0).collect())
     }
 
@@ -360,7 +389,7 @@ impl<'a> NodeStore<'a> {
     ///
     /// [`StoreError`].
     pub fn all_subscriptions(&self) -> Result<Vec<(String, Jid)>, StoreError> {
-        let rows = self.rows()?.all(&self.tables().subscribers)?.into_iter();
+        let rows = self.starting_with(&self.tables().subscribers, b"")?.into_iter();
         rows.map(|(key, subscriber)| Ok((split_key(&key)?.0.to_owned(), subscriber.0))).collect()
     }
 
@@ -370,7 +399,7 @@ impl<'a> NodeStore<'a> {
     ///
     /// [`StoreError`].
     pub fn subscriber(&self, node: &str, reader: &BareJid) -> Result<Option<Jid>, StoreError> {
-        let row = self.rows()?.get(&self.tables().subscribers, &key_in(node, reader.as_str()))?;
+        let row = self.get(&self.tables().subscribers, &key_in(node, reader.as_str()))?;
         Ok(row.map(|subscriber| subscriber.0))
     }
 
@@ -379,7 +408,7 @@ impl<'a> NodeStore<'a> {
     /// # Errors
     /// [`StoreError`].
     pub fn pending(&self, node: &str, reader: &BareJid) -> Result<Option<Jid>, StoreError> {
-        let row = self.rows()?.get(&self.tables().pending, &key_in(node, reader.as_str()))?;
+        let row = self.get(&self.tables().pending, &key_in(node, reader.as_str()))?;
         Ok(row.map(|subscriber| subscriber.0))
     }
 
@@ -389,7 +418,7 @@ impl<'a> NodeStore<'a> {
     /// [`StoreError`].
     pub fn all_pending(&self, node: Option<&str>) -> Result<Vec<(String, Jid)>, StoreError> {
         let prefix = node.map(|node| key_in(node, "")).unwrap_or_default();
-        let rows = self.rows()?.starting_with(&self.tables().pending, prefix.as_bytes())?;
+        let rows = self.starting_with(&self.tables().pending, prefix.as_bytes())?;
         rows.into_iter().map(|(key, jid)| Ok((split_key(&key)?.0.to_owned(), jid.0))).collect()
     }
 
@@ -401,7 +430,7 @@ impl<'a> NodeStore<'a> {
         if self.is_account() && jid == self.address {
             return Ok(Affiliation::Owner);
         }
-        let stored = self.rows()?.get(&self.tables().affiliations, &key_in(node, jid.as_str()))?;
+        let stored = self.get(&self.tables().affiliations, &key_in(node, jid.as_str()))?;
         Ok(stored.unwrap_or(Affiliation::None))
     }
 
@@ -415,8 +444,7 @@ impl<'a> NodeStore<'a> {
         if own != Affiliation::None || jid.local().is_none() {
             return Ok(own);
         }
-        let of_domain =
-            self.rows()?.get(&self.tables().affiliations, &key_in(node, jid.domain()))?;
+        let of_domain = self.get(&self.tables().affiliations, &key_in(node, jid.domain()))?;
         Ok(of_domain.filter(|found| *found == Affiliation::Outcast).unwrap_or(own))
     }
 
@@ -429,7 +457,7 @@ impl<'a> NodeStore<'a> {
         node: Option<&str>,
     ) -> Result<Vec<(String, BareJid, Affiliation)>, StoreError> {
         let prefix = node.map(|node| key_in(node, "")).unwrap_or_default();
-        let rows = self.rows()?.starting_with(&self.tables().affiliations, prefix.as_bytes())?;
+        let rows = self.starting_with(&self.tables().affiliations, prefix.as_bytes())?;
         let read = |(key, affiliation): (String, Affiliation)| {
             let (node, jid) = key.split_once('\0')?;
             Some((node.to_owned(), BareJid::parse(jid).ok()?, affiliation))
@@ -506,8 +534,14 @@ impl<'a> NodeStore<'a> {
         let (table, key) = (&self.tables().affiliations, key_in(node, jid.as_str()));
         match new {
             Affiliation::None => table.remove(self.owner, &key),
-            _ => table.put(self.owner, &key, &new),
+            _ => table.put(self.owner, &key, &self.marked(new)),
         }
+    }
+
+    /// Returns the change that makes `creator` the owner of a service's node that it is creating.
+    pub(super) fn put_creator(&self, node: &str, creator: &BareJid) -> DurableChange {
+        let owner = Marked(Affiliation::Owner, Some(CreatorMark::of(creator)));
+        self.tables().affiliations.put(self.owner, &key_in(node, creator.as_str()), &owner)
     }
 
     /// Returns the changes that remove what `user` has in a node, except a ban.
@@ -530,7 +564,7 @@ impl<'a> NodeStore<'a> {
         self.tables().pending.put(
             self.owner,
             &key_in(node, jid.bare_str()),
-            &Subscriber(jid.clone()),
+            &self.marked(Subscriber(jid.clone())),
         )
     }
 
@@ -552,14 +586,14 @@ impl<'a> NodeStore<'a> {
 
     /// Returns the change that stores an item. An existing item with the same id is replaced.
     pub fn put_item(&self, node: &str, id: &str, item: &Item) -> DurableChange {
-        self.tables().items.put(self.owner, &key_in(node, id), item)
+        self.tables().items.put(self.owner, &key_in(node, id), &self.marked(item.clone()))
     }
 
     /// Returns the change that subscribes `jid` to a node. A user has at most one subscription per
     /// node, so this replaces an earlier subscription with the same bare JID.
     pub fn put_subscriber(&self, node: &str, jid: &Jid) -> DurableChange {
         let key = key_in(node, jid.bare_str());
-        self.tables().subscribers.put(self.owner, &key, &Subscriber(jid.clone()))
+        self.tables().subscribers.put(self.owner, &key, &self.marked(Subscriber(jid.clone())))
     }
 
     /// Returns the change that removes a subscriber of a node.

@@ -34,7 +34,7 @@ impl NodeContext<'_> {
                 store.apply_changes(Vec::new(), node, &self.stored_ids()?).await?;
                 let mut changes = vec![store.put_node(node, &options)];
                 if !self.is_host() {
-                    changes.push(store.set_affiliation(node, &self.actor, Affiliation::Owner));
+                    changes.push(store.put_creator(node, &self.actor));
                 }
                 store.commit(changes).await?;
             }
