@@ -65,6 +65,11 @@ impl Federation {
         let mut rules = config.s2s_manager.clone().normalised().unwrap_or_default();
         rules.enabled = config.has_federation();
         let resolver = Arc::new(S2sResolver::new(&rules).map_err(ServerStartError::Resolver)?);
+        let dns = Arc::clone(&resolver);
+        Pubsub::of(modules).set_name_lookup(Box::new(move |name, parent| {
+            let dns = Arc::clone(&dns);
+            Box::pin(async move { dns.has_own_server(&name, &parent).await.ok() })
+        }));
         let limits = config.s2s.limits();
         let bytes_max = limits.stanza_bytes_max;
         let trust =

@@ -5,6 +5,7 @@ use crate::servers::dns::{Dns, srv};
 use crate::servers::person::Person;
 use crate::servers::service::{Plan, Service, prepare, start};
 use crate::services::{A, B};
+use crate::support::free_port;
 
 const SERVICE: &str = "pubsub.a.example";
 
@@ -54,4 +55,34 @@ fn server_that_the_dns_names_keeps_the_default_name() {
     juliet.send(&format!("<iq type='get' id='1' to='{SERVICE}'>{query}</iq>"));
     let answer = juliet.read_until("</iq>");
     assert!(answer.contains("category='server'"), "{answer}");
+}
+
+/// The answer to a request for the default name, if the DNS has it and the domain itself at these
+/// loopback addresses. Nothing listens at the port.
+fn answer_with_dns(service: [u8; 4], domain: [u8; 4]) -> String {
+    let (dns, port) = (Dns::start(), free_port());
+    for (name, address) in [(SERVICE, service), (A, domain)] {
+        dns.service(
+            &format!("_xmpp-server._tcp.{name}"),
+            vec![srv(0, port, &format!("x.{name}."))],
+        );
+        dns.address(&format!("x.{name}"), address);
+    }
+    let services = start(vec![Plan::new(A).resolver(&dns).rules("private_addresses = true")]);
+    let mut juliet = Person::online(&services[0], 0, "juliet");
+    let create = "<pubsub xmlns='http://jabber.org/protocol/pubsub'><create/></pubsub>";
+    juliet.send(&format!("<iq type='set' id='1' to='{SERVICE}'>{create}</iq>"));
+    juliet.read_until("</iq>")
+}
+
+#[test]
+fn server_that_is_down_keeps_the_default_name() {
+    let answer = answer_with_dns([127, 0, 0, 2], [127, 0, 0, 1]);
+    assert!(answer.contains("<remote-server-timeout"), "{answer}");
+}
+
+#[test]
+fn default_name_that_leads_to_the_domain_is_served() {
+    let answer = answer_with_dns([127, 0, 0, 1], [127, 0, 0, 1]);
+    assert!(answer.contains("<create node="), "{answer}");
 }

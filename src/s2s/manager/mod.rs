@@ -20,6 +20,7 @@ mod link_writer;
 pub mod links;
 #[cfg(test)]
 mod order_simulation;
+mod own_server;
 pub mod public_address;
 pub mod received_stanza;
 pub mod resolver;

@@ -10,7 +10,7 @@ mod entry;
 mod fan_out;
 mod home;
 pub(super) mod ledger;
-mod names;
+pub mod names;
 
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -51,6 +51,7 @@ pub struct Pubsub {
     /// Whether this server talks to other servers.
     federates: bool,
     router: OnceLock<Weak<Router>>,
+    dns: OnceLock<names::Dns>,
     /// For default names: whether another server answers at the name. `None` until that is known.
     foreign_names: DashMap<Box<str>, watch::Receiver<Option<bool>>>,
     keeper: Arc<ItemKeeper>,
@@ -73,6 +74,7 @@ impl Pubsub {
             further_names,
             federates,
             router: OnceLock::new(),
+            dns: OnceLock::new(),
             foreign_names: DashMap::new(),
             keeper: Arc::default(),
             subscriber_counts: AccountRowCache::new(CACHED_MAX),

@@ -2,25 +2,26 @@
 //!
 //! An operator has not asked for the default name `pubsub.DOMAIN`, so the service leaves it to
 //! whoever has it: a component, a server that the configuration names, or a server that the DNS
-//! names. The last is found out by asking, at the first stanza for the name. With its first node,
-//! the service has claimed the name, and asks no more.
+//! names. The last is found out at the first stanza for the name, by asking both the DNS and the
+//! name itself. With its first node, the service has claimed the name, and asks no more.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use dashmap::Entry;
+use futures::future::BoxFuture;
 use jabiru_cluster::protocol::Capability;
 use jabiru_router::Router;
 use jabiru_router::extension::Modules;
-use jabiru_util::info;
 use jabiru_util::supervision::spawn;
-use jabiru_xmpp::jid::Jid;
+use jabiru_util::warn;
+use jabiru_xmpp::jid::Domain;
 use jabiru_xmpp::kind::{IqType, Kind};
 use jabiru_xmpp::namespaces::DISCO_INFO;
 use jabiru_xmpp::stanza::Stanza;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::pubsub::service::{Pubsub, ledger};
 
@@ -30,7 +31,26 @@ const DEFAULT_PREFIX: &str = "pubsub.";
 /// How long stanzas wait to learn whether another server has a name. This is an unmeasured default.
 const PROBE_WAIT_MAX: Duration = Duration::from_secs(3);
 
+/// The pause before the DNS is asked again after a failure. This is an unmeasured default.
+const DNS_RETRY_PAUSE: Duration = Duration::from_secs(10);
+
+/// Asks the DNS whether a name has another server than its parent. `None`: the DNS does not answer.
+pub type NameLookup = dyn Fn(Domain, Domain) -> BoxFuture<'static, Option<bool>> + Send + Sync;
+
+pub(super) struct Dns(Box<NameLookup>);
+
+impl std::fmt::Debug for Dns {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Dns")
+    }
+}
+
 impl Pubsub {
+    /// Says how the DNS is asked. Only the first call counts.
+    pub fn set_name_lookup(&self, lookup: Box<NameLookup>) {
+        let _ = self.dns.set(Dns(lookup));
+    }
+
     /// A test that reads no tables, and that most domains fail.
     pub(super) fn has_form_of_name(&self, name: &str) -> bool {
         name.starts_with(DEFAULT_PREFIX) || self.is_configured(name)
@@ -109,20 +129,49 @@ impl Pubsub {
 
 /// Asks whether another server has `name`. A late answer counts too.
 async fn probe(router: Arc<Router>, name: String, is_foreign: watch::Sender<Option<bool>>) {
-    let from = name.strip_prefix(DEFAULT_PREFIX).and_then(|domain| Jid::parse(domain).ok());
-    let query = format!("<query xmlns='{DISCO_INFO}'/>").into();
-    let request = Stanza::new(Kind::Iq(IqType::Get), from, Jid::parse(&name).ok(), query);
-    let mut answer = std::pin::pin!(router.outbound_iqs.send(request));
-    let answer = match timeout(PROBE_WAIT_MAX, &mut answer).await {
-        Ok(answer) => answer,
+    let parent = name.strip_prefix(DEFAULT_PREFIX).unwrap_or_default();
+    let (Ok(name), Ok(parent)) = (Domain::parse(&name), Domain::parse(parent)) else { return };
+    // a server that shares its address with ours is found only by its answer
+    let mut verdict = std::pin::pin!(async {
+        tokio::select! {
+            true = is_elsewhere_in_dns(&router.modules, &name, &parent) => true,
+            true = is_answered(&router, &name, &parent) => true,
+            else => false,
+        }
+    });
+    let verdict = match timeout(PROBE_WAIT_MAX, &mut verdict).await {
+        Ok(verdict) => verdict,
         Err(_) => {
             is_foreign.send_replace(Some(false));
-            answer.await
+            verdict.await
         }
     };
-    let is_answered = answer.is_some_and(|answer| answer.kind == Kind::Iq(IqType::Result));
-    if is_answered {
-        info!(%name, "another server has the name of the publish-subscribe service, and keeps it");
+    if verdict {
+        warn!(
+            %name,
+            "another server has the name of the publish-subscribe service, and keeps it; if the \
+             name leads to this server, add it to pubsub.domains"
+        );
     }
-    is_foreign.send_replace(Some(is_answered));
+    is_foreign.send_replace(Some(verdict));
+}
+
+async fn is_elsewhere_in_dns(modules: &Modules, name: &Domain, parent: &Domain) -> bool {
+    let pubsub = Pubsub::of(modules);
+    while let Some(Dns(lookup)) = pubsub.dns.get()
+        && pubsub.may_yield(modules, name.as_str())
+    {
+        match lookup(name.clone(), parent.clone()).await {
+            Some(is_elsewhere) => return is_elsewhere,
+            None => sleep(DNS_RETRY_PAUSE).await,
+        }
+    }
+    false
+}
+
+async fn is_answered(router: &Router, name: &Domain, parent: &Domain) -> bool {
+    let (from, to) = (Some(parent.clone().into()), Some(name.clone().into()));
+    let query = format!("<query xmlns='{DISCO_INFO}'/>").into();
+    let answer = router.outbound_iqs.send(Stanza::new(Kind::Iq(IqType::Get), from, to, query));
+    answer.await.is_some_and(|answer| answer.kind == Kind::Iq(IqType::Result))
 }
