@@ -20,7 +20,7 @@ use jabiru_store::engine::StoreError;
 use jabiru_util::supervision::spawn;
 use jabiru_util::warn;
 use jabiru_xmpp::circular::Circular;
-use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
+use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::namespaces::{AVATAR_METADATA, OLD_BOOKMARKS};
 use jabiru_xmpp::stanza::Stanza;
 
@@ -64,7 +64,7 @@ pub(super) struct RemotePepClients {
     /// before they arrive.
     pub(super) is_complete: bool,
     /// The online clients, and the PEP nodes whose events they want.
-    pub(super) clients: BTreeMap<FullJid, PepInterests>,
+    pub(super) clients: BTreeMap<Jid, PepInterests>,
 }
 
 impl Default for PepNotifier {

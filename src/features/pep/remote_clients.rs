@@ -14,7 +14,7 @@ use jabiru_session_manager::access_model::AccessModel;
 use jabiru_session_manager::pep_interests::{PepInterests, PepNodeNames};
 use jabiru_store::engine::StoreError;
 use jabiru_util::warn;
-use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
+use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{Kind, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
 
@@ -55,7 +55,8 @@ impl PepNotifier {
         stanza: &Stanza,
     ) {
         let (Some(from), Some(to)) = (&stanza.from, &stanza.to) else { return };
-        let (Some(client), account) = (from.to_full(), to.bare()) else { return };
+        // a gateway may send its presence from its bare address
+        let (client, account) = (from.clone(), to.bare());
         match stanza.kind {
             Kind::Presence(PresenceType::Available) => {
                 self.add_remote_client(router, account, client, stanza)
@@ -86,7 +87,7 @@ impl PepNotifier {
         self: &Arc<Self>,
         router: &Arc<dyn RouterHandle>,
         account: BareJid,
-        client: FullJid,
+        client: Jid,
         presence: &Stanza,
     ) {
         let Some(client_caps) = ClientCaps::in_presence(presence) else { return };
@@ -112,7 +113,7 @@ impl PepNotifier {
         match known {
             Some(nodes) => self.queue_last_items_to_remote(router, account, client, nodes),
             None => {
-                let request = capabilities_request(&client_caps, account.into(), client.into());
+                let request = capabilities_request(&client_caps, account.into(), client);
                 router.apply_effects(vec![Effect::Route(request)]);
             }
         }
@@ -138,7 +139,7 @@ impl PepNotifier {
         self: &Arc<Self>,
         router: &Arc<dyn RouterHandle>,
         account: BareJid,
-        client: FullJid,
+        client: Jid,
         nodes: PepNodeNames,
     ) {
         if nodes.is_empty() {
@@ -161,14 +162,14 @@ impl PepNotifier {
         &self,
         router: &dyn RouterHandle,
         account: &BareJid,
-        client: &FullJid,
+        client: &Jid,
         nodes: &PepNodeNames,
     ) -> Result<(), StoreError> {
         let reader = client.bare();
         let (modules, when) = (router.modules(), SendLastItem::Online);
         for node in self.nodes_to_send(modules, (account, &reader), nodes, when)? {
             if let Some(event) = last_event(router, account, &node, &reader)? {
-                let to = Some(client.clone().into());
+                let to = Some(client.clone());
                 router.apply_effects(vec![Effect::Route(Stanza { to, ..event })]);
             }
         }
@@ -199,9 +200,9 @@ impl PepNotifier {
             let interested = remote.clients.iter().filter(|(client, interests)| {
                 interests.nodes.contains(node)
                     && readers.contains(&client.bare())
-                    && !is_subscribed(&subscribers, client.as_jid())
+                    && !is_subscribed(&subscribers, client)
             });
-            recipients.extend(interested.map(|(client, _)| client.as_jid().clone()));
+            recipients.extend(interested.map(|(client, _)| client.clone()));
             was_complete = std::mem::replace(&mut remote.is_complete, true);
         }
         let event = xml::event_for(event, recipients.len(), COPIES_BYTES_MAX);
