@@ -20,7 +20,9 @@ use crate::operator::command::{ActionName, CommandResult, Printed, Terminal};
 use crate::operator::reach::Reach;
 use crate::operator::scope::Scope;
 use crate::operator::text::{counted_table, escape_xml, format_time, join_lines, or_dash, table};
-use crate::operator::{ActionError, ActionResult, check_text, done, parse_account, parse_limit};
+use crate::operator::{
+    ActionError, ActionResult, LIST_LIMIT_MAX, check_text, done, parse_account, parse_limit,
+};
 use crate::pubsub::options::{NodeOptions, UNSUPPORTED};
 use crate::pubsub::pages::ANSWER_BYTES_MAX;
 use crate::pubsub::request::NODE_BYTES_MAX;
@@ -272,6 +274,10 @@ struct ItemListQuery {
     /// Where the page starts: the value of `next` from the previous page.
     #[arg(skip)]
     from: Option<String>,
+    /// Maximum number of items on the page. A page of large items has fewer.
+    #[arg(skip = Some(LIST_LIMIT_MAX))]
+    #[schema(minimum = 1, maximum = 1000, default = 100)]
+    limit: Option<usize>,
 }
 
 /// Selects the nodes to list.
@@ -509,7 +515,13 @@ async fn show(modules: &Modules, OfNode { address, node }: OfNode) -> ActionResu
 type ItemPage = (Vec<(String, Item)>, Option<String>);
 
 /// A page of items, the oldest first. `from` has the form `TIME ID`.
-fn item_page(store: &NodeStore<'_>, node: &str, from: Option<&str>) -> ActionResult<ItemPage> {
+fn item_page(
+    store: &NodeStore<'_>,
+    node: &str,
+    from: Option<&str>,
+    limit: Option<usize>,
+) -> ActionResult<ItemPage> {
+    let limit = parse_limit(limit)?;
     let from =
         from.unwrap_or("0 ").split_once(' ').and_then(|(time, id)| Some((time.parse().ok()?, id)));
     let from: (u64, &str) =
@@ -518,7 +530,7 @@ fn item_page(store: &NodeStore<'_>, node: &str, from: Option<&str>) -> ActionRes
     for (id, item) in
         store.items(node)?.into_iter().rev().filter(|(id, it)| (it.time, id.as_str()) >= from)
     {
-        if bytes >= ANSWER_BYTES_MAX {
+        if bytes >= ANSWER_BYTES_MAX || page.len() >= limit {
             return Ok((page, Some(format!("{} {id}", item.time))));
         }
         bytes += store.item_bytes(node, &id, &item.payload);
@@ -529,10 +541,10 @@ fn item_page(store: &NodeStore<'_>, node: &str, from: Option<&str>) -> ActionRes
 
 async fn items(
     modules: &Modules,
-    ItemListQuery { address, node, from }: ItemListQuery,
+    ItemListQuery { address, node, from, limit }: ItemListQuery,
 ) -> ActionResult<PublishedItemList> {
     let (owner, _) = find(modules, &address, &node).await?;
-    let (items, next) = item_page(&owner.store(&modules.durable), &node, from.as_deref())?;
+    let (items, next) = item_page(&owner.store(&modules.durable), &node, from.as_deref(), limit)?;
     let item = |(id, item): (String, Item)| PublishedItem {
         id,
         published: item.time / 1_000,
@@ -545,7 +557,7 @@ async fn items(
 /// The first page also has the settings. A node that was deleted meanwhile has no elements.
 async fn export_page(
     modules: &Modules,
-    ItemListQuery { address, node, from }: ItemListQuery,
+    ItemListQuery { address, node, from, limit }: ItemListQuery,
 ) -> ActionResult<ExportPage> {
     let (owner, options) = match find(modules, &address, &node).await {
         Err(ActionError::Missing(_)) => return Ok(ExportPage { elements: Vec::new(), next: None }),
@@ -557,7 +569,7 @@ async fn export_page(
     } else {
         Vec::new()
     };
-    let (items, next) = item_page(&store, &node, from.as_deref())?;
+    let (items, next) = item_page(&store, &node, from.as_deref(), limit)?;
     parts.extend(items.iter().map(|(id, item)| {
         let item = transfer::export_item(id, item).attr("time", item.time.to_string());
         Element::new("items", PUBSUB).attr("node", node.as_str()).child(item)
@@ -574,7 +586,10 @@ pub(super) fn export(terminal: &Terminal<'_>) -> CommandResult<Vec<Element>> {
     for NodeSummary { address, node, .. } in
         terminal.call_for_all(LIST, &NodeListQuery::default())?.nodes
     {
-        let all = terminal.call_for_all(EXPORT, &ItemListQuery { address, node, from: None })?;
+        let all = terminal.call_for_all(
+            EXPORT,
+            &ItemListQuery { address, node, from: None, limit: Some(LIST_LIMIT_MAX) },
+        )?;
         elements.extend(
             all.elements.iter().filter_map(|text| Element::parse(text.as_bytes(), "").ok()),
         );

@@ -100,7 +100,8 @@ impl NodeContext<'_> {
         }
         let Some(subscribed) = store.subscriber(node, &self.actor)? else {
             if store.pending(node, &self.actor)?.is_none() {
-                return Err(pubsub_error(StanzaCondition::UnexpectedRequest, "not-subscribed"));
+                let error = pubsub_error(StanzaCondition::UnexpectedRequest, "not-subscribed");
+                return Err(error.with_type(ErrorType::Cancel));
             }
             store.commit(vec![store.remove_pending(node, &self.actor)]).await?;
             return Ok(Outcome::default());

@@ -16,12 +16,13 @@ use jabiru_xmpp::jid::BareJid;
 
 use crate::pubsub::affiliation::Affiliation;
 use crate::pubsub::service::Pubsub;
-use crate::pubsub::service::ledger::{LINKS, USAGE};
+use crate::pubsub::service::ledger::{CHANGE_TIME_MAX, LINKS, USAGE};
 use crate::pubsub::store::RowOwner;
 
 /// Has the home node of the node with this [`RowOwner::name`] remove the accounts from it.
 const FORGET: Service<(String, EndedAccounts), Result<(), ChangeError>> =
     Service::new(164, "ended accounts in pubsub nodes", Codec::POSTCARD, Codec::POSTCARD)
+        .deadline(CHANGE_TIME_MAX)
         .since(Protocol::V4);
 
 /// Number of nodes that are changed at the same time.

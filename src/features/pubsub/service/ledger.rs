@@ -3,6 +3,7 @@
 //! afterwards; their readers, and those of the directory, check them against the node.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
@@ -33,10 +34,15 @@ pub(in crate::pubsub) const LINKS: OwnerTable<str, Link> =
 pub(in crate::pubsub) const USAGE: OwnerTable<str, u64> =
     OwnerTable::of_names(165, "storage of pubsub nodes");
 
+/// The deadline of a call that stores rows. It is longer than a change waits for a database by
+/// default.
+pub(super) const CHANGE_TIME_MAX: Duration = Duration::from_secs(40);
+
 /// Changes a reservation at the payer's home node. The answer is the reservation afterwards, or
 /// `None` if the payer may have no further node.
 const RESERVE: Service<Reservation, Result<Option<u64>, ChangeError>> =
     Service::new(162, "storage of pubsub nodes", Codec::POSTCARD, Codec::POSTCARD)
+        .deadline(CHANGE_TIME_MAX)
         .since(Protocol::V4);
 
 /// Reservations change in steps of this size, so that few publications need the payer's home node.
