@@ -30,6 +30,9 @@ const VERSIONED_MAX: usize = 5_000;
 /// The size of the items in one message of that list, below what other servers accept.
 const MESSAGE_BYTES: usize = 64 << 10;
 
+/// The same for clients of this server. Movim keeps only the last message of a list.
+const LOCAL_MESSAGE_BYTES: usize = 240 << 10;
+
 type Entries = Vec<(BareJid, AffiliationEntry)>;
 
 impl RoomState {
@@ -152,8 +155,9 @@ impl RoomHandler<'_> {
     /// the rest gets the whole list again.
     fn send_list_messages(&mut self, entries: &Entries, version: &str) {
         let mut parts = vec![Vec::new()];
+        let bytes_max = if self.context.is_local { LOCAL_MESSAGE_BYTES } else { MESSAGE_BYTES };
         for (account, entry) in entries {
-            if parts.last().is_some_and(|part| part.len() > MESSAGE_BYTES) {
+            if parts.last().is_some_and(|part| part.len() > bytes_max) {
                 parts.push(Vec::new());
             }
             if let Some(part) = parts.last_mut() {

@@ -172,6 +172,12 @@ impl RoomHandler<'_> {
 
     /// Sets an affiliation in the place that [`Self::prepare_entries`] has chosen.
     pub(super) fn set_entry(&mut self, account: &BareJid, entry: AffiliationEntry) {
+        let before = self.state.affiliation(account);
+        if before == Affiliation::Outcast
+            || before < Affiliation::Member && self.state.stored.settings.is_members_only
+        {
+            self.step.admitted.push(account.clone());
+        }
         let had_entry = self.state.entry(account).is_some();
         let accounts = &mut self.state.home.rows.accounts;
         if self.in_rows.contains(account) {

@@ -20,6 +20,7 @@ use crate::muc::fan_out;
 use crate::muc::handler::{Origin, RoomHandler};
 use crate::muc::limits::{ROOM_BYTES_MAX, SUBJECT_LIMIT};
 use crate::muc::rates::Traffic;
+use crate::muc::retraction::check_retractions;
 use crate::muc::room_parts::{HistoryMessage, Occupant};
 use crate::muc::settings::Whois;
 use crate::muc::stanzas;
@@ -55,6 +56,7 @@ impl RoomHandler<'_> {
         }
         let stanza = &self.input.stanza;
         fan_out::check_message(self.state, stanza)?;
+        check_retractions(stanza)?;
         let content = Content::of(stanza);
         if !self.admit_message(content)? || content == Content::Text && !self.admit_text() {
             return Ok(());
@@ -216,6 +218,8 @@ impl RoomHandler<'_> {
         if !self.admit_message(Content::of(stanza))? {
             return Ok(());
         }
+        check_retractions(stanza)?;
+        self.own_retraction(&sender)?;
         let nick = stanza.to.as_ref().and_then(Jid::resource).unwrap_or_default();
         let recipient = self.state.occupant_by_nick(nick).ok_or(StanzaCondition::ItemNotFound)?;
         let mut message = stanzas::occupant_message(self.state, &sender, stanza, None)?;

@@ -174,7 +174,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
         .http("set_room_settings", "PUT /rooms/{room}/settings", Scope::RoomsWrite)
         .status(204, "changed")
         .missing(MISSING)
-        .status(409, "the room is full");
+        .status(409, "the room is full, or is empty and would not be persistent");
     catalog
         .action(members)
         .command("room members", "List the owners, admins, members and bans of a chat room.")
@@ -463,8 +463,11 @@ async fn post(modules: &Modules, new: RoomPost) -> ActionResult<PostedRoomMessag
         && modules.accounts.auth_service(author).is_none()
     {
         modules.durable.load(author.as_str()).await?;
-        if !modules.accounts.exists(author)? {
-            return Err(ActionError::argument("author", "there is no such account"));
+        if !modules.accounts.may_be_used(author)? {
+            return Err(ActionError::argument(
+                "author",
+                "there is no such account, or it is banned",
+            ));
         }
     }
     let body = Element::new("body", CLIENT).text(new.text).to_bytes(CLIENT);

@@ -3,7 +3,6 @@
 //! register without asking their users, so it grants neither voice nor entry.
 
 use bytes::Bytes;
-use jabiru_cluster::hash::stable_hash;
 use jabiru_session_manager::guests::is_guest;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::data_form::{FORM_TYPE, Field, FieldType, Form, SubmittedForm, invalid_form};
@@ -39,12 +38,8 @@ impl Registration {
     /// Whether the account has asked for messages, and knew the room's present password.
     pub(super) fn is_subscribed(&self, settings: &RoomSettings) -> bool {
         self.wants_messages == Some(true)
-            && (settings.password.is_empty() || self.password_hash == password_hash(settings))
+            && (settings.password.is_empty() || self.password_hash == settings.password_hash())
     }
-}
-
-fn password_hash(settings: &RoomSettings) -> u64 {
-    stable_hash(settings.password.as_bytes())
 }
 
 impl RoomHandler<'_> {
@@ -140,7 +135,7 @@ impl RoomHandler<'_> {
         let after = Registration {
             nick: if entry.is_some() { Box::default() } else { nick.clone() },
             wants_messages: wish.or(before.as_ref().and_then(|before| before.wants_messages)),
-            password_hash: password_hash(&self.state.stored.settings),
+            password_hash: self.state.stored.settings.password_hash(),
         };
         let registrations = self.state.home.rows.count(Counted::Registrations);
         let spare = if self.context.is_local { STRANGERS_MAX } else { REMOTE_STRANGERS_MAX };
@@ -153,6 +148,9 @@ impl RoomHandler<'_> {
         let entry = entry.map(|entry| AffiliationEntry { nick, ..entry });
         if entry.is_some() || before.as_ref() != Some(&after) {
             self.check_rate(Traffic::Request)?;
+        }
+        if !before.as_ref().is_some_and(|it| it.is_subscribed(&self.state.stored.settings)) {
+            self.step.admitted.push(account.clone());
         }
         let mut changes = RowChanges::new(&self.state.jid, self.access);
         changes.set_registration(account, before.as_ref(), Some(&after))?;

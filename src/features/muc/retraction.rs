@@ -22,6 +22,8 @@ use crate::muc::limits::{ID_LIMIT, REASON_LIMIT};
 use crate::muc::room_parts::{HistoryMessage, Occupant};
 use crate::muc::step::{RoomChange, RoomOutput, RoomRecipients};
 
+const CORRECTION: &str = "urn:xmpp:message-correct:0";
+
 /// A moderator's request to retract a message.
 struct RetractionRequest {
     /// The id that the room has assigned to the message (XEP-0359).
@@ -58,6 +60,36 @@ fn retracted_id(message: &Stanza) -> Option<String> {
     Some(retraction.or_else(|| elements.iter().find(is_old))?.attribute("id")?.to_owned())
 }
 
+pub(super) fn not_the_author() -> StanzaError {
+    StanzaError::from(StanzaCondition::Forbidden).with_text("only its author can retract a message")
+}
+
+/// Refuses a user's message that claims a moderation, or retracts more than the one message that
+/// [`retracted_id`] names. Clients believe such elements wherever they stand.
+pub(super) fn check_retractions(message: &Stanza) -> Result<(), StanzaError> {
+    let has = |word: &str| memchr::memmem::find(&message.payload, word.as_bytes()).is_some();
+    if !has("retract") && !has("moderat") {
+        return Ok(());
+    }
+    let id = retracted_id(message);
+    let is_forged = |one: &Element, named: Option<&str>| match one.ns.as_str() {
+        MODERATION | OLD_MODERATION => true,
+        RETRACTION | OLD_RETRACTION => {
+            one.name != "retract" || id.is_none() || named != id.as_deref()
+        }
+        _ => false,
+    };
+    for outer in message.elements().map_err(|_| StanzaCondition::BadRequest)? {
+        let named = outer.attribute("id");
+        let is_inner_forged = |inner: &Element| is_forged(inner, inner.attribute("id").or(named));
+        if is_forged(&outer, named) || outer.elements().any(is_inner_forged) {
+            return Err(StanzaError::from(StanzaCondition::Forbidden)
+                .with_text("a message can only retract one message of its author"));
+        }
+    }
+    Ok(())
+}
+
 /// The id of the message that a moderator or an author asks to retract; `None`: the stanza is no
 /// such request.
 pub fn requested_id(stanza: &Stanza) -> Option<String> {
@@ -89,6 +121,30 @@ fn tombstone(message: &Bytes, room: &BareJid, retracted: &Element) -> Option<Byt
     let remaining = elements.iter().filter(is_kept).chain([retracted]);
     remaining.for_each(|element| element.write(CLIENT, &mut payload));
     Some(Stanza { payload: payload.into(), ..stanza }.write())
+}
+
+/// If `message` is its author's correction (XEP-0308) of the message whose tombstone is `original`,
+/// returns its stanza id and its own tombstone.
+pub(super) fn tombstone_of_correction(
+    message: &Bytes,
+    room: &BareJid,
+    original: &Bytes,
+) -> Option<(String, Bytes)> {
+    memchr::memmem::find(message, b"replace")?;
+    let original = Stanza::parse_bytes(original.clone()).ok()?;
+    let (theirs, own) =
+        (original.elements().ok()?, Stanza::parse_bytes(message.clone()).ok()?.elements().ok()?);
+    let id_of = |all: &[Element], name: &str, ns: &str| {
+        // the elements of the room come last
+        Some(all.iter().rfind(|one| one.is(name, ns))?.attribute("id")?.to_owned())
+    };
+    if *id_of(&own, "replace", CORRECTION)? != *original.id?
+        || id_of(&own, "occupant-id", OCCUPANT_ID)? != id_of(&theirs, "occupant-id", OCCUPANT_ID)?
+    {
+        return None;
+    }
+    let retracted = theirs.iter().find(|one| one.is("retracted", RETRACTION))?;
+    Some((id_of(&own, "stanza-id", STANZA_ID)?, tombstone(message, room, retracted)?))
 }
 
 /// Whether `message` has the stanza id `id`, assigned by `room` (XEP-0359).
@@ -125,8 +181,7 @@ impl RoomHandler<'_> {
                 let is_retracted = elements.iter().any(|one| one.is("retracted", RETRACTION));
                 Ok((!is_retracted).then_some(id))
             }
-            Some(_) => Err(StanzaError::from(StanzaCondition::Forbidden)
-                .with_text("only its author can retract a message")),
+            Some(_) => Err(not_the_author()),
             None => Ok(None),
         }
     }
@@ -222,8 +277,8 @@ impl RoomHandler<'_> {
         Ok(())
     }
 
-    /// Replaces the history message that has this id with its tombstone. Returns `false` if the
-    /// history has no such message.
+    /// Replaces the history message that has this id, and its corrections, with tombstones. Returns
+    /// `false` if the history has no such message.
     ///
     /// A [`RoomChange`] cannot replace a message in the history: it can only remove at the start and
     /// append at the end. So this function removes all messages of the history and appends them
@@ -232,14 +287,26 @@ impl RoomHandler<'_> {
         self.step.retracted = Some(id.into());
         let room = self.state.jid.clone();
         let is_requested = |past: &HistoryMessage| has_stanza_id(&past.message, &room, id);
-        let Some(index) = self.state.history.iter().position(is_requested) else { return false };
-        let history: Vec<HistoryMessage> = self.state.history.iter().cloned().collect();
-        for (position, past) in history.into_iter().enumerate() {
-            let replaced = (position == index).then(|| tombstone(&past.message, &room, retracted));
-            let message = replaced.flatten().unwrap_or_else(|| past.message.clone());
+        let index = self.state.history.iter().position(is_requested);
+        let original = index.map(|index| &self.state.history[index].message);
+        let original = original.or(self.context.archived_message);
+        let Some(original) = original.and_then(|message| tombstone(message, &room, retracted))
+        else {
+            return false;
+        };
+        let replace = |(position, past): (usize, &HistoryMessage)| match Some(position) == index {
+            true => Some(original.clone()),
+            false => tombstone_of_correction(&past.message, &room, &original).map(|(_, it)| it),
+        };
+        let replaced = Vec::from_iter(self.state.history.iter().enumerate().map(replace));
+        if replaced.iter().all(Option::is_none) {
+            return false;
+        }
+        for (past, replaced) in self.state.history.clone().into_iter().zip(replaced) {
+            let message = replaced.unwrap_or_else(|| past.message.clone());
             let message = HistoryMessage { message, ..past };
             self.apply_change(RoomChange::HistoryMessage { message, removed: 1 });
         }
-        true
+        index.is_some()
     }
 }

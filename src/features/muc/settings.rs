@@ -1,5 +1,6 @@
 //! The configuration of a room, as its owner sets it (XEP-0045 §10.2).
 
+use jabiru_cluster::hash::stable_hash;
 use serde::{Deserialize, Serialize};
 
 /// Who may see the real addresses of occupants.
@@ -67,5 +68,12 @@ impl Default for RoomSettings {
             anyone_changes_subject: false,
             occupants_max: 0,
         }
+    }
+}
+
+impl RoomSettings {
+    /// Stands for the password in a registration.
+    pub(super) fn password_hash(&self) -> u64 {
+        stable_hash(self.password.as_bytes())
     }
 }

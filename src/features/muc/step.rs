@@ -209,6 +209,9 @@ pub struct RoomStep {
     /// The message that the step sends to all occupants.
     #[serde(skip)]
     pub said: Option<SaidMessage>,
+    /// Accounts and domains that may hear of messages after this step, and could not before.
+    #[serde(skip)]
+    pub admitted: Vec<BareJid>,
     /// The stanza id of the message that the step retracts.
     #[serde(skip)]
     pub retracted: Option<Box<str>>,

@@ -10,14 +10,21 @@ use crate::muc::state::{Listener, RoomState};
 use crate::muc::step::{RoomChange, RoomOutput, RoomRecipients, RoomStep};
 use crate::muc::tables::Counted;
 
+/// What a room asks of those who read it.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Admission {
+    /// Whether the room is only for members.
+    pub(super) is_group: bool,
+    pub(super) password_hash: Option<u64>,
+}
+
 /// The stanzas that one step sends, in order.
 #[derive(Debug)]
 pub struct StepStanzas {
     /// Serialised stanzas without a `to` attribute.
     pub stanzas: Vec<(RoomRecipients, Bytes)>,
     pub(super) audience: Arc<[Listener]>,
-    /// Whether the room is only for members.
-    pub(super) is_group: bool,
+    pub(super) admission: Admission,
     /// `false` if it is certain that no account has registered with the room.
     pub(super) may_have_registrations: bool,
     number: u64,
@@ -64,10 +71,12 @@ impl StepStanzas {
         if step.changes.iter().any(|change| !matches!(change, RoomChange::HistoryMessage { .. })) {
             bytes += size_of_val(&*audience);
         }
-        let (is_group, rows) = (state.stored.settings.is_members_only, &state.home.rows);
+        let (settings, rows) = (&state.stored.settings, &state.home.rows);
+        let password_hash = (!settings.password.is_empty()).then(|| settings.password_hash());
+        let admission = Admission { is_group: settings.is_members_only, password_hash };
         let may_have_registrations =
             rows.write_count.is_none() || rows.may_have(Counted::Registrations);
-        Self { stanzas: all, audience, is_group, may_have_registrations, number, bytes }
+        Self { stanzas: all, audience, admission, may_have_registrations, number, bytes }
     }
 
     /// The sessions of occupants that `recipients` stands for. For [`RoomRecipients::Addresses`]

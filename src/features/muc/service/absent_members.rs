@@ -5,8 +5,7 @@
 //! The room only counts a message. A task then makes a **pass** over the room's members, and sends
 //! each node a list of its accounts. Messages that arrive meanwhile share the next pass.
 
-use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -24,15 +23,15 @@ use jabiru_xmpp::kind::{Kind, MessageType};
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::task::yield_now;
 use tokio::time::sleep;
 
 use crate::muc::affiliation::Affiliation;
-use crate::muc::retraction::has_stanza_id;
 use crate::muc::room_parts::StoredRoom;
 use crate::muc::service::MucService;
 use crate::muc::service::bookmark::Bookmark;
+use crate::muc::service::forwarded_texts::{ForwardedTexts, RemoteReader, Text};
 use crate::muc::state::Listener;
 use crate::muc::step::SaidMessage;
 use crate::muc::step_stanzas::StepStanzas;
@@ -48,7 +47,7 @@ pub(super) const WAKE: Service<WakeRequest, ()> =
 
 /// The pause after a pass is ten times as long as the pass, within these bounds.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+pub(super) const PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// The number of passes that a node makes at a time. Further ones wait.
 const PASSES_MAX: usize = 128;
@@ -59,9 +58,6 @@ const REQUEST_MEMBERS_MAX: usize = 10_000;
 /// The number of authors that are remembered until the next pass. Further ones are woken for their
 /// own messages.
 const AUTHORS_MAX: usize = 1_000;
-
-/// The size of the messages that wait for accounts elsewhere. The oldest are dropped.
-const FORWARDED_BYTES_MAX: usize = 512 << 10;
 
 /// The number of accounts elsewhere that get a room's messages: as many as it can have occupants.
 const FORWARDED_TO_MAX: usize = 5_000;
@@ -94,14 +90,27 @@ struct Said {
     by_author: HashMap<BareJid, u32>,
     /// The sessions that have got the last message.
     audience: Option<Arc<[Listener]>>,
-    messages: Vec<SaidMessage>,
-    bytes: usize,
 }
 
-/// The rooms that have a task for their passes, each with whether a pass is running.
+/// A room that has a task for its passes.
+#[derive(Debug, Default)]
+struct WakingRoom {
+    said: Said,
+    texts: ForwardedTexts,
+    is_in_pass: bool,
+}
+
+/// What an account has asked of a room, if it wants to hear of messages while it is away.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Subscription {
+    is_member: bool,
+    password_hash: u64,
+}
+
+/// The rooms that have a task for their passes.
 #[derive(Debug)]
 pub(super) struct Wakes {
-    rooms: Mutex<HashMap<BareJid, (Said, bool)>>,
+    rooms: Mutex<HashMap<BareJid, WakingRoom>>,
     passes: Semaphore,
 }
 
@@ -114,29 +123,28 @@ impl Default for Wakes {
 impl Wakes {
     /// The number of rooms whose absent members have yet to be told of a message.
     pub(super) fn unfinished_count(&self) -> usize {
-        self.rooms
-            .lock()
-            .values()
-            .filter(|(said, is_running)| said.count > 0 || *is_running)
-            .count()
+        self.rooms.lock().values().filter(|room| room.said.count > 0 || room.is_in_pass).count()
     }
 
-    /// Keeps a retracted message from the accounts elsewhere, if it still waits for its pass.
-    pub(super) fn retract(&self, room: &BareJid, id: &str) {
-        if let Some((said, _)) = self.rooms.lock().get_mut(room) {
-            said.messages.retain(|one| !has_stanza_id(&one.message, room, id));
-            said.bytes = said.messages.iter().map(|one| one.message.len()).sum();
-        }
+    /// Returns `None` if no texts of the room wait for a pass or are in one.
+    pub(super) fn with_texts<T>(
+        &self,
+        room: &BareJid,
+        update: impl FnOnce(&mut ForwardedTexts) -> T,
+    ) -> Option<T> {
+        self.rooms.lock().get_mut(room).map(|room| update(&mut room.texts))
     }
 
     /// Takes the messages for a pass. If there are none, the room's task has to end.
-    fn begin_pass(&self, room: &BareJid) -> Option<Said> {
+    fn begin_pass(&self, name: &BareJid) -> Option<(Said, VecDeque<Text>)> {
         let mut rooms = self.rooms.lock();
-        let (said, _) = std::mem::replace(rooms.get_mut(room)?, (Said::default(), true));
-        if said.count == 0 {
-            rooms.remove(room);
+        let room = rooms.get_mut(name)?;
+        if room.said.count == 0 {
+            rooms.remove(name);
+            return None;
         }
-        Some(said).filter(|said| said.count > 0)
+        room.is_in_pass = true;
+        Some((std::mem::take(&mut room.said), room.texts.take()))
     }
 }
 
@@ -147,13 +155,6 @@ impl Said {
         let author = message.author.bare();
         if self.by_author.len() < AUTHORS_MAX || self.by_author.contains_key(&author) {
             *self.by_author.entry(author).or_default() += 1;
-        }
-        if stanzas.may_have_registrations {
-            while self.bytes + message.message.len() > FORWARDED_BYTES_MAX && self.bytes > 0 {
-                self.bytes -= self.messages.remove(0).message.len();
-            }
-            self.bytes += message.message.len();
-            self.messages.push(message.clone());
         }
     }
 }
@@ -166,31 +167,45 @@ impl MucService {
         message: &SaidMessage,
         stanzas: &StepStanzas,
     ) {
-        if !message.is_user_content || !stanzas.is_group && !stanzas.may_have_registrations {
+        let StepStanzas { admission, may_have_registrations, .. } = *stanzas;
+        if !message.is_user_content || !admission.is_group && !may_have_registrations {
             return;
         }
-        match self.wakes.rooms.lock().entry(room.clone()) {
-            Entry::Occupied(mut known) => return known.get_mut().0.add(message, stanzas),
-            Entry::Vacant(new) => new.insert(Default::default()).0.add(message, stanzas),
+        {
+            let mut rooms = self.wakes.rooms.lock();
+            let has_task = rooms.contains_key(room);
+            let waking = rooms.entry(room.clone()).or_default();
+            waking.said.add(message, stanzas);
+            if may_have_registrations {
+                waking.texts.add(message.clone(), admission);
+            }
+            if has_task {
+                return;
+            }
         }
         let (Some(service), room) = (self.this.upgrade(), room.clone()) else { return };
         spawn(async move {
-            while let Some(said) = service.wakes.begin_pass(&room) {
+            while let Some((said, texts)) = service.wakes.begin_pass(&room) {
                 let permit = service.wakes.passes.acquire().await;
                 let began = Instant::now();
-                if let Err(error) = service.make_pass(&room, said).await {
+                if let Err(error) = service.make_pass(&room, said, texts).await {
                     warn!(%error, %room, "cannot tell the absent members of a room of its messages");
                 }
                 drop(permit);
-                if let Some((_, is_running)) = service.wakes.rooms.lock().get_mut(&room) {
-                    *is_running = false;
+                if let Some(room) = service.wakes.rooms.lock().get_mut(&room) {
+                    room.is_in_pass = false;
                 }
                 sleep((began.elapsed() * 10).clamp(PAUSE_MIN, PAUSE_MAX)).await;
             }
         });
     }
 
-    async fn make_pass(&self, room: &BareJid, said: Said) -> Result<(), StoreError> {
+    async fn make_pass(
+        &self,
+        room: &BareJid,
+        said: Said,
+        texts: VecDeque<Text>,
+    ) -> Result<(), StoreError> {
         let (stored, now) = match self.read_room(room, |one| (one.stored.clone(), one.audience())) {
             Some((stored, audience)) => (Some(stored), Some(audience)),
             None => (self.read_stored_room(room).await?, None),
@@ -205,12 +220,15 @@ impl MucService {
             }
         }
         let (mut members, mut elsewhere) = (Vec::new(), Vec::new());
-        for (account, has_asked) in self.absent_readers(room, &stored).await? {
+        for (account, subscription) in self.absent_readers(room, &stored).await? {
             let messages = said.count - said.by_author.get(&account).copied().unwrap_or(0);
             if !self.modules.serves(account.domain()) {
-                elsewhere.extend(has_asked.then_some(account));
+                elsewhere.extend(subscription.map(|Subscription { is_member, password_hash }| {
+                    RemoteReader { account, is_member, password_hash }
+                }));
             } else if messages > 0 {
                 let present = present.remove(account.as_str()).unwrap_or_default();
+                let has_asked = subscription.is_some();
                 members.push(AbsentMember { account, messages, present, has_asked });
             }
             if members.len() >= REQUEST_MEMBERS_MAX {
@@ -219,26 +237,26 @@ impl MucService {
         }
         self.wake_at_home_nodes(room, members).await;
         elsewhere.truncate(FORWARDED_TO_MAX);
-        self.forward(&said.messages, &elsewhere).await;
+        self.forward(room, texts, &elsewhere).await;
         Ok(())
     }
 
-    /// The accounts that may hear of the room's messages, each with whether it has asked for that.
-    async fn absent_readers(
+    /// The accounts that may hear of the room's messages.
+    pub(super) async fn absent_readers(
         &self,
         room: &BareJid,
         stored: &StoredRoom,
-    ) -> Result<BTreeMap<BareJid, bool>, StoreError> {
+    ) -> Result<BTreeMap<BareJid, Option<Subscription>>, StoreError> {
         let (durable, is_group) = (&self.modules.durable, stored.settings.is_members_only);
         let mut readers = BTreeMap::new();
         if is_group {
             let accounts = stored.affiliated().filter(|account| account.local().is_some());
-            readers.extend(accounts.map(|account| (account.clone(), false)));
+            readers.extend(accounts.map(|account| (account.clone(), None)));
         }
         let mut next = is_group.then(Vec::new);
         while let Some(from) = next {
             let page = durable.load(room.as_str()).await?.page(&MEMBERS, &from, 4 * SLICE)?;
-            let accounts = page.rows.into_iter().map(|(account, _)| (account, false));
+            let accounts = page.rows.into_iter().map(|(account, _)| (account, None));
             readers
                 .extend(accounts.filter(|(account, _)| !stored.affiliations.contains_key(account)));
             next = page.next;
@@ -259,7 +277,9 @@ impl MucService {
                     let own =
                         entry.map_or_else(|| stored.of_domain(&account), |one| one.affiliation);
                     if own >= if is_group { Affiliation::Member } else { Affiliation::None } {
-                        readers.insert(account, true);
+                        let (is_member, password_hash) =
+                            (own >= Affiliation::Member, registration.password_hash);
+                        readers.insert(account, Some(Subscription { is_member, password_hash }));
                     }
                 }
             }
@@ -322,37 +342,40 @@ impl MucService {
         }
     }
 
-    async fn forward(&self, messages: &[SaidMessage], accounts: &[BareJid]) {
-        for said in messages.iter().filter(|_| !accounts.is_empty()) {
-            let Ok(message) = Stanza::parse_bytes(said.message.clone()) else { continue };
-            for accounts in accounts.chunks(SLICE) {
-                for account in accounts.iter().filter(|one| one.as_str() != said.author.bare_str())
-                {
-                    self.router
-                        .route(Stanza { to: Some(account.clone().into()), ..message.clone() });
+    /// Returns when the effects of all that the room has done so far are released.
+    pub(super) async fn wait_for_effects(&self, room: &BareJid) {
+        loop {
+            let (Some(service), name) = (self.this.upgrade(), room.clone()) else { return };
+            let (done, is_done) = oneshot::channel::<()>();
+            let job = async move {
+                service.replicas.drain(name.as_str()).await;
+                drop(done);
+            };
+            if self.router.account_queues.push(room.as_str(), job).is_ok() {
+                return drop(is_done.await);
+            }
+            sleep(PAUSE_MIN).await;
+        }
+    }
+
+    async fn forward(&self, room: &BareJid, texts: VecDeque<Text>, readers: &[RemoteReader]) {
+        if texts.is_empty() || readers.is_empty() {
+            return;
+        }
+        // a reader may be of a step that has not yet named it as a newcomer
+        self.wait_for_effects(room).await;
+        let Some(newcomers) = self.wakes.with_texts(room, |texts| texts.newcomers()) else {
+            return;
+        };
+        for text in texts {
+            let Ok(message) = Stanza::parse_bytes(text.said.message.clone()) else { continue };
+            for readers in readers.chunks(SLICE) {
+                for reader in readers.iter().filter(|reader| text.is_for(reader, &newcomers)) {
+                    let to = Some(reader.account.clone().into());
+                    self.router.route(Stanza { to, ..message.clone() });
                 }
                 yield_now().await;
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn retracted_message_is_not_forwarded() {
-        let room = BareJid::parse("hall@rooms").expect("an address");
-        let said = |id: &str| {
-            let id = format!("<stanza-id xmlns='urn:xmpp:sid:0' by='hall@rooms' id='{id}'/>");
-            let message = format!("<message type='groupchat'>{id}</message>").into();
-            SaidMessage { author: room.clone().into(), message, is_user_content: true }
-        };
-        let (wakes, messages) = (Wakes::default(), vec![said("01"), said("02")]);
-        let waiting = Said { count: 2, messages, ..Said::default() };
-        wakes.rooms.lock().insert(room.clone(), (waiting, false));
-        wakes.retract(&room, "01");
-        assert_eq!(wakes.begin_pass(&room).expect("a pass").messages, [said("02")]);
     }
 }

@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::rooms::SenderVisibility;
+use jabiru_store::change::ChangeError;
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, warn};
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
@@ -50,6 +52,10 @@ const DISK_TIME_MAX: Duration = Duration::from_secs(5);
 ///
 /// A new home node replays at most 512 steps, and a session recognises only its last 512 stanzas.
 const UNSTORED_STEPS_MAX: u64 = 448;
+
+/// Number of a room's latest messages among which the corrections of a retracted one are looked
+/// for. This is an unmeasured default.
+const CORRECTIONS_AMONG: usize = 200;
 
 /// Pause between attempts to delete an archive if the disks fail.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -138,6 +144,21 @@ impl MucService {
         })
     }
 
+    /// Refuses an account's retraction of a message that is older than the account. A former
+    /// account of that name had the same occupant id.
+    pub(super) async fn check_age_of_retracted(&self, stanza: &Stanza) -> Result<(), StanzaError> {
+        let id = matches!(stanza.kind, Kind::Message(_)).then(|| retraction::requested_id(stanza));
+        let id = id.flatten().and_then(|id| id.parse::<ArchiveId>().ok());
+        let from = stanza.from.as_ref().filter(|from| self.modules.serves(from.domain()));
+        let (Some(id), Some(from)) = (id, from) else { return Ok(()) };
+        match self.modules.durable.load(from.bare_str()).await?.incarnation()? {
+            Some(account) if account.created_millis() > id.micros / 1_000 => {
+                Err(retraction::not_the_author())
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Whether the sender of a retraction may be allowed to make it. Always false if this node is
     /// not the room's home node.
     fn may_retract(&self, name: &BareJid, stanza: &Stanza) -> bool {
@@ -153,10 +174,20 @@ impl MucService {
     }
 
     /// Replaces the retracted message `id` in the room's archive with a placeholder. XEP-0425 calls
-    /// this placeholder a tombstone: it is the message without its content.
+    /// this placeholder a tombstone: it is the message without its content. Its corrections get one too.
     pub(super) async fn store_tombstone(&self, name: &BareJid, id: &str, tombstone: &Bytes) {
         let archive = self.router.archive();
-        if let Err(error) = archive.replace_room_message(name, id, tombstone.clone()).await {
+        let stored = async {
+            archive.replace_room_message(name, id, tombstone.clone()).await?;
+            for (_, message) in archive.latest_room_messages(name, CORRECTIONS_AMONG).await? {
+                let correction = retraction::tombstone_of_correction(&message, name, tombstone);
+                if let Some((id, tombstone)) = correction {
+                    archive.replace_room_message(name, &id, tombstone).await?;
+                }
+            }
+            Ok::<(), ChangeError>(())
+        };
+        if let Err(error) = stored.await {
             warn!(%error, room = %name, "a retracted message is still in the archive of its room");
         }
     }

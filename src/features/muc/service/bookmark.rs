@@ -42,11 +42,19 @@ impl Bookmark {
         let notify = extensions
             .flat_map(Element::elements)
             .find(|one| one.name == "notify" && one.ns.starts_with(NOTIFICATION_SETTINGS));
-        let setting_for = |kind: Option<&str>| {
-            let mut settings = notify?.elements().filter(|setting| setting.name != "advanced");
-            settings.find(|setting| setting.attribute("identity-type") == kind)
+        // the most specific setting that applies to a phone
+        let rank = |setting: &Element| {
+            let names = ["identity-category", "identity-type", "client-type"];
+            match names.map(|name| setting.attribute(name)) {
+                _ if setting.name == "advanced" => None,
+                [None | Some("client"), Some("phone"), _] | [_, _, Some("phone")] => Some(0),
+                [Some("client"), None, None] => Some(1),
+                [None, None, None] => Some(2),
+                _ => None,
+            }
         };
-        let setting = setting_for(Some("phone")).or_else(|| setting_for(None));
+        let settings = notify.into_iter().flat_map(Element::elements);
+        let setting = settings.filter(|one| rank(one).is_some()).min_by_key(|one| rank(one));
         Self {
             is_autojoin: matches!(conference.attribute("autojoin"), Some("true" | "1")),
             is_silent: setting.is_some_and(|setting| setting.name == "never"),
@@ -69,6 +77,10 @@ mod tests {
             (format!("<never/><always {phone}/>"), false),
             (format!("<always/><never {phone}/>"), true),
             (format!("<never {desk}/>"), false),
+            ("<never identity-category='gateway'/><always/>".into(), false),
+            ("<never client-type='pc'/><always/>".into(), false),
+            ("<always/><never client-type='phone'/>".into(), true),
+            ("<always/><never identity-category='client'/>".into(), true),
         ] {
             let xml = format!(
                 "<conference xmlns='{BOOKMARKS}' autojoin='true'><extensions>\

@@ -71,7 +71,9 @@ impl Replicated for MucService {
     }
 
     fn take_over(&self, room: &str) {
-        BareJid::parse(room).iter().for_each(|room| self.router.archive().take_over_room(room));
+        let Ok(room) = BareJid::parse(room) else { return };
+        self.router.archive().take_over_room(&room);
+        self.inherit_wakes(&room);
     }
 
     async fn load(&self, room: &str) -> Result<RoomState, LoadFailed> {

@@ -94,6 +94,7 @@ impl DomainService for MucService {
     }
 
     fn members_changed(&self, members: &Arc<ClusterMembers>) {
+        self.note_lost_nodes(members);
         self.replicas.members_changed();
         self.probe_new_home_nodes(Arc::clone(members));
     }

@@ -13,9 +13,11 @@ pub mod admin;
 mod archive;
 mod bookmark;
 mod disco;
+mod forwarded_texts;
 mod further_rows;
 mod home_change;
 mod hooks;
+mod inherited_wakes;
 mod occupant_delivery;
 mod operator_requests;
 mod remote_rooms;
@@ -71,6 +73,7 @@ use crate::muc::requests::ROOM_REQUEST;
 use crate::muc::row_refresh::restore_owner;
 use crate::muc::service::absent_members::{WAKE, Wakes};
 use crate::muc::service::archive::ArchiveReadLimits;
+use crate::muc::service::inherited_wakes::RecentLosses;
 use crate::muc::service::occupant_delivery::RoomEffect;
 use crate::muc::service::stored_room_counts::{RoomCount, StoredRoomCounts};
 use crate::muc::stanzas::error_by;
@@ -115,6 +118,7 @@ pub struct MucService {
     /// Rate-limits the warning that no more rooms can be created.
     rooms_max_warning: Mutex<LogRateLimiter>,
     wakes: Wakes,
+    recent_losses: RecentLosses,
     /// The rooms for which a job of `upkeep` is waiting.
     planned_upkeep: Mutex<HashSet<BareJid>>,
 }
@@ -167,6 +171,7 @@ impl MucService {
             stored_room_counts: StoredRoomCounts::default(),
             rooms_max_warning: Mutex::default(),
             wakes: Wakes::default(),
+            recent_losses: RecentLosses::default(),
             planned_upkeep: Mutex::default(),
         });
         network.serve(&service);
@@ -431,6 +436,7 @@ impl MucService {
                 self.clear_for_creation(name).await?;
             }
         }
+        self.check_age_of_retracted(&input.stanza).await?;
         let archived_message = self.find_retracted_message(name, &input.stanza).await;
         let vcard = if needs_vcard(&input.stanza) { self.read_vcard(name).await? } else { None };
         let secret = self.occupant_id_key();
@@ -446,16 +452,18 @@ impl MucService {
             archived_message: archived_message.as_ref(),
             vcard: vcard.as_ref(),
         };
-        let mut is_stored = false;
+        let (mut is_stored, mut admitted) = (false, Vec::new());
         loop {
-            let step = self.compute_room_step(name, input, context, (origin, is_stored)).await?;
+            let mut step =
+                self.compute_room_step(name, input, context, (origin, is_stored)).await?;
+            admitted.append(&mut step.admitted);
             if let Some(vcard) = &step.vcard_change {
                 return self.change_vcard(name, input, vcard).await;
             } else if let Some(is_on) = step.archive_choice {
                 self.store_archive_choice(name, is_on).await?;
                 context.stored_archive_choice = Some(is_on);
             } else if step.row_changes.is_empty() {
-                return Ok(step);
+                return Ok(RoomStep { admitted, ..step });
             } else {
                 self.store_rows(name, step.row_changes).await?;
                 is_stored = true;

@@ -7,7 +7,7 @@
 //! node or a store has taken it over.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use jabiru_cluster::core_events::ReturnReason;
@@ -31,6 +31,7 @@ use jabiru_xmpp::circular::Circular;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{Kind, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
+use memchr::memmem::Finder;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
@@ -56,6 +57,9 @@ const RECIPIENT_BYTES: usize = 10;
 /// unmeasured default, equal to the size of eight envelopes.
 const COLLECTED_BYTES_MAX: usize = 2 << 20;
 
+/// Finds the status code by which a presence is the recipient's own.
+static OWN_PRESENCE: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new("code='110'"));
+
 /// What a step makes others see. It waits until the backup node has the step.
 #[derive(Debug)]
 pub struct RoomEffect {
@@ -69,6 +73,7 @@ pub struct RoomEffect {
     /// The message to all occupants. After a failover it is known only if it is archived.
     said: Option<SaidMessage>,
     retracted: Option<Box<str>>,
+    admitted: Vec<BareJid>,
     /// A query of the archive, whose answer must include the messages of all earlier steps.
     pub(super) archive_query: Option<(Stanza, SenderVisibility)>,
     /// The token of the stanza that has caused the step.
@@ -102,6 +107,7 @@ impl RoomEffect {
             private_message: step.private_message.clone(),
             said,
             retracted: step.retracted.clone(),
+            admitted: step.admitted.clone(),
             archive_query: None,
             token,
         }
@@ -220,7 +226,10 @@ impl MucService {
             archive.archive_room_message(&self.router, message);
         }
         if let Some(id) = &effect.retracted {
-            self.wakes.retract(&room, id);
+            self.wakes.with_texts(&room, |texts| texts.retract(&room, id));
+        }
+        if !effect.admitted.is_empty() {
+            self.wakes.with_texts(&room, |texts| texts.admit(&effect.admitted));
         }
         if let Some(said) = &effect.said {
             self.tell_absent_members(&room, said, &stanzas);
@@ -400,13 +409,18 @@ impl MucService {
         adopted: Option<&AdoptedSessions>,
     ) {
         // with each session, the number of messages that it has got from this envelope
-        let mut sessions: HashMap<SessionNumber, Option<(Arc<BoundSession>, u64)>> = HashMap::new();
+        let mut sessions: HashMap<SessionNumber, Option<(Arc<BoundSession>, u64)>> =
+            HashMap::with_capacity(
+                stanzas.iter().map(|one| one.recipients.len()).max().unwrap_or(0),
+            );
         for OccupantStanza { recipients, stanza } in stanzas {
-            let Ok(mut stanza) = Stanza::parse_bytes(stanza.clone()) else {
+            let Some(mut stanza) = parse_own(stanza) else {
                 warn!("cannot parse a stanza from a room");
                 continue;
             };
-            let circular = Circular::new(&stanza);
+            let circular = (recipients.len() > 1).then(|| Circular::new(&stanza));
+            let is_own = matches!(stanza.kind, Kind::Presence(_))
+                && OWN_PRESENCE.find(&stanza.payload).is_some();
             for number in recipients {
                 let session = sessions.entry(*number).or_insert_with(|| {
                     let session = match adopted {
@@ -425,8 +439,9 @@ impl MucService {
                     trace!("stanza from a room dropped: the recipient blocks it");
                     continue;
                 }
-                update_joined_rooms(session, &stanza);
-                let (bytes, mut own_id) = (circular.to(session.jid.as_jid()), 0);
+                update_joined_rooms(session, &stanza, is_own);
+                let copy = circular.as_ref().map(|circular| circular.to(session.jid.as_jid()));
+                let (bytes, mut own_id) = (copy.unwrap_or_else(|| stanza.write()), 0);
                 if matches!(stanza.kind, Kind::Message(_)) {
                     // the id goes with the message if the session moves
                     own_id = dedup_id ^ count.wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -474,13 +489,25 @@ impl MucService {
     }
 }
 
+/// Parses a stanza that a room has written. Of a presence only the start tag is read, because a user
+/// who enters gets one for each occupant.
+fn parse_own(written: &Bytes) -> Option<Stanza> {
+    let presence = || {
+        let open = written.strip_suffix(b"</presence>")?;
+        let end = memchr::memchr(b'>', open)?;
+        // this fails if that character is inside an attribute
+        let empty = Stanza::parse_bytes([&open[..end], b"/>"].concat().into()).ok()?;
+        Some(Stanza { payload: written.slice(end + 1..open.len()), ..empty })
+    };
+    presence().or_else(|| Stanza::parse_bytes(written.clone()).ok())
+}
+
 /// Updates the session's record of the rooms that it is in, if `stanza` is presence that confirms
 /// entering or leaving a room. The record is needed to leave those rooms when the session ends.
-fn update_joined_rooms(session: &BoundSession, stanza: &Stanza) {
+fn update_joined_rooms(session: &BoundSession, stanza: &Stanza, is_own: bool) {
     let (Kind::Presence(kind), Some(from)) = (stanza.kind, &stanza.from) else { return };
-    let is_own = || memchr::memmem::find(&stanza.payload, b"code='110'").is_some();
     match kind {
-        PresenceType::Available if is_own() => {
+        PresenceType::Available if is_own => {
             let mut sent_presence = session.sent_presence();
             if sent_presence.directed_to.len() < DIRECTED_MAX
                 && !sent_presence.directed_to.contains(from)
@@ -488,7 +515,7 @@ fn update_joined_rooms(session: &BoundSession, stanza: &Stanza) {
                 sent_presence.directed_to.insert(from.clone());
             }
         }
-        PresenceType::Unavailable if is_own() => {
+        PresenceType::Unavailable if is_own => {
             session.sent_presence().directed_to.remove(from);
         }
         // the room has refused the session

@@ -146,7 +146,16 @@ impl MucService {
     async fn execute_in_room(&self, room: &BareJid, request: RoomRequest) -> Answer {
         match request {
             RoomRequest::Configure(fields) => {
-                let query = Element::new("query", MUC_OWNER).child(self.submitted_form(&fields)?);
+                let form = self.submitted_form(&fields)?;
+                let would_end = |state: &RoomState| {
+                    let settings = parse_configuration(&state.stored.settings, &form);
+                    state.session_count() == 0 && settings.is_ok_and(|it| !it.is_persistent)
+                };
+                if self.read_room(room, would_end) == Some(true) {
+                    let text = "a room without occupants must be persistent: close it instead";
+                    return Err(RoomError::Conflict(text.into()));
+                }
+                let query = Element::new("query", MUC_OWNER).child(form);
                 self.give_to_room(room, request_to(room, IqType::Set, &query), 0).await?;
                 info!(%room, "room configured by an operator");
             }
