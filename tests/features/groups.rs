@@ -14,7 +14,7 @@ const CONFIG: &str = "[component.domains.\"push.localhost\"]\nsecret = \"s3cret\
 
 const REMOVE: &str = "<query xmlns='jabber:iq:register'><remove/></query>";
 
-fn room_command(node: &Node, words: &str) -> String {
+pub(super) fn room_command(node: &Node, words: &str) -> String {
     node.jabiru(&Vec::from_iter(["room"].into_iter().chain(words.split(' '))), "")
 }
 
@@ -23,7 +23,7 @@ fn room_json(node: &Node, words: &str) -> Value {
 }
 
 /// What a command that must fail prints.
-fn refusal(node: &Node, words: &str) -> String {
+pub(super) fn refusal(node: &Node, words: &str) -> String {
     let socket = format!("--socket={}", node.socket());
     let mut args: Vec<&str> = words.split(' ').collect();
     args.insert(1, &socket);
@@ -32,7 +32,7 @@ fn refusal(node: &Node, words: &str) -> String {
     String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
 }
 
-fn admin_query(content: &str) -> String {
+pub(super) fn admin_query(content: &str) -> String {
     format!("<query xmlns='http://jabber.org/protocol/muc#admin'>{content}</query>")
 }
 
@@ -68,7 +68,7 @@ fn put_phone_away(node: &Node, user: &str, prepare: impl FnOnce(&mut Client)) {
     phone.raw.read_until_closed();
 }
 
-fn say(client: &mut Client, room: &str, text: &str) {
+pub(super) fn say(client: &mut Client, room: &str, text: &str) {
     client.send(&format!("<message to='{room}' type='groupchat'><body>{text}</body></message>"));
     client.read_until(&format!("<body>{text}</body>"));
 }
@@ -187,6 +187,73 @@ fn absent_members_are_told_across_servers() {
     assert!(bounced.contains("id='ann'") && !bounced.contains("id='bob'"), "{bounced}");
     let stored = nodes.list[0].jabiru(&["ctl", "get_offline_count", "bob", "localhost"], "");
     assert_eq!(stored.trim(), "0");
+}
+
+/// Sends the room a request of a user of the component, and waits for the answer.
+fn ask_from_afar(other: &mut Component, user: &str, room: &str, child: &str) -> String {
+    other.send(&format!(
+        "<iq type='set' id='r' from='{user}@gw.localhost/x' to='{room}'>{child}</iq>"
+    ));
+    other.read_until("id='r'")
+}
+
+#[test]
+fn newcomer_elsewhere_gets_no_earlier_texts() {
+    let nodes = Nodes::start_with(1, CONFIG);
+    let (at, room) = (&nodes.list[0], room_at(0, &nodes));
+    nodes.account("ann", "secret");
+    room_command(at, &format!("create {room} --owner ann@localhost"));
+    let (mut ann, mut other) =
+        (online(at, "ann", "a"), Component::online(at, "gw.localhost", "s3cret"));
+    let subscribe = |other: &mut Component, user: &str| {
+        ask_from_afar(other, user, &room, &registration(user, Some(true)))
+    };
+    let admit = |ann: &mut Client, user: &str| {
+        let item = format!("<item jid='{user}@gw.localhost' affiliation='member'/>");
+        ann.succeed("set", &room, &admin_query(&item));
+    };
+    // its registration rests while the room is only for members
+    subscribe(&mut other, "early");
+    room_command(at, &format!("set {room} --members-only true"));
+    ["late", "old"].iter().for_each(|user| admit(&mut ann, user));
+    subscribe(&mut other, "old");
+    say(&mut ann, &room, "one");
+    other.read_until("<body>one</body>");
+    // in the pause after that
+    say(&mut ann, &room, "two");
+    admit(&mut ann, "early");
+    let mut received = subscribe(&mut other, "late");
+    say(&mut ann, &room, "three");
+    (0..3).for_each(|_| received += &other.read_until("<body>three</body>"));
+    let recipients = |text: &str| {
+        let own = received.split("<message ").filter(|message| message.contains(text));
+        Vec::from_iter(own.filter_map(|message| between(message, "to='", "@")))
+    };
+    assert_eq!(recipients("<body>two<"), ["old"]);
+    assert_eq!(recipients("<body>three<"), ["early", "late", "old"]);
+}
+
+#[test]
+fn absent_members_are_woken_although_the_home_node_is_killed_in_a_pause() {
+    let mut nodes = Nodes::start_with(3, CONFIG);
+    ["ann", "bob"].iter().for_each(|user| nodes.account(user, "secret"));
+    let (room, at) = (room_at(0, &nodes), &nodes.list[1]);
+    room_command(at, &format!("create {room} --owner ann@localhost --members-only true"));
+    room_command(at, &format!("affiliate {room} member bob@localhost far@gw.localhost"));
+    let mut other = Component::online(at, "gw.localhost", "s3cret");
+    let mut service = Service::at(&nodes.list[2]);
+    for user in ["ann", "bob"] {
+        put_phone_away(at, user, |phone| bookmark(phone, &room, true, ""));
+    }
+    let (mut ann, mut bob) = (online(at, "ann", "desk"), online(at, "bob", "desk"));
+    nodes.wait_until_all_agree();
+    ask_from_afar(&mut other, "far", &room, &registration("Far", Some(true)));
+    say(&mut ann, &room, "one");
+    service.wait_for_counts(&[("bob", 1)]);
+    say(&mut bob, &room, "two");
+    nodes.list[0].kill();
+    other.read_until("<body>two</body>");
+    service.wait_for_node("ann");
 }
 
 /// The accounts on all pages of a list of members.
@@ -384,6 +451,10 @@ fn operators_own_their_rooms() {
     assert!(
         refusal(at, &format!("room affiliate {room} none ann@localhost")).contains("only owner")
     );
+
+    assert!(refusal(at, &format!("room set {room} --persistent false")).contains("close it"));
+    at.jabiru(&["ban", "ann@localhost"], "");
+    assert!(refusal(at, &format!("room send {room} x --from ann@localhost")).contains("banned"));
 
     assert_eq!(room_command(at, "purge --older-than 1d").trim(), "0 rooms closed");
     assert_eq!(ctl(&format!("rooms_unused_list {service} 0")), format!("{room}\n"));

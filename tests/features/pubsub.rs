@@ -4,7 +4,10 @@
 use std::fs;
 use std::time::Instant;
 
+use sha1::{Digest, Sha1};
+
 use crate::client::{Client, online, wait_for_sessions};
+use crate::rooms::between;
 use crate::support::component::Component;
 use crate::support::{self, DOMAIN, Node, Nodes, wait_for};
 
@@ -169,6 +172,28 @@ fn changes_on_both_sides_of_a_split_are_merged() {
 }
 
 #[test]
+fn node_that_two_users_create_during_a_split_is_that_of_one() {
+    let mut nodes = start(2, "");
+    let create = |node: &Node, user: &str, model: &str| {
+        operate(node, &format!("add n --owner {user}@{DOMAIN} --option access_model={model}"));
+        operate(node, &format!("publish n of-{user} <a:a\txmlns:a='urn:a'/>"));
+        operate(node, &format!("subscribe n {user}@{DOMAIN}"));
+    };
+    nodes.list[1].stop();
+    create(&nodes.list[0], "romeo", "whitelist");
+    nodes.list[0].stop();
+    nodes.list[1].start();
+    create(&nodes.list[1], "juliet", "open");
+    nodes.list[0].start();
+    nodes.wait_until_all_agree();
+    for node in &nodes.list {
+        wait_for("the later node has arrived", || operate(node, "items n").contains("of-juliet"));
+        let all = operate(node, "show n") + &operate(node, "items n");
+        assert!(all.contains("juliet@") && !all.contains("romeo"), "{all}");
+    }
+}
+
+#[test]
 fn creator_has_one_quota_for_all_nodes() {
     let nodes = start(1, "[pubsub]\naccount_bytes_max = \"128KiB\"\n");
     let (mut romeo, text) = (online(&nodes.list[0], "romeo", "a"), "x".repeat(80 << 10));
@@ -252,6 +277,46 @@ fn component_keeps_the_default_name() {
     ));
     component.read_until("<create node='n'/>");
     romeo.succeed("set", &format!("spaces.{DOMAIN}"), &pubsub("<create node='n'/>"));
+}
+
+/// As slidge 0.4 does: it neither subscribes nor reads, and its presence is from its domain.
+#[test]
+fn gateway_that_is_a_member_gets_read_markers() {
+    const MARKERS: &str = "urn:xmpp:mds:displayed:0";
+    let nodes = start(2, &format!("[component.domains.\"{GATEWAY}\"]\nsecret = \"s3cret\"\n"));
+    let mut gateway = Component::online(&nodes.list[1], GATEWAY, "s3cret");
+    let mut romeo = online(&nodes.list[0], "romeo", "a");
+    nodes.wait_until_all_agree();
+    let head = format!("from='{GATEWAY}' to='romeo@{DOMAIN}'");
+    gateway.send(&format!("<presence type='subscribe' {head}/>"));
+    romeo.read_until("type='subscribe'");
+    romeo.send(&format!("<presence type='subscribed' to='{GATEWAY}'/>"));
+    gateway.read_until("type='subscribed'");
+    romeo.succeed("set", "", &pubsub(&format!("<create node='{MARKERS}'/>")));
+    let member = format!("<affiliation jid='{GATEWAY}' affiliation='member'/>");
+    let members = of_owner(&format!("<affiliations node='{MARKERS}'>{member}</affiliations>"));
+    romeo.succeed("set", "", &members);
+
+    let digest = Sha1::digest(format!("gateway/x//<{MARKERS}+notify<"));
+    let hash = data_encoding::BASE64.encode(&digest);
+    let caps =
+        format!("<c xmlns='http://jabber.org/protocol/caps' hash='sha-1' node='n' ver='{hash}'/>");
+    gateway.send(&format!("<presence {head}>{caps}</presence>"));
+    let question = gateway.read_until(&format!("node='n#{hash}'"));
+    let question = question.rsplit("<iq ").next().expect("a request");
+    let id = between(question, "id='", "'").expect("an id");
+    gateway.send(&format!(
+        "<iq type='result' id='{id}' {head}><query xmlns='http://jabber.org/protocol/disco#info' \
+         node='n#{hash}'><identity category='gateway' type='x'/><feature var='{MARKERS}+notify'/>\
+         </query></iq><message type='chat' {head}><body>ready</body></message>"
+    ));
+    romeo.read_until("<body>ready</body>");
+    let item = format!(
+        "<item id='nurse@{GATEWAY}'><displayed xmlns='{MARKERS}'>\
+        <stanza-id xmlns='urn:xmpp:sid:0' by='romeo@{DOMAIN}' id='1'/></displayed></item>"
+    );
+    romeo.succeed("set", "", &pubsub(&format!("<publish node='{MARKERS}'>{item}</publish>")));
+    gateway.read_until(&format!("<items node='{MARKERS}'><item id='nurse@"));
 }
 
 /// `scripts/test --setup` installs the libraries.

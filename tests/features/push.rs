@@ -70,6 +70,12 @@ impl Service {
         });
     }
 
+    /// Reads notifications until one is for this PubSub node.
+    #[track_caller]
+    pub(super) fn wait_for_node(&mut self, node: &str) {
+        self.component.read_until(&format!("<publish node='{node}'"));
+    }
+
     /// Reads notifications until the PubSub nodes have these message counts.
     #[track_caller]
     pub(super) fn wait_for_counts(&mut self, expected: &[(&str, usize)]) {

@@ -6,7 +6,7 @@ use std::fmt;
 use super::client::{Client, StepError, Transport, condition};
 use super::matching::{Bindings, compare};
 use super::parser::{Line, Participant, ParticipantIndex, Scenario, Step};
-use super::service::{PASSWORD, Rounds, Service};
+use super::service::{Fault, PASSWORD, Rounds, Service};
 use super::tree::Tree;
 
 /// Number of rounds before another client does something: one for rows, one for the stanzas after
@@ -54,6 +54,17 @@ pub fn run_scenario(
     service: &Service,
     rounds: &mut Rounds,
 ) -> Result<(), String> {
+    run_with_fault(scenario, number, service, rounds, None)
+}
+
+/// Runs a scenario. `fault` lasts for about the middle third of what its clients send.
+pub fn run_with_fault(
+    scenario: &Scenario,
+    number: usize,
+    service: &Service,
+    rounds: &mut Rounds,
+    fault: Option<Fault>,
+) -> Result<(), String> {
     let mut run = ScenarioRun {
         scenario,
         number,
@@ -65,7 +76,16 @@ pub fn run_scenario(
         last_sender: None,
     };
     run.create_accounts().map_err(|why| format!("preparation: {why}"))?;
+    let sending = scenario.lines.iter().filter(|line| matches!(line.step, Step::Send { .. }));
+    let sending: Vec<usize> = sending.map(|line| line.number).collect();
+    let begin = sending.len().div_ceil(3);
+    let changes = [(begin, true), ((2 * sending.len()).div_ceil(3).max(begin + 1), false)];
     for line in &scenario.lines {
+        let change = changes.iter().find(|(at, _)| sending.get(*at) == Some(&line.number));
+        if let (Some(fault), Some(&(_, is_on))) = (fault, change) {
+            run.set_fault(fault, is_on)
+                .map_err(|why| format!("before line {}: {why}", line.number))?;
+        }
         run.run_line(line).map_err(|why| format!("line {}: {why}", line.number))?;
     }
     run.finish().map_err(|why| format!("at the end: {why}"))
@@ -331,6 +351,16 @@ impl ScenarioRun<'_> {
         Ok(())
     }
 
+    fn set_fault(&mut self, fault: Fault, is_on: bool) -> Result<(), StepError> {
+        self.wait_until_idle()?;
+        self.service.set_fault(fault, is_on);
+        match is_on {
+            true => self.rounds.forget(self.service.count()),
+            false => *self.rounds = Rounds::start(self.service, "later")?,
+        }
+        Ok(())
+    }
+
     /// Makes two accounts contacts of each other, by sessions that end afterwards.
     fn subscribe(
         &mut self,
@@ -467,7 +497,7 @@ pub fn mapped(config: &[(String, String)], number: usize) -> Vec<(String, String
 }
 
 /// Replaces `romeo@localhost` of the scenario by `romeo.17@localhost`, the account of run 17.
-fn map(text: &str, number: usize) -> String {
+pub fn map(text: &str, number: usize) -> String {
     let mut out = String::new();
     let mut rest = text;
     while let Some(index) = rest.to_ascii_lowercase().find("@localhost") {

@@ -3,9 +3,12 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{RwLock, RwLockReadGuard};
 use std::time::Instant;
 
+use jabiru::cluster::home_node::home_node;
+use jabiru::cluster::node::NodeName;
 use serde_json::{Value, json};
 
 use super::client::{Client, StepError, Transport, Unmap};
@@ -17,6 +20,18 @@ pub const PASSWORD: &str = "secret";
 /// One or three nodes. All run, except those that a scenario has killed.
 pub struct Service {
     nodes: RwLock<Nodes>,
+    /// Whether the last node has no clients, because it is the one that gets a [`Fault`].
+    has_victim: bool,
+    is_victim_frozen: AtomicBool,
+}
+
+/// What happens to the home node of a scenario's subject.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fault {
+    /// It is killed, and started again.
+    Kill,
+    /// It stands still. Then it is the other side of a split, with an outdated state.
+    Freeze,
 }
 
 impl Service {
@@ -35,22 +50,47 @@ impl Service {
             node.start();
         }
         nodes.wait_until_all_agree();
-        Service { nodes: RwLock::new(nodes) }
+        Service { nodes: RwLock::new(nodes), has_victim: false, is_victim_frozen: false.into() }
+    }
+
+    /// Keeps the clients away from the home node of `key`.
+    pub fn with_victim(mut self, key: &str) -> Service {
+        let list = &mut self.nodes.get_mut().expect("no panic").list;
+        let names: Vec<NodeName> = list.iter().map(|it| it.name.parse().expect("a name")).collect();
+        let home = home_node(key.as_bytes(), &names);
+        list.swap(names.iter().position(|it| Some(it) == home).expect("a home"), names.len() - 1);
+        Service { has_victim: true, ..self }
+    }
+
+    /// Begins or ends a fault of the node that [`Self::with_victim`] has chosen.
+    pub fn set_fault(&self, fault: Fault, is_on: bool) {
+        let mut nodes = self.nodes.write().expect("no panic");
+        let victim = nodes.list.last_mut().expect("a node");
+        match fault {
+            Fault::Kill if is_on => victim.kill(),
+            Fault::Kill => victim.start(),
+            Fault::Freeze => victim.signal(if is_on { "-STOP" } else { "-CONT" }),
+        }
+        self.is_victim_frozen.store(is_on && fault == Fault::Freeze, Ordering::Relaxed);
+        if !is_on {
+            nodes.wait_until_all_agree();
+        }
     }
 
     fn nodes(&self) -> RwLockReadGuard<'_, Nodes> {
         self.nodes.read().expect("no panic")
     }
 
-    /// Number of nodes, including killed ones.
+    /// Number of nodes for clients, including killed ones.
     pub fn count(&self) -> usize {
-        self.nodes().list.len()
+        self.nodes().list.len() - usize::from(self.has_victim)
     }
 
     /// The indexes of the running nodes.
     fn running(&self) -> Vec<usize> {
         let nodes = self.nodes();
-        (0..nodes.list.len()).filter(|at| nodes.list[*at].is_running()).collect()
+        let awake = nodes.list.len() - usize::from(self.is_victim_frozen.load(Ordering::Relaxed));
+        (0..awake).filter(|at| nodes.list[*at].is_running()).collect()
     }
 
     /// Opens a stream to one of the nodes.

@@ -22,6 +22,7 @@ mod moves;
 mod net;
 mod nodes;
 mod partitions;
+mod pubsub;
 mod rooms;
 mod scenario;
 mod slow_disk;

@@ -231,6 +231,12 @@ impl ClientProgram {
         .map(drop)
     }
 
+    /// Clicks at `point`, which is `X Y`.
+    pub fn click(&self, point: &str) -> Result<(), StepError> {
+        let (x, y) = point.split_once(' ').ok_or("a point is X Y")?;
+        run(self.xdotool(&["mousemove", x, y, "click", "1"])).map(drop)
+    }
+
     fn xdotool(&self, args: &[&str]) -> Command {
         let mut command = self.command("xdotool");
         command.args(args);

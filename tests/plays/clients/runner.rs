@@ -264,6 +264,7 @@ impl ScenarioRun<'_> {
             ScenarioStep::TypeLine(text) => {
                 self.program(participant)?.type_line(&self.fill(text, participant))
             }
+            ScenarioStep::Click(point) => self.program(participant)?.click(point),
             ScenarioStep::ExpectShown(text) => {
                 self.program(participant)?.wait_for(&self.fill(text, participant))
             }

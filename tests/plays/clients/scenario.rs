@@ -121,6 +121,8 @@ pub enum ScenarioStep {
     StartProgram(String, DisplayKind),
     /// Types a line into the real client.
     TypeLine(String),
+    /// Clicks at this point of the real client's screen: `X Y`.
+    Click(String),
     /// The terminal of the real client contains this text, or the title of one of its windows.
     ExpectShown(String),
 }
@@ -287,6 +289,7 @@ fn parse_step(text: &str) -> Result<ScenarioStep, String> {
         ("is cut off", None) => ScenarioStep::Disconnect,
         ("comes online", None) => ScenarioStep::GoOnline,
         ("types", Some(text)) => ScenarioStep::TypeLine(text.to_owned()),
+        ("clicks", Some(point)) => ScenarioStep::Click(point.to_owned()),
         ("shows", Some(text)) => ScenarioStep::ExpectShown(text.to_owned()),
         ("says", Some(text)) => {
             // a stream header or closing tag cannot be parsed by itself

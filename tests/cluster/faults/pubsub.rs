@@ -1,0 +1,146 @@
+//! A split in which users on both sides change the items, members and subscribers of
+//! publish-subscribe nodes, and the hats of a room.
+
+use super::net::TestNetwork;
+use super::run_alone;
+use super::scenario::serving_node_count;
+use crate::support::raw::Raw;
+use crate::support::{Node, Nodes, wait_for};
+
+const PUBSUB: &str = "http://jabber.org/protocol/pubsub";
+const ROOM: &str = "hall@conference.localhost";
+
+/// A service and an account, each with a node `news`.
+const ADDRESSES: [&str; 2] = ["pubsub.localhost", "ann@localhost"];
+
+/// A client with the text that it has received.
+struct User(Raw, String);
+
+impl User {
+    fn connect(node: &Node, user: &str) -> User {
+        let mut raw = Raw::direct(node);
+        raw.bind(user, "secret", &node.name);
+        raw.send(b"<presence/>");
+        let received = raw.read_until("<presence");
+        User(raw, received)
+    }
+
+    fn wait_for(&mut self, text: &str) {
+        if !self.1.contains(text) {
+            self.1 = self.0.read_more_until(std::mem::take(&mut self.1), text);
+        }
+    }
+
+    /// Sends a request that must succeed, and returns what has arrived since.
+    #[track_caller]
+    fn ask(&mut self, kind: &str, to: &str, child: &str) -> String {
+        let (id, start) = (format!("id='{:x}'", rand::random::<u64>()), self.1.len());
+        self.0.send(format!("<iq type='{kind}' {id} to='{to}'>{child}</iq>").as_bytes());
+        self.wait_for(&id);
+        // the answer to a ping follows the end of that answer
+        let last = format!("id='{:x}'", rand::random::<u64>());
+        let ping =
+            format!("<iq type='get' {last} to='localhost'><ping xmlns='urn:xmpp:ping'/></iq>");
+        self.0.send(ping.as_bytes());
+        self.wait_for(&last);
+        assert!(!self.1[start..].contains("type='error'"), "{child}: {}", &self.1[start..]);
+        self.1[start..].to_owned()
+    }
+
+    /// Sends the same request to both nodes.
+    #[track_caller]
+    fn set(&mut self, namespace: &str, request: &str) {
+        let request = format!("<pubsub xmlns='{PUBSUB}{namespace}'>{request}</pubsub>");
+        ADDRESSES.iter().for_each(|to| drop(self.ask("set", to, &request)));
+    }
+
+    fn publish(&mut self, id: &str) {
+        self.set(
+            "",
+            &format!("<publish node='news'><item id='{id}'><a xmlns='urn:a'/></item></publish>"),
+        );
+    }
+
+    fn affiliate(&mut self, user: &str, affiliation: &str) {
+        let entry = format!("<affiliation jid='{user}@localhost' affiliation='{affiliation}'/>");
+        self.set("#owner", &format!("<affiliations node='news'>{entry}</affiliations>"));
+    }
+
+    fn hat(&mut self, command: &str, title: &str) -> String {
+        let fields = [("title", title), ("uri", title), ("jid", "ann@localhost")];
+        let field =
+            |(var, value)| format!("<field var='hats#{var}'><value>{value}</value></field>");
+        let form =
+            format!("<x xmlns='jabber:x:data' type='submit'>{}</x>", fields.map(field).concat());
+        let attributes = format!(
+            "xmlns='http://jabber.org/protocol/commands' node='urn:xmpp:hats:commands:{command}'"
+        );
+        self.ask("set", ROOM, &format!("<command {attributes}>{form}</command>"))
+    }
+}
+
+#[test]
+fn items_members_and_hats_of_both_sides_are_merged() {
+    run_alone(async {
+        let network = TestNetwork::build(3);
+        let mut nodes = Nodes::prepare_at(network.placements(), "[archive]\nenabled = true\n");
+        nodes.list.iter_mut().for_each(Node::spawn);
+        nodes.list.iter_mut().for_each(Node::wait_until_serving);
+        nodes.wait_until_all_agree();
+        ["ann", "bob", "cyd", "eve"].iter().for_each(|user| nodes.account(user, "secret"));
+        nodes.list[0].jabiru(&["room", "create", ROOM, "--owner", "ann@localhost"], "");
+        let user = |at: usize, name| User::connect(&nodes.list[at], name);
+        let (mut here, mut there) = (user(0, "ann"), user(2, "ann"));
+        let (mut bob, mut cyd, mut eve) = (user(1, "bob"), user(2, "cyd"), user(2, "eve"));
+        let field =
+            |(var, value)| format!("<field var='pubsub#{var}'><value>{value}</value></field>");
+        let form = [("access_model", "whitelist"), ("max_items", "10")].map(field).concat();
+        let form = format!("<x xmlns='jabber:x:data' type='submit'>{form}</x>");
+        here.set("", &format!("<create node='news'/><configure>{form}</configure>"));
+        here.affiliate("eve", "member");
+        here.publish("retracted");
+        nodes.wait_until_all_agree();
+
+        for other in [0, 1] {
+            network.cut(2, other);
+            network.cut(other, 2);
+        }
+        let views = || [0, 1, 2].map(|at| serving_node_count(&nodes.list[at]));
+        wait_for("n2 is isolated", || views() == [Some(2), Some(2), Some(1)]);
+        let subscribe = |name| format!("<subscribe node='news' jid='{name}@localhost'/>");
+        eve.set("", &subscribe("eve"));
+        here.affiliate("eve", "outcast");
+        there.set("", "<retract node='news'><item id='retracted'/></retract>");
+        for (owner, reader, name) in [(&mut here, &mut bob, "bob"), (&mut there, &mut cyd, "cyd")] {
+            owner.affiliate(name, "member");
+            reader.set("", &subscribe(name));
+            owner.publish(&format!("for-{name}"));
+            reader.wait_for(&format!("<item id='for-{name}'"));
+            owner.hat("create", &format!("hat-of-{name}"));
+        }
+        (0..3).for_each(|at| network.heal(at));
+        nodes.wait_until_all_agree();
+
+        let items = format!("<pubsub xmlns='{PUBSUB}'><items node='news'/></pubsub>");
+        for (reader, owner) in [(&mut bob, &mut here), (&mut cyd, &mut there)] {
+            wait_for("the changes of both sides are there", || {
+                let has_both = |text: &str| text.contains("-bob") && text.contains("-cyd");
+                let mut read = ADDRESSES.iter().map(|to| reader.ask("get", to, &items));
+                read.all(|it| has_both(&it) && !it.contains("<item id='retracted'"))
+                    && has_both(&owner.hat("list", ""))
+            });
+        }
+        for (to, id) in ADDRESSES.iter().zip(["of-service", "of-account"]) {
+            let item = format!("<item id='{id}'><a xmlns='urn:a'/></item>");
+            there.ask(
+                "set",
+                to,
+                &format!("<pubsub xmlns='{PUBSUB}'><publish node='news'>{item}</publish></pubsub>"),
+            );
+            [&mut bob, &mut cyd].iter_mut().for_each(|it| it.wait_for(&format!("<item id='{id}'")));
+        }
+        there.0.send(b"<message type='chat' to='eve@localhost'><body>end</body></message>");
+        eve.wait_for("<body>end</body>");
+        assert!(!eve.1.contains("<item id='of-"), "banned on the other side: {}", eve.1);
+    });
+}
