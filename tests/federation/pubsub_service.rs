@@ -68,7 +68,8 @@ fn answer_with_dns(service: [u8; 4], domain: [u8; 4]) -> String {
         );
         dns.address(&format!("x.{name}"), address);
     }
-    let services = start(vec![Plan::new(A).resolver(&dns).rules("private_addresses = true")]);
+    let services =
+        start(vec![Plan::new(A).in_dns().resolver(&dns).rules("private_addresses = true")]);
     let mut juliet = Person::online(&services[0], 0, "juliet");
     let create = "<pubsub xmlns='http://jabber.org/protocol/pubsub'><create/></pubsub>";
     juliet.send(&format!("<iq type='set' id='1' to='{SERVICE}'>{create}</iq>"));
