@@ -6,6 +6,8 @@
 //! `chat`, `chat-managed`, `chat-tls`, `latency`, `login`, `component`, `memory`, `memory-tls`,
 //! `across`, `presence`, `storm`, `resumption`, `both-cores`, `growth`, `archive`, `quiet`.
 //! `room`, `publish` and `members` measure groups, with archives.
+//! `failover`, `mirroring` and `sleeping` measure the backups of sessions.
+//! With archives, for applications: `api`, `webhooks`, `unused`.
 //! `JABIRU_RUNS` is the number of runs of each measurement, 5 by default. Medians and ranges are
 //! printed as in `benches/README.md`, and all figures are written to `target/bench-peers.json`.
 //!
@@ -21,8 +23,12 @@
 #[path = "../tests/support/mod.rs"]
 mod support;
 
+#[path = "peers/applications.rs"]
+mod applications;
 #[path = "peers/archive.rs"]
 mod archive;
+#[path = "peers/backups.rs"]
+mod backups;
 #[path = "peers/ejabberd.rs"]
 mod ejabberd;
 #[path = "peers/groups.rs"]
@@ -296,8 +302,14 @@ fn main() {
         ("room", groups::room),
         ("publish", groups::publish),
         ("members", groups::members),
+        ("api", applications::api),
+        ("webhooks", applications::webhooks),
+        ("unused", applications::unused),
         ("storm", storm),
         ("resumption", resumption::resumption),
+        ("failover", backups::failover),
+        ("mirroring", backups::mirroring),
+        ("sleeping", backups::sleeping),
         ("both-cores", growth::both_cores),
         ("growth", growth::growth),
         ("archive", archive::archive),

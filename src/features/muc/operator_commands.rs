@@ -89,6 +89,7 @@ macro_rules! with_settings {
             moderated: Option<bool>,
             /// The password for entering; empty for none.
             #[arg(long)]
+            #[schema(pattern = r"^[^\u0000-\u0008\u000b\u000c\u000e-\u001f\ufffe\uffff]*$")]
             password: Option<String>,
             /// Who sees real addresses.
             #[arg(long)]
@@ -211,6 +212,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
         .action(post)
         .command("room send", "Send a message to a chat room.")
         .http("post_to_room", "POST /rooms/{room}/messages", Scope::RoomsWrite)
+        .without_header("Idempotency-Key", "POST /messages sends to a room once for each key")
         .status(201, "sent, and on disk if the room is archived")
         .missing(MISSING)
         .status(409, "the author may not speak in the room, or the text is too long for it");

@@ -258,6 +258,7 @@ struct NewNodeAffiliation {
     /// The address of the user, here or on another server.
     user: String,
     /// One of owner, publisher, publish-only, member, none and outcast.
+    #[schema(pattern = "^(owner|publisher|publish-only|member|none|outcast)$")]
     affiliation: String,
 }
 
@@ -272,6 +273,7 @@ struct ItemListQuery {
     #[schema(example = "news")]
     node: String,
     /// Where the page starts: the value of `next` from the previous page.
+    #[schema(pattern = "^[0-9]{1,19} ")]
     #[arg(skip)]
     from: Option<String>,
     /// Maximum number of items on the page. A page of large items has fewer.
@@ -288,6 +290,7 @@ struct NodeListQuery {
     address: Option<String>,
     /// Where the page starts: the value of `next` from the previous page.
     #[arg(skip)]
+    #[schema(pattern = "^([0-9a-f]{2})*$")]
     from: Option<String>,
     /// Maximum number of nodes on a page of the nodes of services. A page may have fewer even if it
     /// is not the last.
@@ -454,15 +457,14 @@ async fn list(modules: &Modules, query: NodeListQuery) -> ActionResult<NodeList>
             "a caller that is limited to domains must give it",
         ));
     }
+    let from = HEXLOWER.decode(query.from.unwrap_or_default().as_bytes());
+    let from = from.map_err(|error| ActionError::argument("from", error))?;
     catch_up(modules).await;
     let (owners, next) = match &address {
         Some(account) if account.local().is_some() => (vec![RowOwner::of_account(account)], None),
         _ => {
             let start = address.iter().map(|service| format!("{service}/")).collect::<String>();
-            let from = HEXLOWER.decode(query.from.unwrap_or_default().as_bytes());
-            let from = from
-                .map_err(|error| ActionError::argument("from", error))?
-                .max(start.clone().into_bytes());
+            let from = from.max(start.clone().into_bytes());
             let page = modules.durable.scan_owners(&OF_SERVICES.nodes, &from, limit).await?;
             let next = page.next.filter(|next| next.starts_with(start.as_bytes()));
             (page.rows.iter().filter_map(|name| RowOwner::parse(name)).collect(), next)
