@@ -5,6 +5,7 @@
 //! `scripts/bench peers` builds what is needed and runs all parts. Arguments select some of them:
 //! `chat`, `chat-managed`, `chat-tls`, `latency`, `login`, `component`, `memory`, `memory-tls`,
 //! `across`, `presence`, `storm`, `resumption`, `both-cores`, `growth`, `archive`, `quiet`.
+//! `room`, `publish` and `members` measure groups, with archives.
 //! `failover`, `mirroring` and `sleeping` measure the backups of sessions.
 //! With archives, for applications: `api`, `webhooks`, `unused`.
 //! `JABIRU_RUNS` is the number of runs of each measurement, 5 by default. Medians and ranges are
@@ -30,6 +31,8 @@ mod archive;
 mod backups;
 #[path = "peers/ejabberd.rs"]
 mod ejabberd;
+#[path = "peers/groups.rs"]
+mod groups;
 #[path = "peers/growth.rs"]
 mod growth;
 #[path = "peers/ours.rs"]
@@ -296,6 +299,9 @@ fn main() {
         ("memory-tls", |setup, table| memory(setup, true, table)),
         ("across", across),
         ("presence", presence),
+        ("room", groups::room),
+        ("publish", groups::publish),
+        ("members", groups::members),
         ("api", applications::api),
         ("webhooks", applications::webhooks),
         ("unused", applications::unused),
