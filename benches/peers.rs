@@ -5,6 +5,9 @@
 //! `scripts/bench peers` builds what is needed and runs all parts. Arguments select some of them:
 //! `chat`, `chat-managed`, `chat-tls`, `latency`, `login`, `component`, `memory`, `memory-tls`,
 //! `across`, `presence`, `storm`, `resumption`, `both-cores`, `growth`, `archive`, `quiet`.
+//! `room`, `publish` and `members` measure groups, with archives.
+//! `failover`, `mirroring` and `sleeping` measure the backups of sessions.
+//! With archives, for applications: `api`, `webhooks`, `unused`.
 //! `JABIRU_RUNS` is the number of runs of each measurement, 5 by default. Medians and ranges are
 //! printed as in `benches/README.md`, and all figures are written to `target/bench-peers.json`.
 //!
@@ -23,14 +26,20 @@
 #[path = "../tests/support/mod.rs"]
 mod support;
 
+#[path = "peers/applications.rs"]
+mod applications;
 #[path = "peers/archive.rs"]
 mod archive;
+#[path = "peers/backups.rs"]
+mod backups;
 #[path = "peers/database.rs"]
 mod database;
 #[path = "peers/database_sizes.rs"]
 mod database_sizes;
 #[path = "peers/ejabberd.rs"]
 mod ejabberd;
+#[path = "peers/groups.rs"]
+mod groups;
 #[path = "peers/growth.rs"]
 mod growth;
 #[path = "peers/ours.rs"]
@@ -299,8 +308,17 @@ fn main() {
         ("memory-tls", |setup, table| memory(setup, true, table)),
         ("across", across),
         ("presence", presence),
+        ("room", groups::room),
+        ("publish", groups::publish),
+        ("members", groups::members),
+        ("api", applications::api),
+        ("webhooks", applications::webhooks),
+        ("unused", applications::unused),
         ("storm", storm),
         ("resumption", resumption::resumption),
+        ("failover", backups::failover),
+        ("mirroring", backups::mirroring),
+        ("sleeping", backups::sleeping),
         ("both-cores", growth::both_cores),
         ("growth", growth::growth),
         ("archive", archive::archive),

@@ -89,6 +89,7 @@ macro_rules! with_settings {
             moderated: Option<bool>,
             /// The password for entering; empty for none.
             #[arg(long)]
+            #[schema(pattern = r"^[^\u0000-\u0008\u000b\u000c\u000e-\u001f\ufffe\uffff]*$")]
             password: Option<String>,
             /// Who sees real addresses.
             #[arg(long)]
@@ -174,7 +175,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
         .http("set_room_settings", "PUT /rooms/{room}/settings", Scope::RoomsWrite)
         .status(204, "changed")
         .missing(MISSING)
-        .status(409, "the room is full");
+        .status(409, "the room is full, or is empty and would not be persistent");
     catalog
         .action(members)
         .command("room members", "List the owners, admins, members and bans of a chat room.")
@@ -211,6 +212,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
         .action(post)
         .command("room send", "Send a message to a chat room.")
         .http("post_to_room", "POST /rooms/{room}/messages", Scope::RoomsWrite)
+        .without_header("Idempotency-Key", "POST /messages sends to a room once for each key")
         .status(201, "sent, and on disk if the room is archived")
         .missing(MISSING)
         .status(409, "the author may not speak in the room, or the text is too long for it");
@@ -463,8 +465,11 @@ async fn post(modules: &Modules, new: RoomPost) -> ActionResult<PostedRoomMessag
         && modules.accounts.auth_service(author).is_none()
     {
         modules.durable.load(author.as_str()).await?;
-        if !modules.accounts.exists(author)? {
-            return Err(ActionError::argument("author", "there is no such account"));
+        if !modules.accounts.may_be_used(author)? {
+            return Err(ActionError::argument(
+                "author",
+                "there is no such account, or it is banned",
+            ));
         }
     }
     let body = Element::new("body", CLIENT).text(new.text).to_bytes(CLIENT);

@@ -115,12 +115,18 @@ pub enum ScenarioStep {
     Download(String),
     /// Closes the socket without closing the stream.
     Disconnect,
+    /// Kills the node of the real client, and starts it again.
+    KillNode,
+    /// The real client resumes its session, and no other session sees it leave.
+    ExpectResumption,
     /// Logs in and sends available presence, unless it is online.
     GoOnline,
     /// Starts a real client with the script of this name.
     StartProgram(String, DisplayKind),
     /// Types a line into the real client.
     TypeLine(String),
+    /// Clicks at this point of the real client's screen: `X Y`.
+    Click(String),
     /// The terminal of the real client contains this text, or the title of one of its windows.
     ExpectShown(String),
 }
@@ -285,8 +291,11 @@ fn parse_step(text: &str) -> Result<ScenarioStep, String> {
         ("connects by WebSocket", None) => ScenarioStep::Connect(Transport::WebSocket),
         ("starts TLS", None) => ScenarioStep::StartTls,
         ("is cut off", None) => ScenarioStep::Disconnect,
+        ("loses its node", None) => ScenarioStep::KillNode,
+        ("resumes unnoticed", None) => ScenarioStep::ExpectResumption,
         ("comes online", None) => ScenarioStep::GoOnline,
         ("types", Some(text)) => ScenarioStep::TypeLine(text.to_owned()),
+        ("clicks", Some(point)) => ScenarioStep::Click(point.to_owned()),
         ("shows", Some(text)) => ScenarioStep::ExpectShown(text.to_owned()),
         ("says", Some(text)) => {
             // a stream header or closing tag cannot be parsed by itself

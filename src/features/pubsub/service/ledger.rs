@@ -3,6 +3,7 @@
 //! afterwards; their readers, and those of the directory, check them against the node.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
@@ -27,16 +28,20 @@ pub(in crate::pubsub) const DIRECTORY: OwnerTable<str, ()> =
     OwnerTable::of_names(163, "open pubsub nodes");
 /// For each user, the nodes in which it may have an affiliation or a subscription, by
 /// [`RowOwner::name`].
-pub(in crate::pubsub) const LINKS: OwnerTable<str, Link> =
-    OwnerTable::of_names(164, "pubsub nodes of users");
+pub(crate) const LINKS: OwnerTable<str, Link> = OwnerTable::of_names(164, "pubsub nodes of users");
 /// For each payer, the bytes that are reserved for each of its nodes, by [`RowOwner::name`].
 pub(in crate::pubsub) const USAGE: OwnerTable<str, u64> =
     OwnerTable::of_names(165, "storage of pubsub nodes");
+
+/// The deadline of a call that stores rows. It is longer than a change waits for a database by
+/// default.
+pub(super) const CHANGE_TIME_MAX: Duration = Duration::from_secs(40);
 
 /// Changes a reservation at the payer's home node. The answer is the reservation afterwards, or
 /// `None` if the payer may have no further node.
 const RESERVE: Service<Reservation, Result<Option<u64>, ChangeError>> =
     Service::new(162, "storage of pubsub nodes", Codec::POSTCARD, Codec::POSTCARD)
+        .deadline(CHANGE_TIME_MAX)
         .since(Protocol::V4);
 
 /// Reservations change in steps of this size, so that few publications need the payer's home node.
@@ -48,7 +53,7 @@ const LINKS_MAX: usize = 5_000;
 /// Who has brought a link about. Each kind has its own limit, so that owners cannot use up
 /// that of a user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::pubsub) enum Link {
+pub(crate) enum Link {
     ByUser,
     ByOwner,
 }

@@ -4,8 +4,10 @@
 //!
 //! `JABIRU_SEEDS=0..300` chooses the schedules of `random_schedules`, `JABIRU_FAULTS=Freeze,Split`
 //! the rows of `each_fault_alone`, and `JABIRU_PROGRAM` another build of the server.
-//! `JABIRU_KEEP=FOLDER` saves the history and the logs of the last run.
+//! `JABIRU_KEEP=FOLDER` saves the history and the logs of the last run, and in folders of their own
+//! those of runs that fail.
 
+mod crowd;
 mod device;
 mod history;
 mod run;
@@ -13,6 +15,7 @@ mod schedule;
 mod verdict;
 
 use std::collections::BTreeSet;
+use std::panic::catch_unwind;
 
 use self::schedule::{Fault, Schedule};
 use self::verdict::{Invariant, Violation};
@@ -33,15 +36,6 @@ const PROMISED: [Invariant; 11] = [
     Invariant::Presence,
 ];
 
-/// The part of [`PROMISED`] that concerns only the archives.
-const OF_ARCHIVES: &[Invariant] = PROMISED.split_at(6).0;
-
-/// What the long tests judge: archives and files, and with `JABIRU_DEVICES` all of [`PROMISED`].
-/// A session on a node that was cut off still misses stanzas (`docs/limits.md`).
-fn judged() -> &'static [Invariant] {
-    if std::env::var_os("JABIRU_DEVICES").is_some() { &PROMISED } else { PROMISED.split_at(7).0 }
-}
-
 /// Runs a schedule, prints a line about it, and returns its violations of `invariants`.
 fn violations(schedule: &Schedule, invariants: &[Invariant]) -> Vec<Violation> {
     let mut found = Vec::new();
@@ -50,7 +44,9 @@ fn violations(schedule: &Schedule, invariants: &[Invariant]) -> Vec<Violation> {
         found = verdict::judge(&history, invariants);
         let broken: BTreeSet<Invariant> = found.iter().map(|one| one.invariant).collect();
         let acknowledged = history.sent().filter(|(_, sent)| sent.is_acknowledged).count();
-        eprintln!("{schedule:?}: {acknowledged} acknowledged messages, violated: {broken:?}");
+        let doubled = verdict::messages_with_two_ids(&history).len();
+        let counts = format!("{acknowledged} acknowledged messages, {doubled} with two ids");
+        eprintln!("{schedule:?}: {counts}, violated: {broken:?}");
         for invariant in broken {
             let all: Vec<_> = found.iter().filter(|one| one.invariant == invariant).collect();
             all.iter()
@@ -63,21 +59,22 @@ fn violations(schedule: &Schedule, invariants: &[Invariant]) -> Vec<Violation> {
 
 #[track_caller]
 fn check_all(schedules: impl IntoIterator<Item = Schedule>, invariants: &[Invariant]) {
-    let has_failed = |schedule: &Schedule| !violations(schedule, invariants).is_empty();
+    // a cluster that does not agree, or does not answer, ends only its own run
+    let has_failed = |schedule: &Schedule| {
+        !catch_unwind(|| violations(schedule, invariants).is_empty()).unwrap_or(false)
+    };
     let failed: Vec<Schedule> = schedules.into_iter().filter(has_failed).collect();
     assert!(failed.is_empty(), "{failed:#?}");
 }
 
 #[test]
 fn archives_survive_a_split_and_a_kill() {
-    // a phone that resumes on both sides of a split can send a message twice
-    let schedule = Schedule::of(3, &[Fault::Isolate, Fault::KillRestart]);
-    check_all([Schedule { do_phones_roam: false, ..schedule }], OF_ARCHIVES);
+    check_all([Schedule::of(3, &[Fault::Isolate, Fault::KillRestart])], &PROMISED);
 }
 
 #[test]
 fn archives_survive_the_kill_of_all_nodes_and_forget_a_removed_account() {
-    check_all([Schedule::of(3, &[Fault::RemoveAccount, Fault::KillAll])], OF_ARCHIVES);
+    check_all([Schedule::of(3, &[Fault::RemoveAccount, Fault::KillAll])], &PROMISED);
 }
 
 /// No cluster survives this, so the checker must say that acknowledged messages are lost.
@@ -102,11 +99,10 @@ fn each_fault_alone() {
         Fault::AbortUpload => Schedule::of(3, &[fault, Fault::ReplaceDisks]),
         _ => Schedule::of(3, &[fault]),
     };
-    check_all(Fault::SURVIVED.into_iter().filter(is_wanted).map(alone), judged());
+    check_all(Fault::SURVIVED.into_iter().filter(is_wanted).map(alone), &PROMISED);
 }
 
 #[test]
-#[ignore = "fails: a session ends with its node"]
 fn devices_do_not_notice_a_stop_or_a_kill() {
     let invariants = [&PROMISED[..], &[Invariant::Seamless]].concat();
     let schedules = [Fault::StopRestart, Fault::KillRestart].map(|fault| Schedule::of(3, &[fault]));
@@ -119,5 +115,5 @@ fn random_schedules() {
     let seeds = std::env::var("JABIRU_SEEDS").unwrap_or_else(|_| "0..200".to_owned());
     let (first, end) = seeds.split_once("..").expect("JABIRU_SEEDS=FIRST..END");
     let [first, end] = [first, end].map(|seed| seed.parse::<u64>().expect("a number"));
-    check_all((first..end).map(Schedule::from_seed), judged());
+    check_all((first..end).map(Schedule::from_seed), &PROMISED);
 }
