@@ -15,8 +15,9 @@ use crate::archive::store::record::ArchiveEntry;
 /// limit on a client's send queue (`c2s.outbox_bytes_max`).
 const PAGE_BYTES: usize = 256 << 10;
 
-/// Maximum number of messages that are read at once. The largest ones then take 16 MiB.
-const READ_MAX: usize = 32;
+/// Maximum number of messages that are read at once. A usual page of 50 is one read, and the
+/// largest messages take 32 MiB.
+const READ_MAX: usize = 64;
 
 /// Reads the messages of one archive, in the order of their ids.
 pub trait ArchiveEntries {
@@ -215,7 +216,9 @@ pub(super) fn read_page(
         page.count = Some(page.entries.len() as u64);
     } else if !query.selects_by_address() && query.ids.is_empty() {
         let least = page.entries.len() as u64;
-        page.count = Some(count_by_numbers(rows, query_range)?.max(least));
+        let first = page.entries.first().filter(|_| query.page == RsmPosition::First);
+        let last = page.entries.last().filter(|_| query.page == RsmPosition::Last);
+        page.count = Some(count_by_numbers(rows, query_range, (first, last))?.max(least));
     } else if query.max == 0 {
         page.count = Some(count_matching(rows, query, query_range)?);
     }
@@ -273,15 +276,24 @@ fn read_matching(
 /// Counts the messages in a range without reading all of them. The count is computed from the
 /// sequence numbers (`ArchiveRecord::number`) of the first and the last message. It may be wrong
 /// after a network split, because both sides have then assigned the same numbers.
-fn count_by_numbers(rows: &impl ArchiveEntries, range: ArchiveIdRange) -> Result<u64, StoreError> {
-    let first =
-        rows.after(range.after, 1)?.into_iter().next().filter(|entry| range.contains(entry.id));
-    let last =
-        rows.before(range.before, 1)?.into_iter().next().filter(|entry| range.contains(entry.id));
-    Ok(match (first, last) {
-        (Some(first), Some(last)) => last.record.number.saturating_sub(first.record.number) + 1,
-        _ => 0,
-    })
+/// `first` and `last` are these messages, as far as the caller has read them.
+fn count_by_numbers(
+    rows: &impl ArchiveEntries,
+    range: ArchiveIdRange,
+    (first, last): (Option<&ArchiveEntry>, Option<&ArchiveEntry>),
+) -> Result<u64, StoreError> {
+    let number = |entries: Vec<ArchiveEntry>| {
+        entries.first().filter(|entry| range.contains(entry.id)).map(|entry| entry.record.number)
+    };
+    let first = match first {
+        Some(first) => Some(first.record.number),
+        None => number(rows.after(range.after, 1)?),
+    };
+    let last = match last {
+        Some(last) => Some(last.record.number),
+        None => number(rows.before(range.before, 1)?),
+    };
+    Ok(first.zip(last).map_or(0, |(first, last)| last.saturating_sub(first) + 1))
 }
 
 fn count_matching(

@@ -8,7 +8,9 @@ use crate::archive::store::record::LoggedMessage;
 
 pub(super) fn describe_record(value: &[u8]) -> Option<RecordDetails> {
     let record = LoggedMessage::decode(value)?.record;
-    let start = memchr::memmem::find(value, &record.message)?;
+    // it is at the end or near it
+    let start =
+        value.windows(record.message.len().max(1)).rposition(|one| *one == *record.message)?;
     let message = Element::parse(&record.message, CLIENT).ok();
     let body = message.and_then(|message| Some(message.find("body", CLIENT)?.own_text()));
     Some(RecordDetails {
