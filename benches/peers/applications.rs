@@ -11,10 +11,13 @@ use crate::table::Table;
 use crate::{CHAT_USERS, Setup};
 
 /// Number of connections to an API.
-const CONNECTIONS: &str = "60";
+const CONNECTIONS: &str = "200";
 
 /// Messages per second for which events are measured.
-const EVENT_RATES: [&str; 3] = ["1000", "10000", "15000"];
+const EVENT_RATES: [&str; 3] = ["1000", "5000", "10000"];
+
+/// Number of accounts whose messages are events. Half of them send.
+const EVENT_USERS: &str = "1000";
 
 /// Number of further domains.
 const DOMAINS: usize = 1_000;
@@ -92,11 +95,14 @@ fn with_webhook(setup: &Setup, event: &str) -> (Ours, String) {
 /// event is counted from the time at which the client was due to send its message.
 pub fn webhooks(setup: &Setup, table: &mut Table) {
     let (ours, address) = with_webhook(setup, "message.sent");
-    for run in 0..setup.runs {
-        for (at, rate) in EVENT_RATES.into_iter().enumerate() {
-            let args = [&SHORT_RUN[..], &["--rate", rate, "--listen", &address]].concat();
-            let results =
-                setup.load_with_accounts(run * EVENT_RATES.len() + at, "events", &ours, &args);
+    let accounts = ["--users", EVENT_USERS];
+    setup.load("register", &ours, false, &accounts);
+    let measure = |args: &[&str]| {
+        setup.load("events", &ours, false, &[&accounts[..], &["--listen", &address], args].concat())
+    };
+    for _ in 0..setup.runs {
+        for rate in EVENT_RATES {
+            let results = measure(&[&SHORT_RUN[..], &["--rate", rate]].concat());
             for (what, figure) in [
                 ("events a second", "messages_a_second"),
                 ("events a CPU second", "messages_a_cpu_second"),
@@ -107,6 +113,10 @@ pub fn webhooks(setup: &Setup, table: &mut Table) {
             }
             table.check_delivery(ours.name(), &results);
         }
+        let results = measure(&["--backlog", "--rate", "10000", "--warm", "6", "--seconds", "1"]);
+        let row = "webhook with 60,000 waiting events, events a second";
+        table.add(row, ours.name(), &results["messages_a_second"]);
+        table.check_delivery(ours.name(), &results);
     }
 }
 

@@ -2,7 +2,9 @@
 
 use std::cell::RefCell;
 use std::collections::HashMap;
+use std::future::pending;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -14,6 +16,7 @@ use serde::Deserialize;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::spawn_local;
+use tokio::time::sleep;
 
 use crate::Target;
 use crate::account::Received;
@@ -36,6 +39,20 @@ pub struct Api {
     /// Give each request an `Idempotency-Key`.
     #[arg(long)]
     keys: bool,
+}
+
+/// The messages that cause events, and their receiver.
+#[derive(Args, Clone, Debug)]
+pub struct Events {
+    /// Messages per second, of all clients together.
+    #[arg(long)]
+    rate: u64,
+    /// The address in the webhook's URL.
+    #[arg(long)]
+    listen: SocketAddr,
+    /// Send only during the warm-up, and answer only after it: measures the delivery alone.
+    #[arg(long)]
+    backlog: bool,
 }
 
 /// What the receiver reads of an event.
@@ -118,20 +135,16 @@ async fn post_messages(
         let (head, body) = connection.read().await?;
         anyhow::ensure!(head.starts_with(b"HTTP/1.1 2"), "the API answers {head:?} {body:?}");
     }
-    std::future::pending().await
+    pending().await
 }
 
 /// Runs the command `events`. A message counts when its event has arrived.
-pub async fn events(
-    target: &Target,
-    chat: &Chat,
-    rate: u64,
-    listen: SocketAddr,
-) -> anyhow::Result<()> {
+pub async fn events(target: &Target, chat: &Chat, events: &Events) -> anyhow::Result<()> {
+    let Events { rate, listen, backlog } = *events;
     let listener = TcpListener::bind(listen).await?;
     let mut clients = connect_clients(target, chat).await?.into_iter();
     let (shared, uncounted, body) = (Shared::new()?, Shared::new()?, body(chat));
-    let mut tasks: Vec<ClientTask> = vec![Box::pin(accept(listener, Rc::clone(&shared)))];
+    let mut tasks: Vec<ClientTask> = vec![Box::pin(accept(listener, backlog, Rc::clone(&shared)))];
     let mut senders = Vec::new();
     while let (Some(sender), Some(recipient)) = (clients.next(), clients.next()) {
         senders.push(ChatClient::new(sender, recipient.jid.clone(), &body, &shared));
@@ -139,11 +152,28 @@ pub async fn events(
         tasks.push(Box::pin(recipient.receive()));
     }
     let interval = Duration::from_secs(1) / u32::try_from(rate.max(1))?;
-    tasks.push(Box::pin(send_at_rate(senders, shared.started.elapsed(), interval)));
+    let (sending, own) =
+        (send_at_rate(senders, shared.started.elapsed(), interval), Rc::clone(&shared));
+    tasks.push(Box::pin(async move {
+        let mut sending = pin!(sending);
+        tokio::select! {
+            ended = &mut sending => ended,
+            () = wait_for_measurement(&own), if backlog => pending().await,
+        }
+    }));
     measure(target, chat, &shared, tasks.into_iter()).await
 }
 
-async fn accept(listener: TcpListener, shared: Rc<Shared>) -> anyhow::Result<()> {
+async fn wait_for_measurement(shared: &Shared) {
+    while !shared.is_measuring.get() {
+        sleep(Duration::from_millis(1)).await;
+    }
+}
+
+async fn accept(listener: TcpListener, is_late: bool, shared: Rc<Shared>) -> anyhow::Result<()> {
+    if is_late {
+        wait_for_measurement(&shared).await;
+    }
     let senders = Rc::default();
     loop {
         let connection = Connection::new(listener.accept().await?.0)?;

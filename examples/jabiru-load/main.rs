@@ -178,12 +178,8 @@ enum Command {
         target: Target,
         #[command(flatten)]
         chat: chat::Chat,
-        /// Messages per second, of all clients together.
-        #[arg(long)]
-        rate: u64,
-        /// The address in the webhook's URL.
-        #[arg(long)]
-        listen: SocketAddr,
+        #[command(flatten)]
+        events: application::Events,
     },
     /// One account changes its presence, which all others receive as its contacts.
     Presence {
@@ -304,8 +300,8 @@ fn main() -> ExitCode {
                 Command::Post { target, chat, api } => {
                     application::post(&target, &chat, &api).await
                 }
-                Command::Events { target, chat, rate, listen } => {
-                    application::events(&target, &chat, rate, listen).await
+                Command::Events { target, chat, events } => {
+                    application::events(&target, &chat, &events).await
                 }
                 Command::Presence { target, changes } => fanout::presence(&target, changes).await,
                 Command::Room { target, group } => groups::room(&target, &group).await,
