@@ -25,6 +25,7 @@ use jabiru_features::archive::store::sequence::{
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_store::engine::StoreError;
 use jabiru_store::log::record::{LogRecord, OwnedRecord, RecordId};
+use jabiru_store::log::record_store::RecordStore;
 use rand::Rng;
 
 use self::history::{DeviceHistory, DeviceKind, History, Seen, Sent};
@@ -291,4 +292,27 @@ fn devices_miss_messages_without_overlaps() {
         found.iter().any(|one| one.invariant == Invariant::CatchUp)
     };
     assert!((0..50).any(misses), "the simulation cannot fail");
+}
+
+#[test]
+fn page_across_a_missing_number_has_a_hole() {
+    let has_hole_after = |numbers: &[u64], after: u64| {
+        let record = |(number, micros): (&u64, u64)| {
+            let value = ArchiveRecord::new(*number, 0, "".into(), Bytes::new()).encode().into();
+            let record = LogRecord { id: RecordId::new(micros, 0), value: Some(value) };
+            OwnedRecord { owner: "a@im".into(), record }
+        };
+        let log = MemoryLog::default();
+        log.append(&Vec::from_iter(numbers.iter().zip(1..).map(record))).expect("in memory");
+        let archive = StoredArchive(&log, "a@im");
+        let page = RsmPosition::After(ArchiveId { micros: after, dedup_id: 0 });
+        let query = ArchiveQuery { page, max: 2, ..ArchiveQuery::default() };
+        let page = select_unseen(&archive, &query, QueryOrigin::default(), &[]).expect("a page");
+        has_hole(&archive, &page, |_, _| Ok(false)).expect("in memory")
+    };
+    assert!(has_hole_after(&[1, 2, 5, 6], 2), "at the beginning of the page");
+    assert!(has_hole_after(&[1, 2, 5, 6], 1), "within the page");
+    assert!(!has_hole_after(&[1, 2, 5, 6], 3), "before the client's last message");
+    assert!(!has_hole_after(&[1, 2, 3, 6], 1), "behind the page");
+    assert!(!has_hole_after(&[7, 8, 9, 8, 10], 4), "two home nodes, and expired messages");
 }
