@@ -3,7 +3,8 @@
 //! (`run`). Then one verdict is given over all histories (`verdict`).
 //!
 //! `JABIRU_SEEDS=0..300` chooses the schedules of `random_schedules`, `JABIRU_FAULTS=Freeze,Split`
-//! the rows of `each_fault_alone`, and `JABIRU_PROGRAM` another build of the server.
+//! the faults of these and of `each_fault_alone`, and `JABIRU_PROGRAM` another build of the server.
+//! Only a debug build can be made to erase deleted texts within seconds.
 //! `JABIRU_KEEP=FOLDER` saves the history and the logs of the last run, and in folders of their own
 //! those of runs that fail.
 
@@ -86,13 +87,14 @@ fn checker_notices_the_loss_of_all_archives() {
     );
 }
 
+fn is_wanted(fault: &Fault) -> bool {
+    let wanted = std::env::var("JABIRU_FAULTS").ok();
+    wanted.is_none_or(|all| all.split(',').any(|name| name == format!("{fault:?}")))
+}
+
 #[test]
 #[ignore = "takes minutes: scripts/test --long"]
 fn each_fault_alone() {
-    let wanted = std::env::var("JABIRU_FAULTS").ok();
-    let is_wanted = |fault: &Fault| {
-        wanted.as_ref().is_none_or(|all| all.split(',').any(|name| name == format!("{fault:?}")))
-    };
     let alone = |fault| match fault {
         Fault::KillRestart | Fault::Split => Schedule::of(5, &[fault]),
         Fault::FailReads => Schedule::of(1, &[fault]),
@@ -115,5 +117,9 @@ fn random_schedules() {
     let seeds = std::env::var("JABIRU_SEEDS").unwrap_or_else(|_| "0..200".to_owned());
     let (first, end) = seeds.split_once("..").expect("JABIRU_SEEDS=FIRST..END");
     let [first, end] = [first, end].map(|seed| seed.parse::<u64>().expect("a number"));
-    check_all((first..end).map(Schedule::from_seed), &PROMISED);
+    let schedules = (first..end).map(Schedule::from_seed).filter_map(|mut schedule| {
+        schedule.faults.retain(is_wanted);
+        (!schedule.faults.is_empty()).then_some(schedule)
+    });
+    check_all(schedules, &PROMISED);
 }
