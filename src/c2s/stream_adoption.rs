@@ -208,10 +208,6 @@ impl C2sListener {
                 self.router.reroute_unwritten(vec![item]);
             }
         }
-        if session.adoption().is_none() {
-            self.router.adoption.absences.note_merged(session.number);
-            self.router.presence.exchange_again(&session);
-        }
         Some(session)
     }
 }

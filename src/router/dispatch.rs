@@ -134,6 +134,7 @@ impl Router {
         dedup_id: DedupId,
         token: &DeliveryToken,
     ) {
+        let _choice = self.resumption.choices.begin();
         let copies = self.local_router.copies_for_sessions(message, CopySide::Sent);
         if let Some(from) = message.from.as_ref().filter(|_| self.adoption.absences.is_recording())
             && decide_offline(message) == OfflineDecision::Store

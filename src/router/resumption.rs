@@ -24,6 +24,7 @@ use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::{Capability, Protocol};
 use jabiru_cluster::services::{Codec, Service};
+use jabiru_net::ack_tracker::OutboxToken;
 use jabiru_net::ack_window::AckWindow;
 use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::csi::CsiState;
@@ -491,6 +492,8 @@ impl Resumption {
     /// Sends stanzas to the successor of a session.
     fn send_to_successor(&self, items: Vec<OutboxItem<DeliveryToken>>, to: SessionRef) {
         for OutboxItem { bytes, token } in items {
+            // a fetch that waits for this message would hold up those of later sessions on this node
+            token.note_written();
             let dedup_id = token.dedup_id();
             if to.owner == self.router.me() {
                 self.receive_from_predecessor(to.number, bytes, token);
@@ -715,8 +718,10 @@ impl Resumption {
     pub async fn finish_former_session(&self, session: &BoundSession, to: SessionRef) {
         let has_moved = self.forward_rest(session, to).await;
         session.end_mirror();
-        // a successor that has not appeared in time lacks stanzas, and must not go on
-        if has_moved || session.is_dismissed() {
+        // a successor must not go on if it has not appeared in time, or if this session lacks stanzas
+        if (has_moved || session.is_dismissed())
+            && !self.router.adoption.absences.awaits_merge(session.number)
+        {
             self.end_handover(to);
         }
         self.unfinished_count.fetch_sub(1, Ordering::SeqCst);

@@ -416,6 +416,11 @@ impl Absences {
         true
     }
 
+    /// Whether the session `number` lacks stanzas that only a merge can bring.
+    pub(crate) fn awaits_merge(&self, number: SessionNumber) -> bool {
+        self.merges.lock().awaited.contains_key(&number)
+    }
+
     /// The silent nodes, which may report on the session `number` when they are back. `None` if the
     /// session must not move now.
     pub fn unreported_nodes(&self, number: SessionNumber) -> Option<Vec<NodeId>> {
@@ -423,7 +428,7 @@ impl Absences {
         let may_return = |node: &NodeId| members.is_silent(*node) || members.contains(*node);
         let nodes = self.by_node.read().keys().copied().filter(may_return).collect();
         let is_judged = *self.unreported_count.borrow() == 0
-            && !self.merges.lock().awaited.contains_key(&number)
+            && !self.awaits_merge(number)
             && self.modules.sessions.local(number).is_some();
         is_judged.then_some(nodes)
     }

@@ -234,7 +234,13 @@ impl Adoption {
             cluster.call_all(AWAIT_MISSED, &node).await;
             cluster.barrier().await;
             for_each_caught(adopted.values(), |session| {
-                self.answer_open_requests(session);
+                if session.adoption().is_some() {
+                    self.answer_open_requests(session);
+                } else {
+                    // it has resumed a session of the lost node, and has all of that one's stanzas
+                    self.absences.note_merged(session.number);
+                    self.router.presence.exchange_again(session);
+                }
                 self.router.resumption.end_predecessor_wait(session.number);
             });
         }
