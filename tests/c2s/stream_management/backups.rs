@@ -189,11 +189,21 @@ fn stored_message_reaches_both_devices_when_they_resume() {
     let mut devices = two_devices(&nodes);
     devices.iter_mut().for_each(|device| device.raw = Raw::plain(&nodes.list[0]));
     store_for_two_devices(&nodes.list[0], &mut juliet(&nodes, 0));
+    for device in &mut devices {
+        device.raw = Raw::direct(&nodes.list[0]);
+        device.raw.authenticate("romeo", "r0m30");
+    }
     // neither fetches the message before the other node has heard of its resumption
     nodes.list[1].signal("-STOP");
-    devices.iter_mut().for_each(|device| drop(resume(device, &nodes, 0)));
+    for ResumableClient { raw, id, handled, received } in &mut devices {
+        raw.send(format!("<resume xmlns='{SM}' h='{handled}' previd='{id}'/>").as_bytes());
+        *received = raw.read_until("<resumed");
+    }
     nodes.list[1].signal("-CONT");
-    devices.iter_mut().for_each(|device| device.read_until("word 1."));
+    for device in &mut devices {
+        device.read_until("word 1.");
+        assert_eq!(message_numbers(&device.received), [1]);
+    }
 }
 
 #[test]

@@ -155,12 +155,17 @@ fn session_with_the_connection_stays_and_gets_the_queue_of_the_other_side() {
 fn new_session_gets_what_a_room_has_said_to_its_address_on_the_other_side() {
     let nodes = start(2, "");
     let (mut romeo, _juliet) = meet(&nodes);
+    // unacknowledged messages would be passed on to the new session
+    romeo.acknowledge();
+    romeo
+        .raw
+        .send(format!("<iq type='result' id='none' to='localhost'/><r xmlns='{SM}'/>").as_bytes());
+    romeo.read_until("h='3'");
     freeze(&nodes, 1);
     say(&mut romeo.raw, 1);
     romeo.read_until("word 1.");
-    // an unacknowledged message would be passed on to the new session
-    let acknowledgement = format!("<a xmlns='{SM}' h='{}'/>", romeo.handled);
-    romeo.raw.send(format!("{acknowledgement}<iq type='get' id='done'/>").as_bytes());
+    romeo.acknowledge();
+    romeo.raw.send(b"<iq type='get' id='done'/>");
     romeo.read_until("id='done'");
     freeze(&nodes, 0);
     let mut again = ResumableClient::online(&nodes, 1, "garden");
@@ -169,4 +174,5 @@ fn new_session_gets_what_a_room_has_said_to_its_address_on_the_other_side() {
     assert!(!again.received.contains("word 1."), "{}", again.received);
     thaw(&nodes, 0);
     again.read_until("word 1.");
+    assert_eq!(message_numbers(&again.received), [1]);
 }
