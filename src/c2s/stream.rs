@@ -148,10 +148,14 @@ impl C2sStream<'_> {
                 | C2sStreamEnd::Overrun
                 | C2sStreamEnd::Lost(_)
         );
-        // after a partly written stanza, further elements would be invalid XML
-        let can_send_error =
-            matches!(end, C2sStreamEnd::ResumedElsewhere) && connection.is_between_items();
         let farewell = client.session.mirror().and_then(|mirror| mirror.take_farewell());
+        // Some clients take any end of the stream for the end of their session. So the connection of a
+        // session that is handed over is just closed, unless the client is told where to go.
+        let says_nothing = |error: &StreamError| error.content.is_none() && error.uri.is_none();
+        // after a partly written stanza, further elements would be invalid XML
+        let can_send_error = matches!(end, C2sStreamEnd::ResumedElsewhere)
+            && connection.is_between_items()
+            && !farewell.as_ref().is_some_and(says_nothing);
         let is_suspended = is_cut_off && client.suspend(connection, &drain);
         let Some(bound) = guard.0.take().map(Box::new) else { return };
         match is_suspended {
@@ -362,7 +366,7 @@ impl C2sStream<'_> {
         if stanza.from.as_ref().is_some_and(|from| !self.is_me(from)) {
             return Err(StreamCondition::InvalidFrom.into());
         }
-        let token = self.count_stanza(raw.bytes, stanza.kind);
+        let token = self.count_stanza(raw.bytes, &stanza);
         // RFC 6120 §8.1.2.1: the full address, except for subscriptions
         stanza.from = Some(match stanza.kind.is_subscription() {
             true => self.session.jid.bare().into(),

@@ -30,7 +30,8 @@ use jabiru_cluster::hash::stable_hash;
 use jabiru_net::ack;
 use jabiru_net::outbox::Outbox;
 use jabiru_util::metrics;
-use jabiru_xmpp::jid::FullJid;
+use jabiru_xmpp::jid::{FullJid, Jid};
+use jabiru_xmpp::stanza::Stanza;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
@@ -237,8 +238,6 @@ impl ClientTokens {
             count.received += 1;
             (count.received, count.resending_since.is_some())
         };
-        // a client that does not send a message again gives its number to another one
-        let hash = if self.mirror.get().is_some() { stable_hash(&message) } else { 0 };
         let client_tokens = Arc::clone(self);
         ClientToken {
             client_tokens,
@@ -247,7 +246,7 @@ impl ClientTokens {
             since: None,
             tries: 0,
             is_done: false,
-            hash,
+            hash: 0,
             is_repeated,
         }
     }
@@ -360,6 +359,18 @@ impl StanzaCounts {
 }
 
 impl ClientToken {
+    /// Makes the deduplication id depend on the message, `stanza`, if the stream can be resumed: a
+    /// client that does not send a message again gives its number to another one. Clients add a
+    /// `<delay/>` to what they send again, so the bytes count only if the message has no id.
+    pub fn recognised_by(mut self, stanza: &Stanza) -> Self {
+        if self.client_tokens.mirror.get().is_some() {
+            let to = stanza.to.as_ref().map_or("", Jid::as_str);
+            let name = stanza.id.as_ref().map_or(&self.message[..], |id| id.as_bytes());
+            self.hash = stable_hash(name) ^ stable_hash(to.as_bytes()).rotate_left(32);
+        }
+        self
+    }
+
     /// Ends the responsibility for the message, because it is safe or was returned to its sender.
     pub fn done(mut self) {
         self.is_done = true;

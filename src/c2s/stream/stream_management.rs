@@ -27,7 +27,7 @@ use jabiru_xml::head::Raw;
 use jabiru_xmpp::error::{StreamCondition, StreamError};
 use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::kind::Kind;
-use jabiru_xmpp::stanza::is_stanza;
+use jabiru_xmpp::stanza::{Stanza, is_stanza};
 use tokio::time::Instant;
 
 use crate::listener::C2sListener;
@@ -113,15 +113,15 @@ impl C2sStream<'_> {
     /// Counts a stanza from the client for later acknowledgement. `bytes` is the stanza as it was
     /// received. If the stanza is a message, returns its delivery token. Otherwise returns an empty
     /// token.
-    pub(crate) fn count_stanza(&self, bytes: Bytes, kind: Kind) -> DeliveryToken {
-        let Kind::Message(_) = kind else {
+    pub(crate) fn count_stanza(&self, bytes: Bytes, stanza: &Stanza) -> DeliveryToken {
+        let Kind::Message(_) = stanza.kind else {
             if let Some(state) = &self.stream_management {
                 state.client_tokens.count_other();
             }
             return DeliveryToken::default();
         };
         DeliveryToken::new(Duty::Client(match &self.stream_management {
-            Some(state) => state.client_tokens.count_message(bytes),
+            Some(state) => state.client_tokens.count_message(bytes).recognised_by(stanza),
             None => self.unacknowledged_message(bytes),
         }))
     }

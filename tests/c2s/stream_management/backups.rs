@@ -113,6 +113,39 @@ fn leave_hands_the_session_over() {
     check_handover(&["leave"]);
 }
 
+/// Gajim and Smack forget their session and its unacknowledged stanzas when a stream ends.
+#[test]
+fn stream_of_a_session_that_is_handed_over_does_not_end() {
+    let mut nodes = start(2, "");
+    let mut romeo = ResumableClient::online(&nodes, 0, "garden");
+    nodes.list[0].stop();
+    let last = romeo.raw.read_until_closed();
+    assert!(!last.contains("stream:"), "{last}");
+    resume(&mut romeo, &nodes, 1);
+}
+
+/// Monal and Gajim add a `<delay/>` to what they send again.
+#[test]
+fn message_that_is_sent_again_with_a_delay_is_recognised() {
+    let mut nodes = start_with(2, "", "[archive]\nenabled = true\n");
+    let mut romeo = ResumableClient::online(&nodes, 0, "garden");
+    wait_for_ack(&mut romeo.raw, 1);
+    let mut juliet = juliet(&nodes, 1);
+    // she acknowledges nothing, so the message is not safe before its archives have it
+    juliet.send(format!("<enable xmlns='{SM}'/>").as_bytes());
+    juliet.read_until("<enabled");
+    send_numbered(&mut romeo.raw, "juliet@localhost", 1);
+    let received = juliet.read_until("word 1.");
+    nodes.list[0].kill();
+    if attribute(&resume(&mut romeo, &nodes, 1), " h") == "1" {
+        let delay = "<delay xmlns='urn:xmpp:delay' stamp='2026-01-01T00:00:00Z'/>";
+        let start = "<message id='m1' type='chat' to='juliet@localhost'>";
+        romeo.raw.send(format!("{start}<body>word 1.</body>{delay}</message>").as_bytes());
+    }
+    send_numbered(&mut romeo.raw, "juliet@localhost", 2);
+    assert_eq!(message_numbers(&juliet.read_more_until(received, "word 2.")), [1, 2]);
+}
+
 #[test]
 fn session_stays_in_its_room_when_its_former_node_is_killed() {
     let mut nodes = start(3, "");
