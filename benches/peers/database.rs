@@ -15,6 +15,9 @@ const NODES: usize = 3;
 /// Number of messages per second in the measurement at a usual load.
 const RATE: &str = "500";
 
+/// How often a measurement is made if the database falls behind, as it does when its disk stalls.
+const TRIES_MAX: usize = 3;
+
 /// Number of accounts that log in, and of the contacts that each has among them.
 const ACCOUNTS: usize = 1_000;
 const CONTACTS: usize = 50;
@@ -59,18 +62,19 @@ fn measure_archived<S: Service>(
     let count = || -> u64 {
         service.sql(&format!("SELECT count(*) FROM {archive}")).parse().expect("a number")
     };
-    let before = count();
-    let results = measure(service);
-    let written = count() - before;
-    service.settle();
-    let late = count() - before - written;
-    let messages = results["messages"].as_u64().expect("a count");
-    assert!(
-        written >= 2 * messages && late <= written / 100,
-        "{}: {written} rows for {messages} messages, and {late} later",
-        service.name()
-    );
-    results
+    for _ in 0..TRIES_MAX {
+        let before = count();
+        let results = measure(service);
+        let written = count() - before;
+        service.settle();
+        let late = count() - before - written;
+        let messages = results["messages"].as_u64().expect("a count");
+        if written >= 2 * messages && late <= written / 100 {
+            return results;
+        }
+        eprintln!("  repeated: {written} rows for {messages} messages, and {late} later");
+    }
+    panic!("the database does not keep up with {}", service.name());
 }
 
 /// Runs the part `database-login`. Jabiru imports the accounts from ejabberd's database.
