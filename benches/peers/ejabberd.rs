@@ -234,6 +234,11 @@ impl Drop for Node {
     fn drop(&mut self) {
         self.kill();
         kill(&mut self.epmd);
+        if std::thread::panicking() {
+            let log = fs::read_to_string(self.folder.join("log")).unwrap_or_default();
+            let lines: Vec<&str> = log.lines().take(40).collect();
+            eprintln!("--- log of {}\n{}", self.name, lines.join("\n"));
+        }
     }
 }
 

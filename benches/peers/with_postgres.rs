@@ -62,6 +62,9 @@ impl Database {
         let folder = tempfile::tempdir_in(setup.folder.path()).expect("a folder").keep();
         let certificate = setup.write_certificate_file();
         let service = Ejabberd::start_with(setup.placements(nodes), &folder, &certificate, &config);
+        // each node connects at its first query, and fails others that come meanwhile
+        let one_on_each = ["--first", "1000000", "--users", &nodes.to_string(), "--at-once", "1"];
+        setup.load("register", &service, false, &one_on_each);
         WithPostgres { service, database: self.clone(), url }
     }
 
