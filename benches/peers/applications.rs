@@ -2,6 +2,8 @@
 //! webhook. Also measures what webhooks and further domains cost a message that does not use them.
 
 use std::fs;
+use std::thread::sleep;
+use std::time::Duration;
 
 use crate::ejabberd::{self, Ejabberd};
 use crate::ours::{ARCHIVES, Ours};
@@ -21,6 +23,9 @@ const EVENT_USERS: &str = "1000";
 
 /// Number of further domains.
 const DOMAINS: usize = 1_000;
+
+/// Longer than the allocator keeps the memory that the start of a node has needed.
+const IDLE_TIME: Duration = Duration::from_secs(15);
 
 const SHORT_RUN: [&str; 4] = ["--warm", "1", "--seconds", "4"];
 
@@ -159,9 +164,11 @@ pub fn unused(setup: &Setup, table: &mut Table) {
             ("with a webhook for reports", with_webhook(setup, "report.made").0),
             ("with 1,000 domains", with_domains(setup)),
         ];
-        // the allocator of the last node has some seconds to return what its start has needed
+        sleep(IDLE_TIME);
         for (name, ours) in &variants {
             table.add("an idle node, MB", name, &megabytes(&ours.nodes).into());
+        }
+        for (name, ours) in &variants {
             let results = setup.load_with_accounts(0, "chat", ours, &SHORT_RUN);
             let row = "chat with archives, messages a CPU second";
             table.add(row, name, &results["messages_a_cpu_second"]);
