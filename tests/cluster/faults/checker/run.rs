@@ -331,6 +331,15 @@ impl<'a> Run<'a> {
         those.iter().for_each(|at| self.nodes.list[*at].wait_until_serving());
     }
 
+    /// Restarts one node after the other with a changed data directory, as soon as all agree. The
+    /// later ones have just compared their archives, and would not do so again for what they lose.
+    fn damage_each(&mut self, change: impl Fn(&Path)) {
+        for at in self.running() {
+            self.restart(&[at], &change);
+            self.nodes.wait_until_all_agree();
+        }
+    }
+
     async fn apply(&mut self, fault: Fault) {
         let (at, all) = (self.any_node(), self.running());
         let largest = |data: &Path, ends: &[&str]| {
@@ -362,20 +371,15 @@ impl<'a> Run<'a> {
             }
             Fault::KillAll => self.restart(&all, |_| {}),
             Fault::ReplaceDisks => {
-                for at in all {
-                    self.restart(&[at], |data| fs::remove_dir_all(data).expect("removed"));
-                    self.nodes.wait_until_all_agree();
-                }
+                self.damage_each(|data| fs::remove_dir_all(data).expect("removed"));
             }
             Fault::ReplaceNodes => all.into_iter().for_each(|at| self.replace_node(at)),
-            Fault::DeleteArchiveFile => self.restart(&[at], |data| {
+            Fault::DeleteArchiveFile => self.damage_each(|data| {
                 fs::remove_file(largest(data, &["journal", "segment"])).expect("removed");
             }),
-            Fault::EmptyJournal => {
-                self.restart(&[at], |data| {
-                    fs::write(largest(data, &["journal"]), "").expect("written")
-                });
-            }
+            Fault::EmptyJournal => self.damage_each(|data| {
+                fs::write(largest(data, &["journal"]), "").expect("written");
+            }),
             Fault::FailReads => {
                 let marker = self.nodes.list[at].folder.join("failing");
                 fs::write(&marker, "").expect("writable");

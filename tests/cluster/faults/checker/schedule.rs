@@ -22,7 +22,9 @@ pub enum Fault {
     ReplaceDisks,
     /// For each node in turn, a new one is added and the old one leaves.
     ReplaceNodes,
+    /// One node after the other loses the largest file of its archives.
     DeleteArchiveFile,
+    /// One node after the other has an empty journal.
     EmptyJournal,
     /// A node cannot read the files of its archives.
     FailReads,
