@@ -93,7 +93,7 @@ async fn read_complete_page(
     restrict: impl FnOnce(ArchiveQuery) -> Result<ArchiveQuery, StanzaError> + Send + 'static,
 ) -> Result<(MamQuery, ArchivePage), StanzaError> {
     let has_all = store.wait_until_complete(owner).await?;
-    let overlaps = store.overlaps(owner.as_str()).await?;
+    let mut overlaps = store.overlaps(owner.as_str()).await?;
     let (store, owner) = (Arc::clone(store), owner.clone());
     let read = tokio::task::spawn_blocking(move || {
         let mut finder = store.finder(&owner)?;
@@ -102,6 +102,7 @@ async fn read_complete_page(
         let request = mam_request::parse_query(&element, find)?;
         let request = MamQuery { query: restrict(request.query)?, ..request };
         let messages = &finder.messages;
+        overlaps.extend(store.separations_in(messages)?);
         let is_explained = |one, next| messages.explains_gap(one, next);
         match select_unseen(messages, &request.query, origin, &overlaps) {
             Ok(page) if !has_all && has_hole(messages, &page, is_explained)? => {

@@ -33,7 +33,9 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 
 use crate::archive::store::overlaps::Overlap;
+use crate::archive::store::paging::ArchiveEntries;
 use crate::archive::store::record::archive_id;
+use crate::archive::store::separations::Separations;
 use crate::archive::store::sequence::{
     HANDOVER_MICROS_MAX, check_archive, may_be_late, new_overlap,
 };
@@ -65,6 +67,7 @@ pub(super) struct LateMessages {
     changed_micros: AtomicU64,
     /// When the first of the nodes that are absent was lost; 0 if that is unknown.
     lost_micros: AtomicU64,
+    separations: Mutex<Separations>,
 }
 
 /// The messages of one archive that have arrived since its last check.
@@ -230,6 +233,22 @@ impl ArchiveStore {
         Ok(all.iter().copied().filter(is_needed).collect())
     }
 
+    /// The overlaps that separations of nodes cause in an archive that has messages from then.
+    pub(in crate::archive) fn separations_in(
+        &self,
+        messages: &impl ArchiveEntries,
+    ) -> Result<Vec<Overlap>, StoreError> {
+        let (mut all, mut found) = (self.late_messages.separations.lock().overlaps(), Vec::new());
+        while let Some(overlap) = all.pop() {
+            let Some(previous) = messages.before(Some(overlap.last), 1)?.into_iter().next() else {
+                break;
+            };
+            found.extend((previous.id >= overlap.first).then_some(overlap));
+            all.retain(|earlier| earlier.first <= previous.id);
+        }
+        Ok(found)
+    }
+
     /// Removes the rows of overlaps whose messages are all before the time `since`.
     pub(super) async fn remove_overlaps(&self, owner: &str, since: u64) -> Result<(), ChangeError> {
         let rows = self.durable.load(owner).await?.all(&OVERLAPS)?;
@@ -261,7 +280,9 @@ impl ArchiveStore {
         let (mut members, mut before) = (self.durable.cluster().watch_members(), Vec::new());
         let mut count_before_loss = 0;
         loop {
-            let (now, late) = (node_ids(&members.borrow_and_update()), &self.late_messages);
+            let (present, late) = (Arc::clone(&members.borrow_and_update()), &self.late_messages);
+            late.separations.lock().update(&present, self.now_micros());
+            let now = node_ids(&present);
             if now != before {
                 late.changed_micros.store(self.now_micros() + 999, Ordering::Relaxed);
             }

@@ -22,6 +22,7 @@ pub mod record;
 mod retention;
 pub(super) mod retractions;
 mod rooms;
+mod separations;
 pub mod sequence;
 pub(super) mod storage;
 mod write_queue;

@@ -1,0 +1,61 @@
+//! Remembers when this node was separated from another one that has come back. No I/O.
+//!
+//! Messages from just before a split can be in the archive on both sides, although their delivery
+//! to a session was cut off. That session goes on getting newer messages of its own side. It is
+//! ended when the split heals, but its client then asks only for what follows those. So the time
+//! before a separation is an overlap of every archive.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use jabiru_cluster::members::ClusterMembers;
+use jabiru_cluster::node::NodeId;
+use jabiru_router::archive::id::ArchiveId;
+
+use crate::archive::store::overlaps::Overlap;
+use crate::archive::store::sequence::HANDOVER_MICROS_MAX;
+
+/// Number of separations, and of lost nodes, that are remembered. The oldest are forgotten.
+const REMEMBERED_MAX: usize = 256;
+
+/// How much later than this node another one may notice a loss, in microseconds. This is an
+/// unmeasured default.
+const LATER_MICROS_MAX: u64 = 1_000_000;
+
+/// The separations since this node has started.
+#[derive(Debug, Default)]
+pub(super) struct Separations {
+    /// Each member with its arrival, a number that changes when it returns.
+    arrivals: BTreeMap<NodeId, u64>,
+    /// The nodes that are away, and since when.
+    lost: VecDeque<(NodeId, u64)>,
+    overlaps: VecDeque<Overlap>,
+}
+
+impl Separations {
+    /// Notes the members at the time `now`, in microseconds since 1970.
+    pub(super) fn update(&mut self, members: &ClusterMembers, now: u64) {
+        let arrivals = members.others().map(|member| (member.node.id, member.arrival)).collect();
+        let former = std::mem::replace(&mut self.arrivals, arrivals);
+        let left = former.iter().filter(|(node, arrival)| self.arrivals.get(node) != Some(arrival));
+        self.lost.extend(left.map(|(node, _)| (*node, now)));
+        let is_back = |node: &NodeId| self.arrivals.contains_key(node);
+        let times = self.lost.iter().filter(|(node, _)| is_back(node)).map(|(_, since)| *since);
+        if let Some((first, last)) = times.clone().min().zip(times.max()) {
+            let at = |micros| ArchiveId { micros, dedup_id: 0 };
+            let mut first = at(first.saturating_sub(HANDOVER_MICROS_MAX));
+            let mut last = at(last + LATER_MICROS_MAX);
+            // the nodes of the other side come back one by one
+            while let Some(same) = self.overlaps.pop_back_if(|earlier| earlier.last >= first) {
+                (first, last) = (first.min(same.first), last.max(same.last));
+            }
+            self.overlaps.push_back(Overlap { first, last, until: at(now + HANDOVER_MICROS_MAX) });
+        }
+        self.lost.retain(|(node, _)| !is_back(node));
+        self.lost.drain(..self.lost.len().saturating_sub(REMEMBERED_MAX));
+        self.overlaps.drain(..self.overlaps.len().saturating_sub(REMEMBERED_MAX));
+    }
+
+    pub(super) fn overlaps(&self) -> Vec<Overlap> {
+        self.overlaps.iter().copied().collect()
+    }
+}
