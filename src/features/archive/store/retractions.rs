@@ -87,8 +87,12 @@ impl Retractions {
         let (this, durable) = (Arc::clone(self), Arc::clone(&router.modules.durable));
         let owner = account.as_str().to_owned();
         let store = |token: DeliveryToken| async move {
-            if let Err(error) = durable.change([RETRACTIONS.put(&owner, &id, &retraction)]).await {
-                warn!(account = %owner, %error, "cannot store a retraction: its message stays");
+            while durable.cluster().members().version() >= Protocol::V4
+                && let Err(error) =
+                    durable.change([RETRACTIONS.put(&owner, &id, &retraction)]).await
+            {
+                warn!(account = %owner, %error, "cannot store a retraction; trying again");
+                sleep(RETRY_PAUSE).await;
             }
             token.returned();
             this.due.lock().insert(owner);
