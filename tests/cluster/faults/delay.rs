@@ -6,7 +6,7 @@ use std::collections::BinaryHeap;
 use std::fs::File;
 use std::os::fd::AsFd;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -15,8 +15,9 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use super::net::TestNetwork;
 
-/// Number of the netfilter queue. Each network namespace has its own queues.
-const QUEUE: u16 = 7;
+/// Number of the next netfilter queue. A number is used once: a node that starts during a delay
+/// inherits the queue's socket, and keeps its number in use.
+static NEXT_QUEUE: AtomicU16 = AtomicU16::new(7);
 
 /// Maximum number of waiting packets; more than the nodes send in a second.
 const WAITING_MAX: u32 = 65_536;
@@ -34,18 +35,18 @@ impl Delay {
     /// Delays all packets between nodes by `delay`, and by a random time up to `jitter`.
     pub fn begin(network: &TestNetwork, count: usize, delay: Duration, jitter: Duration) -> Delay {
         let is_over = Arc::<AtomicBool>::default();
-        let mut threads = Vec::new();
+        let (mut threads, number) = (Vec::new(), NEXT_QUEUE.fetch_add(1, Ordering::Relaxed));
         for to in 0..count {
             let (namespace, is_over) = (network.namespace(to), Arc::clone(&is_over));
             let (ready_sender, ready) = std::sync::mpsc::channel();
             threads.push(thread::spawn(move || {
-                let queue = open(&namespace);
+                let queue = open(&namespace, number);
                 ready_sender.send(()).expect("a waiting receiver");
                 delay_packets(queue, delay, jitter, &is_over);
             }));
             ready.recv().expect("a queue in the namespace");
             for from in (0..count).filter(|from| *from != to) {
-                network.queue(from, to, QUEUE);
+                network.queue(from, to, number);
             }
         }
         Delay { is_over, threads }
@@ -61,13 +62,13 @@ impl Delay {
 }
 
 /// Opens the queue in a network namespace. Only a thread inside the namespace can do that.
-fn open(namespace: &str) -> Queue {
+fn open(namespace: &str, number: u16) -> Queue {
     let file = File::open(format!("/run/netns/{namespace}")).expect("a namespace");
     move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network))
         .expect("root privileges");
     let mut queue = Queue::open().expect("the kernel has NFQUEUE");
-    queue.bind(QUEUE).expect("an unused queue number");
-    queue.set_queue_max_len(QUEUE, WAITING_MAX).expect("a length");
+    queue.bind(number).expect("an unused queue number");
+    queue.set_queue_max_len(number, WAITING_MAX).expect("a length");
     queue.set_nonblocking(true);
     queue
 }
