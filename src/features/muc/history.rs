@@ -1,6 +1,7 @@
 //! Keeps a room's history in agreement with its archive: when the room is loaded from the disk, and
 //! when the two sides of a network split are merged.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -92,7 +93,8 @@ pub(super) fn merge_history(
             (None, None) => past.message.to_vec(),
         };
         let place = (archived.map_or(past.at.saturating_mul(1_000_000), |id| id.micros), index);
-        let rank = (is_tombstone, place.0);
+        // the archive keeps the first copy
+        let rank = (is_tombstone, Reverse(place.0));
         if by_identity.get(&key).is_none_or(|(other, _, _)| rank > *other) {
             by_identity.insert(key, (rank, place, past));
         }
@@ -148,7 +150,7 @@ mod tests {
         let (text, gone) = ("<body>x</body>", "<retracted xmlns='urn:xmpp:message-retract:1'/>");
         let mut ours = room_with(&[(1, text), (2, gone), (4, text), (5, text)]);
         let theirs = room_with(&[(1, gone), (2, text), (3, text), (104, text)]).history;
-        let merged = room_with(&[(1, gone), (2, gone), (3, text), (5, text), (104, text)]).history;
+        let merged = room_with(&[(1, gone), (2, gone), (3, text), (4, text), (5, text)]).history;
         assert!(merge_history(&mut ours, &Config::default(), theirs.clone(), 7).is_some());
         assert_eq!(ours.history, merged);
         assert!(merge_history(&mut ours, &Config::default(), theirs, 8).is_none());
