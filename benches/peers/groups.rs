@@ -27,7 +27,15 @@ const EJABBERD_PASSWORDS: &str = "host_config: { localhost: { auth_password_form
 
 const PROSODY: &str = "authentication = \"internal_plain\"\n\
     Component \"conference.localhost\" \"muc\"\nmodules_enabled = { \"muc_mam\" }\n\
-    Component \"pubsub.localhost\" \"pubsub\"\nadmins = { \"load0@localhost\" }\n";
+    Component \"pubsub.localhost\" \"pubsub\"\nadmins = { \"load0@localhost\" }\n\
+    storage = { pubsub_nodes = \"forgetful\" }\n";
+
+/// Prosody writes all subscribers of a node for each new one, which would take minutes. This storage
+/// drops them. Publications do not use it.
+const PROSODY_STORAGE: &str = "local nothing = function() end\n\
+    local store = { get = nothing, set = function() return true end, \
+    users = function() return nothing end }\n\
+    module:provides('storage', { open = function() return store end })\n";
 
 /// Starts one node of each server. They stop when the first value is dropped.
 fn start() -> (Vec<Box<dyn Service>>, Setup) {
@@ -39,6 +47,8 @@ fn start() -> (Vec<Box<dyn Service>>, Setup) {
     ejabberd.speed_up_archives();
     let (chain, key) = (tls.join("cert.pem"), tls.join("key.pem"));
     let extra = [prosody::ARCHIVES, PROSODY].concat();
+    fs::create_dir_all(folder.join("prosody")).expect("writable");
+    write(&folder.join("prosody/mod_storage_forgetful.lua"), PROSODY_STORAGE);
     let prosody = Prosody::start(setup.wrapper(), folder, &chain, &key, &extra);
     let mut services = vec![setup.ours(1), Box::new(ejabberd), Box::new(prosody)];
     services.extend(setup.previous_build(1));

@@ -37,6 +37,7 @@ impl Prosody {
         let config = format!(
             "run_as_root = true\ndaemonize = false\n\
              pidfile = \"{folder_path}/pid\"\ndata_path = \"{folder_path}/data\"\n\
+             plugin_paths = {{ \"{folder_path}\" }}\n\
              log = {{ error = \"{folder_path}/log\" }}\ninterfaces = {{ \"127.0.0.1\" }}\n\
              c2s_ports = {{ {plain} }}\nc2s_direct_tls_ports = {{ {direct} }}\ns2s_ports = {{}}\n\
              c2s_require_encryption = false\nallow_unencrypted_plain_auth = true\n\
