@@ -185,16 +185,23 @@ impl Adoption {
         });
         self.absences.begin(node);
         let (this, copies) = (Arc::clone(self), self.backups.copies.take(node));
-        // the node may have come back and gone again before its former loss was settled
-        let former = self.losses.lock().insert(node, Arc::clone(&loss));
+        let mut current = self.loss_or(node, &loss);
         spawn(async move {
-            if let Some(former) = former {
-                former.reach(Stage::Forwarded).await;
+            // The node may have come back and gone again. Its former loss must answer the questions
+            // of all nodes until it is settled: the new one would wait for it, and it for them.
+            while !Arc::ptr_eq(&current, &loss) {
+                current.reach(Stage::Settled).await;
+                current = this.loss_or(node, &loss);
             }
             this.settle(node, &loss, copies).await;
+            this.losses.lock().remove(&node);
             loss.stage.send_replace(Stage::Settled);
-            this.losses.lock().retain(|_, other| !Arc::ptr_eq(other, &loss));
         });
+    }
+
+    /// The loss of `node` that is being settled. If there is none, that is `next` from now on.
+    fn loss_or(&self, node: NodeId, next: &Arc<Loss>) -> Arc<Loss> {
+        Arc::clone(self.losses.lock().entry(node).or_insert_with(|| Arc::clone(next)))
     }
 
     async fn settle(
