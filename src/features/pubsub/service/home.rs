@@ -31,6 +31,7 @@ use crate::pubsub::node::{NodeContext, NodeLimits, NodeResult, NodeRules, Outcom
 use crate::pubsub::options::{NodeOptions, Origin};
 use crate::pubsub::request::{self, NODE_BYTES_MAX, PubsubRequest};
 use crate::pubsub::service::ledger::{self, Link};
+use crate::pubsub::service::open_calls::{OpenCall, is_awaited};
 use crate::pubsub::service::{Pubsub, fan_out};
 use crate::pubsub::store::RowOwner;
 
@@ -150,7 +151,7 @@ pub(super) async fn call(
     (stanza, purpose): (&Stanza, Purpose),
     seed: u128,
 ) -> Result<Option<Bytes>, StanzaError> {
-    let time = micros(SystemTime::now());
+    let (time, _open) = (micros(SystemTime::now()), OpenCall::begin(modules, seed));
     let call =
         NodeCall { node: node.name().to_owned(), stanza: stanza.write(), purpose, seed, time };
     modules.cluster.call_home(REQUEST, node.name(), &call).await.map_err(|error| {
@@ -174,6 +175,9 @@ async fn handle(router: Arc<Router>, call: NodeCall, reply: Reply<Option<Bytes>>
         return;
     };
     router.wait_for_lost_node_changes().await;
+    if !is_awaited(&router, reply.from(), call.seed, call.time).await {
+        return;
+    }
     let (result, audience) = match carry_out(&router, &owner, &stanza, &call).await {
         Ok((outcome, audience)) => (Ok(outcome), audience),
         Err(error) => (Err(error), Arc::default()),

@@ -11,11 +11,12 @@ mod fan_out;
 mod home;
 pub(crate) mod ledger;
 pub mod names;
+mod open_calls;
 
 use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
-use dashmap::DashMap;
+use dashmap::{DashMap, DashSet};
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::{Capability, Protocol};
 use jabiru_cluster::services::{Codec, Service};
@@ -54,6 +55,8 @@ pub struct Pubsub {
     dns: OnceLock<names::Dns>,
     /// For default names: whether another server answers at the name. `None` until that is known.
     foreign_names: DashMap<Box<str>, watch::Receiver<Option<bool>>>,
+    /// The seeds of the requests that this cluster node waits for.
+    open_calls: DashSet<u128>,
     keeper: Arc<ItemKeeper>,
     subscriber_counts: AccountRowCache<usize>,
     /// The subscribers of each node who may read it.
@@ -76,6 +79,7 @@ impl Pubsub {
             router: OnceLock::new(),
             dns: OnceLock::new(),
             foreign_names: DashMap::new(),
+            open_calls: DashSet::new(),
             keeper: Arc::default(),
             subscriber_counts: AccountRowCache::new(CACHED_MAX),
             audiences: AccountRowCache::new(CACHED_MAX),
@@ -101,6 +105,7 @@ impl Pubsub {
         home::serve(router);
         fan_out::serve(router);
         ledger::serve(router);
+        open_calls::serve(router);
         account_end::serve(router);
         cluster.serve_async(SETTLE, router, |router, ()| async move {
             router.modules.durable.flush().await;
