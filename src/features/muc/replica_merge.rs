@@ -35,6 +35,10 @@ pub fn merge_replicas(state: &mut RoomState, other: RoomState, dedup_id: DedupId
         let changes = merge::merge_changes(&base, &ours, &other.stored);
         merge::apply_merged_changes(state, changes, &mut step);
         step.row_before = Some(merge::row_to_overwrite(&state.stored, &ours, &other.stored));
+        if state.locked_since.is_some() && other.locked_since.is_none() {
+            state.apply(&RoomChange::Locked(None));
+            step.changes.push(RoomChange::Locked(None));
+        }
     }
     state.fork = None;
     let mut entered = Vec::new();
