@@ -62,7 +62,7 @@ fn check(step: usize) {
 
 #[test]
 fn sample_of_rooms_and_pubsub() {
-    check(13);
+    check(14);
 }
 
 #[test]

@@ -76,12 +76,9 @@ pub fn run_with_fault(
         last_sender: None,
     };
     run.create_accounts().map_err(|why| format!("preparation: {why}"))?;
-    let sending = scenario.lines.iter().filter(|line| matches!(line.step, Step::Send { .. }));
-    let sending: Vec<usize> = sending.map(|line| line.number).collect();
-    let begin = sending.len().div_ceil(3);
-    let changes = [(begin, true), ((2 * sending.len()).div_ceil(3).max(begin + 1), false)];
+    let changes = fault.map(|fault| fault_lines(scenario, fault)).unwrap_or_default();
     for line in &scenario.lines {
-        let change = changes.iter().find(|(at, _)| sending.get(*at) == Some(&line.number));
+        let change = changes.iter().find(|(number, _)| *number == line.number);
         if let (Some(fault), Some(&(_, is_on))) = (fault, change) {
             run.set_fault(fault, is_on)
                 .map_err(|why| format!("before line {}: {why}", line.number))?;
@@ -89,6 +86,23 @@ pub fn run_with_fault(
         run.run_line(line).map_err(|why| format!("line {}: {why}", line.number))?;
     }
     run.finish().map_err(|why| format!("at the end: {why}"))
+}
+
+/// The numbers of the lines before which a fault begins (`true`) and ends.
+fn fault_lines(scenario: &Scenario, fault: Fault) -> Vec<(usize, bool)> {
+    let sending = scenario.lines.iter().filter_map(|line| match &line.step {
+        Step::Send { xml, .. } => Some((line.number, xml.starts_with("<presence"))),
+        _ => None,
+    });
+    let sending: Vec<(usize, bool)> = sending.collect();
+    // a client that is refused entry at the moment of the loss is also told that it is not in the room
+    let third = sending.len().div_ceil(3);
+    let begin = (third..sending.len()).find(|at| !sending[*at].1).unwrap_or(third);
+    let end = (2 * sending.len()).div_ceil(3).max(begin + 1);
+    // a merge would announce again those who have entered a room meanwhile
+    let is_lasting = fault == Fault::Freeze && sending.iter().take(end).skip(begin).any(|it| it.1);
+    let changes = [(begin, true), (if is_lasting { usize::MAX } else { end }, false)];
+    changes.iter().filter_map(|(at, is_on)| Some((sending.get(*at)?.0, *is_on))).collect()
 }
 
 impl ScenarioRun<'_> {
