@@ -89,7 +89,7 @@ impl Sender {
 }
 
 fn start(network: &TestNetwork) -> Nodes {
-    let mut nodes = Nodes::prepare_at(network.placements(), "");
+    let mut nodes = Nodes::prepare_at(network.placements(), "[archive]\n");
     nodes.list.iter_mut().for_each(Node::spawn);
     nodes.list.iter_mut().for_each(Node::wait_until_serving);
     nodes.wait_until_all_agree();
