@@ -77,8 +77,8 @@ impl Cluster {
                 token.notify_returned();
                 self.events.send(ClusterEvent::Returned { to, body, token, reason });
             }
-            CoreAction::UnackedMessage { from, channel, body } => {
-                transport::handle_message(self, from, channel, &body)
+            CoreAction::UnackedMessage { from, channel, body, is_fresh } => {
+                transport::handle_message(self, from, channel, &body, is_fresh)
             }
             CoreAction::UnackedMessageLost { to, channel, body } => {
                 self.services.requests.handle_unsent(to, channel, body)

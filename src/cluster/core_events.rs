@@ -238,6 +238,9 @@ pub enum CoreAction {
         channel: u8,
         /// The payload.
         body: Bytes,
+        /// Whether the payload is within the age limit of envelopes. If not, its sender may have
+        /// taken this node for lost.
+        is_fresh: bool,
     },
     /// The payload of a [`CoreEvent::SendUnacked`] was not sent, because there is no path to the
     /// receiving node.

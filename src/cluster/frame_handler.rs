@@ -164,7 +164,7 @@ impl ClusterCore {
                 self.send_envelopes(from, due, out);
             }
             FramePayload::UnackedMessage { channel, body } => {
-                out.push(CoreAction::UnackedMessage { from, channel, body })
+                out.push(CoreAction::UnackedMessage { from, channel, body, is_fresh: fresh })
             }
             FramePayload::Delta { after, changes } => {
                 let pull = self.replicator.on_delta(now, from, after, &changes, &mut rows);

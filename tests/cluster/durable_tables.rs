@@ -10,6 +10,31 @@ use crate::support::raw::Raw;
 use crate::support::{self, DOMAIN, JABIRU, Nodes, run, wait_for};
 
 #[test]
+fn thawed_node_does_not_remove_an_account_that_was_created_again() {
+    let nodes = Nodes::start_with(3, "[archive]\n");
+    // so many that the frozen node is the home node of some
+    let users: Vec<String> = (0..12).map(|number| format!("u{number}")).collect();
+    users.iter().for_each(|user| nodes.account(user, "first"));
+    let (node, frozen) = (&nodes.list[0], &nodes.list[1]);
+    frozen.signal("-STOP");
+    std::thread::scope(|scope| {
+        for user in &users {
+            scope.spawn(move || {
+                let jid = format!("{user}@{DOMAIN}");
+                node.jabiru(&["user", "remove", &jid], "");
+                node.jabiru(&["user", "add", &jid], "second");
+            });
+        }
+    });
+    frozen.signal("-CONT");
+    nodes.wait_until_all_agree();
+    for user in &users {
+        assert!(Raw::direct(node).can_log_in(user, "second"), "{user}");
+    }
+    assert!(!frozen.log().contains("account removed"), "{}", frozen.log());
+}
+
+#[test]
 fn concurrent_changes_of_one_row_converge() {
     let nodes = Nodes::start(3);
     for user in 0..4 {

@@ -285,13 +285,19 @@ impl Requests {
 }
 
 /// Processes a request of another node, or an answer to a request of this node.
-pub(crate) fn handle_message(cluster: &Arc<Cluster>, from: NodeId, channel: u8, body: &[u8]) {
+pub(crate) fn handle_message(
+    cluster: &Arc<Cluster>,
+    from: NodeId,
+    channel: u8,
+    body: &[u8],
+    is_fresh: bool,
+) {
     let Some(message) = Message::decode(body) else {
         return warn!(%from, channel, "dropped a malformed request or answer from another node");
     };
     let number = message.number;
     let result = match channel {
-        REQUEST_CHANNEL => return receive_request(cluster, from, message),
+        REQUEST_CHANNEL => return receive_request(cluster, from, message, is_fresh),
         ANSWER_CHANNEL => Ok(message),
         TOO_LONG_CHANNEL => Err(CallError::TooLong),
         REFUSAL_CHANNEL => {
@@ -305,9 +311,15 @@ pub(crate) fn handle_message(cluster: &Arc<Cluster>, from: NodeId, channel: u8, 
 }
 
 /// Queues a request for its handler, after fetching it if it travels in parts.
-fn receive_request(cluster: &Arc<Cluster>, node: NodeId, message: Message) {
+///
+/// A request for a home node is refused if it is old, as after a freeze of this node: its caller may
+/// have had it carried out elsewhere, and may have made further changes since.
+fn receive_request(cluster: &Arc<Cluster>, node: NodeId, message: Message, is_fresh: bool) {
     let Message { number, topic, body, extras: Extras { home_key, offer } } = message;
     let caller = Caller { cluster: Arc::clone(cluster), node, number, topic, home_key };
+    if caller.home_key.is_some() && !is_fresh {
+        return caller.refuse(Refusal::NotHome);
+    }
     let Some(offer) = offer else { return caller.queue_request(body) };
     let fetch = large_values::fetch(Arc::clone(cluster), node, offer);
     spawn(async move {
@@ -409,7 +421,7 @@ fn new_request(
 /// Sends `message`, of which the caller may have the encoding already.
 fn post_request(cluster: &Arc<Cluster>, to: NodeId, message: Message, encoded: Option<Bytes>) {
     if to == cluster.me().id {
-        return receive_request(cluster, to, message);
+        return receive_request(cluster, to, message, true);
     }
     let body = encoded.unwrap_or_else(|| message.encode());
     cluster.handle_events([CoreEvent::SendUnacked { to, channel: REQUEST_CHANNEL, body }]);
