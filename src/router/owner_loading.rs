@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::{self, ThreadId};
 
 use dashmap::DashMap;
-use jabiru_session_manager::guests::is_guest;
 use jabiru_util::debug;
 use jabiru_util::supervision::{for_each_caught, spawn};
 use jabiru_xmpp::error::StanzaCondition;
@@ -113,9 +112,6 @@ impl OwnerLoading {
     }
 
     async fn load_and_continue(self: Arc<Self>, account: Box<str>) {
-        if is_guest(&account) {
-            self.modules.durable.load_or_take_as_empty(&account).await;
-        }
         loop {
             if let Err(error) = self.modules.durable.load(&account).await {
                 debug!(%account, %error, "cannot load an account: its stanzas are refused");

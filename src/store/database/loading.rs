@@ -121,12 +121,6 @@ impl Database {
         wait_in_place(self.read_owners(&[owner], extent))
     }
 
-    /// Gives an owner an empty copy, unless it has one. The comparison that follows an outage
-    /// corrects it.
-    pub(super) fn take_as_empty(&self, owner: &[u8]) {
-        self.install(owner, &self.cache.begin_load(owner), OwnerCopy::default(), Source::Node);
-    }
-
     /// Reads owners, which must differ, from the database, whether or not they have copies.
     pub(super) async fn read_owners(&self, owners: &[&[u8]], extent: Extent) -> LoadResult {
         let is_global = owners.iter().any(|owner| self.is_global(owner));

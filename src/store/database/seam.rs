@@ -113,17 +113,6 @@ impl DurableTables {
         }
     }
 
-    /// Loads an owner that usually has no rows, and whose name is never used again. While the
-    /// database is away and no node has a copy, it counts as empty.
-    pub async fn load_or_take_as_empty(&self, owner: &str) {
-        if let Some(database) = self.used_database()
-            && Box::pin(database.load_once(owner.as_bytes())).await.is_err()
-            && database.client.is_away()
-        {
-            database.take_as_empty(owner.as_bytes());
-        }
-    }
-
     /// Loads many owners at once. One that fails is left out, and fails when it is read.
     pub async fn load_all<'a>(&self, owners: impl IntoIterator<Item = &'a str>) {
         let Some(database) = self.used_database() else { return };

@@ -81,7 +81,7 @@ fn few_connections_are_shared_refusals_are_alarms_and_a_new_account_waits() {
 #[test]
 fn chat_goes_on_while_the_database_is_stopped() {
     let mut schema = Schema::stoppable();
-    let sections = format!("{}wait_time_max = \"2s\"\n[guests]\nenabled = true\n", schema.sections);
+    let sections = format!("{}wait_time_max = \"2s\"\n", schema.sections);
     let mut nodes = start(3, &sections, &["romeo", "juliet", "tybalt", "nurse"]);
     // afterwards no node has a copy of an account
     kill_and_empty(&mut nodes);
@@ -122,15 +122,6 @@ fn chat_goes_on_while_the_database_is_stopped() {
     let auth = "<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl' mechanism='PLAIN'>AG51cnNlAHNlY3JldA==</auth>";
     nurse.send(format!("{HEADER}{auth}").as_bytes());
     assert!(nurse.read_until("</failure>").contains("<temporary-auth-failure"));
-    let mut guest = Raw::direct(&nodes.list[2]);
-    let auth = "<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl' mechanism='ANONYMOUS'/>";
-    guest.send(format!("{HEADER}{auth}").as_bytes());
-    guest.read_until("<success");
-    let bind = "<iq type='set' id='b'><bind xmlns='urn:ietf:params:xml:ns:xmpp-bind'/></iq>";
-    guest.send(format!("{HEADER}{bind}").as_bytes());
-    guest.read_until("</iq>");
-    guest.send(b"<message to='romeo@localhost' type='chat'><body>of a guest</body></message>");
-    romeo.hear("<body>of a guest");
     assert!(nodes.list[0].http("/readyz").starts_with("HTTP/1.1 200"));
     let status = nodes.list[0].status().expect("it runs").to_string();
     assert!(
