@@ -19,6 +19,7 @@ use jabiru_router::resumption::SETTLE_TIME_MAX;
 use jabiru_session_manager::client_tokens::ClientTokens;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::{BoundSession, SessionRef};
+use jabiru_session_manager::session_backups::send_marker;
 use jabiru_session_manager::session_copy::SessionCopy;
 use jabiru_session_manager::session_description::SessionDescription;
 use jabiru_session_manager::session_handover::SessionHandover;
@@ -211,6 +212,9 @@ impl C2sListener {
         let entry = self.resumption_table.insert(claim.id.to_string(), claim.account.clone());
         if let Some(entry) = &entry {
             outbox.set_resumable(Arc::clone(&entry.takeover));
+        }
+        if description.facts.adoption.is_some_and(|from| from.is_silent) {
+            send_marker(&session);
         }
         self.router.resumption.note_handed_over(&session);
         self.router.adoption.backups.fill(&session);

@@ -92,6 +92,10 @@ impl C2sListener {
         self.sessions.renew(session, after);
         resumption.report_resumed_session(session);
         self.router.adoption.absences.note_merged(session.number);
+        session
+            .mirror()
+            .into_iter()
+            .for_each(|mirror| mirror.change_facts(|facts| facts.fork = None));
         self.router.presence.exchange_again(session);
     }
 }

@@ -257,6 +257,9 @@ impl C2sListener {
         }
         // a wrong count must not cost a connected client its connection
         let (acknowledged, queued) = mirror.copy(|copy| (copy.acknowledged, copy.ready.len()));
+        if search.h.zip(facts.fork).is_some_and(|(h, fork)| fork.is_possible(acknowledged, h)) {
+            return Some(StreamAnswer::Unknown);
+        }
         if let (Some(h), None) = (search.h, facts.suspension)
             && h.wrapping_sub(acknowledged) as usize > queued
         {

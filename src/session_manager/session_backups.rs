@@ -6,7 +6,8 @@
 //!
 //! A backup node that falls silent may adopt its copies, which become outdated. It refuses a client
 //! that has received more stanzas than the copy has. So before this node acknowledges anything more
-//! to the client, it sends a stanza that no such copy has.
+//! to the client, it sends a stanza that no such copy has. Until the client has acknowledged that, it
+//! may have resumed the copy, and is refused here ([`Fork`]).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -38,6 +39,7 @@ use crate::session_copy::SessionCopy;
 use crate::session_description::SessionDescription;
 use crate::session_mirror::BackupLink;
 use crate::sessions::SessionRegistry;
+use crate::stream_facts::Fork;
 
 /// Tells a node that the copies of its link with this epoch are gone.
 const COPIES_LOST: Service<u64, ()> =
@@ -218,7 +220,16 @@ impl SessionBackups {
                 }
                 let former = mirror.last_backup_node();
                 if former.is_some_and(|former| self.cluster.members().is_silent(former)) {
-                    outdate_copy(&session);
+                    send_marker(&session);
+                    let (acknowledged, queued) =
+                        mirror.copy(|copy| (copy.acknowledged, copy.ready.len() as u32));
+                    let (marker, is_asleep) =
+                        (acknowledged.wrapping_add(queued), session.is_asleep());
+                    mirror.change_facts(|facts| {
+                        let asleep = facts.suspension.filter(|_| is_asleep);
+                        let common = asleep.map_or(acknowledged, |suspension| suspension.sent);
+                        facts.fork = Some(Fork { common, marker });
+                    });
                 }
                 mirror.fill(link);
             }
@@ -226,8 +237,8 @@ impl SessionBackups {
     }
 }
 
-/// See the top of this file. The client's answer is ignored.
-fn outdate_copy(session: &BoundSession) {
+/// Sends the client a stanza that a silent node lacks. The client's answer is ignored.
+pub fn send_marker(session: &BoundSession) {
     let (from, to) = (Jid::parse(session.jid.domain()).ok(), Some(session.jid.as_jid().clone()));
     let ping =
         Stanza::new(Kind::Iq(IqType::Get), from, to, format!("<ping xmlns='{PING}'/>").into());

@@ -78,6 +78,25 @@ pub struct AdoptedFrom {
     pub is_silent: bool,
 }
 
+/// A silent node may continue the stream too. If the client comes from there, its count is of other
+/// stanzas than those that this node has sent.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Fork {
+    /// A count up to which both nodes have sent the same stanzas.
+    pub common: u32,
+    /// A client that has acknowledged this count here is refused by the other node.
+    pub marker: u32,
+}
+
+impl Fork {
+    /// Whether a client with the count `h` may have been at the other node. `acknowledged` is its last
+    /// count at this one.
+    pub fn is_possible(self, acknowledged: u32, h: u32) -> bool {
+        let is_above = |one: u32, other: u32| other.wrapping_sub(one) > u32::MAX / 2;
+        is_above(self.marker, acknowledged) && is_above(h, acknowledged) && is_above(h, self.common)
+    }
+}
+
 /// See the top of this file.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct StreamFacts {
@@ -99,6 +118,8 @@ pub struct StreamFacts {
     pub suspension: Option<Suspension>,
     /// See [`AdoptedFrom`].
     pub adoption: Option<AdoptedFrom>,
+    /// See [`Fork`].
+    pub fork: Option<Fork>,
 }
 
 /// Orders two sessions that continue the same stream: the greater one stays.
@@ -117,6 +138,7 @@ impl StreamFacts {
             may_repeat: false,
             suspension: None,
             adoption: None,
+            fork: None,
         }
     }
 

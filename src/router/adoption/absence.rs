@@ -13,7 +13,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -147,6 +147,8 @@ pub struct Absences {
     arrivals: RwLock<HashMap<NodeId, ClusterMember>>,
     /// Number of members whose report may be on its way.
     unreported_count: watch::Sender<usize>,
+    /// Number of reports after which this node has not heard from all members yet.
+    given_up_count: AtomicUsize,
     merges: Mutex<Merges>,
 }
 
@@ -170,6 +172,7 @@ impl Absences {
             is_recording: AtomicBool::new(false),
             arrivals: RwLock::default(),
             unreported_count: watch::Sender::new(0),
+            given_up_count: AtomicUsize::new(0),
             merges: Mutex::default(),
         })
     }
@@ -392,14 +395,22 @@ impl Absences {
             sessions.filter(|session| session.is_available() || session.row().flags != 0);
         let (holds, this): (Vec<_>, _) = (affected.map(GapHold::new).collect(), Arc::clone(self));
         self.unreported_count.send_modify(|count| *count += 1);
+        self.given_up_count.fetch_add(usize::from(node.is_none()), Ordering::SeqCst);
         spawn(async move {
             match node {
                 Some(node) => this.modules.cluster.barrier_with(node).await,
                 None => this.modules.cluster.barrier().await,
             }
             drop(holds);
+            this.given_up_count.fetch_sub(usize::from(node.is_none()), Ordering::SeqCst);
             this.unreported_count.send_modify(|count| *count -= 1);
         });
+    }
+
+    /// Whether this node was given up, and has not heard from all members since. One that it loses now may
+    /// have been gone for long, and the others may have sent much that no copy here has.
+    pub(super) fn is_returning(&self) -> bool {
+        self.given_up_count.load(Ordering::SeqCst) > 0
     }
 
     /// Waits until the members that may have taken this node for lost have said so.

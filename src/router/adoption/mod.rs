@@ -184,7 +184,10 @@ impl Adoption {
             adopters: OnceLock::new(),
         });
         self.absences.begin(node);
-        let (this, copies) = (Arc::clone(self), self.backups.copies.take(node));
+        let (this, mut copies) = (Arc::clone(self), self.backups.copies.take(node));
+        if self.absences.is_returning() {
+            copies.clear();
+        }
         let mut current = self.loss_or(node, &loss);
         spawn(async move {
             // The node may have come back and gone again. Its former loss must answer the questions

@@ -72,7 +72,11 @@ impl Extension for Roster {
                 query.filter(|_| &*child.name == "query").ok_or(StanzaCondition::BadRequest)?;
             match request.kind {
                 Kind::Iq(IqType::Set) => self.set(cx.modules, &account, &query).await,
-                _ => get(cx.modules, &account, query.attribute("ver")),
+                _ => {
+                    // what was changed on the other side of a split arrives without a push
+                    cx.modules.offline.wait_for_sync().await;
+                    get(cx.modules, &account, query.attribute("ver"))
+                }
             }
         })
     }

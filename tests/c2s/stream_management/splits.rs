@@ -128,6 +128,23 @@ fn outdated_copy_is_not_resumed() {
 }
 
 #[test]
+fn client_that_returns_from_the_other_side_is_not_resumed() {
+    let nodes = start(2, "");
+    let mut romeo = romeo(&nodes);
+    freeze(&nodes, 1);
+    // the client's connection is dead, so this does not reach it
+    send_numbered(&mut sender(&nodes, 0), "romeo@localhost", 1);
+    romeo.raw.read_until("word 1.");
+    freeze(&nodes, 0);
+    resume(&mut romeo, &nodes, 1);
+    romeo.read_until("id='backup'");
+    freeze(&nodes, 1);
+    // the first node would take that stanza for one of its own
+    let failed = romeo.resume(&nodes, 0);
+    assert!(failed.starts_with("<failed") && !failed.contains(" h="), "{failed}");
+}
+
+#[test]
 fn session_with_the_connection_stays_and_gets_the_queue_of_the_other_side() {
     let nodes = start(2, "");
     let mut romeo = romeo(&nodes);
