@@ -49,6 +49,8 @@ struct Turns {
     sent: Cell<u64>,
     received: Cell<u64>,
     is_over: Cell<bool>,
+    /// Set when the results are printed: a turn may be given before the end and taken after it.
+    is_closing: Cell<bool>,
 }
 
 impl Turns {
@@ -69,6 +71,7 @@ pub async fn broadcast(target: &Target, options: &Broadcast) -> anyhow::Result<(
         sent: Cell::new(0),
         received: Cell::new(0),
         is_over: Cell::new(false),
+        is_closing: Cell::new(false),
     });
     let run = async {
         let (mut clients, name) = (JoinSet::new(), rand::random::<u32>());
@@ -90,6 +93,7 @@ pub async fn broadcast(target: &Target, options: &Broadcast) -> anyhow::Result<(
             Some(ended) = clients.join_next() => return ended?,
         }
         // a session that waits to be resumed would disturb the next measurement
+        turns.is_closing.set(true);
         turns.clients.iter().for_each(Notify::notify_one);
         while let Some(ended) = clients.join_next().await {
             ended??;
@@ -152,7 +156,7 @@ async fn take_turns(
     loop {
         tokio::select! {
             () = turns.clients[number].notified() => {
-                if turns.is_over.get() {
+                if turns.is_closing.get() {
                     client.acknowledge().await?;
                     return client.client.send("</stream:stream>").await;
                 }
