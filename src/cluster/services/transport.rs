@@ -318,7 +318,9 @@ fn receive_request(cluster: &Arc<Cluster>, node: NodeId, message: Message, is_fr
     let Message { number, topic, body, extras: Extras { home_key, offer } } = message;
     let caller = Caller { cluster: Arc::clone(cluster), node, number, topic, home_key };
     if caller.home_key.is_some() && !is_fresh {
-        return caller.refuse(Refusal::NotHome);
+        // in a job, because the cluster's state is locked here
+        let refuse = ClusterJob::new(move || caller.refuse(Refusal::NotHome));
+        return cluster.events.send(ClusterEvent::Job(refuse));
     }
     let Some(offer) = offer else { return caller.queue_request(body) };
     let fetch = large_values::fetch(Arc::clone(cluster), node, offer);
