@@ -150,19 +150,16 @@ impl C2sListener {
         answer
     }
 
-    /// Asks `nodes` at the same time. Returns the best answer, and the nodes that have given none.
+    /// Asks `nodes`, and returns the best answer and the nodes that have given none. They are asked in
+    /// turn: a search that nobody waits for would close the connection that has resumed the stream.
     async fn find_among(
         &self,
         nodes: &[NodeId],
         search: &StreamSearch,
     ) -> (StreamAnswer, Vec<NodeId>) {
-        let mut calls: Vec<_> =
-            nodes.iter().map(|node| (*node, self.cluster.call(FIND, *node, search))).collect();
-        // this node first: a search that is still open when the stream arrives closes its connection
-        calls.sort_by_key(|(node, _)| *node != self.cluster.me().id);
         let (mut best, mut unanswered) = (StreamAnswer::Unknown, Vec::new());
-        for (node, call) in calls {
-            let answer = match call.await {
+        for &node in nodes {
+            let answer = match self.cluster.call(FIND, node, search).await {
                 Ok(StreamAnswer::Moved(to)) => self.find_at(to, search).await,
                 Ok(answer) => answer,
                 Err(_) => {
