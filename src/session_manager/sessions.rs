@@ -575,7 +575,7 @@ impl SessionRegistry {
     }
 
     /// Returns the bind stamp for a new session: the number that orders the sessions of an account
-    /// (see [`STAMP_COUNTER_BITS`]). The result is greater than the stamps of all known sessions of
+    /// (see `STAMP_COUNTER_BITS`). The result is greater than the stamps of all known sessions of
     /// the account, even if the clocks of the nodes differ.
     pub fn next_bind_stamp(&self, account: &BareJid) -> u64 {
         let now = now_millis() << STAMP_COUNTER_BITS;
