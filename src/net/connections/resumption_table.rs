@@ -267,7 +267,8 @@ impl<K: PartialEq, R> Drop for ResumptionEntry<K, R> {
     /// Removes the stream, unless its state was stored for resumption.
     fn drop(&mut self) {
         let mut slots = self.table.slots.lock();
-        let is_connected = |slot: &ResumptionSlot<K, R>| matches!(slot.state, State::Connected(_));
+        // once the state is stored, another connection may have resumed the stream
+        let is_connected = |slot: &ResumptionSlot<K, R>| matches!(&slot.state, State::Connected(own) if Arc::ptr_eq(own, &self.takeover));
         let ended = slots.get(&self.id).is_some_and(is_connected);
         let slot = ended.then(|| slots.remove(&self.id));
         drop(slots);
