@@ -70,8 +70,8 @@ pub struct ClusterThread {
 /// Starts the cluster on this node. Returns the handle through which upper modules use the cluster,
 /// the queue of events that they must handle, and the running cluster thread.
 ///
-/// Also spawns a task in the caller's runtime. That task writes the messages of upper modules to
-/// the connections with other nodes.
+/// Tasks in the caller's runtime read the connections with other nodes, and write the messages of
+/// upper modules to them.
 ///
 /// # Errors
 /// [`ClusterStartError`].
@@ -104,14 +104,19 @@ pub fn start(
     let handshaker = Handshaker::new(me.clone(), Arc::clone(ring), config.protocol())?;
     let (writer_guard, writers_done) = mpsc::channel(1);
     let refusals = parking_lot::Mutex::default();
-    let driver =
-        Arc::new(Driver { cluster: Arc::clone(&cluster), handshaker, writer_guard, refusals });
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(anyhow::Error::from)?;
     // a program may also use the cluster without a runtime of its own
     let callers_runtime = Handle::try_current().unwrap_or_else(|_| runtime.handle().clone());
+    let driver = Arc::new(Driver {
+        cluster: Arc::clone(&cluster),
+        handshaker,
+        runtime: callers_runtime.clone(),
+        writer_guard,
+        refusals,
+    });
     let mut flusher = JoinSet::new();
     let flush_on_request = driver_tasks::flush_on_request(Arc::clone(&cluster));
     flusher.spawn_on(critical("cluster", flush_on_request), &callers_runtime);

@@ -8,6 +8,7 @@ use jabiru_util::log_rate_limiter::LogRateLimiter;
 use jabiru_util::metrics;
 use jabiru_util::{debug, warn};
 use tokio::net::TcpStream;
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -37,6 +38,8 @@ const DIAL_PAUSE: Duration = Duration::from_millis(5);
 pub(super) struct Driver {
     pub(super) cluster: Arc<Cluster>,
     pub(super) handshaker: Handshaker,
+    /// The server's runtime, which reads the connections.
+    pub(super) runtime: Handle,
     /// Each task that writes to a connection holds a clone of this sender, so the channel closes
     /// when all these tasks have ended. The cluster thread waits for that, for a limited time,
     /// before it ends.
@@ -72,7 +75,7 @@ impl Driver {
                         };
                         self.cluster.handle_and_write([CoreEvent::ConnectFailed { peer, failure }]);
                     }
-                    return self.start_link(authenticated, LinkOrigin::Ours, address).await;
+                    return self.start_link(authenticated, LinkOrigin::Ours, address);
                 }
                 Err(NodeDialError::Refused) => {
                     failure = DialFailure::Refused;
@@ -164,13 +167,19 @@ impl Driver {
 
     /// Starts the reader and the writer of a connection after its handshake. If this node opened
     /// the connection, `address` is the address that it dialed. Otherwise `address` is `None`.
-    pub(super) async fn start_link(
+    pub(super) fn start_link(
         &self,
         peer: AuthenticatedPeer,
         dialed: LinkOrigin,
         address: Option<SocketAddr>,
     ) {
         let writer_guard = self.writer_guard.clone();
-        mesh::start_link(&self.cluster, writer_guard, peer, dialed, address).await;
+        mesh::start_link(
+            (&self.cluster, self.runtime.clone()),
+            writer_guard,
+            peer,
+            dialed,
+            address,
+        );
     }
 }

@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use jabiru_util::beat::is_on_beat;
 use jabiru_util::supervision::spawn;
 use jabiru_util::warn;
 use tokio::net::TcpListener;
@@ -80,7 +81,7 @@ pub(super) async fn flush_on_request(cluster: Arc<Cluster>) {
     let mut last = Instant::now();
     loop {
         cluster.flush_due.notified().await;
-        if last.elapsed() < BUSY_INTERVAL {
+        if last.elapsed() < BUSY_INTERVAL || is_on_beat() {
             yield_now().await;
         }
         cluster.flush_now();
@@ -167,7 +168,7 @@ async fn accept(driver: Arc<Driver>, listener: TcpListener) {
             let peer = driver.handshaker.accept(tcp, decide).await;
             drop(permit);
             match peer {
-                Ok(peer) => driver.start_link(peer, LinkOrigin::Theirs, None).await,
+                Ok(peer) => driver.start_link(peer, LinkOrigin::Theirs, None),
                 Err(HandshakeError::InquiryOnly) => {}
                 Err(error) => driver.log_refused(&error, address),
             }

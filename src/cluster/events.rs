@@ -143,11 +143,16 @@ impl ClusterEventSender {
         self.backlog.current.load(Ordering::Relaxed)
     }
 
+    /// Whether fewer than [`WAITING_MAX`] events are queued.
+    pub(super) fn has_capacity(&self) -> bool {
+        self.backlog.count.load(Ordering::Relaxed) < WAITING_MAX
+    }
+
     /// Waits while [`WAITING_MAX`] or more events are queued.
     pub(super) async fn wait_for_capacity(&self) {
-        while self.backlog.count.load(Ordering::Relaxed) >= WAITING_MAX {
+        while !self.has_capacity() {
             let below_limit = self.backlog.below_limit.notified();
-            if self.backlog.count.load(Ordering::Relaxed) >= WAITING_MAX {
+            if !self.has_capacity() {
                 below_limit.await;
             }
         }

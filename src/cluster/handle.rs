@@ -122,14 +122,15 @@ pub(super) struct ProcessedDelivery {
     pub(super) is_awaited: bool,
 }
 
-/// Callback that writes the queued frames of one connection to its socket. It does the writing in
-/// the caller's thread.
-pub(super) type FrameWriter = Arc<dyn Fn(&Arc<Cluster>) + Send + Sync>;
+/// Callback that writes or reads the frames of one connection, in the caller's thread.
+pub(super) type LinkIo = Arc<dyn Fn(&Arc<Cluster>) + Send + Sync>;
 
 /// Send queue and tasks of a connection to another node.
 pub(super) struct LinkHandle {
     pub(super) frames: mpsc::Sender<MeshFrame>,
-    pub(super) write: FrameWriter,
+    pub(super) write: LinkIo,
+    /// Reads what the reading task has not read in time.
+    pub(super) read: LinkIo,
     pub(super) protocol: Protocol,
     pub(super) reader: AbortHandle,
     pub(super) writer: AbortHandle,
@@ -375,7 +376,7 @@ impl Cluster {
         self.handle_events([CoreEvent::Leave]);
         let links = std::mem::take(&mut self.state.lock().links);
         // this drops the sending halves of the queues, and so closes the queues
-        let writers: Vec<FrameWriter> = links.into_values().map(|link| link.write).collect();
+        let writers: Vec<LinkIo> = links.into_values().map(|link| link.write).collect();
         writers.iter().for_each(|write| write(self));
     }
 
@@ -391,8 +392,8 @@ impl Cluster {
         }
     }
 
-    /// Like [`Self::handle_events`], but writes the frames in the calling thread. The cluster
-    /// thread uses this method, because it must not wait for the server's runtime.
+    /// Like [`Self::handle_events`], but writes the frames in the calling thread. For the
+    /// cluster thread, which must not wait for the server's runtime.
     pub(super) fn handle_and_write(self: &Arc<Self>, events: impl IntoIterator<Item = CoreEvent>) {
         let state = self.process_events(events);
         self.write_frames(state);
@@ -424,7 +425,7 @@ impl Cluster {
         self.check_catch_ups(&mut state);
         let unwritten = std::mem::take(&mut state.unwritten);
         let links = unwritten.iter().filter_map(|link| state.links.get(link));
-        let writers: Vec<FrameWriter> = links.map(|link| Arc::clone(&link.write)).collect();
+        let writers: Vec<LinkIo> = links.map(|link| Arc::clone(&link.write)).collect();
         drop(state);
         writers.iter().for_each(|write| write(self));
     }
@@ -490,6 +491,10 @@ impl Cluster {
     /// Does the periodic work that is due, and sends what [`Self::flush_now`] would send. Returns
     /// the deadline for the cluster thread's next call of this function.
     pub(super) fn run_due_work(self: &Arc<Self>) -> Instant {
+        // first, so that no node counts as silent whose frames wait in a socket
+        let readers: Vec<LinkIo> =
+            self.state.lock().links.values().map(|link| Arc::clone(&link.read)).collect();
+        readers.iter().for_each(|read| read(self));
         let mut state = self.state.lock();
         let now = self.now();
         let is_tick = now >= state.core.next_tick();

@@ -15,6 +15,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsStream;
 
 use crate::keyring::Keyring;
+use crate::link_socket::BufferedSocket;
 use crate::mesh_tls::{MeshTls, UnauthenticatedLink};
 use crate::node::ClusterNode;
 use crate::proof::{
@@ -38,7 +39,7 @@ pub(super) struct AuthenticatedPeer {
     /// The other node.
     pub(super) node: ClusterNode,
     /// The connection.
-    pub(super) tls: TlsStream<TcpStream>,
+    pub(super) tls: TlsStream<BufferedSocket>,
     /// The negotiated protocol version.
     pub(super) protocol: Protocol,
 }

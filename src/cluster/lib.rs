@@ -54,6 +54,7 @@ pub mod protocol;
 
 mod gossip;
 mod handshake;
+mod link_socket;
 mod mesh_tls;
 pub mod proof;
 pub mod too_old_nodes;
@@ -77,6 +78,7 @@ mod admission_check;
 pub mod driver;
 mod driver_state;
 mod driver_tasks;
+mod link_input;
 mod mesh;
 pub mod readiness_state;
 mod seed_list;

@@ -1,5 +1,5 @@
-//! Reads and writes frames on an established connection between two nodes. Each frame is preceded
-//! by its length.
+//! Starts an established connection between two nodes, and writes its frames. Each frame is preceded
+//! by its length. `link_input` reads them.
 
 use std::future::poll_fn;
 use std::io;
@@ -8,31 +8,28 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 
-use bytes::{Buf, BytesMut};
 use jabiru_util::metrics;
-use jabiru_util::supervision::spawn_critical;
-use jabiru_util::{debug, error, warn};
+use jabiru_util::supervision::{critical, spawn_critical};
+use jabiru_util::{debug, error};
 use parking_lot::Mutex;
-use tokio::io::{AsyncReadExt, AsyncWrite, ReadHalf, WriteHalf, split};
-use tokio::net::TcpStream;
+use tokio::io::{AsyncWrite, WriteHalf, split};
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TryRecvError;
+use tokio::task::JoinSet;
 use tokio_rustls::TlsStream;
 
 use crate::core_events::{CoreEvent, LinkOrigin};
-use crate::frame::{FRAME_BYTES_MAX, FrameError, MeshFrame};
+use crate::frame::{FrameError, MeshFrame};
 use crate::handle::{Cluster, FRAMES_MAX, LinkHandle};
 use crate::handshake::AuthenticatedPeer;
+use crate::link_input::{LENGTH_BYTES, LinkInput};
+use crate::link_socket::BufferedSocket;
 use crate::node::LinkId;
 use crate::protocol::Protocol;
 
-/// Size of a frame's length prefix, in bytes.
-const LENGTH_BYTES: usize = 4;
-
-/// Size limit for the buffers of a connection, in bytes. The limit has two uses:
-///
-/// - A larger read or write buffer is freed as soon as it is empty, instead of being reused.
-/// - Queued frames are combined into one write until the write buffer reaches this size.
+/// Queued frames are combined into one write until the buffer has this size. A larger buffer is
+/// freed as soon as it is empty, instead of being reused.
 const BUFFER_BYTES_KEPT: usize = 256 << 10;
 
 /// Sending half of a connection to another node.
@@ -44,7 +41,7 @@ const BUFFER_BYTES_KEPT: usize = 256 << 10;
 struct LinkOutput {
     link: LinkId,
     protocol: Protocol,
-    half: WriteHalf<TlsStream<TcpStream>>,
+    half: WriteHalf<TlsStream<BufferedSocket>>,
     frames: mpsc::Receiver<MeshFrame>,
     /// Encoded frames. The first `written` bytes have already been written to the socket.
     buffer: Vec<u8>,
@@ -58,22 +55,28 @@ struct LinkOutput {
 }
 
 /// Starts the two tasks that read from and write to a connection after its handshake. Both tasks
-/// end with the connection.
+/// end with the connection. The first one runs in `runtime`.
 ///
 /// `writer_guard` is dropped when the writing task ends, which lets a stopping node wait for all
 /// its writing tasks. `address` is the address that this node connected to, or `None` if the peer
 /// opened the connection.
-pub(super) async fn start_link(
-    cluster: &Arc<Cluster>,
+pub(super) fn start_link(
+    (cluster, runtime): (&Arc<Cluster>, Handle),
     writer_guard: mpsc::Sender<()>,
     peer: AuthenticatedPeer,
     dialed: LinkOrigin,
     address: Option<SocketAddr>,
 ) {
-    let AuthenticatedPeer { node, tls, protocol } = peer;
+    let AuthenticatedPeer { node, mut tls, protocol } = peer;
     let link = cluster.next_link_id();
     debug!(node = %node.name, link = link.0, ?dialed, %protocol, "connected");
+    let socket = tls.get_mut().0.get_mut();
+    if let Err(error) = socket.move_to(&runtime) {
+        debug!(link = link.0, %error, "frames of this connection wake the cluster thread");
+    }
+    let is_eager = Arc::clone(&socket.is_eager);
     let (read_half, write_half) = split(tls);
+    let input = Arc::new(LinkInput::new((link, protocol), read_half, is_eager));
     let (frames, frame_queue) = mpsc::channel(FRAMES_MAX);
     let output = Arc::new(Mutex::new(LinkOutput {
         link,
@@ -89,14 +92,13 @@ pub(super) async fn start_link(
     // the core must learn of the link before its first frame
     let (start, started) = tokio::sync::oneshot::channel::<()>();
     // critical: after a panic a frame may be half processed, and the cluster's state is unreliable
-    let reader = spawn_critical("connection to a node", {
-        let cluster = Arc::clone(cluster);
-        async move {
-            if started.await.is_ok() {
-                let lost = read(&cluster, (link, protocol), read_half).await;
-                debug!(link = link.0, reason = %lost, "connection lost");
-                cluster.handle_and_write([CoreEvent::LinkLost { link }]);
-            }
+    let read_all = Arc::clone(&input).read_all(Arc::clone(cluster));
+    let reader = spawn_critical("connection to a node", async move {
+        if started.await.is_ok() {
+            // the set ends its task when this one is aborted, or the cluster thread ends
+            let mut task = JoinSet::new();
+            task.spawn_on(critical("connection to a node", read_all), &runtime);
+            task.join_next().await;
         }
     });
     let writer = spawn_critical("connection to a node", {
@@ -116,75 +118,11 @@ pub(super) async fn start_link(
     });
     let (reader, writer) = (reader.abort_handle(), writer.abort_handle());
     let write = Arc::new(move |cluster: &Arc<Cluster>| write(cluster, &output));
-    let handle = LinkHandle { frames, write, protocol, reader, writer };
+    let read = Arc::new(move |cluster: &Arc<Cluster>| input.read_if_neglected(cluster));
+    let handle = LinkHandle { frames, write, read, protocol, reader, writer };
     cluster.link_up((link, node), handle, dialed, address);
     // if the reader is gone, the core has closed the connection already
     let _ = start.send(());
-}
-
-/// Why a connection to another node can no longer be read.
-#[derive(Debug, thiserror::Error)]
-enum LinkReadError {
-    #[error("{0}")]
-    Io(#[from] std::io::Error),
-    #[error("{0}")]
-    Frame(#[from] FrameError),
-    #[error("closed by the peer")]
-    Closed,
-}
-
-async fn read(
-    cluster: &Arc<Cluster>,
-    (link, protocol): (LinkId, Protocol),
-    mut half: ReadHalf<TlsStream<TcpStream>>,
-) -> LinkReadError {
-    let (mut buffer, mut events) = (BytesMut::new(), Vec::new());
-    loop {
-        let invalid = loop {
-            match next_frame(protocol, &mut buffer) {
-                Ok(Some(frame)) => events.push(CoreEvent::FrameReceived { link, frame }),
-                Ok(None) => break None,
-                Err(error) => break Some(error),
-            }
-        };
-        if !buffer.is_empty() {
-            events.push(CoreEvent::DataReceived { link });
-        }
-        cluster.handle_and_write(events.drain(..));
-        if let Some(error) = invalid {
-            metrics::count(metrics::MESH_REFUSED, "frame");
-            warn!(link = link.0, %error, "closed the connection to a node: it sent an invalid frame");
-            return error.into();
-        }
-        cluster.events.wait_for_capacity().await;
-        if buffer.is_empty() && buffer.capacity() > BUFFER_BYTES_KEPT {
-            (buffer, events) = (BytesMut::new(), Vec::new());
-        }
-        buffer.reserve(16 << 10);
-        match half.read_buf(&mut buffer).await {
-            Ok(0) => return LinkReadError::Closed,
-            Ok(_) => {}
-            Err(error) => return error.into(),
-        }
-    }
-}
-
-/// Removes the first frame from the buffer and decodes it. Returns `Ok(None)` if the frame is not
-/// complete yet.
-pub(super) fn next_frame(
-    protocol: Protocol,
-    buffer: &mut BytesMut,
-) -> Result<Option<MeshFrame>, FrameError> {
-    let Some(length) = buffer.first_chunk::<LENGTH_BYTES>() else { return Ok(None) };
-    let length = u32::from_be_bytes(*length) as usize;
-    if length > FRAME_BYTES_MAX {
-        return Err(FrameError::TooLong);
-    }
-    if buffer.len() < LENGTH_BYTES + length {
-        return Ok(None);
-    }
-    buffer.advance(LENGTH_BYTES);
-    MeshFrame::decode(protocol, &buffer.split_to(length)).map(Some)
 }
 
 /// Writes the queued frames of a connection in the calling thread, until the queue is empty or the

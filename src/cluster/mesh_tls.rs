@@ -11,6 +11,7 @@ use rustls::{ClientConfig, ConnectionCommon, ServerConfig};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
+use crate::link_socket::{BufferedSocket, LinkSocket};
 use crate::protocol::Protocol;
 
 /// Label for exported keying material (RFC 5705 §4). A label that begins with `EXPERIMENTAL` needs
@@ -29,7 +30,7 @@ pub(super) struct MeshTls {
 
 /// An encrypted connection that is not authenticated yet.
 pub(super) struct UnauthenticatedLink {
-    pub(super) tls: TlsStream<TcpStream>,
+    pub(super) tls: TlsStream<BufferedSocket>,
     /// Exported keying material (RFC 5705): the same at both ends of this connection, and different
     /// on every other connection.
     pub(super) exporter: [u8; 32],
@@ -69,14 +70,14 @@ impl MeshTls {
     /// Performs the TLS handshake on a connection that this node has opened.
     pub(super) async fn connect(&self, tcp: TcpStream) -> io::Result<UnauthenticatedLink> {
         let name = ServerName::try_from(CLUSTER_NAME).map_err(io::Error::other)?;
-        let tls = self.client.connect(name, tcp).await?;
+        let tls = self.client.connect(name, LinkSocket::buffered(tcp)?).await?;
         let (exporter, protocol) = self.negotiated(tls.get_ref().1)?;
         Ok(UnauthenticatedLink { tls: tls.into(), exporter, protocol })
     }
 
     /// Performs the TLS handshake on a connection that another node has opened.
     pub(super) async fn accept(&self, tcp: TcpStream) -> io::Result<UnauthenticatedLink> {
-        let tls = self.server.accept(tcp).await?;
+        let tls = self.server.accept(LinkSocket::buffered(tcp)?).await?;
         let (exporter, protocol) = self.negotiated(tls.get_ref().1)?;
         Ok(UnauthenticatedLink { tls: tls.into(), exporter, protocol })
     }

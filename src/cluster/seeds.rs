@@ -306,7 +306,7 @@ async fn diagnose(
     while let Some(Ok((address, peer))) = attempts.join_next().await {
         match peer {
             Ok(peer) => {
-                driver.start_link(peer, LinkOrigin::Ours, Some(address)).await;
+                driver.start_link(peer, LinkOrigin::Ours, Some(address));
                 is_linked = true;
             }
             Err(error @ (HandshakeError::ProofRefused | HandshakeError::WrongCookie)) => {

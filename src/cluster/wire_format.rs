@@ -17,7 +17,6 @@ use crate::frame::{
 };
 use crate::gossip::write_id;
 use crate::keyring::Keyring;
-use crate::mesh;
 use crate::node::{ClusterNode, NodeId, NodeState};
 use crate::progress::Progress;
 use crate::proof::{AdmissionVerdict, HandshakeProof, HandshakeRequest, HandshakeRole};
@@ -25,6 +24,7 @@ use crate::protocol::Protocol;
 use crate::seal::{DatagramOpener, DatagramSealer};
 use crate::services::large_values::Offer;
 use crate::services::transport::{Extras, Message, Refusal};
+use crate::{link_input, mesh};
 
 const FILE: &str = "cluster";
 
@@ -176,8 +176,9 @@ fn frame_length_precedes_the_frame() {
             mesh::write_frame(frame, protocol, &mut out).expect("short enough");
             out
         };
-        let read =
-            |bytes: &[u8]| mesh::next_frame(protocol, &mut BytesMut::from(bytes)).ok().flatten();
+        let read = |bytes: &[u8]| {
+            link_input::next_frame(protocol, &mut BytesMut::from(bytes)).ok().flatten()
+        };
         format_test.check_codec(
             &format!("goodbye in protocol {protocol}"),
             &MeshFrame::Goodbye,

@@ -22,6 +22,7 @@ use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Capability;
 use jabiru_cluster::replicated::mirror::{BrokenStream, CopyChange, MirrorCopies};
 use jabiru_cluster::services::{Codec, Service};
+use jabiru_util::beat::{BEAT, Pace};
 use jabiru_util::debug;
 use jabiru_util::supervision::{for_each_caught, spawn};
 use jabiru_xmpp::jid::Jid;
@@ -45,10 +46,6 @@ use crate::stream_facts::Fork;
 const COPIES_LOST: Service<u64, ()> =
     Service::new(123, "lost copies of sessions", Codec::POSTCARD, Codec::POSTCARD)
         .since(Capability::SessionBackups.since());
-
-/// Shortest time between two batches to one node. It bounds the envelopes of a busy link, and
-/// delays acknowledgements to clients by as much. This is an unmeasured default.
-const BATCH_INTERVAL: Duration = Duration::from_millis(8);
 
 /// Pause before the sessions of a link are copied again, if the link has failed although its node
 /// is a member. This is an unmeasured default.
@@ -173,10 +170,14 @@ impl SessionBackups {
     }
 
     async fn run_link(self: Arc<Self>, link: Arc<BackupLink>) {
+        let mut pace = Pace::default();
         while !link.has_failed() {
             link.due().await;
-            // the task that has woken this one may have more steps
-            yield_now().await;
+            match pace.pause() {
+                // the task that has woken this one may have more steps
+                Duration::ZERO => yield_now().await,
+                pause => sleep(pause).await,
+            }
             let touched = link.take_touched().into_iter();
             for_each_caught(touched.filter_map(|number| self.sessions.local(number)), |session| {
                 if let Some(mirror) = session.mirror() {
@@ -195,7 +196,6 @@ impl SessionBackups {
                     }
                 });
             }
-            sleep(BATCH_INTERVAL).await;
         }
         link.fail();
         self.links.write().retain(|_, other| !Arc::ptr_eq(other, &link));
@@ -216,7 +216,7 @@ impl SessionBackups {
                 };
                 let link = self.link_for(&session);
                 while link.as_ref().is_some_and(|link| link.is_busy()) {
-                    sleep(BATCH_INTERVAL).await;
+                    sleep(BEAT).await;
                 }
                 let former = mirror.last_backup_node();
                 if former.is_some_and(|former| self.cluster.members().is_silent(former)) {

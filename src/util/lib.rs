@@ -3,6 +3,7 @@
 pub mod account_queues;
 pub mod aligned_sleep;
 pub mod backoff;
+pub mod beat;
 pub mod child_process;
 pub mod drain;
 pub mod error_chain;

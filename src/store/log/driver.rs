@@ -16,6 +16,7 @@ use jabiru_cluster::members::{ClusterMember, ClusterMembers};
 use jabiru_cluster::node::{NodeId, NodeName};
 use jabiru_cluster::services::{Codec, Reply, Service};
 use jabiru_util::aligned_sleep::aligned_sleep;
+use jabiru_util::beat::Pace;
 use jabiru_util::supervision::spawn_critical_thread;
 use jabiru_util::{error, info, warn};
 use parking_lot::Mutex;
@@ -58,10 +59,10 @@ const QUEUED_BYTES_MAX: usize = 128 << 20;
 /// the disk with a single sync.
 const WRITE_BYTES: usize = 8 << 20;
 
-/// Minimum time between two syncs of the disk. Records that several nodes send in this time are
-/// synced together. At a few thousand messages a second, a sync for each batch of records would
-/// take most of the processor time.
-const SYNC_INTERVAL: Duration = Duration::from_millis(6);
+/// When the disk of a busy node is synced: when the batches that all nodes send on a beat have
+/// arrived, and once more before the next beat for late ones. A sync for each batch would take most
+/// of the processor time.
+const SYNCS: Pace = Pace::behind_beat(Duration::from_millis(2), Duration::from_millis(5));
 
 /// How long the file maintenance thread sleeps when it has nothing to do.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
@@ -849,10 +850,9 @@ impl ReplicatedLog {
 /// Writes queued records to this node's disk until the log is dropped. Records that arrive during a
 /// sync are written as one batch afterwards.
 fn write_queued_records(queue: &Receiver<QueuedWrite>, replicated_log: &Weak<ReplicatedLog>) {
-    let mut last_sync = Instant::now();
+    let mut syncs = SYNCS;
     while let Ok(first) = queue.recv() {
-        std::thread::sleep(SYNC_INTERVAL.saturating_sub(last_sync.elapsed()));
-        last_sync = Instant::now();
+        std::thread::sleep(syncs.pause());
         let mut bytes = first.bytes;
         let mut batch = vec![first];
         while bytes < WRITE_BYTES

@@ -108,19 +108,16 @@ impl ArchiveWriteQueue {
         Ok(queued_count)
     }
 
-    /// Waits until the queue has messages, then takes up to `bytes_max` bytes of them from the
-    /// front, but always at least one message. Call [`Self::finish`] once they are on disk.
-    pub(super) async fn take(&self, bytes_max: usize) -> Vec<ArchiveWrite> {
-        loop {
-            let writes = self.take_waiting(bytes_max);
-            if !writes.is_empty() {
-                return writes;
-            }
+    /// Waits until the queue has messages.
+    pub(super) async fn wait_for_entries(&self) {
+        while self.waiting.lock().writes.is_empty() {
             self.has_entries.notified().await;
         }
     }
 
-    fn take_waiting(&self, bytes_max: usize) -> Vec<ArchiveWrite> {
+    /// Takes up to `bytes_max` bytes of messages from the front, but at least one message if there
+    /// is any. Call [`Self::finish`] once they are on disk.
+    pub(super) fn take(&self, bytes_max: usize) -> Vec<ArchiveWrite> {
         let (mut waiting, mut bytes) = (self.waiting.lock(), 0);
         let first = waiting.writes.pop_front();
         bytes += first.as_ref().map_or(0, ArchiveWrite::bytes);
@@ -195,8 +192,8 @@ mod tests {
         assert!(queue.enqueue(test_write("a@b", 1)).is_ok());
     }
 
-    #[tokio::test]
-    async fn archive_writes_are_taken_in_order_up_to_a_size() {
+    #[test]
+    fn archive_writes_are_taken_in_order_up_to_a_size() {
         let queue = ArchiveWriteQueue::default();
         let sizes = [1, 1_000, 1, 1, 2_000];
         for bytes in sizes {
@@ -204,7 +201,7 @@ mod tests {
         }
         let mut taken = Vec::new();
         while queue.waiting_count() > 0 {
-            let writes = queue.take(500).await;
+            let writes = queue.take(500);
             taken.push(writes.iter().map(|write| write.record.message.len()).collect::<Vec<_>>());
             queue.finish(writes.len(), 0);
         }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use hashbrown::HashMap;
 use jabiru_store::DurableTables;
 use jabiru_store::log::requests::APPEND_BYTES_MAX;
+use jabiru_util::beat::Pace;
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, warn};
 use jabiru_xmpp::jid::BareJid;
@@ -26,12 +27,6 @@ use crate::archive::store::write_queue::ArchiveWrite;
 /// smaller requests, whose overhead takes bandwidth on a slow network. This is an unmeasured
 /// default.
 const RUNNING_MAX: usize = 10;
-
-/// Minimum time between two batches. Without it, a load of a few thousand messages per second would
-/// produce many tiny batches, which would use most of the CPU time. A much longer interval would
-/// delay acknowledgements to clients, which may have to wait until the message is on two disks.
-/// This is an unmeasured default.
-const BATCH_INTERVAL: Duration = Duration::from_millis(8);
 
 /// The pause before a failed write is repeated.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -66,16 +61,19 @@ impl ArchiveStore {
     }
 
     async fn begin_batches(self: &Arc<Self>, begun: mpsc::Sender<RunningBatch>) {
+        let mut pace = Pace::default();
         // fails only if the other task has panicked, which ends the process
         while let Ok(place) = begun.reserve().await {
-            let writes = self.write_queue.take(APPEND_BYTES_MAX).await;
+            self.write_queue.wait_for_entries().await;
+            // many tiny batches would take most of the CPU time
+            pace.wait().await;
+            let writes = self.write_queue.take(APPEND_BYTES_MAX);
             let (count, bytes) = (writes.len(), writes.iter().map(ArchiveWrite::bytes).sum());
             metrics::ARCHIVE_STORED.add(count);
             let mut owners = by_owner(writes);
             self.number_messages(&mut owners).await;
             let logging = spawn(self.append(owners));
             place.send(RunningBatch { logging, count, bytes });
-            sleep(BATCH_INTERVAL).await;
         }
     }
 

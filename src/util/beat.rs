@@ -1,0 +1,99 @@
+//! The beat on which a busy node sends its batches. It follows the system clock, so the batches of
+//! all tasks share their writes, and those of all nodes their disk syncs. Clocks that differ only
+//! make that less efficient.
+
+use std::time::{Duration, Instant, SystemTime};
+
+/// The time between two beats. An acknowledgement to a client waits for up to two of them: for the
+/// archive, and for the session's backup node.
+pub const BEAT: Duration = Duration::from_millis(10);
+
+/// How late a task may wake for a beat. Timers of Tokio count milliseconds.
+const LATE_MAX: Duration = Duration::from_micros(1_200);
+
+/// After this time without a batch, the next one does not wait.
+const IDLE_AFTER: Duration = BEAT.saturating_mul(3);
+
+/// Says when a task may begin its next batch.
+#[derive(Debug)]
+pub struct Pace {
+    period: Duration,
+    offset: Duration,
+    last: Option<Instant>,
+}
+
+impl Default for Pace {
+    /// One batch on each beat.
+    fn default() -> Self {
+        Self::behind_beat(Duration::ZERO, BEAT)
+    }
+}
+
+impl Pace {
+    /// Batches begin `offset` after the beat, and then every `period`, which divides [`BEAT`].
+    pub const fn behind_beat(offset: Duration, period: Duration) -> Self {
+        Self { period, offset, last: None }
+    }
+
+    /// How long the task, which has work now, has to wait before it begins a batch.
+    pub fn pause(&mut self) -> Duration {
+        self.pause_at(Instant::now(), system_time())
+    }
+
+    /// Sleeps for [`Self::pause`].
+    pub async fn wait(&mut self) {
+        let pause = self.pause();
+        if !pause.is_zero() {
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    fn pause_at(&mut self, now: Instant, time: Duration) -> Duration {
+        let pause = match self.last.is_some_and(|last| now.duration_since(last) < IDLE_AFTER) {
+            true => self.period - phase(time.saturating_sub(self.offset), self.period),
+            false => Duration::ZERO,
+        };
+        self.last = Some(now + pause);
+        pause
+    }
+}
+
+/// Whether other tasks may be about to send their batches.
+pub fn is_on_beat() -> bool {
+    phase(system_time(), BEAT) < LATE_MAX
+}
+
+fn system_time() -> Duration {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
+}
+
+fn phase(time: Duration, period: Duration) -> Duration {
+    Duration::new(0, time.subsec_nanos() % period.subsec_nanos().max(1))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The milliseconds at which batches begin for work that comes at `times`.
+    fn batches(mut pace: Pace, times: &[u64]) -> Vec<u128> {
+        let start = Instant::now();
+        let times = times.iter().copied().map(Duration::from_millis);
+        times.map(|time| (time + pace.pause_at(start + time, time)).as_millis()).collect()
+    }
+
+    #[test]
+    fn busy_tasks_meet_on_the_beat_and_idle_ones_do_not_wait() {
+        assert_eq!(
+            batches(Pace::default(), &[1_003, 1_004, 1_010, 1_500]),
+            [1_003, 1_010, 1_020, 1_500]
+        );
+        assert_eq!(batches(Pace::default(), &[991, 1_009]), [991, 1_010]);
+    }
+
+    #[test]
+    fn offset_lets_the_batches_of_a_beat_arrive() {
+        let pace = Pace::behind_beat(Duration::from_millis(2), BEAT / 2);
+        assert_eq!(batches(pace, &[1_000, 1_010, 1_013]), [1_000, 1_012, 1_017]);
+    }
+}
