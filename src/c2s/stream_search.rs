@@ -328,6 +328,7 @@ impl C2sListener {
         let facts = session.mirror().map(|mirror| mirror.facts(Clone::clone));
         let (suspension, adoption) =
             facts.map(|facts| (facts.suspension, facts.adoption)).unwrap_or_default();
+        let mut described = Vec::new();
         match *purpose {
             Purpose::Resume(h) => {
                 let count = suspension.and_then(|state| state.received_count(acknowledged, h));
@@ -340,7 +341,11 @@ impl C2sListener {
             Purpose::Move => {
                 let written = suspension.map_or(0, |state| state.sent.wrapping_sub(acknowledged));
                 let count = (written as usize).min(items.len());
-                items.drain(..count).for_each(|item| item.token.stored());
+                described.extend(items.drain(..count));
+                session
+                    .mirror()
+                    .into_iter()
+                    .for_each(|all| all.add_dedup_ids(described.iter_mut()));
             }
             Purpose::Merge => {
                 self.router.adoption.absences.note_merged(session.number);
@@ -375,7 +380,9 @@ impl C2sListener {
         };
         self.router.resumption.begin_handover(&session, items, *to, prepare);
         let (router, to) = (Arc::clone(&self.router), *to);
-        spawn(async move { router.resumption.finish_former_session(&session, to).await });
+        spawn(
+            async move { router.resumption.finish_former_session(&session, to, described).await },
+        );
         true
     }
 }

@@ -64,7 +64,7 @@ use crate::{RouterRef, session_ref};
 pub const DISCONNECTED_AFTER: Duration = Duration::from_millis(500);
 
 /// Asks the node of a successor to answer when the domain services, such as rooms, know the
-/// successor.
+/// successor. One that has moved without its client must also have a copy on its backup node.
 const AWAIT_ANNOUNCEMENT: Service<SessionNumber, ()> =
     Service::new(120, "announcement of a resumed session", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(HANDOVER_TIME_MAX)
@@ -701,7 +701,13 @@ impl Resumption {
         let announcement = successor.and_then(|mut successor| successor.announcement.take());
         let token = DeliveryToken::default().with_transit(Transit::of(announcement));
         self.router.services().for_each(|service| service.session_resumed(session, &token));
-        token.forwarded();
+        match session
+            .mirror()
+            .is_some_and(|mirror| mirror.facts(|facts| facts.suspension.is_some()))
+        {
+            true => session.forward_when_mirrored(token),
+            false => token.forwarded(),
+        }
     }
 
     /// Lets the session `number` release what it has held back for the stanzas of its predecessor.
@@ -715,8 +721,16 @@ impl Resumption {
     ///
     /// The successor may have ended too, leaving no session with this full JID. In that case, the
     /// stanzas are routed again, and unavailable presence is sent for `session`.
-    pub async fn finish_former_session(&self, session: &BoundSession, to: SessionRef) {
-        let has_moved = self.forward_rest(session, to).await;
+    ///
+    /// `described` are the stanzas that the successor has from the description of the session. They
+    /// are kept until its backup node has them too.
+    pub async fn finish_former_session(
+        &self,
+        session: &BoundSession,
+        to: SessionRef,
+        described: Vec<OutboxItem<DeliveryToken>>,
+    ) {
+        let has_moved = self.forward_rest(session, to, described).await;
         session.end_mirror();
         // a successor must not go on if it has not appeared in time, or if this session lacks stanzas
         if (has_moved || session.is_dismissed())
@@ -732,8 +746,25 @@ impl Resumption {
     }
 
     /// Returns `false` if the client has no session any more.
-    async fn forward_rest(&self, session: &BoundSession, to: SessionRef) -> bool {
-        self.wait_for_step(to.owner, HANDOVER_TIME_MAX, session.ended()).await;
+    async fn forward_rest(
+        &self,
+        session: &BoundSession,
+        to: SessionRef,
+        mut described: Vec<OutboxItem<DeliveryToken>>,
+    ) -> bool {
+        let copied = async {
+            if !described.is_empty()
+                && self
+                    .modules
+                    .cluster
+                    .call(AWAIT_ANNOUNCEMENT, to.owner, &to.number)
+                    .await
+                    .is_err()
+            {
+                self.router.adoption.wait_until_known(to.owner).await;
+            }
+        };
+        tokio::join!(self.wait_for_step(to.owner, HANDOVER_TIME_MAX, session.ended()), copied);
         // a session that moves in its sleep must still get the push notification that is due
         if self
             .modules
@@ -756,11 +787,12 @@ impl Resumption {
                 last.extend(from_predecessor.into_iter().flatten().chain(waiting));
                 behind.extend(late.into_iter().flatten());
             }
-            last.append(&mut behind);
+            described.extend(last.into_iter().chain(behind));
             self.router.presence.send_unavailable(session);
-            self.router.reroute_unwritten(last);
+            self.router.reroute_unwritten(described);
             return false;
         }
+        described.into_iter().for_each(|item| item.token.stored());
         self.send_to_successor(last, to);
         self.forward_late_stanzas(session.number, |former| &mut former.from_predecessor);
         tokio::join!(

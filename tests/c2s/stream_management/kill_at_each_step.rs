@@ -87,10 +87,9 @@ const SWEEPS: [(Phase, usize, bool); 12] = [
     (Phase::Resuming, OWN, false),
     (Phase::Resuming, THIRD, true),
     (Phase::HandingOver, OWN, false),
+    (Phase::HandingOver, BACKUP, true),
     (Phase::Expiring, OWN, true),
     (Phase::Expiring, BACKUP, true),
-    // last, because it fails: see the handover in docs/limits.md
-    (Phase::HandingOver, BACKUP, true),
 ];
 
 /// A client that resumes its stream if it can. Otherwise it logs in, enters the room, and sends again
