@@ -250,6 +250,10 @@ impl NodeContext<'_> {
     pub(super) fn items(&self, ids: &[String], page: &PageRequest) -> NodeResult {
         let options = self.existing_node()?;
         self.check_read(&options)?;
+        // XEP-0060 §6.5.9. Clients of accounts have always got an empty list
+        if !options.is_persistent && !self.store.is_account() {
+            return Err(unsupported!("persistent-items"));
+        }
         let (items, set) = self.read_items(&options, ids, page)?;
         Ok(xml::items(self.store.address, (self.node, &options), &items, set).into())
     }
