@@ -198,14 +198,6 @@ pub(super) async fn stop(admin: &Admin) -> ControlResponse {
     }
 }
 
-/// The number of sessions as text, such as "2 sessions".
-pub fn session_count_text(count: usize) -> String {
-    match count {
-        1 => "1 session".into(),
-        count => format!("{count} sessions"),
-    }
-}
-
 fn staying_text(count: usize) -> String {
     match count {
         1 => "1 session stays".into(),
