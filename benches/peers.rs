@@ -3,7 +3,7 @@
 //! other. Absolute figures change with the machine; ratios hardly do.
 //!
 //! `scripts/bench peers` builds what is needed and runs all parts. Arguments select some of them:
-//! `chat`, `chat-managed`, `chat-tls`, `latency`, `login`, `component`, `memory`, `memory-tls`,
+//! `default`, `chat`, `chat-managed`, `chat-tls`, `latency`, `login`, `component`, `memory`, `memory-tls`,
 //! `across`, `presence`, `storm`, `resumption`, `both-cores`, `growth`, `archive`, `quiet`.
 //! `room`, `publish` and `members` measure groups, with archives.
 //! `failover`, `mirroring` and `sleeping` measure the backups of sessions.
@@ -17,7 +17,8 @@
 //! If `JABIRU_BEFORE` is the path of another optimized build of Jabiru, that build is measured in
 //! turn with the other servers.
 //!
-//! `archive` and some runs of `quiet` use message archives too, with the defaults of each server:
+//! All servers have message archives, unless `JABIRU_ARCHIVES` is `off`; `default` and `quiet`
+//! measure with and without them in any case. The archives have the defaults of each server:
 //! Jabiru and Prosody keep 10,000 messages of an account, ejabberd has no such limit. ejabberd
 //! archives in SQLite, Prosody in files. Only Jabiru syncs every message to the disk.
 
@@ -36,6 +37,8 @@ mod backups;
 mod database;
 #[path = "peers/database_sizes.rs"]
 mod database_sizes;
+#[path = "peers/default.rs"]
+mod default;
 #[path = "peers/ejabberd.rs"]
 mod ejabberd;
 #[path = "peers/groups.rs"]
@@ -112,7 +115,12 @@ impl Setup {
             .join("examples/jabiru-load");
         assert!(load.exists(), "build it first: cargo build --release --example jabiru-load");
         let folder = tempfile::tempdir().expect("a folder");
-        Setup { folder, load, runs: table::runs(), shares_cores: false, has_archives: false }
+        let has_archives = match std::env::var("JABIRU_ARCHIVES").as_deref() {
+            Ok("off") => false,
+            Ok("on") | Err(_) => true,
+            Ok(other) => panic!("JABIRU_ARCHIVES is `on` or `off`, not {other:?}"),
+        };
+        Setup { folder, load, runs: table::runs(), shares_cores: false, has_archives }
     }
 
     fn write_certificate_file(&self) -> PathBuf {
@@ -306,6 +314,7 @@ fn main() {
     let others: &[StandalonePart] = &[
         ("memory", |setup, table| memory(setup, false, table)),
         ("memory-tls", |setup, table| memory(setup, true, table)),
+        ("default", default::default),
         ("across", across),
         ("presence", presence),
         ("room", groups::room),

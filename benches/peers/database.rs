@@ -54,10 +54,10 @@ pub fn chat(setup: &Setup, table: &mut Table) {
 
 /// Runs `measure`, and checks that the table `archive` has got both copies of each message while
 /// the load was running. A backlog would hide a part of the CPU time.
-fn measure_archived<S: Service>(
+pub fn measure_archived<S: Service>(
     service: &WithPostgres<S>,
     archive: &str,
-    measure: impl Fn(&dyn Service) -> Value,
+    mut measure: impl FnMut(&dyn Service) -> Value,
 ) -> Value {
     let count = || -> u64 {
         service.sql(&format!("SELECT count(*) FROM {archive}")).parse().expect("a number")

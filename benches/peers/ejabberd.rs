@@ -56,8 +56,10 @@ impl Ejabberd {
         extra: &str,
     ) -> Ejabberd {
         let mut nodes: Vec<Node> = Vec::new();
+        // the names must differ from those of another cluster that runs at the same time
+        let cluster = rand::random::<u32>();
         for (at, placement) in placements.into_iter().enumerate() {
-            let name = format!("n{at}@{}", placement.host);
+            let name = format!("n{at}-{cluster}@{}", placement.host);
             let folder = folder.join(format!("ejabberd{at}"));
             fs::create_dir_all(folder.join("data")).expect("writable");
             let (plain, direct, component) = (free_port(), free_port(), free_port());
@@ -90,17 +92,18 @@ impl Ejabberd {
     /// With its default settings each message takes several syncs, and the measurement would show
     /// the speed of the disk.
     pub fn speed_up_archives(&self) {
-        let node = &self.nodes[0];
-        let set = |option: &str| {
-            let args = format!("<<\"{DOMAIN}\">>,[<<\"pragma {option}\">>]");
-            format!("rpc:call('{}',ejabberd_sql,sql_query,[{args}])", node.name)
-        };
-        node.eval(&set("synchronous = normal"));
-        let enable_wal = set("journal_mode = wal");
-        let output = node.eval(&format!(
-            "case {enable_wal} of {{selected,_,[[<<\"wal\">>]]}} -> ok; Other -> Other end"
-        ));
-        assert_eq!(output, "ok", "{} has no archives in SQLite", node.name);
+        for node in &self.nodes {
+            let set = |option: &str| {
+                let args = format!("<<\"{DOMAIN}\">>,[<<\"pragma {option}\">>]");
+                format!("rpc:call('{}',ejabberd_sql,sql_query,[{args}])", node.name)
+            };
+            node.eval(&set("synchronous = normal"));
+            let enable_wal = set("journal_mode = wal");
+            let output = node.eval(&format!(
+                "case {enable_wal} of {{selected,_,[[<<\"wal\">>]]}} -> ok; Other -> Other end"
+            ));
+            assert_eq!(output, "ok", "{} has no archives in SQLite", node.name);
+        }
     }
 
     /// Makes all nodes forget what they have read from their database.
@@ -243,8 +246,8 @@ impl Drop for Node {
 }
 
 /// The configuration of a node: Debian's defaults without the limits that would distort a
-/// measurement, which are traffic shapers, the sessions of an account and a queue of 5 new
-/// connections. Passwords are stored as SCRAM keys, as in Jabiru; otherwise each login takes
+/// measurement, which are traffic shapers, the sessions of an account, a queue of 5 new
+/// connections, and time limits that an overloaded node exceeds itself. Passwords are stored as SCRAM keys, as in Jabiru; otherwise each login takes
 /// ejabberd 10 ms. The settings of components equal those in `benches/components.rs`.
 fn config(plain: u16, direct: u16, component: u16, certificate_file: &Path) -> String {
     format!(
@@ -258,9 +261,9 @@ fn config(plain: u16, direct: u16, component: u16, certificate_file: &Path) -> S
          echo.localhost: {{ password: s3cret }} }} }}\n\
          domain_balancing:\n  gw.localhost: {{ type: bare_source, component_number: 12 }}\n\
          auth_password_format: scram\nauth_scram_hash: sha\n\
-         registration_timeout: infinity\n\
+         registration_timeout: infinity\nnegotiation_timeout: 600\n\
          shaper_rules:\n  max_user_sessions: infinity\n  max_user_offline_messages: 5000\n\
          modules:\n  mod_roster: {{}}\n  mod_offline: {{}}\n  mod_ping: {{}}\n\
-         \x20 mod_stream_mgmt: {{}}\n  mod_register: {{ ip_access: all }}\n"
+         \x20 mod_stream_mgmt: {{ ack_timeout: infinity }}\n  mod_register: {{ ip_access: all }}\n"
     )
 }

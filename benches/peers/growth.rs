@@ -1,7 +1,6 @@
 //! Measures how the cost of a message depends on the number of sessions and nodes of Jabiru. Also
 //! compares all servers when they share both cores with the load generator.
 
-use crate::ours::Ours;
 use crate::server::Service;
 use crate::table::Table;
 use crate::{CHAT_USERS, RESOURCES, SOURCES, Setup, cap_to_file_limit, register_accounts};
@@ -37,7 +36,7 @@ pub fn growth(setup: &Setup, table: &mut Table) {
 }
 
 fn sessions(setup: &Setup, table: &mut Table) {
-    let services: Vec<Box<dyn Service>> = vec![Box::new(Ours::start(setup.placements(1)))];
+    let services: Vec<Box<dyn Service>> = vec![setup.ours(1)];
     let ours = services[0].as_ref();
     register_accounts(setup, &services, CHAT_USERS, 1);
     let counts = SESSIONS.map(cap_to_file_limit);
@@ -63,8 +62,7 @@ fn nodes(setup: &Setup, table: &mut Table) {
         for (nodes, users) in NODES {
             // only one cluster runs at a time: the idle nodes of others would disturb the
             // measurement
-            let services: Vec<Box<dyn Service>> =
-                vec![Box::new(Ours::start(setup.placements(nodes)))];
+            let services: Vec<Box<dyn Service>> = vec![setup.ours(nodes)];
             register_accounts(setup, &services, users, 1);
             let chat_users = users.to_string();
             let args = ["--users", &chat_users, "--seconds", "8"];

@@ -15,7 +15,8 @@ const ARCHIVED_RATE: usize = 500;
 
 /// Runs the part `quiet`. Each group of servers runs alone, because other idle servers would
 /// disturb the measurement.
-pub fn quiet(setup: &Setup, table: &mut Table) {
+pub fn quiet(_: &Setup, table: &mut Table) {
+    let setup = &Setup { has_archives: false, ..Setup::new() };
     chat(setup, &setup.start_single_nodes(), "one node", table);
     chat(setup, &setup.start_clusters(3), "three nodes", table);
     let archiving = Setup { has_archives: true, ..Setup::new() };

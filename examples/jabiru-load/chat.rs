@@ -1,9 +1,11 @@
 //! Pairs of clients chat: in a closed loop, where every message is answered, or at a fixed rate.
 
 use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
 use std::fmt::Write as _;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
@@ -26,6 +28,10 @@ const DRAIN_TIME_MAX: Duration = Duration::from_secs(10);
 /// Pause of [`send_at_rate`] while no message is due. It limits the precision of the measured
 /// delays, together with the kernel's timer, which adds about the same time.
 const POLL_INTERVAL: Duration = Duration::from_micros(20);
+
+/// Number of senders of [`send_at_rate`] that read their acknowledgements as they arrive. Looking
+/// after all of them would delay the messages.
+const WATCHED_SENDERS: usize = 10;
 
 /// Number of idle sessions of each account.
 const IDLE_RESOURCES: usize = 20;
@@ -77,6 +83,8 @@ pub struct Shared {
     doubled: Cell<u64>,
     overtaken: Cell<u64>,
     latency: RefCell<Histogram<u64>>,
+    /// The time from a message to its acknowledgement.
+    ack_latency: RefCell<Histogram<u64>>,
 }
 
 /// A client that writes to another client, and counts the messages that it receives.
@@ -98,13 +106,28 @@ pub struct ChatClient {
 pub struct AckState {
     stanzas: u32,
     is_ack_requested: bool,
+    acknowledged: u32,
+    /// When each unacknowledged message was due.
+    unacknowledged: VecDeque<u64>,
 }
 
 impl AckState {
-    fn record(&mut self, element: &scan::Element<'_>) {
+    fn record(&mut self, element: &scan::Element<'_>, shared: &Shared) {
         match element.name {
             b"message" | b"presence" | b"iq" => self.stanzas = self.stanzas.wrapping_add(1),
             b"r" => self.is_ack_requested = true,
+            b"a" => {
+                let h = element.attribute("h").and_then(|h| h.parse().ok());
+                while h.is_some_and(|h: u32| h > self.acknowledged)
+                    && let Some(due) = self.unacknowledged.pop_front()
+                {
+                    self.acknowledged += 1;
+                    if shared.is_measuring.get() {
+                        let took = shared.micros().saturating_sub(due);
+                        shared.ack_latency.borrow_mut().saturating_record(took);
+                    }
+                }
+            }
             _ => {}
         }
     }
@@ -124,6 +147,7 @@ impl Shared {
             overtaken: Cell::new(0),
             // up to a minute, in microseconds
             latency: RefCell::new(Histogram::new_with_max(60_000_000, 3)?),
+            ack_latency: RefCell::new(Histogram::new_with_max(60_000_000, 3)?),
         }))
     }
 
@@ -173,6 +197,7 @@ impl ChatClient {
     fn queue_message(&mut self, due: u64) {
         self.sent += 1;
         add(&self.shared.sent, 1);
+        self.ack_state.iter_mut().for_each(|state| state.unacknowledged.push_back(due));
         let (number, to, body) = (self.sent, &self.to, &self.body);
         // writing to a String cannot fail
         let _ = write!(
@@ -203,7 +228,7 @@ impl ChatClient {
         let mut count = 0;
         while let Some((element, end)) = scan::next(&self.buffer) {
             if let Some(ack_state) = &mut self.ack_state {
-                ack_state.record(&element);
+                ack_state.record(&element, &self.shared);
             }
             if element.is("message") && element.is_error() {
                 add(&self.shared.bounced, 1);
@@ -224,6 +249,18 @@ impl ChatClient {
             0 => anyhow::bail!("the server has closed the stream"),
             _ => Ok(()),
         }
+    }
+
+    /// Processes what has arrived, if an acknowledgement is due.
+    fn look_for_ack(&mut self) -> anyhow::Result<()> {
+        if self.ack_state.as_ref().is_some_and(|state| !state.unacknowledged.is_empty()) {
+            let read = pin!(self.read()).poll(&mut Context::from_waker(Waker::noop()));
+            if let Poll::Ready(read) = read {
+                read?;
+                self.process_input();
+            }
+        }
+        Ok(())
     }
 
     /// Sends `first` messages, and answers each received message with another one until the
@@ -272,6 +309,7 @@ pub async fn send_at_rate(
             // would keep the kernel from its own work
             std::thread::sleep(POLL_INTERVAL);
             yield_now().await;
+            senders.iter_mut().take(WATCHED_SENDERS).try_for_each(ChatClient::look_for_ack)?;
             continue;
         }
         let sender = &mut senders[turn];
@@ -438,6 +476,10 @@ fn print_report(target: &Target, shared: &Shared, seconds: f64, server_cpu: f64,
         ("worst_milliseconds", 1.0),
     ] {
         report.figure(name, latency.value_at_quantile(quantile) as f64 / 1_000.0);
+    }
+    let ack_latency = shared.ack_latency.borrow();
+    if !ack_latency.is_empty() {
+        report.figure("ack_p99_milliseconds", ack_latency.value_at_quantile(0.99) as f64 / 1_000.0);
     }
     let accounted_for = shared.arrived.get() + shared.bounced.get();
     report.count("lost", shared.sent.get().saturating_sub(accounted_for));
