@@ -112,7 +112,7 @@ impl Router {
         match command {
             EnvelopeCommand::Presence(accounts) => {
                 self.parse_from_node(stanza, |stanza| {
-                    self.presence.write_to_accounts(&stanza, &accounts)
+                    self.presence.write_to_accounts(from, &stanza, &accounts)
                 });
             }
             EnvelopeCommand::AnswerProbe(addresses) => self.parse_from_node(stanza, |probe| {

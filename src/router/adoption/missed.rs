@@ -8,7 +8,7 @@ use bytes::Bytes;
 use jabiru_cluster::node::NodeId;
 use jabiru_net::outbox::OutboxItem;
 use jabiru_session_manager::dedup::DedupId;
-use jabiru_session_manager::delivery_token::DeliveryToken;
+use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
 use jabiru_session_manager::session::{BoundSession, SessionNumber, SessionRef};
 use jabiru_util::warn;
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
@@ -110,11 +110,20 @@ impl Adoption {
             );
         }
         let router = &self.router;
+        let sender = match token.duty() {
+            Some(Duty::Ack(ack_duty, _)) => ack_duty.from(),
+            _ => router.me(),
+        };
         match &header.command {
             EnvelopeCommand::Presence(accounts) => router.parse_from_node(content, |stanza| {
-                router.presence.write_to_accounts_with(&stanza, accounts, |session, bytes| {
-                    write_if_adopted(lost, session, bytes);
-                });
+                router.presence.write_to_accounts_with(
+                    sender,
+                    &stanza,
+                    accounts,
+                    |session, bytes| {
+                        write_if_adopted(lost, session, bytes);
+                    },
+                );
             }),
             EnvelopeCommand::AnswerProbe(addresses) => router.parse_from_node(content, |probe| {
                 probe.from.iter().for_each(|viewer| {

@@ -17,10 +17,10 @@ use jabiru_cluster::node::NodeId;
 use jabiru_session_manager::contacts::PresenceContacts;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
 use jabiru_session_manager::server_events::{EventKind, ServerEvent};
-use jabiru_session_manager::session::{BoundSession, DIRECTED_MAX, SessionNumber};
+use jabiru_session_manager::session::{BoundSession, CONTINUED, DIRECTED_MAX, SessionNumber};
 use jabiru_xmpp::circular::Circular;
 use jabiru_xmpp::error::StanzaCondition;
-use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
 use jabiru_xmpp::kind::{Kind, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
@@ -303,7 +303,7 @@ impl Presence {
     /// node has it.
     fn send_in_transit(&self, owner: NodeId, stanza: &Stanza, accounts: &[Jid], transit: &Transit) {
         if owner == self.router.me() {
-            return self.write_to_accounts(stanza, accounts);
+            return self.write_to_accounts(owner, stanza, accounts);
         }
         let bytes = Stanza { to: None, ..stanza.clone() }.write();
         for batch in address_batches(accounts) {
@@ -314,15 +314,17 @@ impl Presence {
         }
     }
 
-    /// Writes a presence stanza to the available sessions that `accounts` have on this node.
-    pub(crate) fn write_to_accounts(&self, stanza: &Stanza, accounts: &[Jid]) {
+    /// Writes presence from a session of the node `sender` to the available sessions that `accounts`
+    /// have on this node.
+    pub(crate) fn write_to_accounts(&self, sender: NodeId, stanza: &Stanza, accounts: &[Jid]) {
         let write = |session: &BoundSession, bytes| self.router.write_to_session(session, bytes);
-        self.write_to_accounts_with(stanza, accounts, write);
+        self.write_to_accounts_with(sender, stanza, accounts, write);
     }
 
     /// Like [`Self::write_to_accounts`], by means of `write`.
     pub(crate) fn write_to_accounts_with(
         &self,
+        sender: NodeId,
         stanza: &Stanza,
         accounts: &[Jid],
         write: impl Fn(&BoundSession, Bytes),
@@ -348,6 +350,9 @@ impl Presence {
                 }
                 let mut directed_from = session.directed_from();
                 if let Some(from) = &from {
+                    if is_unavailable && self.is_replaced(sender, from) {
+                        continue;
+                    }
                     // each change makes the session's backup node get a new description
                     let was_lost = session.lost_sessions().contains(from);
                     match (was_lost, is_unavailable) {
@@ -364,6 +369,18 @@ impl Presence {
                 write(&session, circular.to(account));
             }
         }
+    }
+
+    /// Whether a new login at another node than `node` has taken `jid`, and is available. The end of
+    /// the former session can arrive after the presence of the new one, and must not undo it.
+    fn is_replaced(&self, node: NodeId, jid: &FullJid) -> bool {
+        let mut entries = self.modules.sessions.of(jid.as_jid().bare_str());
+        entries.retain(|entry| *entry.row.jid == *jid.as_str());
+        entries.iter().max_by_key(|entry| entry.row.bound).is_some_and(|latest| {
+            latest.owner != node
+                && latest.row.priority.is_some()
+                && latest.row.flags & CONTINUED == 0
+        })
     }
 
     /// Routes directed presence from a session of this node.

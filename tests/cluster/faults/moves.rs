@@ -232,3 +232,40 @@ fn resumption_keeps_all_stanzas_in_order_with_300_ms_between_nodes() {
 fn resumption_keeps_all_stanzas_in_order_while_a_node_stalls() {
     run_alone(async { check_moves(Duration::from_millis(80), Some(STALL_TIME), 3) });
 }
+
+#[test]
+fn end_of_a_replaced_session_does_not_undo_the_presence_of_the_new_one() {
+    run_alone(async {
+        let network = TestNetwork::build(NODES);
+        let nodes = start(&network);
+        let online = |at: usize, resource: &str| {
+            let mut raw = Raw::direct(&nodes.list[at]);
+            raw.bind("romeo", "r0m30", resource);
+            raw.send(format!("<presence><status>at {at}</status></presence>").as_bytes());
+            raw
+        };
+        let (mut former, mut witness, mut laptop) =
+            (online(0, "phone"), online(0, "desk"), online(1, "laptop"));
+        laptop.read_until("from='romeo@localhost/phone'");
+        let delay = Delay::begin(&network, NODES, Duration::from_millis(80), Duration::ZERO);
+
+        let mut phone = Raw::direct(&nodes.list[1]);
+        phone.bind("romeo", "r0m30", "phone");
+        former.read_until_closed();
+        witness.read_until("type='unavailable'");
+        phone.send(b"<presence><status>at 1</status></presence>");
+        // behind the end of the former session, on the same link
+        witness.send(b"<presence><status>last</status></presence>");
+        let seen = laptop.read_until("last</status>");
+        end(&network, delay);
+
+        let latest = seen.rsplit("from='romeo@localhost/phone'").next().expect("a part");
+        assert!(
+            latest
+                .split("</presence>")
+                .next()
+                .is_some_and(|one| one.contains("at 1") && !one.contains("unavailable")),
+            "{seen}"
+        );
+    });
+}
