@@ -62,7 +62,8 @@ fn check(step: usize) {
 
 #[test]
 fn sample_of_rooms_and_pubsub() {
-    check(14);
+    // an odd step takes kills and freezes in turn
+    check(15);
 }
 
 #[test]

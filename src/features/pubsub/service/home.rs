@@ -10,6 +10,7 @@ use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Reply, Service};
 use jabiru_router::Router;
 use jabiru_router::extension::Modules;
+use jabiru_router::route_context::RouteContext;
 use jabiru_util::unix_time::micros;
 use jabiru_util::{debug, warn};
 use jabiru_xml::element::Element;
@@ -190,7 +191,14 @@ async fn handle(router: Arc<Router>, call: NodeCall, reply: Reply<Option<Bytes>>
         Purpose::Operator { .. } => answer.map(|answer| answer.write()),
         Purpose::LastItem => None,
         Purpose::User => {
-            answer.into_iter().for_each(|answer| router.route(answer));
+            if let Some(answer) = answer {
+                // the call is repeated if this node is lost before it has replied
+                let dedup_id = (call.seed >> 64) as u64 | 1;
+                router.route_with(
+                    answer,
+                    RouteContext { dedup_id, is_first: true, ..Default::default() },
+                );
+            }
             None
         }
     };
