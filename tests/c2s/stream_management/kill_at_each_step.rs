@@ -320,7 +320,11 @@ async fn run(
         countdown.set(step);
     }
     match phase {
-        Phase::Adopting => nodes.list[OWN].kill(),
+        Phase::Adopting => {
+            nodes.list[OWN].kill();
+            // what is still in his socket would end the phase before it has begun
+            run.romeo.wire = None;
+        }
         Phase::HandingOver => {
             nodes.list[OWN].signal("-TERM");
             nodes.list[OWN].wait();

@@ -1,7 +1,8 @@
 //! Many devices chat behind HAProxy while one node after the other is killed. No user may notice.
 //!
 //! Accounts are contacts in circles of three, each with a laptop and a phone, and all devices are in
-//! one room. `JABIRU_CLIENTS` and `JABIRU_KILLS` change the size of the run.
+//! one room. `JABIRU_CLIENTS` and `JABIRU_KILLS` change the size of the run, and
+//! `JABIRU_TICK` its pace. `JABIRU_KEEP=FOLDER` saves the history and the logs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -17,7 +18,7 @@ use tokio::time::sleep;
 
 use super::device::{Device, World};
 use super::history::{DeviceHistory, DeviceKind, History, ROOM, Seen};
-use super::run::Visitor;
+use super::run::{Visitor, save};
 use super::verdict::{Invariant, judge};
 use crate::faults::run_alone;
 use crate::support::STEP_TIME_MAX;
@@ -28,11 +29,11 @@ use crate::support::wire::{Wire, trust};
 const CIRCLE: usize = 3;
 const KINDS: [DeviceKind; 2] = [DeviceKind::Laptop, DeviceKind::Phone];
 
-/// The time between two kills.
-const KILL_INTERVAL: Duration = Duration::from_secs(20);
+/// The number of ticks between two kills.
+const KILL_TICKS: u32 = 20;
 
-/// A device that is busy does something at this interval.
-const TICK: Duration = Duration::from_secs(1);
+/// A device that is busy does something at this interval, in milliseconds.
+const TICK_MILLIS: usize = 1_000;
 
 /// Number of circles that are busy at a time, and in the two ticks around a kill. Each message to
 /// the room is for all devices, so more would overload two cores.
@@ -44,6 +45,10 @@ struct Crowd {
     worlds: Vec<Arc<World>>,
     devices: Vec<Arc<Mutex<DeviceHistory>>>,
     random: StdRng,
+}
+
+fn tick() -> Duration {
+    Duration::from_millis(size("JABIRU_TICK", TICK_MILLIS) as u64)
 }
 
 impl Crowd {
@@ -103,7 +108,7 @@ impl Crowd {
     async fn settle(&self, time_max: Duration) -> Vec<String> {
         let begin = Instant::now();
         loop {
-            sleep(3 * TICK).await;
+            sleep(3 * tick()).await;
             let found = self.violations_on_devices();
             if found.is_empty() || begin.elapsed() > time_max {
                 return found;
@@ -155,7 +160,8 @@ fn crowd_does_not_notice_kills() {
         let mut tasks = JoinSet::new();
         for circle in users.chunks(CIRCLE) {
             let (addresses, users) = (Mutex::new(vec![address]), circle.to_vec());
-            let world = Arc::new(World { addresses, users, tick: Some(TICK), ..World::default() });
+            let world =
+                Arc::new(World { addresses, users, tick: Some(tick()), ..World::default() });
             for (user, kind) in circle.iter().flat_map(|user| KINDS.map(|kind| (user, kind))) {
                 let history = DeviceHistory { user: user.clone(), kind, ..Default::default() };
                 let history = Arc::new(Mutex::new(history));
@@ -174,17 +180,17 @@ fn crowd_does_not_notice_kills() {
             let (begin, at) = (Instant::now(), crowd.random.random_range(0..3));
             let before = crowd.sent_texts();
             crowd.choose_busy(BUSY_CIRCLES_AT_KILL);
-            sleep(TICK).await;
+            sleep(tick()).await;
             balanced.nodes.list[at].kill();
             last_batches.extend(crowd.sent_texts().difference(&before).cloned());
-            sleep(TICK).await;
+            sleep(tick()).await;
             crowd.choose_busy(BUSY_CIRCLES);
-            sleep(3 * TICK).await;
+            sleep(3 * tick()).await;
             balanced.nodes.list[at].start();
             balanced.nodes.wait_until_all_agree();
-            while begin.elapsed() < KILL_INTERVAL {
+            while begin.elapsed() < KILL_TICKS * tick() {
                 crowd.choose_busy(BUSY_CIRCLES);
-                sleep(TICK).await;
+                sleep(tick()).await;
             }
         }
         crowd.choose_busy(0);
@@ -192,6 +198,9 @@ fn crowd_does_not_notice_kills() {
         let mut found = crowd.settle(STEP_TIME_MAX / 4).await;
         let (devices, archives) = (crowd.histories(), crowd.archives(&users).await);
         let history = History { devices, archives, ..History::default() };
+        if let Some(folder) = std::env::var_os("JABIRU_KEEP") {
+            save(&history, &balanced.nodes, folder.as_ref());
+        }
         let of_archives = judge(&history, &[Invariant::StableIds, Invariant::Order]);
         found.extend(of_archives.into_iter().map(|one| one.text));
         let (late, repeated) = late_and_repeated(&history);

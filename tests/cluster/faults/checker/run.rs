@@ -118,17 +118,27 @@ pub async fn run(schedule: &Schedule, invariants: &[Invariant]) -> History {
     drop(tasks);
     assert!(history.sent().any(|(_, sent)| sent.is_acknowledged), "the devices have done nothing");
     if let Some(folder) = std::env::var_os("JABIRU_KEEP").map(PathBuf::from) {
-        run.save(&history, &folder);
+        save(&history, &run.nodes, &folder);
         if !judge(&history, invariants).is_empty() {
             let faults = schedule.faults.iter().map(|fault| format!("-{fault:?}"));
-            run.save(
+            save(
                 &history,
+                &run.nodes,
                 &folder.join(format!("{}{}", schedule.seed, String::from_iter(faults))),
             );
         }
     }
     run.heal(false);
     history
+}
+
+/// Writes a history and the logs of the nodes to `folder`.
+pub fn save(history: &History, nodes: &Nodes, folder: &Path) {
+    fs::create_dir_all(folder).expect("writable");
+    fs::write(folder.join("history"), format!("{history:#?}")).expect("writable");
+    for node in &nodes.list {
+        fs::write(folder.join(&node.name), node.log()).expect("writable");
+    }
 }
 
 fn address(node: &Node) -> SocketAddr {
@@ -266,14 +276,6 @@ impl<'a> Run<'a> {
         sleep(CALM_TIME / 2).await;
         self.world.is_busy.store(true, Ordering::Relaxed);
         tasks
-    }
-
-    fn save(&self, history: &History, folder: &Path) {
-        fs::create_dir_all(folder).expect("writable");
-        fs::write(folder.join("history"), format!("{history:#?}")).expect("writable");
-        for node in &self.nodes.list {
-            fs::write(folder.join(&node.name), node.log()).expect("writable");
-        }
     }
 
     fn running(&self) -> Vec<usize> {
