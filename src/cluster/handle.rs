@@ -687,6 +687,7 @@ mod tests {
         let handle = LinkHandle {
             frames,
             write: Arc::new(|_: &Arc<Cluster>| ()),
+            read: Arc::new(|_: &Arc<Cluster>| ()),
             protocol: Protocol::NEWEST,
             reader: reader.abort_handle(),
             writer: writer.abort_handle(),
