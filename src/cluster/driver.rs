@@ -71,7 +71,7 @@ pub struct ClusterThread {
 /// the queue of events that they must handle, and the running cluster thread.
 ///
 /// Tasks in the caller's runtime read the connections with other nodes, and write the messages of
-/// upper modules to them.
+/// upper modules to them. That runtime must have I/O enabled.
 ///
 /// # Errors
 /// [`ClusterStartError`].
@@ -233,7 +233,8 @@ mod tests {
     #[test]
     fn deliveries_are_sent_while_the_runtime_of_the_server_is_blocked() {
         // a runtime that never runs its tasks
-        let blocked = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+        let blocked =
+            tokio::runtime::Builder::new_current_thread().enable_io().build().expect("a runtime");
         let (sender, _events, _thread) = {
             let _context = blocked.enter();
             start_node(1, Vec::new())
