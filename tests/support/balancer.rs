@@ -96,7 +96,10 @@ impl BalancedNodes {
             config.push('\n');
         }
         for left in ["example.org", "5222", "5223", "5443", "5269", "5270", "5280"] {
-            assert!(!config.contains(left), "{left} is left in {config}");
+            // a free port may be 15222
+            let mut words = config.split(|c: char| c.is_whitespace() || ":;".contains(c));
+            let is_left = words.any(|word| word == left || word.ends_with(&format!(".{left}")));
+            assert!(!is_left, "{left} is left in {config}");
         }
         let path = self.nodes.folder.path().join(name);
         fs::write(&path, config).expect("writable");
