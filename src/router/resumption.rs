@@ -538,12 +538,15 @@ impl Resumption {
                     _ => members.me(),
                 };
                 let is_remote = from != members.me();
-                // no other node must wait for a sleeping client, or send a stanza without an id again
-                let (sender, token) =
-                    match is_remote && (session.is_asleep() || !stanza.starts_with(b"<message")) {
-                        true => (token, DeliveryToken::default()),
-                        false => (DeliveryToken::default(), token),
-                    };
+                // No other node must wait for a sleeping client, or send a stanza without an id again.
+                // A long queue would block all acknowledgements, also those that a backup node sends.
+                let is_released = session.is_asleep()
+                    || !stanza.starts_with(b"<message")
+                    || self.router.offline.has_too_many_pending_acks();
+                let (sender, token) = match is_remote && is_released {
+                    true => (token, DeliveryToken::default()),
+                    false => (DeliveryToken::default(), token),
+                };
                 let token = match is_remote {
                     true => self.token_of_moved(&session, &stanza, dedup_id, token),
                     false => token,

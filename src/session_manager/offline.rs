@@ -369,6 +369,8 @@ impl OfflineStore {
     /// Queues the removal of a stored message that a client has received. This may be called while
     /// the message is still being written to disk.
     pub(super) fn remove_later(&self, key: Vec<u8>) {
+        // the account's next session on this node may be handed the row before it is removed
+        self.delivering.insert(key.clone());
         // this fails only when the process ends; then the row stays
         let _ = self.removals.send(key);
     }

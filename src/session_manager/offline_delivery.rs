@@ -215,12 +215,12 @@ impl OfflineStore {
 
     /// Answers a [`DELIVERED`] request.
     pub fn answer_delivered(self: Arc<Self>, keys: Vec<Vec<u8>>, reply: Reply<()>) {
+        // mark the rows before they are removed from disk, because the account's next session may
+        // request them in the meantime
+        for key in &keys {
+            self.removing.insert(key.clone());
+        }
         spawn(async move {
-            // mark the rows before they are removed from disk, because the account's next session
-            // may request them in the meantime
-            for key in &keys {
-                self.removing.insert(key.clone());
-            }
             let mut result = self.remove(&keys).await;
             // messages that stayed would be delivered twice
             while result.is_err() && self.durable.wait_for_database().await {

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use jabiru_cluster::ephemeral_rows::SessionRow;
 pub use jabiru_cluster::ephemeral_table::RESUMABLE;
+use jabiru_net::ack_tracker::OutboxToken;
 use jabiru_net::outbox::{HoldRule, Outbox, OutboxError, OutboxItem};
 use jabiru_store::row_owners::AccountIncarnation;
 use jabiru_xmpp::error::{StreamCondition, StreamError};
@@ -426,6 +427,8 @@ impl BoundSession {
     ) -> Result<SessionWriteOutcome, SessionWriteError> {
         let mut csi_buffer = self.csi_buffer.lock();
         if dedup_id != 0 && self.dedup_window().contains(dedup_id) {
+            // a fetch of stored messages must not wait for the backup node
+            token.note_written();
             self.forward_when_mirrored(token);
             return Ok(SessionWriteOutcome::Duplicate);
         }

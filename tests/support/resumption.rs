@@ -1,12 +1,12 @@
 //! Clients with stream management (XEP-0198), which count stanzas and resume their sessions.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use super::raw::Raw;
-use super::{Nodes, STEP_TIME_MAX};
+use super::{Nodes, STEP_TIME_MAX, wait_for};
 
 pub const SM: &str = "urn:xmpp:sm:3";
 
@@ -169,24 +169,33 @@ fn move_quickly(nodes: &Nodes, sender: usize) -> (Vec<usize>, Vec<usize>) {
     phone.raw.send(b"<message to='juliet@localhost' type='chat'><body>online</body></message>");
     juliet.read_until("<body>online</body>");
     let stop = Arc::new(AtomicBool::new(false));
-    let should_stop = Arc::clone(&stop);
+    let sent_count = Arc::new(AtomicUsize::new(0));
+    let (should_stop, counter) = (Arc::clone(&stop), Arc::clone(&sent_count));
     let sending = thread::spawn(move || {
         let mut sent = 0;
         while !should_stop.load(Ordering::Relaxed) {
             sent += 1;
             send_numbered(&mut juliet, "romeo@localhost", sent);
+            counter.store(sent, Ordering::Relaxed);
             thread::sleep(SEND_INTERVAL);
         }
         (juliet, sent)
     });
+    // on a slow machine the queue would grow with each move, until no link carries it in time
+    let mut sent_before = [0; 2];
     for at in 1..=MOVES {
-        phone.read_messages(at * MESSAGES_PER_NODE);
+        phone.read_messages(sent_before[0].max(at * MESSAGES_PER_NODE));
+        sent_before = [sent_before[1], sent_count.load(Ordering::Relaxed)];
         phone.move_to(nodes, at % nodes.list.len());
     }
     stop.store(true, Ordering::Relaxed);
     let (mut juliet, sent) = sending.join().expect("the sender does not panic");
     phone.read_messages(sent);
-    phone.raw.send(format!("<a xmlns='{SM}' h='{}'/></stream:stream>", phone.handled()).as_bytes());
+    phone.raw.send(format!("<a xmlns='{SM}' h='{}'/>", phone.handled()).as_bytes());
+    // a copy that an earlier session has stored is removed by way of all later ones
+    let count = ["ctl", "get_offline_count", "romeo", "localhost"];
+    wait_for("no copy is stored", || nodes.list.iter().all(|it| it.jabiru(&count, "") == "0\n"));
+    phone.raw.send(b"</stream:stream>");
     phone.raw.read_until_closed();
     let received = message_numbers(&phone.received);
     let expected = (1..=sent).zip(&received);

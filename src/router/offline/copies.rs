@@ -75,7 +75,7 @@ impl OfflineMessages {
         self.store_copies(session.jid.bare(), Some(holder), pending);
     }
 
-    fn has_too_many_pending_acks(&self) -> bool {
+    pub(crate) fn has_too_many_pending_acks(&self) -> bool {
         self.modules.cluster.unacknowledged() > PENDING_ACKS_MAX
     }
 

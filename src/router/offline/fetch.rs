@@ -16,6 +16,7 @@ use jabiru_session_manager::offline_delivery::{OfflinePage, OfflinePageRequest};
 use jabiru_session_manager::session::{
     BoundSession, DISCONNECTED, MessageHold, SessionNumber, SessionRef, SessionWriteError,
 };
+use jabiru_store::owner_of;
 use jabiru_util::supervision::{catch_panic, fault, spawn};
 use jabiru_util::{debug, warn};
 use jabiru_xmpp::jid::{BareJid, Jid};
@@ -254,6 +255,17 @@ impl OfflineMessages {
         if self.router.account_queues.push(account.as_str(), async { drop(spawn(answer)) }).is_err()
         {
             debug!(%account, "account queue is full; the other node repeats its request");
+        }
+    }
+
+    /// Removes delivered messages. The request passes the account queue, where the request to store
+    /// their copies may still wait.
+    pub(super) fn answer_delivered(self: Arc<Self>, keys: Vec<Vec<u8>>, reply: Reply<()>) {
+        let account = String::from_utf8_lossy(keys.first().map_or(&[], |key| owner_of(key)));
+        let (account, offline) = (account.into_owned(), Arc::clone(&self.modules.offline));
+        let removal = async move { offline.answer_delivered(keys, reply) };
+        if self.router.account_queues.push(&account, removal).is_err() {
+            debug!(account, "account queue is full; the other node removes the messages");
         }
     }
 

@@ -9,7 +9,6 @@ mod storage;
 use std::sync::Arc;
 
 use dashmap::DashMap;
-use jabiru_session_manager::offline::OfflineStore;
 use jabiru_session_manager::offline_copies::STORE_COPIES;
 use jabiru_session_manager::offline_delivery::{DELIVERED, HAND_OUT};
 
@@ -42,6 +41,6 @@ impl OfflineMessages {
         let cluster = &self.modules.cluster;
         cluster.serve(STORE_COPIES, self, Self::answer_copy_request);
         cluster.serve(HAND_OUT, self, Self::answer_page_request);
-        cluster.serve(DELIVERED, &self.modules.offline, OfflineStore::answer_delivered);
+        cluster.serve(DELIVERED, self, Self::answer_delivered);
     }
 }
