@@ -3,7 +3,7 @@
 
 use std::future::pending;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use jabiru_cluster::node::NodeState;
 use jabiru_net::connections::resumption_table::ResumptionEntry;
@@ -31,6 +31,12 @@ const FORGET_AFTER: Duration = Duration::from_secs(60);
 /// How often a sleeping session checks that its client can still be woken. The client may have moved
 /// its push registration to another session. This is an unmeasured default.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10 * 60);
+
+/// How long the devices of an account have to come back after the loss of their node, before they are
+/// marked as disconnected. Until then each gets the account's messages in its own queue, in order.
+/// Afterwards messages are stored, and only the device that fetches them gets them before newer ones.
+/// This is an unmeasured default: a load balancer needs up to two seconds to notice a dead node.
+const RETURN_TIME: Duration = Duration::from_secs(5);
 
 impl C2sListener {
     /// Keeps a stream without a connection until it is resumed or expires.
@@ -97,7 +103,7 @@ impl C2sListener {
         resumption.wait_until_settled(session.number).await;
         let was_asleep = session.is_asleep();
         if !was_asleep {
-            sleep(self.config.resume_time_max.get().min(DISCONNECTED_AFTER)).await;
+            self.wait_for_return(session, mirror).await;
         }
         let facts = mirror.facts(Clone::clone);
         let only_here = self.resumption_table.change_state(&facts.id, |suspended| {
@@ -119,6 +125,30 @@ impl C2sListener {
                 mirror.change_facts(|facts| facts.is_recorded = true);
             }
             hooks.report_sleeping_stream(&session.jid);
+        }
+    }
+
+    /// Gives a client the time to come back before its session is marked as disconnected.
+    async fn wait_for_return(&self, session: &BoundSession, mirror: &SessionMirror) {
+        let (time_max, begin) = (self.config.resume_time_max.get(), Instant::now());
+        sleep(time_max.min(DISCONNECTED_AFTER)).await;
+        let has_siblings = || {
+            let entries = self.sessions.of(session.jid.as_jid().bare_str());
+            entries.iter().any(|entry| *entry.row.jid != *session.jid.as_str())
+        };
+        while session.adoption().is_some()
+            && begin.elapsed() + DISCONNECTED_AFTER < time_max.min(RETURN_TIME)
+            && has_siblings()
+        {
+            // senders do not wait that long
+            let id = mirror.facts(|facts| facts.id.clone());
+            self.resumption_table.change_state(&id, |suspended| {
+                let mut queued = suspended.session.take_queued();
+                mirror.add_dedup_ids(queued.iter_mut());
+                self.router.offline.copy_unacknowledged(&suspended.session, queued.iter_mut());
+                suspended.session.put_back(queued);
+            });
+            sleep(DISCONNECTED_AFTER).await;
         }
     }
 

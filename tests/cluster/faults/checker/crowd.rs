@@ -205,6 +205,8 @@ fn crowd_does_not_notice_kills() {
         found.extend(of_archives.into_iter().map(|one| one.text));
         let (late, repeated) = late_and_repeated(&history);
         found.extend(late);
+        // a device that has not noticed the kill yet writes to the dead node too
+        last_batches.extend(history.sent().filter(|it| it.1.is_resent).map(|it| it.1.text.clone()));
         let early = repeated.iter().filter(|text| !last_batches.contains(**text));
         found.extend(early.map(|text| format!("{text} came twice, and not before a kill")));
         let logs: String = balanced.nodes.list.iter().map(|node| node.log()).collect();
