@@ -111,6 +111,8 @@ pub struct MucService {
     /// For each room with stanzas in transit, the node to which they were sent. Later stanzas go to
     /// the same node even if the room's home node has changed, so that they arrive in order.
     routes: Arc<FlowOrder<BareJid, NodeId>>,
+    /// The same for stanzas that have come back from a lost node, and were sent again.
+    resent_routes: Arc<FlowOrder<BareJid, NodeId>>,
     /// The cluster members after their last change, or `None` before the first.
     members: Mutex<Option<Arc<ClusterMembers>>>,
     archive_read_limits: ArchiveReadLimits,
@@ -129,10 +131,7 @@ pub struct MucService {
 /// room's stanzas in order: while it exists, later stanzas follow this stanza's route
 /// ([`MucService::routes`]).
 #[derive(Debug)]
-struct RoomEnvelopeToken(
-    DeliveryToken,
-    #[expect(dead_code, reason = "it acts when it is dropped")] Option<FlowGuard<BareJid, NodeId>>,
-);
+struct RoomEnvelopeToken(DeliveryToken, Option<FlowGuard<BareJid, NodeId>>);
 
 impl EnvelopeObserver for RoomEnvelopeToken {
     fn on_copied(&self) {
@@ -166,6 +165,7 @@ impl MucService {
             secret,
             replicas: Replicas::new(Weak::clone(this), network.clone()),
             routes: Arc::default(),
+            resent_routes: Arc::default(),
             members: Mutex::default(),
             archive_read_limits: ArchiveReadLimits::default(),
             stored_room_counts: StoredRoomCounts::default(),
@@ -254,8 +254,13 @@ impl MucService {
         let home = self.node_of(&room);
         // a returned stanza is sent directly to the current home node, before later stanzas
         let (to, route_guard) = match context.is_repeated {
-            true => (home, None),
+            true => (home, self.resent_routes.begin(&room, home).ok()),
             false => {
+                // the lost home node may be back before the returned stanzas are handled
+                let home = match self.resent_routes.is_idle(&room) {
+                    true => home,
+                    false => self.resent_routes.follow(&room, home).0,
+                };
                 let (to, route_guard) = self.routes.follow(&room, home);
                 (to, Some(route_guard))
             }
@@ -311,11 +316,10 @@ impl MucService {
         envelope_token: EnvelopeToken,
     ) {
         let EnvelopeCommand::Room(session_ref) = header.command else { return };
-        // the route guard is dropped: later stanzas may take another route, because this one is
-        // sent before them
-        let token = envelope_token
+        // later stanzas may take another route only when this one is on its way again
+        let (token, _route_guard) = envelope_token
             .into_inner::<RoomEnvelopeToken>()
-            .map(|inner| inner.0)
+            .map(|RoomEnvelopeToken(token, route_guard)| (token, route_guard))
             .unwrap_or_default();
         let context = RouteContext {
             hops: header.hops.saturating_sub(1),
