@@ -109,6 +109,35 @@ fn event_for_ten_thousand_travels_once_to_each_node() {
 }
 
 #[test]
+fn publications_in_a_burst_keep_their_order_and_get_their_own_answers() {
+    let nodes = start(3, "");
+    let (mut romeo, mut juliet) =
+        (online(&nodes.list[0], "romeo", "a"), online(&nodes.list[1], "juliet", "a"));
+    wait_for_sessions(&nodes, 2);
+    set(&mut romeo, &pubsub("<create node='news'/>"));
+    subscribe(&mut juliet, "juliet", "news");
+    // one has two payloads, and one is for a node that does not exist
+    let (malformed, elsewhere) = (10, 20);
+    let request = |number: usize| {
+        let node = if number == elsewhere { "other" } else { "news" };
+        let mut request = publication(node, &format!("i{number}"), "");
+        if number == malformed {
+            request = request.replace("</item>", "<b xmlns='urn:b'/></item>");
+        }
+        format!("<iq type='set' id='p{number}' to='{}'>{request}</iq>", service())
+    };
+    romeo.send(&String::from_iter((0..60).map(request)));
+    let numbers = |text: &str, mark: &str| -> Vec<usize> {
+        text.split(mark).skip(1).filter_map(|rest| rest.split('\'').next()?.parse().ok()).collect()
+    };
+    let published = Vec::from_iter((0..60).filter(|it| ![malformed, elsewhere].contains(it)));
+    assert_eq!(numbers(&juliet.read_until("<item id='i59'"), "<item id='i"), published);
+    let answers = romeo.read_until("<item id='i59'");
+    assert_eq!(numbers(&answers, " id='p"), Vec::from_iter(0..60));
+    assert_eq!(numbers(&answers, "<item id='i"), published);
+}
+
+#[test]
 fn nodes_outlive_their_home_node() {
     let mut nodes = start(3, "");
     let (mut romeo, mut juliet) =

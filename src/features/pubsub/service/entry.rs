@@ -24,6 +24,7 @@ use crate::pubsub::node::{default_answer, own_affiliations, own_subscriptions};
 use crate::pubsub::options::{NodeOptions, Origin, SendLastItem};
 use crate::pubsub::pages::PageRequest;
 use crate::pubsub::request::{AUTHORIZATION, PubsubRequest};
+use crate::pubsub::service::bursts::QueuedStanza;
 use crate::pubsub::service::home::{self, GET_PENDING, Job, Purpose};
 use crate::pubsub::service::ledger::Link;
 use crate::pubsub::service::{Pubsub, ledger};
@@ -40,12 +41,16 @@ const LISTED_MAX: usize = 1_000;
 pub(super) fn accept(router: &Router, stanza: Stanza, context: RouteContext) {
     let Some(from) = &stanza.from else { return context.token.returned() };
     let queue = format!("pubsub {from}");
-    router.run_in_account_queue(&queue, stanza, context, |router, stanza| async move {
+    let queued = Pubsub::of(&router.modules).bursts.push(&queue, stanza.clone());
+    router.run_in_account_queue(&queue.clone(), stanza, context, |router, stanza| async move {
+        let Some(followers) = Pubsub::of(&router.modules).bursts.begin_turn(&queue, &queued) else {
+            return;
+        };
         let name = stanza.to.as_ref().map_or("", Jid::domain);
         if !Pubsub::of(&router.modules).is_own(&router, name).await {
             return router.route(stanza);
         }
-        match handle(&router, &stanza).await {
+        match handle(&router, &stanza, &followers).await {
             Ok(Some(payload)) => stanza.result(payload).into_iter().for_each(|it| router.route(it)),
             Ok(None) => {}
             Err(error) => router.bounce(&stanza, error),
@@ -54,7 +59,11 @@ pub(super) fn accept(router: &Router, stanza: Stanza, context: RouteContext) {
 }
 
 /// Returns the content of the result, unless none is due or the home node has sent it.
-async fn handle(router: &Arc<Router>, stanza: &Stanza) -> Result<Option<Bytes>, StanzaError> {
+async fn handle(
+    router: &Arc<Router>,
+    stanza: &Stanza,
+    followers: &[Arc<QueuedStanza>],
+) -> Result<Option<Bytes>, StanzaError> {
     let (Some(from), Some(to), modules) = (&stanza.from, &stanza.to, &*router.modules) else {
         return Ok(None);
     };
@@ -102,7 +111,21 @@ async fn handle(router: &Arc<Router>, stanza: &Stanza) -> Result<Option<Bytes>, 
         }
         _ => {
             let owner = RowOwner::of_node(&service, job.node().unwrap_or_default());
-            home::call(modules, &owner, (stanza, Purpose::User), seed).await?;
+            let is_publication = |other: &Job| {
+                matches!(other, Job::Request(PubsubRequest::Publish { .. }))
+                    && other.node() == job.node()
+            };
+            let count = followers.iter().take_while(|next| {
+                is_publication(&job)
+                    && Job::read(&next.stanza, 0).is_ok_and(|it| is_publication(&it))
+            });
+            let followers = &followers[..count.count()];
+            let further: Vec<&Stanza> = followers.iter().map(|next| &next.stanza).collect();
+            let result = home::call(modules, &owner, (stanza, Purpose::User), seed, &further).await;
+            followers.iter().for_each(|next| next.note_handled());
+            if let Err(error) = result {
+                [stanza].into_iter().chain(further).for_each(|one| router.bounce(one, error));
+            }
             return Ok(None);
         }
     };
@@ -231,7 +254,8 @@ async fn send_last_items(
             let (kind, to) =
                 (Kind::Presence(PresenceType::Available), owner.address().clone().into());
             let presence = Stanza::new(kind, Some(client.clone()), Some(to), Bytes::new());
-            home::call(modules, &owner, (&presence, Purpose::LastItem), rand::random()).await?;
+            home::call(modules, &owner, (&presence, Purpose::LastItem), rand::random(), &[])
+                .await?;
         }
     }
     Ok(())
@@ -259,9 +283,14 @@ impl Pubsub {
         request: &Stanza,
         creator: Option<BareJid>,
     ) -> Result<Option<Stanza>, StanzaError> {
-        let answer =
-            home::call(modules, node, (request, Purpose::Operator { creator }), rand::random())
-                .await?;
+        let answer = home::call(
+            modules,
+            node,
+            (request, Purpose::Operator { creator }),
+            rand::random(),
+            &[],
+        )
+        .await?;
         Ok(answer.and_then(|answer| Stanza::parse_bytes(answer).ok()))
     }
 }

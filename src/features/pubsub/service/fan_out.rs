@@ -47,9 +47,8 @@ const COPIES_BYTES_MAX: usize = 256 << 20;
 struct EventDelivery {
     /// [`RowOwner::name`].
     node: String,
-    /// The message, without a recipient.
-    event: Bytes,
-    dedup_id: DedupId,
+    /// The messages, without a recipient. All have the same type.
+    events: Vec<(Bytes, DedupId)>,
     /// Sessions on the called node, and whether each has subscribed with its full JID.
     sessions: Vec<(SessionNumber, bool)>,
     /// Addresses to which the event is routed.
@@ -81,17 +80,17 @@ pub(super) fn audience(
     })
 }
 
-/// Sends an event after the earlier ones of its node, and then calls `done`.
+/// Sends events after the earlier ones of their node, and then calls `done`.
 pub(super) fn queue(
     router: &Arc<Router>,
     owner: &RowOwner,
-    (event, dedup_id): (Stanza, DedupId),
+    events: Vec<(Stanza, DedupId)>,
     audience: Arc<[Jid]>,
     done: impl FnOnce() + Send + 'static,
 ) {
     let (shared, node) = (Arc::clone(router), owner.name().to_owned());
     let job = async move {
-        send(&shared, &node, (&event, dedup_id), &audience).await;
+        send(&shared, &node, &events, &audience).await;
         done();
     };
     if Pubsub::of(&router.modules).sending.push(owner.name(), job).is_err() {
@@ -99,16 +98,12 @@ pub(super) fn queue(
     }
 }
 
-async fn send(
-    router: &Router,
-    node: &str,
-    (event, dedup_id): (&Stanza, DedupId),
-    audience: &[Jid],
-) {
-    let (cluster, written) = (&router.modules.cluster, event.write());
+async fn send(router: &Router, node: &str, events: &[(Stanza, DedupId)], audience: &[Jid]) {
+    let (cluster, Some((event, _))) = (&router.modules.cluster, events.first()) else { return };
+    let written = Vec::from_iter(events.iter().map(|(event, dedup_id)| (event.write(), *dedup_id)));
     let calls = group_by_node(router, event, audience).await.into_iter().map(|(to, recipients)| {
         let delivery =
-            EventDelivery { node: node.to_owned(), event: written.clone(), dedup_id, ..recipients };
+            EventDelivery { node: node.to_owned(), events: written.clone(), ..recipients };
         let call = cluster.call(DELIVER, to, &delivery);
         async move {
             // a node that is only slow still delivers
@@ -175,7 +170,7 @@ pub(super) fn serve(router: &Arc<Router>) {
         (router, queues),
         |delivery| &delivery.node,
         |router, delivery| async move {
-            EVENTS_RECEIVED.add(1);
+            EVENTS_RECEIVED.add(delivery.events.len());
             deliver(&router, delivery).await;
         },
     );
@@ -183,36 +178,48 @@ pub(super) fn serve(router: &Arc<Router>) {
 
 async fn deliver(
     router: &Router,
-    EventDelivery { event, dedup_id, sessions, addresses, .. }: EventDelivery,
+    EventDelivery { events, sessions, addresses, .. }: EventDelivery,
 ) {
-    let (Ok(event), count) = (Stanza::parse_bytes(event), sessions.len() + addresses.len()) else {
-        return;
+    let count = sessions.len() + addresses.len();
+    let parse = |(event, dedup_id): (Bytes, DedupId)| {
+        Some((xml::event_for(&Stanza::parse_bytes(event).ok()?, count, COPIES_BYTES_MAX), dedup_id))
     };
-    let event = xml::event_for(&event, count, COPIES_BYTES_MAX);
-    let context = |dedup_id| RouteContext { dedup_id, ..RouteContext::default() };
-    NOTIFICATIONS.add(count);
-    for (number, is_full) in sessions {
-        consume_budget().await;
-        let session = router
-            .modules
-            .sessions
-            .local(number)
-            .or_else(|| router.resumption.former_session(number));
-        let Some(session) = session else { continue };
-        let to = if is_full { session.jid.as_jid().clone() } else { session.jid.bare().into() };
-        let copy = Stanza { to: Some(to), ..event.clone() };
-        if router.local_router.filter_arriving(&copy) == HookVerdict::Pass {
-            router.deliver(
-                &copy,
-                [SessionRef { owner: router.me(), number }].into(),
-                context(dedup_id),
-            );
+    let mut events: Vec<(Stanza, DedupId)> = events.into_iter().filter_map(parse).collect();
+    NOTIFICATIONS.add(count * events.len());
+    let largest = events.iter().map(|(event, _)| event.payload.len()).max().unwrap_or(0);
+    for events in events.chunks_mut((COPIES_BYTES_MAX / (largest * count).max(1)).max(1)) {
+        for (number, is_full) in &sessions {
+            consume_budget().await;
+            write_to_session(router, events, *number, *is_full);
+        }
+        for to in &addresses {
+            for (event, dedup_id) in &*events {
+                consume_budget().await;
+                // one component gets the copies for many addresses, which must not look like repetitions
+                let dedup_id = dedup_id.wrapping_add(stable_hash(to.as_str().as_bytes())) | 1;
+                let context = RouteContext { dedup_id, ..RouteContext::default() };
+                router.route_with(Stanza { to: Some(to.clone()), ..event.clone() }, context);
+            }
         }
     }
-    for to in addresses {
-        consume_budget().await;
-        // one component gets the copies for many addresses, which must not look like repetitions
-        let context = context(dedup_id.wrapping_add(stable_hash(to.as_str().as_bytes())) | 1);
-        router.route_with(Stanza { to: Some(to), ..event.clone() }, context);
+}
+
+/// Queues all events without a pause, so that they go out in one write. Changes their recipient.
+fn write_to_session(
+    router: &Router,
+    events: &mut [(Stanza, DedupId)],
+    number: SessionNumber,
+    is_full: bool,
+) {
+    let session =
+        router.modules.sessions.local(number).or_else(|| router.resumption.former_session(number));
+    let Some(session) = session else { return };
+    let to = if is_full { session.jid.as_jid().clone() } else { session.jid.bare().into() };
+    for (event, dedup_id) in events {
+        event.to = Some(to.clone());
+        if router.local_router.filter_arriving(event) == HookVerdict::Pass {
+            let context = RouteContext { dedup_id: *dedup_id, ..RouteContext::default() };
+            router.deliver(event, [SessionRef { owner: router.me(), number }].into(), context);
+        }
     }
 }

@@ -65,6 +65,8 @@ struct NodeCall {
     /// after the loss of a home node has no second effect.
     seed: u128,
     time: u64,
+    /// Further publications of the same sender, each with its seed.
+    followers: Vec<(Bytes, u128)>,
 }
 
 /// Why a stanza is sent to a home node.
@@ -145,16 +147,19 @@ pub(super) fn command_answer(command: &Element, status: &str) -> Element {
         .attr("status", status)
 }
 
-/// Has the home node of `node` handle `stanza`, and waits until its event is delivered.
+/// Has the home node of `node` handle `stanza`, and waits until its event is delivered. If it is a
+/// publication, `followers` may be further ones.
 pub(super) async fn call(
     modules: &Modules,
     node: &RowOwner,
     (stanza, purpose): (&Stanza, Purpose),
     seed: u128,
+    followers: &[&Stanza],
 ) -> Result<Option<Bytes>, StanzaError> {
     let (time, _open) = (micros(SystemTime::now()), OpenCall::begin(modules, seed));
-    let call =
-        NodeCall { node: node.name().to_owned(), stanza: stanza.write(), purpose, seed, time };
+    let followers = followers.iter().map(|next| (next.write(), rand::random())).collect();
+    let (name, stanza) = (node.name().to_owned(), stanza.write());
+    let call = NodeCall { node: name, stanza, purpose, seed, time, followers };
     modules.cluster.call_home(REQUEST, node.name(), &call).await.map_err(|error| {
         debug!(%error, node = node.name(), "a request to a pubsub node has failed");
         StanzaError::from(StanzaCondition::ResourceConstraint).with_type(ErrorType::Wait)
@@ -169,53 +174,73 @@ pub(super) fn serve(router: &Arc<Router>) {
     });
 }
 
-async fn handle(router: Arc<Router>, call: NodeCall, reply: Reply<Option<Bytes>>) {
-    let (Some(owner), Ok(stanza)) =
-        (RowOwner::parse(&call.node), Stanza::parse_bytes(call.stanza.clone()))
-    else {
-        return;
-    };
+async fn handle(router: Arc<Router>, mut call: NodeCall, reply: Reply<Option<Bytes>>) {
+    let Some(owner) = RowOwner::parse(&call.node) else { return };
     router.wait_for_lost_node_changes().await;
-    if !is_awaited(&router, reply.from(), call.seed, call.time).await {
-        return;
+    let (first, time) = (call.seed, call.time);
+    let requests =
+        [(call.stanza.clone(), first)].into_iter().chain(std::mem::take(&mut call.followers));
+    // publications do not change who gets their events
+    let (mut answer, mut events, mut recipients) = (None, Vec::new(), Arc::default());
+    let mut is_complete = true;
+    for (stanza, seed) in requests {
+        let Ok(stanza) = Stanza::parse_bytes(stanza) else { return };
+        is_complete = is_awaited(&router, reply.from(), first, time).await;
+        if !is_complete {
+            break;
+        }
+        call.seed = seed;
+        let (result, audience) = match carry_out(&router, &owner, &stanza, &call).await {
+            Ok((outcome, audience)) => (Ok(outcome), audience),
+            Err(error) => (Err(error), Arc::default()),
+        };
+        answer = send_answer(&router, &stanza, &call, &result);
+        let Outcome { event, messages, .. } = result.unwrap_or_default();
+        for message in messages {
+            router.route(message);
+            tokio::task::consume_budget().await;
+        }
+        if let Some((event, _)) = event.filter(|_| !audience.is_empty()) {
+            // never 0, which stands for no id
+            events.push((event, seed as u64 | 1));
+            recipients = audience;
+        }
     }
-    let (result, audience) = match carry_out(&router, &owner, &stanza, &call).await {
-        Ok((outcome, audience)) => (Ok(outcome), audience),
-        Err(error) => (Err(error), Arc::default()),
+    let done = move || {
+        if is_complete {
+            reply.send(&answer);
+        }
     };
-    let answer = match &result {
+    match events.is_empty() {
+        true => done(),
+        false => fan_out::queue(&router, &owner, events, recipients, done),
+    }
+}
+
+/// Sends a user the answer to `stanza`. Returns the answer if it is for an operator.
+fn send_answer(
+    router: &Router,
+    stanza: &Stanza,
+    call: &NodeCall,
+    result: &NodeResult,
+) -> Option<Bytes> {
+    let answer = match result {
         Ok(outcome) => stanza.result(outcome.payload.clone()).filter(|_| stanza.kind.is_request()),
         Err(error) => stanza.error(*error),
-    };
-    let answer = match call.purpose {
-        Purpose::Operator { .. } => answer.map(|answer| answer.write()),
-        Purpose::LastItem => None,
+    }?;
+    match call.purpose {
+        Purpose::Operator { .. } => return Some(answer.write()),
+        Purpose::LastItem => {}
         Purpose::User => {
-            if let Some(answer) = answer {
-                // the call is repeated if this node is lost before it has replied
-                let dedup_id = (call.seed >> 64) as u64 | 1;
-                router.route_with(
-                    answer,
-                    RouteContext { dedup_id, is_first: true, ..Default::default() },
-                );
-            }
-            None
+            // the call is repeated if this node is lost before it has replied
+            let dedup_id = (call.seed >> 64) as u64 | 1;
+            router.route_with(
+                answer,
+                RouteContext { dedup_id, is_first: true, ..Default::default() },
+            );
         }
-    };
-    let Outcome { event, messages, .. } = result.unwrap_or_default();
-    for message in messages {
-        router.route(message);
-        tokio::task::consume_budget().await;
     }
-    match event.filter(|_| !audience.is_empty()) {
-        // never 0, which stands for no id
-        Some((event, _)) => {
-            fan_out::queue(&router, &owner, (event, call.seed as u64 | 1), audience, move || {
-                reply.send(&answer)
-            })
-        }
-        None => reply.send(&answer),
-    }
+    None
 }
 
 /// The defaults of a node that this request creates.

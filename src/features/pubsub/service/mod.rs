@@ -3,9 +3,11 @@
 //! The cluster node at which a stanza enters takes the stanzas of one sender in turn (`entry`). It
 //! passes each request to the home node of the pubsub node (`home`), which carries it out, answers
 //! it, and sends the event to the cluster nodes that have subscribers (`fan_out`). Only the sender's
-//! next request waits for that. `ledger` has the tables that span nodes.
+//! next request waits for that; publications that follow each other take this way together (`bursts`).
+//! `ledger` has the tables that span nodes.
 
 mod account_end;
+mod bursts;
 mod entry;
 mod fan_out;
 mod home;
@@ -57,6 +59,7 @@ pub struct Pubsub {
     foreign_names: DashMap<Box<str>, watch::Receiver<Option<bool>>>,
     /// The seeds of the requests that this cluster node waits for.
     open_calls: DashSet<u128>,
+    bursts: bursts::Bursts,
     keeper: Arc<ItemKeeper>,
     subscriber_counts: AccountRowCache<usize>,
     /// The subscribers of each node who may read it.
@@ -80,6 +83,7 @@ impl Pubsub {
             dns: OnceLock::new(),
             foreign_names: DashMap::new(),
             open_calls: DashSet::new(),
+            bursts: bursts::Bursts::default(),
             keeper: Arc::default(),
             subscriber_counts: AccountRowCache::new(CACHED_MAX),
             audiences: AccountRowCache::new(CACHED_MAX),
