@@ -12,7 +12,8 @@ use super::client::{Client, RETRY_PAUSES};
 use super::sql::{DatabaseError, Parameter, Statement, single_int};
 
 /// The migrations; the first has the number 1. A released one never changes.
-const MIGRATIONS: &[&str] = &[include_str!("schema_1.sql"), include_str!("schema_2.sql")];
+const MIGRATIONS: &[&str] =
+    &[include_str!("schema_1.sql"), include_str!("schema_2.sql"), include_str!("schema_3.sql")];
 
 /// The version of the schema that this program uses.
 pub(super) const VERSION: i64 = MIGRATIONS.len() as i64;

@@ -32,6 +32,9 @@ pub(super) enum Wanted {
 
 const SIGN: u64 = 1 << 63;
 
+/// See `schema_3.sql`.
+const BODY_IN_STANZA: &str = "\u{1}";
+
 /// An id as two signed numbers with the same order.
 fn columns(id: RecordId) -> [i64; 2] {
     [i64::try_from(id.micros()).unwrap_or(i64::MAX), (id.random() ^ SIGN).cast_signed()]
@@ -56,9 +59,19 @@ fn key_columns(records: &[&OwnedRecord]) -> Vec<Parameter> {
 
 /// Inserts the records that have values. A record whose id is taken, even by a removal, is skipped.
 pub(super) fn insert(records: &[OwnedRecord], describe: DescribeRecord) -> Statement {
+    let mut statement = insert_new(records, describe);
+    statement.text.push_str(" ON CONFLICT DO NOTHING");
+    statement
+}
+
+/// Like [`insert`], but fails with [`DatabaseError::is_duplicate`] if an id is taken. That saves the
+/// database a search in the index, and a record in its log, for each row.
+///
+/// [`DatabaseError::is_duplicate`]: super::sql::DatabaseError::is_duplicate
+pub(super) fn insert_new(records: &[OwnedRecord], describe: DescribeRecord) -> Statement {
     let records: Vec<_> = records.iter().filter(|owned| owned.record.value.is_some()).collect();
     let values = records.iter().map(|owned| owned.record.value.as_deref());
-    let details: Vec<_> = values.clone().map(|value| describe(value?)).collect();
+    let details: Vec<_> = values.clone().map(|value| details_of(value?, describe)).collect();
     let texts = |column: fn(&RecordDetails) -> Option<&str>| {
         Parameter::Texts(details.iter().map(|one| column(one.as_ref()?).map(storable)).collect())
     };
@@ -76,8 +89,19 @@ pub(super) fn insert(records: &[OwnedRecord], describe: DescribeRecord) -> State
     ]);
     let text = "INSERT INTO {s}.records \
                 (owner, micros, dedup, value, name, peer, body, stanza_at, stanza_bytes) \
-                SELECT * FROM unnest($1, $2, $3, $4, $5, $6, $7, $8, $9) ON CONFLICT DO NOTHING";
+                SELECT * FROM unnest($1, $2, $3, $4, $5, $6, $7, $8, $9)";
     Statement::new("archive-write", text, parameters)
+}
+
+/// The details of a record, without a text that the view `messages` finds in the stanza.
+fn details_of(value: &[u8], describe: DescribeRecord) -> Option<RecordDetails> {
+    let mut details = describe(value)?;
+    let stanza = value.get(details.stanza.clone()).and_then(|it| std::str::from_utf8(it).ok());
+    let written = stanza.and_then(|stanza| stanza.split_once("<body>")?.1.split('<').next());
+    if written.is_some() && written == details.body.as_deref() {
+        details.body = Some(BODY_IN_STANZA.into());
+    }
+    Some(details)
 }
 
 /// Stores the records that are removals. Nothing is left of a removed record but its id.

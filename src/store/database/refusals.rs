@@ -23,6 +23,8 @@ impl Refusals {
         let mut all = self.0.lock();
         match result {
             Ok(_) => drop(all.remove(statement.reason)),
+            // see `record_table::insert_new`
+            Err(error) if error.is_duplicate() && statement.reason == "archive-write" => {}
             // migrations and checks expect some of theirs to fail
             Err(DatabaseError::Refused { text, .. }) if statement.reason != "upkeep" => {
                 if all.insert(statement.reason, (Instant::now(), text.clone())).is_none() {

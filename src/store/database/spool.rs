@@ -42,6 +42,10 @@ const INSERT_INTERVAL: Duration = Duration::from_millis(30);
 /// For how long after such an insert all records are spooled.
 const SLOW_PAUSE: Duration = Duration::from_secs(5);
 
+/// For how long after a repeated record further ones are expected, as after the loss of a node. Each
+/// unexpected one costs a statement, and an error in the database's log. This is an unmeasured default.
+const CAREFUL_TIME: Duration = Duration::from_secs(60);
+
 /// Time between two looks at the spool.
 const DRAIN_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -117,7 +121,7 @@ impl Spool {
 
     /// Writes one batch at a time, so that no reader sees a record without the earlier ones.
     async fn write_appends(self: Arc<Self>, mut waiting: mpsc::Receiver<Append>) {
-        let mut slow_until = Instant::now();
+        let (mut slow_until, mut careful_until) = (Instant::now(), Instant::now());
         while let Some((mut records, caller)) = waiting.recv().await {
             let (mut bytes, mut callers) = (encoded_bytes(&records), vec![caller]);
             while bytes < BATCH_BYTES
@@ -130,8 +134,7 @@ impl Spool {
             let (client, begun) = (&self.database.client, Instant::now());
             let mut is_inserted = false;
             if !client.is_away() && Instant::now() >= slow_until {
-                let insert = client.query(record_table::insert(&records, self.describe));
-                match timeout(INSERT_TIME_MAX, insert).await {
+                match timeout(INSERT_TIME_MAX, self.insert(&records, &mut careful_until)).await {
                     Ok(result) => is_inserted = result.is_ok(),
                     Err(_) => slow_until = Instant::now() + SLOW_PAUSE,
                 }
@@ -146,6 +149,24 @@ impl Spool {
                 sleep_until(begun + INSERT_INTERVAL).await;
             }
         }
+    }
+
+    /// Takes the records to be new, unless one of the latest batches had one that was not.
+    async fn insert(
+        &self,
+        records: &[OwnedRecord],
+        careful_until: &mut Instant,
+    ) -> Result<(), DatabaseError> {
+        let client = &self.database.client;
+        if Instant::now() >= *careful_until {
+            match client.query(record_table::insert_new(records, self.describe)).await {
+                Err(error) if error.is_duplicate() => {
+                    *careful_until = Instant::now() + CAREFUL_TIME
+                }
+                result => return result.map(drop),
+            }
+        }
+        client.query(record_table::insert(records, self.describe)).await.map(drop)
     }
 
     async fn append_to_log(&self, records: Vec<OwnedRecord>, bytes: u64) -> AppendResult {

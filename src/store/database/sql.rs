@@ -141,6 +141,11 @@ pub(super) fn storable(text: &str) -> String {
 }
 
 impl DatabaseError {
+    /// Whether a row with the same key exists.
+    pub(super) fn is_duplicate(&self) -> bool {
+        matches!(self, Self::Refused { code, .. } if code == "23505")
+    }
+
     /// Whether the same request may succeed later.
     pub(super) fn is_temporary(&self) -> bool {
         matches!(self, Self::Away(_) | Self::Busy(_))

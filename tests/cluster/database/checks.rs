@@ -71,7 +71,7 @@ fn check_names_each_fault_and_no_secret() {
 
     start_all(&mut nodes);
     nodes.list[0].stop();
-    assert!(check(&nodes, &[]).1.contains("has version 2"));
+    assert!(check(&nodes, &[]).1.contains("has version 3"));
     schema.sql("INSERT INTO S.migrations VALUES (999)");
     let (has_passed, text) = check(&nodes, &[]);
     assert!(!has_passed && text.contains("is newer than this program"), "{text}");

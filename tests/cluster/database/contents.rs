@@ -84,6 +84,11 @@ fn empty_nodes_have_everything_and_a_backup_leads_back() {
     let messages = "SELECT peer, body, stanza LIKE '<message%</message>' FROM S.messages \
                     WHERE archive = 'juliet@localhost'";
     assert_eq!(schema.sql(messages), "romeo@localhost/r|hello|t");
+    // only a text that differs from what the stanza has is stored a second time
+    Person::online(&nodes.list[0], "juliet").say("juliet", "1 &lt; 2");
+    let texts = "SELECT DISTINCT body FROM S.records WHERE body <> chr(1)";
+    wait_for("the text is stored", || schema.sql(texts) == "1 < 2");
+    assert_eq!(schema.sql("SELECT DISTINCT body FROM S.messages WHERE body LIKE '1%'"), "1 < 2");
 
     drop(nodes.list.drain(..));
     let embedded = start(1, "[archive]\n[database]\n", &[]);
@@ -104,14 +109,21 @@ fn chat_reads_nothing_and_a_start_reads_no_account() {
     let mut juliet = Person::online(&nodes.list[1], "juliet");
     wait_for("the ends of both archives are read", || statements(&nodes, &["archive-read"]) >= 2.0);
     let reads = |nodes: &Nodes| statements(nodes, &["load", "archive-read", "change"]);
-    let before = (reads(&nodes), statements(&nodes, &["archive-write"]));
-    numbered("m", 100).iter().for_each(|text| romeo.say("juliet", text));
-    juliet.hear("<body>m-099");
-    juliet.say("romeo", "answer");
-    romeo.hear("<body>answer");
-    wait_for("both archives have all", || schema.sql("SELECT count(*) FROM S.messages") == "202");
-    assert_eq!(reads(&nodes), before.0);
-    assert!(statements(&nodes, &["archive-write"]) - before.1 < 150.0, "messages share statements");
+    // the last read of a login may fall into the first round
+    let is_without_reads = (1..=3).any(|round| {
+        let before = (reads(&nodes), statements(&nodes, &["archive-write"]));
+        numbered(&format!("m{round}"), 100).iter().for_each(|text| romeo.say("juliet", text));
+        juliet.hear(&format!("<body>m{round}-099"));
+        juliet.say("romeo", &format!("answer{round}"));
+        romeo.hear(&format!("<body>answer{round}"));
+        wait_for("both archives have all", || {
+            schema.sql("SELECT count(*) FROM S.messages") == (202 * round).to_string()
+        });
+        let writes = statements(&nodes, &["archive-write"]) - before.1;
+        assert!(writes < 150.0, "messages share statements");
+        reads(&nodes) == before.0
+    });
+    assert!(is_without_reads);
 
     // copies of one account's rows under other names: a node must not care
     schema.sql(
