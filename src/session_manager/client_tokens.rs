@@ -306,10 +306,12 @@ impl ClientTokens {
     /// Marks a stanza as safe. Returns `false` if it was safe already.
     fn mark_safe(&self, number: u64) -> bool {
         let mut count = self.lock();
-        if number <= count.safe || !count.safe_out_of_order.insert(number) {
+        let before = count.mirrorable();
+        if number == count.safe + 1 {
+            count.safe = number;
+        } else if number <= count.safe || !count.safe_out_of_order.insert(number) {
             return false;
         }
-        let before = count.mirrorable();
         while count.safe_out_of_order.first().is_some_and(|first| *first == count.safe + 1) {
             count.safe_out_of_order.pop_first();
             count.safe += 1;

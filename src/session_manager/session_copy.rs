@@ -110,6 +110,9 @@ impl MirroredState for SessionCopy {
             SessionStep::Ask(number) => self.requests.push((number, payload)),
             SessionStep::Answer(index) if index < self.requests.len() => {
                 self.requests.remove(index);
+                if self.requests.is_empty() {
+                    self.requests = Vec::new();
+                }
             }
             SessionStep::Answer(_) => {}
         }

@@ -87,7 +87,10 @@ impl Presence {
         let is_first = {
             let mut sent_presence = session.sent_presence();
             let is_first = sent_presence.last.is_none();
-            sent_presence.last = Some(stanza.clone());
+            // a slice would keep the connection's whole buffer alive, even while the session sleeps
+            let [extra, payload] =
+                [&stanza.extra, &stanza.payload].map(|it| Bytes::copy_from_slice(it));
+            sent_presence.last = Some(Stanza { extra, payload, ..stanza.clone() });
             if is_first {
                 self.schedule_presence_repair(session);
             }
