@@ -45,7 +45,9 @@ pub fn failover(setup: &Setup, table: &mut Table) {
         for service in &mut services {
             assert!(service.heal(), "{}: its nodes do not agree", service.name());
             let last = service.pids().last().expect("a process").to_string();
-            let args = [&crowd[..], &["--at-once", AT_ONCE, "--kill", &last]].concat();
+            let mut args = [&crowd[..], &["--at-once", AT_ONCE, "--kill", &last]].concat();
+            // it cannot resume these sessions, and leaves the first such requests unanswered
+            args.extend((service.name() == "ejabberd").then_some("--without-resumption"));
             let results = setup.load("failover", service.as_ref(), true, &args);
             for (what, key) in [
                 ("online again after, seconds", "seconds"),

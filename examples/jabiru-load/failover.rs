@@ -22,6 +22,7 @@ struct Crowd {
     /// Connects to the server that is killed.
     doomed: Dialer,
     survivors: Dialer,
+    tries_to_resume: bool,
     /// One for each login under way.
     permits: Semaphore,
     /// Number of clients that have come online, or have come back.
@@ -37,7 +38,7 @@ struct Crowd {
 /// Puts the first session of each account on the other servers, and all others on the last one.
 /// Kills that, and reports how long its clients take until they are online again: they resume their
 /// sessions, or else log in, get their rosters and send their presence.
-pub async fn failover(target: &Target, kill: u32) -> anyhow::Result<()> {
+pub async fn failover(target: &Target, kill: u32, tries_to_resume: bool) -> anyhow::Result<()> {
     let (last, others) = target.server.split_last().context("no server")?;
     ensure!(!others.is_empty() && target.resources > 1, "needs two servers and --resources 2");
     // clones share the salted passwords
@@ -47,6 +48,7 @@ pub async fn failover(target: &Target, kill: u32) -> anyhow::Result<()> {
     let crowd = Rc::new(Crowd {
         doomed,
         survivors,
+        tries_to_resume,
         permits: Semaphore::new(target.at_once.max(1)),
         arrivals: Cell::new(0),
         last_arrival: Cell::new(Instant::now()),
@@ -125,7 +127,12 @@ impl Crowd {
             bail!("a client of another server has lost its connection: {error}");
         }
         let permit = self.permits.acquire().await?;
-        match client.resume(self.survivors.authenticate(number, 0).await?).await? {
+        let (authenticated, mut resumed) = (self.survivors.authenticate(number, 0).await?, None);
+        match self.tries_to_resume {
+            true => resumed = client.resume(authenticated).await?,
+            false => client.client = authenticated,
+        }
+        match resumed {
             Some(time) => self.resumptions.borrow_mut().push(time),
             None => {
                 self.survivors.bind(&mut client.client, number).await?;

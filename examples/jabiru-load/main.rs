@@ -255,6 +255,9 @@ enum Command {
         /// Process id of the last server.
         #[arg(long)]
         kill: u32,
+        /// Clients log in again without trying to resume their sessions.
+        #[arg(long)]
+        without_resumption: bool,
     },
     /// Clients with stream management take turns to change their presence, or to write in rooms.
     Broadcast {
@@ -317,7 +320,9 @@ fn main() -> ExitCode {
                 Command::Befriend { target, contacts } => {
                     contacts::befriend(&target, contacts).await
                 }
-                Command::Failover { target, kill } => failover::failover(&target, kill).await,
+                Command::Failover { target, kill, without_resumption } => {
+                    failover::failover(&target, kill, !without_resumption).await
+                }
                 Command::Broadcast { target, options } => {
                     broadcast::broadcast(&target, &options).await
                 }
