@@ -4,7 +4,8 @@ CREATE OR REPLACE VIEW {s}.messages AS
 SELECT name AS archive,
        to_timestamp(micros / 1000000.0) AS time,
        peer,
-       CASE body WHEN chr(1) THEN substring(stanza FROM '<body>([^<]*)') ELSE body END AS body,
+       CASE body WHEN chr(1) THEN substring(stanza FROM '<body>([^<]*)') ELSE body END
+           COLLATE "default" AS body,
        stanza,
        owner,
        micros
