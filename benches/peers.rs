@@ -5,6 +5,7 @@
 //! `scripts/bench peers` builds what is needed and runs all parts. Arguments select some of them:
 //! `default`, `chat`, `chat-managed`, `chat-tls`, `latency`, `login`, `component`, `memory`, `memory-tls`,
 //! `across`, `presence`, `storm`, `resumption`, `both-cores`, `growth`, `archive`, `quiet`.
+//! `default-nodes` compares three nodes with nine. `day` is a mixed load, and takes 45 minutes.
 //! `room`, `publish` and `members` measure groups, with archives.
 //! `failover`, `mirroring` and `sleeping` measure the backups of sessions.
 //! With archives, for applications: `api`, `webhooks`, `unused`.
@@ -37,6 +38,8 @@ mod backups;
 mod database;
 #[path = "peers/database_sizes.rs"]
 mod database_sizes;
+#[path = "peers/day.rs"]
+mod day;
 #[path = "peers/default.rs"]
 mod default;
 #[path = "peers/ejabberd.rs"]
@@ -197,6 +200,10 @@ impl Setup {
     /// Runs `subcommand` of the load generator against a service, and returns the results.
     /// `args`: further arguments.
     fn load(&self, subcommand: &str, service: &dyn Service, tls: bool, args: &[&str]) -> Value {
+        run_load(self.load_command(subcommand, service, tls).args(args), service.name())
+    }
+
+    fn load_command(&self, subcommand: &str, service: &dyn Service, tls: bool) -> Command {
         let mut load = self.command();
         load.arg(subcommand).args(["--json", "--domain", DOMAIN]);
         for address in service.client_addresses(tls) {
@@ -208,7 +215,7 @@ impl Setup {
         for pid in service.pids() {
             load.args(["--pid", &pid.to_string()]);
         }
-        run_load(load.args(args), service.name())
+        load
     }
 
     /// Like [`Self::load`], but creates and uses the group of 200 accounts with the number
@@ -315,6 +322,8 @@ fn main() {
         ("memory", |setup, table| memory(setup, false, table)),
         ("memory-tls", |setup, table| memory(setup, true, table)),
         ("default", default::default),
+        ("default-nodes", default::nodes),
+        ("day", day::day),
         ("across", across),
         ("presence", presence),
         ("room", groups::room),

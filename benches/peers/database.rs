@@ -82,17 +82,9 @@ pub fn login(setup: &Setup, table: &mut Table) {
     let database = Database::start(setup);
     let (mut ours, ejabberd) = (database.ours(setup, NODES, ""), database.ejabberd(setup, NODES));
     let accounts = ACCOUNTS.to_string();
-    setup.load("register", &ejabberd, false, &["--users", &accounts]);
-    // contacts are mutual, and do not log in one after the other
-    ejabberd.sql(&format!(
-        "INSERT INTO rosterusers \
-         SELECT 'load' || account, 'load' || contact || '@{DOMAIN}', 'Contact ' || contact, \
-             'B', 'N', '', 'N', '', 'item' \
-         FROM generate_series(0, {ACCOUNTS} - 1) account, \
-             generate_series(-{CONTACTS} / 2, {CONTACTS} / 2) step, \
-             mod(account + 19 * step + {ACCOUNTS}, {ACCOUNTS}) contact \
-         WHERE step <> 0"
-    ));
+    ejabberd.add_accounts(setup, ACCOUNTS);
+    // contacts do not log in one after the other
+    ejabberd.add_contacts(0, ACCOUNTS, CONTACTS, 19);
     let dump = ejabberd.dump(setup).display().to_string();
     ours.service.nodes.list[0].jabiru(&["import", &dump, "--domain", DOMAIN], "");
     for _ in 0..setup.runs {

@@ -6,12 +6,12 @@ use std::fs;
 
 use serde_json::Value;
 
-use crate::Setup;
 use crate::database::measure_archived;
 use crate::ours::{self, Ours};
 use crate::server::Service;
 use crate::table::Table;
 use crate::with_postgres::Database;
+use crate::{CHAT_USERS, Setup};
 
 const NODES: usize = 3;
 
@@ -53,6 +53,21 @@ pub fn default(_: &Setup, table: &mut Table) {
                 let results = measure_archived(&in_database, "archive", |one| measure(one, load));
                 add(table, name, "ejabberd with PostgreSQL", &results);
             }
+        }
+    }
+}
+
+/// Runs the part `default-nodes`: three nodes and nine, with as many people on each.
+pub fn nodes(setup: &Setup, table: &mut Table) {
+    for _ in 0..setup.runs {
+        for nodes in [NODES, 3 * NODES] {
+            // one cluster at a time: idle nodes would disturb the other one
+            let ours = Ours::start_with(setup.placements(nodes), ours::ARCHIVES);
+            let users = (CHAT_USERS * nodes / NODES).to_string();
+            setup.load("register", &ours, false, &["--users", &users]);
+            let args = ["--users", &users, "--managed", "--warm", "1", "--seconds", "4"];
+            let results = setup.load("chat", &ours, false, &args);
+            add(table, LOADS[0].0, &format!("{nodes} nodes"), &results);
         }
     }
 }

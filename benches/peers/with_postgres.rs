@@ -6,15 +6,22 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::rc::Rc;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use jabiru::sasl::hash::HashFunction;
+
 use crate::Setup;
 use crate::ejabberd::Ejabberd;
 use crate::ours::{self, Ours};
-use crate::server::{CORES, Service};
+use crate::server::{CORES, DOMAIN, Service};
 use crate::support::deadline;
 use crate::support::postgres::{self, Postgres};
 
 /// The tables of ejabberd, from Debian's package.
 const EJABBERD_SCHEMA: &str = "/usr/share/ejabberd/sql/pg.sql";
+
+/// The iterations of ejabberd's SCRAM keys.
+const ITERATIONS: u32 = 4_096;
 
 /// A PostgreSQL server with a database for each service.
 #[derive(Clone)]
@@ -51,10 +58,20 @@ impl Database {
 
     /// Starts nodes of ejabberd with accounts, rosters, offline messages and archives in SQL.
     pub fn ejabberd(&self, setup: &Setup, nodes: usize) -> WithPostgres<Ejabberd> {
+        self.ejabberd_with(setup, nodes, "")
+    }
+
+    /// Like [`Self::ejabberd`], with further lines for its list of modules.
+    pub fn ejabberd_with(
+        &self,
+        setup: &Setup,
+        nodes: usize,
+        modules: &str,
+    ) -> WithPostgres<Ejabberd> {
         let (name, url) = self.create();
         postgres::psql(&url, &format!("\\i {EJABBERD_SCHEMA}"));
         let config = format!(
-            "  mod_mam: {{ default: always, assume_mam_usage: true }}\ndefault_db: sql\n\
+            "{modules}  mod_mam: {{ default: always, assume_mam_usage: true }}\ndefault_db: sql\n\
              sql_type: pgsql\nsql_server: 127.0.0.1\nsql_port: {}\nsql_database: {name}\n\
              sql_username: jabiru\nsql_password: unused\n",
             self.0.port
@@ -95,6 +112,39 @@ impl<S> WithPostgres<S> {
         let mut dump = Command::new(postgres::program("pg_dump"));
         deadline::succeed(dump.args(["-d", &self.url, "-f"]).arg(&path), "");
         path
+    }
+}
+
+impl WithPostgres<Ejabberd> {
+    /// Creates the accounts of the load generator. ejabberd would take 20 ms for each.
+    pub fn add_accounts(&self, setup: &Setup, count: usize) {
+        let (hash, mut rows) = (HashFunction::Sha1, String::new());
+        for number in 0..count {
+            let salt: [u8; 16] = rand::random();
+            let salted = hash.pbkdf2(format!("pw-load{number}").as_bytes(), &salt, ITERATIONS);
+            let stored_key = hash.digest(&hash.hmac(&salted, b"Client Key"));
+            let keys = [stored_key, hash.hmac(&salted, b"Server Key"), salt.to_vec()];
+            let keys = keys.map(|key| STANDARD.encode(key)).join("\t");
+            rows += &format!("load{number}\t{keys}\t{ITERATIONS}\n");
+        }
+        let path = setup.folder.path().join("accounts.tsv");
+        std::fs::write(&path, rows).expect("writable");
+        let columns = "username, password, serverkey, salt, iterationcount";
+        self.sql(&format!("\\copy users ({columns}) FROM '{}'", path.display()));
+    }
+
+    /// Makes a ring of `accounts` accounts from `first` on. Each gets `contacts` mutual contacts:
+    /// every `stride`th of its neighbours on both sides.
+    pub fn add_contacts(&self, first: usize, accounts: usize, contacts: usize, stride: usize) {
+        self.sql(&format!(
+            "INSERT INTO rosterusers \
+             SELECT 'load' || {first} + account, 'load' || {first} + contact || '@{DOMAIN}', \
+                 'Contact ' || contact, 'B', 'N', '', 'N', '', 'item' \
+             FROM generate_series(0, {accounts} - 1) account, \
+                 generate_series(-{contacts} / 2, {contacts} / 2) step, \
+                 mod(account + {stride} * step + {accounts}, {accounts}) contact \
+             WHERE step <> 0"
+        ));
     }
 }
 

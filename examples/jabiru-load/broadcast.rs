@@ -121,7 +121,8 @@ async fn measure(target: &Target, options: &Broadcast, turns: &Turns) {
     report.print(target.json);
 }
 
-async fn enter(
+/// Enters a room. The first client creates it, with the default settings.
+pub async fn enter(
     client: &mut ManagedClient,
     room: &str,
     number: usize,

@@ -25,6 +25,7 @@ mod broadcast;
 mod chat;
 mod client;
 mod contacts;
+mod day;
 mod failover;
 mod fanout;
 mod groups;
@@ -266,6 +267,15 @@ enum Command {
         #[command(flatten)]
         options: broadcast::Broadcast,
     },
+    /// A day in the life: clients chat with the contacts that `befriend` has given them, write in
+    /// rooms, change their presence, log in anew and read their archives. Give each account two
+    /// `--resources`: a message that arrives during the login of the only one counts as lost.
+    Day {
+        #[command(flatten)]
+        target: Target,
+        #[command(flatten)]
+        options: day::Day,
+    },
     /// Phones register for push at the first server and lose their connections. Measures the memory
     /// of their sessions.
     Sleep {
@@ -326,6 +336,7 @@ fn main() -> ExitCode {
                 Command::Broadcast { target, options } => {
                     broadcast::broadcast(&target, &options).await
                 }
+                Command::Day { target, options } => day::day(&target, &options).await,
                 Command::Sleep { target } => sleep::sleep(&target).await,
                 Command::Relay { listen } => relay::serve(listen).await,
             }

@@ -1,0 +1,120 @@
+//! Measures a day in the life of three nodes (`examples/jabiru-load/day.rs`), beside ejabberd with
+//! PostgreSQL. Both run at the same time, and once. `JABIRU_SESSIONS` is the number of sessions on
+//! each node, and `JABIRU_MINUTES` the duration.
+
+use std::io::{BufRead, BufReader, Write};
+use std::process::{Command, Stdio};
+
+use serde_json::Value;
+
+use crate::ours::{ARCHIVES, Ours};
+use crate::server::{DOMAIN, Service};
+use crate::support::crowds::size;
+use crate::table::Table;
+use crate::with_postgres::Database;
+use crate::{KillOnDrop, SOURCES, Setup, cap_to_file_limit};
+
+const NODES: usize = 3;
+
+/// Number of sessions of each account.
+const DEVICES: usize = 2;
+
+const CONTACTS: usize = 50;
+
+const EJABBERD_MODULES: &str =
+    "  mod_carboncopy: {}\n  mod_muc: { default_room_options: { mam: true } }\n";
+
+/// A load generator whose clients are online.
+struct Crowd {
+    process: KillOnDrop,
+    output: Box<dyn BufRead>,
+}
+
+/// Runs the part `day`.
+pub fn day(setup: &Setup, table: &mut Table) {
+    let sessions = cap_to_file_limit(size("JABIRU_SESSIONS", 15_000));
+    let (accounts, minutes) = (sessions / DEVICES, size("JABIRU_MINUTES", 30));
+    let ours = Ours::start_with(setup.placements(NODES), ARCHIVES);
+    let theirs = Database::start(setup).ejabberd_with(setup, NODES, EJABBERD_MODULES);
+    theirs.add_accounts(setup, NODES * accounts);
+    (0..NODES).for_each(|at| theirs.add_contacts(at * accounts, accounts, CONTACTS, 1));
+    let node = &ours.nodes.list[0];
+    let mut import = Command::new(&node.placement.program);
+    import.args(["import", "--domain", DOMAIN, "--socket", &node.socket()]).arg(theirs.dump(setup));
+    assert!(import.stdout(std::io::stderr()).status().expect("it starts").success());
+    theirs.settle();
+
+    let services: [&dyn Service; 2] = [&ours, &theirs];
+    // a process cannot open the connections of all nodes, so there are as many as nodes
+    let mut crowds = services.map(|service| {
+        let start = |at| Crowd::log_in(setup, service, at * accounts, sessions, minutes);
+        (0..NODES).map(start).collect::<Vec<_>>()
+    });
+    crowds.iter_mut().flatten().for_each(Crowd::begin);
+    for (service, crowds) in services.into_iter().zip(&mut crowds) {
+        let results: Vec<Value> = crowds.iter_mut().map(Crowd::results).collect();
+        add(table, service.name(), &results, minutes);
+    }
+}
+
+/// Each of the `results` has the CPU time and the memory of the whole service.
+fn add(table: &mut Table, service: &str, results: &[Value], minutes: usize) {
+    let figures = |key| results.iter().map(move |one| one[key].as_f64().expect("a figure"));
+    let mut add = |row: &str, figure: &Value| table.add(&format!("day, {row}"), service, figure);
+    add("CPU seconds", &results[0]["cpu_seconds"]);
+    for key in ["chat_messages", "room_messages", "changes_of_presence", "logins", "received"] {
+        add(&key.replace('_', " "), &figures(key).sum::<f64>().into());
+    }
+    add("delivery, p99 ms", &figures("p99_milliseconds").fold(0.0, f64::max).into());
+    let memory = results[0]["mebibytes"].as_array().expect("a list");
+    for (at, figure) in memory.iter().enumerate() {
+        add(&format!("MiB after {} s", 60 * minutes * at / (memory.len() - 1)), figure);
+    }
+    for one in results {
+        eprintln!("  {service}: {one}");
+        table.check_delivery(service, one);
+    }
+}
+
+impl Crowd {
+    fn log_in(
+        setup: &Setup,
+        service: &dyn Service,
+        first: usize,
+        sessions: usize,
+        minutes: usize,
+    ) -> Crowd {
+        let mut load = setup.load_command("day", service, true);
+        load.args(["--wait", "--sources", SOURCES, "--at-once", "16"]);
+        for (option, number) in [
+            ("--first", first),
+            ("--users", sessions),
+            ("--resources", DEVICES),
+            ("--contacts", CONTACTS),
+            ("--seconds", 60 * minutes),
+        ] {
+            load.args([option, &number.to_string()]);
+        }
+        let load = load.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+        let mut process = KillOnDrop(load.expect("the process starts"));
+        let output = Box::new(BufReader::new(process.0.stdout.take().expect("a pipe")));
+        let mut crowd = Crowd { process, output };
+        assert_eq!(crowd.read_line(), "ready\n", "the load on {} has failed", service.name());
+        eprintln!("  {}: {sessions} further sessions are online", service.name());
+        crowd
+    }
+
+    fn begin(&mut self) {
+        writeln!(self.process.0.stdin.as_ref().expect("a pipe")).expect("the load runs");
+    }
+
+    fn results(&mut self) -> Value {
+        serde_json::from_str(&self.read_line()).expect("the load ends with its results")
+    }
+
+    fn read_line(&mut self) -> String {
+        let mut line = String::new();
+        self.output.read_line(&mut line).expect("text");
+        line
+    }
+}

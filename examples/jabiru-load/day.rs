@@ -1,0 +1,306 @@
+//! A day in the life of a service: people with several devices chat with their contacts, write in
+//! rooms, change their presence, and now and then log in anew and read their archives.
+
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use clap::Args;
+use hdrhistogram::Histogram;
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
+use tokio::sync::{Semaphore, watch};
+use tokio::task::{JoinSet, LocalSet, spawn_blocking};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::Target;
+use crate::broadcast::enter;
+use crate::chat::add;
+use crate::client::{Dialer, RESPONSE_TIME_MAX};
+use crate::machine::{own_cpu_time, usage};
+use crate::managed::{ManagedClient, attribute, wait_until_quiet};
+use crate::report::Report;
+
+/// What a session does.
+#[derive(Clone, Copy, Debug)]
+enum Action {
+    Chat,
+    WriteInRoom,
+    ChangePresence,
+    LogInAnew,
+}
+
+/// How often a session does each thing in an hour, on average. These are assumptions, not
+/// measurements of a real service.
+const PER_HOUR: [(Action, f64); 4] = [
+    (Action::Chat, 10.0),
+    (Action::WriteInRoom, 1.0),
+    (Action::ChangePresence, 1.0),
+    (Action::LogInAnew, 0.25),
+];
+
+/// Number of sessions in each room.
+const OCCUPANTS: usize = 20;
+
+/// Length of the text of a message, as in the command `chat`.
+const BODY_BYTES: usize = 300;
+
+/// Number of equal parts of the measurement. The server's memory is read between them.
+const PARTS: u32 = 6;
+
+/// Options of the measurement.
+#[derive(Args, Clone, Debug)]
+#[group(skip)]
+pub struct Day {
+    /// Duration of the measurement, in seconds.
+    #[arg(long, default_value_t = 1_800)]
+    seconds: u64,
+    /// The domain of the server's rooms.
+    #[arg(long, default_value = "conference.localhost")]
+    rooms: String,
+    /// Number of contacts that `befriend` has given each account.
+    #[arg(long, default_value_t = 50)]
+    contacts: usize,
+    /// For several load generators at once: when all clients are online, print `ready` and wait for
+    /// a line of input. After the results, wait for another one.
+    #[arg(long)]
+    wait: bool,
+}
+
+/// What all sessions share.
+struct Crowd {
+    dialer: Dialer,
+    options: Day,
+    /// Limits the logins before the measurement.
+    logins: Semaphore,
+    /// Whether the measurement runs.
+    is_running: watch::Sender<bool>,
+    /// When each message was due that no device has got yet, by its id.
+    under_way: RefCell<HashMap<String, Instant>>,
+    delays: RefCell<Histogram<u64>>,
+    /// How often each [`Action`] was taken.
+    actions: [Cell<u64>; PER_HOUR.len()],
+    received: Cell<u64>,
+    bounced: Cell<u64>,
+}
+
+/// One device of a person.
+struct Session {
+    crowd: Rc<Crowd>,
+    number: usize,
+    room: String,
+    random: StdRng,
+}
+
+/// Reports the server's CPU time and memory, and the delay of messages.
+pub async fn day(target: &Target, options: &Day) -> anyhow::Result<()> {
+    let accounts = target.users.div_ceil(target.resources.max(1));
+    ensure!((2..accounts).contains(&options.contacts), "--contacts is too low or too high");
+    let crowd = Rc::new(Crowd {
+        dialer: Dialer::new(target)?,
+        options: options.clone(),
+        logins: Semaphore::new(target.at_once.max(1)),
+        is_running: watch::Sender::new(false),
+        under_way: RefCell::default(),
+        delays: RefCell::new(Histogram::new_with_max(60_000_000, 3)?),
+        actions: Default::default(),
+        received: Cell::new(0),
+        bounced: Cell::new(0),
+    });
+    let run = async {
+        let (mut sessions, name) = (JoinSet::new(), rand::random::<u32>());
+        // the first session of each room creates it
+        for are_first in [true, false] {
+            let mut logins = JoinSet::new();
+            for number in (0..target.users).filter(|at| at.is_multiple_of(OCCUPANTS) == are_first) {
+                let room = format!("{name}-{}@{}", number / OCCUPANTS, options.rooms);
+                let random = StdRng::seed_from_u64((target.first * OCCUPANTS + number) as u64);
+                let session = Session { crowd: Rc::clone(&crowd), number, room, random };
+                logins.spawn_local(async move {
+                    let permit = session.crowd.logins.acquire().await?;
+                    let client = session.log_in(are_first).await?;
+                    drop(permit);
+                    anyhow::Ok((session, client))
+                });
+            }
+            while let Some(online) = logins.join_next().await {
+                let (session, client) = online??;
+                sessions.spawn_local(session.live(client));
+            }
+        }
+        tokio::select! {
+            measured = measure(target, &crowd) => measured,
+            Some(ended) = sessions.join_next() => ended?,
+        }
+    };
+    LocalSet::new().run_until(run).await
+}
+
+async fn measure(target: &Target, crowd: &Crowd) -> anyhow::Result<()> {
+    wait_until_quiet(&crowd.received).await;
+    if crowd.options.wait {
+        println!("ready");
+        read_line().await?;
+    }
+    let (received, before, own_before) = (crowd.received.get(), usage(&target.pid), own_cpu_time());
+    let (begin, duration) = (Instant::now(), Duration::from_secs(crowd.options.seconds));
+    crowd.is_running.send_replace(true);
+    let mut memory = Vec::new();
+    for part in 0..=PARTS {
+        sleep_until(begin + duration * part / PARTS).await;
+        memory.push(usage(&target.pid).memory as f64 / f64::from(1 << 20));
+    }
+    crowd.is_running.send_replace(false);
+    let (cpu, own_cpu) = (usage(&target.pid).cpu - before.cpu, own_cpu_time() - own_before);
+    let end = Instant::now() + RESPONSE_TIME_MAX;
+    while !crowd.under_way.borrow().is_empty() && Instant::now() < end {
+        sleep(Duration::from_millis(100)).await;
+    }
+    let mut report = Report::default();
+    let names = ["chat_messages", "room_messages", "changes_of_presence", "logins"];
+    names.into_iter().zip(&crowd.actions).for_each(|(name, count)| report.count(name, count.get()));
+    report.count("received", crowd.received.get() - received);
+    report.count("lost", crowd.under_way.borrow().len() as u64);
+    report.count("bounced", crowd.bounced.get());
+    for (name, quantile) in [("p50_milliseconds", 0.5), ("p99_milliseconds", 0.99)] {
+        report.figure(name, crowd.delays.borrow().value_at_quantile(quantile) as f64 / 1_000.0);
+    }
+    if !target.pid.is_empty() {
+        report.figure("cpu_seconds", cpu);
+        report.figures("mebibytes", &memory);
+    }
+    report.figure("own_cpu_share", own_cpu / duration.as_secs_f64());
+    report.print(target.json);
+    if crowd.options.wait {
+        // the logouts would disturb the other load generators
+        read_line().await?;
+    }
+    Ok(())
+}
+
+/// Waits for a line of input, or for its end.
+async fn read_line() -> anyhow::Result<()> {
+    spawn_blocking(|| std::io::stdin().read_line(&mut String::new())).await??;
+    Ok(())
+}
+
+impl Crowd {
+    fn note_received(&self, element: &str) {
+        if element.starts_with("<a ") {
+            return;
+        }
+        add(&self.received, 1);
+        if !element.starts_with("<message") || element.contains("<sent ") {
+            return;
+        }
+        let due = attribute(element, "id").and_then(|id| self.under_way.borrow_mut().remove(id));
+        match due {
+            _ if attribute(element, "type") == Some("error") => add(&self.bounced, 1),
+            Some(due) => {
+                let micros = u64::try_from(due.elapsed().as_micros()).unwrap_or(u64::MAX);
+                self.delays.borrow_mut().saturating_record(micros);
+            }
+            None => {}
+        }
+    }
+}
+
+impl Session {
+    /// Does what the client of a phone does at its start.
+    async fn log_in(&self, creates_room: bool) -> anyhow::Result<ManagedClient> {
+        let client = self.crowd.dialer.login(self.number).await?;
+        let mut client = ManagedClient::enable(client, true).await?;
+        let carbons = "<iq type='set' id='carbons'><enable xmlns='urn:xmpp:carbons:2'/></iq>";
+        client.client.send(carbons).await?;
+        client.go_online().await?;
+        enter(&mut client, &self.room, self.number, creates_room).await?;
+        let last_page = "<iq type='set' id='archive'><query xmlns='urn:xmpp:mam:2'>\
+            <set xmlns='http://jabber.org/protocol/rsm'><max>50</max><before/></set></query></iq>";
+        client.client.send(last_page).await?;
+        let answer = client.wait_for(|text| attribute(text, "id") == Some("archive")).await?;
+        ensure!(attribute(&answer, "type") == Some("result"), "{answer}");
+        Ok(client)
+    }
+
+    /// Receives stanzas, and acts at random times while the measurement runs. Ends only by an error.
+    async fn live(mut self, mut client: ManagedClient) -> anyhow::Result<()> {
+        let mut is_running = self.crowd.is_running.subscribe();
+        is_running.mark_changed();
+        let mut next = None;
+        loop {
+            let (action, due) = next.unwrap_or((Action::Chat, Instant::now()));
+            tokio::select! {
+                _ = is_running.changed() => {
+                    next = is_running.borrow().then(|| self.next_action(Instant::now()));
+                }
+                () = sleep_until(due), if next.is_some() => {
+                    // boxed, because a login needs far more memory than the rest of this task
+                    Box::pin(self.act(&mut client, action, due)).await?;
+                    next = Some(self.next_action(due));
+                }
+                element = client.next() => {
+                    let element = element.with_context(|| self.crowd.dialer.jid(self.number))?;
+                    self.crowd.note_received(&element);
+                }
+            }
+        }
+    }
+
+    /// Each kind of action is a Poisson process. Returns the first action after `last`.
+    fn next_action(&mut self, last: Instant) -> (Action, Instant) {
+        let draws = PER_HOUR.map(|(action, rate)| {
+            let hours = -(1.0 - self.random.random::<f64>()).ln() / rate;
+            (action, last + Duration::from_secs_f64(hours * 3_600.0))
+        });
+        draws.into_iter().min_by_key(|(_, due)| *due).unwrap_or(draws[0])
+    }
+
+    async fn act(
+        &mut self,
+        client: &mut ManagedClient,
+        action: Action,
+        due: Instant,
+    ) -> anyhow::Result<()> {
+        let count = &self.crowd.actions[action as usize];
+        add(count, 1);
+        let id = format!("{action:?}-{}", count.get());
+        let stanza = match action {
+            Action::Chat => {
+                let contact = self.random_contact();
+                self.message("chat", &contact, id, due)
+            }
+            Action::WriteInRoom => self.message("groupchat", &self.room, id, due),
+            Action::ChangePresence => format!("<presence><status>{id}</status></presence>"),
+            Action::LogInAnew => {
+                client.acknowledge().await?;
+                client.client.send("</stream:stream>").await?;
+                // until the server has ended the session
+                while client.client.read().await.is_ok() {}
+                *client = self.log_in(false).await?;
+                return Ok(());
+            }
+        };
+        client.client.send(&format!("{stanza}<r xmlns='urn:xmpp:sm:3'/>")).await
+    }
+
+    /// One of the account's neighbours in the ring of all accounts.
+    fn random_contact(&mut self) -> String {
+        let (dialer, target) = (&self.crowd.dialer, &self.crowd.dialer.target);
+        let resources = target.resources.max(1);
+        let accounts = target.users.div_ceil(resources);
+        let step = self.random.random_range(1..=self.crowd.options.contacts / 2);
+        let step = if self.random.random() { step } else { accounts - step };
+        let contact = (self.number / resources + step) % accounts;
+        format!("{}@{}", dialer.user(contact * resources), target.domain)
+    }
+
+    fn message(&self, kind: &str, to: &str, id: String, due: Instant) -> String {
+        let body = "x".repeat(BODY_BYTES);
+        let xml =
+            format!("<message type='{kind}' id='{id}' to='{to}'><body>{body}</body></message>");
+        self.crowd.under_way.borrow_mut().insert(id, due);
+        xml
+    }
+}
