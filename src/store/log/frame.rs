@@ -144,11 +144,24 @@ pub(super) fn encode_frame(
     else {
         return;
     };
-    let length = u32::try_from(payload.len()).expect("writers limit the size of their frames");
-    let mut words = [kind.magic(), length.to_le_bytes(), [0; 4], [0; 4]];
-    words[2] = checksum(salt, words.as_flattened().get(..8).unwrap_or_default()).to_le_bytes();
-    words[3] = checksum(salt, payload).to_le_bytes();
+    let words = header_words(salt, kind, payload.len(), checksum(salt, payload));
     header.copy_from_slice(words.as_flattened());
+}
+
+/// Appends only the header of a frame whose payload is `length` zeros.
+pub(super) fn encode_header_of_zeros(out: &mut Vec<u8>, salt: u32, kind: FrameKind, length: usize) {
+    // zeros only shift the register of a CRC, which holds the inverted checksum; `combine` does that
+    // in a few steps
+    let mut hasher = crc32fast::Hasher::new_with_initial(!salt);
+    hasher.combine(&crc32fast::Hasher::new_with_initial_len(0, length as u64));
+    out.extend_from_slice(header_words(salt, kind, length, !hasher.finalize()).as_flattened());
+}
+
+fn header_words(salt: u32, kind: FrameKind, length: usize, of_payload: u32) -> [[u8; 4]; 4] {
+    let length = u32::try_from(length).expect("writers limit the size of their frames");
+    let mut words = [kind.magic(), length.to_le_bytes(), [0; 4], of_payload.to_le_bytes()];
+    words[2] = checksum(salt, words.as_flattened().get(..8).unwrap_or_default()).to_le_bytes();
+    words
 }
 
 /// Parses a frame header, and returns the payload's kind, length and checksum. Returns `None` if

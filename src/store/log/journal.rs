@@ -21,7 +21,8 @@ use hashbrown::HashMap;
 use parking_lot::{Mutex, RwLock};
 
 use crate::log::frame::{
-    Damage, FrameKind, HEADER_BYTES, encode_frame, is_damage, read_exact_at, scan_frames,
+    Damage, FrameKind, HEADER_BYTES, encode_frame, encode_header_of_zeros, is_damage,
+    read_exact_at, scan_frames,
 };
 use crate::log::record::{
     EncodedRecord, LogRecord, OwnedRecord, REMOVED, RecordId, encode_group, for_each_record,
@@ -34,8 +35,7 @@ const FRAME_BYTES: usize = 256 << 10;
 /// Number of zero bytes that are added as padding after the last record. Later batches overwrite
 /// the padding, so that the file does not grow with each batch.
 ///
-/// This is an unmeasured default, chosen to be enough for a few hundred records. Each batch
-/// recomputes the checksum of the remaining padding, which takes a few microseconds.
+/// This is an unmeasured default, chosen to be enough for a few hundred records.
 const PADDING_BYTES: usize = 256 << 10;
 
 /// Size of the largest batch after which new padding is written, in bytes. A larger batch is
@@ -442,9 +442,9 @@ fn add_padding(batch: &mut Vec<u8>, salt: u32, end: u64, file_bytes: u64) -> u64
     let present = file_bytes.checked_sub(header_end).and_then(|zeros| usize::try_from(zeros).ok());
     let zeros = present.unwrap_or(PADDING_BYTES);
     // journals ignore frames of this kind, also in versions that write no padding
-    encode_frame(batch, salt, FrameKind::State, |out| out.resize(out.len() + zeros, 0));
-    if present.is_some() {
-        batch.truncate(records_bytes + HEADER_BYTES);
+    encode_header_of_zeros(batch, salt, FrameKind::State, zeros);
+    if present.is_none() {
+        batch.resize(batch.len() + zeros, 0);
     }
     header_end + zeros as u64
 }
