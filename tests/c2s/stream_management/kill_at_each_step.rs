@@ -296,7 +296,12 @@ async fn run(
         addresses: places.iter().copied().map(address).collect(),
         ..Party::default()
     };
-    let romeo = party(&users[1 + step as usize % (users.len() - 1)], &[OWN, THIRD, BACKUP]);
+    let places = match (phase, victim) {
+        // the loss of the node at which he resumes belongs to the phase `Resuming`
+        (Phase::Adopting, THIRD) => [OWN, BACKUP, THIRD],
+        _ => [OWN, THIRD, BACKUP],
+    };
+    let romeo = party(&users[1 + step as usize % (users.len() - 1)], &places);
     let juliet = party(&users[0], &[stays]);
     let (mut run, countdown) =
         (Run { romeo, juliet, name, sent: [0; 2] }, Countdown::of(&nodes.list[victim]));

@@ -100,6 +100,8 @@ impl Crowd {
         for device in &devices {
             let open = device.sent.iter().filter(|sent| sent.is_refused || !sent.is_acknowledged);
             found.extend(open.map(|sent| format!("not accepted: {sent:?}")));
+            // its query would return messages that it also gets at once
+            found.extend(device.is_catching_up.then(|| format!("{} catches up", device.jid())));
         }
         found
     }

@@ -258,6 +258,7 @@ impl Device {
     fn fall_behind(&mut self, archive: &str) {
         let bookmark = self.bookmarks.entry(archive.to_owned()).or_default();
         (bookmark.is_behind, bookmark.query) = (true, None);
+        self.history().is_catching_up = true;
     }
 
     fn request_roster(&mut self) {
@@ -429,6 +430,7 @@ impl Device {
         if let Some((last, is_complete)) = page_end(iq) {
             bookmark.last = last.or(bookmark.last.take());
             bookmark.is_behind = !is_complete;
+            self.history().is_catching_up = self.bookmarks.values().any(|one| one.is_behind);
         } else if xml.contains("<item-not-found") {
             let void = bookmark.last.take();
             self.history().void_ids.extend(void);

@@ -48,6 +48,8 @@ pub struct DeviceHistory {
     pub kind: DeviceKind,
     pub sent: Vec<Sent>,
     pub seen: Vec<Seen>,
+    /// Whether it has yet to read an archive to its end.
+    pub is_catching_up: bool,
     /// The ids after which it could not catch up, because they were not found.
     pub void_ids: Vec<String>,
     /// Its copy of the roster.
