@@ -403,7 +403,8 @@ pub async fn serve(
     drop(drain);
     let own_address = cluster.address().to_string();
     let has_seeds = config.cluster.seeds.iter().any(|seed| *seed != own_address);
-    let joining = serve_when_ready(Arc::clone(&cluster), durable, has_seeds, surveyor);
+    let adoptions = Arc::clone(&admin.router.adoption).wait_for_other_nodes();
+    let joining = serve_when_ready(Arc::clone(&cluster), durable, has_seeds, surveyor, adoptions);
     spawn_critical("joining", joining);
     spawn_critical("service manager", service_manager::report_start(Arc::clone(&cluster)));
     info!(address = %cluster.address(), milliseconds = started.elapsed().as_millis(), "serving");

@@ -178,7 +178,7 @@ impl StreamAdopter for C2sListener {
         for (bytes, _) in deferred {
             drop(session.write_undelivered(bytes, DeliveryToken::default()));
         }
-        resumption.wait_for_predecessor(&session, self.cluster.me().id);
+        resumption.wait_for_adoption(&session);
         for (bytes, dedup_id) in held {
             let token =
                 resumption.token_of_moved(&session, &bytes, dedup_id, DeliveryToken::default());

@@ -149,6 +149,11 @@ const HANDOVER_TIME_MAX: Duration = Duration::from_secs(5);
 /// Upper bound for the time that a successor holds back new stanzas: two steps.
 const HOLD_TIME_MAX: Duration = HANDOVER_TIME_MAX.saturating_mul(2);
 
+/// The same for an adopted session. It waits until all sessions of the lost node are adopted, which
+/// takes longer the more there are. Each step of that has its own bound, so this one is reached only
+/// after a panic. Ending thousands of sessions would make a busy cluster busier.
+const ADOPTION_TIME_MAX: Duration = Duration::from_secs(300);
+
 /// Upper bound of [`Resumption::wait_until_settled`]. A node that asks for a stream allows for it.
 pub const SETTLE_TIME_MAX: Duration = HOLD_TIME_MAX;
 
@@ -598,6 +603,15 @@ impl Resumption {
     /// of its predecessor on `node`, or that node is lost. After that, the session fetches its
     /// offline messages, if it has a client. One without a client cannot be resumed until then.
     pub fn wait_for_predecessor(&self, session: &Arc<BoundSession>, node: NodeId) {
+        self.hold_back(session, node, HOLD_TIME_MAX);
+    }
+
+    /// Like [`Self::wait_for_predecessor`], for a session that this node adopts.
+    pub fn wait_for_adoption(&self, session: &Arc<BoundSession>) {
+        self.hold_back(session, self.router.me(), ADOPTION_TIME_MAX);
+    }
+
+    fn hold_back(&self, session: &Arc<BoundSession>, node: NodeId, time_max: Duration) {
         let (this, session) = (Arc::clone(&self.router.resumption), Arc::clone(session));
         let last = session.sent_presence().last.clone();
         if let Some(last) = last {
@@ -616,7 +630,7 @@ impl Resumption {
             .insert(number, Unsettled { expects_stored: !has_client, ..Unsettled::default() });
         spawn(async move {
             let begin = Instant::now();
-            if !this.wait_for_step(node, HOLD_TIME_MAX, ended.changed()).await {
+            if !this.wait_for_step(node, time_max, ended.changed()).await {
                 if !this.modules.cluster.members().contains(node) {
                     // its last envelope may have arrived
                     this.modules.cluster.barrier_with(node).await;

@@ -54,12 +54,13 @@ const SURVEY_PAUSE: Duration = Duration::from_secs(2);
 ///
 /// `has_seeds` says whether any seeds are configured. A new node passes a `surveyor`, which asks
 /// the seeds whether a cluster already exists. A node that has been in a cluster before passes
-/// `None`.
+/// `None`. `last_step` is what the layers above wait for, when this node has the rows.
 pub async fn serve_when_ready(
     cluster: Arc<Cluster>,
     durable: Arc<DurableTables>,
     has_seeds: bool,
     surveyor: Option<Surveyor>,
+    last_step: impl Future<Output = ()>,
 ) {
     let begin = Instant::now();
     // start of the period in which some other node has been available to send its rows
@@ -138,6 +139,7 @@ pub async fn serve_when_ready(
         sleep(PAUSE).await;
     }
     durable.wait_for_engine().await;
+    last_step.await;
     cluster.readiness.set_obstacle(None);
     cluster.set_state(NodeState::Serving);
     info!(milliseconds = begin.elapsed().as_millis(), "this node serves clients");

@@ -57,6 +57,14 @@ const AWAIT_MISSED: Service<NodeId, ()> =
         .repeatable()
         .since(Capability::SessionBackups.since());
 
+/// Asks a node to answer when it has adopted its share of the sessions of all lost nodes. The answer
+/// says whether a loss was being settled.
+const AWAIT_ADOPTIONS: Service<(), bool> =
+    Service::new(132, "adoptions that are under way", Codec::POSTCARD, Codec::POSTCARD)
+        .deadline(STEP_TIME_MAX.saturating_mul(2))
+        .repeatable()
+        .since(Capability::SessionBackups.since());
+
 /// Upper bound for another node to notice the same loss and to answer: longer than a node stays a
 /// member without any link (`CoreSettings::unreachable_max`).
 const STEP_TIME_MAX: Duration = Duration::from_secs(15);
@@ -148,6 +156,13 @@ impl Adoption {
         cluster.serve_async(AWAIT_MISSED, self, |this, lost| async move {
             this.wait_for_stage(lost, Stage::Forwarded).await;
         });
+        cluster.serve_async(AWAIT_ADOPTIONS, self, |this, ()| async move {
+            let losses: Vec<Arc<Loss>> = this.losses.lock().values().cloned().collect();
+            for loss in &losses {
+                loss.reach(Stage::Adopted).await;
+            }
+            !losses.is_empty()
+        });
         cluster.serve_now(PUSH_SENT, &self.modules.sessions, SessionRegistry::note_push_here);
         self.absences.serve();
     }
@@ -156,6 +171,16 @@ impl Adoption {
     pub fn set_adopter(&self, adopter: Weak<dyn StreamAdopter>) {
         // there is one listener for clients
         let _ = self.adopter.set(adopter);
+    }
+
+    /// For a node that joins: waits until it has the rows of the sessions that other nodes are
+    /// adopting. It has never had those of the lost node, so it would take these sessions for ended.
+    pub async fn wait_for_other_nodes(self: Arc<Self>) {
+        let cluster = &self.modules.cluster;
+        let answers = cluster.call_all(AWAIT_ADOPTIONS, &()).await;
+        if answers.iter().any(|(_, was_settling)| *was_settling == Ok(true)) {
+            cluster.barrier().await;
+        }
     }
 
     /// Waits until `node` has answered, or is lost and this node knows where its sessions are.
