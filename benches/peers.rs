@@ -5,7 +5,7 @@
 //! `scripts/bench peers` builds what is needed and runs all parts. Arguments select some of them:
 //! `default`, `chat`, `chat-managed`, `chat-tls`, `latency`, `login`, `component`, `memory`, `memory-tls`,
 //! `across`, `presence`, `storm`, `resumption`, `both-cores`, `growth`, `archive`, `quiet`.
-//! `default-nodes` compares three nodes with nine. `day` is a mixed load, and takes 45 minutes.
+//! `default-nodes` compares three nodes with nine. `day` is a mixed load, and takes 90 minutes.
 //! `room`, `publish` and `members` measure groups, with archives.
 //! `failover`, `mirroring` and `sleeping` measure the backups of sessions.
 //! With archives, for applications: `api`, `webhooks`, `unused`.

@@ -52,8 +52,10 @@ pub fn day(setup: &Setup, table: &mut Table) {
     });
     crowds.iter_mut().flatten().for_each(Crowd::begin);
     for (service, crowds) in services.into_iter().zip(&mut crowds) {
-        let results: Vec<Value> = crowds.iter_mut().map(Crowd::results).collect();
-        add(table, service.name(), &results, minutes);
+        match crowds.iter_mut().map(Crowd::results).collect::<Option<Vec<_>>>() {
+            Some(results) => add(table, service.name(), &results, minutes),
+            None => eprintln!("  {}: no figures, because its load has failed", service.name()),
+        }
     }
 }
 
@@ -108,8 +110,9 @@ impl Crowd {
         writeln!(self.process.0.stdin.as_ref().expect("a pipe")).expect("the load runs");
     }
 
-    fn results(&mut self) -> Value {
-        serde_json::from_str(&self.read_line()).expect("the load ends with its results")
+    /// `None` if the load has ended with an error, as it does if the service falls a minute behind.
+    fn results(&mut self) -> Option<Value> {
+        serde_json::from_str(&self.read_line()).ok()
     }
 
     fn read_line(&mut self) -> String {
