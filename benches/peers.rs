@@ -5,7 +5,8 @@
 //! `scripts/bench peers` builds what is needed and runs all parts. Arguments select some of them:
 //! `default`, `chat`, `chat-managed`, `chat-tls`, `latency`, `login`, `component`, `memory`, `memory-tls`,
 //! `across`, `presence`, `storm`, `resumption`, `both-cores`, `growth`, `archive`, `quiet`.
-//! `default-nodes` compares three nodes with nine. `day` is a mixed load, and takes 90 minutes.
+//! `default-nodes` compares three nodes with nine. `day` is a mixed load. It takes 90 minutes and
+//! 16 GB of memory, and runs only if it is named.
 //! `room`, `publish` and `members` measure groups, with archives.
 //! `failover`, `mirroring` and `sleeping` measure the backups of sessions.
 //! With archives, for applications: `api`, `webhooks`, `unused`.
@@ -298,7 +299,8 @@ fn register_accounts(setup: &Setup, services: &[Box<dyn Service>], count: usize,
 
 fn main() {
     let args: Vec<String> = std::env::args().skip(1).filter(|arg| !arg.starts_with('-')).collect();
-    let wanted = |name: &str| args.is_empty() || args.iter().any(|arg| arg == name);
+    let wanted =
+        |name: &str| (args.is_empty() && name != "day") || args.iter().any(|arg| arg == name);
     let setup = Setup::new();
     let mut table = Table::default();
     let results_file = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/bench-peers.json");
