@@ -150,8 +150,8 @@ const HANDOVER_TIME_MAX: Duration = Duration::from_secs(5);
 const HOLD_TIME_MAX: Duration = HANDOVER_TIME_MAX.saturating_mul(2);
 
 /// The same for an adopted session. It waits until all sessions of the lost node are adopted, which
-/// takes longer the more there are. Each step of that has its own bound, so this one is reached only
-/// after a panic. Ending thousands of sessions would make a busy cluster busier.
+/// takes longer the more there are. Ending thousands of sessions would make a busy cluster busier,
+/// and each wait for another node has its own bound. This is an unmeasured default.
 const ADOPTION_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// Upper bound of [`Resumption::wait_until_settled`]. A node that asks for a stream allows for it.
