@@ -17,6 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::address;
+use crate::alarm::Alarm;
 use crate::config::Config;
 use crate::driver_state::Driver;
 use crate::driver_tasks;
@@ -119,21 +120,23 @@ pub fn start(
     });
     let mut flusher = JoinSet::new();
     let flush_on_request = driver_tasks::flush_on_request(Arc::clone(&cluster));
-    flusher.spawn_on(critical("cluster", flush_on_request), &callers_runtime);
+    flusher.spawn_on(critical("writes to other nodes", flush_on_request), &callers_runtime);
     let (goodbye, leaving) = oneshot::channel();
     let (end_sender, ended) = oneshot::channel();
     // chitchat, the gossip library, must be started on the runtime that will run it
     let (start_sender, start_result) = std::sync::mpsc::sync_channel(1);
     let ring = Arc::clone(ring);
     let thread_main = async move {
-        let gossip = match Gossip::start(&config, &ring, &me, udp, address).await {
-            Ok(gossip) => gossip,
+        let gossip = Gossip::start(&config, &ring, &me, udp, address).await;
+        let (gossip, alarm) = match gossip.and_then(|gossip| Ok((gossip, Alarm::new()?))) {
+            Ok(started) => started,
             Err(error) => return drop(start_sender.send(Err(error))),
         };
         if start_sender.send(Ok(())).is_err() {
             return;
         }
-        if let Err(error) = run(driver, gossip, config, tcp, dial_receiver, leaving).await {
+        if let Err(error) = run(driver, (gossip, alarm), config, tcp, dial_receiver, leaving).await
+        {
             error!(%error, "the cluster's network driver failed");
         }
         let mut writers_done: mpsc::Receiver<()> = writers_done;
@@ -188,7 +191,7 @@ impl ClusterThread {
 
 async fn run(
     driver: Arc<Driver>,
-    gossip: Gossip,
+    (gossip, alarm): (Gossip, Alarm),
     config: Config,
     tcp: StdListener,
     dial_receiver: mpsc::UnboundedReceiver<(NodeId, Option<SocketAddr>)>,
@@ -205,7 +208,8 @@ async fn run(
     // the work that several of these tasks have caused
     tokio::select! {
         _ = leaving => {}
-        () = driver_tasks::run_core(&cluster) => {}
+        // a node without heartbeats must end
+        result = driver_tasks::run_core(&cluster, alarm) => result.expect("the timer works"),
         _ = tasks.join_next() => {}
     }
     Ok(())

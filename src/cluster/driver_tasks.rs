@@ -6,6 +6,7 @@
 //! The code that connects to another node is in `driver_state`, and the code that uses an
 //! established connection is in `mesh`.
 
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,10 +17,11 @@ use jabiru_util::warn;
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::yield_now;
-use tokio::time::{MissedTickBehavior, sleep, timeout_at};
+use tokio::time::{MissedTickBehavior, sleep};
 
 use crate::address;
 use crate::admission_check;
+use crate::alarm::Alarm;
 use crate::config::Config;
 use crate::core_events::{CoreEvent, LinkOrigin};
 use crate::driver_state::Driver;
@@ -90,12 +92,15 @@ pub(super) async fn flush_on_request(cluster: Arc<Cluster>) {
 }
 
 /// Runs the periodic work of the core, and sends acknowledgements in time. If the cluster thread
-/// wakes much later than planned, reports a stall to the core.
-pub(super) async fn run_core(cluster: &Arc<Cluster>) {
+/// wakes much later than planned, reports a stall to the core. Returns only if `alarm` fails.
+pub(super) async fn run_core(cluster: &Arc<Cluster>, mut alarm: Alarm) -> io::Result<()> {
     let mut next = Instant::now();
     loop {
-        // after the timeout, the planned time has come
-        let _ = timeout_at(next.into(), cluster.plan_changed.notified()).await;
+        tokio::select! {
+            biased;
+            () = cluster.plan_changed.notified() => {}
+            result = alarm.wait_until(next) => result?,
+        }
         let late = next.elapsed();
         if late >= STALL_MIN {
             let milliseconds = u64::try_from(late.as_millis()).unwrap_or(u64::MAX);

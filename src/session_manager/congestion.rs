@@ -23,6 +23,7 @@ use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_net::outbox::OutboxLevel;
 use jabiru_net::throttled_domains::ThrottledDomains;
+use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::debug;
 use jabiru_util::supervision::{spawn, spawn_critical};
 use jabiru_xmpp::jid::Jid;
@@ -465,7 +466,7 @@ impl Congestion {
 /// would stay forever.
 async fn release_expired(congestion: Weak<Congestion>) {
     loop {
-        sleep(WAIT_TIME_MAX).await;
+        aligned_sleep(WAIT_TIME_MAX).await;
         let Some(congestion) = congestion.upgrade() else { return };
         if congestion.throttled_count.load(Ordering::Relaxed) == 0 {
             continue;

@@ -16,6 +16,7 @@ pub mod pool;
 pub mod random_id;
 pub mod shell;
 pub mod supervision;
+mod task_time;
 pub mod terminal;
 pub mod text_lines;
 pub mod units;

@@ -124,6 +124,9 @@ pub const DELIVERY_TIME: &str = "jabiru_delivery_seconds";
 /// queued jobs. Another counts the messages that other nodes have not acknowledged. `queue_lengths`
 /// in `admin::activity` lists all kinds.
 pub const WORK_IN_PROGRESS: &str = "jabiru_waiting";
+/// Estimated CPU time of each long-lived task (`task_time`). It is a gauge, because counters have
+/// whole numbers only.
+pub const TASK_CPU: &str = "jabiru_task_cpu_seconds";
 /// Resident memory of the process. Like [`DESCRIPTORS`] and [`DESCRIPTORS_MAX`], this metric has
 /// the standard name that Prometheus client libraries use.
 pub const MEMORY: &str = "process_resident_memory_bytes";
@@ -239,6 +242,10 @@ const DESCRIPTIONS: &[(&str, &str)] = &[
         WORK_IN_PROGRESS,
         "Unfinished work of this node, by kind, for example messages that other nodes have not acknowledged.",
     ),
+    (
+        TASK_CPU,
+        "CPU time of each long-lived task since the start, estimated from a sample. A task uses one core at most.",
+    ),
     (MEMORY, "Resident memory of the process, in bytes."),
     (MEMORY_AVAILABLE, "Memory that processes on the machine, or in the container, can still get."),
     (MEMORY_SIZE, "Memory of the machine, or of the container if that is limited to less."),
@@ -253,7 +260,7 @@ const HISTOGRAMS: [&str; 2] = [COMMIT_TIME, DELIVERY_TIME];
 
 /// Gauges with a label. [`describe`] does not start them at 0, because their label values are not
 /// known in advance.
-const LABELLED_GAUGES: [&str; 2] = [CERTIFICATE_SECONDS_LEFT, WORK_IN_PROGRESS];
+const LABELLED_GAUGES: [&str; 3] = [CERTIFICATE_SECONDS_LEFT, WORK_IN_PROGRESS, TASK_CPU];
 
 /// All stream error conditions (RFC 6120 §4.9.3). They are the values of the label `reason` of
 /// [`S2S_CLOSED`].

@@ -5,7 +5,7 @@
 use std::any::Any;
 use std::future::Future;
 use std::panic::{AssertUnwindSafe, PanicHookInfo, catch_unwind};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::LazyLock;
 use std::thread;
 
@@ -14,6 +14,7 @@ use tokio::task::JoinHandle;
 
 use crate::error;
 use crate::metrics;
+use crate::task_time;
 
 /// Name of the first critical task that has panicked.
 static FAILED_TASK: LazyLock<watch::Sender<Option<&'static str>>> =
@@ -35,11 +36,11 @@ impl Drop for CriticalTaskGuard {
 }
 
 /// Makes a task critical: if it panics, the process ends (see [`wait_for_failed_task`]). If the
-/// task returns or is cancelled, the process continues.
+/// task returns or is cancelled, the process continues. Its CPU time is counted under its name.
 pub fn critical<T>(name: &'static str, task: impl Future<Output = T>) -> impl Future<Output = T> {
     let guard = CriticalTaskGuard(name);
     async move {
-        let output = task.await;
+        let output = task_time::measured(name, pin!(task)).await;
         drop(guard);
         output
     }

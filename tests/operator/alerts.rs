@@ -89,6 +89,17 @@ fn alert_rules_pass_their_tests() {
 }
 
 #[test]
+fn cpu_time_is_counted_for_the_task_that_works() {
+    let nodes = Nodes::start(1);
+    let node = &nodes.list[0];
+    let seconds_of =
+        |task: &str| node.metric(&format!("jabiru_task_cpu_seconds{{task=\"{task}\"}}"));
+    // this task accepts each connection; the chance that none of so many is sampled is below 1e-20
+    let is_counted = (0..3_000).any(|_| seconds_of("HTTP") > 0.0);
+    assert!(is_counted, "{}", node.http("/metrics"));
+}
+
+#[test]
 fn alerts_and_dashboard_use_existing_metrics() {
     let nodes = Nodes::start(3);
     let node = &nodes.list[0];

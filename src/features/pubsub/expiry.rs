@@ -11,11 +11,12 @@ use std::time::{Duration, SystemTime};
 use jabiru_router::account_end::search;
 use jabiru_router::extension::{Modules, RouterHandle};
 use jabiru_store::change::ChangeError;
+use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::unix_time::micros;
 use jabiru_util::warn;
 use jabiru_xmpp::error::StanzaError;
 use parking_lot::Mutex;
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::Instant;
 
 use crate::pubsub::item_index::{ItemIndex, ItemIndexes};
 use crate::pubsub::store::{NodeStore, RowOwner, Tables};
@@ -67,11 +68,9 @@ impl ItemKeeper {
         router: Arc<dyn RouterHandle>,
         tables: &'static Tables,
     ) {
-        let mut ticks = interval(TICK);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut search_at, mut from) = (Instant::now() + FIRST_SEARCH_AFTER, Vec::new());
         loop {
-            ticks.tick().await;
+            aligned_sleep(TICK).await;
             self.take_due().into_iter().for_each(|account| self.queue_removal(&router, account));
             if Instant::now() < search_at {
                 continue;
