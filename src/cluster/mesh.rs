@@ -28,8 +28,11 @@ use crate::link_socket::BufferedSocket;
 use crate::node::LinkId;
 use crate::protocol::Protocol;
 
-/// Queued frames are combined into one write until the buffer has this size. A larger buffer is
-/// freed as soon as it is empty, instead of being reused.
+/// Queued frames are combined into one write until the buffer has this size. rustls takes no more
+/// at a time.
+const WRITE_BYTES: usize = 64 << 10;
+
+/// A larger buffer is freed as soon as it is empty, instead of being reused.
 const BUFFER_BYTES_KEPT: usize = 256 << 10;
 
 /// Sending half of a connection to another node.
@@ -191,7 +194,7 @@ impl LinkOutput {
     fn fill_buffer(&mut self, cluster: &Arc<Cluster>) -> Option<TryRecvError> {
         let length = self.buffer.len();
         let end = loop {
-            if self.buffer.len() >= BUFFER_BYTES_KEPT {
+            if self.buffer.len() >= WRITE_BYTES {
                 break None;
             }
             let frame = match self.frames.try_recv() {

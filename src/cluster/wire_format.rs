@@ -284,7 +284,8 @@ fn node_requests_keep_their_format() {
         ("a question with extras", Extras { home_key: Some("a@b".into()), offer }),
     ] {
         let written = |message: &Message| message.encode().to_vec();
-        format_test.check_codec(name, &message(extras), written, Message::decode);
+        let read = |bytes: &[u8]| Message::decode(&bytes.to_vec().into());
+        format_test.check_codec(name, &message(extras), written, read);
     }
     let refusals =
         [Refusal::UnknownService, Refusal::Unreadable, Refusal::Dropped, Refusal::NotHome];

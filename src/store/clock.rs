@@ -91,7 +91,12 @@ impl ClusterClock {
     /// An even number of clocks has two middle clocks. The earlier one is used, because nodes
     /// refuse timestamps that are too far ahead, but accept those that are behind.
     pub fn now(&self, at: ClockReading) -> u64 {
-        at.wall.saturating_add_signed(median(&self.agreeing_offsets()))
+        at.wall.saturating_add_signed(self.offset_millis())
+    }
+
+    /// How far the cluster time is ahead of this node's clock.
+    pub fn offset_millis(&self) -> i64 {
+        median(&self.agreeing_offsets())
     }
 
     /// Returns the latest time that any node's clock shows, ignoring clocks that are too far from

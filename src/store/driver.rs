@@ -126,7 +126,7 @@ impl DurableTables {
     /// Cluster time in milliseconds since 1970: the time of day on which the nodes agree, even if
     /// the clock of this node is wrong.
     pub fn cluster_time_millis(&self) -> u64 {
-        self.core.lock().clock.now(self.read_clocks())
+        now_millis().saturating_add_signed(self.clock_offset_millis.load(Ordering::Relaxed))
     }
 
     /// Registers the channel on which a caller gets the result of its change. Returns the number
@@ -147,6 +147,7 @@ impl DurableTables {
             let mut core = self.core.lock();
             let checksums = self.checksums.read();
             core.handle(self.read_clocks(), &checksums, event, &mut out);
+            self.clock_offset_millis.store(core.clock.offset_millis(), Ordering::Relaxed);
             if core.has_due_notices(self.read_clocks()) {
                 self.tick_due.notify_one();
             }

@@ -81,7 +81,7 @@ mod restored_accounts;
 pub mod table_scan;
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
@@ -153,6 +153,8 @@ pub struct DurableTables {
     tables: Arc<TableRegistry>,
     arrival_listeners: ArrivalListeners,
     core: Mutex<DurableCore>,
+    /// A copy from `core`, whose lock each archived message would otherwise take.
+    clock_offset_millis: AtomicI64,
     checksums: Arc<RwLock<BucketChecksums>>,
     commit_handle: CommitHandle,
     runtime: Handle,
@@ -261,6 +263,7 @@ impl DurableTables {
                 tables,
                 arrival_listeners: ArrivalListeners::default(),
                 core: Mutex::new(core),
+                clock_offset_millis: AtomicI64::new(0),
                 checksums,
                 commit_handle,
                 runtime: Handle::current(),

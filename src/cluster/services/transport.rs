@@ -93,8 +93,10 @@ impl Message {
         encoded.expect("postcard can encode all fields").into()
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+    /// The body is not copied.
+    pub(crate) fn decode(bytes: &Bytes) -> Option<Self> {
         let ((number, topic, body), rest) = postcard::take_from_bytes(bytes).ok()?;
+        let body = bytes.slice_ref(body);
         let extras =
             if rest.is_empty() { Extras::default() } else { postcard::from_bytes(rest).ok()? };
         Some(Self { number, topic, body, extras })
@@ -289,7 +291,7 @@ pub(crate) fn handle_message(
     cluster: &Arc<Cluster>,
     from: NodeId,
     channel: u8,
-    body: &[u8],
+    body: &Bytes,
     is_fresh: bool,
 ) {
     let Some(message) = Message::decode(body) else {

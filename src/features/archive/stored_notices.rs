@@ -4,9 +4,9 @@
 //! The acknowledgement of the envelope says the same, but it also waits for the recipient's client.
 //! It is the fallback if a notice is lost.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
+use hashbrown::HashMap;
 use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;

@@ -43,7 +43,12 @@ use crate::requests::{decode, encode};
 use crate::store_health::StoreHealth;
 
 /// All requests about the log. Each kind has its own type of answer.
-const LOG: Service<LogRequest, Bytes> = Service::new(70, "archives", Codec::POSTCARD, Codec::BYTES);
+const LOG: Service<LogRequest, Bytes> = Service::new(
+    70,
+    "archives",
+    Codec { decode: LogRequest::decode, ..Codec::POSTCARD },
+    Codec::BYTES,
+);
 
 /// How often the state machine receives [`ReplicationEvent::Tick`].
 const TICK: Duration = Duration::from_millis(500);
@@ -782,7 +787,8 @@ impl ReplicatedLog {
     /// Appends all records in `batch` to the log, with a single sync. Then reports the result to
     /// the state machine, once for each entry of `batch`.
     fn write_batch(&self, batch: Vec<QueuedWrite>) {
-        let (mut records, mut received) = (Vec::new(), ReceivedRecords::new());
+        let count = batch.iter().map(|write| write.records.len()).sum();
+        let (mut records, mut received) = (Vec::with_capacity(count), ReceivedRecords::new());
         let (mut writes, mut flushed, mut bytes) = (Vec::new(), Vec::new(), 0);
         let accepted_max = self.policy.now().saturating_add(micros(AHEAD_MAX));
         for queued_write in batch {

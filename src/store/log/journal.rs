@@ -389,7 +389,7 @@ impl JournalWriter {
         let JournalFile { salt, file, bytes: journal_bytes, index, .. } = &*self.journal;
         let start = journal_bytes.load(Ordering::Relaxed);
         self.buffer.clear();
-        let mut value_ends = Vec::with_capacity(records.len());
+        let mut places = Vec::with_capacity(records.len());
         let mut rest = records.iter().peekable();
         while rest.peek().is_some() {
             encode_frame(&mut self.buffer, *salt, FrameKind::Records, |out| {
@@ -398,7 +398,11 @@ impl JournalWriter {
                     && let Some(OwnedRecord { owner, record }) = rest.next()
                 {
                     encode_group(out, owner, std::slice::from_ref(record));
-                    value_ends.push(out.len());
+                    // the value is the last part of its group, and is still in the processor's cache
+                    let value = record.value.as_deref();
+                    let value =
+                        value.map(|value| (start + (out.len() - value.len()) as u64, value));
+                    places.push(RecordPlace::new(record.id, value));
                 }
             });
         }
@@ -415,12 +419,7 @@ impl JournalWriter {
             return Err(error);
         }
         let mut index = index.write();
-        for (OwnedRecord { owner, record }, end) in records.iter().zip(value_ends) {
-            // the value is the last part of its group
-            let value = record.value.as_deref();
-            let value = value.map(|value| (start + (end - value.len()) as u64, value));
-            index.insert(owner, RecordPlace::new(record.id, value));
-        }
+        records.iter().zip(places).for_each(|(record, place)| index.insert(&record.owner, place));
         drop(index);
         journal_bytes.store(end, Ordering::Relaxed);
         Ok(())

@@ -526,6 +526,15 @@ impl LogRequest {
     ) -> Self {
         Self::Store(encode_records(records).into())
     }
+
+    /// Decodes a request, without copying the records of a [`Self::Store`].
+    pub(super) fn decode(bytes: Bytes) -> Option<Self> {
+        match postcard::from_bytes::<(u32, &[u8])>(&bytes) {
+            // the index of the variant
+            Ok((0, records)) => Some(Self::Store(bytes.slice_ref(records))),
+            _ => postcard::from_bytes(&bytes).ok(),
+        }
+    }
 }
 
 impl FetchedRecords {
@@ -715,6 +724,8 @@ mod tests {
             ("compare", LogRequest::Compare),
         ] {
             check_message(&mut wire_format, name, &request);
+            let decoded = LogRequest::decode(encode(&request)).expect("a request");
+            assert_eq!(encode(&decoded), encode(&request), "{name}");
         }
         let listed = ListedOwner { owner: owner.clone(), first: id, last: id, digest: 300 };
         let owners = ListedOwners { position, owners: vec![listed], next: Some(owner.clone()) };

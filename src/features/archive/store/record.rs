@@ -86,9 +86,14 @@ pub fn archive_id(id: RecordId) -> ArchiveId {
 /// Encodes an archived message (`record`) for the log. The result begins with `tag` as a
 /// little-endian `u32`. The message follows, encoded like a row of the durable table.
 pub fn encode_logged(tag: u32, record: &ArchiveRecord) -> Vec<u8> {
-    let mut value = Vec::with_capacity(ENCODING_BYTES + record.with.len() + record.message.len());
-    value.extend_from_slice(&tag.to_le_bytes());
-    record.append_to(value)
+    let bytes = ENCODING_BYTES + record.with.len() + record.message.len();
+    append_logged(Vec::with_capacity(bytes), tag, record)
+}
+
+/// Appends the result of [`encode_logged`] to `out`.
+pub(super) fn append_logged(mut out: Vec<u8>, tag: u32, record: &ArchiveRecord) -> Vec<u8> {
+    out.extend_from_slice(&tag.to_le_bytes());
+    record.append_to(out)
 }
 
 impl ArchiveEntry {

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use bytes::Bytes;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_store::log::record::{LogRecord, OwnedRecord};
@@ -15,7 +16,7 @@ use jabiru_xmpp::jid::BareJid;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-use crate::archive::store::record::{ArchiveRecord, encode_logged, record_id};
+use crate::archive::store::record::{ArchiveRecord, append_logged, record_id};
 
 /// The maximum total size of the waiting messages, in bytes. When the queue is full, messages are
 /// delivered without being archived, so that a failing disk does not stop conversations. This is an
@@ -66,16 +67,29 @@ impl ArchiveWrite {
         let id_bytes = imported_id.as_ref().map_or(0, |id| id.len() + 1);
         ENCODING_BYTES + self.owner.as_str().len() + with.len() + message.len() + id_bytes
     }
+}
 
-    /// Converts the message to a record of the log.
-    ///
-    /// `owner` is the archive's account or room, and must equal [`Self::owner`]. The caller
-    /// supplies it so that all records of one archive can share one `Arc`.
-    pub(super) fn to_logged(&self, owner: &Arc<str>) -> OwnedRecord {
-        let value = encode_logged(self.incarnation, &self.record);
-        let record = LogRecord { id: record_id(self.id), value: Some(value.into()) };
-        OwnedRecord { owner: Arc::clone(owner), record }
+/// Converts messages to records of the log, whose values share one allocation. The messages of an
+/// archive should follow each other, so that they share its name.
+pub(super) fn to_logged<'a>(
+    writes: impl Iterator<Item = &'a ArchiveWrite> + Clone,
+) -> Vec<OwnedRecord> {
+    let mut values = Vec::with_capacity(writes.clone().map(ArchiveWrite::bytes).sum());
+    let mut ends = Vec::new();
+    for write in writes.clone() {
+        values = append_logged(values, write.incarnation, &write.record);
+        ends.push(values.len());
     }
+    let (values, mut start) = (Bytes::from(values), 0);
+    let mut records: Vec<OwnedRecord> = Vec::with_capacity(ends.len());
+    for (write, end) in writes.zip(ends) {
+        let name = write.owner.as_str();
+        let known = records.last().map(|last| &last.owner).filter(|known| ***known == *name);
+        let owner = known.map_or_else(|| name.into(), Arc::clone);
+        let value = Some(values.slice(std::mem::replace(&mut start, end)..end));
+        records.push(OwnedRecord { owner, record: LogRecord { id: record_id(write.id), value } });
+    }
+    records
 }
 
 impl Default for ArchiveWriteQueue {
@@ -116,8 +130,8 @@ impl ArchiveWriteQueue {
     }
 
     /// Takes up to `bytes_max` bytes of messages from the front, but at least one message if there
-    /// is any. Call [`Self::finish`] once they are on disk.
-    pub(super) fn take(&self, bytes_max: usize) -> Vec<ArchiveWrite> {
+    /// is any. Also returns whether more are waiting. Call [`Self::finish`] once they are on disk.
+    pub(super) fn take(&self, bytes_max: usize) -> (Vec<ArchiveWrite>, bool) {
         let (mut waiting, mut bytes) = (self.waiting.lock(), 0);
         let first = waiting.writes.pop_front();
         bytes += first.as_ref().map_or(0, ArchiveWrite::bytes);
@@ -126,7 +140,8 @@ impl ArchiveWriteQueue {
             bytes <= bytes_max
         };
         let further = std::iter::from_fn(|| waiting.writes.pop_front_if(&mut fits));
-        first.into_iter().chain(further).collect()
+        let taken = first.into_iter().chain(further).collect();
+        (taken, !waiting.writes.is_empty())
     }
 
     /// Marks a batch as stored on disk, and frees its space in the queue. The batch has `count`
@@ -176,6 +191,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::archive::store::record::encode_logged;
     use crate::archive::store::storage::message_row;
 
     #[test]
@@ -201,7 +217,8 @@ mod tests {
         }
         let mut taken = Vec::new();
         while queue.waiting_count() > 0 {
-            let writes = queue.take(500);
+            let (writes, has_more) = queue.take(500);
+            assert_eq!(has_more, queue.waiting_count() > writes.len());
             taken.push(writes.iter().map(|write| write.record.message.len()).collect::<Vec<_>>());
             queue.finish(writes.len(), 0);
         }
@@ -221,10 +238,22 @@ mod tests {
     }
 
     #[test]
+    fn archive_writes_of_a_batch_keep_their_owners_and_values() {
+        let writes =
+            [("a@b", 3), ("a@b", 0), ("c@b", 200)].map(|(to, bytes)| test_write(to, bytes));
+        let records = to_logged(writes.iter());
+        assert_eq!(records.len(), writes.len());
+        for (OwnedRecord { owner, record }, write) in records.iter().zip(&writes) {
+            let value = encode_logged(write.incarnation, &write.record);
+            assert_eq!((&**owner, &record.value), (write.owner.as_str(), &Some(value.into())));
+        }
+    }
+
+    #[test]
     fn archive_write_takes_no_more_bytes_than_it_says() {
         for bytes in [0, 1, 100_000] {
             let write = test_write("juliet@example.org", bytes);
-            assert!(write.to_logged(&write.owner.as_str().into()).encoded_bytes() <= write.bytes());
+            assert!(to_logged([&write].into_iter())[0].encoded_bytes() <= write.bytes());
             let row = message_row(write.owner.as_str(), write.id, &write.record);
             assert!(row.size_bytes() <= write.bytes());
         }

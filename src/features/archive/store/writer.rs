@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 use crate::archive::metrics;
 use crate::archive::store::ArchiveStore;
 use crate::archive::store::storage::message_row;
-use crate::archive::store::write_queue::ArchiveWrite;
+use crate::archive::store::write_queue::{ArchiveWrite, to_logged};
 
 /// Maximum number of batches that are being written at the same time. At this limit, new messages
 /// wait and are then written together.
@@ -61,13 +61,17 @@ impl ArchiveStore {
     }
 
     async fn begin_batches(self: &Arc<Self>, begun: mpsc::Sender<RunningBatch>) {
-        let mut pace = Pace::default();
+        let (mut pace, mut is_behind) = (Pace::default(), false);
         // fails only if the other task has panicked, which ends the process
         while let Ok(place) = begun.reserve().await {
             self.write_queue.wait_for_entries().await;
-            // many tiny batches would take most of the CPU time
-            pace.wait().await;
-            let writes = self.write_queue.take(APPEND_BYTES_MAX);
+            // many tiny batches would take most of the CPU time, but one batch for each beat would
+            // limit the rate
+            if !is_behind {
+                pace.wait().await;
+            }
+            let writes;
+            (writes, is_behind) = self.write_queue.take(APPEND_BYTES_MAX);
             let (count, bytes) = (writes.len(), writes.iter().map(ArchiveWrite::bytes).sum());
             metrics::ARCHIVE_STORED.add(count);
             let mut owners = by_owner(writes);
@@ -79,12 +83,7 @@ impl ArchiveStore {
 
     /// Starts to append messages. The future returns all of them if that has failed.
     fn append(&self, owners: WritesByOwner) -> impl Future<Output = Vec<ArchiveWrite>> + use<> {
-        let mut records = Vec::with_capacity(owners.values().map(Vec::len).sum());
-        for (owner, writes) in &owners {
-            let owner = Arc::from(owner.as_str());
-            records.extend(writes.iter().map(|write| write.to_logged(&owner)));
-        }
-        let stored = self.storage.append(records);
+        let stored = self.storage.append(to_logged(owners.values().flatten()));
         async move {
             let writes = owners.into_values().flatten();
             if let Err(error) = stored.await {
