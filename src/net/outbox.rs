@@ -18,6 +18,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use jabiru_util::beat::BeatWakes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -381,6 +382,16 @@ impl<T> Outbox<T> {
         Ok(())
     }
 
+    /// Runs `push`, whose items need not be written before the next beat. They then share a write
+    /// with those that follow. An item that is added in the usual way takes them along at once.
+    pub fn unhurried(&self, wakes: &BeatWakes, push: impl FnOnce()) {
+        let Some(reader) = self.queue.lock().reader_waker.take() else { return push() };
+        // first, so that not even a panic leaves the reader asleep
+        wakes.wake(reader.clone());
+        push();
+        self.queue.lock().reader_waker.get_or_insert(reader);
+    }
+
     /// Starts holding back the items that are added with [`Self::push_or_hold`], so that the caller
     /// can first add older items with [`Self::push`]. Each call must be matched by one call of
     /// [`Self::release`].
@@ -611,6 +622,39 @@ impl<T> OutboxQueue<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[derive(Default)]
+    struct CountedWakes(AtomicUsize, Notify);
+
+    impl std::task::Wake for CountedWakes {
+        fn wake(self: Arc<Self>) {
+            self.0.fetch_add(1, Ordering::Relaxed);
+            self.1.notify_one();
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unhurried_items_wait_for_the_beat_or_for_another_item() {
+        let (outbox, wakes) = (Outbox::new(100), BeatWakes::default());
+        let push = |item: &'static str| outbox.push(item.into(), 0).expect("room");
+        for has_other_item in [false, false, true] {
+            let reader = Arc::new(CountedWakes::default());
+            let waker = Waker::from(Arc::clone(&reader));
+            let polled =
+                outbox.poll_take(&mut Context::from_waker(&waker), &mut VecDeque::new(), 1);
+            assert!(polled.is_pending());
+            outbox.unhurried(&wakes, || push("a"));
+            outbox.unhurried(&wakes, || push("b"));
+            assert_eq!(reader.0.load(Ordering::Relaxed), 0);
+            if has_other_item {
+                push("c");
+                assert_eq!(reader.0.load(Ordering::Relaxed), 1);
+            }
+            let woken = tokio::time::timeout(Duration::from_millis(12), reader.1.notified());
+            woken.await.expect("within a beat");
+            assert_eq!(take(&outbox), if has_other_item { "a b c" } else { "a b" });
+        }
+    }
 
     fn take(outbox: &Outbox<u8>) -> String {
         let mut batch = VecDeque::new();

@@ -2,7 +2,13 @@
 //! all tasks share their writes, and those of all nodes their disk syncs. Clocks that differ only
 //! make that less efficient.
 
+use std::sync::Arc;
+use std::task::Waker;
 use std::time::{Duration, Instant, SystemTime};
+
+use parking_lot::Mutex;
+
+use crate::supervision::spawn;
 
 /// The time between two beats. An acknowledgement to a client waits for up to two of them: for the
 /// archive, and for the session's backup node.
@@ -55,6 +61,31 @@ impl Pace {
         };
         self.last = Some(now + pause);
         pause
+    }
+}
+
+/// Wakes tasks on the beat, so that each does the work of a whole beat at once. It keeps wakers for
+/// one beat at most.
+#[derive(Debug, Default)]
+pub struct BeatWakes(Arc<Mutex<(Vec<Waker>, Pace)>>);
+
+impl BeatWakes {
+    /// Wakes a task on the next beat; after a quiet time, without a pause. Needs a runtime.
+    pub fn wake(&self, waker: Waker) {
+        let pause = {
+            let (wakers, pace) = &mut *self.0.lock();
+            wakers.push(waker);
+            (wakers.len() == 1).then(|| pace.pause())
+        };
+        let Some(pause) = pause else { return };
+        let waiting = Arc::clone(&self.0);
+        spawn(async move {
+            if !pause.is_zero() {
+                tokio::time::sleep(pause).await;
+            }
+            let wakers = std::mem::take(&mut waiting.lock().0);
+            wakers.into_iter().for_each(Waker::wake);
+        });
     }
 }
 

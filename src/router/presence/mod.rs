@@ -18,6 +18,7 @@ use jabiru_session_manager::contacts::PresenceContacts;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
 use jabiru_session_manager::server_events::{EventKind, ServerEvent};
 use jabiru_session_manager::session::{BoundSession, CONTINUED, DIRECTED_MAX, SessionNumber};
+use jabiru_util::beat::BeatWakes;
 use jabiru_xmpp::circular::Circular;
 use jabiru_xmpp::error::StanzaCondition;
 use jabiru_xmpp::jid::{BareJid, FullJid, Jid};
@@ -46,6 +47,8 @@ pub struct Presence {
     /// For each session that has just become available, the sessions with which it has exchanged
     /// presence.
     presence_exchanges: DashMap<SessionNumber, PresenceExchange, DefaultHashBuilder>,
+    /// Wakes the connections that have presence of contacts to write.
+    wakes: BeatWakes,
 }
 
 impl Presence {
@@ -55,6 +58,7 @@ impl Presence {
             modules: Arc::clone(modules),
             nodes_to_announce_to: Mutex::default(),
             presence_exchanges: DashMap::default(),
+            wakes: BeatWakes::default(),
         })
     }
 
@@ -318,9 +322,17 @@ impl Presence {
     }
 
     /// Writes presence from a session of the node `sender` to the available sessions that `accounts`
-    /// have on this node.
+    /// have on this node. On a busy node, a client gets the presence of other accounts on the beat,
+    /// because a write to a socket costs more than all the rest.
     pub(crate) fn write_to_accounts(&self, sender: NodeId, stanza: &Stanza, accounts: &[Jid]) {
-        let write = |session: &BoundSession, bytes| self.router.write_to_session(session, bytes);
+        let from = stanza.from.as_ref().map(Jid::bare_str);
+        let write = |session: &BoundSession, bytes| {
+            let push = || self.router.write_to_session(session, bytes);
+            match from == Some(session.jid.as_jid().bare_str()) {
+                true => push(),
+                false => session.outbox().unhurried(&self.wakes, push),
+            }
+        };
         self.write_to_accounts_with(sender, stanza, accounts, write);
     }
 
