@@ -5,8 +5,9 @@
 //! `scripts/bench peers` builds what is needed and runs all parts. Arguments select some of them:
 //! `default`, `chat`, `chat-managed`, `chat-tls`, `latency`, `login`, `component`, `memory`, `memory-tls`,
 //! `across`, `presence`, `storm`, `resumption`, `both-cores`, `growth`, `archive`, `quiet`.
-//! `default-nodes` compares three nodes with nine. `day` is a mixed load. It takes 90 minutes and
-//! 16 GB of memory, and runs only if it is named.
+//! `default-nodes` compares three nodes with nine, `default-calls` counts system calls, and
+//! `default-tasks` gives the CPU time of single threads and tasks.
+//! `day` is a mixed load. It takes 90 minutes and 16 GB of memory, and runs only if it is named.
 //! `room`, `publish` and `members` measure groups, with archives.
 //! `failover`, `mirroring` and `sleeping` measure the backups of sessions.
 //! With archives, for applications: `api`, `webhooks`, `unused`.
@@ -35,6 +36,8 @@ mod applications;
 mod archive;
 #[path = "peers/backups.rs"]
 mod backups;
+#[path = "peers/bare.rs"]
+mod bare;
 #[path = "peers/database.rs"]
 mod database;
 #[path = "peers/database_sizes.rs"]
@@ -59,6 +62,8 @@ mod quiet;
 mod resumption;
 #[path = "peers/server.rs"]
 mod server;
+#[path = "peers/single_tasks.rs"]
+mod single_tasks;
 #[path = "peers/table.rs"]
 mod table;
 #[path = "peers/with_postgres.rs"]
@@ -325,6 +330,8 @@ fn main() {
         ("memory-tls", |setup, table| memory(setup, true, table)),
         ("default", default::default),
         ("default-nodes", default::nodes),
+        ("default-calls", default::calls),
+        ("default-tasks", single_tasks::shares),
         ("day", day::day),
         ("across", across),
         ("presence", presence),

@@ -1,11 +1,14 @@
 //! Measures the cluster as people run it: three nodes, archives, and clients with stream management.
-//! Beside it run the same without archives, and ejabberd without archives and with PostgreSQL.
+//! Beside it run the same without archives, ejabberd without archives and with PostgreSQL, and bare
+//! nodes as the floor.
 
-use std::collections::BTreeMap;
-use std::fs;
+use std::process::Command;
+use std::thread;
+use std::time::Duration;
 
 use serde_json::Value;
 
+use crate::bare::BareNodes;
 use crate::database::measure_archived;
 use crate::ours::{self, Ours};
 use crate::server::Service;
@@ -13,45 +16,55 @@ use crate::table::Table;
 use crate::with_postgres::Database;
 use crate::{CHAT_USERS, Setup};
 
-const NODES: usize = 3;
+pub const NODES: usize = 3;
 
-/// The name, the subcommand and the options of each load, and whether ejabberd can archive that much.
-const LOADS: [(&str, &str, &[&str], bool); 3] = [
-    ("saturated", "chat", &[], true),
-    ("2,000 a second", "rate", &["--rate", "2000"], false),
-    ("500 a second", "rate", &["--rate", "500"], true),
-];
+/// A load: its name, and the subcommand and the options of the load generator.
+pub type Load = (&'static str, &'static str, &'static [&'static str]);
 
-/// The threads that a node has only once, and that take part in each message.
-const SINGLE_THREADS: [&str; 2] = ["cluster", "archive log"];
+/// Each pair has one message under way.
+pub const SATURATED: Load = ("saturated", "chat", &[]);
+
+/// Messages share reads and writes, so the kernel takes little, and the server's own work shows.
+pub const BURSTS: Load = ("saturated, in bursts of 16", "chat", &["--window", "16"]);
+
+const BUSY: Load = ("2,000 a second", "rate", &["--rate", "2000"]);
+const CALM: Load = ("500 a second", "rate", &["--rate", "500"]);
+
+/// The options of all loads.
+pub const OPTIONS: &[&str] = &["--managed", "--warm", "1", "--seconds", "3"];
 
 /// Runs the part `default`.
 pub fn default(_: &Setup, table: &mut Table) {
     let setup = &Setup { has_archives: false, ..Setup::new() };
     let archiving = Ours::start_with(setup.placements(NODES), ours::ARCHIVES);
     let before = Ours::start_before(setup.placements(NODES), ours::ARCHIVES);
-    let plain = setup.ours(NODES);
-    let mut accounts = 0..;
-    let mut measure = |service: &dyn Service, (_, subcommand, options, _): (_, _, &[&str], _)| {
-        let args = [&["--managed", "--warm", "1", "--seconds", "3"], options].concat();
-        // new accounts, whose archives are empty
-        setup.load_with_accounts(accounts.next().expect("a number"), subcommand, service, &args)
-    };
-    let (theirs, database) = (setup.ejabberd(NODES, setup.folder.path()), Database::start(setup));
+    let (plain, theirs) = (setup.ours(NODES), setup.ejabberd(NODES, setup.folder.path()));
+    let mut services: Vec<(&str, &dyn Service)> = vec![(archiving.name(), &archiving)];
+    services.extend(before.iter().map(|before| (before.name(), before as &dyn Service)));
+    services.push(("Jabiru without archives", &*plain));
+    services.push(("ejabberd without archives", &*theirs));
+    let database = Database::start(setup);
     let in_database = database.ejabberd(setup, NODES);
+    let floors = [true, false].map(|has_disks| BareNodes::start(setup, NODES, has_disks));
+    let mut accounts = 0..;
     for _ in 0..setup.runs {
-        for load @ (name, .., can_ejabberd_archive) in LOADS {
-            let times = thread_times(&archiving);
-            add(table, name, archiving.name(), &measure(&archiving, load));
-            add_threads(table, name, &times, &thread_times(&archiving));
-            if let Some(before) = &before {
-                add(table, name, before.name(), &measure(before, load));
+        for load @ (_, subcommand, options) in [SATURATED, BURSTS, BUSY, CALM] {
+            let args = [OPTIONS, options].concat();
+            let mut measure = |service: &dyn Service| {
+                // new accounts, whose archives are empty
+                let accounts = accounts.next().expect("a number");
+                setup.load_with_accounts(accounts, subcommand, service, &args)
+            };
+            for (name, service) in &services {
+                add(table, load, name, &measure(*service));
             }
-            add(table, name, "Jabiru without archives", &measure(&*plain, load));
-            add(table, name, "ejabberd without archives", &measure(&*theirs, load));
-            if can_ejabberd_archive {
-                let results = measure_archived(&in_database, "archive", |one| measure(one, load));
-                add(table, name, "ejabberd with PostgreSQL", &results);
+            // the other loads are more than it can archive
+            if [SATURATED, CALM].contains(&load) {
+                let results = measure_archived(&in_database, "archive", measure);
+                add(table, load, "ejabberd with PostgreSQL", &results);
+            }
+            for floor in &floors {
+                add(table, load, floor.name(), &floor.load(setup, subcommand, CHAT_USERS, &args));
             }
         }
     }
@@ -60,52 +73,62 @@ pub fn default(_: &Setup, table: &mut Table) {
 /// Runs the part `default-nodes`: three nodes and nine, with as many people on each.
 pub fn nodes(setup: &Setup, table: &mut Table) {
     for _ in 0..setup.runs {
-        for nodes in [NODES, 3 * NODES] {
+        for (nodes, name) in [(NODES, "saturated, 3 nodes"), (3 * NODES, "saturated, 9 nodes")] {
+            let (load, users) = ((name, "chat", &[][..]), CHAT_USERS * nodes / NODES);
             // one cluster at a time: idle nodes would disturb the other one
+            let floor = BareNodes::start(setup, nodes, true);
+            add(table, load, floor.name(), &floor.load(setup, "chat", users, OPTIONS));
+            drop(floor);
             let ours = Ours::start_with(setup.placements(nodes), ours::ARCHIVES);
-            let users = (CHAT_USERS * nodes / NODES).to_string();
-            setup.load("register", &ours, false, &["--users", &users]);
-            let args = ["--users", &users, "--managed", "--warm", "1", "--seconds", "4"];
-            let results = setup.load("chat", &ours, false, &args);
-            add(table, LOADS[0].0, &format!("{nodes} nodes"), &results);
+            let users = ["--users", &users.to_string()];
+            setup.load("register", &ours, false, &users);
+            let results = setup.load("chat", &ours, false, &[&users, OPTIONS].concat());
+            add(table, load, ours.name(), &results);
         }
     }
 }
 
-fn add(table: &mut Table, load: &str, service: &str, results: &Value) {
+/// Runs the part `default-calls`: the system calls of all nodes for a message, at 2,000 a second.
+pub fn calls(setup: &Setup, table: &mut Table) {
+    let ours = Ours::start_with(setup.placements(NODES), ours::ARCHIVES);
+    let floors = [true, false].map(|has_disks| BareNodes::start(setup, NODES, has_disks));
+    let (name, subcommand, options) = BUSY;
+    let args = [OPTIONS, options].concat();
+    let users = ["--users", &CHAT_USERS.to_string()];
+    setup.load("register", &ours, false, &users);
+    let mut add = |service: &dyn Service, load: &dyn Fn() -> Value| {
+        let pids = service.pids();
+        let counting = thread::spawn(move || calls_in_a_second(&pids));
+        let rate = load()["messages_a_second"].as_f64().expect("a figure");
+        let calls = counting.join().expect("perf counts") / rate;
+        table.add(&format!("{name}, system calls for a message"), service.name(), &calls.into());
+    };
+    for _ in 0..setup.runs {
+        add(&ours, &|| setup.load(subcommand, &ours, false, &[&users, &args[..]].concat()));
+        for floor in &floors {
+            add(floor, &|| floor.load(setup, subcommand, CHAT_USERS, &args));
+        }
+    }
+}
+
+/// Waits until a load of [`OPTIONS`] is under way, and counts.
+fn calls_in_a_second(pids: &[u32]) -> f64 {
+    thread::sleep(Duration::from_secs(2));
+    let pids = pids.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
+    let mut perf = Command::new("perf");
+    perf.args(["stat", "-x,", "-e", "raw_syscalls:sys_enter", "--timeout", "1000", "-p", &pids]);
+    let report = String::from_utf8(perf.output().expect("perf starts").stderr).expect("text");
+    let count = report.split(',').next().and_then(|count| count.parse().ok());
+    count.unwrap_or_else(|| panic!("perf cannot count system calls: {report}"))
+}
+
+fn add(table: &mut Table, (load, subcommand, _): Load, service: &str, results: &Value) {
     let cost = 1e6 / results["messages_a_cpu_second"].as_f64().expect("a figure");
     table.add(&format!("{load}, CPU seconds for a million messages"), service, &cost.into());
-    if load != LOADS[0].0 {
+    if subcommand == "rate" {
         table.add(&format!("{load}, delivery, p99 ms"), service, &results["p99_milliseconds"]);
         let row = format!("{load}, acknowledgement, p99 ms");
         table.add(&row, service, &results["ack_p99_milliseconds"]);
     }
     table.check_delivery(service, results);
-}
-
-/// The CPU time of the threads of all nodes, by their names.
-fn thread_times(service: &dyn Service) -> BTreeMap<String, f64> {
-    let mut times = BTreeMap::new();
-    for pid in service.pids() {
-        for thread in fs::read_dir(format!("/proc/{pid}/task")).expect("a process").flatten() {
-            // a thread may end at any time
-            let read = |file| fs::read_to_string(thread.path().join(file)).unwrap_or_default();
-            let nanos = read("schedstat").split(' ').next().and_then(|time| time.parse().ok());
-            *times.entry(read("comm").trim().to_owned()).or_default() += nanos.unwrap_or(0.0);
-        }
-    }
-    times
-}
-
-fn add_threads(
-    table: &mut Table,
-    load: &str,
-    before: &BTreeMap<String, f64>,
-    after: &BTreeMap<String, f64>,
-) {
-    let all = after.values().sum::<f64>() - before.values().sum::<f64>();
-    for thread in SINGLE_THREADS {
-        let share = 100.0 * (after[thread] - before[thread]) / all;
-        table.add(&format!("{load}, percent in the thread `{thread}`"), "Jabiru", &share.into());
-    }
 }

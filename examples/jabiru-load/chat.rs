@@ -63,8 +63,8 @@ pub struct Chat {
     /// With `--managed`: do not ask for streams that can be resumed.
     #[arg(long, requires = "managed")]
     pub without_resumption: bool,
-    /// Connect to `jabiru-load relay` instead of a server.
-    #[arg(long, conflicts_with = "managed")]
+    /// Connect to `jabiru-load relay` instead of a server; with `--managed`, to `jabiru-load bare-node`.
+    #[arg(long)]
     pub bare: bool,
 }
 
@@ -328,7 +328,7 @@ pub async fn send_at_rate(
 }
 
 /// Connects all clients of a chat, and makes them available. With `--bare`, the clients only
-/// connect to the relay.
+/// connect to the relay or the bare nodes.
 pub async fn connect_clients(target: &Target, chat: &Chat) -> anyhow::Result<Vec<Client>> {
     let count = target.users / 2 * 2;
     if !chat.bare {
@@ -346,9 +346,14 @@ pub async fn connect_clients(target: &Target, chat: &Chat) -> anyhow::Result<Vec
     let mut clients = Vec::new();
     for number in 0..count {
         let mut tcp = dialer.dial(number, 0).await?;
-        tcp.write_all(&(number as u64 / 2).to_be_bytes()).await?;
-        let jid = dialer.jid(number);
-        clients.push(Client { jid, ..Client::new(Socket::Plain(tcp)) });
+        // the relay wants to know the pair
+        tcp.write_u64(if chat.managed { number } else { number / 2 } as u64).await?;
+        let (jid, is_managed) = (dialer.jid(number), chat.managed);
+        let mut client = Client { jid, is_managed, ..Client::new(Socket::Plain(tcp)) };
+        if is_managed {
+            client.read_until("ready").await?;
+        }
+        clients.push(client);
     }
     Ok(clients)
 }

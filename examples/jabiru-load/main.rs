@@ -21,6 +21,7 @@ mod account;
 mod application;
 mod archive;
 mod audience;
+mod bare_node;
 mod broadcast;
 mod chat;
 mod client;
@@ -289,17 +290,25 @@ enum Command {
         #[arg(long, default_value = "127.0.0.1:5999")]
         listen: SocketAddr,
     },
+    /// Be one of several nodes that only pass on and acknowledge the messages of clients with
+    /// `--bare --managed`: the least that any cluster could cost on this machine.
+    BareNode {
+        #[command(flatten)]
+        options: bare_node::Options,
+    },
 }
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
     // if this fails, the first connection beyond the limit reports an error
     let _ = rlimit::increase_nofile_limit(u64::MAX);
-    // the runtime checks the sockets after each step of a task, so that the arrival of a message is
-    // timed at once
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().event_interval(1).enable_all().build();
-    let result = runtime.map_err(anyhow::Error::from).and_then(|runtime| {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    if !matches!(cli.what, Command::BareNode { .. }) {
+        // the runtime checks the sockets after each step of a task, so that the arrival of a message
+        // is timed at once
+        runtime.event_interval(1);
+    }
+    let result = runtime.enable_all().build().map_err(anyhow::Error::from).and_then(|runtime| {
         runtime.block_on(async {
             match cli.what {
                 Command::Register { target } => sessions::register(&target).await,
@@ -339,6 +348,7 @@ fn main() -> ExitCode {
                 Command::Day { target, options } => day::day(&target, &options).await,
                 Command::Sleep { target } => sleep::sleep(&target).await,
                 Command::Relay { listen } => relay::serve(listen).await,
+                Command::BareNode { options } => bare_node::serve(options).await,
             }
         })
     });

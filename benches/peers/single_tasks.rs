@@ -1,0 +1,74 @@
+//! Measures which share of a busy node's CPU time goes to each thread and task that exists only
+//! once. The largest share limits how many cores the node can use.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+
+use crate::Setup;
+use crate::default::{BURSTS, NODES, OPTIONS, SATURATED};
+use crate::ours::{self, Ours};
+use crate::server::Service;
+use crate::table::Table;
+
+/// The nodes divide their work as on a machine with so many cores.
+const WORKERS: &str = "16";
+
+/// The threads that run tasks, of which there are many.
+const POOL_THREADS: &str = "thread `tokio";
+
+/// Smaller shares are left out, in percent.
+const SHARE_MIN: f64 = 1.0;
+
+/// CPU seconds of all nodes together, by the name of a thread or task.
+type Times = BTreeMap<String, f64>;
+
+/// Runs the part `default-tasks`.
+pub fn shares(setup: &Setup, table: &mut Table) {
+    let mut placements = setup.placements(NODES);
+    placements.iter_mut().for_each(|placement| placement.set("TOKIO_WORKER_THREADS", WORKERS));
+    let ours = Ours::start_with(placements, ours::ARCHIVES);
+    let mut accounts = 0..;
+    for (load, subcommand, options) in [SATURATED, BURSTS] {
+        let mut runs: Vec<Times> = Vec::new();
+        for accounts in accounts.by_ref().take(setup.runs) {
+            let before = times(&ours);
+            let args = [OPTIONS, options].concat();
+            let results = setup.load_with_accounts(accounts, subcommand, &ours, &args);
+            table.check_delivery(ours.name(), &results);
+            let mut used = times(&ours);
+            used.iter_mut().for_each(|(name, time)| *time -= before.get(name).unwrap_or(&0.0));
+            let threads = used.iter().filter(|(name, _)| name.starts_with("thread"));
+            let all: f64 = threads.map(|(_, time)| time).sum();
+            used.retain(|name, _| !name.starts_with(POOL_THREADS));
+            runs.push(used.into_iter().map(|(name, time)| (name, 100.0 * time / all)).collect());
+        }
+        let large = runs.iter().flatten().filter(|(_, share)| **share >= SHARE_MIN);
+        for name in large.map(|(name, _)| name).collect::<BTreeSet<_>>() {
+            for share in runs.iter().map(|run| run.get(name).copied().unwrap_or(0.0)) {
+                table.add(&format!("{load}, percent in the {name}"), ours.name(), &share.into());
+            }
+        }
+    }
+}
+
+fn times(ours: &Ours) -> Times {
+    let mut times = Times::new();
+    for node in &ours.nodes.list {
+        for thread in fs::read_dir(format!("/proc/{}/task", node.id())).expect("it runs").flatten()
+        {
+            // a thread may end at any time
+            let read = |file| fs::read_to_string(thread.path().join(file)).unwrap_or_default();
+            let nanos = read("schedstat").split(' ').next().and_then(|time| time.parse().ok());
+            let time = times.entry(format!("thread `{}`", read("comm").trim())).or_default();
+            *time += nanos.unwrap_or(0.0) / 1e9;
+        }
+        for line in node.http("/metrics").lines() {
+            let task = line.strip_prefix("jabiru_task_cpu_seconds{task=\"");
+            if let Some((name, seconds)) = task.and_then(|task| task.split_once("\"} ")) {
+                let seconds: f64 = seconds.parse().expect("a figure");
+                *times.entry(format!("task `{name}`")).or_default() += seconds;
+            }
+        }
+    }
+    times
+}
