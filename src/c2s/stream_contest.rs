@@ -19,10 +19,12 @@ use tokio::time::sleep;
 use crate::listener::C2sListener;
 use crate::stream_search::{ANSWER_TIME_MAX, Purpose, StreamTaking};
 
-/// Sent by the node of the earlier session to that of the later one.
+/// Sent by the node of the earlier session to that of the later one. Two nodes that meet again often
+/// open two links and close one, and a request that was lost with it must not wait for its deadline.
 const CONTEST: Service<Challenge, Verdict> =
     Service::new(128, "two sessions of one stream", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(ANSWER_TIME_MAX.saturating_add(SETTLE_TIME_MAX))
+        .repeatable()
         .since(Capability::SessionBackups.since());
 
 /// Pause before the rows are compared again, if nothing was decided. This is an unmeasured default.
@@ -49,9 +51,12 @@ enum Verdict {
 impl C2sListener {
     pub(super) fn serve_stream_contest(self: &Arc<Self>) {
         self.sessions.set_arbiter(Arc::<Self>::downgrade(self));
-        self.cluster.serve_async(CONTEST, self, async |listener, challenge| {
-            listener.judge(challenge).await
-        });
+        self.cluster.serve_in_queue(
+            CONTEST,
+            (self, &self.router.account_queues),
+            |challenge| &challenge.id,
+            async |listener, challenge| listener.judge(challenge).await,
+        );
     }
 
     async fn judge(&self, Challenge { id, challenger, rank, rival }: Challenge) -> Verdict {

@@ -301,9 +301,11 @@ impl C2sListener {
 
     /// Asks the node `owner` to hand a stream over.
     pub(super) async fn take_stream(&self, owner: NodeId, taking: &StreamTaking) -> bool {
+        // a merge has less time than the deadline, and its sessions are ended if it fails
+        let service = if taking.purpose == Purpose::Merge { TAKE.repeatable() } else { TAKE };
         match owner == self.cluster.me().id {
             true => self.give_stream(taking).await,
-            false => self.cluster.call(TAKE, owner, taking).await == Ok(true),
+            false => self.cluster.call(service, owner, taking).await == Ok(true),
         }
     }
 

@@ -31,7 +31,7 @@ impl Alarm {
         AsyncFd::with_interest(timer, Interest::READABLE).map(Self)
     }
 
-    /// Waits until `time`. Lets other tasks run even if that has passed. Cancel safe.
+    /// Waits until `time`. Cancel safe.
     pub(super) async fn wait_until(&mut self, time: Instant) -> io::Result<()> {
         loop {
             // zero would turn the timer off

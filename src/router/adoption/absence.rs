@@ -99,10 +99,17 @@ impl Drop for GapHold {
 /// The sessions that are merged with another one of the same stream.
 #[derive(Debug, Default)]
 struct Merges {
-    /// The sender is dropped when the session is merged or ended.
-    awaited: HashMap<SessionNumber, (GapHold, watch::Sender<()>)>,
+    awaited: HashMap<SessionNumber, AwaitedMerge>,
     /// For reports that come after the merge.
     done: HashMap<SessionNumber, Instant>,
+}
+
+#[derive(Debug)]
+struct AwaitedMerge {
+    hold: GapHold,
+    /// Dropped when the session is merged or ended.
+    end: watch::Sender<()>,
+    since: Instant,
 }
 
 #[derive(Debug)]
@@ -421,7 +428,7 @@ impl Absences {
     /// Waits until the session `number` is merged or ended, if a report demands that. Returns whether
     /// one does.
     pub async fn wait_for_merge(&self, number: SessionNumber) -> bool {
-        let end = self.merges.lock().awaited.get(&number).map(|(_, end)| end.subscribe());
+        let end = self.merges.lock().awaited.get(&number).map(|merge| merge.end.subscribe());
         let Some(mut end) = end else { return false };
         let _ = end.changed().await;
         true
@@ -507,6 +514,7 @@ impl Absences {
         log_ended(from, ended_count);
         self.router.services().for_each(|service| service.sessions_were_given_up(from, &going_on));
         self.demand_merges(from, unmerged, report.time);
+        self.router.presence.catch_up_with(from, report.time);
     }
 
     /// Ends those of `sessions` that were not merged within the last `time`, and are not merged soon.
@@ -521,7 +529,8 @@ impl Absences {
         for session in sessions {
             let number = session.number;
             if merges.done.get(&number).is_none_or(|at| at.elapsed() > time) {
-                let wait = || (GapHold::new(session), watch::Sender::new(()));
+                let (end, since) = (watch::Sender::new(()), Instant::now());
+                let wait = || AwaitedMerge { hold: GapHold::new(session), end, since };
                 merges.awaited.entry(number).or_insert_with(wait);
                 numbers.push(number);
             }
@@ -529,9 +538,13 @@ impl Absences {
         drop(merges);
         spawn(async move {
             sleep(MERGE_TIME_MAX).await;
-            let awaited =
-                numbers.iter().filter_map(|number| this.merges.lock().awaited.remove(number));
-            log_ended(node, awaited.filter(|(hold, _)| this.end(&hold.session)).count());
+            let overdue = numbers.iter().filter_map(|number| {
+                let awaited = &mut this.merges.lock().awaited;
+                // the session may have been merged, and now wait for the merge of a later absence
+                let is_overdue = awaited.get(number)?.since.elapsed() >= MERGE_TIME_MAX;
+                is_overdue.then(|| awaited.remove(number))?
+            });
+            log_ended(node, overdue.filter(|merge| this.end(&merge.hold.session)).count());
         });
     }
 

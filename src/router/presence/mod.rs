@@ -9,6 +9,7 @@ mod size;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
 use dashmap::DashMap;
@@ -44,6 +45,8 @@ pub struct Presence {
     /// Nodes that wait for the presence of this node's sessions. This node sends the presence to
     /// each of them as soon as it accepts that node as a cluster member.
     nodes_to_announce_to: Mutex<BTreeSet<NodeId>>,
+    /// When this node has last asked each member for the presence of its sessions.
+    asked_at: Mutex<BTreeMap<NodeId, Instant>>,
     /// For each session that has just become available, the sessions with which it has exchanged
     /// presence.
     presence_exchanges: DashMap<SessionNumber, PresenceExchange, DefaultHashBuilder>,
@@ -57,6 +60,7 @@ impl Presence {
             router: router.clone(),
             modules: Arc::clone(modules),
             nodes_to_announce_to: Mutex::default(),
+            asked_at: Mutex::default(),
             presence_exchanges: DashMap::default(),
             wakes: BeatWakes::default(),
         })

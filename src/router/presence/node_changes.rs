@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use jabiru_cluster::ephemeral_rows::SessionRow;
@@ -35,12 +36,30 @@ impl Presence {
     /// Asks a node that has become a member for the presence of its sessions. This node's sessions
     /// have not seen them yet, or were told that they are offline.
     pub(crate) fn meet_node(&self, node: NodeId) {
-        let header = EnvelopeHeader::new(EnvelopeCommand::ResendPresence, 1);
-        self.modules.cluster.deliver(node, header.pack(&Bytes::new()));
+        self.ask_for_presence(node);
         self.router.privileged_hooks().for_each(|hooks| hooks.node_needs_presence(node));
         if self.nodes_to_announce_to.lock().remove(&node) {
             self.resend_presence_to(node);
         }
+    }
+
+    /// Asks for the presence that `node` has not sent while it took this node for lost, which was for
+    /// the last `time`. Does nothing if this node has lost `node` too: [`Self::meet_node`] asks then.
+    pub(crate) fn catch_up_with(&self, node: NodeId, time: Duration) {
+        let is_due = self.asked_at.lock().get(&node).is_some_and(|at| at.elapsed() > time);
+        if is_due && self.router.node_changes.is_known(node) {
+            self.ask_for_presence(node);
+        }
+    }
+
+    fn ask_for_presence(&self, node: NodeId) {
+        let members = self.modules.cluster.members();
+        let mut asked_at = self.asked_at.lock();
+        asked_at.retain(|other, _| members.contains(*other));
+        asked_at.insert(node, Instant::now());
+        drop(asked_at);
+        let header = EnvelopeHeader::new(EnvelopeCommand::ResendPresence, 1);
+        self.modules.cluster.deliver(node, header.pack(&Bytes::new()));
     }
 
     /// Sends the presence of this node's sessions to the node `to`, which has asked for it. If `to`

@@ -79,6 +79,21 @@ fn session_without_a_copy_is_ended_if_it_has_missed_a_message() {
 }
 
 #[test]
+fn session_without_a_copy_gets_the_presence_that_it_has_missed() {
+    let nodes = start(2, "");
+    let mut phone = Raw::direct(&nodes.list[0]);
+    phone.bind("romeo", "r0m30", "phone");
+    phone.send(b"<presence/>");
+    let mut juliet = juliet(&nodes, 1);
+    phone.read_until("from='juliet@localhost/");
+    freeze(&nodes, 0);
+    juliet.send(b"<presence><status>waiting</status></presence>");
+    juliet.read_until("<status>waiting</status>");
+    nodes.list[0].signal("-CONT");
+    phone.read_until("<status>waiting</status>");
+}
+
+#[test]
 fn session_is_ended_for_good_if_it_has_missed_a_roster_change() {
     let nodes = start(2, "");
     let mut romeo = romeo(&nodes);
