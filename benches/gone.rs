@@ -84,8 +84,13 @@ struct Cluster {
 const USERS: [&str; 2] = ["asks", "answers"];
 
 fn start_jabiru(count: usize) -> Cluster {
+    start_jabiru_with(count, "")
+}
+
+/// `extra` is appended to the configuration of each node.
+fn start_jabiru_with(count: usize, extra: &str) -> Cluster {
     let network = TestNetwork::build(count);
-    let ours = Ours::start(network.placements());
+    let ours = Ours::start_with(network.placements(), extra);
     USERS.iter().for_each(|name| ours.nodes.account(name, name));
     Cluster { service: Box::new(ours), network }
 }

@@ -7,7 +7,7 @@
 //! `across`, `presence`, `storm`, `resumption`, `both-cores`, `growth`, `archive`, `quiet`.
 //! `default-nodes` compares three nodes with nine, `default-calls` counts system calls, and
 //! `default-tasks` gives the CPU time of single threads and tasks.
-//! `day` is a mixed load. It takes 90 minutes and 16 GB of memory, and runs only if it is named.
+//! `day` is a mixed load. It takes two hours and 16 GB of memory, and runs only if it is named.
 //! `room`, `publish` and `members` measure groups, with archives.
 //! `failover`, `mirroring` and `sleeping` measure the backups of sessions.
 //! With archives, for applications: `api`, `webhooks`, `unused`.
@@ -528,9 +528,13 @@ fn presence(setup: &Setup, table: &mut Table) {
     register_accounts(setup, &services, 1_001, 1);
     for _ in 0..setup.runs {
         for service in &services {
-            let results = setup.load("presence", service.as_ref(), false, &["--users", "1001"]);
-            let row = "presence to 1,000 contacts on three nodes, seen a CPU second";
-            table.add(row, service.name(), &results["seen_a_cpu_second"]);
+            for (pace, changes, pause) in [("", "100", "0"), (", one at a time", "30", "120")] {
+                let args = ["--users", "1001", "--changes", changes, "--pause", pause];
+                let results = setup.load("presence", service.as_ref(), false, &args);
+                let row =
+                    format!("presence to 1,000 contacts on three nodes{pace}, seen a CPU second");
+                table.add(&row, service.name(), &results["seen_a_cpu_second"]);
+            }
         }
     }
 }

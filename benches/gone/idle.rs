@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::Cluster;
 use crate::cpu_time::cpu_time;
+use crate::ours::ARCHIVES;
 use crate::prosody::Prosody;
 use crate::server::Service;
 use crate::support;
@@ -31,7 +32,7 @@ pub(crate) fn idle(folder: &Path) {
         let folder = folder.join(count.to_string());
         fs::create_dir(&folder).expect("writable");
         for Cluster { service, network } in
-            [crate::start_jabiru(count), crate::start_ejabberd(count, &folder)]
+            [crate::start_jabiru_with(count, ARCHIVES), crate::start_ejabberd(count, &folder)]
         {
             services.push((count, service));
             networks.push(network);

@@ -1,5 +1,5 @@
 //! Runs nodes that only pass messages on (`examples/jabiru-load/bare_node.rs`). What they cost is
-//! the floor for any cluster on this machine.
+//! about the floor for any cluster on this machine.
 
 use std::net::{SocketAddr, TcpListener};
 
@@ -18,7 +18,7 @@ pub struct BareNodes {
 }
 
 impl BareNodes {
-    /// With `has_disks`, each message is synced to three disks, and acknowledged when two have it.
+    /// With `has_disks`, a message is acknowledged when it is synced to two disks.
     pub fn start(setup: &Setup, count: usize, has_disks: bool) -> BareNodes {
         let ports: Vec<_> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect();
         let address = |port: std::io::Result<TcpListener>| port?.local_addr();

@@ -1,5 +1,5 @@
 //! Measures a day in the life of three nodes (`examples/jabiru-load/day.rs`), beside ejabberd with
-//! PostgreSQL. Both run at the same time, and once. `JABIRU_SESSIONS` is the number of sessions on
+//! PostgreSQL. They run in turn, and once. `JABIRU_SESSIONS` is the number of sessions on
 //! each node, and `JABIRU_MINUTES` the duration.
 
 use std::io::{BufRead, BufReader, Write};
@@ -44,14 +44,12 @@ pub fn day(setup: &Setup, table: &mut Table) {
     assert!(import.stdout(std::io::stderr()).status().expect("it starts").success());
     theirs.settle();
 
-    let services: [&dyn Service; 2] = [&ours, &theirs];
-    // a process cannot open the connections of all nodes, so there are as many as nodes
-    let mut crowds = services.map(|service| {
-        let start = |at| Crowd::log_in(setup, service, at * accounts, sessions, minutes);
-        (0..NODES).map(start).collect::<Vec<_>>()
-    });
-    crowds.iter_mut().flatten().for_each(Crowd::begin);
-    for (service, crowds) in services.into_iter().zip(&mut crowds) {
+    // each service ends with its turn, so that its logouts do not disturb the next one
+    for service in [Box::new(ours) as Box<dyn Service>, Box::new(theirs)] {
+        // a process cannot open the connections of all nodes, so there are as many as nodes
+        let start = |at| Crowd::log_in(setup, &*service, at * accounts, sessions, minutes);
+        let mut crowds: Vec<Crowd> = (0..NODES).map(start).collect();
+        crowds.iter_mut().for_each(Crowd::begin);
         match crowds.iter_mut().map(Crowd::results).collect::<Option<Vec<_>>>() {
             Some(results) => add(table, service.name(), &results, minutes),
             None => eprintln!("  {}: no figures, because its load has failed", service.name()),

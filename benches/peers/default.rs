@@ -31,7 +31,7 @@ const BUSY: Load = ("2,000 a second", "rate", &["--rate", "2000"]);
 const CALM: Load = ("500 a second", "rate", &["--rate", "500"]);
 
 /// The options of all loads.
-pub const OPTIONS: &[&str] = &["--managed", "--warm", "1", "--seconds", "3"];
+const OPTIONS: &[&str] = &["--managed", "--warm", "1", "--seconds", "3"];
 
 /// Runs the part `default`.
 pub fn default(_: &Setup, table: &mut Table) {
@@ -129,6 +129,8 @@ fn add(table: &mut Table, (load, subcommand, _): Load, service: &str, results: &
         table.add(&format!("{load}, delivery, p99 ms"), service, &results["p99_milliseconds"]);
         let row = format!("{load}, acknowledgement, p99 ms");
         table.add(&row, service, &results["ack_p99_milliseconds"]);
+    } else {
+        table.add(&format!("{load}, messages a second"), service, &results["messages_a_second"]);
     }
     table.check_delivery(service, results);
 }

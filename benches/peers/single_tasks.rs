@@ -4,14 +4,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
-use crate::Setup;
-use crate::default::{BURSTS, NODES, OPTIONS, SATURATED};
+use crate::default::{BURSTS, NODES, SATURATED};
 use crate::ours::{self, Ours};
 use crate::server::Service;
 use crate::table::Table;
+use crate::{CHAT_USERS, Setup};
 
 /// The nodes divide their work as on a machine with so many cores.
 const WORKERS: &str = "16";
+
+/// Long enough for many samples of each task, for full journals, and for the logins not to count.
+const OPTIONS: &[&str] = &["--managed", "--warm", "0", "--seconds", "12"];
 
 /// The threads that run tasks, of which there are many.
 const POOL_THREADS: &str = "thread `tokio";
@@ -31,9 +34,12 @@ pub fn shares(setup: &Setup, table: &mut Table) {
     for (load, subcommand, options) in [SATURATED, BURSTS] {
         let mut runs: Vec<Times> = Vec::new();
         for accounts in accounts.by_ref().take(setup.runs) {
+            let (first, count) = ((accounts * CHAT_USERS).to_string(), CHAT_USERS.to_string());
+            let users = ["--first", &first, "--users", &count];
+            setup.load("register", &ours, false, &users);
             let before = times(&ours);
-            let args = [OPTIONS, options].concat();
-            let results = setup.load_with_accounts(accounts, subcommand, &ours, &args);
+            let results =
+                setup.load(subcommand, &ours, false, &[&users, OPTIONS, options].concat());
             table.check_delivery(ours.name(), &results);
             let mut used = times(&ours);
             used.iter_mut().for_each(|(name, time)| *time -= before.get(name).unwrap_or(&0.0));

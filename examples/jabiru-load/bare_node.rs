@@ -1,9 +1,9 @@
-//! A node that does only what no cluster can leave out: it passes each message to the node of its
-//! recipient, and acknowledges it (XEP-0198). It parses no XML, encrypts nothing, and keeps no
-//! sessions, so its cost is the floor for a server on this machine.
+//! A node that passes each message to the node of its recipient, acknowledges it (XEP-0198), and does
+//! nothing else. It parses no XML, encrypts nothing, and keeps no sessions, so its cost is about the
+//! floor for a cluster on this machine.
 //!
-//! With a file it also keeps Jabiru's promise: three nodes write each message, in one batch and
-//! with one sync on each beat, and the sender's acknowledgement waits for two of them.
+//! With a file, the acknowledgement waits until two nodes have synced the message, as rarely as a
+//! limit of 30 ms allows.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use clap::Args;
-use jabiru::util::beat::{BEAT, Pace};
+use jabiru::util::beat::Pace;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
@@ -35,8 +35,11 @@ const BATCH: u8 = 1;
 const STORED: u8 = 2;
 const HEADER_BYTES: usize = 1 + 8 + 4;
 
-const COPIES: usize = 3;
-const DISKS_MIN: usize = 2;
+/// The time between two batches, and between two syncs.
+const PERIOD: Duration = Duration::from_millis(20);
+
+/// A client is asked for an acknowledgement after so many messages.
+const ACK_EVERY: u32 = 10;
 
 /// The file is overwritten again and again, so that a sync writes no metadata.
 const FILE_BYTES: usize = 16 << 20;
@@ -60,8 +63,7 @@ pub struct Options {
 struct Output {
     bytes: RefCell<Vec<u8>>,
     due: Notify,
-    /// Whether the client has yet to answer a request for an acknowledgement.
-    is_asked: Cell<bool>,
+    messages: Cell<u32>,
 }
 
 /// The index of a node, and the number of one of its batches.
@@ -185,7 +187,7 @@ impl Node {
                     self.has_batch.notify_one();
                 }
                 b"r" => output.acknowledge(*count),
-                _ => output.is_asked.set(false),
+                _ => {}
             }
             input.advance(end);
         }
@@ -208,7 +210,8 @@ impl Node {
     fn deliver(&self, to: u64, message: &[u8]) {
         let Some(output) = self.outputs.borrow().get(&to).cloned() else { return };
         output.push(message);
-        if !output.is_asked.replace(true) {
+        output.messages.update(|count| count.wrapping_add(1));
+        if output.messages.get().is_multiple_of(ACK_EVERY) {
             output.push(b"<r xmlns='urn:xmpp:sm:3'/>");
         }
     }
@@ -226,7 +229,7 @@ impl Node {
     }
 
     async fn send_batches(self: Rc<Self>) {
-        let mut pace = Pace::default();
+        let mut pace = Pace::behind_beat(Duration::ZERO, PERIOD);
         for number in 0.. {
             while self.next_batch.borrow().1.is_empty() {
                 self.has_batch.notified().await;
@@ -234,9 +237,7 @@ impl Node {
             pace.wait().await;
             let (batch, acks) = self.next_batch.take();
             self.unconfirmed.borrow_mut().insert(number, (0, acks));
-            for next in 1..COPIES.min(self.count) {
-                self.send((self.index + next) % self.count, BATCH, number, &batch);
-            }
+            self.send((self.index + 1) % self.count, BATCH, number, &batch);
             self.store((self.index, number), batch.into());
         }
     }
@@ -254,20 +255,20 @@ impl Node {
         let mut unconfirmed = self.unconfirmed.borrow_mut();
         let Some((disks, acks)) = unconfirmed.get_mut(&number) else { return };
         *disks += 1;
-        if *disks >= DISKS_MIN.min(self.count) {
+        if *disks >= self.count.min(2) {
             acks.iter().for_each(|(output, count)| output.acknowledge(*count));
             unconfirmed.remove(&number);
         }
     }
 }
 
-/// Writes and syncs the batches of each beat together.
+/// Writes and syncs the batches of each period together.
 fn write_batches(
     file: &File,
     batches: &Receiver<(BatchId, Bytes)>,
     written: &UnboundedSender<std::io::Result<Vec<BatchId>>>,
 ) {
-    let mut syncs = Pace::behind_beat(Duration::from_millis(2), BEAT);
+    let mut syncs = Pace::behind_beat(Duration::from_millis(2), PERIOD);
     let (mut offset, mut bytes) = (0, Vec::new());
     while let Ok(first) = batches.recv() {
         std::thread::sleep(syncs.pause());

@@ -22,7 +22,7 @@ const REQUESTS_MAX: usize = 50;
 
 /// Makes all accounts contacts of the first one, which then changes its presence `changes` times.
 /// Reports how many presence stanzas per second the contacts receive.
-pub async fn presence(target: &Target, changes: usize) -> anyhow::Result<()> {
+pub async fn presence(target: &Target, changes: usize, pause: Duration) -> anyhow::Result<()> {
     let mut clients = log_all_in(target, target.users).await?;
     let mut publisher = clients.remove(0);
     let count = clients.len();
@@ -57,6 +57,9 @@ pub async fn presence(target: &Target, changes: usize) -> anyhow::Result<()> {
     for change in 0..changes {
         publisher.send(&format!("<presence><status>{change}</status></presence>")).await?;
         publisher.read_until("presence").await?;
+        if !pause.is_zero() {
+            tokio::time::sleep(pause).await;
+        }
     }
     let all = async {
         while let Some(joined) = watching.join_next().await {

@@ -42,6 +42,7 @@ mod sleep;
 
 use std::net::SocketAddr;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
@@ -190,6 +191,9 @@ enum Command {
         /// Number of changes.
         #[arg(long, default_value_t = 100)]
         changes: usize,
+        /// Pause after each change, in milliseconds. Without one, changes may share a write.
+        #[arg(long, default_value_t = 0)]
+        pause: u64,
     },
     /// All clients enter a chat room. Measures the last entries, and the delivery of messages.
     Room {
@@ -291,7 +295,7 @@ enum Command {
         listen: SocketAddr,
     },
     /// Be one of several nodes that only pass on and acknowledge the messages of clients with
-    /// `--bare --managed`: the least that any cluster could cost on this machine.
+    /// `--bare --managed`: about the least that any cluster could cost on this machine.
     BareNode {
         #[command(flatten)]
         options: bare_node::Options,
@@ -325,7 +329,9 @@ fn main() -> ExitCode {
                 Command::Events { target, chat, events } => {
                     application::events(&target, &chat, &events).await
                 }
-                Command::Presence { target, changes } => fanout::presence(&target, changes).await,
+                Command::Presence { target, changes, pause } => {
+                    fanout::presence(&target, changes, Duration::from_millis(pause)).await
+                }
                 Command::Room { target, group } => groups::room(&target, &group).await,
                 Command::Publish { target, group } => groups::publish(&target, &group).await,
                 Command::Members { target, group, members } => {
