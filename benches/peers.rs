@@ -5,9 +5,9 @@
 //! `scripts/bench peers` builds what is needed and runs all parts. Arguments select some of them:
 //! `default`, `chat`, `chat-managed`, `chat-tls`, `latency`, `login`, `component`, `memory`, `memory-tls`,
 //! `across`, `presence`, `storm`, `resumption`, `both-cores`, `growth`, `archive`, `quiet`.
-//! `default-nodes` compares three nodes with nine, `default-calls` counts system calls, and
+//! `default-nodes` compares three nodes with nine, `default-calls` counts system calls with `perf`, and
 //! `default-tasks` gives the CPU time of single threads and tasks.
-//! `day` is a mixed load. It takes two hours and 16 GB of memory, and runs only if it is named.
+//! `day` is a mixed load. It takes hours and up to 16 GB of memory, and runs only if it is named.
 //! `room`, `publish` and `members` measure groups, with archives.
 //! `failover`, `mirroring` and `sleeping` measure the backups of sessions.
 //! With archives, for applications: `api`, `webhooks`, `unused`.

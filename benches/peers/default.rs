@@ -100,8 +100,11 @@ pub fn calls(setup: &Setup, table: &mut Table) {
         let pids = service.pids();
         let counting = thread::spawn(move || calls_in_a_second(&pids));
         let rate = load()["messages_a_second"].as_f64().expect("a figure");
-        let calls = counting.join().expect("perf counts") / rate;
-        table.add(&format!("{name}, system calls for a message"), service.name(), &calls.into());
+        let row = format!("{name}, system calls for a message");
+        match counting.join().expect("no panic") {
+            Ok(calls) => table.add(&row, service.name(), &(calls / rate).into()),
+            Err(error) => eprintln!("  no figure, because perf cannot count system calls: {error}"),
+        }
     };
     for _ in 0..setup.runs {
         add(&ours, &|| setup.load(subcommand, &ours, false, &[&users, &args[..]].concat()));
@@ -112,14 +115,15 @@ pub fn calls(setup: &Setup, table: &mut Table) {
 }
 
 /// Waits until a load of [`OPTIONS`] is under way, and counts.
-fn calls_in_a_second(pids: &[u32]) -> f64 {
+fn calls_in_a_second(pids: &[u32]) -> Result<f64, String> {
     thread::sleep(Duration::from_secs(2));
     let pids = pids.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
     let mut perf = Command::new("perf");
     perf.args(["stat", "-x,", "-e", "raw_syscalls:sys_enter", "--timeout", "1000", "-p", &pids]);
-    let report = String::from_utf8(perf.output().expect("perf starts").stderr).expect("text");
+    let output = perf.output().map_err(|error| error.to_string())?;
+    let report = String::from_utf8_lossy(&output.stderr);
     let count = report.split(',').next().and_then(|count| count.parse().ok());
-    count.unwrap_or_else(|| panic!("perf cannot count system calls: {report}"))
+    count.ok_or_else(|| report.into_owned())
 }
 
 fn add(table: &mut Table, (load, subcommand, _): Load, service: &str, results: &Value) {
