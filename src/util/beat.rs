@@ -36,7 +36,7 @@ impl Default for Pace {
 }
 
 impl Pace {
-    /// Batches begin `offset` after the beat, and then every `period`, which divides [`BEAT`].
+    /// Batches begin `offset` after the beat, and then every `period`, which divides a second.
     pub const fn behind_beat(offset: Duration, period: Duration) -> Self {
         Self { period, offset, last: None }
     }
