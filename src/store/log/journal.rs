@@ -15,6 +15,7 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread;
 
 use bytes::{Bytes, BytesMut};
 use hashbrown::HashMap;
@@ -47,6 +48,9 @@ const PADDED_BATCH_BYTES: usize = 64 << 10;
 /// rounded up to a multiple of this value. Full journals differ only slightly in size, so the next
 /// journal usually fits into the same buffer.
 const CONTENT_STEP: usize = 1 << 20;
+
+/// Size of the pieces of a journal that threads read at the same time, when it is rewritten.
+const PIECE_BYTES: usize = 16 << 20;
 
 /// If the write buffer has grown larger than this, its memory is freed after the write.
 const BUFFER_BYTES_MAX: usize = 4 << 20;
@@ -241,7 +245,19 @@ impl JournalFile {
             false => BytesMut::zeroed(bytes.next_multiple_of(CONTENT_STEP)),
         };
         content.resize(bytes, 0);
-        read_exact_at(&self.file, &mut content, 0).ok()?;
+        let mut pieces = (0..).step_by(PIECE_BYTES).zip(content.chunks_mut(PIECE_BYTES));
+        let read =
+            |(offset, piece): (u64, &mut [u8])| read_exact_at(&self.file, piece, offset).ok();
+        let first = pieces.next();
+        thread::scope(|scope| {
+            let begin = |piece| {
+                let thread = thread::Builder::new().name("archive rewrite".into());
+                thread.spawn_scoped(scope, move || read(piece)).ok()
+            };
+            let threads: Vec<_> = pieces.map(begin).collect();
+            first.into_iter().try_for_each(read)?;
+            threads.into_iter().try_for_each(|thread| thread?.join().ok()?)
+        })?;
         Some(content.freeze())
     }
 
@@ -451,6 +467,24 @@ fn add_padding(batch: &mut Vec<u8>, salt: u32, end: u64, file_bytes: u64) -> u64
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn content_of_several_pieces_is_that_of_the_file() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let journal = JournalFile::create(folder.path().join("journal"), 1, 7).expect("a file");
+        let mut writer = JournalWriter::new(Arc::new(journal));
+        let record = |number: u8| {
+            let (id, value) = (RecordId::new(number.into(), 1), vec![number; 400_000]);
+            OwnedRecord { owner: "a@b".into(), record: LogRecord { id, value: Some(value.into()) } }
+        };
+        writer.append(&(1..100).map(record).collect::<Vec<_>>()).expect("written");
+        let content = writer.journal.read_content(BytesMut::new()).expect("readable");
+        assert!(content.len() > 2 * PIECE_BYTES);
+        assert!(content == std::fs::read(&writer.journal.path).expect("readable"));
+        // the last piece cannot be read
+        writer.journal.file.set_len(2 * PIECE_BYTES as u64).expect("cut");
+        assert!(writer.journal.read_content(BytesMut::new()).is_none());
+    }
 
     #[test]
     fn archive_log_padding_is_replaced_without_damage() {

@@ -78,6 +78,7 @@ mod journal;
 mod manifest;
 mod rewrite;
 mod segment;
+mod segment_output;
 pub mod store;
 
 pub mod keepers;

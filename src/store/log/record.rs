@@ -137,6 +137,12 @@ pub(super) fn record_digest(id: RecordId, is_removed: bool) -> u64 {
     mix(mix(id.micros().wrapping_add(u64::from(is_removed) << 63)) ^ id.random())
 }
 
+/// The number of bytes that [`encode_group`] appends.
+pub(super) fn group_bytes(owner: &str, records: &[LogRecord]) -> usize {
+    let values: usize = records.iter().flat_map(|record| &record.value).map(Bytes::len).sum();
+    2 + owner.len() + 4 + records.len() * (8 + 8 + 4) + values
+}
+
 /// Appends a group with the records of one owner.
 pub(super) fn encode_group(out: &mut Vec<u8>, owner: &str, records: &[LogRecord]) {
     let owner_bytes = u16::try_from(owner.len()).expect("checked when the record was accepted");

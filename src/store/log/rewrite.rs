@@ -102,6 +102,8 @@ impl StreamHead {
 /// Merges the streams and calls `write` for each record, in the order of owner and id. `first_kept`
 /// returns the smallest id to keep for an owner, and records with smaller ids are dropped.
 ///
+/// `write` also gets the size of the values that were read since its last call, dropped ones included.
+///
 /// Returns whether a journal had damaged records, which are skipped.
 ///
 /// # Errors
@@ -109,9 +111,9 @@ impl StreamHead {
 pub(super) fn merge_streams(
     streams: Vec<RecordStream>,
     first_kept: &dyn Fn(&str) -> RecordId,
-    mut write: impl FnMut(&str, LogRecord) -> io::Result<()>,
+    mut write: impl FnMut(&str, LogRecord, usize) -> io::Result<()>,
 ) -> io::Result<bool> {
-    let mut has_damage = false;
+    let (mut has_damage, mut read_bytes) = (false, 0);
     let mut heads = Vec::new();
     for stream in streams {
         let mut head = StreamHead { stream, owner: Box::default(), records: VecDeque::new() };
@@ -131,6 +133,7 @@ pub(super) fn merge_streams(
             let mut at = 0;
             while let Some(head) = same_owner.get_mut(at) {
                 if let Some(record) = head.records.pop_front_if(|record| record.id == id) {
+                    read_bytes += record.value.as_ref().map_or(0, Bytes::len);
                     merged = merged.filter(|merged| merged.value.is_none()).or(Some(record));
                 }
                 if !head.records.is_empty() {
@@ -144,7 +147,7 @@ pub(super) fn merge_streams(
                 }
             }
             if let Some(record) = merged.filter(|record| record.id >= first_kept) {
-                write(&owner, record)?;
+                write(&owner, record, std::mem::take(&mut read_bytes))?;
             }
         }
     }

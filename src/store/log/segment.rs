@@ -7,7 +7,7 @@
 //! little endian) and its size (u32).
 
 use std::fs::File;
-use std::io::{self, BufWriter, Write};
+use std::io;
 use std::ops::RangeInclusive;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -17,8 +17,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::log::frame::{Damage, FrameKind, FramePlace, encode_frame, read_frame, scan_frames};
-use crate::log::record::{EncodedRecord, LogRecord, RecordId, encode_group, for_each_record};
+use crate::log::frame::{Damage, FrameKind, FramePlace, read_frame, scan_frames};
+use crate::log::record::{EncodedRecord, LogRecord, RecordId, for_each_record};
+use crate::log::segment_output::{FrameContent, SegmentOutput};
 
 /// Approximate size of a part, in bytes. With this size, a page of 50 messages usually takes one
 /// read.
@@ -30,10 +31,6 @@ const PART_RECORDS_MAX: usize = 1_024;
 
 /// Number of parts that an index frame describes. A lookup reads and decodes one such frame.
 const INDEX_PARTS: usize = 24;
-
-/// Number of bytes between two syncs while a segment is being written. A single sync at the end
-/// could have gigabytes to flush, and would delay the writing of new records to the journal.
-const SYNC_BYTES: u64 = 8 << 20;
 
 /// Size of the file's trailer, which holds the offset and the size of the last frame.
 const END_BYTES: usize = 12;
@@ -100,11 +97,7 @@ pub(super) struct SegmentWriter {
     name: SegmentName,
     path: PathBuf,
     new_path: PathBuf,
-    file: BufWriter<File>,
-    bytes: u64,
-    /// Number of bytes of the file that were synced.
-    synced_bytes: u64,
-    buffer: Vec<u8>,
+    pub(super) output: SegmentOutput,
     owner: Box<str>,
     records: Vec<LogRecord>,
     records_bytes: usize,
@@ -467,10 +460,7 @@ impl SegmentWriter {
             name,
             path,
             new_path,
-            file: BufWriter::with_capacity(PART_BYTES * 8, file),
-            bytes: 0,
-            synced_bytes: 0,
-            buffer: Vec::new(),
+            output: SegmentOutput::new(file, name.salt),
             owner: Box::default(),
             records: Vec::new(),
             records_bytes: 0,
@@ -509,13 +499,9 @@ impl SegmentWriter {
         self.write_part()?;
         self.write_index_frame()?;
         let contents = postcard::to_stdvec(&self.contents).map_err(io::Error::other)?;
-        let offset = self.bytes;
-        let length =
-            self.write_frame(FrameKind::Contents, |out| out.extend_from_slice(&contents))?;
-        self.file.write_all(&offset.to_le_bytes())?;
-        self.file.write_all(&length.to_le_bytes())?;
-        self.file.flush()?;
-        self.file.get_ref().sync_all()?;
+        let (offset, length) =
+            self.output.push(FrameContent::Encoded(FrameKind::Contents, contents))?;
+        self.output.finish(&[&offset.to_le_bytes()[..], &length.to_le_bytes()].concat())?;
         let mut segment = SegmentFile::open(&self.new_path, self.name)?;
         std::fs::rename(&self.new_path, &self.path)?;
         self.is_finished = true;
@@ -528,18 +514,12 @@ impl SegmentWriter {
         let Some((first, last)) = records.first().zip(records.last()) else { return Ok(()) };
         let (first, last) = (first.id, last.id);
         let digest = records.iter().fold(0, |sum: u64, record| sum.wrapping_add(record.digest()));
-        let offset = self.bytes;
-        let owner = std::mem::take(&mut self.owner);
-        let bytes =
-            self.write_frame(FrameKind::Records, |out| encode_group(out, &owner, &records))?;
-        self.parts.push(SegmentPart { owner: "", first, last, digest, offset, bytes });
-        self.part_owners.push(owner.clone());
-        self.owner = owner;
         self.contents.records += records.len() as u64;
+        let (offset, bytes) = self.output.push(FrameContent::Part(self.owner.clone(), records))?;
+        self.parts.push(SegmentPart { owner: "", first, last, digest, offset, bytes });
+        self.part_owners.push(self.owner.clone());
         self.contents.first = self.contents.first.min(first);
         self.contents.last = self.contents.last.max(last);
-        self.records = records;
-        self.records.clear();
         self.records_bytes = 0;
         if self.parts.len() >= INDEX_PARTS {
             self.write_index_frame()?;
@@ -555,29 +535,10 @@ impl SegmentWriter {
             parts.into_iter().zip(owners.iter().map(|owner| &**owner)).map(with_owner).collect();
         let Some(first) = parts.first() else { return Ok(()) };
         let index = postcard::to_stdvec(&parts).map_err(io::Error::other)?;
-        let offset = self.bytes;
-        let bytes = self.write_frame(FrameKind::Index, |out| out.extend_from_slice(&index))?;
+        let (offset, bytes) = self.output.push(FrameContent::Encoded(FrameKind::Index, index))?;
         let (owner, first) = (first.owner.into(), first.first);
         self.contents.frames.push(IndexFrame { owner, first, offset, bytes });
         Ok(())
-    }
-
-    /// Writes a frame and returns its size.
-    fn write_frame(
-        &mut self,
-        kind: FrameKind,
-        write: impl FnOnce(&mut Vec<u8>),
-    ) -> io::Result<u32> {
-        self.buffer.clear();
-        encode_frame(&mut self.buffer, self.name.salt, kind, write);
-        self.file.write_all(&self.buffer)?;
-        self.bytes += self.buffer.len() as u64;
-        if self.bytes - self.synced_bytes >= SYNC_BYTES {
-            self.file.flush()?;
-            self.file.get_ref().sync_data()?;
-            self.synced_bytes = self.bytes;
-        }
-        u32::try_from(self.buffer.len()).map_err(io::Error::other)
     }
 }
 

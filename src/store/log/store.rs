@@ -842,7 +842,7 @@ impl LocalLog {
         let has_damage = merge_streams(
             journal_stream.into_iter().chain(segment_streams).collect(),
             &|owner| (retention.first_kept)(owner).max(horizon),
-            |owner, record| {
+            |owner, record, read_bytes| {
                 let start = partition_start(record.id.micros(), retention);
                 let partition = same_partition.unwrap_or((start, span));
                 let writer = match writers.get_mut(&partition) {
@@ -855,6 +855,7 @@ impl LocalLog {
                     }
                 };
                 let value = record.value.filter(|_| !is_removed(owner, record.id));
+                writer.output.note_read(read_bytes);
                 writer.push(owner, LogRecord { id: record.id, value })
             },
         )?;
