@@ -65,6 +65,9 @@ impl Cluster {
                 let ack_duty = AckDuty::new(Arc::clone(self), from, number, body.clone());
                 self.events.send(ClusterEvent::Delivery { from, body, ack_duty });
             }
+            CoreAction::Processed(deliveries) => self.side_tasks.run(deliveries.len(), || {
+                deliveries.into_iter().for_each(|(_, token)| token.complete());
+            }),
             CoreAction::Returned { to, body, token, reason } => {
                 debug!(%to, ?reason, "a delivery was returned");
                 if reason == ReturnReason::TooLarge {

@@ -218,6 +218,9 @@ pub enum CoreAction {
         /// The payload.
         body: Bytes,
     },
+    /// Complete the tokens of deliveries that another node has processed, and free their payloads.
+    /// Unlike other actions, this may be done later.
+    Processed(Vec<(Bytes, EnvelopeToken)>),
     /// Return a failed delivery to upper modules.
     Returned {
         /// The node that should have received the delivery.

@@ -111,6 +111,7 @@ pub fn start(
         .map_err(anyhow::Error::from)?;
     // a program may also use the cluster without a runtime of its own
     let callers_runtime = Handle::try_current().unwrap_or_else(|_| runtime.handle().clone());
+    cluster.side_tasks.use_runtime(&callers_runtime);
     let driver = Arc::new(Driver {
         cluster: Arc::clone(&cluster),
         handshaker,

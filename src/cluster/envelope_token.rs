@@ -18,7 +18,7 @@ use std::sync::Arc;
 /// - This node discards the delivery, for example at shutdown: the observer is just dropped.
 ///
 /// The methods may be called while the mutex in `Cluster` is locked, so they must not call methods
-/// of `Cluster`.
+/// of `Cluster`. `on_processed` may come after calls for later deliveries.
 pub trait EnvelopeObserver: Any + Debug + Send + Sync {
     /// Called when the delivery is being returned as undeliverable. The call comes before anything
     /// else can be sent to the receiving node, so the observer can hold back later messages that

@@ -158,7 +158,11 @@ impl ClusterCore {
                 }
             }
             FramePayload::Ack(ack) => {
-                let repeated = self.reliable_delivery.handle_ack(now, from, &ack);
+                let mut processed = Vec::new();
+                let repeated = self.reliable_delivery.handle_ack(now, from, &ack, &mut processed);
+                if !processed.is_empty() {
+                    out.push(CoreAction::Processed(processed));
+                }
                 self.send_envelopes(from, repeated, out);
                 let due = self.reliable_delivery.due(now, from);
                 self.send_envelopes(from, due, out);

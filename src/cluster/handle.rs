@@ -49,6 +49,7 @@ use crate::protocol::Protocol;
 use crate::readiness_state::Readiness;
 use crate::seed_list::Seeds;
 use crate::services::Services;
+use crate::side_tasks::SideTasks;
 use crate::too_old_nodes::TooOldNodes;
 
 /// Capacity of a connection's send queue, in frames. If the queue is full, the connection is
@@ -86,6 +87,7 @@ pub struct Cluster {
     pub(super) unacknowledged: AtomicUsize,
     pub(super) dial_requests: mpsc::UnboundedSender<(NodeId, Option<SocketAddr>)>,
     pub(super) services: Services,
+    pub(super) side_tasks: SideTasks,
     /// Log of cluster events for operators.
     pub history: ClusterHistory,
     /// Record of the problem, if any, that keeps this node from serving clients until an operator
@@ -208,6 +210,7 @@ impl Cluster {
             unacknowledged: AtomicUsize::new(0),
             dial_requests,
             services: Services::default(),
+            side_tasks: SideTasks::default(),
             history: ClusterHistory::default(),
             readiness: Readiness::default(),
             too_old: TooOldNodes::default(),
@@ -270,9 +273,11 @@ impl Cluster {
     }
 
     /// Number of deliveries that this node has sent or queued, and that are not yet known to have
-    /// reached their destination nodes.
+    /// reached their destination nodes. It is not 0 while a side task still completes tokens.
     pub fn undelivered(&self) -> usize {
-        self.state.lock().core.undelivered()
+        // such a task begins under this lock
+        let state = self.state.lock();
+        state.core.undelivered() + self.side_tasks.count()
     }
 
     /// Version of this node's own ephemeral rows: the number of changes to them since it started.
@@ -420,14 +425,18 @@ impl Cluster {
     }
 
     /// Writes the queued frames of all connections.
-    fn write_frames(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
+    fn write_frames(self: &Arc<Self>, state: MutexGuard<'_, State>) {
+        self.take_unwritten(state).iter().for_each(|(_, write)| write(self));
+    }
+
+    /// Unlocks the state, and returns for each connection with new frames how many are queued, and
+    /// what writes them.
+    fn take_unwritten(&self, mut state: MutexGuard<'_, State>) -> Vec<(usize, LinkIo)> {
         self.check_plan(&state);
         self.check_catch_ups(&mut state);
         let unwritten = std::mem::take(&mut state.unwritten);
         let links = unwritten.iter().filter_map(|link| state.links.get(link));
-        let writers: Vec<LinkIo> = links.map(|link| Arc::clone(&link.write)).collect();
-        drop(state);
-        writers.iter().for_each(|write| write(self));
+        links.map(|link| (FRAMES_MAX - link.frames.capacity(), Arc::clone(&link.write))).collect()
     }
 
     /// What the node `to` must receive to catch up with this node as it is now.
@@ -485,7 +494,10 @@ impl Cluster {
         self.is_flush_requested.store(false, Ordering::Relaxed);
         let mut state = self.state.lock();
         self.flush_core(&mut state, self.now(), CoreEvent::Flush);
-        self.write_frames(state);
+        for (count, write) in self.take_unwritten(state) {
+            let cluster = Arc::clone(self);
+            self.side_tasks.run(count, move || write(&cluster));
+        }
     }
 
     /// Does the periodic work that is due, and sends what [`Self::flush_now`] would send. Returns

@@ -70,6 +70,7 @@ pub mod known_nodes;
 pub mod peer_view;
 pub mod replicated;
 pub mod services;
+mod side_tasks;
 
 mod action_executor;
 mod address;

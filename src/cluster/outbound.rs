@@ -227,15 +227,21 @@ impl OutboundEnvelopes {
     }
 
     /// Processes an acknowledgement from the peer. If the peer reports that it has missed an
-    /// envelope, this method may return an envelope to send again as a probe.
+    /// envelope, this method may return an envelope to send again as a probe. The payloads and
+    /// tokens of the envelopes that the peer has processed are moved to `processed`.
     ///
     /// Call [`Self::due`] afterwards, because the acknowledgement may allow more envelopes to be
     /// sent.
-    pub(super) fn handle_ack(&mut self, now: Moment, ack: &EnvelopeAck) -> Option<Envelope> {
+    pub(super) fn handle_ack(
+        &mut self,
+        now: Moment,
+        ack: &EnvelopeAck,
+        processed: &mut Vec<(Bytes, EnvelopeToken)>,
+    ) -> Option<Envelope> {
         if ack.received >= self.next || ack.known_until > ack.received {
             return None;
         }
-        self.forget_processed(ack);
+        self.take_processed(ack, processed);
         let progress = ack.received > self.received;
         if progress {
             let arrived = self.envelopes.range(self.received.saturating_add(1)..=ack.received);
@@ -280,15 +286,12 @@ impl OutboundEnvelopes {
         Some(Envelope { number: *number, base, body: envelope.body.clone() })
     }
 
-    fn forget_processed(&mut self, ack: &EnvelopeAck) {
-        let covered = self.envelopes.range(..=ack.known_until).map(|(number, _)| *number);
-        let processed = covered.filter(|number| ack.unprocessed.binary_search(number).is_err());
-        let processed: Vec<u64> = processed.collect();
-        for number in processed {
-            if let Some(envelope) = self.envelopes.remove(&number) {
-                self.bytes -= envelope.body.len();
-                envelope.token.complete();
-            }
+    fn take_processed(&mut self, ack: &EnvelopeAck, processed: &mut Vec<(Bytes, EnvelopeToken)>) {
+        let is_processed =
+            |number: &u64, _: &mut QueuedEnvelope| ack.unprocessed.binary_search(number).is_err();
+        for (_, envelope) in self.envelopes.extract_if(..=ack.known_until, is_processed) {
+            self.bytes -= envelope.body.len();
+            processed.push((envelope.body, envelope.token));
         }
     }
 

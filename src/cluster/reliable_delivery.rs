@@ -40,6 +40,7 @@ use bytes::Bytes;
 
 use super::core_events::ReturnReason;
 use super::core_settings::CoreSettings;
+use super::envelope_token::EnvelopeToken;
 use super::frame::{Envelope, EnvelopeAck};
 use super::inbound::InboundEnvelopes;
 use super::moment::Moment;
@@ -171,14 +172,16 @@ impl ReliableDelivery {
     }
 
     /// Processes an acknowledgement that the peer `from` has sent. If the peer reports a missed
-    /// envelope, the result may be an envelope that the caller must send as a probe.
+    /// envelope, the result may be an envelope that the caller must send as a probe. The envelopes
+    /// that the peer has processed are moved to `processed`.
     pub(super) fn handle_ack(
         &mut self,
         now: Moment,
         from: NodeId,
         ack: &EnvelopeAck,
+        processed: &mut Vec<(Bytes, EnvelopeToken)>,
     ) -> Option<Envelope> {
-        self.outbound.get_mut(&from)?.handle_ack(now, ack)
+        self.outbound.get_mut(&from)?.handle_ack(now, ack, processed)
     }
 
     /// Processes an envelope that the node `from` has sent. Returns its payload, or `None` if the

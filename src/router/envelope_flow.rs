@@ -13,6 +13,10 @@ use crate::envelope::{ArchiveParty, EnvelopeCommand, EnvelopeHeader};
 /// accounts.
 pub fn flow_of(envelope: &Bytes) -> Option<u64> {
     let (header, stanza) = EnvelopeHeader::unpack(envelope).ok()?;
+    if header.command == EnvelopeCommand::SessionCopies {
+        // nothing reads the copies before their node is lost
+        return Some(0);
+    }
     let (from, to) = bare_addresses(&stanza)?;
     let key = match header.command {
         EnvelopeCommand::Archive { party: ArchiveParty::Sender, .. } => from?,
@@ -68,6 +72,7 @@ mod tests {
         assert_eq!(flow(archive(ArchiveParty::Sender), from_romeo), romeo);
         assert_eq!(flow(sessions(), from_romeo), Some(stable_hash(b"juliet@im")));
         assert_eq!(flow(EnvelopeCommand::RemoteServer, to_romeo), Some(stable_hash(b"im")));
+        assert_eq!(flow(EnvelopeCommand::SessionCopies, to_romeo), Some(0));
         assert_eq!(flow(EnvelopeCommand::Presence(Vec::new()), to_romeo), None);
         assert_eq!(flow(sessions(), "<message><a to='romeo@im'/></message>"), None);
     }

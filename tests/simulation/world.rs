@@ -316,6 +316,9 @@ impl World {
                 let event = Event::Processed { at: (id, slot), from, number, envelope };
                 self.events.schedule(self.now + later, event);
             }
+            CoreAction::Processed(deliveries) => {
+                deliveries.into_iter().for_each(|(_, token)| token.complete());
+            }
             CoreAction::Returned { body, reason, .. } => {
                 let envelope = number_of(&body);
                 self.record.returned(self.now, envelope, reason);

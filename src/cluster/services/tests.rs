@@ -1,5 +1,6 @@
 //! Services and the barrier, between nodes of one process on real sockets.
 
+use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,12 +9,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use jabiru_util::account_queues::AccountQueues;
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
+use tokio::task;
 use tokio::time::timeout;
 
 use super::{CallError, Codec, MESSAGE_BYTES_MAX, Service, VALUE_BYTES_MAX};
 use crate::config::Config;
+use crate::core_events::CoreEvent;
 use crate::driver::{self, ClusterThread};
+use crate::envelope_token::{EnvelopeObserver, EnvelopeToken};
 use crate::ephemeral_rows::{EphemeralRow, SessionRow};
 use crate::events::ClusterEvent;
 use crate::handle::Cluster;
@@ -216,6 +220,30 @@ async fn requests_for_one_key_run_one_at_a_time() {
         assert_eq!(call.await, Ok(()));
     }
     assert_eq!(*log.lock(), (0..20).collect::<Vec<_>>());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn tokens_of_a_burst_are_completed_by_other_tasks() {
+    #[derive(Debug)]
+    struct Observer(mpsc::UnboundedSender<Option<task::Id>>);
+    impl EnvelopeObserver for Observer {
+        fn on_processed(self: Arc<Self>) {
+            self.0.send(task::try_id()).expect("the test waits");
+        }
+    }
+    let [a, b] = start([Protocol::V4; 2]).await;
+    let (sender, mut completed) = mpsc::unbounded_channel();
+    let mut tasks = HashSet::new();
+    // one task reads the link, and the cluster thread may stand in for it
+    while tasks.len() <= 2 {
+        let token = || EnvelopeToken::of(Observer(sender.clone()));
+        let deliver = |_| CoreEvent::Deliver { to: b.id(), body: "text".into(), token: token() };
+        a.cluster.handle_events((0..5_000).map(deliver).chain([CoreEvent::Flush]));
+        for _ in 0..5_000 {
+            tasks.insert(in_time(completed.recv()).await);
+        }
+        assert!(b.handled() < 100 * 5_000, "no further task was used");
+    }
 }
 
 #[tokio::test]
