@@ -24,7 +24,7 @@ use crate::stream_search::{ANSWER_TIME_MAX, Purpose, StreamTaking};
 const CONTEST: Service<Challenge, Verdict> =
     Service::new(128, "two sessions of one stream", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(ANSWER_TIME_MAX.saturating_add(SETTLE_TIME_MAX))
-        .repeatable()
+        .remembered(ANSWER_TIME_MAX.saturating_add(SETTLE_TIME_MAX))
         .since(Capability::SessionBackups.since());
 
 /// Pause before the rows are compared again, if nothing was decided. This is an unmeasured default.

@@ -9,7 +9,7 @@ use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Capability;
 use jabiru_cluster::services::{Codec, Service};
 use jabiru_net::outbox::OutboxItem;
-use jabiru_router::resumption::SETTLE_TIME_MAX;
+use jabiru_router::resumption::{HANDOVER_TIME_MAX, SETTLE_TIME_MAX};
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty};
 use jabiru_session_manager::session::{
     BoundSession, SessionNumber, SessionRef, keep_latest_presence,
@@ -31,10 +31,12 @@ const FIND: Service<StreamSearch, StreamAnswer> =
         .repeatable()
         .since(Capability::SessionBackups.since());
 
-/// Asks the node that has a stream to hand it over. Of several such requests, one succeeds.
+/// Asks the node that has a stream to hand it over. Of several such requests, one succeeds. A lost
+/// answer is repeated only while that node still waits for the successor.
 const TAKE: Service<StreamTaking, bool> =
     Service::new(126, "taking of a stream", Codec::POSTCARD, Codec::POSTCARD)
         .deadline(ANSWER_TIME_MAX)
+        .remembered(HANDOVER_TIME_MAX.checked_div(2).expect("not zero"))
         .since(Capability::SessionBackups.since());
 
 /// Time limit for another node to answer a request about a stream. That node may first have to
@@ -301,11 +303,9 @@ impl C2sListener {
 
     /// Asks the node `owner` to hand a stream over.
     pub(super) async fn take_stream(&self, owner: NodeId, taking: &StreamTaking) -> bool {
-        // a merge has less time than the deadline, and its sessions are ended if it fails
-        let service = if taking.purpose == Purpose::Merge { TAKE.repeatable() } else { TAKE };
         match owner == self.cluster.me().id {
             true => self.give_stream(taking).await,
-            false => self.cluster.call(service, owner, taking).await == Ok(true),
+            false => self.cluster.call(TAKE, owner, taking).await == Ok(true),
         }
     }
 

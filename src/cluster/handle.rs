@@ -520,6 +520,7 @@ impl Cluster {
         if is_tick {
             self.send_late_messages();
             self.services.large_values.remove_idle();
+            self.services.remembered.remove_old(Instant::now());
         }
         if needs_gossip {
             self.gossip_due.notify_one();

@@ -144,7 +144,7 @@ struct Unsettled {
 /// - the predecessor's node waits for the successor to appear in the session table,
 /// - that node waits for the client's rooms, and for each answer of another node,
 /// - a former session is remembered after the handover, for a stanza that a thread was just sending.
-const HANDOVER_TIME_MAX: Duration = Duration::from_secs(5);
+pub const HANDOVER_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Upper bound for the time that a successor holds back new stanzas: two steps.
 const HOLD_TIME_MAX: Duration = HANDOVER_TIME_MAX.saturating_mul(2);

@@ -8,6 +8,7 @@ mod barrier;
 mod calls;
 pub(crate) mod large_values;
 mod registry;
+mod remembered;
 #[cfg(test)]
 mod tests;
 pub(crate) mod transport;
@@ -52,6 +53,8 @@ pub(crate) enum RequestKind {
     Once,
     /// See [`Service::repeatable`].
     Repeatable,
+    /// See [`Service::remembered`].
+    Remembered(Duration),
     /// See [`Service::long_answer`].
     LongAnswer,
 }
@@ -77,6 +80,15 @@ impl<Q, A> Service<Q, A> {
     #[must_use]
     pub const fn repeatable(mut self) -> Self {
         self.terms.kind = RequestKind::Repeatable;
+        self
+    }
+
+    /// Like [`Self::repeatable`], for a request that would get another answer the second time. For
+    /// `time` after its arrival, the other node repeats its first answer instead of calling the
+    /// handler. For small requests and answers.
+    #[must_use]
+    pub const fn remembered(mut self, time: Duration) -> Self {
+        self.terms.kind = RequestKind::Remembered(time);
         self
     }
 
@@ -198,6 +210,7 @@ pub enum CallError {
 pub(crate) struct Services {
     pub(crate) requests: transport::Requests,
     handlers: registry::Handlers,
+    pub(crate) remembered: remembered::RememberedAnswers,
     pub(crate) large_values: large_values::LargeValues,
     barriers: barrier::Barriers,
 }

@@ -86,6 +86,7 @@ impl Cluster {
     {
         let owner = Arc::downgrade(owner);
         let handler = move |body, caller: Caller| {
+            let Some(caller) = caller.unless_repeated(service.terms) else { return };
             let Some(request) = (service.request.decode)(body) else {
                 return refuse_unreadable(service.terms.name, caller);
             };

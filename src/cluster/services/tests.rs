@@ -222,6 +222,25 @@ async fn requests_for_one_key_run_one_at_a_time() {
     assert_eq!(*log.lock(), (0..20).collect::<Vec<_>>());
 }
 
+#[tokio::test]
+async fn lost_answer_of_a_remembered_service_is_repeated_without_its_handler() {
+    let [a, b, _relay] = start([Protocol::V4; 3]).await;
+    let count = Service::<(), usize>::new(202, "count", Codec::POSTCARD, Codec::POSTCARD);
+    let (count, calls) =
+        (count.deadline(TIME_MAX).remembered(TIME_MAX), Arc::<AtomicUsize>::default());
+    let own = Arc::clone(&b.cluster);
+    b.cluster.serve(count, &calls, move |calls, (), reply| {
+        let caller = reply.from();
+        reply.send(&calls.fetch_add(1, Ordering::Relaxed));
+        // the answer is only queued so far
+        own.cut_link_with(caller);
+    });
+    for round in 0..5 {
+        in_time(a.cluster.barrier()).await;
+        assert_eq!(a.cluster.call(count, b.id(), &()).await, Ok(round));
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn tokens_of_a_burst_are_completed_by_other_tasks() {
     #[derive(Debug)]

@@ -17,6 +17,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 
 use super::large_values::{self, Offer};
+use super::remembered::Arrival;
 use super::{CallError, RequestKind, ServiceTerms};
 use crate::core_events::CoreEvent;
 use crate::events::{ClusterEvent, ClusterJob};
@@ -318,7 +319,14 @@ pub(crate) fn handle_message(
 /// have had it carried out elsewhere, and may have made further changes since.
 fn receive_request(cluster: &Arc<Cluster>, node: NodeId, message: Message, is_fresh: bool) {
     let Message { number, topic, body, extras: Extras { home_key, offer } } = message;
-    let caller = Caller { cluster: Arc::clone(cluster), node, number, topic, home_key };
+    let caller = Caller {
+        cluster: Arc::clone(cluster),
+        node,
+        number,
+        topic,
+        home_key,
+        is_remembered: false,
+    };
     if caller.home_key.is_some() && !is_fresh {
         // in a job, because the cluster's state is locked here
         let refuse = ClusterJob::new(move || caller.refuse(Refusal::NotHome));
@@ -439,9 +447,26 @@ pub(crate) struct Caller {
     number: u64,
     pub(crate) topic: u8,
     pub(crate) home_key: Option<Box<str>>,
+    is_remembered: bool,
 }
 
 impl Caller {
+    /// Returns `None` if the request is for a remembered service and has arrived before. The caller
+    /// then gets the answer of that time.
+    pub(crate) fn unless_repeated(self, terms: ServiceTerms) -> Option<Self> {
+        let RequestKind::Remembered(time) = terms.kind else { return Some(self) };
+        if self.number == NOTICE_NUMBER || self.node == self.cluster.me().id {
+            return Some(self);
+        }
+        let now = Instant::now();
+        match self.cluster.services.remembered.arrive((self.node, self.number), now, now + time) {
+            Arrival::First => return Some(Self { is_remembered: true, ..self }),
+            Arrival::Running => {}
+            Arrival::Answered((channel, body)) => self.send_encoded(channel, body),
+        }
+        None
+    }
+
     fn queue_request(self, body: Bytes) {
         let cluster = Arc::clone(&self.cluster);
         let handle = move || Arc::clone(&self.cluster).handle_request(body, self);
@@ -480,6 +505,16 @@ impl Caller {
 
     fn send(self, channel: u8, message: Message) {
         let body = Message { number: self.number, ..message }.encode();
+        if self.is_remembered {
+            self.cluster
+                .services
+                .remembered
+                .keep((self.node, self.number), (channel, body.clone()));
+        }
+        self.send_encoded(channel, body);
+    }
+
+    fn send_encoded(self, channel: u8, body: Bytes) {
         self.cluster.handle_events([CoreEvent::SendUnacked { to: self.node, channel, body }]);
     }
 }
