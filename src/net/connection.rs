@@ -37,7 +37,7 @@ const CLOSE_TIME_MAX: Duration = Duration::from_secs(2);
 const CLOSE_READ_BYTES_MAX: usize = 1024 * 1024;
 
 /// Maximum number of items in one vectored write.
-const SLICES_MAX: usize = 16;
+const SLICES_MAX: usize = 64;
 
 /// Event on a connection.
 #[derive(Debug, PartialEq, Eq)]

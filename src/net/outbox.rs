@@ -10,6 +10,7 @@
 //! Items can be held back: they then wait in a second queue, so that older items can be written
 //! first.
 
+use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -163,6 +164,8 @@ struct OutboxQueue<T> {
     is_overrun: bool,
     state: OutboxState,
     reader_waker: Option<Waker>,
+    /// Whether [`Outbox::unhurried`] has planned to wake the reader since it last looked for items.
+    is_wake_planned: bool,
     tap: Option<Arc<dyn OutboxTap<T>>>,
 }
 
@@ -198,6 +201,7 @@ impl<T> Outbox<T> {
             is_overrun: false,
             state: OutboxState::Open,
             reader_waker: None,
+            is_wake_planned: false,
             tap: None,
         };
         Self {
@@ -382,14 +386,12 @@ impl<T> Outbox<T> {
         Ok(())
     }
 
-    /// Runs `push`, whose items need not be written before the next beat. They then share a write
+    /// Runs `push`, whose items need not be written before `wakes` says so. They then share a write
     /// with those that follow. An item that is added in the usual way takes them along at once.
     pub fn unhurried(&self, wakes: &BeatWakes, push: impl FnOnce()) {
-        let Some(reader) = self.queue.lock().reader_waker.take() else { return push() };
-        // first, so that not even a panic leaves the reader asleep
-        wakes.wake(reader.clone());
+        UNHURRIED_QUEUE.set(self.queue.data_ptr().addr());
+        let _plan = WakePlan(self, wakes);
         push();
-        self.queue.lock().reader_waker.get_or_insert(reader);
     }
 
     /// Starts holding back the items that are added with [`Self::push_or_hold`], so that the caller
@@ -536,6 +538,7 @@ impl<T> Outbox<T> {
         items_max: usize,
     ) -> Poll<OutboxAction> {
         let mut queue = self.queue.lock();
+        queue.is_wake_planned = false;
         if queue.items.is_empty() {
             return match &queue.state {
                 OutboxState::Finishing(last) => Poll::Ready(OutboxAction::Finish(last.clone())),
@@ -570,9 +573,37 @@ impl<T> Outbox<T> {
     }
 }
 
+thread_local! {
+    /// The address of the queue whose reader this thread does not wake, or 0. Other threads do wake it.
+    static UNHURRIED_QUEUE: Cell<usize> = const { Cell::new(0) };
+}
+
+/// Ends [`Outbox::unhurried`] when it is dropped, so that not even a panic leaves the reader asleep.
+struct WakePlan<'a, T>(&'a Outbox<T>, &'a BeatWakes);
+
+impl<T> Drop for WakePlan<'_, T> {
+    fn drop(&mut self) {
+        UNHURRIED_QUEUE.set(0);
+        let mut queue = self.0.queue.lock();
+        if !matches!(queue.state, OutboxState::Open) {
+            return queue.wake_reader();
+        }
+        if !queue.is_wake_planned
+            && !queue.items.is_empty()
+            && let Some(reader) = queue.reader_waker.clone()
+        {
+            queue.is_wake_planned = true;
+            drop(queue);
+            self.1.wake(reader);
+        }
+    }
+}
+
 impl<T> OutboxQueue<T> {
     fn wake_reader(&mut self) {
-        if let Some(reader) = self.reader_waker.take() {
+        if UNHURRIED_QUEUE.get() != std::ptr::from_ref(self).addr()
+            && let Some(reader) = self.reader_waker.take()
+        {
             reader.wake();
         }
     }
@@ -652,8 +683,23 @@ mod tests {
             }
             let woken = tokio::time::timeout(Duration::from_millis(12), reader.1.notified());
             woken.await.expect("within a beat");
+            assert_eq!(reader.0.load(Ordering::Relaxed), 1, "both items share one wake-up");
             assert_eq!(take(&outbox), if has_other_item { "a b c" } else { "a b" });
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn item_of_another_thread_does_not_wait_with_an_unhurried_one() {
+        let (outbox, reader) = (Outbox::new(100), Arc::new(CountedWakes::default()));
+        let waker = Waker::from(Arc::clone(&reader));
+        let polled = outbox.poll_take(&mut Context::from_waker(&waker), &mut VecDeque::new(), 1);
+        assert!(polled.is_pending());
+        let push = |item: &'static str| outbox.push(item.into(), 0_u8).expect("room");
+        outbox.unhurried(&BeatWakes::default(), || {
+            // as for an inactive client, whose presence is held back elsewhere
+            std::thread::scope(|scope| drop(scope.spawn(|| push("b"))));
+        });
+        assert_eq!(reader.0.load(Ordering::Relaxed), 1);
     }
 
     fn take(outbox: &Outbox<u8>) -> String {

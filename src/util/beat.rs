@@ -20,6 +20,13 @@ const LATE_MAX: Duration = Duration::from_micros(1_200);
 /// After this time without a batch, the next one does not wait.
 const IDLE_AFTER: Duration = BEAT.saturating_mul(3);
 
+/// [`BeatWakes`] rests for one beat after this many tasks. If each writes to a socket, they then take
+/// about a twentieth of a core.
+const WAKES_PER_BEAT: usize = 64;
+
+/// The longest rest of [`BeatWakes`], in beats: too short for people to notice.
+const BEATS_MAX: usize = 5;
+
 /// Says when a task may begin its next batch.
 #[derive(Debug)]
 pub struct Pace {
@@ -64,28 +71,48 @@ impl Pace {
     }
 }
 
-/// Wakes tasks on the beat, so that each does the work of a whole beat at once. It keeps wakers for
-/// one beat at most.
+/// Wakes tasks on the beat, so that each does the work of a whole beat at once. After many tasks it
+/// leaves out some beats. It keeps wakers for `BEATS_MAX` beats at most.
 #[derive(Debug, Default)]
-pub struct BeatWakes(Arc<Mutex<(Vec<Waker>, Pace)>>);
+pub struct BeatWakes(Arc<Mutex<PlannedWakes>>);
+
+#[derive(Debug, Default)]
+struct PlannedWakes {
+    wakers: Vec<Waker>,
+    pace: Pace,
+    rest_until: Option<Instant>,
+}
 
 impl BeatWakes {
-    /// Wakes a task on the next beat; after a quiet time, without a pause. Needs a runtime.
+    /// Wakes a task soon; after a quiet time, without a pause. Needs a runtime.
     pub fn wake(&self, waker: Waker) {
         let pause = {
-            let (wakers, pace) = &mut *self.0.lock();
-            wakers.push(waker);
-            (wakers.len() == 1).then(|| pace.pause())
+            let mut planned = self.0.lock();
+            planned.wakers.push(waker);
+            (planned.wakers.len() == 1).then(|| planned.pause_at(Instant::now(), system_time()))
         };
         let Some(pause) = pause else { return };
-        let waiting = Arc::clone(&self.0);
+        let planned = Arc::clone(&self.0);
         spawn(async move {
             if !pause.is_zero() {
                 tokio::time::sleep(pause).await;
             }
-            let wakers = std::mem::take(&mut waiting.lock().0);
+            let wakers = planned.lock().take(Instant::now());
             wakers.into_iter().for_each(Waker::wake);
         });
+    }
+}
+
+impl PlannedWakes {
+    fn pause_at(&mut self, now: Instant, time: Duration) -> Duration {
+        let rest = self.rest_until.map_or(Duration::ZERO, |end| end.saturating_duration_since(now));
+        rest + self.pace.pause_at(now + rest, time + rest)
+    }
+
+    fn take(&mut self, now: Instant) -> Vec<Waker> {
+        let beats = (self.wakers.len() / WAKES_PER_BEAT).min(BEATS_MAX);
+        self.rest_until = Some(now + BEAT * beats as u32);
+        std::mem::take(&mut self.wakers)
     }
 }
 
@@ -120,6 +147,19 @@ mod tests {
             [1_003, 1_010, 1_020, 1_500]
         );
         assert_eq!(batches(Pace::default(), &[991, 1_009]), [991, 1_010]);
+    }
+
+    #[test]
+    fn wakes_of_many_tasks_are_followed_by_a_rest() {
+        let (start, millis) = (Instant::now(), Duration::from_millis);
+        for (count, next) in [(1, 10), (63, 10), (64, 20), (200, 30), (320, 50), (100_000, 50)] {
+            let mut planned = PlannedWakes::default();
+            assert_eq!(planned.pause_at(start, millis(1_000)), Duration::ZERO);
+            planned.wakers.resize(count, Waker::noop().clone());
+            assert_eq!(planned.take(start).len(), count);
+            let pause = planned.pause_at(start + millis(1), millis(1_001));
+            assert_eq!(millis(1) + pause, millis(next), "after {count} tasks");
+        }
     }
 
     #[test]

@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use hashbrown::HashSet;
 use jabiru_cluster::node::NodeId;
 use jabiru_session_manager::contacts::PresenceContacts;
 use jabiru_session_manager::session::{BoundSession, SessionNumber};
@@ -39,9 +40,9 @@ const RECORD_TIME: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub(super) struct PresenceExchange {
     /// Sessions whose presence the new session has received.
-    received_from: BTreeSet<FullJid>,
+    received_from: HashSet<Box<str>>,
     /// Sessions on other nodes that have received the new session's presence.
-    sent_to: BTreeSet<FullJid>,
+    sent_to: HashSet<Box<str>>,
 }
 
 /// Presence that was not exchanged between a new session and available sessions on other nodes.
@@ -85,7 +86,7 @@ impl Presence {
     /// identifies the new session.
     pub(super) fn note_presence_received(&self, number: SessionNumber, from: &FullJid) {
         if let Some(mut exchange) = self.presence_exchanges.get_mut(&number) {
-            exchange.received_from.insert(from.clone());
+            exchange.received_from.get_or_insert_with(from.as_str(), |from| from.into());
         }
     }
 
@@ -100,9 +101,8 @@ impl Presence {
         accounts: &[BareJid],
     ) {
         if let Some(mut exchange) = self.presence_exchanges.get_mut(&number) {
-            let sessions =
-                accounts.iter().flat_map(|account| self.sessions_on_other_nodes(account));
-            exchange.sent_to.extend(sessions.map(|(_, jid)| jid));
+            let rows = accounts.iter().flat_map(|account| self.rows_on_other_nodes(account));
+            exchange.sent_to.extend(rows.map(|(_, jid)| jid));
         }
     }
 
@@ -110,7 +110,7 @@ impl Presence {
     /// the new session.
     pub(super) fn note_presence_sent(&self, number: SessionNumber, viewer: &Jid) {
         if let Some(mut exchange) = self.presence_exchanges.get_mut(&number) {
-            exchange.sent_to.extend(viewer.to_full());
+            exchange.sent_to.extend(viewer.resource().map(|_| viewer.as_str().into()));
         }
     }
 
@@ -145,7 +145,7 @@ impl Presence {
         };
         let has_received = |jid: &FullJid| {
             let exchange = self.presence_exchanges.get(&number);
-            exchange.is_some_and(|exchange| exchange.received_from.contains(jid))
+            exchange.is_some_and(|exchange| exchange.received_from.contains(jid.as_str()))
         };
         Some(MissingPresence {
             not_received: on_other_nodes(
@@ -215,13 +215,16 @@ impl Presence {
 
     /// Available sessions of an account on other nodes.
     fn sessions_on_other_nodes(&self, account: &BareJid) -> Vec<(NodeId, FullJid)> {
-        let entries = self.modules.sessions.of(account.as_str());
-        let sessions = entries
-            .iter()
-            .filter(|entry| entry.row.priority.is_some() && entry.owner != self.router.me());
-        sessions
-            .filter_map(|entry| Some((entry.owner, FullJid::parse(&entry.row.jid).ok()?)))
-            .collect()
+        let rows = self.rows_on_other_nodes(account);
+        rows.filter_map(|(owner, jid)| Some((owner, FullJid::parse(&jid).ok()?))).collect()
+    }
+
+    /// Like [`Self::sessions_on_other_nodes`], without parsing the addresses.
+    fn rows_on_other_nodes(&self, account: &BareJid) -> impl Iterator<Item = (NodeId, Box<str>)> {
+        let (entries, me) =
+            (self.modules.sessions.of(account.as_str()), self.modules.cluster.me().id);
+        let available = entries.into_iter().filter(|entry| entry.row.priority.is_some());
+        available.filter(move |entry| entry.owner != me).map(|entry| (entry.owner, entry.row.jid))
     }
 
     /// Whether the new session `number` is known to have sent its presence to all available
@@ -239,6 +242,6 @@ impl Presence {
     fn has_sent_presence_to(&self, number: SessionNumber, viewer: &FullJid) -> bool {
         self.presence_exchanges
             .get(&number)
-            .is_some_and(|exchange| exchange.sent_to.contains(viewer))
+            .is_some_and(|exchange| exchange.sent_to.contains(viewer.as_str()))
     }
 }
