@@ -3,7 +3,7 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
 
@@ -12,27 +12,40 @@ use crate::metrics;
 /// One of this many polls is measured.
 const SAMPLE: u32 = 64;
 
+/// If reading the CPU time takes longer, other threads have run meanwhile.
+const READ_TIME_MAX: Duration = Duration::from_micros(100);
+
 /// Runs `task`, and counts its CPU time under `name`.
 pub(crate) fn measured<T>(
     name: &'static str,
     mut task: Pin<&mut impl Future<Output = T>>,
 ) -> impl Future<Output = T> {
+    // the number of polls that the next sample stands for
+    let mut weight = 0;
     poll_fn(move |context| {
-        let before = is_sampled().then(thread_time);
+        let before = begin_sample(&mut weight);
         let polled = task.as_mut().poll(context);
         if let Some(before) = before {
-            add_sample(name, before);
+            add_sample(name, before, std::mem::take(&mut weight));
         }
         polled
     })
 }
 
-fn is_sampled() -> bool {
-    rand::random_ratio(1, SAMPLE)
+/// Returns the thread's CPU time if the next poll is to be measured.
+fn begin_sample(weight: &mut u32) -> Option<Duration> {
+    if !rand::random_ratio(1, SAMPLE) {
+        return None;
+    }
+    *weight = weight.saturating_add(SAMPLE);
+    // The call makes Linux notice that the thread has had its share of a busy core. The threads that
+    // then run give the task more work than its other polls find, so such a poll is no sample.
+    let (start, time) = (Instant::now(), thread_time());
+    (start.elapsed() <= READ_TIME_MAX).then_some(time)
 }
 
-fn add_sample(name: &'static str, before: Duration) {
-    let estimate = thread_time().saturating_sub(before) * SAMPLE;
+fn add_sample(name: &'static str, before: Duration, weight: u32) {
+    let estimate = thread_time().saturating_sub(before) * weight;
     ::metrics::gauge!(metrics::TASK_CPU, "task" => name).increment(estimate);
 }
 
