@@ -1,6 +1,6 @@
 //! Measures a day in the life of three nodes (`examples/jabiru-load/day.rs`), beside ejabberd with
 //! PostgreSQL. They run in turn, and once. `JABIRU_SESSIONS` is the number of sessions on
-//! each node, and `JABIRU_MINUTES` the duration.
+//! each node, and `JABIRU_MINUTES` the duration. With `JABIRU_SPEED`, each acts so many times as often.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
@@ -92,6 +92,7 @@ impl Crowd {
             ("--resources", DEVICES),
             ("--contacts", CONTACTS),
             ("--seconds", 60 * minutes),
+            ("--speed", size("JABIRU_SPEED", 1)),
         ] {
             load.args([option, &number.to_string()]);
         }

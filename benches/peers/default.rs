@@ -2,6 +2,7 @@
 //! Beside it run the same without archives, ejabberd without archives and with PostgreSQL, and bare
 //! nodes as the floor.
 
+use std::cell::Cell;
 use std::process::Command;
 use std::thread;
 use std::time::Duration;
@@ -27,6 +28,9 @@ pub const SATURATED: Load = ("saturated", "chat", &[]);
 /// Messages share reads and writes, so the kernel takes little, and the server's own work shows.
 pub const BURSTS: Load = ("saturated, in bursts of 16", "chat", &["--window", "16"]);
 
+/// No way of sending or storing texts less often can save more than the difference from [`SATURATED`].
+const NO_TEXT: Load = ("saturated, texts of one character", "chat", &["--body", "1"]);
+
 const BUSY: Load = ("2,000 a second", "rate", &["--rate", "2000"]);
 const CALM: Load = ("500 a second", "rate", &["--rate", "500"]);
 
@@ -46,17 +50,22 @@ pub fn default(_: &Setup, table: &mut Table) {
     let database = Database::start(setup);
     let in_database = database.ejabberd(setup, NODES);
     let floors = [true, false].map(|has_disks| BareNodes::start(setup, NODES, has_disks));
-    let mut accounts = 0..;
+    // new accounts for each load, whose archives are empty
+    let used_accounts = Cell::new(0);
+    let accounts = || used_accounts.replace(used_accounts.get() + 1);
     for _ in 0..setup.runs {
         for load @ (_, subcommand, options) in [SATURATED, BURSTS, BUSY, CALM] {
             let args = [OPTIONS, options].concat();
-            let mut measure = |service: &dyn Service| {
-                // new accounts, whose archives are empty
-                let accounts = accounts.next().expect("a number");
-                setup.load_with_accounts(accounts, subcommand, service, &args)
+            let measure = |service: &dyn Service| {
+                setup.load_with_accounts(accounts(), subcommand, service, &args)
             };
             for (name, service) in &services {
                 add(table, load, name, &measure(*service));
+            }
+            if load == SATURATED {
+                let args = [OPTIONS, NO_TEXT.2].concat();
+                let results = setup.load_with_accounts(accounts(), subcommand, &archiving, &args);
+                add(table, NO_TEXT, archiving.name(), &results);
             }
             // the other loads are more than it can archive
             if [SATURATED, CALM].contains(&load) {

@@ -16,8 +16,11 @@ const WORKERS: &str = "16";
 /// Long enough for many samples of each task, for full journals, and for the logins not to count.
 const OPTIONS: &[&str] = &["--managed", "--warm", "0", "--seconds", "12"];
 
-/// The threads that run tasks, of which there are many.
-const POOL_THREADS: &str = "thread `tokio";
+/// The threads of which several run at a time.
+const MANY_THREADS: [&str; 2] = ["thread `tokio", "thread `archive rewrite"];
+
+/// The name in [`Times`] of the whole processes, with the threads that have ended.
+const ALL: &str = "all";
 
 /// Smaller shares are left out, in percent.
 const SHARE_MIN: f64 = 1.0;
@@ -43,9 +46,8 @@ pub fn shares(setup: &Setup, table: &mut Table) {
             table.check_delivery(ours.name(), &results);
             let mut used = times(&ours);
             used.iter_mut().for_each(|(name, time)| *time -= before.get(name).unwrap_or(&0.0));
-            let threads = used.iter().filter(|(name, _)| name.starts_with("thread"));
-            let all: f64 = threads.map(|(_, time)| time).sum();
-            used.retain(|name, _| !name.starts_with(POOL_THREADS));
+            let all = used.remove(ALL).expect("it was read");
+            used.retain(|name, _| !MANY_THREADS.iter().any(|many| name.starts_with(many)));
             runs.push(used.into_iter().map(|(name, time)| (name, 100.0 * time / all)).collect());
         }
         let large = runs.iter().flatten().filter(|(_, share)| **share >= SHARE_MIN);
@@ -60,6 +62,11 @@ pub fn shares(setup: &Setup, table: &mut Table) {
 fn times(ours: &Ours) -> Times {
     let mut times = Times::new();
     for node in &ours.nodes.list {
+        let stat = fs::read_to_string(format!("/proc/{}/stat", node.id())).expect("it runs");
+        // the time in user mode and that in the kernel, in hundredths of a second
+        let ticks = stat.rsplit(')').next().expect("a line").split_whitespace().skip(11).take(2);
+        let ticks: f64 = ticks.map(|ticks| ticks.parse::<f64>().expect("a figure")).sum();
+        *times.entry(ALL.into()).or_default() += ticks / 100.0;
         for thread in fs::read_dir(format!("/proc/{}/task", node.id())).expect("it runs").flatten()
         {
             // a thread may end at any time

@@ -63,6 +63,9 @@ pub struct Day {
     /// Number of contacts that `befriend` has given each account.
     #[arg(long, default_value_t = 50)]
     contacts: usize,
+    /// Each session acts this many times as often, so that few sessions make the traffic of many.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    speed: u32,
     /// For several load generators at once: when all clients are online, print `ready` and wait for
     /// a line of input. After the results, wait for another one.
     #[arg(long)]
@@ -251,6 +254,7 @@ impl Session {
     /// Each kind of action is a Poisson process. Returns the first action after `last`.
     fn next_action(&mut self, last: Instant) -> (Action, Instant) {
         let draws = PER_HOUR.map(|(action, rate)| {
+            let rate = rate * f64::from(self.crowd.options.speed);
             let hours = -(1.0 - self.random.random::<f64>()).ln() / rate;
             (action, last + Duration::from_secs_f64(hours * 3_600.0))
         });
