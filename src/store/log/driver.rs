@@ -299,7 +299,7 @@ impl ReplicatedLog {
             place: folder.display().to_string().into(),
             reason: error.to_string().into(),
         };
-        let log = LocalLog::open(folder)?;
+        let log = LocalLog::open(folder)?.with_cores(Handle::current().metrics().num_workers());
         // marks are the results of earlier comparisons with other nodes; without them, all records
         // are compared again
         let marks = log.read_marks()?;

@@ -29,6 +29,7 @@ use crate::log::record::{
     EncodedRecord, LogRecord, OwnedRecord, REMOVED, RecordId, encode_group, for_each_record,
     record_digest,
 };
+use crate::log::segment_output::rewrite_thread;
 
 /// The approximate size of a frame. If a frame is damaged, all its records are lost.
 const FRAME_BYTES: usize = 256 << 10;
@@ -49,8 +50,8 @@ const PADDED_BATCH_BYTES: usize = 64 << 10;
 /// journal usually fits into the same buffer.
 const CONTENT_STEP: usize = 1 << 20;
 
-/// Size of the pieces of a journal that threads read at the same time, when it is rewritten.
-const PIECE_BYTES: usize = 16 << 20;
+/// Least size of the pieces of a journal that threads read at the same time, when it is rewritten.
+const PIECE_BYTES: usize = 8 << 20;
 
 /// If the write buffer has grown larger than this, its memory is freed after the write.
 const BUFFER_BYTES_MAX: usize = 4 << 20;
@@ -237,23 +238,21 @@ impl JournalFile {
 
     /// Reads the whole journal into memory, for use with [`Self::intact_records_from`]. The buffer
     /// `memory` is reused if it is large enough. Returns `None` if the read fails, for example
-    /// because the disk cannot read part of the file.
-    pub(super) fn read_content(&self, memory: BytesMut) -> Option<Bytes> {
+    /// because the disk cannot read part of the file. Up to `threads` further threads read too.
+    pub(super) fn read_content(&self, memory: BytesMut, threads: usize) -> Option<Bytes> {
         let bytes = usize::try_from(self.bytes()).ok()?;
         let mut content = match memory.capacity() >= bytes {
             true => memory,
             false => BytesMut::zeroed(bytes.next_multiple_of(CONTENT_STEP)),
         };
         content.resize(bytes, 0);
-        let mut pieces = (0..).step_by(PIECE_BYTES).zip(content.chunks_mut(PIECE_BYTES));
+        let piece_bytes = bytes.div_ceil(threads + 1).max(PIECE_BYTES);
+        let mut pieces = (0..).step_by(piece_bytes).zip(content.chunks_mut(piece_bytes));
         let read =
             |(offset, piece): (u64, &mut [u8])| read_exact_at(&self.file, piece, offset).ok();
         let first = pieces.next();
         thread::scope(|scope| {
-            let begin = |piece| {
-                let thread = thread::Builder::new().name("archive rewrite".into());
-                thread.spawn_scoped(scope, move || read(piece)).ok()
-            };
+            let begin = |piece| rewrite_thread().spawn_scoped(scope, move || read(piece)).ok();
             let threads: Vec<_> = pieces.map(begin).collect();
             first.into_iter().try_for_each(read)?;
             threads.into_iter().try_for_each(|thread| thread?.join().ok()?)
@@ -477,13 +476,13 @@ mod tests {
             let (id, value) = (RecordId::new(number.into(), 1), vec![number; 400_000]);
             OwnedRecord { owner: "a@b".into(), record: LogRecord { id, value: Some(value.into()) } }
         };
-        writer.append(&(1..100).map(record).collect::<Vec<_>>()).expect("written");
-        let content = writer.journal.read_content(BytesMut::new()).expect("readable");
+        writer.append(&(1..60).map(record).collect::<Vec<_>>()).expect("written");
+        let content = writer.journal.read_content(BytesMut::new(), 3).expect("readable");
         assert!(content.len() > 2 * PIECE_BYTES);
         assert!(content == std::fs::read(&writer.journal.path).expect("readable"));
         // the last piece cannot be read
         writer.journal.file.set_len(2 * PIECE_BYTES as u64).expect("cut");
-        assert!(writer.journal.read_content(BytesMut::new()).is_none());
+        assert!(writer.journal.read_content(BytesMut::new(), 3).is_none());
     }
 
     #[test]

@@ -391,7 +391,7 @@ pub(super) fn rewrite_damaged(
     };
     // the salt distinguishes the names of the two files
     let new_name = SegmentName { salt: name.salt.wrapping_add(1), ..name };
-    let mut writer = SegmentWriter::create(folder, new_name)?;
+    let mut writer = SegmentWriter::create(folder, new_name, 0)?;
     let mut written = Ok(());
     // the frames are in the order of the records, so the new segment is too
     let damage = scan_frames(&file, name.salt, |kind, _, payload| {
@@ -449,8 +449,8 @@ impl SegmentStream {
 }
 
 impl SegmentWriter {
-    /// Begins a new file. It gets its final name when it is complete.
-    pub(super) fn create(folder: &Path, name: SegmentName) -> io::Result<Self> {
+    /// Begins a new file. It gets its final name when it is complete. `threads` further ones write it.
+    pub(super) fn create(folder: &Path, name: SegmentName, threads: usize) -> io::Result<Self> {
         use std::os::unix::fs::OpenOptionsExt;
         let path = folder.join(name.file_name());
         let new_path = path.with_extension("new");
@@ -460,7 +460,7 @@ impl SegmentWriter {
             name,
             path,
             new_path,
-            output: SegmentOutput::new(file, name.salt),
+            output: SegmentOutput::new(file, name.salt, threads),
             owner: Box::default(),
             records: Vec::new(),
             records_bytes: 0,
@@ -571,7 +571,7 @@ mod tests {
             ("juliet@im", vec![record(1, Some("x")), record(2, None)]),
             ("romeo@im", vec![record(1, Some("")), record(300, Some("a longer value"))]),
         ];
-        let mut writer = SegmentWriter::create(folder.path(), name).expect("a file");
+        let mut writer = SegmentWriter::create(folder.path(), name, 0).expect("a file");
         for (owner, records) in &records {
             for record in records {
                 writer.push(owner, record.clone()).expect("written");

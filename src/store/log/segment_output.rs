@@ -1,8 +1,8 @@
 //! Writes the frames of a segment to its file.
 //!
 //! The place of a frame follows from the sizes of those before it, so frames can be encoded and
-//! written in any order. Each run of a few megabytes gets a thread. The thread that merges the
-//! records would otherwise limit how many messages a node with many cores can archive.
+//! written in any order. On a node with many cores, each run of a few megabytes gets a thread. The
+//! thread that merges the records would otherwise limit how many messages that node can archive.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -17,9 +17,6 @@ use crate::log::record::{LogRecord, encode_group, group_bytes};
 /// Size at which a run is complete. Each run is synced: a single sync at the end could have
 /// gigabytes to flush, and would delay the writing of new records to the journal.
 const RUN_BYTES: u64 = 4 << 20;
-
-/// Maximum number of runs that are being written. The caller then waits for the oldest.
-const RUNNING_MAX: usize = 3;
 
 /// Size of one write, small enough for the processor's cache.
 const WRITE_BYTES: usize = 256 << 10;
@@ -40,6 +37,7 @@ pub(super) struct SegmentOutput {
     /// See [`Self::note_read`].
     read_bytes: u64,
     running: VecDeque<JoinHandle<io::Result<()>>>,
+    threads_max: usize,
 }
 
 /// Consecutive frames, from the offset `start` to `end`.
@@ -52,11 +50,17 @@ struct Run {
     frames: Vec<FrameContent>,
 }
 
+/// A further thread for a rewrite.
+pub(super) fn rewrite_thread() -> thread::Builder {
+    thread::Builder::new().name("archive rewrite".into())
+}
+
 impl SegmentOutput {
-    /// Begins to write an empty file. `salt` seeds its checksums.
-    pub(super) fn new(file: File, salt: u32) -> Self {
+    /// Begins to write an empty file. `salt` seeds its checksums. While `threads_max` runs are being
+    /// written, the caller waits; with 0, it writes them itself.
+    pub(super) fn new(file: File, salt: u32, threads_max: usize) -> Self {
         let next = Run { file: Arc::new(file), salt, start: 0, end: 0, frames: Vec::new() };
-        Self { next, read_bytes: 0, running: VecDeque::new() }
+        Self { next, read_bytes: 0, running: VecDeque::new(), threads_max }
     }
 
     /// Notes that records are taken from so many further bytes. A record keeps all that was read with
@@ -77,11 +81,15 @@ impl SegmentOutput {
         self.next.end += u64::from(bytes);
         if self.read_bytes.max(self.next.end - self.next.start) >= RUN_BYTES {
             self.read_bytes = 0;
-            self.wait_until_running(RUNNING_MAX - 1)?;
             let run = self.next.take();
             let write = move || run.write().and_then(|()| run.file.sync_data());
-            self.running
-                .push_back(thread::Builder::new().name("archive rewrite".into()).spawn(write)?);
+            match self.threads_max.checked_sub(1) {
+                Some(others_max) => {
+                    self.wait_until_running(others_max)?;
+                    self.running.push_back(rewrite_thread().spawn(write)?);
+                }
+                None => write()?,
+            }
         }
         Ok((offset, bytes))
     }
@@ -159,11 +167,15 @@ mod tests {
 
     #[test]
     fn frames_of_many_runs_are_at_the_places_that_were_promised() {
+        [0, 1, 3].into_iter().for_each(check_many_runs);
+    }
+
+    fn check_many_runs(threads_max: usize) {
         let file = tempfile::tempfile().unwrap();
-        let mut output = SegmentOutput::new(file.try_clone().unwrap(), 7);
+        let mut output = SegmentOutput::new(file.try_clone().unwrap(), 7, threads_max);
         let push = |number| output.push(FrameContent::Part("a@b".into(), part(number))).unwrap();
         let places: Vec<(u64, u32)> = (0..600).map(push).collect();
-        assert_eq!(output.running.len(), RUNNING_MAX);
+        assert_eq!(output.running.len(), threads_max);
         output.finish(&[]).unwrap();
         let mut expected = (0..).zip(places);
         let damage = scan_frames(&file, 7, |_, at, payload| {
@@ -178,7 +190,7 @@ mod tests {
 
     #[test]
     fn few_kept_records_do_not_hold_much_of_what_was_read() {
-        let mut output = SegmentOutput::new(tempfile::tempfile().unwrap(), 7);
+        let mut output = SegmentOutput::new(tempfile::tempfile().unwrap(), 7, 3);
         for _ in 0..100 {
             output.note_read(RUN_BYTES as usize / 4);
             output.push(FrameContent::Part("a@b".into(), part(1))).unwrap();
@@ -189,7 +201,7 @@ mod tests {
     #[test]
     fn error_of_a_thread_reaches_the_caller() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let mut output = SegmentOutput::new(File::open(file.path()).unwrap(), 7);
+        let mut output = SegmentOutput::new(File::open(file.path()).unwrap(), 7, 3);
         output.push(FrameContent::Encoded(FrameKind::Index, vec![0; RUN_BYTES as usize])).unwrap();
         // only the thread writes, to a file that is open for reading
         assert!(output.finish(&[]).is_err());

@@ -152,6 +152,8 @@ pub struct LocalLog {
     _lock: File,
     /// The size at which a journal is rewritten.
     journal_bytes: u64,
+    /// How many further threads a rewrite may use.
+    rewrite_threads: usize,
     epochs: Vec<Epoch>,
     writer: Mutex<JournalWriter>,
     files: RwLock<Arc<LogFiles>>,
@@ -410,6 +412,13 @@ impl LocalLog {
         Self::open_with(folder, JOURNAL_BYTES)
     }
 
+    /// Lets rewrites use a further thread for each four of the node's `cores`, up to three. With fewer
+    /// cores, such threads delay the delivery of messages.
+    #[must_use]
+    pub fn with_cores(self, cores: usize) -> Self {
+        Self { rewrite_threads: (cores / 4).min(3), ..self }
+    }
+
     fn open_with(folder: &Path, journal_bytes: u64) -> Result<Self, StoreError> {
         let place: Arc<str> = folder.display().to_string().into();
         Self::open_files(folder, &place, journal_bytes)
@@ -485,6 +494,7 @@ impl LocalLog {
             place: Arc::clone(place),
             _lock: lock_file,
             journal_bytes,
+            rewrite_threads: 0,
             epochs,
             writer: Mutex::new(JournalWriter::new(journal)),
             integrity: integrity.opened(folder, &files)?,
@@ -777,7 +787,8 @@ impl LocalLog {
             if !self.has_space_for(journal.bytes())? {
                 return Err(io::Error::new(io::ErrorKind::StorageFull, "the disk is nearly full"));
             }
-            let content = journal.read_content(std::mem::take(&mut memory.buffer));
+            let content =
+                journal.read_content(std::mem::take(&mut memory.buffer), self.rewrite_threads);
             let rewritten = self.rewrite(retention, Some((journal, content.clone())), &[]);
             // no record refers to the content any more
             let buffer = content.and_then(|content| content.try_into_mut().ok());
@@ -850,7 +861,8 @@ impl LocalLog {
                     None => {
                         let salt = rand::random();
                         let name = SegmentName { partition, numbers: (first, last), salt };
-                        let writer = SegmentWriter::create(&self.folder, name)?;
+                        let writer =
+                            SegmentWriter::create(&self.folder, name, self.rewrite_threads)?;
                         writers.entry(partition).or_insert(writer)
                     }
                 };
