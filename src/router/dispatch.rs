@@ -135,12 +135,14 @@ impl Router {
         token: &DeliveryToken,
     ) {
         let _choice = self.resumption.choices.begin();
-        let copies = self.local_router.copies_for_sessions(message, CopySide::Sent);
         if let Some(from) = message.from.as_ref().filter(|_| self.adoption.absences.is_recording())
             && decide_offline(message) == OfflineDecision::Store
         {
-            self.adoption.absences.note_missed(from.bare_str(), CARBONS);
+            // read before the copies are made, so these sessions get them
+            let served = self.modules.sessions.of(from.bare_str());
+            self.adoption.absences.note_missed(from.bare_str(), CARBONS, &served);
         }
+        let copies = self.local_router.copies_for_sessions(message, CopySide::Sent);
         self.deliver_copies(copies, dedup_id, token.share());
     }
 

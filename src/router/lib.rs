@@ -415,12 +415,12 @@ impl Router {
                 && decide_offline(&stanza) == OfflineDecision::Store
             {
                 let is_addressed = candidates.iter().any(|one| Some(one.resource) == to.resource());
-                let kind = match &plan {
-                    DeliveryPlan::Sessions(_) if is_addressed => CARBONS,
-                    DeliveryPlan::Sessions(_) => FOR_ALL,
-                    _ => STORED,
+                let (kind, served) = match &plan {
+                    DeliveryPlan::Sessions(_) if is_addressed => (CARBONS, &entries[..]),
+                    DeliveryPlan::Sessions(_) => (FOR_ALL, &entries[..]),
+                    _ => (STORED, &[][..]),
                 };
-                absences.note_missed(to.bare_str(), kind);
+                absences.note_missed(to.bare_str(), kind, served);
             }
         }
         match plan {

@@ -293,7 +293,7 @@ impl Resumption {
             entry.row.priority.is_some_and(|priority| priority >= 0)
                 && *entry.row.jid != *session.jid.as_str()
         });
-        self.router.adoption.absences.note_missed(account, FOR_ALL);
+        self.router.adoption.absences.note_missed(account, FOR_ALL, &entries);
         if entries.is_empty() {
             return;
         }

@@ -161,7 +161,7 @@ pub struct Absences {
 
 impl RosterObserver for Absences {
     fn roster_changed(&self, account: &BareJid) {
-        self.note_missed(account.as_str(), INTERESTED);
+        self.note_missed(account.as_str(), INTERESTED, &[]);
     }
 }
 
@@ -289,21 +289,29 @@ impl Absences {
     }
 
     /// Notes that the sessions of `account` on absent nodes miss a stanza of this `kind`.
-    pub fn note_missed(&self, account: &str, kind: u8) {
+    ///
+    /// `served` are the sessions among which its recipients were chosen. Those of a node that is back are
+    /// reachable shortly before [`Self::members_changed`] is called, and miss nothing then.
+    pub fn note_missed(&self, account: &str, kind: u8, served: &[TableEntry<SessionRow>]) {
         if !self.is_recording() {
             return;
         }
+        let members = self.modules.cluster.members();
+        let is_served =
+            |node: NodeId| members.contains(node) && served.iter().any(|one| one.owner == node);
         let missed =
             Missed::new(kind, self.modules.sessions.of(account).iter().map(|one| &one.row));
         let account = stable_hash(account.as_bytes());
         // any account: clients also log in at a node that is cut off
-        let is_new = |absence: &Absence| {
+        let is_new = |node: &NodeId, absence: &Absence| {
             let known = absence.report.by_account.get(&account);
-            absence.is_recording && !known.is_some_and(|known| known.covers(&missed))
+            absence.is_recording
+                && !known.is_some_and(|known| known.covers(&missed))
+                && !is_served(*node)
         };
-        if self.by_node.read().values().any(is_new) {
+        if self.by_node.read().iter().any(|(node, absence)| is_new(node, absence)) {
             self.change(|by_node| {
-                for absence in by_node.values_mut().filter(|absence| is_new(absence)) {
+                for (_, absence) in by_node.iter_mut().filter(|(node, one)| is_new(node, one)) {
                     let known = absence.report.by_account.entry(account);
                     known.or_insert_with(|| missed.clone()).add(&missed);
                     if absence.report.by_account.len() > ACCOUNTS_MAX {
