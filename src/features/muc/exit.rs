@@ -34,6 +34,10 @@ const MESSAGE_REFUSALS: [&str; 9] = [
     "unexpected-request",
 ];
 
+/// The id of unavailable presence that a node sends for a session that has ended. The room does not
+/// confirm that exit: a new session with the same address would take it for the answer to its entry.
+pub(super) const SESSION_ENDED_ID: &str = "jabiru-session-ended";
+
 impl RoomHandler<'_> {
     /// Handles unavailable presence: the sending session leaves the room.
     pub(super) fn handle_unavailable_presence(&mut self) {
@@ -59,8 +63,9 @@ impl RoomHandler<'_> {
     fn remove_session(&mut self, occupant: Occupant, details: PresenceDetails) {
         let mut remaining = occupant.clone();
         remaining.sessions.retain(|session| session.jid != self.from);
-        let own = stanzas::presence(self.state, &occupant, &details, (true, true));
-        self.reply(&own);
+        if self.input.stanza.id.as_deref() != Some(SESSION_ENDED_ID) {
+            self.reply(&stanzas::presence(self.state, &occupant, &details, (true, true)));
+        }
         if !remaining.sessions.is_empty() {
             let shown_changes = remaining.shown_session() != occupant.shown_session();
             self.apply_change(RoomChange::Occupant(remaining.clone()));

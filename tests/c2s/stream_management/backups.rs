@@ -415,3 +415,17 @@ fn one_of_two_resumptions_wins() {
     (1..=rounds)
         .for_each(|number| check_one_resumption_wins(&nodes, &mut romeo, &mut juliet, number));
 }
+
+#[test]
+fn new_session_is_not_told_that_the_former_one_has_left_a_room() {
+    let nodes = start(1, "");
+    let (_romeo, mut juliet) = meet(&nodes);
+    let mut again = Raw::direct(&nodes.list[0]);
+    again.authenticate("romeo", "r0m30");
+    let bind = "<bind xmlns='urn:ietf:params:xml:ns:xmpp-bind'><resource>garden</resource></bind>";
+    again.send(format!("<iq type='set' id='b'>{bind}</iq>").as_bytes());
+    juliet.read_until("role='none'");
+    again.send(enter("Romeo").as_bytes());
+    let received = again.read_until("<subject");
+    assert!(!received.contains("type='unavailable'"), "{received}");
+}

@@ -14,9 +14,10 @@ use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::session::BoundSession;
 use jabiru_util::warn;
-use jabiru_xmpp::kind::{Kind, MessageType};
+use jabiru_xmpp::kind::{Kind, MessageType, PresenceType};
 use jabiru_xmpp::stanza::Stanza;
 
+use crate::muc::exit::SESSION_ENDED_ID;
 use crate::muc::service::MucService;
 
 impl MucService {
@@ -35,9 +36,18 @@ impl DomainService for MucService {
         None
     }
 
-    fn route_directed_presence(&self, session: &BoundSession, presence: Stanza) -> Option<Stanza> {
+    fn route_directed_presence(
+        &self,
+        session: &BoundSession,
+        mut presence: Stanza,
+    ) -> Option<Stanza> {
         if !self.is_addressee_of(&presence) {
             return Some(presence);
+        }
+        if presence.kind == Kind::Presence(PresenceType::Unavailable)
+            && self.modules.sessions.local(session.number).is_none()
+        {
+            presence.id = Some(SESSION_ENDED_ID.into());
         }
         self.route_session_presence(session, presence, DeliveryToken::default());
         None

@@ -5,7 +5,7 @@ use jabiru_router::archive::rooms::RoomArchiveState;
 use jabiru_xmpp::stanza::Stanza;
 
 use super::{JOIN, RoomScenario, check, jid, session_ref};
-use crate::muc::exit::remove_lost_sessions;
+use crate::muc::exit::{SESSION_ENDED_ID, remove_lost_sessions};
 use crate::muc::handler::{RoomContext, RoomInput, handle_stanza};
 use crate::muc::replica_merge::merge_replicas;
 
@@ -24,6 +24,16 @@ fn self_ping_and_probe_show_whether_it_is_in_the_room() {
     let probe = "<presence to='hall@conference.im/bob' type='probe'/>";
     check(scenario.send("bob", probe), &[]);
     check(scenario.send("cyd", probe), &["cyd: -bob 110 332 333"]);
+}
+
+#[test]
+fn exit_is_confirmed_unless_the_session_has_ended() {
+    let mut scenario = RoomScenario::with_occupants("", &["ann", "bob", "cyd"]);
+    let leave = |nick: &str, id: &str| {
+        format!("<presence to='hall@conference.im/{nick}' type='unavailable' id='{id}'/>")
+    };
+    check(scenario.send("cyd", &leave("cyd", SESSION_ENDED_ID)), &["ann: -cyd", "bob: -cyd"]);
+    check(scenario.send("bob", &leave("bob", "own")), &["bob: -bob 110", "ann: -bob"]);
 }
 
 #[test]
