@@ -291,7 +291,7 @@ impl Absences {
     /// Notes that the sessions of `account` on absent nodes miss a stanza of this `kind`.
     ///
     /// `served` are the sessions among which its recipients were chosen. Those of a node that is back are
-    /// reachable shortly before [`Self::members_changed`] is called, and miss nothing then.
+    /// reachable shortly before `members_changed` is called, and miss nothing then.
     pub fn note_missed(&self, account: &str, kind: u8, served: &[TableEntry<SessionRow>]) {
         if !self.is_recording() {
             return;
