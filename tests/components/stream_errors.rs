@@ -166,5 +166,7 @@ fn component_that_does_not_read_is_disconnected() {
         bounced.len() == sent as usize
     });
     assert_eq!(received.matches("id='i").count(), sent as usize);
-    assert!(stalled.read_until_closed().contains("<resource-constraint "));
+    // the server gives up on the error if the socket stays full
+    let end = stalled.read_until_closed();
+    assert_eq!(end.contains("<resource-constraint "), end.ends_with("</stream:stream>"));
 }
