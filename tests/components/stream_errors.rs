@@ -153,6 +153,8 @@ fn component_that_does_not_read_is_disconnected() {
         }
         received.push_str(&romeo.read_available());
     }
+    // read at once: the server tries to write the error for only five seconds
+    assert!(stalled.read_until_closed().contains("<resource-constraint "));
     // all queued requests are returned, each once
     romeo.send(b"<iq type='get' id='last' to='localhost'><ping xmlns='urn:xmpp:ping'/></iq>");
     let mut bounced = std::collections::BTreeSet::new();
@@ -166,7 +168,4 @@ fn component_that_does_not_read_is_disconnected() {
         bounced.len() == sent as usize
     });
     assert_eq!(received.matches("id='i").count(), sent as usize);
-    // the server gives up on the error if the socket stays full
-    let end = stalled.read_until_closed();
-    assert_eq!(end.contains("<resource-constraint "), end.ends_with("</stream:stream>"));
 }

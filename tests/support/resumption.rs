@@ -35,10 +35,7 @@ impl ResumableClient {
         let mut raw = Raw::direct(&nodes.list[at]);
         raw.bind("romeo", "r0m30", resource);
         raw.send(format!("<enable xmlns='{SM}' resume='true'/>").as_bytes());
-        let received = raw.read_until("<enabled");
-        // stanzas may come before it, and are not counted
-        let from = received.find("<enabled").expect("it was read");
-        let enabled = raw.read_more_until(received[from..].to_owned(), "/>");
+        let enabled = raw.read_until("/>");
         assert!(enabled.contains("resume='true'"), "{enabled}");
         let id = attribute(&enabled, " id");
         let mut client = ResumableClient { raw, id, handled: 0, received: String::new() };
