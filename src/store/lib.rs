@@ -296,6 +296,10 @@ impl DurableTables {
         changes: impl Into<Vec<DurableChange>>,
     ) -> Result<ChangeConfirmation, ChangeError> {
         let mut changes = changes.into();
+        if changes.iter().any(|change| is_fault_wanted("change", change.stored_key())) {
+            info!("a test makes a change fail");
+            return Err(ChangeError::Store("a test wants it".into()));
+        }
         if changes.iter().any(|change| change.space().is_further()) {
             let members = self.cluster.members();
             let pending = |pending: UpgradePending| ChangeError::Store(pending.to_string());

@@ -117,6 +117,10 @@ fn message(payload: &(dyn Any + Send)) -> &str {
 /// environment variable `JABIRU_FAULT` to `PLACE:WORD:COUNT`. A call matches if `place` is `PLACE`
 /// and `bytes` contains `WORD`. The first `COUNT` matching calls panic. All other calls, and all
 /// calls in release builds, do nothing.
+///
+/// With `PLACE:WORD:COUNT:SKIPPED`, so many matching calls pass first. With `PLACE:@FILE`, the rest
+/// is read from that file at each call, so a test can begin and end the fault while the node runs.
+/// Calls are counted anew when the file's text changes.
 #[inline]
 pub fn fault(place: &str, bytes: &[u8]) {
     assert!(!is_fault_wanted(place, bytes), "a test wants it at {place}");
@@ -125,18 +129,31 @@ pub fn fault(place: &str, bytes: &[u8]) {
 /// Whether [`fault`] would panic, for a caller that injects an error instead.
 #[cfg(debug_assertions)]
 pub fn is_fault_wanted(place: &str, bytes: &[u8]) -> bool {
-    use std::sync::atomic::{AtomicU32, Ordering};
-    static WANTED: LazyLock<Option<(String, String, AtomicU32)>> = LazyLock::new(|| {
-        let text = std::env::var("JABIRU_FAULT").ok()?;
-        let mut fields = text.split(':').map(str::to_owned);
-        let (place, word) = (fields.next()?, fields.next()?);
-        Some((place, word, AtomicU32::new(fields.next()?.parse().ok()?)))
-    });
-    let Some((wanted, word, count)) = &*WANTED else { return false };
-    let less = |count: u32| count.checked_sub(1);
-    wanted == place
-        && memchr::memmem::find(bytes, word.as_bytes()).is_some()
-        && count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok()
+    use std::sync::{Mutex, PoisonError};
+    static WANTED: LazyLock<String> =
+        LazyLock::new(|| std::env::var("JABIRU_FAULT").unwrap_or_default());
+    /// The latest rule, and the number of calls that have matched it.
+    static MATCHED: Mutex<(String, u64)> = Mutex::new((String::new(), 0));
+    let Some(rule) = WANTED.strip_prefix(place).and_then(|rest| rest.strip_prefix(':')) else {
+        return false;
+    };
+    let mut matched = MATCHED.lock().unwrap_or_else(PoisonError::into_inner);
+    let rule = match rule.strip_prefix('@') {
+        Some(path) => std::fs::read_to_string(path).unwrap_or_default(),
+        None => rule.to_owned(),
+    };
+    if matched.0 != rule {
+        *matched = (rule.clone(), 0);
+    }
+    let mut fields = rule.trim_end().split(':');
+    if memchr::memmem::find(bytes, fields.next().unwrap_or_default().as_bytes()).is_none() {
+        return false;
+    }
+    let mut number = || fields.next().and_then(|field| field.parse::<u64>().ok()).unwrap_or(0);
+    let count = number();
+    let skipped = number();
+    matched.1 += 1;
+    matched.1 > skipped && matched.1 - skipped <= count
 }
 
 /// Only debug builds can fail on purpose.
