@@ -6,6 +6,7 @@
 //! - 1 and 2: builds before release 0.1.0. Their nodes are refused.
 //! - 3: release 0.1.0.
 //! - 4: release 0.2.0, which adds what [`Capability`] lists. Frames are those of protocol 3.
+//! - 5: release 0.3.0, with the same frames.
 
 use std::fmt;
 
@@ -18,10 +19,12 @@ impl Protocol {
     pub const V3: Self = Self(3);
     /// The protocol of version 0.2.0.
     pub const V4: Self = Self(4);
+    /// The protocol of version 0.3.0.
+    pub const V5: Self = Self(5);
     /// Oldest supported version.
     pub const OLDEST: Self = Self::V3;
     /// Newest supported version.
-    pub const NEWEST: Self = Self::V4;
+    pub const NEWEST: Self = Self::V5;
     /// The version before [`Self::OLDEST`]. It is offered in the TLS handshake only to recognise its
     /// nodes, so that they can be refused with a reason.
     pub(super) const TOO_OLD: Self = Self(2);
