@@ -51,7 +51,9 @@ impl Ours {
     }
 
     fn start_named(name: &'static str, placements: Vec<Placement>, config: &str) -> Ours {
-        let mut nodes = Nodes::prepare_at(placements, config);
+        // like the other servers, it has archives only if the benchmark names them
+        let archives = if config.contains("[archive]") { "" } else { "[archive]\nenabled = false" };
+        let mut nodes = Nodes::prepare_at(placements, &format!("{config}\n{archives}"));
         for node in &mut nodes.list {
             // as on the other servers: no log line for each session
             node.placement.environment.push(("JABIRU_LOG__LEVEL".into(), "warn".into()));

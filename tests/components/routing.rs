@@ -86,7 +86,8 @@ fn namespaces_are_translated() {
             romeo.read_more_until(received, "</message>")
         };
         assert!(
-            received.ends_with(&format!("type='chat'>{expected}</message>")),
+            support::raw::without_archive_ids(&received)
+                .ends_with(&format!("type='chat'>{expected}</message>")),
             "{sent}: {received}"
         );
     }

@@ -1,6 +1,7 @@
 //! Message Carbons (XEP-0280): other devices get copies of received and sent messages.
 
 use crate::client::online;
+use crate::support::raw::without_archive_ids;
 use crate::support::{Nodes, wait_for};
 
 fn carbons(action: &str) -> String {
@@ -32,7 +33,7 @@ fn received_and_sent_messages_are_copied() {
     let received = tablet.read_until_marker(&mut romeo, "juliet@localhost/tablet");
     assert_eq!(received.matches("received once").count(), 1, "{received}");
     assert!(
-        received.contains(
+        without_archive_ids(&received).contains(
             "<message from='juliet@localhost' to='juliet@localhost/tablet' type='chat'>\
              <received xmlns='urn:xmpp:carbons:2'><forwarded xmlns='urn:xmpp:forward:0'>\
              <message xmlns='jabber:client' from='romeo@localhost/garden' \
@@ -44,7 +45,7 @@ fn received_and_sent_messages_are_copied() {
     balcony.send_chat("romeo@localhost", "sent once");
     let received = tablet.read_until_marker(&mut balcony, "juliet@localhost/tablet");
     assert!(
-        received.contains(
+        without_archive_ids(&received).contains(
             "<message from='juliet@localhost' to='juliet@localhost/tablet' type='chat'>\
              <sent xmlns='urn:xmpp:carbons:2'><forwarded xmlns='urn:xmpp:forward:0'>\
              <message xmlns='jabber:client' from='juliet@localhost/balcony' \
@@ -73,7 +74,7 @@ fn received_and_sent_messages_are_copied() {
     let received = tablet.read_until_marker(&mut romeo, "juliet@localhost/tablet");
     assert!(!received.contains("secret") && !received.contains("room"), "{received}");
     let received = balcony.read_until_marker(&mut romeo, "juliet@localhost/balcony");
-    assert!(received.contains("<body>secret</body></message>"), "{received}");
+    assert!(without_archive_ids(&received).contains("<body>secret</body></message>"), "{received}");
 
     // a client cannot forge copies
     let forged = "<received xmlns='urn:xmpp:carbons:2'><forwarded xmlns='urn:xmpp:forward:0'>\

@@ -115,7 +115,8 @@ fn authenticated_servers_speak_for_their_domain_only() {
          <body xmlns='jabber:server'>in</body>\
          <f xmlns='u'><message xmlns='jabber:client'/></f></message>",
     );
-    juliet.read_until("<body>in</body><f xmlns='u'><message xmlns='jabber:client'/></f></message>");
+    juliet
+        .read_until("<body>in</body><f xmlns='u'><message xmlns='jabber:client'/></f><stanza-id ");
 }
 
 #[test]

@@ -426,7 +426,7 @@ fn reload_on_all_nodes_adds_and_removes_a_domain() {
 
 #[test]
 fn reload_says_which_domains_need_a_restart() {
-    let nodes = Nodes::start(1);
+    let nodes = Nodes::start_with(1, "[archive]\nenabled = false");
     let node = &nodes.list[0];
     node.configure(SERVED, "\"other.localhost\", \"staff.localhost\"]");
     let sections = "[[auth]]\ndomains = ['staff.localhost']\nprogram.command = ['/bin/false']\n\

@@ -53,9 +53,6 @@ pub(super) fn nodes(count: usize, extra: &str) -> (Nodes, Vec<u16>) {
     for (node, port) in nodes.list.iter_mut().zip(&ports) {
         let section = format!("[api]\nenabled = true\nlisten = [\"127.0.0.1:{port}\"]\n{extra}");
         node.configure("[admin]\n", &format!("{section}\n[admin]\n"));
-        if extra.contains("[archive]") {
-            node.configure("[archive]\nenabled = false\n", "");
-        }
         node.start();
     }
     nodes.wait_until_all_agree();

@@ -21,6 +21,8 @@ struct Rule<'a> {
     me: Option<&'a str>,
     /// Whether there may be attributes, texts and children that are not expected.
     is_open: bool,
+    /// Whether a message may have one `stanza-id` where none is expected.
+    skips_id: bool,
 }
 
 /// Compares a received stanza with the expected one, and records the values of names. `me` is the
@@ -32,7 +34,17 @@ pub fn compare(
     me: &str,
     known: &mut Bindings,
 ) -> Result<(), String> {
-    check(expected, received, Rule { me: Some(me), is_open: false }, known)
+    check(expected, received, Rule { me: Some(me), is_open: false, skips_id: false }, known)
+}
+
+/// As [`compare`], but a message may have the id of an archive where none is expected.
+pub fn compare_skipping_id(
+    expected: &Tree,
+    received: &Tree,
+    me: &str,
+    known: &mut Bindings,
+) -> Result<(), String> {
+    check(expected, received, Rule { me: Some(me), is_open: false, skips_id: true }, known)
 }
 
 /// As [`compare`], but the stanza may contain more than is expected.
@@ -42,7 +54,7 @@ pub fn includes(
     me: &str,
     known: &mut Bindings,
 ) -> Result<(), String> {
-    check(expected, received, Rule { me: Some(me), is_open: true }, known)
+    check(expected, received, Rule { me: Some(me), is_open: true, skips_id: false }, known)
 }
 
 fn check(
@@ -105,14 +117,21 @@ fn match_element(
             .map_err(|why| format!("text of <{name}>: {why}"))?;
     }
     let inner = Rule { me: None, ..rule };
-    match_children(
-        &expected.children,
-        &received.children.iter().collect::<Vec<_>>(),
-        allows_more,
-        inner,
-        known,
-    )
-    .map_err(|why| format!("in <{name}>: {why}"))
+    let mut children = Vec::from_iter(&received.children);
+    if rule.skips_id
+        && name == "message"
+        && !expected.children.iter().any(is_stanza_id)
+        && let Some(at) = children.iter().position(|child| is_stanza_id(child))
+    {
+        children.remove(at);
+    }
+    match_children(&expected.children, &children, allows_more, inner, known)
+        .map_err(|why| format!("in <{name}>: {why}"))
+}
+
+/// Whether this is the id that an archive gives to a message (XEP-0359).
+fn is_stanza_id(element: &Tree) -> bool {
+    element.name.0 == "urn:xmpp:sid:0" && element.name.1 == "stanza-id"
 }
 
 /// Finds a received element for each expected one.
@@ -283,6 +302,30 @@ mod tests {
             "<iq><m xmlns='a' to='romeo@localhost'/></iq>",
             "in <iq>: <m> has to='romeo@localhost'",
         );
+    }
+
+    #[test]
+    fn one_stanza_id_is_skipped_unless_the_line_names_one() {
+        let message = |ids: &str| {
+            let id = |id| format!("<stanza-id xmlns='urn:xmpp:sid:0' id='{id}'/>");
+            parse_one(&format!("<message>{}</message>", String::from_iter(ids.chars().map(id))))
+        };
+        for (expected, received, fits) in [
+            ("", "1", true),
+            ("1", "1", true),
+            ("", "12", false),
+            ("1", "2", false),
+            ("1", "", false),
+        ] {
+            let found = compare_skipping_id(
+                &message(expected),
+                &message(received),
+                ME,
+                &mut Bindings::new(),
+            );
+            assert_eq!(found.is_ok(), fits, "{expected:?} and {received:?}");
+        }
+        assert!(compare(&message(""), &message("1"), ME, &mut Bindings::new()).is_err());
     }
 
     #[test]

@@ -14,6 +14,8 @@ pub struct Scenario {
     pub config: Vec<(String, String)>,
     /// Whether the scenario runs only on several nodes.
     pub needs_several_nodes: bool,
+    /// Whether a message may have a `stanza-id` only if its line has one.
+    pub names_each_stanza_id: bool,
 }
 
 /// A client of a scenario. It may connect several times.
@@ -150,6 +152,7 @@ impl Scenario {
             lines: Vec::new(),
             config: Vec::new(),
             needs_several_nodes: false,
+            names_each_stanza_id: false,
         }
     }
 
@@ -162,6 +165,10 @@ impl Scenario {
     fn parse_line(&mut self, number: usize, text: &str) -> Result<(), String> {
         if text == "only on several nodes" {
             self.needs_several_nodes = true;
+            return Ok(());
+        }
+        if text == "each stanza-id is written" {
+            self.names_each_stanza_id = true;
             return Ok(());
         }
         if let Some(config) = text.strip_prefix("the service has [") {

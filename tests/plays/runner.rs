@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use super::client::{Client, StepError, Transport, condition};
-use super::matching::{Bindings, compare};
+use super::matching::{Bindings, compare, compare_skipping_id};
 use super::parser::{Line, Participant, ParticipantIndex, Scenario, Step};
 use super::service::{Fault, PASSWORD, Rounds, Service};
 use super::tree::Tree;
@@ -267,6 +267,8 @@ impl ScenarioRun<'_> {
                     &awaited,
                 )
             })?;
+            let compare =
+                if self.scenario.names_each_stanza_id { compare } else { compare_skipping_id };
             let candidates = if in_order { 1 } else { awaited.len() };
             let mut reasons = Vec::new();
             let index = awaited.iter().take(candidates).position(|expected| {

@@ -36,8 +36,7 @@ pub enum Fault {
 
 impl Service {
     pub fn start(count: usize, config: &[(String, String)]) -> Service {
-        let has_archives = config.iter().any(|(section, _)| section == "archive");
-        let mut nodes = Nodes::prepare(count, if has_archives { "[archive]\n" } else { "" });
+        let mut nodes = Nodes::prepare(count, "");
         for node in &mut nodes.list {
             for (section, line) in config {
                 let section = format!("[{section}]\n");

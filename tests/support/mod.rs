@@ -267,9 +267,6 @@ impl Nodes {
 
     fn config(&self, name: &str, host: IpAddr, ports: Ports, seeds: &[String]) -> String {
         let tls = tls();
-        // most tests compare exactly what clients receive, and archives would add ids
-        let has_section = self.extra.contains("[archive]");
-        let archive = if has_section { "" } else { "[archive]\nenabled = false\n" };
         format!(
             "[server]\ndomains = [\"{DOMAIN}\", \"other.localhost\"]\n\
              [[tls]]\ncertificate = {:?}\nkey = {:?}\n\
@@ -281,7 +278,6 @@ impl Nodes {
              cookie_file = \"../cookie\"\n\
              [component]\nlisten = [\"{host}:{}\"]\n\
              [admin]\nsocket = \"control.sock\"\nhttp_listen = [\"{host}:{}\"]\n\
-             {archive}\
              [sasl]\niterations = 4096\n{}\n",
             tls.join("cert.pem"),
             tls.join("key.pem"),

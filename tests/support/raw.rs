@@ -484,3 +484,10 @@ fn peer_certificate(tcp: TcpStream, name: Option<&str>) -> Vec<u8> {
     let leaf = tls.conn.peer_certificates().and_then(|chain| chain.first());
     leaf.expect("a certificate").to_vec()
 }
+
+/// Received XML without the ids that archives have given to its messages (XEP-0359).
+pub fn without_archive_ids(xml: &str) -> String {
+    let mut parts = xml.split("<stanza-id ");
+    let first = parts.next();
+    first.into_iter().chain(parts.map(|part| part.split_once("/>").map_or("", |it| it.1))).collect()
+}

@@ -3,6 +3,8 @@
 
 use std::time::{Duration, Instant};
 
+use jabiru::cluster::home_node::home_node;
+use jabiru::cluster::node::NodeName;
 use socket2::SockRef;
 
 use super::{
@@ -126,16 +128,32 @@ fn messages_to_a_silent_client_are_safe_within_a_second() {
 
 #[test]
 fn message_given_to_one_of_two_clients_survives_a_killed_node() {
-    let mut nodes = start(3, "");
-    let mut desk = ResumableClient::online(&nodes, 0, "desk");
-    let _phone = ResumableClient::online(&nodes, 0, "phone");
-    desk.read_until("from='romeo@localhost/phone'");
-    desk.acknowledge();
-    let mut juliet = juliet_with_acks(&nodes, 0);
-    juliet.send(b"<message to='romeo@localhost' id='m1'><body>word 1.</body></message>");
-    wait_for_ack(&mut juliet, 1);
-    nodes.list[0].kill();
-    assert_eq!(read_stored(&nodes, 1, 1), [1]);
+    for is_at_home in [true, false] {
+        let mut nodes = start(3, "");
+        let names: Vec<NodeName> =
+            nodes.list.iter().map(|node| node.name.parse().expect("a name")).collect();
+        let home = home_node(b"romeo@localhost", &names);
+        let first = names.iter().position(|name| (Some(name) == home) == is_at_home);
+        nodes.list.swap(0, first.expect("such a node"));
+        let mut desk = ResumableClient::online(&nodes, 0, "desk");
+        let mut phone = ResumableClient::online(&nodes, 0, "phone");
+        desk.read_until("from='romeo@localhost/phone'");
+        desk.acknowledge();
+        let mut juliet = juliet_with_acks(&nodes, 0);
+        juliet.send(b"<message to='romeo@localhost' id='m1'><body>word 1.</body></message>");
+        wait_for_ack(&mut juliet, 1);
+        nodes.list[0].kill();
+        if is_at_home {
+            // the message has passed no other node, so it was stored
+            assert_eq!(read_stored(&nodes, 1, 1), [1]);
+        } else {
+            // a message of type `normal` goes to the newest session only
+            let answer = phone.resume(&nodes, 1);
+            assert!(answer.starts_with("<resumed"), "{answer}");
+            phone.read_until("word 1.");
+            assert_eq!(message_numbers(&phone.received), [1]);
+        }
+    }
 }
 
 #[test]

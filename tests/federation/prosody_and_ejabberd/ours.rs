@@ -41,9 +41,6 @@ impl Ours {
                 &format!("domains = [\"{OURS}\"]"),
             );
             node.configure("[s2s]\nlisten = []\ndirect_tls_listen = []\n", "");
-            if extra.contains("[archive]") {
-                node.configure("[archive]\nenabled = false\n", "");
-            }
             node.configure("[s2s_manager]\nenabled = false\n", &manager);
             let path = |name: &str| format!("{:?}", tls.join(name));
             node.configure(&path("cert.pem"), &format!("{:?}", certificate_files.chain));
