@@ -217,6 +217,26 @@ fn disk_alarm(node: &str, machine: &MachineResources) -> Option<Alarm> {
     (free < DISK_FREE_MIN).then(|| Alarm::new(node, words, cure))
 }
 
+/// The alarms of a node whose disk does not answer, or whose archives are far behind.
+pub(super) fn slow_disk_alarms(report: &NodeReport) -> impl Iterator<Item = Alarm> {
+    let node = &report.name;
+    let slow = report.slow_disk_seconds.map(|seconds| {
+        let words = format!("the disk of {node} is slow: a write has waited for {seconds} s");
+        Alarm::new(
+            node,
+            words,
+            "see what keeps it busy (`iostat -x 1` and `dmesg` on that machine)",
+        )
+    });
+    let behind = report.archive_backlog_bytes.map(|bytes| {
+        let size = bytes >> 20;
+        let words = format!("{node} refuses heavy senders: {size} MiB wait to be archived");
+        let cure = "check the disks of all nodes, and the database if there is one";
+        Alarm { is_critical: true, ..Alarm::new(node, words, cure) }
+    });
+    slow.into_iter().chain(behind)
+}
+
 fn memory_alarm(node: &str, machine: &MachineResources) -> Option<Alarm> {
     let available = percent(machine.memory_available_bytes, machine.memory_size_bytes)?;
     let words = format!("only {available} % of the memory of {node} is available");

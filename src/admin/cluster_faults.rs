@@ -41,6 +41,7 @@ pub(super) fn faults(
         faults.push(Alarm { is_critical: true, since: *since, ..alarm });
     }
     for report in received.iter().map(|received| &received.report).chain([own]) {
+        faults.extend(alarms::slow_disk_alarms(report));
         if let Some(failing) = &report.durable_failing {
             let words = format!("{} cannot store changes: {failing}", report.name);
             let cure =

@@ -68,6 +68,12 @@ pub struct NodeReport {
     /// The error that keeps this node from using its durable tables or message archives. `None` if
     /// both work.
     pub durable_failing: Option<String>,
+    /// For how many seconds a write has waited for this node's disk, if that is too long.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub slow_disk_seconds: Option<u64>,
+    /// The size of the messages that wait to be archived, if senders are refused because of it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub archive_backlog_bytes: Option<usize>,
     /// The copies of each kind of stored data. Empty if the node runs an older version.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub copies: Vec<CopyState>,
@@ -149,6 +155,9 @@ impl NodeReport {
         let me = cluster.me();
         let members = cluster.members();
         let state = members.get(me.id).map_or(NodeState::Joining, |me| me.state);
+        let archive = admin.router.archive();
+        let slow_commit =
+            admin.durable.slow_commit().max(archive.log().and_then(|log| log.slow_commit()));
         let mut routes = 0;
         cluster.tables().components.for_each_of(me.id, |_| routes += 1);
         Self {
@@ -167,6 +176,8 @@ impl NodeReport {
             durable_digest: admin.durable.digest(),
             durable_late: admin.durable.late_acks_by_node().into_iter().collect(),
             durable_failing: admin.store_error().map(|failing| failing.to_string()),
+            slow_disk_seconds: slow_commit.map(|time| time.as_secs()),
+            archive_backlog_bytes: archive.backlog_bytes(),
             copies: admin.copy_states(),
             clock: now_millis(),
             settings: admin.settings_hashes.read().clone(),

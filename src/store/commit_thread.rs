@@ -174,6 +174,10 @@ impl CommitHandle {
         self.health.error()
     }
 
+    pub(super) fn slow_commit(&self) -> Option<Duration> {
+        self.health.slow_commit()
+    }
+
     /// Checks whether this node is fit to be a home node, and tells the cluster if that has
     /// changed. Must be called regularly.
     ///

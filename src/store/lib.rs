@@ -83,7 +83,7 @@ pub mod table_scan;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::sync::{Arc, Weak};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use jabiru_cluster::handle::Cluster;
@@ -378,6 +378,11 @@ impl DurableTables {
     /// Returns the store's error while the store is failing, or `None` while it works.
     pub fn store_error(&self) -> Option<StoreError> {
         self.commit_handle.store_error()
+    }
+
+    /// For how long the running write has waited for this node's disk, if that is too long.
+    pub fn slow_commit(&self) -> Option<Duration> {
+        self.commit_handle.slow_commit()
     }
 
     fn value_at(&self, stored_key: &[u8]) -> Result<Option<Bytes>, StoreError> {

@@ -17,6 +17,9 @@ use crate::engine::StoreError;
 /// a commit takes on a disk under load.
 const COMMIT_TIME_MAX: Duration = Duration::from_secs(5);
 
+/// A commit that takes longer than this is reported to operators. An unmeasured default.
+const SLOW_COMMIT_TIME: Duration = Duration::from_secs(3);
+
 /// How long a store must work after a failure before this node becomes a home node again. Without
 /// this delay, a nearly full disk that fails and recovers repeatedly would move accounts between
 /// nodes each time. This is an unmeasured default.
@@ -130,6 +133,11 @@ impl StoreHealth {
     /// Returns the error with which the store is failing, or `None` if the store works.
     pub fn error(&self) -> Option<StoreError> {
         self.lock().error.clone()
+    }
+
+    /// For how long the running commit has waited for the disk, if that is too long.
+    pub fn slow_commit(&self) -> Option<Duration> {
+        Some(self.lock().commit_started?.elapsed()).filter(|time| *time >= SLOW_COMMIT_TIME)
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

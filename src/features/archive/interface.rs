@@ -162,6 +162,10 @@ impl MessageArchive for ArchiveStore {
         Box::pin(async move { reader::query(&self, owner, query).await })
     }
 
+    fn backlog_bytes(&self) -> Option<usize> {
+        self.write_queue.backlog_bytes()
+    }
+
     fn waiting_count(&self) -> usize {
         self.waiting_count()
     }

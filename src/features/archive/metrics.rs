@@ -16,8 +16,8 @@ pub(super) const ARCHIVE_REFUSED: Metric = Metric {
 
 pub(super) const ARCHIVE_LIMITED: Metric = Metric {
     name: "jabiru_archive_limited_total",
-    description: "Messages that were returned to their senders, because of `[archive] sender_bytes_max` (quota) or `free_bytes_min` (disk).",
-    reasons: &["quota", "disk"],
+    description: "Messages that were returned to their senders, because of `[archive] sender_bytes_max` (quota), `free_bytes_min` (disk), or disks that are behind (backlog).",
+    reasons: &["quota", "disk", "backlog"],
 };
 
 pub(super) const ARCHIVE_BYTES: Metric = Metric {

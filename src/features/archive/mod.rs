@@ -4,6 +4,7 @@
 //! `store` has the messages. The router, chat rooms and operators' commands use it through
 //! `interface`.
 
+mod backlog;
 mod interface;
 pub mod mam_request;
 pub mod mam_xml;

@@ -14,6 +14,7 @@ use std::time::Duration;
 use dashmap::{DashMap, DashSet};
 use hashbrown::DefaultHashBuilder;
 use jabiru_router::account_end::{AccountEndFuture, AccountEndListener, EndedAccounts, search};
+use jabiru_router::archive::DISKS_BEHIND;
 use jabiru_router::archive::config::Config;
 use jabiru_router::archive::content::{is_archivable, is_archivable_in_room, is_conversation};
 use jabiru_router::extension::{HookVerdict, Modules, RouterHandle, StanzaHooks};
@@ -31,6 +32,7 @@ use jabiru_xmpp::kind::{Kind, MessageType};
 use jabiru_xmpp::stanza::Stanza;
 use serde::{Deserialize, Serialize};
 
+use crate::archive::backlog::ArchiveBacklog;
 use crate::archive::metrics;
 use crate::archive::store::ArchiveStore;
 use crate::upload::disk_space::free_bytes;
@@ -78,6 +80,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct ArchiveQuota {
     config: Config,
     store: OnceLock<Arc<ArchiveStore>>,
+    backlog: Arc<ArchiveBacklog>,
     /// The time in seconds since 1970, so that no message has to read the clock.
     now: AtomicU64,
     senders: DashMap<Box<str>, SenderCounter, DefaultHashBuilder>,
@@ -110,6 +113,7 @@ impl PostcardValue for Usage {}
 enum Limit {
     Quota,
     Disk,
+    Backlog,
 }
 
 impl Usage {
@@ -174,6 +178,7 @@ impl ArchiveQuota {
         Arc::new(Self {
             config,
             store: OnceLock::new(),
+            backlog: Arc::default(),
             now: AtomicU64::new(now_seconds()),
             senders: DashMap::default(),
             unstored: DashSet::new(),
@@ -185,6 +190,7 @@ impl ArchiveQuota {
     /// Starts the task that watches the disk and shares the counters.
     pub(super) fn start(self: &Arc<Self>, modules: &Arc<Modules>, store: &Arc<ArchiveStore>) {
         self.store.get_or_init(|| Arc::clone(store));
+        self.backlog.start(&modules.cluster, store);
         spawn_critical("quota of archives", Arc::clone(self).run(Arc::clone(modules)));
     }
 
@@ -214,7 +220,15 @@ impl ArchiveQuota {
         }
         let counted = ((bytes + RECORD_BYTES) * archives) as u64;
         let mut result = Ok(());
-        if self.is_disk_low.load(Ordering::Relaxed) {
+        let owners = [to].into_iter().chain(is_from_account.then_some(from));
+        let homes =
+            owners.map(|owner| modules.cluster.members().home_node(owner.bare_str().as_bytes()));
+        // another server can have any number of addresses, which get eight shares together
+        if !(self.backlog.admit(from.bare_str(), counted, homes.clone())
+            && (is_from_account || self.backlog.admit(from.domain(), counted / 8, homes)))
+        {
+            result = Err(Limit::Backlog);
+        } else if self.is_disk_low.load(Ordering::Relaxed) {
             result = self.count_on_low_disk(from, is_from_account, bytes as u64, counted);
         }
         let config = if is_from_account { of_sender } else { of_recipient };
@@ -229,6 +243,7 @@ impl ArchiveQuota {
                 "quota",
                 "your messages take too much space in the archives of this server: more can be sent when old ones have expired",
             ),
+            Limit::Backlog => ("backlog", DISKS_BEHIND),
             Limit::Disk => (
                 "disk",
                 "this server is short of disk space: it accepts only short messages, and few of them",

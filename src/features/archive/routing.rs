@@ -19,7 +19,7 @@ use dashmap::DashMap;
 use jabiru_cluster::node::NodeId;
 use jabiru_router::Router;
 use jabiru_router::archive::MessageOrigin;
-use jabiru_router::archive::content::is_conversation;
+use jabiru_router::archive::content::{is_archivable, is_conversation};
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::routing::ArchiveRouting;
 use jabiru_router::archive::stanza_id::{ForgedStanzaId, with_stanza_id, without_forged_ids};
@@ -275,7 +275,8 @@ impl ArchiveRouter {
     /// Handles a message that cannot be archived because of `error`. The outcome depends on
     /// whose archive it is (`party`):
     /// - `Recipient`: the message is not delivered, and its sender gets an error.
-    /// - `Sender`: the message is delivered, but is missing from the sender's archive.
+    /// - `Sender`: the message is delivered, but is missing from the sender's archive, and its
+    ///   sender gets an error.
     /// - `RoomReader`: a chat room has delivered the message to a user, but it is missing from that
     ///   user's own archive.
     fn refuse_archive(
@@ -288,8 +289,14 @@ impl ArchiveRouter {
     ) {
         match party {
             ArchiveParty::Recipient => router.return_to_sender(stanza, context, error),
-            // the message is delivered, but missing from this archive
-            ArchiveParty::Sender | ArchiveParty::RoomReader => {
+            _ if !is_archivable(stanza) => context.token.returned(),
+            ArchiveParty::Sender => {
+                metrics::ARCHIVE_REFUSED.add(1);
+                let text = "the message may have been delivered, but is not in your archive";
+                router.return_to_sender(stanza, context, error.with_text(text));
+            }
+            // the room would take an error for a sign that its occupant is gone
+            ArchiveParty::RoomReader => {
                 metrics::ARCHIVE_REFUSED.add(1);
                 context.token.returned();
             }
@@ -429,6 +436,12 @@ impl ArchiveRouter {
                 return context.token.returned();
             }
         };
+        if let Err(error) = router.archive().check_space(party != ArchiveParty::Recipient)
+            && known.is_none()
+            && is_archivable(&stanza)
+        {
+            return self.refuse_archive(router, &stanza, party, context, error);
+        }
         let is_reported =
             party == ArchiveParty::Recipient && router.hooks.wants_archived_messages(&account);
         let reported = is_reported.then(|| stanza.clone());

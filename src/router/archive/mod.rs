@@ -37,6 +37,15 @@ use crate::archive::rooms::{ArchivedRoomMessage, RoomArchiveState, SenderVisibil
 /// Error text used when the server has no archives.
 const NO_ARCHIVES: &str = "this server has no archives";
 
+/// Text of the error for a message that is refused because too many wait for the disks.
+pub const DISKS_BEHIND: &str =
+    "the disks of this server are too slow at the moment: try again later";
+
+/// Maximum size of the messages that wait for the disks at one home node. Senders are refused long
+/// before, where their messages enter the cluster, unless that is a node of an older version or the
+/// sender is this server. An unmeasured default.
+const WAITING_BYTES_MAX: usize = 64 << 20;
+
 /// The position of a message in an archive. Part of the protocol between nodes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchivePosition {
@@ -142,6 +151,26 @@ pub trait MessageArchive: fmt::Debug + Send + Sync {
     ) -> ArchiveFuture<'a, HashMap<DedupId, ArchiveId>> {
         let _ = account;
         Box::pin(ready(HashMap::new()))
+    }
+
+    /// The size of the messages that wait for the disks, if these are behind.
+    fn backlog_bytes(&self) -> Option<usize> {
+        None
+    }
+
+    /// Must be called before a message is added. One that is delivered in any case has twice the
+    /// limit, so that it is refused last.
+    ///
+    /// # Errors
+    /// The error for the sender, if too many messages wait for the disks.
+    fn check_space(&self, is_delivered_anyway: bool) -> Result<(), StanzaError> {
+        let bytes_max = if is_delivered_anyway { 2 * WAITING_BYTES_MAX } else { WAITING_BYTES_MAX };
+        if self.backlog_bytes().is_some_and(|bytes| bytes >= bytes_max) {
+            return Err(
+                StanzaError::from(StanzaCondition::ResourceConstraint).with_text(DISKS_BEHIND)
+            );
+        }
+        Ok(())
     }
 
     /// Returns the error that prevents this node from writing archived messages to its disk, if

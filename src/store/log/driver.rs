@@ -367,6 +367,11 @@ impl ReplicatedLog {
         self.health.error()
     }
 
+    /// For how long the running write has waited for this node's disk, if that is too long.
+    pub fn slow_commit(&self) -> Option<Duration> {
+        self.health.slow_commit()
+    }
+
     /// Stores records on several nodes, and returns the number of disks that have them. If the
     /// number differs between records, returns the lowest. Storing a record again has no effect.
     ///

@@ -123,7 +123,7 @@ pub struct ArchiveStore {
     tails: DashMap<Box<str>, Arc<Mutex<Tail>>>,
     /// When `tails` has this many entries, the entries that were not used recently are removed.
     tails_max: AtomicUsize,
-    write_queue: ArchiveWriteQueue,
+    pub(super) write_queue: ArchiveWriteQueue,
     /// Accounts and rooms whose archives exceed `archive.messages_max` by more than a tenth, or may
     /// exceed [`ArchiveStore::bytes_max`]. Their oldest messages are about to be removed.
     oversized: DashSet<Box<str>>,
@@ -304,25 +304,16 @@ impl ArchiveStore {
         is_usable.then_some(ArchiveId { micros: origin.sent_micros, dedup_id: origin.dedup_id })
     }
 
-    /// Queues a message to be written. Returns `false` if the message is too large or the queue is
-    /// full.
+    /// Queues a message to be written. Returns `false` if the message is too large.
     fn enqueue(&self, tail: &mut Tail, known_id: ArchiveId, write: ArchiveWrite) -> bool {
-        let queued = match write.bytes() > VALUE_BYTES_MAX {
-            true => Err(Box::new(write)),
-            false => self.write_queue.enqueue(write),
-        };
-        match queued {
-            Ok(queued_count) => {
-                tail.queued_count = queued_count;
-                tail.remember_own_id(known_id);
-                true
-            }
-            Err(write) => {
-                metrics::ARCHIVE_REFUSED.add(1);
-                write.token.returned();
-                false
-            }
+        if write.bytes() > VALUE_BYTES_MAX {
+            metrics::ARCHIVE_REFUSED.add(1);
+            write.token.returned();
+            return false;
         }
+        tail.queued_count = self.write_queue.enqueue(write);
+        tail.remember_own_id(known_id);
+        true
     }
 
     /// The maximum size of the archive of an account or a room, in bytes.

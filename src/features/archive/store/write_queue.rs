@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use jabiru_router::archive::id::ArchiveId;
@@ -18,30 +18,25 @@ use tokio::sync::{Notify, watch};
 
 use crate::archive::store::record::{ArchiveRecord, append_logged, record_id};
 
-/// The maximum total size of the waiting messages, in bytes. When the queue is full, messages are
-/// delivered without being archived, so that a failing disk does not stop conversations. This is an
-/// unmeasured default, chosen to hold a few seconds of the busiest node's messages.
-const WAITING_BYTES_MAX: usize = 64 << 20;
+/// The size of the waiting messages from which senders are limited (`backlog`). This is an
+/// unmeasured default, about a second of the busiest node's messages.
+const BACKLOG_BYTES_MIN: usize = 16 << 20;
 
 /// Maximum overhead of an encoded message, in bytes, on top of its addresses and its stanza. See
 /// [`ArchiveWrite::bytes`].
 const ENCODING_BYTES: usize = 64;
 
 #[derive(Debug)]
-pub(super) struct ArchiveWriteQueue {
-    waiting: Mutex<WaitingWrites>,
+pub(crate) struct ArchiveWriteQueue {
+    waiting: Mutex<VecDeque<ArchiveWrite>>,
     has_entries: Notify,
+    has_backlog: Notify,
+    /// The size of the waiting messages and of those being written.
+    bytes: AtomicUsize,
     /// The number of messages queued since the process started.
     queued_count: AtomicU64,
     /// The number of messages written to disk since the process started.
     stored_count: watch::Sender<u64>,
-}
-
-#[derive(Debug, Default)]
-struct WaitingWrites {
-    writes: VecDeque<ArchiveWrite>,
-    /// The size of the waiting messages and of those being written.
-    bytes: usize,
 }
 
 /// A message that waits to be written to an archive.
@@ -97,6 +92,8 @@ impl Default for ArchiveWriteQueue {
         Self {
             waiting: Mutex::default(),
             has_entries: Notify::new(),
+            has_backlog: Notify::new(),
+            bytes: AtomicUsize::new(0),
             queued_count: AtomicU64::new(0),
             stored_count: watch::Sender::new(0),
         }
@@ -107,24 +104,36 @@ impl ArchiveWriteQueue {
     /// Queues a message. Returns the total number of messages queued since the process started.
     /// Pass this number to [`Self::wait_until_stored`] to wait for the message.
     ///
-    /// # Errors
-    /// Returns the message if the queue is full.
-    pub(super) fn enqueue(&self, write: ArchiveWrite) -> Result<u64, Box<ArchiveWrite>> {
-        let mut waiting = self.waiting.lock();
-        if waiting.bytes > 0 && waiting.bytes + write.bytes() > WAITING_BYTES_MAX {
-            return Err(Box::new(write));
+    /// The message may have been delivered, so it is never refused here. The limit of the queue is
+    /// checked before: see `MessageArchive::check_space`.
+    pub(super) fn enqueue(&self, write: ArchiveWrite) -> u64 {
+        let bytes = write.bytes();
+        if self.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes >= BACKLOG_BYTES_MIN {
+            self.has_backlog.notify_one();
         }
-        waiting.bytes += write.bytes();
-        waiting.writes.push_back(write);
+        let mut waiting = self.waiting.lock();
+        waiting.push_back(write);
         let queued_count = self.queued_count.fetch_add(1, Ordering::SeqCst) + 1;
         drop(waiting);
         self.has_entries.notify_one();
-        Ok(queued_count)
+        queued_count
+    }
+
+    /// The size of the messages that are not on disk yet, if the disks are behind.
+    pub(crate) fn backlog_bytes(&self) -> Option<usize> {
+        Some(self.bytes.load(Ordering::Relaxed)).filter(|bytes| *bytes >= BACKLOG_BYTES_MIN)
+    }
+
+    /// Waits until the disks are behind.
+    pub(crate) async fn wait_for_backlog(&self) {
+        while self.backlog_bytes().is_none() {
+            self.has_backlog.notified().await;
+        }
     }
 
     /// Waits until the queue has messages.
     pub(super) async fn wait_for_entries(&self) {
-        while self.waiting.lock().writes.is_empty() {
+        while self.waiting.lock().is_empty() {
             self.has_entries.notified().await;
         }
     }
@@ -133,23 +142,21 @@ impl ArchiveWriteQueue {
     /// is any. Also returns whether more are waiting. Call [`Self::finish`] once they are on disk.
     pub(super) fn take(&self, bytes_max: usize) -> (Vec<ArchiveWrite>, bool) {
         let (mut waiting, mut bytes) = (self.waiting.lock(), 0);
-        let first = waiting.writes.pop_front();
+        let first = waiting.pop_front();
         bytes += first.as_ref().map_or(0, ArchiveWrite::bytes);
         let mut fits = |write: &mut ArchiveWrite| {
             bytes += write.bytes();
             bytes <= bytes_max
         };
-        let further = std::iter::from_fn(|| waiting.writes.pop_front_if(&mut fits));
+        let further = std::iter::from_fn(|| waiting.pop_front_if(&mut fits));
         let taken = first.into_iter().chain(further).collect();
-        (taken, !waiting.writes.is_empty())
+        (taken, !waiting.is_empty())
     }
 
     /// Marks a batch as stored on disk, and frees its space in the queue. The batch has `count`
     /// messages with a total size of `bytes`. Finish batches in the order in which they were taken.
     pub(super) fn finish(&self, count: usize, bytes: usize) {
-        let mut waiting = self.waiting.lock();
-        waiting.bytes = waiting.bytes.saturating_sub(bytes);
-        drop(waiting);
+        self.bytes.fetch_sub(bytes, Ordering::Relaxed);
         self.stored_count.send_modify(|stored| *stored += count as u64);
     }
 
@@ -195,17 +202,14 @@ mod tests {
     use crate::archive::store::storage::message_row;
 
     #[test]
-    fn archive_write_is_refused_if_the_queue_is_full() {
+    fn archive_writes_are_a_backlog_until_they_are_on_disk() {
         let queue = ArchiveWriteQueue::default();
-        assert!(
-            queue.enqueue(test_write("a@b", WAITING_BYTES_MAX + 1)).is_ok(),
-            "a single large message is accepted"
-        );
-        assert!(queue.enqueue(test_write("a@b", 1)).is_err());
-        assert_eq!(queue.waiting_count(), 1);
-        queue.finish(1, usize::MAX);
-        assert_eq!(queue.waiting_count(), 0);
-        assert!(queue.enqueue(test_write("a@b", 1)).is_ok());
+        queue.enqueue(test_write("a@b", BACKLOG_BYTES_MIN));
+        queue.enqueue(test_write("a@b", 1));
+        let (writes, _) = queue.take(1);
+        assert!(queue.backlog_bytes().is_some());
+        queue.finish(1, writes[0].bytes());
+        assert_eq!((queue.waiting_count(), queue.backlog_bytes()), (1, None));
     }
 
     #[test]
@@ -213,7 +217,7 @@ mod tests {
         let queue = ArchiveWriteQueue::default();
         let sizes = [1, 1_000, 1, 1, 2_000];
         for bytes in sizes {
-            queue.enqueue(test_write("a@b", bytes)).expect("there is room");
+            queue.enqueue(test_write("a@b", bytes));
         }
         let mut taken = Vec::new();
         while queue.waiting_count() > 0 {
@@ -228,8 +232,7 @@ mod tests {
     #[tokio::test]
     async fn archive_write_does_not_wait_for_later_ones() {
         let queue = ArchiveWriteQueue::default();
-        let [first, second] =
-            ["a@b", "c@b"].map(|owner| queue.enqueue(test_write(owner, 1)).expect("there is room"));
+        let [first, second] = ["a@b", "c@b"].map(|owner| queue.enqueue(test_write(owner, 1)));
         queue.finish(1, 0);
         let is_stored = async |count| {
             tokio::time::timeout(Duration::ZERO, queue.wait_until_stored(count)).await.is_ok()

@@ -8,14 +8,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use jabiru_router::archive::content::is_archivable_in_room;
 use jabiru_router::archive::id::ArchiveId;
-use jabiru_router::archive::rooms::SenderVisibility;
+use jabiru_router::archive::rooms::{RoomArchiveState, SenderVisibility};
 use jabiru_store::change::ChangeError;
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, warn};
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::BareJid;
-use jabiru_xmpp::kind::{IqType, Kind};
+use jabiru_xmpp::kind::{IqType, Kind, MessageType};
 use jabiru_xmpp::stanza::Stanza;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{Semaphore, oneshot};
@@ -92,14 +93,25 @@ impl MucService {
         let rows = self.modules.durable.load(name.as_str()).await?;
         let access =
             RowAccess { rows: Some(&rows), is_writable: has_tables(&self.modules), is_stored };
+        let mut space = Ok(());
         let mut step = None;
         self.router.archive().with_room_archive(name, &mut |archive| {
+            if !is_stored
+                && matches!(archive, RoomArchiveState::On(_))
+                && input.stanza.kind == Kind::Message(MessageType::Groupchat)
+                && let Err(error) = self.router.archive().check_space(false)
+                && is_archivable_in_room(&input.stanza)
+            {
+                space = Err(error);
+                return None;
+            }
             let context = RoomContext { archive, ..room_context };
             step = self.update_room(name, |state| {
                 handler::handle_with_rows(state, input, context, (access, origin))
             });
             step.as_ref()?.archived_message().map(|message| message.position)
         });
+        space?;
         step.ok_or_else(|| {
             warn!(room = %name, "stanza for a room refused: the room was removed in the meantime");
             unavailable()

@@ -28,6 +28,7 @@ use jabiru_store::database::Records;
 use jabiru_store::engine::StoreError;
 use jabiru_store::log::driver::{ReceivedRecords, ReplicatedLog, STORE_NAME, refuse_requests};
 use jabiru_store::log::record::OwnedRecord;
+use jabiru_util::supervision::is_fault_wanted;
 use jabiru_util::{debug, error};
 use tokio::sync::mpsc;
 
@@ -135,7 +136,11 @@ impl ArchiveStorage {
         &self,
         records: Vec<OwnedRecord>,
     ) -> impl Future<Output = Result<u32, StoreError>> + use<> {
-        let stored = self.records().map(|all| all.append(records));
+        let stored = if is_fault_wanted("change", STORE_NAME.as_bytes()) {
+            Err(storage_error("a test wants it"))
+        } else {
+            self.records().map(|all| all.append(records))
+        };
         async move { stored?.await }
     }
 
