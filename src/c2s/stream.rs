@@ -9,6 +9,7 @@ use std::io;
 use std::pin::pin;
 use std::sync::Arc;
 use std::thread;
+use std::time::Duration;
 
 use jabiru_features::guests::Guests;
 use jabiru_net::ack;
@@ -16,6 +17,7 @@ use jabiru_net::connection::{ConnectionEvent, StreamConnection};
 use jabiru_net::connections::STREAM_CLOSE_TIME_MAX;
 use jabiru_net::connections::{websocket_stream_error, xml_stream_error};
 use jabiru_net::outbox::Outbox;
+use jabiru_session_manager::client_tokens::ClientTokens;
 use jabiru_session_manager::csi::CsiState;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::guests::is_guest;
@@ -39,6 +41,10 @@ use crate::listener::C2sListener;
 use crate::negotiation::states::not_a_stanza;
 use crate::stream::client_flow_control::ClientFlowControl;
 use crate::stream::stream_management::{StreamManagementState, wait_for_overdue_ack};
+
+/// How long the end of a stream waits until the client's messages are safe. An unmeasured default,
+/// longer than a write waits for a second disk.
+const LAST_ACK_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// An established session of a client, with the state of its stream.
 pub struct C2sStream<'a> {
@@ -196,7 +202,12 @@ impl C2sStream<'_> {
             C2sStreamEnd::Lost(error) => debug!(%error, "connection lost"),
             C2sStreamEnd::Closed => {
                 if let Some(state) = &client.stream_management {
-                    client.send_element(ack::answer(state.client_tokens.received_count()));
+                    let safe_count = state.client_tokens.safe_count();
+                    if safe_count != state.client_tokens.received_count() {
+                        let tokens = Arc::clone(&state.client_tokens);
+                        return client.close_when_safe(connection, &tokens).await;
+                    }
+                    client.send_element(ack::answer(safe_count));
                 }
                 client.session.outbox().finish("</stream:stream>".into());
             }
@@ -222,6 +233,34 @@ impl C2sStream<'_> {
         unwritten.extend(client.session.outbox().close());
         unwritten.retain(|item| is_stanza(&item.bytes));
         client.listener.router.reroute_unwritten(unwritten);
+    }
+
+    /// Ends a stream that the client has closed while some of its messages are not safe. The last
+    /// acknowledgement waits for them, and leaves out those that take too long.
+    async fn close_when_safe(
+        self,
+        mut connection: StreamConnection<DeliveryToken>,
+        tokens: &ClientTokens,
+    ) {
+        let _ = timeout(STREAM_CLOSE_TIME_MAX, connection.flush(self.session.outbox())).await;
+        let can_write = connection.is_between_items();
+        // first, because the client's own messages may be among them
+        let mut unwritten =
+            connection.take_window().map_or_else(Vec::new, |mut window| window.take_all());
+        unwritten.extend(connection.take_unwritten());
+        unwritten.extend(self.session.outbox().close());
+        unwritten.retain(|item| is_stanza(&item.bytes));
+        self.listener.router.reroute_unwritten(unwritten);
+        if can_write {
+            let _ = timeout(LAST_ACK_TIME_MAX, tokens.wait_until_safe()).await;
+            let answer = ack::answer(tokens.safe_count());
+            let outbox = Outbox::new(self.session.outbox().bytes_max());
+            // cannot fail: the outbox is open and empty
+            let _ = outbox.push(answer, DeliveryToken::default());
+            outbox.finish("</stream:stream>".into());
+            let _ = timeout(STREAM_CLOSE_TIME_MAX, connection.write_to_end(&outbox)).await;
+        }
+        let _ = connection.shutdown().await;
     }
 
     async fn process_events(

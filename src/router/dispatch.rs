@@ -339,6 +339,7 @@ impl Router {
             dedup_id: context.dedup_id,
             is_repeated: context.is_repeated,
             time: context.time,
+            receipt: context.receipt.clone(),
             ..RouteContext::default()
         };
         self.reroute_unless_own_copy(item.bytes, context);
@@ -358,7 +359,8 @@ impl Router {
         let command =
             EnvelopeCommand::HomeNode { time: context.time, is_repeated: context.is_repeated };
         let header = EnvelopeHeader { command, hops: context.hops + 1, dedup_id: context.dedup_id };
-        self.send_envelope(home, &header, &stanza.write(), context.token);
+        let token = StanzaEnvelopeToken::for_store(context.token, context.receipt);
+        self.modules.cluster.deliver_with_token(home, header.pack(&stanza.write()), token);
     }
 
     /// The home node of an account, which makes the account's changes and stores its offline

@@ -221,11 +221,16 @@ pub(super) struct StanzaEnvelopeToken {
     pub(super) time: u64,
     /// Ends when the receiving node has the envelope.
     transit: Mutex<Transit>,
+    /// Set if the message goes to the offline store. Its sender is then not told that it is safe
+    /// just because two nodes have it in memory.
+    receipt: Option<Transit>,
 }
 
 impl EnvelopeObserver for StanzaEnvelopeToken {
     fn on_copied(&self) {
-        self.token.note_replicated();
+        if self.receipt.is_none() {
+            self.token.note_replicated();
+        }
         drop(std::mem::take(&mut *self.transit.lock()));
     }
 
@@ -245,12 +250,19 @@ impl StanzaEnvelopeToken {
         Self::with_time(token, 0, Transit::default())
     }
 
+    /// Like [`Self::envelope_token`], for a message that the receiving node is to store.
+    pub(super) fn for_store(token: DeliveryToken, receipt: Transit) -> EnvelopeToken {
+        EnvelopeToken::of(Self { token, receipt: Some(receipt), ..Self::default() })
+    }
+
     /// Like [`Self::envelope_token`], for a message that was sent at `time`, in microseconds since
     /// 1970. `transit` is kept until the receiving node has the envelope.
     pub(super) fn with_time(token: DeliveryToken, time: u64, transit: Transit) -> EnvelopeToken {
         match token.duty() {
             None if time == 0 && transit.is_empty() => EnvelopeToken::default(),
-            _ => EnvelopeToken::of(Self { token, time, transit: Mutex::new(transit) }),
+            _ => {
+                EnvelopeToken::of(Self { token, time, transit: Mutex::new(transit), receipt: None })
+            }
         }
     }
 }

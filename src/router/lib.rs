@@ -267,6 +267,7 @@ impl Router {
                 + self.order.waiting_count()
                 + self.modules.accounts.events.waiting_count()
                 + self.loading.count()
+                + self.offline.postponed_count()
                 + self.archive().waiting_count(),
             offline_deliveries: self.modules.offline.delivering_count(),
             unacknowledged_envelopes: self.modules.cluster.undelivered()

@@ -39,6 +39,9 @@ pub struct RouteContext {
     /// Kept until the nodes of the recipient's sessions have the stanza. Later stanzas between the
     /// same addresses may be waiting for that.
     pub transit: Transit,
+    /// Holds back the acknowledgement of a message that has entered the cluster at another node.
+    /// Kept until the message is in the offline store, if it goes there.
+    pub receipt: Transit,
 }
 
 impl RouteContext {

@@ -5,7 +5,8 @@
 //! - It is on disk, or two nodes have it in memory, so it survives the loss of any one node.
 //! - It waits for a slow or disconnected recipient, and no copy of it is to be stored.
 //!
-//! A message that is archived must also be on the disks of its archives.
+//! A message that is archived must also be on the disks of its archives, and one for an offline
+//! account in the offline store.
 //!
 //! Presence and IQ stanzas are safe at once, because they have no purpose after the session ends.
 //! If the session has a backup node, an acknowledgement also waits until that node has its count.

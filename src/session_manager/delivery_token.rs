@@ -107,6 +107,8 @@ struct SharedToken {
     is_replicated: AtomicBool,
     /// Whether one of the awaited events is that of [`DeliveryToken::expect_disk`].
     awaits_disk: AtomicBool,
+    /// Whether [`DeliveryToken::release_sender`] was called.
+    is_released: AtomicBool,
     /// Number of events that must still happen before the sender gets an early acknowledgement,
     /// without waiting for the token to end. The events are:
     /// - Two nodes have the message ([`DeliveryToken::note_replicated`]).
@@ -184,6 +186,7 @@ impl DeliveryToken {
             end: AtomicU8::new(TokenEnd::Delivered as u8),
             is_replicated: AtomicBool::new(false),
             awaits_disk: AtomicBool::new(false),
+            is_released: AtomicBool::new(false),
             awaited_events: AtomicU8::new(1),
         })))
     }
@@ -430,12 +433,15 @@ impl DeliveryToken {
 
     /// Acknowledges the message to the client or node that sent it, although the token has not
     /// ended. The sender will not send the message again, so use this only if it is acceptable to
-    /// lose the message when this node fails.
+    /// lose the delivery when this node fails. The acknowledgement still waits for the archives.
     pub fn release_sender(&self) {
+        let Some(shared) = &self.0 else { return };
+        shared.is_released.store(true, Ordering::SeqCst);
+        self.note_replicated();
         match self.duty() {
-            Some(Duty::Client(client_token)) => client_token.note_safe(),
-            Some(Duty::Submitted(submission, _)) => submission.note_safe(),
-            Some(Duty::Ack(ack_duty, _)) => ack_duty.release(),
+            Some(Duty::Ack(ack_duty, _)) if !shared.awaits_disk.load(Ordering::SeqCst) => {
+                ack_duty.release()
+            }
             Some(
                 Duty::WithDedupId(_, token)
                 | Duty::RecipientArchive(_, token)
@@ -470,6 +476,11 @@ impl SharedToken {
     fn note_archived(&self) {
         if self.awaits_disk.swap(false, Ordering::SeqCst) {
             self.note_awaited_event();
+            if let Duty::Ack(ack_duty, _) = &self.duty
+                && self.is_released.load(Ordering::SeqCst)
+            {
+                ack_duty.release();
+            }
         }
     }
 

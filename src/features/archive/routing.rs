@@ -373,9 +373,9 @@ impl ArchiveRouter {
             router.wait_for_lost_node_changes().await;
             let recent_ids = Arc::clone(router.archive()).recent_ids(&account).await;
             let mut known_tokens = Vec::new();
-            for (stanza, party, context) in retries {
+            for (stanza, party, mut context) in retries {
                 let known = recent_ids.get(&context.dedup_id).copied();
-                known_tokens.extend(known.map(|_| this.notices.share_with_archive(&context.token)));
+                known_tokens.extend(known.map(|_| this.notices.share_with_archive(&mut context)));
                 this.archive_and_deliver(&router, stanza, party, context, known);
             }
             if !known_tokens.is_empty() {
@@ -409,7 +409,7 @@ impl ArchiveRouter {
         router: &Router,
         stanza: Stanza,
         party: ArchiveParty,
-        context: RouteContext,
+        mut context: RouteContext,
         known: Option<ArchiveId>,
     ) {
         let dedup_id = context.dedup_id;
@@ -453,7 +453,7 @@ impl ArchiveRouter {
         let archived_id = Cell::new(None);
         // the archive's share of the delivery token; ended below if the message is not archived
         let archive_token = match known.is_none() && router.archive().is_on() {
-            true => self.notices.share_with_archive(&context.token),
+            true => self.notices.share_with_archive(&mut context),
             false => DeliveryToken::default(),
         };
         let retraction =

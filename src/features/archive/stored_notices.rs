@@ -1,5 +1,6 @@
 //! Tells the node where a message has entered the cluster that the message is on the disks of its
-//! archive. That node then acknowledges the message to its client.
+//! archive, and in the offline store if it goes there. That node then acknowledges the message to
+//! its client.
 //!
 //! The acknowledgement of the envelope says the same, but it also waits for the recipient's client.
 //! It is the fallback if a notice is lost.
@@ -11,6 +12,7 @@ use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{Codec, Service};
+use jabiru_router::route_context::RouteContext;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, TokenWatch, Transit};
 use jabiru_util::supervision::spawn_critical;
@@ -47,6 +49,7 @@ struct PendingNotice {
     notices: Arc<StoredNotices>,
     to: NodeId,
     dedup_id: DedupId,
+    token: TokenWatch,
 }
 
 impl Drop for PendingNotice {
@@ -54,6 +57,7 @@ impl Drop for PendingNotice {
         if !std::thread::panicking() {
             self.notices.unsent.lock().entry(self.to).or_default().push(self.dedup_id);
             self.notices.has_unsent.notify_one();
+            self.token.note_archived();
         }
     }
 }
@@ -85,13 +89,22 @@ impl StoredNotices {
         }
     }
 
-    /// Returns a share of `token` for an archive on this node. Whoever waits for the message is
-    /// told when the share ends.
-    pub(super) fn share_with_archive(self: &Arc<Self>, token: &DeliveryToken) -> DeliveryToken {
-        let share = token.share_with_archive();
-        let Some(Duty::Ack(ack_duty, dedup_id)) = token.duty() else { return share };
-        let (notices, to) = (Arc::clone(self), ack_duty.from());
-        share.with_transit(Transit::of(PendingNotice { notices, to, dedup_id: *dedup_id }))
+    /// Returns a share of a message's token for an archive on this node. The sender is told when
+    /// the share has ended, and the receipt in `context` is dropped.
+    pub(super) fn share_with_archive(
+        self: &Arc<Self>,
+        context: &mut RouteContext,
+    ) -> DeliveryToken {
+        let share = context.token.share_with_archive();
+        let Some(Duty::Ack(ack_duty, dedup_id)) = share.duty() else { return share };
+        share.expect_disk();
+        context.receipt = Transit::of(PendingNotice {
+            notices: Arc::clone(self),
+            to: ack_duty.from(),
+            dedup_id: *dedup_id,
+            token: share.watch(),
+        });
+        share.with_transit(context.receipt.clone())
     }
 
     fn note_stored(&self, ids: &[DedupId]) {

@@ -4,6 +4,7 @@
 
 mod copies;
 mod fetch;
+mod postponed;
 mod storage;
 
 use std::sync::Arc;
@@ -11,9 +12,10 @@ use std::sync::Arc;
 use dashmap::DashMap;
 use jabiru_session_manager::offline_copies::STORE_COPIES;
 use jabiru_session_manager::offline_delivery::{DELIVERED, HAND_OUT};
+use parking_lot::Mutex;
 
 pub(crate) use self::copies::{PendingOfflineCopies, is_worth_storing};
-use self::storage::UnstoredMessages;
+use self::postponed::{PostponedMessages, UnstoredMessages};
 pub(crate) use self::storage::with_delay;
 use crate::RouterRef;
 use crate::extension::Modules;
@@ -25,6 +27,7 @@ pub struct OfflineMessages {
     modules: Arc<Modules>,
     /// Messages that wait to be written to the offline store, by account.
     unstored_messages: DashMap<Box<str>, UnstoredMessages>,
+    postponed: Mutex<PostponedMessages>,
 }
 
 impl OfflineMessages {
@@ -33,7 +36,13 @@ impl OfflineMessages {
             router: router.clone(),
             modules: Arc::clone(modules),
             unstored_messages: DashMap::default(),
+            postponed: Mutex::default(),
         })
+    }
+
+    /// The number of accounts whose messages wait until the store works again.
+    pub(crate) fn postponed_count(&self) -> usize {
+        self.postponed.lock().count()
     }
 
     /// Answers the requests of all nodes to this one as a home node.

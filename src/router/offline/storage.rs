@@ -14,18 +14,22 @@ use jabiru_session_manager::delivery_token::Transit;
 use jabiru_session_manager::offline::{OfflineMessage, SenderQuotas};
 use jabiru_session_manager::offline_rules::{OfflineDecision, decide_offline};
 use jabiru_session_manager::server_events::ServerEvent;
+use jabiru_session_manager::session::DISCONNECTED;
+use jabiru_store::change::{CHANGE_BYTES_MAX, ChangeError};
 use jabiru_util::metrics;
-use jabiru_util::supervision::fault;
+use jabiru_util::supervision::{fault, spawn};
 use jabiru_util::warn;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::date::utc;
-use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::kind::Kind;
 use jabiru_xmpp::namespaces::{CLIENT, DELAY};
 use jabiru_xmpp::stanza::Stanza;
+use tokio::time::sleep;
 
 use super::OfflineMessages;
+use super::postponed::{RETRY_PAUSE, UnstoredMessages, bytes_of};
 use crate::extension::WaitingPlace;
 use crate::route_context::RouteContext;
 
@@ -33,9 +37,6 @@ use crate::route_context::RouteContext;
 /// are returned to their senders, who may try again. This is an unmeasured default, equal to the
 /// default number of messages that the offline store keeps for one account.
 const UNSTORED_MAX: usize = 1_000;
-
-/// Messages of one account that wait to be stored, with their route contexts.
-pub(super) type UnstoredMessages = Vec<(Stanza, RouteContext)>;
 
 /// A guard for the task that stores an account's messages. If the task fails, the guard drops the
 /// delivery tokens of the waiting messages. The router then routes these messages again.
@@ -115,6 +116,10 @@ impl OfflineMessages {
         let this = Arc::clone(&self.router.offline);
         let name = account.clone();
         let queued = self.router.account_queues.push(name.as_str(), async move {
+            if this.postponed.lock().has(&account) {
+                // the next try takes the new messages along
+                return;
+            }
             let guard = UnstoredGuard(&this, &account);
             this.router.wait_for_lost_node_changes().await;
             let unstored = guard.take_messages();
@@ -143,7 +148,7 @@ impl OfflineMessages {
             Ok(false) => {
                 return self.return_messages(unstored, StanzaCondition::ServiceUnavailable.into());
             }
-            Err(error) => return self.return_messages(unstored, error.into()),
+            Err(error) => return self.postpone(account, unstored, error.into()),
         }
         let now = SystemTime::now();
         let mut quotas = SenderQuotas::of(account);
@@ -163,10 +168,10 @@ impl OfflineMessages {
             stored.refused.binary_search(&(position - 1)).is_ok()
         }));
         metrics::add(metrics::OFFLINE_STORED, unstored.len());
-        metrics::add(metrics::OFFLINE_REFUSED, refused.len() + failed.len());
+        metrics::add(metrics::OFFLINE_REFUSED, refused.len());
         if let Some(error) = stored.failed {
             warn!(%error, "cannot store messages");
-            self.return_messages(failed, error.into());
+            self.postpone(account, failed, error);
         }
         let full = StanzaError::from(StanzaCondition::ResourceConstraint);
         self.return_messages(refused, full.with_text("the account's offline storage is full"));
@@ -182,6 +187,66 @@ impl OfflineMessages {
             }
             unstored.into_iter().for_each(|(_, context)| context.token.stored());
         }
+    }
+
+    /// Keeps messages that could not be stored for another try. Must run in the account's queue.
+    fn postpone(&self, account: &BareJid, mut messages: UnstoredMessages, error: ChangeError) {
+        let may_pass = matches!(error, ChangeError::Store(_));
+        let is_hopeless = |(stanza, _): &mut (Stanza, RouteContext)| {
+            !may_pass || bytes_of(stanza) + account.as_str().len() > CHANGE_BYTES_MAX
+        };
+        let mut refused: UnstoredMessages = messages.extract_if(.., is_hopeless).collect();
+        if !messages.is_empty() {
+            refused.extend(self.postponed.lock().keep(account, messages));
+            let this = Arc::clone(&self.router.offline);
+            let account = account.clone();
+            spawn(async move {
+                loop {
+                    sleep(RETRY_PAUSE).await;
+                    let retry = Arc::clone(&this).retry(account.clone());
+                    if this.router.account_queues.push(account.as_str(), retry).is_ok() {
+                        return;
+                    }
+                }
+            });
+        }
+        metrics::add(metrics::OFFLINE_REFUSED, refused.len());
+        self.return_messages(refused, error.into());
+    }
+
+    /// Returns the postponed messages whose senders will see the error, and tries to store the
+    /// others, before those that have come since.
+    async fn retry(self: Arc<Self>, account: BareJid) {
+        let mut messages = self.postponed.lock().take(&account);
+        let refused: UnstoredMessages =
+            messages.extract_if(.., |(stanza, _)| self.is_sender_there(stanza)).collect();
+        metrics::add(metrics::OFFLINE_REFUSED, refused.len());
+        let error = StanzaError::from(StanzaCondition::InternalServerError);
+        self.return_messages(refused, error.with_type(ErrorType::Wait));
+        for (_, context) in &mut messages {
+            // the failed write may have been made
+            context.is_repeated = true;
+            context.transit = Transit::default();
+            // envelopes that stay open for long would hold up all others between the two nodes
+            if context.token.needs_ack() && self.has_too_many_pending_acks() {
+                context.token = std::mem::take(&mut context.token).without_sender_duty();
+            }
+        }
+        messages.extend(self.take_unstored(&account));
+        if !messages.is_empty() {
+            self.store_messages(&account, messages).await;
+        }
+    }
+
+    /// Whether the sender is a connected client, or a command or an application of this server.
+    fn is_sender_there(&self, stanza: &Stanza) -> bool {
+        let from = stanza.from.as_ref().filter(|from| self.modules.serves(from.domain()));
+        let Some(from) = from else { return false };
+        let sessions = self.modules.sessions.of(from.bare_str());
+        from.resource().is_none()
+            || sessions.iter().any(|entry| {
+                *entry.row.jid == *from.as_str() && entry.row.flags & DISCONNECTED == 0
+            })
     }
 
     fn return_messages(&self, unstored: UnstoredMessages, error: StanzaError) {
