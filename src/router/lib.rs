@@ -495,7 +495,13 @@ impl Router {
 
     /// Returns a stanza to its sender with an error, if its kind is answered with errors.
     pub fn bounce(&self, stanza: &Stanza, error: StanzaError) {
-        if self.is_from_server_itself(stanza) {
+        // a client must learn that its change of a subscription was not stored
+        let is_unstored = stanza.kind.is_subscription()
+            && matches!(
+                error.condition,
+                StanzaCondition::InternalServerError | StanzaCondition::ResourceConstraint
+            );
+        if self.is_from_server_itself(stanza) && !is_unstored {
             return trace!(
                 kind = stanza.kind.name(),
                 "no error returned: the server itself had sent this stanza"

@@ -28,7 +28,7 @@ const REFUSAL: Service<String, ()> =
 const ID_PREFIX: &str = "sent-";
 
 /// How long a command waits until the offline store has taken or refused its message. After that,
-/// the message counts as sent. This is an unmeasured default, below the timeout of the command.
+/// the command fails. This is an unmeasured default, below the timeout of the command.
 const STORE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Sends stanzas for operators, and tells their commands of refusals.
@@ -69,7 +69,8 @@ impl OperatorStanzas {
         let is_offline = |to: &Jid| {
             self.modules.serves(to.domain()) && self.modules.sessions.of(to.bare_str()).is_empty()
         };
-        if is_message && stanza.to.as_ref().is_some_and(is_offline) {
+        let to = stanza.to.clone();
+        if is_message && to.as_ref().is_some_and(is_offline) {
             let token = DeliveryToken::default().with_queue_duty(self.router.recovery(), &stanza);
             let (guard, ended) = oneshot::channel::<()>();
             let token = token.with_transit(Transit::of(guard));
@@ -77,7 +78,12 @@ impl OperatorStanzas {
                 stanza,
                 RouteContext { is_first: true, token, ..RouteContext::default() },
             );
-            let _ = timeout(STORE_TIME_MAX, ended).await;
+            // a recipient who has come meanwhile may be slow to acknowledge it
+            if timeout(STORE_TIME_MAX, ended).await.is_err() && to.as_ref().is_some_and(is_offline)
+            {
+                let late = "the store has not taken it in time, but it may still arrive";
+                self.waiting.alter(&id, |_, refusal| refusal.or(Some(late.to_owned())));
+            }
         } else {
             self.router.inject(stanza);
         }

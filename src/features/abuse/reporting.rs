@@ -11,8 +11,9 @@ use jabiru_router::extension::{
 };
 use jabiru_session_manager::server_events::ServerEvent;
 use jabiru_session_manager::session::SessionRef;
+use jabiru_store::change::ChangeError;
+use jabiru_util::info;
 use jabiru_util::supervision::spawn_critical;
-use jabiru_util::{info, warn};
 use jabiru_xml::element::Element;
 use jabiru_xmpp::jid::{BareJid, Domain, Jid};
 use jabiru_xmpp::kind::{Kind, MessageType};
@@ -96,9 +97,15 @@ impl From<AbuseVerdict> for HookVerdict {
 }
 
 /// Stores the abuse reports that a user has attached to `block`, a request to block addresses.
-/// Returns the messages that notify the administrators. A failure to store a report does not affect
-/// the block itself.
-pub async fn store_reports(modules: &Modules, account: &BareJid, block: &Element) -> Vec<Effect> {
+/// Returns the messages that notify the administrators.
+///
+/// # Errors
+/// [`ChangeError`] if a report cannot be stored.
+pub async fn store_reports(
+    modules: &Modules,
+    account: &BareJid,
+    block: &Element,
+) -> Result<Vec<Effect>, ChangeError> {
     let items = block.elements().filter(|item| item.is("item", BLOCKING));
     let reports = items.filter_map(|item| {
         let jid = Jid::parse(item.attribute("jid")?).ok()?;
@@ -122,11 +129,12 @@ pub async fn store_reports(modules: &Modules, account: &BareJid, block: &Element
                         .extend(admins.filter_map(|admin| admin_message(account, &report, admin)));
                 }
             }
-            Ok(None) => metrics::ABUSE_REPORTS.count("too many"),
-            Err(error) => warn!(%account, %error, "cannot store a report of abuse"),
+            // a limit on reports must not prevent the block
+            Ok(None) | Err(ChangeError::OverBudget) => metrics::ABUSE_REPORTS.count("too many"),
+            Err(error) => return Err(error),
         }
     }
-    notifications
+    Ok(notifications)
 }
 
 fn parse_report(reported: &Jid, report: &Element) -> AbuseReport {

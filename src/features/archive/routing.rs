@@ -456,8 +456,8 @@ impl ArchiveRouter {
             true => self.notices.share_with_archive(&mut context),
             false => DeliveryToken::default(),
         };
-        let retraction =
-            Retraction::read(&stanza, &account).map(|read| (read, archive_token.share()));
+        let retraction = Retraction::read(&stanza, &account)
+            .map(|read| (read, stanza.clone(), archive_token.share()));
         let archive_token = Cell::new(archive_token);
         let origin =
             MessageOrigin { dedup_id, sent_micros: context.time, is_repeated: context.is_repeated };
@@ -508,9 +508,16 @@ impl ArchiveRouter {
             }
         });
         archive_token.take().returned();
-        if let Some((retraction, token)) = retraction {
+        if let Some((retraction, stanza, token)) = retraction {
             match archived_id.get() {
-                Some(id) => self.retractions.add(router, &account, (id, retraction), token),
+                Some(id) => {
+                    if let Err(token) =
+                        self.retractions.add(router, &account, (id, retraction), token)
+                    {
+                        let context = RouteContext { token, ..RouteContext::default() };
+                        self.refuse_archive(router, &stanza, party, context, queue_full());
+                    }
+                }
                 None => token.returned(),
             }
         }

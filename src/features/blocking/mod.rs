@@ -86,11 +86,7 @@ impl Extension for Blocking {
                     Ok(item_list("blocklist", list.addresses()).to_bytes(CLIENT).into())
                 }
                 (Kind::Iq(IqType::Set), "block") => {
-                    let mut reply = self.block(cx.modules, &account, &element).await?;
-                    reply
-                        .effects_after
-                        .extend(reporting::store_reports(cx.modules, &account, &element).await);
-                    Ok(reply)
+                    self.block(cx.modules, &account, &element).await
                 }
                 (Kind::Iq(IqType::Set), "unblock") => {
                     self.unblock(cx.modules, &account, &element).await
@@ -200,10 +196,13 @@ impl Blocking {
             return Err(StanzaError::from(StanzaCondition::ResourceConstraint)
                 .with_text("the block list is full"));
         }
+        // first, so that an error leaves no block of which the clients are not told
+        let notifications = reporting::store_reports(modules, account, element).await?;
         self.block_lists.change(&modules.durable, account, &new, BlockListChange::Block).await?;
         let after = self.block_lists.of(&modules.durable, account.as_str())?;
-        let effects_after =
+        let mut effects_after =
             pushes(modules, account, &item_list("block", items.iter().map(Jid::as_str)));
+        effects_after.extend(notifications);
         let mut effects_before = Vec::new();
         for (contact, address) in newly_covered(modules, account, &before, &after, &new)? {
             if contact.is_subscriber() {

@@ -300,7 +300,7 @@ impl Uploads {
         &self,
         request: &UploadSlotRequest,
         purpose: FilePurpose,
-    ) -> Result<UploadSlotGrant, StoreError> {
+    ) -> Result<UploadSlotGrant, ChangeError> {
         let UploadSlotRequest { account, size, media_type } = request;
         let files = self.account_files.of(account).await?;
         let now = now_seconds();
@@ -329,10 +329,9 @@ impl Uploads {
         let secret = *self.cluster_secret.secret();
         let (stamp, media_type) = (purpose.stamp(now), slot::valid_media_type(media_type));
         let token = slot::seal(&secret, stamp, *size, media_type, rand::random());
-        if let Some(slot) = slot::open(&secret, &token)
-            && let Err(error) = self.account_files.add(account, slot.file, *size).await
-        {
-            warn!(%error, "cannot record an uploaded file: it does not count towards its account's limit");
+        if let Some(slot) = slot::open(&secret, &token) {
+            // without this row, the file would not count, and would outlive its account
+            self.account_files.add(account, slot.file, *size).await?;
         }
         Ok(Ok(token))
     }

@@ -329,7 +329,9 @@ impl Uploads {
                 let _ = queues.push(&account, async move {
                     match uploads.grant_slot(&request, purpose).await {
                         Ok(grant) => reply.send(&grant),
-                        Err(error) => warn!(%error, "cannot read the records of uploaded files"),
+                        Err(error) => {
+                            warn!(%error, "no upload slot: cannot use the records of files")
+                        }
                     }
                 });
             });

@@ -73,16 +73,20 @@ struct RetractedMessages {
 
 impl Retractions {
     /// Stores a retraction that has the id `id` in the archive of `account`. `token` ends then.
+    ///
+    /// # Errors
+    /// Returns the token if too many retractions of the account wait for the disk.
     pub(crate) fn add(
         self: &Arc<Self>,
         router: &Router,
         account: &BareJid,
         (id, retraction): (ArchiveId, Retraction),
         token: DeliveryToken,
-    ) {
+    ) -> Result<(), DeliveryToken> {
         // older versions have no such table, and would keep the message beside its tombstone
         if router.modules.cluster.members().version() < Protocol::V4 {
-            return token.returned();
+            token.returned();
+            return Ok(());
         }
         let (this, durable) = (Arc::clone(self), Arc::clone(&router.modules.durable));
         let owner = account.as_str().to_owned();
@@ -99,10 +103,7 @@ impl Retractions {
             this.has_due.notify_one();
         };
         let queue = format!("retractions {account}");
-        if let Err(refused) = router.account_queues.push_with(&queue, token, store) {
-            warn!(%account, "too many retractions wait for the disk: a message stays");
-            refused.0.returned();
-        }
+        router.account_queues.push_with(&queue, token, store).map_err(|refused| refused.0)
     }
 
     /// Carries out retractions; runs until the process ends.
