@@ -120,7 +120,7 @@ impl ArchiveRouting for ArchiveRouter {
         }
     }
 
-    fn archive_room_message(&self, router: &Router, stanza: &Stanza) {
+    fn archive_room_message(&self, router: &Router, stanza: &Stanza, receipt: Transit) {
         let is_recipient_local =
             stanza.to.as_ref().is_some_and(|to| router.modules.serves(to.domain()));
         if is_recipient_local
@@ -131,7 +131,10 @@ impl ArchiveRouting for ArchiveRouter {
                 router,
                 stanza.clone(),
                 ArchiveParty::RoomReader,
-                RouteContext::default(),
+                RouteContext {
+                    token: DeliveryToken::default().with_transit(receipt),
+                    ..RouteContext::default()
+                },
             );
         }
     }

@@ -293,8 +293,10 @@ impl MucService {
             hops: context.hops + 1,
             dedup_id: context.dedup_id,
         };
-        if input.stanza.kind == Kind::Message(MessageType::Groupchat)
-            && self.router.archive().is_on()
+        if matches!(
+            input.stanza.kind,
+            Kind::Message(MessageType::Groupchat | MessageType::Chat | MessageType::Normal)
+        ) && self.router.archive().is_on()
         {
             // the room acknowledges the message when it is on the disks of its archive
             context.token.expect_disk();
