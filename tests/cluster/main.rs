@@ -15,6 +15,7 @@ mod driver;
 mod durable_tables;
 mod erasure;
 mod failed_reads;
+mod failed_writes;
 mod failover;
 mod faults;
 mod load_balancers;

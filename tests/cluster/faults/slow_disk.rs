@@ -16,6 +16,7 @@ const SHIM: &str = "#define _GNU_SOURCE\n\
     static int slow(const char *name, int fd) {\n\
         int (*real)(int) = (int (*)(int))dlsym(RTLD_NEXT, name);\n\
         if (access(BEGUN, F_OK) == 0) usleep(SLOW);\n\
+        while (access(HANGING, F_OK) == 0) usleep(10000);\n\
         return real(fd);\n\
     }\n\
     int fsync(int fd) { return slow(\"fsync\", fd); }\n\
@@ -27,6 +28,13 @@ pub struct SlowDisk {
 }
 
 impl SlowDisk {
+    /// Makes all syncs wait, or lets them go on.
+    pub fn set_hanging(&self, is_hanging: bool) {
+        let file = self.marker_file.with_extension("hanging");
+        let result = if is_hanging { std::fs::write(file, "") } else { std::fs::remove_file(file) };
+        result.expect("writable");
+    }
+
     /// Makes the disk slow.
     pub fn begin(&self) {
         std::fs::write(&self.marker_file, "").expect("writable");
@@ -44,6 +52,7 @@ impl Placement {
         compiler
             .arg(format!("-DSLOW={SYNC_DELAY_MICROS}"))
             .arg(format!("-DBEGUN=\"{}\"", marker_file.display()))
+            .arg(format!("-DHANGING=\"{}\"", marker_file.with_extension("hanging").display()))
             .arg("-ldl");
         succeed(compiler, "");
         let library = library.display().to_string();
