@@ -148,6 +148,33 @@ impl Client {
         .map(drop)
     }
 
+    /// Waits until the stanzas `sent` are acknowledged, and those that are requests are answered.
+    /// Returns `false` if that does not happen in time.
+    pub fn wait_for_receipts(&mut self, sent: &[Tree], deadline: Instant) -> bool {
+        let is_request = |tree: &&Tree| matches!(tree.attribute("type"), Some("get" | "set"));
+        let is_ack = |tree: &Tree| {
+            tree.is("a") && tree.attribute("h").and_then(|h| h.parse().ok()) >= Some(sent.len())
+        };
+        if self.is_bound {
+            self.send("<r xmlns='urn:xmpp:sm:3'/>");
+        }
+        loop {
+            let is_answered = |request: &Tree| {
+                self.received
+                    .iter()
+                    .any(|tree| tree.is("iq") && tree.attribute("id") == request.attribute("id"))
+            };
+            if sent.iter().filter(is_request).all(is_answered)
+                && (sent.iter().all(|tree| is_request(&tree)) || self.received.iter().any(is_ack))
+            {
+                return true;
+            }
+            if self.is_closed || self.read(deadline).is_err() {
+                return false;
+            }
+        }
+    }
+
     /// The next stanza.
     pub fn next(&mut self) -> Result<Tree, StepError> {
         self.wait_for("a stanza", |client| client.received.pop_front())

@@ -19,6 +19,7 @@ mod support;
 mod budget;
 mod client;
 mod clients;
+mod failed_writes;
 mod home_faults;
 mod matching;
 mod parser;

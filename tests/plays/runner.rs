@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::time::{Duration, Instant};
 
 use super::client::{Client, StepError, Transport, condition};
 use super::matching::{Bindings, compare, compare_skipping_id};
@@ -65,17 +66,7 @@ pub fn run_with_fault(
     rounds: &mut Rounds,
     fault: Option<Fault>,
 ) -> Result<(), String> {
-    let mut run = ScenarioRun {
-        scenario,
-        number,
-        service,
-        rounds,
-        clients: BTreeMap::new(),
-        passwords: BTreeMap::new(),
-        known: Bindings::new(),
-        last_sender: None,
-    };
-    run.create_accounts().map_err(|why| format!("preparation: {why}"))?;
+    let mut run = ScenarioRun::begin(scenario, number, service, rounds)?;
     let changes = fault.map(|fault| fault_lines(scenario, fault)).unwrap_or_default();
     for line in &scenario.lines {
         let change = changes.iter().find(|(number, _)| *number == line.number);
@@ -105,7 +96,70 @@ fn fault_lines(scenario: &Scenario, fault: Fault) -> Vec<(usize, bool)> {
     changes.iter().filter_map(|(at, is_on)| Some((sending.get(*at)?.0, *is_on))).collect()
 }
 
-impl ScenarioRun<'_> {
+impl<'a> ScenarioRun<'a> {
+    /// Prepares a run, and creates its accounts.
+    pub fn begin(
+        scenario: &'a Scenario,
+        number: usize,
+        service: &'a Service,
+        rounds: &'a mut Rounds,
+    ) -> Result<Self, StepError> {
+        let mut run = ScenarioRun {
+            scenario,
+            number,
+            service,
+            rounds,
+            clients: BTreeMap::new(),
+            passwords: BTreeMap::new(),
+            known: Bindings::new(),
+            last_sender: None,
+        };
+        run.create_accounts().map_err(|why| format!("preparation: {why}"))?;
+        Ok(run)
+    }
+
+    /// Runs a last line that may fail. Returns whether its command succeeds, or its client gets
+    /// acknowledgements and answers, and no error of type `wait`.
+    pub fn is_confirmed(&mut self, line: &Line, time_max: Duration) -> Result<bool, StepError> {
+        let Step::Send { who, xml, .. } = &line.step else {
+            return Ok(self.run_line(line).is_ok());
+        };
+        let client = self.client(*who)?;
+        client.received.clear();
+        if client.is_bound {
+            client.send("<enable xmlns='urn:xmpp:sm:3'/>");
+        }
+        self.run_line(line)?;
+        let sent = Tree::parse_all(xml)?;
+        let deadline = Instant::now() + time_max;
+        if !self.client(*who)?.wait_for_receipts(&sent, deadline) {
+            return Ok(false);
+        }
+        // an error can follow an acknowledgement, and presence is acknowledged when it is read
+        if sent.iter().any(|tree| tree.is("presence")) || xml.contains("'remove'") {
+            self.wait_for_effects()?;
+        }
+        self.run_rounds(ROUNDS_BETWEEN)?;
+        let client = self.client(*who)?;
+        if client.is_bound {
+            // fails if the step has ended the stream
+            let _ = client.ping();
+        }
+        let mut children = client.received.iter().flat_map(|stanza| &stanza.children);
+        Ok(!children.any(|child| child.is("error") && child.attribute("type") == Some("wait")))
+    }
+
+    /// As [`Self::wait_until_idle`], after a step that may end streams.
+    pub fn wait_for_effects(&mut self) -> Result<(), StepError> {
+        // each failure has found a stream that has ended
+        for _ in 0..self.clients.len() {
+            if self.wait_until_idle().is_ok() {
+                return Ok(());
+            }
+        }
+        self.wait_until_idle()
+    }
+
     /// Creates the accounts of all clients.
     fn create_accounts(&mut self) -> Result<(), StepError> {
         for participant in &self.scenario.participants {
@@ -134,7 +188,7 @@ impl ScenarioRun<'_> {
         first.unwrap_or(false)
     }
 
-    fn run_line(&mut self, line: &Line) -> Result<(), StepError> {
+    pub fn run_line(&mut self, line: &Line) -> Result<(), StepError> {
         match &line.step {
             Step::Subscribe { one, other, both } => self.subscribe(*one, *other, *both),
             Step::OpenStream(who) => self.open(*who),

@@ -12,7 +12,7 @@ use jabiru::cluster::node::NodeName;
 use serde_json::{Value, json};
 
 use super::client::{Client, StepError, Transport, Unmap};
-use crate::support::{Nodes, STEP_TIME_MAX, run};
+use crate::support::{Node, Nodes, STEP_TIME_MAX, run, wait_for};
 
 /// The password of all accounts.
 pub const PASSWORD: &str = "secret";
@@ -36,6 +36,11 @@ pub enum Fault {
 
 impl Service {
     pub fn start(count: usize, config: &[(String, String)]) -> Service {
+        Self::start_with_fault(count, config, "")
+    }
+
+    /// As [`Self::start`], with this value of `JABIRU_FAULT`.
+    pub fn start_with_fault(count: usize, config: &[(String, String)], fault: &str) -> Service {
         let mut nodes = Nodes::prepare(count, "");
         for node in &mut nodes.list {
             for (section, line) in config {
@@ -46,6 +51,7 @@ impl Service {
                     false => node.configure("[server]\n", &format!("{section}{line}\n[server]\n")),
                 }
             }
+            node.placement.set("JABIRU_FAULT", fault);
             node.start();
         }
         nodes.wait_until_all_agree();
@@ -105,6 +111,27 @@ impl Service {
     /// Kills a node.
     pub fn kill(&self, node: usize) {
         self.nodes.write().expect("no panic").list[node].kill();
+    }
+
+    /// Starts all nodes again after they were killed.
+    pub fn restart(&self) {
+        let mut nodes = self.nodes.write().expect("no panic");
+        nodes.list.iter_mut().for_each(Node::spawn);
+        nodes.list.iter_mut().for_each(Node::wait_until_serving);
+        nodes.wait_until_all_agree();
+    }
+
+    /// Whether no node has a job in a queue, or an envelope under way.
+    pub fn is_idle(&self) -> bool {
+        self.nodes().list.iter().all(|node| node.metric("jabiru_waiting{") == 0.0)
+    }
+
+    /// Waits until all nodes have stored what has reached any of them.
+    pub fn wait_until_stored(&self) {
+        wait_for("the nodes are idle", || self.is_idle());
+        if self.count() > 1 {
+            self.nodes().wait_until_all_agree();
+        }
     }
 
     /// Sends a request to the control socket of a node.
