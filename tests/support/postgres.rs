@@ -5,6 +5,7 @@
 //! `JABIRU_DATABASE_CACHE` then sets `cache_bytes_max`.
 
 use std::fs;
+use std::io::Write;
 use std::net::TcpStream;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::os::unix::process::CommandExt;
@@ -12,7 +13,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::LazyLock;
 
-use super::{deadline, free_port, wait_for};
+use tempfile::NamedTempFile;
+
+use super::{STEP_TIME_MAX, deadline, free_port, wait_for};
 
 /// Runs a server until the test's end of the pipe closes, also if the test is killed. Then ends it
 /// with its children, frozen or not, and removes its folder.
@@ -29,6 +32,19 @@ pub struct Postgres {
     process: Supervised,
     pub port: u16,
 }
+
+/// A primary and its synchronous standby.
+pub struct Pair {
+    pub primary: Postgres,
+    /// After a failover, the old primary.
+    pub standby: Postgres,
+}
+
+/// An open transaction, which ends when this is dropped.
+pub struct Transaction(Child);
+
+/// What `pg_dump` has written of one schema.
+pub struct Dump(NamedTempFile);
 
 pub struct Pgbouncer {
     process: Supervised,
@@ -176,14 +192,47 @@ impl Postgres {
     /// Starts a standby without which this server confirms no change.
     pub fn synchronous_standby(&self) -> Self {
         let mut standby = Self { process: Supervised::new(), port: free_port() };
-        let mut copy = standby.process.command(&program("pg_basebackup"));
-        copy.args(["-d", &self.url(), "-D", "data", "-R", "-c", "fast", "--no-sync"]);
-        deadline::succeed(&mut copy, "");
-        standby.run();
-        self.sql("ALTER SYSTEM SET synchronous_standby_names = '*'; SELECT pg_reload_conf();");
-        let state = "SELECT sync_state FROM pg_stat_replication";
-        wait_for("the standby is synchronous", || self.sql(state) == "sync");
+        standby.follow(self);
         standby
+    }
+
+    /// Replaces the data of this server by a copy of `primary`, and makes it the synchronous
+    /// standby of that.
+    pub fn follow(&mut self, primary: &Self) {
+        if self.is_running() {
+            self.stop();
+        }
+        let _ = fs::remove_dir_all(self.process.folder.join("data"));
+        // so that a standby that was down catches up, and soon
+        primary.set("wal_keep_size", "256MB");
+        primary.set("wal_retrieve_retry_interval", "100ms");
+        let mut copy = self.process.command(&program("pg_basebackup"));
+        copy.args(["-d", &primary.url(), "-D", "data", "-R", "-c", "fast", "--no-sync"]);
+        deadline::succeed(&mut copy, "");
+        // once it is promoted, it has no standby to wait for
+        self.configure("postgresql.auto.conf", "synchronous_standby_names = ''\n");
+        self.run();
+        primary.set("synchronous_standby_names", "*");
+        primary.wait_for_standby();
+    }
+
+    /// Waits until a synchronous standby has all that this server has written.
+    pub fn wait_for_standby(&self) {
+        let written = self.sql("SELECT pg_current_wal_flush_lsn()");
+        let state =
+            format!("SELECT sync_state FROM pg_stat_replication WHERE flush_lsn >= '{written}'");
+        wait_for("the standby is synchronous", || self.sql(&state) == "sync");
+    }
+
+    /// Changes a setting of the running server.
+    pub fn set(&self, name: &str, value: &str) {
+        self.sql(&format!("ALTER SYSTEM SET {name} = '{value}'; SELECT pg_reload_conf();"));
+    }
+
+    /// How many commits wait for the standby.
+    pub fn waiting_commits(&self) -> usize {
+        let count = self.sql("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'");
+        count.parse().expect("a number")
     }
 
     /// Adds text to a file of the server, which reads it at its next start.
@@ -209,10 +258,27 @@ impl Postgres {
         });
     }
 
-    /// Ends the server as a crash would. Its data stays.
+    pub fn is_running(&self) -> bool {
+        self.process.supervisor.is_some()
+    }
+
+    /// Ends the server as a crash would, also if it is frozen. Its data stays.
     pub fn stop(&mut self) {
-        let mut stop = self.process.command(&program("pg_ctl"));
-        deadline::succeed(stop.args(["-D", "data", "-m", "immediate", "-w", "stop"]), "");
+        self.signal_all("-QUIT");
+        self.thaw();
+        self.wait_until_ended();
+    }
+
+    /// Shuts the server down in order and starts it, as an update does.
+    pub fn restart(&mut self) {
+        deadline::succeed(Command::new("kill").args(["-INT", &self.process.pid()]), "");
+        self.wait_until_ended();
+        self.run();
+    }
+
+    fn wait_until_ended(&mut self) {
+        let lock = self.process.folder.join("data/postmaster.pid");
+        wait_for("PostgreSQL has ended", || !lock.exists());
         let mut supervisor = self.process.supervisor.take().expect("it runs");
         supervisor.kill().expect("a child process");
         supervisor.wait().expect("an exit status");
@@ -220,10 +286,48 @@ impl Postgres {
 
     /// Freezes all processes of the server. Their connections stay open.
     pub fn freeze(&self) {
+        self.signal_all("-STOP");
+    }
+
+    pub fn thaw(&self) {
+        self.signal_all("-CONT");
+    }
+
+    fn signal_all(&self, signal: &str) {
+        // fails for processes that have just ended
+        let script = r#"kill "$1" "$2"; kill "$1" $(pgrep -P "$2")"#;
         let pid = self.process.pid();
-        deadline::succeed(Command::new("kill").args(["-STOP", &pid]), "");
-        let children = deadline::succeed(Command::new("pgrep").args(["-P", &pid]), "");
-        deadline::succeed(Command::new("kill").arg("-STOP").args(children.lines()), "");
+        deadline::output(Command::new("sh").args(["-c", script, "sh", signal, &pid]), "");
+    }
+
+    /// Runs SQL in a transaction that stays open, for example `LOCK TABLE`.
+    #[track_caller]
+    pub fn begin(&self, sql: &str) -> Transaction {
+        let mut psql = Command::new(program("psql"));
+        psql.args(["-XAtq", "-v", "ON_ERROR_STOP=1", &self.url()]);
+        let mut psql = psql.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("psql");
+        let lines = deadline::lines(psql.stdout.take().expect("piped"));
+        let input = psql.stdin.as_mut().expect("piped");
+        writeln!(input, "BEGIN; {sql}; SELECT 'begun';").expect("psql reads");
+        let transaction = Transaction(psql);
+        while lines.recv_timeout(STEP_TIME_MAX).expect(sql) != "begun" {}
+        transaction
+    }
+
+    #[track_caller]
+    pub fn dump(&self, schema: &str) -> Dump {
+        let file = NamedTempFile::new().expect("a file");
+        let mut dump = Command::new(program("pg_dump"));
+        dump.args(["-Fc", "--no-sync", "-n", schema, "-d", &self.url(), "-f"]).arg(file.path());
+        deadline::succeed(&mut dump, "");
+        Dump(file)
+    }
+
+    /// Runs `pg_restore` with `options`, such as `--clean` or `--section=pre-data`.
+    #[track_caller]
+    pub fn restore(&self, dump: &Dump, options: &[&str]) {
+        let mut restore = Command::new(program("pg_restore"));
+        deadline::succeed(restore.args(options).args(["-d", &self.url()]).arg(dump.0.path()), "");
     }
 
     /// The process whose children serve the connections.
@@ -242,6 +346,45 @@ impl Postgres {
     #[track_caller]
     pub fn sql(&self, sql: &str) -> String {
         psql(&self.url(), sql)
+    }
+}
+
+impl Drop for Transaction {
+    fn drop(&mut self) {
+        // it may have ended with its server
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+impl Pair {
+    pub fn start() -> Self {
+        let primary = Postgres::start();
+        Self { standby: primary.synchronous_standby(), primary }
+    }
+
+    /// A URL with both hosts.
+    pub fn url(&self) -> String {
+        let (first, second) = (self.primary.port, self.standby.port);
+        format!("postgres://jabiru@127.0.0.1:{first},127.0.0.1:{second}/postgres")
+    }
+
+    /// Ends the primary, promotes the standby, and swaps the two fields. `standby.run()` then
+    /// brings the old primary back as a second primary, and [`Pair::rejoin`] as a standby.
+    pub fn fail_over(&mut self) {
+        if self.primary.is_running() {
+            self.primary.stop();
+        }
+        if !self.standby.is_running() {
+            self.standby.run();
+        }
+        self.standby.promote();
+        std::mem::swap(&mut self.primary, &mut self.standby);
+    }
+
+    /// Makes the old primary the synchronous standby of the new one.
+    pub fn rejoin(&mut self) {
+        self.standby.follow(&self.primary);
     }
 }
 
