@@ -305,6 +305,8 @@ mod tests {
             "sep=;\nromeo@im;wherefore, art\njuliet@im;x",
             "\tromeo@im\twherefore, art\t\n\tjuliet@im\tx\t",
             "Account and password list\nromeo@im \"wherefore, art\"\njuliet@im x",
+            "Name\tJID\tPassword\nRomeo M\tromeo@im\twherefore, art\nJuliet C\tjuliet@im\tx",
+            "By admin@im today\nName | JID | Password\nR M | romeo@im | wherefore, art\nJ | juliet@im | x",
             "Konto;Geheim\nromeo@im;wherefore, art\njuliet@im;x",
             "user;host;password\nromeo;im;wherefore, art\njuliet;im;x",
             "account;note;password\nromeo@im;\"two\n\nlines\";wherefore, art\njuliet@im;\"a\" b;x",
@@ -322,6 +324,7 @@ mod tests {
     fn account_lists_may_have_names_without_a_domain() {
         for text in [
             "romeo;wherefore, art\njuliet@im;x",
+            "Name\tLogin\tPassword\nRomeo M\tromeo\twherefore, art\nJuliet C\tjuliet\tx",
             "Staff list\nromeo,\"wherefore, art\"\njuliet, x",
             "Name,Password,Login\nRomeo Montague,\"wherefore, art\",romeo\nJuliet Capulet,x,juliet",
         ] {
@@ -385,6 +388,7 @@ mod tests {
     fn account_list_with_unclear_columns_creates_no_account() {
         for (text, cause) in [
             ("a@im,Anna,1\nb@im,Bert,2\nc@im,Carl", "more than two columns"),
+            ("Anna Berg\ta@im\t1", "more than two columns"),
             ("a@im,,Anna", "more than two columns"),
             ("a@im correct horse battery", "too many words"),
             ("account,password,password\na@im,1,2", "several columns"),

@@ -4,7 +4,7 @@
 use jabiru_util::text_lines::{column_name, trim};
 use jabiru_xmpp::jid::{BareJid, Domain};
 
-use crate::cli::import::list_lines::{ListCell, split};
+use crate::cli::import::list_lines::{ListCell, Quoting, split};
 
 /// Characters that may separate the columns. If several fit equally well, the first one is taken.
 const DELIMITERS: [char; 6] = ['\t', ';', ',', '|', ':', ' '];
@@ -116,8 +116,10 @@ impl ListLayout {
             let rows = lines.iter().skip(skipped).map(|line| split(line, delimiter));
             std::iter::repeat_n(Vec::new(), skipped).chain(rows).collect()
         };
-        let best =
-            DELIMITERS.into_iter().rev().max_by_key(|one| fit(&rows_by(*one), *one, domains));
+        let has_spaces = |one| one != ' ' && has_spaces_in_cells(&rows_by(one), one, domains);
+        let is_table = DELIMITERS.into_iter().any(has_spaces);
+        let candidates = DELIMITERS.into_iter().filter(|one| *one != ' ' || !is_table);
+        let best = candidates.rev().max_by_key(|one| fit(&rows_by(*one), *one, domains));
         let delimiter = declared.or(best).unwrap_or(',');
         let rows = rows_by(delimiter);
         match find_header(&rows, delimiter, domains) {
@@ -204,6 +206,21 @@ impl ListLayout {
         }
         let has_wide_lines = !wide.is_empty();
         Ok(Self { delimiter, account, password, domain: None, header: None, lead, has_wide_lines })
+    }
+}
+
+/// Whether the rows are a table with a cell such as `Anna Berg`, so that spaces separate nothing.
+fn has_spaces_in_cells(rows: &[Vec<ListCell>], delimiter: char, domains: &ListDomains<'_>) -> bool {
+    let has_space = |row: &Vec<ListCell>| {
+        row.iter()
+            .any(|cell| cell.quoting == Quoting::None && cell.text.contains(char::is_whitespace))
+    };
+    let has_account = |row: &[ListCell]| row.iter().any(|cell| domains.is_account(&cell.text));
+    match find_header(rows, delimiter, domains).and_then(|at| rows.get(at..)) {
+        Some(table @ [header, ..]) => {
+            table.iter().any(|row| row.len() >= filled(header) && has_space(row))
+        }
+        _ => rows.iter().any(|row| filled(row) > 2 && has_account(row) && has_space(row)),
     }
 }
 
