@@ -15,8 +15,9 @@ const COLUMN_NAMES: [&str; 12] = [
 /// The text is `None` if the line has several addresses, and no header says which is the spammer's.
 pub(super) fn entries(text: &str) -> impl Iterator<Item = (usize, Option<&str>)> {
     let (mut column, mut has_begun) = (None, false);
-    lines(text).zip(1..).filter_map(move |(line, number)| {
-        let line = line.split('#').next().unwrap_or_default();
+    let lines = || lines(text).map(|line| line.split('#').next().unwrap_or_default());
+    let has_addresses = lines().any(|line| cells(line).into_iter().any(is_address));
+    lines().zip(1..).filter_map(move |(line, number)| {
         let cells = cells(line);
         let mut filled = cells.iter().copied().filter(|cell| !cell.is_empty());
         let first = filled.next().filter(|cell| !cell.to_ascii_lowercase().starts_with("sep="))?;
@@ -41,6 +42,8 @@ pub(super) fn entries(text: &str) -> impl Iterator<Item = (usize, Option<&str>)>
                 Some(trim(line))
             }
             (None, Some(address)) => addresses.next().is_none().then_some(address),
+            // a title of one word
+            (None, None) if has_addresses && !has_begun && column.is_none() => Some(""),
             // a domain without a dot is valid, but only alone in its line
             (None, None) => Some(if filled.next().is_none() { first } else { "" }),
         };
@@ -85,6 +88,15 @@ mod tests {
             let found: Vec<_> = entries(text).map(|(_, entry)| entry).collect();
             assert_eq!(found, [Some("a.example"), Some("b@c.example")], "{text:?}");
         }
+    }
+
+    #[test]
+    fn title_of_a_spammer_file_is_no_entry() {
+        for text in ["Blocklist\na.example\nlan", "2026;;\nDomain;;\na.example;;\nlan"] {
+            let found: Vec<_> = entries(text).map(|(_, entry)| entry).collect();
+            assert_eq!(found, [Some(""), Some("a.example"), Some("lan")], "{text:?}");
+        }
+        assert_eq!(Vec::from_iter(entries("lan")), [(1, Some("lan"))]);
     }
 
     #[test]
