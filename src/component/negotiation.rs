@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
+use jabiru_net::secret_file::SecretFile;
 use jabiru_net::stanza_limit;
 use jabiru_util::random_id::random_id;
 use jabiru_xml::head::{Header, Raw};
@@ -27,7 +28,12 @@ use zeroize::Zeroizing;
 pub const INSTANCE_NAME_BYTES_MAX: usize = 63;
 
 /// Shared secret of a component.
-pub struct ComponentSecret(Zeroizing<String>);
+pub enum ComponentSecret {
+    /// One from the configuration or the environment.
+    Text(Zeroizing<String>),
+    /// Any line that a file has at the time of the handshake.
+    File(SecretFile),
+}
 
 /// Settings for the negotiation of components' streams, the same for all components.
 #[derive(Debug)]
@@ -98,18 +104,19 @@ enum State {
 type ComponentStreamStep = Result<State, StreamError>;
 
 impl ComponentSecret {
-    /// Wraps the shared secret.
-    pub fn new(text: String) -> Self {
-        Self(Zeroizing::new(text))
-    }
-
     /// Whether `proof` is the expected handshake value (XEP-0114 §3). To compute that value, this
     /// secret is appended to the stream's `id`. The result is hashed with SHA-1, and written in
     /// lower-case hexadecimal digits. The check takes the same time for every proof of the same
     /// length.
     fn matches_proof(&self, id: &str, proof: &[u8]) -> bool {
-        let digest = Sha1::new().chain_update(id).chain_update(self.0.as_bytes()).finalize();
-        HEXLOWER.encode(&digest).as_bytes().ct_eq(proof).into()
+        let matches = |secret: &str| -> bool {
+            let digest = Sha1::new().chain_update(id).chain_update(secret).finalize();
+            HEXLOWER.encode(&digest).as_bytes().ct_eq(proof).into()
+        };
+        match self {
+            Self::Text(secret) => matches(secret),
+            Self::File(file) => file.all().iter().fold(false, |any, secret| any | matches(secret)),
+        }
     }
 }
 
@@ -282,7 +289,7 @@ mod tests {
     fn settings() -> Arc<ComponentStreamSettings> {
         let domain = |text| Domain::parse(text).expect("a domain");
         let secrets =
-            vec![ComponentSecret::new("old".into()), ComponentSecret::new("s3cret".into())];
+            Vec::from(["old", "s3cret"].map(|text| ComponentSecret::Text(text.to_owned().into())));
         Arc::new(ComponentStreamSettings {
             local_domains: vec![domain("im"), domain("other.im")],
             secrets: BTreeMap::from([(domain("gw.im"), secrets)]),

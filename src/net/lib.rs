@@ -24,6 +24,7 @@ pub mod pem_blocks;
 pub mod proxy_protocol;
 pub mod rate_limit;
 pub mod read_pause;
+pub mod secret_file;
 pub mod service_tls;
 pub mod socket;
 pub mod stanza_limit;

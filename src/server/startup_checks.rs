@@ -15,11 +15,11 @@ use jabiru_component::negotiation::ComponentSecret;
 use jabiru_features::upload::bucket::Bucket;
 use jabiru_features::webhooks::receiver::Receiver;
 use jabiru_net::peer_certificate::Roots;
+use jabiru_net::secret_file::{SecretFile, parse_secrets};
 use jabiru_s2s::manager;
 use jabiru_s2s::manager::resolver::S2sResolver;
 use jabiru_session_manager::auth::AuthServices;
 use jabiru_session_manager::node_drain::ClientEndpoint;
-use jabiru_util::units::read_text;
 use jabiru_xmpp::jid::Domain;
 
 use crate::config::Config;
@@ -86,16 +86,19 @@ pub(super) fn read_component_secrets(
         let to_error = |what: String| ServerStartError::Secret { domain: domain.to_string(), what };
         let text = match (&component.secret, &component.secret_file, &component.secret_env) {
             (Some(secret), _, _) => secret.0.clone(),
-            (_, Some(path), _) => read_text(path).map_err(|error| {
-                to_error(format!("cannot be read from {}: {error}", path.display()))
-            })?,
+            (_, Some(path), _) => {
+                let file = SecretFile::open(path).map_err(|error| {
+                    to_error(format!("cannot be read from {}: {error}", path.display()))
+                })?;
+                secrets_by_domain.insert(domain.clone(), vec![ComponentSecret::File(file)]);
+                continue;
+            }
             (_, _, Some(name)) => std::env::var(name)
                 .map_err(|_| to_error(format!("is not in the environment as {name}")))?,
             _ => return Err(to_error("is nowhere".into())),
         };
-        let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
-        let secrets: Vec<ComponentSecret> =
-            lines.map(|line| ComponentSecret::new(line.to_owned())).collect();
+        let secrets =
+            Vec::from_iter(parse_secrets(&text).iter().cloned().map(ComponentSecret::Text));
         if secrets.is_empty() {
             return Err(to_error("is empty".into()));
         }

@@ -19,10 +19,10 @@ use instant_acme::{
     Problem, RetryPolicy,
 };
 use jabiru_net::acme_challenges::AcmeChallenge;
+use jabiru_net::secret_file::SecretFile;
 use jabiru_net::tls::parse_combined;
 use jabiru_util::error_chain::error_chain;
 use jabiru_util::terminal::single_line;
-use jabiru_util::units::read_text;
 use jabiru_util::{debug, warn};
 use tokio::time::sleep;
 use zeroize::Zeroizing;
@@ -341,8 +341,10 @@ pub(super) fn read_external_key(file: &Path) -> Result<Zeroizing<Vec<u8>>, Strin
     let named = |error: &dyn std::fmt::Display| {
         format!("{} (acme.external_account_key_file): {error}", file.display())
     };
-    let text = Zeroizing::new(read_text(file).map_err(|error| named(&error))?);
-    let key = URL_SAFE_NO_PAD.decode(text.trim()).or_else(|_| URL_SAFE.decode(text.trim()));
+    let lines = SecretFile::open(file).map_err(|error| named(&error))?.all();
+    // `base64` breaks long lines
+    let text = Zeroizing::new(String::from_iter(lines.iter().map(|line| line.as_str())));
+    let key = URL_SAFE_NO_PAD.decode(&*text).or_else(|_| URL_SAFE.decode(&*text));
     key.map(Zeroizing::new).map_err(|_| named(&"expected the key as base64url"))
 }
 

@@ -10,10 +10,10 @@ use data_encoding::HEXLOWER;
 use hmac::{Hmac, Mac};
 use jabiru_net::http_client::header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use jabiru_net::http_client::{HttpClient, HttpLimits, Method, Repeat};
+use jabiru_net::secret_file::SecretFile;
 use jabiru_session_manager::server_events::EventKind;
 use jabiru_util::error_chain::error_chain;
 use jabiru_util::log_rate_limiter::LogRateLimiter;
-use jabiru_util::units::read_text;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_util::warn;
 use parking_lot::Mutex;
@@ -50,7 +50,7 @@ pub struct Receiver {
     pub(super) reported: BTreeSet<EventKind>,
     client: HttpClient,
     /// Each signs every request, so that a secret can be replaced without a gap.
-    keys: Vec<Hmac<Sha256>>,
+    keys: SecretFile,
     requests: Semaphore,
     warnings: Mutex<LogRateLimiter>,
 }
@@ -80,9 +80,11 @@ impl Receiver {
         let client = HttpClient::new(&config.url, config.ca_file.as_deref(), limits)
             .map_err(|error| format!("url: {}", error_chain(&error)))?;
         let path = config.secret_file.display();
-        let text = read_text(&config.secret_file)
-            .map_err(|error| format!("secret_file {path} cannot be read: {error}"))?;
-        let keys = parse_secrets(&Zeroizing::new(text)).ok_or_else(|| {
+        let keys = SecretFile::open_checked(&config.secret_file, |line| parse_key(line).is_some());
+        let keys = keys.map_err(|error| {
+            if error.kind() != std::io::ErrorKind::InvalidInput {
+                return format!("secret_file {path} cannot be read: {error}");
+            }
             format!(
                 "secret_file {path} must have lines with `whsec_` and at least {SECRET_BYTES_MIN} \
                  bytes in base64, as `echo whsec_$(openssl rand -base64 32)` prints"
@@ -108,7 +110,7 @@ impl Receiver {
         let _permit = self.requests.acquire().await;
         let id = format!("evt_{}", HEXLOWER.encode(&event.id));
         let timestamp = now_seconds().to_string();
-        let signature = sign(&self.keys, &id, &timestamp, &event.body);
+        let signature = sign(&self.keys.all(), &id, &timestamp, &event.body);
         let mut request = self.client.request(Method::POST, event.body.clone());
         let headers = request.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
@@ -149,23 +151,18 @@ impl fmt::Debug for Receiver {
     }
 }
 
-fn parse_secrets(text: &str) -> Option<Vec<Hmac<Sha256>>> {
-    let key = |line: &str| {
-        let secret = STANDARD.decode(line.strip_prefix("whsec_").unwrap_or(line)).ok()?;
-        let secret = Some(Zeroizing::new(secret)).filter(|all| all.len() >= SECRET_BYTES_MIN)?;
-        Hmac::new_from_slice(&secret).ok()
-    };
-    let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
-    lines.map(key).collect::<Option<Vec<_>>>().filter(|keys| !keys.is_empty())
+fn parse_key(line: &str) -> Option<Hmac<Sha256>> {
+    let secret = STANDARD.decode(line.strip_prefix("whsec_").unwrap_or(line)).ok()?;
+    let secret = Some(Zeroizing::new(secret)).filter(|all| all.len() >= SECRET_BYTES_MIN)?;
+    Hmac::new_from_slice(&secret).ok()
 }
 
-fn sign(keys: &[Hmac<Sha256>], id: &str, timestamp: &str, body: &[u8]) -> String {
-    let sign = |key: &Hmac<Sha256>| {
-        let mut mac = key.clone();
+fn sign(keys: &[Zeroizing<String>], id: &str, timestamp: &str, body: &[u8]) -> String {
+    let sign = |mut mac: Hmac<Sha256>| {
         for part in [id.as_bytes(), b".", timestamp.as_bytes(), b".", body] {
             mac.update(part);
         }
         format!("v1,{}", STANDARD.encode(mac.finalize().into_bytes()))
     };
-    keys.iter().map(sign).collect::<Vec<_>>().join(" ")
+    keys.iter().filter_map(|line| parse_key(line)).map(sign).collect::<Vec<_>>().join(" ")
 }

@@ -6,11 +6,12 @@ use std::time::Duration;
 use async_trait::async_trait;
 use jabiru_net::http_client::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use jabiru_net::http_client::{HttpClient, HttpLimits, Method, Repeat};
+use jabiru_net::secret_file::SecretFile;
 use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 
 use crate::auth::{
-    Abilities, AuthAnswer, AuthBackend, AuthOperation, AuthReply, ServiceError, config, read_secret,
+    Abilities, AuthAnswer, AuthBackend, AuthOperation, AuthReply, ServiceError, config, unreadable,
 };
 
 /// Maximum size in bytes of the service's answer. A longer answer is an error. This is an
@@ -20,9 +21,9 @@ const ANSWER_BYTES_MAX: usize = 16 << 10;
 #[derive(Debug)]
 pub(super) struct HttpBackend {
     client: HttpClient,
-    /// The value of the `Authorization` header. If it is `None`, requests are sent without that
+    /// The token in the `Authorization` header. If it is `None`, requests are sent without that
     /// header.
-    secret: Option<HeaderValue>,
+    secret: Option<SecretFile>,
 }
 
 /// JSON body of a request to the service.
@@ -49,6 +50,13 @@ enum AnswerWord {
     Unsupported,
 }
 
+/// `None` if the secret has control characters.
+fn bearer(secret: &str) -> Option<HeaderValue> {
+    let mut value = HeaderValue::try_from(format!("Bearer {secret}")).ok()?;
+    value.set_sensitive(true);
+    Some(value)
+}
+
 impl HttpBackend {
     pub(super) fn new(
         section: &config::HttpAuthConfig,
@@ -58,18 +66,11 @@ impl HttpBackend {
         let limits = HttpLimits { time_max, answer_bytes_max: ANSWER_BYTES_MAX, connections_max };
         let client = HttpClient::new(&section.url, section.ca_file.as_deref(), limits)
             .map_err(|error| ServiceError::of_url("auth.http.url", &section.url, error))?;
-        let secret = match &section.secret_file {
-            Some(path) => {
-                let value = format!("Bearer {}", *read_secret(path)?);
-                let value = HeaderValue::try_from(value);
-                let mut value = value.map_err(|_| {
-                    ServiceError(format!("{}: the secret has control characters", path.display()))
-                })?;
-                value.set_sensitive(true);
-                Some(value)
-            }
-            None => None,
+        let open = |path| {
+            SecretFile::open_checked(path, |secret| bearer(secret).is_some())
+                .map_err(|error| unreadable(path, &error))
         };
+        let secret = section.secret_file.as_deref().map(open).transpose()?;
         Ok(Self { client, secret })
     }
 }
@@ -94,7 +95,8 @@ impl AuthBackend for HttpBackend {
         let mut request = self.client.request(Method::POST, body.into());
         let headers = request.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        headers.extend(self.secret.clone().map(|secret| (AUTHORIZATION, secret)));
+        let secret = self.secret.as_ref().and_then(|file| bearer(&file.first()));
+        headers.extend(secret.map(|secret| (AUTHORIZATION, secret)));
         let repeat = match operation {
             // the service would refuse a second registration or removal
             AuthOperation::Register(_) | AuthOperation::Remove => Repeat::Never,

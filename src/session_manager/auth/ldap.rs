@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
+use jabiru_net::secret_file::SecretFile;
 use jabiru_net::service_tls;
 use jabiru_util::pool::{IDLE_TIME_MAX, Pool};
 use jabiru_util::supervision::spawn;
@@ -25,7 +26,7 @@ use zeroize::Zeroizing;
 use crate::auth::{
     Abilities, AuthAnswer, AuthBackend, AuthOperation, AuthReply, DirectoryEntry, DirectorySearch,
     OBJECT_SID, PRIMARY_GROUP_ATTRIBUTES, SearchScope, ServiceError, config, ldap_entry_state,
-    names_account, read_secret,
+    names_account, unreadable,
 };
 
 /// Number of entries on each page of a search result. Active Directory returns at most 1,000 by
@@ -62,7 +63,7 @@ pub(super) struct LdapBackend(Arc<LdapDirectory>);
 
 struct LdapDirectory {
     section: config::LdapConfig,
-    password: Zeroizing<String>,
+    password: Option<SecretFile>,
     /// The TLS settings for connections to the directory; `None` if no connection uses TLS.
     tls: Option<Arc<ClientConfig>>,
     timeout: Duration,
@@ -123,9 +124,10 @@ impl LdapBackend {
         let tls = section.servers.iter().any(uses_tls);
         let tls = tls.then(|| service_tls::client_config(section.ca_file.as_deref()));
         let tls = tls.transpose().map_err(ServiceError::new)?;
-        let password = section.password_file.as_deref().map(read_secret).transpose()?;
+        let open = |path| SecretFile::open(path).map_err(|error| unreadable(path, &error));
+        let password = section.password_file.as_deref().map(open).transpose()?;
         Ok(Self(Arc::new(LdapDirectory {
-            password: password.unwrap_or_default(),
+            password,
             tls,
             timeout,
             preferred: AtomicUsize::new(0),
@@ -286,7 +288,8 @@ impl LdapDirectory {
         request: &LdapRequest,
     ) -> Result<LdapResponse, ServiceError> {
         if !connection.is_bound_as_service {
-            let bound = connection.ldap.simple_bind(&self.section.bind_dn, &self.password).await;
+            let password = self.password.as_ref().map(SecretFile::first).unwrap_or_default();
+            let bound = connection.ldap.simple_bind(&self.section.bind_dn, &password).await;
             let bound = bound.map_err(ServiceError::new)?;
             if bound.rc != SUCCESS {
                 return Err(failure("the directory refuses auth.ldap.bind_dn", &bound));

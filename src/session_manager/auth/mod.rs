@@ -26,16 +26,14 @@ use async_trait::async_trait;
 use jabiru_net::http_client::HttpSetupError;
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::backoff::Backoff;
+use jabiru_util::metrics;
 use jabiru_util::supervision::spawn_critical;
-use jabiru_util::units::read_text;
 use jabiru_util::unix_time::now_millis;
 use jabiru_util::{info, warn};
-use jabiru_util::{metrics, text_lines};
 use jabiru_xmpp::jid::{BareJid, Domain};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
-use zeroize::Zeroizing;
 
 use crate::auth::config::Config;
 
@@ -684,15 +682,6 @@ fn names_account(account: &BareJid, name: &str) -> bool {
         false => domain.ok().and_then(|domain| BareJid::of_account(name, &domain).ok()),
     };
     named.as_ref() == Some(account)
-}
-
-/// Reads the secret in the first line of a file that is not empty.
-fn read_secret(path: &Path) -> Result<Zeroizing<String>, ServiceError> {
-    let text = read_text(path).map(Zeroizing::new);
-    let text = text.map_err(|error| unreadable(path, &error))?;
-    let line = text_lines::lines(&text).map(str::trim).find(|line| !line.is_empty());
-    let line = line.ok_or_else(|| ServiceError(format!("{} is empty", path.display())))?;
-    Ok(Zeroizing::new(line.to_owned()))
 }
 
 fn unreadable(path: &Path, error: &dyn fmt::Display) -> ServiceError {
