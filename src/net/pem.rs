@@ -103,12 +103,34 @@ pub(super) fn read_pair(file: &CertificateConfig) -> Result<CertifiedKey, TlsErr
     parse_pair(file, &read(&file.certificate)?, &read(&file.key)?)
 }
 
+/// As [`read_pair`], for a client. Its certificate may have version 1, as `openssl x509 -req` makes
+/// them: rustls cannot parse that, but only has to send it.
+pub(super) fn read_client_pair(file: &CertificateConfig) -> Result<CertifiedKey, TlsError> {
+    let pair = parse_unmatched(file, &read(&file.certificate)?, &read(&file.key)?)?;
+    match pair.keys_match() {
+        Err(rustls::Error::InvalidCertificate(_)) => Ok(pair),
+        _ => matched(file, pair),
+    }
+}
+
 /// Parses a certificate with its chain, and its private key. `file` only provides the paths for
 /// error messages.
 ///
 /// # Errors
 /// [`TlsError`].
 pub(super) fn parse_pair(
+    file: &CertificateConfig,
+    certificate: &[u8],
+    key_text: &[u8],
+) -> Result<CertifiedKey, TlsError> {
+    matched(file, parse_unmatched(file, certificate, key_text)?)
+}
+
+fn pair_error(file: &CertificateConfig, source: rustls::Error) -> TlsError {
+    TlsError::Pair { certificate: file.certificate.clone(), key: file.key.clone(), source }
+}
+
+fn parse_unmatched(
     file: &CertificateConfig,
     certificate: &[u8],
     key_text: &[u8],
@@ -125,20 +147,19 @@ pub(super) fn parse_pair(
     }
     let key = PrivateKeyDer::from_pem_slice(key_text)
         .map_err(|source| TlsError::Pem { path: file.key.clone(), source })?;
-    let to_pair_error = |source| TlsError::Pair {
-        certificate: file.certificate.clone(),
-        key: file.key.clone(),
-        source,
-    };
     let provider = rustls::crypto::ring::default_provider();
-    let key = provider.key_provider.load_private_key(key).map_err(to_pair_error)?;
-    let certified = CertifiedKey::new(order_chain(chain, &key), key);
+    let key =
+        provider.key_provider.load_private_key(key).map_err(|error| pair_error(file, error))?;
+    Ok(CertifiedKey::new(order_chain(chain, &key), key))
+}
+
+fn matched(file: &CertificateConfig, certified: CertifiedKey) -> Result<CertifiedKey, TlsError> {
     match certified.keys_match() {
         // if the key does not reveal its public half, the pair is accepted, as in rustls
         Ok(()) | Err(rustls::Error::InconsistentKeys(rustls::InconsistentKeys::Unknown)) => {
             Ok(certified)
         }
-        Err(source) => Err(to_pair_error(source)),
+        Err(source) => Err(pair_error(file, source)),
     }
 }
 

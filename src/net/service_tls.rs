@@ -1,5 +1,5 @@
-//! TLS settings for connections to services that the operator has configured: directories and
-//! HTTP services.
+//! TLS settings for connections to services that the operator has configured: directories,
+//! databases and HTTP services.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -7,16 +7,22 @@ use std::sync::Arc;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};
-use rustls::pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{
+    CertificateDer, CertificateRevocationListDer, ServerName, SubjectPublicKeyInfoDer, UnixTime,
+};
+use rustls::sign::SingleCertAndKey;
 use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+    CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, RootCertStore,
+    SignatureScheme, SupportedProtocolVersion, WantsVerifier,
 };
 use x509_parser::certificate::X509Certificate;
 use x509_parser::parse_x509_certificate;
 
 use crate::peer_certificate::read_authorities;
+use crate::pem::{CertificateConfig, TlsError, read_client_pair};
 
-/// There is no certificate that could be trusted.
+/// The certificates for a service cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum TrustError {
     /// The file cannot be used, for this reason.
@@ -27,6 +33,24 @@ pub enum TrustError {
         "this machine trusts no certificate authority: install ca-certificates, or name a ca_file"
     )]
     NoSystemAuthority,
+    /// The client's own certificate or key cannot be used.
+    #[error(transparent)]
+    Identity(#[from] TlsError),
+}
+
+/// What a client trusts, and how it proves who it is.
+#[derive(Debug, Default)]
+pub struct ServiceTls {
+    /// The trusted certificates, as authorities and as servers. `None`: the system's authorities.
+    pub ca_file: Option<PathBuf>,
+    /// Whether the server's certificate may be for any name.
+    pub ignores_name: bool,
+    /// Lists of revoked certificates, in PEM.
+    pub revocations_file: Option<PathBuf>,
+    /// The client's own certificate.
+    pub identity: Option<CertificateConfig>,
+    /// The only version of TLS to use.
+    pub version: Option<&'static SupportedProtocolVersion>,
 }
 
 /// Accepts a server whose own certificate is in `ca_file`, whatever names and extensions it has.
@@ -36,6 +60,7 @@ struct PinningVerifier {
     pinned: Vec<CertificateDer<'static>>,
     authorities: Arc<WebPkiServerVerifier>,
     algorithms: WebPkiSupportedAlgorithms,
+    ignores_name: bool,
 }
 
 /// Returns a TLS configuration that trusts the certificates in `ca_file`, as authorities and as
@@ -44,31 +69,71 @@ struct PinningVerifier {
 /// # Errors
 /// [`TrustError`].
 pub fn client_config(ca_file: Option<&Path>) -> Result<Arc<ClientConfig>, TrustError> {
-    let unusable = |reason: String| match ca_file {
-        Some(path) => TrustError::File(path.to_owned(), reason),
-        None => TrustError::NoSystemAuthority,
-    };
-    let certificates = read_authorities(ca_file).map_err(|error| unusable(error.to_string()))?;
-    let pinned = if ca_file.is_some() { certificates.clone() } else { Vec::new() };
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(certificates);
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let authorities =
-        WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider)).build();
-    let verifier = PinningVerifier {
-        pinned,
-        // without revocation lists, the builder fails only for lack of roots
-        authorities: authorities
-            .map_err(|_| unusable("it contains no certificate in PEM".into()))?,
-        algorithms: provider.signature_verification_algorithms,
-    };
-    let config = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
+    let tls = ServiceTls { ca_file: ca_file.map(Path::to_owned), ..ServiceTls::default() };
+    tls.client_config().map(Arc::new)
+}
+
+/// A configuration for libraries that want one also for connections without TLS.
+pub fn trusting_none() -> ClientConfig {
+    builder(None).with_root_certificates(RootCertStore::empty()).with_no_client_auth()
+}
+
+fn builder(
+    version: Option<&'static SupportedProtocolVersion>,
+) -> ConfigBuilder<ClientConfig, WantsVerifier> {
+    let versions = if version.is_some() { version.as_slice() } else { rustls::DEFAULT_VERSIONS };
+    ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .with_protocol_versions(versions)
         .expect("ring has cipher suites for TLS 1.2 and 1.3")
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(verifier))
-        .with_no_client_auth();
-    Ok(Arc::new(config))
+}
+
+fn read_revocations(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, TrustError> {
+    let unusable = |reason: String| TrustError::File(path.to_owned(), reason);
+    let lists = CertificateRevocationListDer::pem_file_iter(path).and_then(Iterator::collect);
+    let lists: Vec<_> = lists.map_err(|error| unusable(error.to_string()))?;
+    if lists.is_empty() {
+        return Err(unusable("it contains no revocation list in PEM".into()));
+    }
+    Ok(lists)
+}
+
+impl ServiceTls {
+    /// Reads the files.
+    ///
+    /// # Errors
+    /// [`TrustError`].
+    pub fn client_config(&self) -> Result<ClientConfig, TrustError> {
+        let verifier = Arc::new(self.verifier()?);
+        let builder = builder(self.version).dangerous().with_custom_certificate_verifier(verifier);
+        Ok(match self.identity.as_ref().map(read_client_pair).transpose()? {
+            Some(pair) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(pair))),
+            None => builder.with_no_client_auth(),
+        })
+    }
+
+    fn verifier(&self) -> Result<PinningVerifier, TrustError> {
+        let ca_file = self.ca_file.as_deref();
+        let unusable = |file: Option<&Path>, reason: String| match file {
+            Some(path) => TrustError::File(path.to_owned(), reason),
+            None => TrustError::NoSystemAuthority,
+        };
+        let certificates =
+            read_authorities(ca_file).map_err(|error| unusable(ca_file, error.to_string()))?;
+        let pinned = if ca_file.is_some() { certificates.clone() } else { Vec::new() };
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(certificates);
+        if roots.is_empty() {
+            return Err(unusable(ca_file, "it contains no certificate in PEM".into()));
+        }
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let algorithms = provider.signature_verification_algorithms;
+        let revocations = self.revocations_file.as_deref();
+        let authorities = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider)
+            .with_crls(revocations.map(read_revocations).transpose()?.unwrap_or_default())
+            .build()
+            .map_err(|error| unusable(revocations, error.to_string()))?;
+        Ok(PinningVerifier { pinned, authorities, algorithms, ignores_name: self.ignores_name })
+    }
 }
 
 impl PinningVerifier {
@@ -96,13 +161,15 @@ impl ServerCertVerifier for PinningVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let Some(pinned) = self.pinned(certificate) else {
-            return self.authorities.verify_server_cert(
-                certificate,
-                intermediates,
-                name,
-                ocsp,
-                now,
-            );
+            let verified =
+                self.authorities.verify_server_cert(certificate, intermediates, name, ocsp, now);
+            return match verified {
+                // rustls compares the name last, when the chain has passed
+                Err(Error::InvalidCertificate(CertificateError::NotValidForNameContext {
+                    ..
+                })) if self.ignores_name => Ok(ServerCertVerified::assertion()),
+                verified => verified,
+            };
         };
         let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
         if now < pinned.validity().not_before.timestamp() {
@@ -156,9 +223,9 @@ impl ServerCertVerifier for PinningVerifier {
 
 #[cfg(test)]
 mod tests {
+    use rustls::ServerConfig;
     use rustls::pki_types::PrivatePkcs8KeyDer;
-    use rustls::sign::{CertifiedKey, SingleCertAndKey};
-    use rustls::{ServerConfig, SupportedProtocolVersion};
+    use rustls::sign::CertifiedKey;
     use tokio_rustls::{TlsAcceptor, TlsConnector};
 
     use super::*;

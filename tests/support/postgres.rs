@@ -250,12 +250,18 @@ impl Postgres {
     /// Starts the server on its data.
     pub fn run(&mut self) {
         let port = self.port.to_string();
-        let args = ["-D", "data", "-h", "127.0.0.1", "-k", "", "-p", &port];
+        let sockets = self.socket_folder();
+        let args = ["-D", "data", "-h", "127.0.0.1", "-k", &sockets, "-p", &port];
         self.process.start(&program("postgres"), &args, "-QUIT");
         wait_for("PostgreSQL is ready", || {
             let mut ask = Command::new(program("pg_isready"));
             deadline::output(ask.args(["-d", &self.url()]), "").status.success()
         });
+    }
+
+    /// The folder of its Unix socket, which nodes reach from any network namespace.
+    pub fn socket_folder(&self) -> String {
+        self.process.folder.display().to_string()
     }
 
     pub fn is_running(&self) -> bool {

@@ -58,6 +58,7 @@ impl AcmeHttpClient {
             HttpSetupError::Trust(TrustError::NoSystemAuthority) => {
                 "this machine trusts no certificate authority: install ca-certificates, or set acme.roots".into()
             }
+            HttpSetupError::Trust(error @ TrustError::Identity(_)) => error.to_string(),
         })?;
         Ok(Self { client, retry_after })
     }

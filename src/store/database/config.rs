@@ -18,6 +18,9 @@ pub struct Config {
     pub password_file: PathBuf,
     /// The authorities that may sign the server's certificate. Empty: those of the system.
     pub ca_file: PathBuf,
+    /// Where the relative paths in the URL begin.
+    #[serde(skip)]
+    pub folder: PathBuf,
     /// The schema that has the tables and views.
     pub schema: String,
     /// Maximum number of statements that this node has in progress.
@@ -48,6 +51,7 @@ impl Default for Config {
             url_file: PathBuf::new(),
             password_file: PathBuf::new(),
             ca_file: PathBuf::new(),
+            folder: PathBuf::new(),
             schema: "jabiru".into(),
             connections_max: 10,
             cache_bytes_max: Size::kibibytes(256 << 10),
@@ -109,10 +113,11 @@ impl Config {
             .collect()
     }
 
-    /// The paths of the files that are named.
+    /// The paths of the files that are named, and the folder of those in the URL.
     pub fn files(&mut self) -> impl Iterator<Item = &mut PathBuf> {
+        let folder = self.is_on().then_some(&mut self.folder);
         let files = [&mut self.url_file, &mut self.password_file, &mut self.ca_file];
-        files.into_iter().filter(|path| is_set(path))
+        files.into_iter().filter(|path| is_set(path)).chain(folder)
     }
 }
 

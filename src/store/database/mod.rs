@@ -12,8 +12,12 @@ pub mod config;
 pub mod metrics;
 mod sql;
 
+#[cfg(feature = "postgres")]
+mod connection_string;
 #[cfg_attr(not(feature = "postgres"), path = "no_driver.rs")]
 mod driver;
+#[cfg(feature = "postgres")]
+mod endpoint;
 
 mod cache;
 mod changes;

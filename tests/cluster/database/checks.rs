@@ -3,10 +3,10 @@
 use super::*;
 use crate::support::{free_port, run, succeed, tls};
 
-const PASSWORD: &str = "hush-hush";
+pub(super) const PASSWORD: &str = "hush-hush";
 
 /// Whether the check has passed, and all that it has printed.
-fn check(nodes: &Nodes, settings: &[String]) -> (bool, String) {
+pub(super) fn check(nodes: &Nodes, settings: &[String]) -> (bool, String) {
     let config = nodes.list[0].folder.join("jabiru.toml").display().to_string();
     let settings: Vec<String> =
         settings.iter().map(|one| format!("--set=database.{one}")).collect();
@@ -57,7 +57,7 @@ fn check_names_each_fault_and_no_secret() {
             "lacks the right CREATE",
         ),
         (vec![own(&format!("plain:a@{PASSWORD}"))], false, "written as %40"),
-        (vec![format!("{named}?sslrootcert=ca.pem")], false, "name that file in ca_file"),
+        (vec![format!("{named}?sslrootcert=ca.pem")], false, "sslrootcert: cannot read"),
         (vec!["connections_max=400".into()], true, "the server allows 400 connections"),
         (vec![own(&format!("plain:{PASSWORD}")), "schema=given".into()], false, "right USAGE"),
         (vec![url("jabiru", "127.0.0.1", standby.port)], false, "it is a standby"),
