@@ -300,7 +300,7 @@ fn reference_configuration_has_every_key_with_its_default() {
         access_key_id: Some("jabiru".into()),
         secret_key_file: Some("s3.secret".into()),
         ca_file: Some("ca.pem".into()),
-        metadata_url: None,
+        ..Default::default()
     });
     let url = "https://chat.example.org".to_owned();
     expected.invitations.url = Some(url.try_into().expect("an address"));

@@ -9,25 +9,25 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
-use jabiru_net::service_tls::client_config;
+use jabiru_net::service_tls::{client_config, trusting_none};
 use jabiru_util::error_chain::error_chain;
-use jabiru_util::units::read_text;
 use jabiru_util::{info, warn};
 use object_store::aws::{AmazonS3, AmazonS3Builder};
 use object_store::client::{HttpClient, HttpConnector};
 use object_store::path::Path;
 use object_store::{
-    ClientOptions, Error, GetOptions, MultipartUpload, ObjectStore, ObjectStoreExt, PutPayload,
-    RetryConfig,
+    BackoffConfig, ClientOptions, Error, GetOptions, MultipartUpload, ObjectStore, ObjectStoreExt,
+    PutPayload, RetryConfig,
 };
 use parking_lot::Mutex;
-use rustls::{ClientConfig, RootCertStore};
+use rustls::ClientConfig;
 use tokio::fs::File;
 use tokio::io::AsyncReadExt;
 use tokio::sync::Semaphore;
 
 use crate::upload::bucket::BucketError;
 use crate::upload::bucket::config::S3Config;
+use crate::upload::bucket::keys::{Keys, error_code};
 use crate::upload::slot::FileId;
 
 /// The size of the parts in which a larger file is sent: the least that S3 allows. Its 10,000 parts
@@ -45,22 +45,31 @@ const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
 /// of the answer. A whole download has none, because its client may be slow.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
-/// How often a failed request is repeated, and for how long at most. A client is waiting.
-const RETRIES_MAX: usize = 3;
+/// For how long a failed request is repeated, and the longest pause in between. A client is waiting.
 const RETRY_TIME_MAX: Duration = Duration::from_secs(10);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// How often a request is repeated if the server is known to be down, and by `jabiru check`.
+const HASTY_RETRIES_MAX: usize = 3;
+
+const UNREACHABLE: &str = "the server cannot be reached";
 
 /// Number of files that are listed at a time: what S3 sends in one answer.
 const LISTED_FILES: usize = 1_000;
 
-/// Maximum length of an error code that is taken from an answer.
-const CODE_BYTES_MAX: usize = 64;
-
 /// The bucket.
 pub struct Bucket {
-    store: AmazonS3,
+    patient: AmazonS3,
+    hasty: AmazonS3,
     folder: Path,
+    /// The client and the folder if the host is the bucket, and the whole path a folder. Only
+    /// listings differ by that.
+    in_host: (AmazonS3, Path),
+    keys: Option<Arc<Keys>>,
+    /// The object that this node writes to try the bucket.
+    probe_name: String,
     part_permits: Semaphore,
-    /// The error of the last request, if it has failed.
+    /// The last error, until a probe passes: a bucket that can be read may still refuse writes.
     fault: Mutex<Option<BucketError>>,
 }
 
@@ -90,13 +99,7 @@ fn http_client(config: &S3Config) -> Result<reqwest::Client, BucketError> {
         Ok(tls) => ClientConfig::clone(&tls),
         Err(error) if config.url.starts_with("https:") => return Err(mistake(error)),
         // plain HTTP needs no authority
-        Err(_) => {
-            ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-                .with_safe_default_protocol_versions()
-                .map_err(mistake)?
-                .with_root_certificates(RootCertStore::empty())
-                .with_no_client_auth()
-        }
+        Err(_) => trusting_none(),
     };
     reqwest::Client::builder()
         .tls_backend_preconfigured(tls)
@@ -109,16 +112,13 @@ fn http_client(config: &S3Config) -> Result<reqwest::Client, BucketError> {
         .map_err(mistake)
 }
 
-/// The code in the XML of an error that the server has sent.
-fn error_code(text: &str) -> Option<&str> {
-    let (code, _) = text.split_once("<Code>")?.1.split_once("</Code>")?;
-    let is_word = code.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'.');
-    (is_word && code.len() <= CODE_BYTES_MAX).then_some(code)
-}
-
 /// Says what is wrong. The library's own text has the URL, with the name of the file, and the whole
 /// answer, which may repeat the signed request.
 fn describe(error: &Error) -> BucketError {
+    let causes = || std::iter::successors(error.source(), |cause| (*cause).source());
+    if let Some(of_keys) = causes().find_map(|cause| cause.downcast_ref::<BucketError>()) {
+        return of_keys.clone();
+    }
     let text = error_chain(error);
     let status = text.split_once("status code: ").and_then(|(_, rest)| rest.get(..3));
     let status = status.and_then(|digits| digits.parse::<u16>().ok());
@@ -142,15 +142,22 @@ fn describe(error: &Error) -> BucketError {
             "the bucket is in another region, or at another address: correct region and url".into()
         }
         (None, None) if text.contains("HTTP error") => {
-            let causes = std::iter::successors(error.source(), |cause| (*cause).source());
-            let cause = causes.last().map(ToString::to_string).unwrap_or_default();
+            let cause = causes().last().map(ToString::to_string).unwrap_or_default();
             match cause.contains("certificate") {
                 true => format!("the server's certificate is refused ({cause}): see ca_file"),
-                false => format!("the server cannot be reached: {cause}"),
+                false => format!("{UNREACHABLE}: {cause}"),
             }
         }
         (None, None) => "the server's answer is not that of S3".into(),
     })
+}
+
+fn failed(step: &str, error: Error) -> BucketError {
+    BucketError(format!("cannot {step}: {}", describe(&error).0))
+}
+
+fn child(folder: &Path, name: &str) -> Path {
+    folder.parts().chain([name.into()]).collect()
 }
 
 /// Whether the object is missing, and not its bucket.
@@ -169,36 +176,36 @@ impl Bucket {
         for url in config.metadata_url.iter().chain([&address.endpoint]) {
             reqwest::Url::parse(url).map_err(|_| mistake("an address is not valid"))?;
         }
-        let retry = RetryConfig {
-            max_retries: RETRIES_MAX,
+        let retry = |max_retries| RetryConfig {
+            max_retries,
             retry_timeout: RETRY_TIME_MAX,
-            ..RetryConfig::default()
+            backoff: BackoffConfig { max_backoff: RETRY_PAUSE_MAX, ..BackoffConfig::default() },
         };
         let builder = AmazonS3Builder::new()
             .with_http_connector(Connector(http_client(config)?))
             .with_endpoint(address.endpoint)
             .with_virtual_hosted_style_request(address.bucket.is_none())
-            .with_bucket_name(address.bucket.unwrap_or_default())
+            .with_bucket_name(address.bucket.clone().unwrap_or_default())
             .with_region(config.region.as_deref().unwrap_or("us-east-1"))
-            .with_retry(retry)
+            .with_retry(retry(usize::MAX))
             // not all servers have the request that deletes many objects
             .with_disable_bulk_delete(true);
+        let keys = Keys::open(config)?;
         // without a key, the library would ask the metadata address of Amazon's cloud
-        let builder = match (&config.access_key_id, &config.secret_key_file, &config.metadata_url) {
-            (Some(id), Some(path), _) => {
-                let unusable = |why: String| mistake(format!("{}: {why}", path.display()));
-                let secret = read_text(path).map_err(|error| unusable(error.to_string()))?;
-                if secret.trim().is_empty() {
-                    return Err(unusable("the file is empty".into()));
-                }
-                builder.with_access_key_id(id).with_secret_access_key(secret.trim())
-            }
-            (_, _, Some(url)) => builder.with_metadata_endpoint(url.trim_end_matches('/')),
+        let builder = match (&keys, &config.metadata_url) {
+            (Some(keys), _) => builder.with_credentials(Arc::<Keys>::clone(keys)),
+            (_, Some(url)) => builder.with_metadata_endpoint(url.trim_end_matches('/')),
             _ => return Err(mistake("the bucket needs access_key_id and secret_key_file")),
         };
+        let build = |builder: AmazonS3Builder| builder.build().map_err(|error| describe(&error));
+        let path = Path::from(format!("{}/{}", address.bucket.unwrap_or_default(), address.folder));
         Ok(Self {
-            store: builder.build().map_err(|error| describe(&error))?,
+            hasty: build(builder.clone().with_retry(retry(HASTY_RETRIES_MAX)))?,
+            in_host: (build(builder.clone().with_virtual_hosted_style_request(true))?, path),
+            patient: build(builder)?,
             folder: Path::from(address.folder),
+            keys,
+            probe_name: format!(".probe-{:016x}", rand::random::<u64>()),
             part_permits: Semaphore::new(PARTS_MAX),
             fault: Mutex::default(),
         })
@@ -209,36 +216,66 @@ impl Bucket {
     /// # Errors
     /// [`BucketError`], which names the step.
     pub async fn check(&self) -> Result<(), BucketError> {
-        let failed = |step: &str, error: Error| {
-            BucketError(format!("cannot {step}: {}", describe(&error).0))
-        };
-        let path = self.path(&format!("check-{:016x}", rand::random::<u64>()));
         // some servers create a missing bucket at the first write
-        let listed = self.store.list(Some(&path)).try_next().await;
-        listed.map_err(|error| failed("list the bucket", error))?;
-        let written = self.store.put(&path, PutPayload::from_static(b"jabiru")).await;
+        self.try_listing(&self.hasty).await?;
+        self.try_object(&self.hasty).await
+    }
+
+    /// Returns the client and the folder with which listings work.
+    async fn try_listing<'a>(
+        &'a self,
+        store: &'a AmazonS3,
+    ) -> Result<(&'a AmazonS3, &'a Path), BucketError> {
+        let list = |store: &'a AmazonS3, folder: &'a Path| async move {
+            let listed = store.list(Some(&child(folder, "probe"))).try_next().await;
+            listed.map(|_| (store, folder))
+        };
+        let mut listed = list(store, &self.folder).await;
+        // the server has taken the first part of the path for an object
+        if listed.as_ref().is_err_and(|error| error_code(&error_chain(error)) == Some("NoSuchKey"))
+        {
+            listed = list(&self.in_host.0, &self.in_host.1).await;
+        }
+        listed.map_err(|error| failed("list the bucket", error))
+    }
+
+    async fn try_object(&self, store: &AmazonS3) -> Result<(), BucketError> {
+        let path = self.path(&self.probe_name);
+        let written = store.put(&path, PutPayload::from_static(b"jabiru")).await;
         written.map_err(|error| failed("write to the bucket", error))?;
-        let (read, deleted) =
-            (self.store.get_range(&path, 1..3).await, self.store.delete(&path).await);
+        let read = store.get_range(&path, 1..3).await;
+        let deleted = store.delete(&path).await;
         if read.map_err(|error| failed("read from the bucket", error))? != "ab" {
             return Err(mistake("the server does not return what was written"));
         }
         deleted.map_err(|error| failed("delete from the bucket", error))
     }
 
-    /// The error of the last request, if it has failed.
+    /// The last error since a probe has passed.
     pub(crate) fn fault(&self) -> Option<BucketError> {
         self.fault.lock().clone()
     }
 
-    /// Finds out whether the bucket answers.
+    /// Does what [`Self::check`] does, and sets or ends the fault. Fails only if the bucket cannot be
+    /// listed: one that is full must still be tidied.
     pub(crate) async fn probe(&self) -> Result<(), BucketError> {
-        self.noted(self.store.list(Some(&self.path("probe"))).try_next().await).map(drop)
+        if let Some(keys) = self.keys.as_ref().filter(|_| self.fault().is_some()) {
+            keys.doubt().await;
+        }
+        self.try_listing(self.store()).await.inspect_err(|error| self.note(error))?;
+        match self.try_object(self.store()).await {
+            Err(error) => self.note(&error),
+            Ok(()) if self.fault.lock().take().is_some() => {
+                info!("the bucket for uploaded files works again");
+            }
+            Ok(()) => {}
+        }
+        Ok(())
     }
 
     /// The size of a file, or `None` if the bucket does not have it.
     pub(crate) async fn size_of(&self, file: FileId) -> Result<Option<u64>, BucketError> {
-        match self.store.head(&self.path(&file.file_name())).await {
+        match self.store().head(&self.path(&file.file_name())).await {
             Err(error) if is_missing(&error) => Ok(None),
             found => self.noted(found).map(|object| Some(object.size)),
         }
@@ -255,9 +292,9 @@ impl Bucket {
         if size <= PART_BYTES {
             let _permit = self.part_permits.acquire().await;
             let part = read_part(&mut content, size).await?;
-            return self.noted(self.store.put(&path, part).await).map(drop);
+            return self.noted(self.store().put(&path, part).await).map(drop);
         }
-        let mut upload = self.noted(self.store.put_multipart(&path).await)?;
+        let mut upload = self.noted(self.store().put_multipart(&path).await)?;
         let result = self.put_parts(&mut *upload, content, size).await;
         if result.is_err() {
             // if this fails too, the parts stay until a lifecycle rule of the bucket removes them
@@ -289,7 +326,7 @@ impl Bucket {
         range: Range<u64>,
     ) -> Result<Option<BoxStream<'static, io::Result<Bytes>>>, BucketError> {
         let options = GetOptions::new().with_range((range != (0..size)).then_some(range));
-        let object = match self.store.get_opts(&self.path(&file.file_name()), options).await {
+        let object = match self.store().get_opts(&self.path(&file.file_name()), options).await {
             Err(error) if is_missing(&error) => return Ok(None),
             found => self.noted(found)?,
         };
@@ -304,7 +341,7 @@ impl Bucket {
     /// Deletes files. Those that the bucket does not have are skipped.
     pub(crate) async fn remove(&self, files: &[FileId]) -> Result<(), BucketError> {
         let paths: Vec<_> = files.iter().map(|file| Ok(self.path(&file.file_name()))).collect();
-        let mut results = self.store.delete_stream(stream::iter(paths).boxed());
+        let mut results = self.store().delete_stream(stream::iter(paths).boxed());
         while let Some(result) = results.next().await {
             if !result.as_ref().is_err_and(is_missing) {
                 self.noted(result)?;
@@ -316,14 +353,16 @@ impl Bucket {
     /// Lists the next files behind `after`, with their sizes. An empty list means that there are no
     /// more. Objects of other programs are left out.
     pub(crate) async fn list(&self, after: FileId) -> Result<Vec<(FileId, u64)>, BucketError> {
-        let after = self.path(&after.file_name());
-        let mut objects = self.store.list_with_offset(Some(&self.folder), &after);
+        let listing = self.try_listing(self.store()).await;
+        let (store, folder) = listing.inspect_err(|error| self.note(error))?;
+        let after = child(folder, &after.file_name());
+        let mut objects = store.list_with_offset(Some(folder), &after);
         let mut files = Vec::new();
         while files.len() < LISTED_FILES
             && let Some(object) = self.noted(objects.try_next().await)?
         {
             let file = object.location.filename().and_then(FileId::from_file_name);
-            let is_ours = |file: &FileId| object.location == self.path(&file.file_name());
+            let is_ours = |file: &FileId| object.location == child(folder, &file.file_name());
             // a server that ignores the offset must not make the caller read the same page for ever
             let file = file.filter(|file| is_ours(file) && object.location > after);
             files.extend(file.map(|file| (file, object.size)));
@@ -332,19 +371,23 @@ impl Bucket {
     }
 
     fn path(&self, name: &str) -> Path {
-        self.folder.parts().chain([name.into()]).collect()
+        child(&self.folder, name)
     }
 
-    /// Remembers whether the bucket works, and logs when that changes.
+    fn store(&self) -> &AmazonS3 {
+        let is_down = self.fault().is_some_and(|fault| fault.0.contains(UNREACHABLE));
+        if is_down { &self.hasty } else { &self.patient }
+    }
+
     fn noted<T>(&self, result: Result<T, Error>) -> Result<T, BucketError> {
-        let result = result.map_err(|error| describe(&error));
-        let before = std::mem::replace(&mut *self.fault.lock(), result.as_ref().err().cloned());
-        match (&before, &result) {
-            (None, Err(error)) => warn!(%error, "the bucket for uploaded files fails"),
-            (Some(_), Ok(_)) => info!("the bucket for uploaded files works again"),
-            _ => {}
+        result.map_err(|error| describe(&error)).inspect_err(|error| self.note(error))
+    }
+
+    /// Remembers that the bucket fails, and logs when that begins.
+    fn note(&self, error: &BucketError) {
+        if self.fault.lock().replace(error.clone()).is_none() {
+            warn!(%error, "the bucket for uploaded files fails");
         }
-        result
     }
 }
 

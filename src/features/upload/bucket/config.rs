@@ -17,9 +17,15 @@ pub struct S3Config {
     /// The public part of the key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub access_key_id: Option<String>,
+    /// A file with the public part of the key, in place of `access_key_id`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub access_key_id_file: Option<PathBuf>,
     /// A file with the secret part of the key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secret_key_file: Option<PathBuf>,
+    /// A file with the token that belongs to a temporary key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub session_token_file: Option<PathBuf>,
     /// The certificates to trust instead of the system's authorities.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ca_file: Option<PathBuf>,
@@ -27,6 +33,21 @@ pub struct S3Config {
     /// is asked unless this names it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub metadata_url: Option<String>,
+    /// The address of the service that exchanges a web identity for the key of a role.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sts_url: Option<String>,
+    /// The role to ask `sts_url` for.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub role_arn: Option<String>,
+    /// A file with the token for `sts_url`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub web_identity_token_file: Option<PathBuf>,
+    /// The address at which a container gets the key of its role.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub container_url: Option<String>,
+    /// A file with the token for `container_url`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub container_token_file: Option<PathBuf>,
 }
 
 /// The parts of [`S3Config::url`].
@@ -38,6 +59,14 @@ pub struct BucketAddress {
     pub bucket: Option<String>,
     /// The folder in the bucket, without slashes at its ends. It may be empty.
     pub folder: String,
+}
+
+/// Whether a host is `BUCKET.s3.REGION.amazonaws.com`. Other servers are asked what their host is,
+/// but Amazon does not tell a key that is limited to a folder.
+fn is_amazon_bucket(host: &str) -> bool {
+    let name = host.trim_end_matches(".cn").strip_suffix(".amazonaws.com");
+    let name = name.filter(|name| !name.ends_with(".vpce")).unwrap_or_default();
+    name.split('.').skip(1).any(|label| label == "s3" || label.starts_with("s3-"))
 }
 
 fn parse_url(text: &str) -> Option<BucketAddress> {
@@ -54,7 +83,11 @@ fn parse_url(text: &str) -> Option<BucketAddress> {
         && has_valid_port
         && !text.contains(['?', '#'])
         && (path.is_empty() || path.split('/').all(is_name));
-    let (bucket, folder) = path.split_once('/').unwrap_or((path, ""));
+    let (bucket, folder) = if is_amazon_bucket(host.host()) {
+        ("", path)
+    } else {
+        path.split_once('/').unwrap_or((path, ""))
+    };
     is_valid.then(|| BucketAddress {
         endpoint: format!("{scheme}://{host}"),
         bucket: (!bucket.is_empty()).then(|| bucket.to_owned()),
@@ -70,7 +103,17 @@ impl S3Config {
 
     /// The files that the section names.
     pub fn files(&mut self) -> impl Iterator<Item = &mut PathBuf> {
-        self.secret_key_file.iter_mut().chain(&mut self.ca_file)
+        let key =
+            [&mut self.access_key_id_file, &mut self.secret_key_file, &mut self.session_token_file];
+        let tokens = [&mut self.web_identity_token_file, &mut self.container_token_file];
+        key.into_iter().chain(tokens).flatten().chain(&mut self.ca_file)
+    }
+
+    /// The files with the parts of the key.
+    pub fn key_files(&self) -> impl Iterator<Item = &PathBuf> {
+        [&self.access_key_id_file, &self.secret_key_file, &self.session_token_file]
+            .into_iter()
+            .flatten()
     }
 
     /// What all nodes must agree on. Each may have a key of its own.
@@ -96,20 +139,36 @@ impl S3Config {
         {
             check(value.as_ref().is_none_or(is_word), key, "expected one word");
         }
-        let keys = [self.access_key_id.is_some(), self.secret_key_file.is_some()];
-        match &self.metadata_url {
-            None => {
-                let text = "the bucket needs access_key_id and secret_key_file";
-                check(keys[0], "upload.s3.access_key_id", text);
-                check(keys[1] || !keys[0], "upload.s3.secret_key_file", text);
-            }
-            Some(url) => {
-                let is_host = parse_url(url).is_some_and(|address| address.bucket.is_none());
-                let key = "upload.s3.metadata_url";
-                check(is_host, key, "expected an address without a path");
-                check(keys == [false; 2], key, "give either this, or a key of your own");
-            }
+        let ids = [self.access_key_id.is_some(), self.access_key_id_file.is_some()];
+        check(
+            ids != [true; 2],
+            "upload.s3.access_key_id_file",
+            "give either this, or access_key_id",
+        );
+        let services = [
+            ("upload.s3.metadata_url", &self.metadata_url),
+            ("upload.s3.sts_url", &self.sts_url),
+            ("upload.s3.container_url", &self.container_url),
+        ];
+        let services = Vec::from_iter(services.into_iter().filter(|(_, url)| url.is_some()));
+        let has_id = ids.contains(&true);
+        if let Some((key, _)) = services.last() {
+            let is_alone = services.len() == 1 && !has_id && self.key_files().next().is_none();
+            check(is_alone, key, "give either this, or a key of your own, or another service");
+        } else {
+            let text = "the bucket needs access_key_id and secret_key_file, or a role";
+            check(has_id, "upload.s3.access_key_id", text);
+            check(self.secret_key_file.is_some() || !has_id, "upload.s3.secret_key_file", text);
         }
+        if let Some(url) = &self.metadata_url {
+            let is_host = parse_url(url).is_some_and(|address| address.bucket.is_none());
+            check(is_host, "upload.s3.metadata_url", "expected an address without a path");
+        }
+        let role = [self.role_arn.is_some(), self.web_identity_token_file.is_some()];
+        let text = "give all of sts_url, role_arn and web_identity_token_file, or none";
+        check(role == [self.sts_url.is_some(); 2], "upload.s3.sts_url", text);
+        let is_used = self.container_token_file.is_none() || self.container_url.is_some();
+        check(is_used, "upload.s3.container_token_file", "it needs container_url");
         faults
     }
 }
@@ -127,6 +186,13 @@ mod tests {
         assert_eq!(parts("https://s3.example/b").as_deref(), Some("https://s3.example b "));
         assert_eq!(parts("http://[::1]:9/b/c/d/").as_deref(), Some("http://[::1]:9 b c/d"));
         assert_eq!(parts("https://b.s3.example").as_deref(), Some("https://b.s3.example - "));
+        for (url, end) in [
+            ("https://b.s3.eu-central-1.amazonaws.com/c/d", " - c/d"),
+            ("https://s3.eu-central-1.amazonaws.com/c/d", " c d"),
+            ("https://bucket.vpce-1.s3.eu-central-1.vpce.amazonaws.com/c/d", " c d"),
+        ] {
+            assert!(parts(url).is_some_and(|parts| parts.ends_with(end)), "{url}");
+        }
         for wrong in [
             "",
             "s3://bucket",
@@ -156,6 +222,10 @@ mod tests {
         assert_eq!(faults(id), "upload.s3.secret_key_file");
         assert_eq!(faults(&format!("{id}{secret}")), "");
         assert_eq!(faults(&format!("{id}{secret}region = 'a b'")), "upload.s3.region");
+        let role = "role_arn = 'a'\nweb_identity_token_file = 'a'\n";
+        assert_eq!(faults(role), "upload.s3.access_key_id upload.s3.sts_url");
+        assert_eq!(faults(&format!("{role}sts_url = 'http://127.0.0.1:9'")), "");
+        assert_eq!(faults(&format!("{metadata}container_url = 'a'")), "upload.s3.container_url");
         assert_eq!(faults(metadata), "");
         assert_eq!(faults(&format!("{metadata}{id}")), "upload.s3.metadata_url");
     }

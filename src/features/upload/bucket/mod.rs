@@ -4,6 +4,8 @@
 #[cfg(feature = "s3")]
 mod client;
 pub mod config;
+#[cfg(feature = "s3")]
+mod keys;
 #[cfg(not(feature = "s3"))]
 mod unsupported;
 
