@@ -15,6 +15,7 @@ mod listeners;
 pub mod operator_settings;
 pub mod reload;
 mod saved_state;
+mod secret_changes;
 mod service_manager;
 mod shutdown;
 pub mod startup_checks;
@@ -92,6 +93,7 @@ use crate::server::feature_state::FeatureState;
 use crate::server::federation::Federation;
 use crate::server::operator_settings::operator_extensions;
 use crate::server::reload::SetLogLevel;
+use crate::server::secret_changes::KnownSecrets;
 use crate::server::startup_checks::{
     client_endpoint, node_name, read_component_secrets, read_keyring,
 };
@@ -112,6 +114,7 @@ struct RunningServer {
     /// A reload compares the new configuration with this field, and copies into the field only the
     /// settings that it can apply. So a change that needs a restart is reported at every reload.
     configured: Config,
+    secrets: KnownSecrets,
     origin: ConfigOrigin,
     domains: ServedDomains,
     set_log_level: SetLogLevel,
@@ -137,6 +140,7 @@ pub async fn serve(
     // without a handler this signal would end the process
     let hang_up = signal(SignalKind::hangup()).map_err(ServerStartError::Signal)?;
     let configured = config.clone();
+    let known_secrets = KnownSecrets::read(&config);
     let features = features::all(&config.xep, &config.node_archive());
     // the metrics are exported while the node waits to be admitted to the cluster
     features.iter().flat_map(|feature| feature.about().metrics).for_each(Metric::describe);
@@ -409,6 +413,7 @@ pub async fn serve(
     spawn_critical("service manager", service_manager::report_start(Arc::clone(&cluster)));
     info!(address = %cluster.address(), milliseconds = started.elapsed().as_millis(), "serving");
     let server = RunningServer {
+        secrets: known_secrets,
         config,
         configured,
         origin,

@@ -101,6 +101,7 @@ impl RunningServer {
         let mut new = self.origin.load().map_err(to_strings)?;
         check(&new)
             .map_err(|errors| errors.iter().map(|error| error_chain(error)).collect::<Vec<_>>())?;
+        let (secrets, new_secrets) = self.secrets.read_again(&new).map_err(|error| vec![error])?;
         let replaced = if new.acme.enabled && !self.config.acme.enabled {
             // ACME starts at the next restart: until then, the domains of removed `[[tls]]`
             // sections need their former certificates
@@ -113,6 +114,8 @@ impl RunningServer {
         let deferred = self.defer_domains(&mut new);
         let mut reloaded = ReloadSummary::between(&self.configured, &new);
         reloaded.needs_restart.extend(deferred);
+        reloaded.changed.extend(new_secrets);
+        self.secrets = secrets;
         if new.log.level != self.configured.log.level
             && let Err(error) = (self.set_log_level)(&new.log.level)
         {

@@ -7,6 +7,7 @@
 mod support;
 
 mod bucket;
+mod bucket_mock;
 mod copies;
 mod crowd;
 mod database;

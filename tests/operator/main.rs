@@ -37,6 +37,7 @@ mod purge;
 mod released_json;
 mod reload;
 mod round_trip;
+mod secret_files;
 mod send;
 mod shared_groups;
 mod status_page;

@@ -3,6 +3,7 @@
 
 mod checks;
 mod contents;
+mod logins;
 mod lost_answers;
 mod moves;
 mod outages;
