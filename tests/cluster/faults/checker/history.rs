@@ -81,10 +81,57 @@ pub struct Upload {
     pub served: Vec<bool>,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum SubjectKind {
+    /// An account; its states are passwords.
+    Account,
+    /// An entry of a list of blocked addresses.
+    Block,
+    /// A persistent room; its states are names.
+    Room,
+    /// A member of [`ROOM`], who is then banned.
+    Affiliation,
+}
+
+/// What a change is about.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Subject {
+    pub kind: SubjectKind,
+    pub number: usize,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum State {
+    First,
+    Second,
+    Absent,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct Change {
+    pub subject: Subject,
+    pub state: State,
+    /// Without a confirmation, the change may have been made or not.
+    pub is_confirmed: bool,
+}
+
+/// The record of the short sessions.
+#[derive(Debug, Clone, Default)]
+pub struct ErrandHistory {
+    /// Messages to absent accounts, from senders who have left.
+    pub sent: Vec<Sent>,
+    /// The texts that these accounts have got, once they have logged in.
+    pub delivered: Option<Vec<String>>,
+    pub changes: Vec<Change>,
+    /// What the cluster has at the end.
+    pub states: BTreeMap<Subject, State>,
+}
+
 /// All that the verdict is about.
 #[derive(Debug, Clone, Default)]
 pub struct History {
     pub devices: Vec<DeviceHistory>,
+    pub errands: ErrandHistory,
     pub archives: BTreeMap<String, Vec<Seen>>,
     pub probes: Vec<Probe>,
     /// What the room sends to a newcomer.
@@ -93,6 +140,17 @@ pub struct History {
     pub uploads: Vec<Upload>,
     /// The files that have text that was deleted.
     pub remains: Vec<String>,
+}
+
+impl SubjectKind {
+    pub const ALL: [Self; 4] = [Self::Account, Self::Block, Self::Room, Self::Affiliation];
+}
+
+impl ErrandHistory {
+    /// The messages that their senders take for sent.
+    pub fn accepted(&self) -> impl Iterator<Item = &Sent> {
+        self.sent.iter().filter(|sent| sent.is_acknowledged && !sent.is_refused)
+    }
 }
 
 impl DeviceHistory {

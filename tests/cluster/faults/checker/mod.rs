@@ -1,6 +1,7 @@
 //! A fault checker after the pattern of Jepsen. Clients record all that they send and receive
 //! (`device`, `history`) while a schedule of faults (`schedule`) is applied to a real cluster
-//! (`run`). Then one verdict is given over all histories (`verdict`).
+//! (`run`). Then one verdict is given over all histories (`verdict`). On PostgreSQL (`database`),
+//! there are also senders who leave, and changes of accounts and rooms (`errands`).
 //!
 //! `JABIRU_SEEDS=0..300` chooses the schedules of `random_schedules`, `JABIRU_FAULTS=Freeze,Split`
 //! the faults of these and of `each_fault_alone`, and `JABIRU_PROGRAM` another build of the server.
@@ -9,7 +10,9 @@
 //! those of runs that fail.
 
 mod crowd;
+mod database;
 mod device;
+mod errands;
 mod history;
 mod run;
 mod schedule;
@@ -23,8 +26,10 @@ use self::verdict::{Invariant, Violation};
 use super::run_alone;
 
 /// What must hold after any schedule.
-const PROMISED: [Invariant; 11] = [
+const PROMISED: [Invariant; 13] = [
     Invariant::Stored,
+    Invariant::Offline,
+    Invariant::Changes,
     Invariant::StableIds,
     Invariant::CatchUp,
     Invariant::Order,
@@ -46,7 +51,12 @@ fn violations(schedule: &Schedule, invariants: &[Invariant]) -> Vec<Violation> {
         let broken: BTreeSet<Invariant> = found.iter().map(|one| one.invariant).collect();
         let acknowledged = history.sent().filter(|(_, sent)| sent.is_acknowledged).count();
         let doubled = verdict::messages_with_two_ids(&history).len();
-        let counts = format!("{acknowledged} acknowledged messages, {doubled} with two ids");
+        let offline = history.errands.accepted().count();
+        let changes = history.errands.changes.iter().filter(|one| one.is_confirmed).count();
+        let counts = format!(
+            "{acknowledged} acknowledged messages, {doubled} with two ids, {offline} of senders who \
+             left, {changes} confirmed changes"
+        );
         eprintln!("{schedule:?}: {counts}, violated: {broken:?}");
         for invariant in broken {
             let all: Vec<_> = found.iter().filter(|one| one.invariant == invariant).collect();
@@ -114,12 +124,16 @@ fn devices_do_not_notice_a_stop_or_a_kill() {
 #[test]
 #[ignore = "takes hours: scripts/test --long"]
 fn random_schedules() {
-    let seeds = std::env::var("JABIRU_SEEDS").unwrap_or_else(|_| "0..200".to_owned());
+    check_all(wanted_schedules("0..200", Schedule::from_seed), &PROMISED);
+}
+
+fn wanted_schedules(seeds: &str, from_seed: fn(u64) -> Schedule) -> Vec<Schedule> {
+    let seeds = std::env::var("JABIRU_SEEDS").unwrap_or_else(|_| seeds.to_owned());
     let (first, end) = seeds.split_once("..").expect("JABIRU_SEEDS=FIRST..END");
     let [first, end] = [first, end].map(|seed| seed.parse::<u64>().expect("a number"));
-    let schedules = (first..end).map(Schedule::from_seed).filter_map(|mut schedule| {
+    let schedules = (first..end).map(from_seed).filter_map(|mut schedule| {
         schedule.faults.retain(is_wanted);
         (!schedule.faults.is_empty()).then_some(schedule)
     });
-    check_all(schedules, &PROMISED);
+    schedules.collect()
 }

@@ -1,5 +1,6 @@
 //! Applies a schedule to a real cluster while devices use it, and collects the history.
 
+mod database;
 mod deletions;
 
 use std::collections::BTreeSet;
@@ -16,7 +17,9 @@ use rand::{Rng, SeedableRng};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use self::database::Database;
 use super::device::{Device, USERS, World, archive_query, page_end, parse, roster_in, seen_in};
+use super::errands::{ABSENT, Errands};
 use super::history::{DeviceHistory, DeviceKind, History, Probe, ROOM, Seen, Upload};
 use super::schedule::{Fault, Schedule};
 use super::verdict::{Invariant, judge};
@@ -73,9 +76,12 @@ struct Run<'a> {
     /// Before the network, so that the nodes end first.
     nodes: Nodes,
     network: TestNetwork,
+    database: Option<Database>,
     delay: Option<Delay>,
     random: StdRng,
     world: Arc<World>,
+    /// They run only with a database.
+    errands: Arc<Errands>,
     devices: Vec<Arc<Mutex<DeviceHistory>>>,
     uploads: Vec<Upload>,
     /// Number of accounts that were made for deletions.
@@ -91,20 +97,29 @@ pub struct Visitor {
 /// Runs a schedule. Returns once `invariants` hold, or the cluster has had time enough for that.
 pub async fn run(schedule: &Schedule, invariants: &[Invariant]) -> History {
     let mut run = Run::start(schedule).await;
-    let tasks = run.start_devices().await;
+    let mut tasks = run.start_devices().await;
     for fault in &schedule.faults {
         if !(schedule.is_hurried && fault.is_transient()) {
             run.nodes.wait_until_all_agree();
-            run.upload(true).await;
+            // without a bucket, files would be lost with the nodes' disks
+            if run.database.is_some() {
+                run.wait_for_service();
+            } else {
+                run.upload(true).await;
+            }
         }
         sleep(CALM_TIME).await;
         run.apply(*fault).await;
     }
     run.nodes.wait_until_all_agree();
-    sleep(CALM_TIME).await;
+    if run.database.is_some() {
+        run.wait_for_service();
+    } else {
+        sleep(CALM_TIME).await;
+    }
     run.world.is_busy.store(false, Ordering::Relaxed);
     let (mut fewest, mut since) = (usize::MAX, Instant::now());
-    let history = loop {
+    let mut history = loop {
         sleep(CALM_TIME).await;
         let history = run.collect().await;
         let count = judge(&history, invariants).len();
@@ -115,7 +130,16 @@ pub async fn run(schedule: &Schedule, invariants: &[Invariant]) -> History {
             break history;
         }
     };
-    drop(tasks);
+    tasks.shutdown().await;
+    if run.database.is_some() {
+        let stored = run.collect_from_database().await;
+        // new nodes must not hide what the old ones have shown. Devices see each other leave
+        if invariants.is_empty() || judge(&history, invariants).is_empty() {
+            history = History { devices: history.devices, ..stored };
+        } else {
+            history.errands.delivered = stored.errands.delivered;
+        }
+    }
     assert!(history.sent().any(|(_, sent)| sent.is_acknowledged), "the devices have done nothing");
     if let Some(folder) = std::env::var_os("JABIRU_KEEP").map(PathBuf::from) {
         save(&history, &run.nodes, &folder);
@@ -207,7 +231,9 @@ impl<'a> Run<'a> {
         let version = |program: &String| succeed(Command::new(program).arg("--version"), "");
         let is_released = program.as_ref().is_some_and(|path| version(path).contains(" 0.1.0"));
         let config = if is_released { RELEASED_CONFIG } else { CONFIG };
-        let mut nodes = Nodes::prepare_at(network.placements(), config);
+        let database = schedule.database.map(Database::start);
+        let section = database.as_ref().map(Database::section).unwrap_or_default();
+        let mut nodes = Nodes::prepare_at(network.placements(), &format!("{config}\n{section}"));
         let library = nodes.folder.path().join("failing.so");
         if has(Fault::FailReads) {
             let mut compiler = Command::new("cc");
@@ -230,7 +256,8 @@ impl<'a> Run<'a> {
         }
         nodes.list.iter_mut().take(schedule.nodes).for_each(Node::start);
         nodes.wait_until_all_agree();
-        USERS.into_iter().for_each(|user| nodes.account(user, user));
+        let absent = ABSENT.into_iter().filter(|_| database.is_some());
+        USERS.into_iter().chain(absent).for_each(|user| nodes.account(user, user));
         for (one, other) in USERS.into_iter().flat_map(|one| USERS.map(|other| (one, other))) {
             let [one, other] = [one, other].map(|user| format!("{user}@localhost"));
             if one != other {
@@ -238,13 +265,20 @@ impl<'a> Run<'a> {
                     .jabiru(&["roster", &one, "add", &other, "--subscription", "both"], "");
             }
         }
+        let tick = database.as_ref().map(|_| database::TICK);
+        let world =
+            Arc::new(World { do_phones_roam: schedule.do_phones_roam, tick, ..World::default() });
+        let sockets = nodes.list.iter().map(Node::socket).collect();
+        let errands = Errands { world: Arc::clone(&world), sockets, history: Mutex::default() };
         let mut run = Self {
             schedule,
             nodes,
             network,
+            database,
             delay: None,
             random: StdRng::seed_from_u64(schedule.seed),
-            world: Arc::new(World { do_phones_roam: schedule.do_phones_roam, ..World::default() }),
+            world,
+            errands: Arc::new(errands),
             devices: Vec::new(),
             uploads: Vec::new(),
             writers: 0,
@@ -272,6 +306,9 @@ impl<'a> Run<'a> {
                     Device::new(world, history, at + 2 * offset, self.random.random()).run(),
                 );
             }
+        }
+        if self.database.is_some() {
+            self.errands.start(&mut tasks, &mut self.random);
         }
         sleep(CALM_TIME / 2).await;
         self.world.is_busy.store(true, Ordering::Relaxed);
@@ -393,6 +430,7 @@ impl<'a> Run<'a> {
             Fault::Purge => self.purge(at).await,
             Fault::OverfillArchive => self.overfill_archive().await,
             Fault::AbortUpload => self.upload(false).await,
+            Fault::Database(fault) => self.strike_database(fault),
             Fault::LoseArchives => {
                 self.restart(&all, |data| {
                     fs::remove_dir_all(data.join("archives")).expect("removed")
@@ -469,6 +507,15 @@ impl<'a> Run<'a> {
                 served: self.running().into_iter().map(serves).collect(),
                 ..upload.clone()
             });
+        }
+        if self.database.is_some() {
+            history.errands = self.errands.history().clone();
+            history.errands.states =
+                self.errands.read_states(&history.errands.changes, &mut self.random).await;
+            for user in ABSENT {
+                let all = self.visitor(user).await.read(user, None).await;
+                history.archives.insert(user.to_owned(), all.unwrap_or_default());
+            }
         }
         if self.writers > 0 {
             history.remains = self.remains();

@@ -39,6 +39,45 @@ pub enum Fault {
     AbortUpload,
     /// The archives of all nodes are deleted. It shows that the checker can fail.
     LoseArchives,
+    Database(DatabaseFault),
+}
+
+/// A fault of a cluster on PostgreSQL. Afterwards there is a primary with a synchronous standby.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DatabaseFault {
+    /// The primary crashes, and starts later.
+    Stop,
+    Freeze,
+    /// The primary shuts down in order, and starts at once.
+    Restart,
+    StandbyDown,
+    /// The standby replaces a frozen primary.
+    Failover,
+    /// Commits wait for a standby that is down, and become visible by a crash of the primary. Then
+    /// the standby replaces it, without them.
+    FailoverWithWaitingCommits,
+    /// After a failover the old primary accepts writes again, and the new one freezes.
+    OldPrimaryReturns,
+    LockTable,
+    /// `pg_restore` of a current dump, beside the running nodes.
+    Restore,
+    /// All nodes are killed at once, and get empty disks.
+    EmptyNodes,
+    /// While the primary is down, each node is drained and gets an empty disk.
+    EmptyNodesInOutage,
+    /// It shows that the checker can fail.
+    RestoreOldDump,
+}
+
+/// How long the database is away, compared with `wait_time_max`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Outages {
+    /// A few seconds.
+    Brief,
+    /// As long, but the nodes wait only for 2 s.
+    BeyondShortWait,
+    /// Longer than the default.
+    BeyondWait,
 }
 
 /// The cluster and the faults of one run.
@@ -54,6 +93,8 @@ pub struct Schedule {
     /// Whether phones lose their connections without a fault.
     pub do_phones_roam: bool,
     pub faults: Vec<Fault>,
+    /// `None`: the data is in the embedded store.
+    pub database: Option<Outages>,
 }
 
 impl Fault {
@@ -84,11 +125,30 @@ impl Fault {
 
     /// Whether all disks keep their data.
     pub fn is_transient(self) -> bool {
+        if let Self::Database(fault) = self {
+            return !matches!(fault, DatabaseFault::EmptyNodes | DatabaseFault::EmptyNodesInOutage);
+        }
         matches!(
             self,
             Self::Freeze | Self::Isolate | Self::Split | Self::KillRestart | Self::KillAll
         )
     }
+}
+
+impl DatabaseFault {
+    pub const SURVIVED: [Self; 11] = [
+        Self::Stop,
+        Self::Freeze,
+        Self::Restart,
+        Self::StandbyDown,
+        Self::Failover,
+        Self::FailoverWithWaitingCommits,
+        Self::OldPrimaryReturns,
+        Self::LockTable,
+        Self::Restore,
+        Self::EmptyNodes,
+        Self::EmptyNodesInOutage,
+    ];
 }
 
 impl Schedule {
@@ -101,6 +161,7 @@ impl Schedule {
             is_hurried: false,
             do_phones_roam: true,
             faults: faults.to_vec(),
+            database: None,
         }
     }
 
@@ -112,8 +173,43 @@ impl Schedule {
         let (is_hurried, count) = (random.random(), random.random_range(2..=4));
         let faults =
             (0..count).map(|_| Fault::SURVIVED[random.random_range(0..Fault::SURVIVED.len())]);
-        Self { seed, nodes, delay, is_hurried, do_phones_roam: true, faults: faults.collect() }
+        Self {
+            seed,
+            nodes,
+            delay,
+            is_hurried,
+            do_phones_roam: true,
+            faults: faults.collect(),
+            database: None,
+        }
     }
+
+    /// These faults, for three nodes on PostgreSQL.
+    pub fn on_database(outages: Outages, faults: &[DatabaseFault]) -> Self {
+        let faults = Vec::from_iter(faults.iter().copied().map(Fault::Database));
+        Self { database: Some(outages), ..Self::of(3, &faults) }
+    }
+
+    /// Faults of the database, and some of the nodes among them.
+    pub fn on_database_from_seed(seed: u64) -> Self {
+        let mut random = StdRng::seed_from_u64(seed);
+        let outages = match random.random_range(0..7) {
+            0 => Outages::BeyondWait,
+            1..4 => Outages::BeyondShortWait,
+            _ => Outages::Brief,
+        };
+        let of_nodes = [Fault::KillRestart, Fault::KillAll, Fault::Isolate];
+        let all = [&DatabaseFault::SURVIVED.map(Fault::Database)[..], &of_nodes].concat();
+        let count = random.random_range(2..=4);
+        let faults = Vec::from_iter((0..count).map(|_| all[random.random_range(0..all.len())]));
+        Self { seed, is_hurried: random.random(), database: Some(outages), ..Self::of(3, &faults) }
+    }
+}
+
+#[test]
+fn first_forty_schedules_on_a_database_have_each_of_its_faults() {
+    let all = Vec::from_iter((0..40).flat_map(|seed| Schedule::on_database_from_seed(seed).faults));
+    assert!(DatabaseFault::SURVIVED.iter().all(|fault| all.contains(&Fault::Database(*fault))));
 }
 
 #[test]

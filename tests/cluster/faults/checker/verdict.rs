@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::history::{DeviceHistory, DeviceKind, History, ROOM, Seen};
+use super::history::{DeviceHistory, DeviceKind, ErrandHistory, History, ROOM, Seen};
 
 /// Number of messages that a room sends to a newcomer.
 const HISTORY_MAX: usize = 50;
@@ -11,6 +11,11 @@ const HISTORY_MAX: usize = 50;
 pub enum Invariant {
     /// An acknowledged message is in the archives of its sender and its recipient, or of its room.
     Stored,
+    /// An acknowledged message to an absent account is delivered once, though its sender has left.
+    Offline,
+    /// An account, a block, a room or an affiliation is as its last confirmed change, or a later
+    /// one, has left it.
+    Changes,
     /// A message has one id in the archive of an account, unless its client has sent it again. No
     /// id that a client has seen is void.
     StableIds,
@@ -43,12 +48,15 @@ pub struct Violation {
     pub text: String,
 }
 
-/// Returns the violations of `invariants`, and always those of [`Invariant::Stored`].
+/// Returns the violations of `invariants`, and always the losses of what was confirmed.
 pub fn judge(history: &History, invariants: &[Invariant]) -> Vec<Violation> {
-    let all: BTreeSet<Invariant> = invariants.iter().copied().chain([Invariant::Stored]).collect();
+    let losses = [Invariant::Stored, Invariant::Offline, Invariant::Changes];
+    let all: BTreeSet<Invariant> = invariants.iter().copied().chain(losses).collect();
     let check = |invariant| {
         let texts = match invariant {
             Invariant::Stored => unstored(history),
+            Invariant::Offline => undelivered(&history.errands),
+            Invariant::Changes => undone_changes(&history.errands),
             Invariant::StableIds => unstable_ids(history),
             Invariant::CatchUp => incomplete_catch_ups(history),
             Invariant::Order => disorder(history),
@@ -99,8 +107,35 @@ fn keys<'a>(seen: impl IntoIterator<Item = &'a Seen>) -> BTreeSet<(&'a str, &'a 
 
 fn unstored(history: &History) -> Vec<String> {
     let stored = keys(history.archives.values().flatten());
-    let lost = promised(history).into_iter().filter(|message| !stored.contains(message));
+    let offline = history.errands.accepted().map(|sent| (sent.to.as_str(), sent.text.as_str()));
+    let lost =
+        promised(history).into_iter().chain(offline).filter(|message| !stored.contains(message));
     lost.map(|(archive, text)| format!("the archive of {archive} lacks {text}")).collect()
+}
+
+fn undelivered(errands: &ErrandHistory) -> Vec<String> {
+    let Some(delivered) = &errands.delivered else { return Vec::new() };
+    let wrong = errands.accepted().filter_map(|sent| {
+        let count = delivered.iter().filter(|text| **text == sent.text).count();
+        (count != 1).then(|| format!("{} got {} {count} times", sent.to, sent.text))
+    });
+    wrong.collect()
+}
+
+fn undone_changes(errands: &ErrandHistory) -> Vec<String> {
+    let mut allowed = BTreeMap::new();
+    for change in &errands.changes {
+        if change.is_confirmed {
+            allowed.insert(change.subject, vec![change.state]);
+        } else if let Some(states) = allowed.get_mut(&change.subject) {
+            states.push(change.state);
+        }
+    }
+    let wrong = allowed.into_iter().filter_map(|(subject, states)| {
+        let state = errands.states[&subject];
+        (!states.contains(&state)).then(|| format!("{subject:?} is {state:?}, not {states:?}"))
+    });
+    wrong.collect()
 }
 
 /// The archive and the text of each message that clients know by more than one id, with these ids.
@@ -237,7 +272,7 @@ fn interruptions(history: &History) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::history::{Probe, Sent, Upload};
+    use super::super::history::{Change, Probe, Sent, State, Subject, SubjectKind, Upload};
     use super::*;
 
     /// The laptop of `a` has sent two messages to `b` and one to the room, and all is well.
@@ -261,10 +296,20 @@ mod tests {
             is_acknowledged: true,
             ..Sent::default()
         };
+        let subject = Subject { kind: SubjectKind::Account, number: 0 };
+        let change = |state, is_confirmed| Change { subject, state, is_confirmed };
+        let errands = ErrandHistory {
+            sent: vec![sent(("c", "1"))],
+            delivered: Some(vec!["1".into()]),
+            changes: vec![change(State::First, true), change(State::Second, false)],
+            states: [(subject, State::First)].into(),
+        };
         let sent = [("b", "1"), ("b", "2"), (ROOM, "3")].map(sent).into();
         let sender = DeviceHistory { sent, ..device("a", DeviceKind::Laptop, "b") };
-        let archives = [("a", chat("a")), ("b", chat("b")), (ROOM, vec![seen(ROOM, "3")])];
+        let archives =
+            [("a", chat("a")), ("b", chat("b")), ("c", chat("c")), (ROOM, vec![seen(ROOM, "3")])];
         History {
+            errands,
             devices: vec![
                 sender,
                 device("b", DeviceKind::Laptop, "a"),
@@ -281,7 +326,11 @@ mod tests {
     #[test]
     fn each_invariant_notices_its_own_defect_and_no_other() {
         type Defect = fn(&mut History);
-        let defects: [(Invariant, Defect); 16] = [
+        let defects: [(Invariant, Defect); 20] = [
+            (Invariant::Stored, |all| drop(all.archives.remove("c"))),
+            (Invariant::Offline, |all| all.errands.delivered = Some(Vec::new())),
+            (Invariant::Offline, |all| all.errands.delivered = Some(vec!["1".into(); 2])),
+            (Invariant::Changes, |all| all.errands.changes[1].is_confirmed = true),
             (Invariant::Stored, |all| all.archives.get_mut("b").expect("there").clear()),
             (Invariant::StableIds, |all| all.devices[1].seen[0].id = Some("other".into())),
             (Invariant::StableIds, |all| all.devices[2].void_ids.push("id".into())),
