@@ -1,15 +1,16 @@
 //! Account queues: jobs of one account run one after the other, those of different accounts at the
 //! same time. A job that waits for a disk or another node delays only its own account.
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::fmt;
 use std::future::Future;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 
 use dashmap::DashMap;
 use dashmap::mapref::entry::Entry;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 /// Maximum number of jobs that wait for one account. Further ones are refused, and their senders
 /// are told to try again. This is an unmeasured default, chosen to be higher than the number of
@@ -18,11 +19,29 @@ const WAITING_MAX: usize = 1_000;
 
 type AccountJob = Pin<Box<dyn Future<Output = ()> + Send>>;
 
+/// Whether a job may run before an earlier one that waits in [`AccountQueues::let_pass`]. By default
+/// it may not.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct JobOrder {
+    /// Jobs with the same number, such as those of one sender, never pass each other.
+    pub flow: u64,
+    /// Whether the job may pass those of other flows.
+    pub may_pass: bool,
+}
+
+#[derive(Default)]
+struct WaitingJobs {
+    jobs: VecDeque<(JobOrder, AccountJob)>,
+    running_flow: u64,
+    /// Tells the running job of the next new one.
+    on_push: Option<Arc<Notify>>,
+}
+
 /// The waiting jobs of one account.
 ///
 /// Jobs are not `Sync`, so the mutex is there only to make the queue `Sync`. The mutex is never
 /// contended, because the map `AccountQueues::queues` already gives exclusive access.
-type AccountQueue = Mutex<VecDeque<AccountJob>>;
+type AccountQueue = Mutex<WaitingJobs>;
 
 /// The queues of all accounts.
 #[derive(Default)]
@@ -70,20 +89,75 @@ impl AccountQueues {
     where
         F: Future<Output = ()> + Send + 'static,
     {
+        self.push_ordered(account, JobOrder::default(), value, job)
+    }
+
+    /// Like [`Self::push_with`], for a job that belongs to a flow.
+    ///
+    /// # Errors
+    /// [`AccountQueueFull`].
+    pub fn push_ordered<V, F>(
+        self: &Arc<Self>,
+        account: &str,
+        order: JobOrder,
+        value: V,
+        job: impl FnOnce(V) -> F,
+    ) -> Result<(), AccountQueueFull<V>>
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
         match self.queues.entry(account.into()) {
             Entry::Occupied(mut queue) => {
-                let jobs = jobs_mut(queue.get_mut());
-                if jobs.len() >= WAITING_MAX {
+                let waiting = queue.get_mut().get_mut();
+                if waiting.jobs.len() >= WAITING_MAX {
                     return Err(AccountQueueFull(value));
                 }
-                jobs.push_back(Box::pin(job(value)));
+                waiting.jobs.push_back((order, Box::pin(job(value))));
+                if let Some(on_push) = waiting.on_push.take() {
+                    on_push.notify_one();
+                }
             }
             Entry::Vacant(entry) => {
-                entry.insert(Mutex::new(VecDeque::from([Box::pin(job(value)) as AccountJob])));
+                let jobs = VecDeque::from([(order, Box::pin(job(value)) as AccountJob)]);
+                entry.insert(Mutex::new(WaitingJobs { jobs, ..WaitingJobs::default() }));
                 tokio::spawn(Arc::clone(self).run_jobs(account.into()));
             }
         }
         Ok(())
+    }
+
+    /// Waits for `work`, and meanwhile runs the jobs that may pass, one at a time. None of them is
+    /// running when this returns. Only the account's running job may call it.
+    pub async fn let_pass<T>(&self, account: &str, work: impl Future<Output = T>) -> T {
+        let mut work = pin!(work);
+        let on_push = Arc::new(Notify::new());
+        loop {
+            let Some(mut job) = self.next_passing_job(account, &on_push).map(tokio::spawn) else {
+                tokio::select! {
+                    biased;
+                    result = &mut work => return result,
+                    () = on_push.notified() => continue,
+                }
+            };
+            tokio::select! {
+                biased;
+                result = &mut work => {
+                    let _ = job.await;
+                    return result;
+                }
+                _ = &mut job => {}
+            }
+        }
+    }
+
+    fn next_passing_job(&self, account: &str, on_push: &Arc<Notify>) -> Option<AccountJob> {
+        let mut queue = self.queues.get_mut(account)?;
+        let waiting = queue.value_mut().get_mut();
+        waiting.on_push = Some(Arc::clone(on_push));
+        let mut flows = HashSet::from([waiting.running_flow]);
+        let mut orders = waiting.jobs.iter().map(|(order, _)| order);
+        let index = orders.position(|order| flows.insert(order.flow) && order.may_pass)?;
+        waiting.jobs.remove(index).map(|(_, job)| job)
     }
 
     /// Whether the account has unfinished jobs.
@@ -106,15 +180,15 @@ impl AccountQueues {
     fn next_job(&self, account: &str) -> Option<AccountJob> {
         let mut job = None;
         self.queues.remove_if_mut(account, |_, queue| {
-            job = jobs_mut(queue).pop_front();
+            let waiting = queue.get_mut();
+            if let Some((order, next)) = waiting.jobs.pop_front() {
+                waiting.running_flow = order.flow;
+                job = Some(next);
+            }
             job.is_none()
         });
         job
     }
-}
-
-fn jobs_mut(queue: &mut AccountQueue) -> &mut VecDeque<AccountJob> {
-    queue.get_mut()
 }
 
 #[cfg(test)]

@@ -105,20 +105,25 @@ impl RoomHandler<'_> {
     /// rows have to be stored first.
     fn create(&mut self, owner: &BareJid) -> Result<bool, StanzaError> {
         let defaults = &self.context.config.defaults;
-        if self.access.is_writable {
-            let mut changes = RowChanges::new(&self.state.jid, self.access);
-            changes.set_options(&RoomOptions::default(), &defaults.options());
-            if !self.store_rows(changes)? {
-                return Ok(false);
-            }
-            self.state.home.rows.options = defaults.options();
-        }
         let entry = AffiliationEntry::of(Affiliation::Owner);
-        self.apply_change(RoomChange::Affiliation(owner.clone(), Some(entry)));
-        self.apply_change(RoomChange::Locked(Some(self.seconds())));
-        if defaults.settings() != self.state.stored.settings {
-            self.apply_change(RoomChange::Settings(defaults.settings()));
+        let mut changes = vec![
+            RoomChange::Affiliation(owner.clone(), Some(entry)),
+            RoomChange::Locked(Some(self.seconds())),
+        ];
+        let settings = defaults.settings();
+        if settings != self.state.stored.settings {
+            changes.push(RoomChange::Settings(settings));
         }
+        let options =
+            if self.access.is_writable { defaults.options() } else { RoomOptions::default() };
+        let mut rows = RowChanges::new(&self.state.jid, self.access);
+        rows.set_options(&RoomOptions::default(), &options);
+        self.store_room(&changes);
+        if !self.store_rows(rows)? {
+            return Ok(false);
+        }
+        self.state.home.rows.options = options;
+        changes.into_iter().for_each(|change| self.apply_change(change));
         Ok(true)
     }
 

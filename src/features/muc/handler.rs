@@ -125,7 +125,7 @@ pub fn handle_with_rows(
     }
     let was_persistent = state.stored.settings.is_persistent;
     let step = RoomStep { dedup_id: input.dedup_id, ..RoomStep::default() };
-    if !access.is_stored {
+    if !access.is_stored && !state.home.awaits_store {
         state.forget_absent_accounts();
     }
     let mut handler = RoomHandler {

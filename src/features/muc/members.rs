@@ -18,6 +18,7 @@ use crate::muc::nickname::FoldedNick;
 use crate::muc::room_parts::{AffiliationEntry, StoredRoom};
 use crate::muc::row_access::{RowAccess, RowChanges};
 use crate::muc::sizes;
+use crate::muc::state::RoomState;
 use crate::muc::step::RoomChange;
 use crate::muc::tables::{
     Counted, FORMER_OWNERS, FormerOwner, INDEXED, MEMBERS, NICKS, NickHolder, REGISTRATIONS,
@@ -88,7 +89,23 @@ impl RoomHandler<'_> {
         if !self.access.is_stored {
             self.step.row_changes = changes.finish()?;
         }
-        Ok(self.step.row_changes.is_empty())
+        Ok(self.step.row_changes.is_empty() && self.step.planned_room.is_none())
+    }
+
+    /// As [`Self::store_rows`], for the room's own row. If both are needed, this comes first.
+    pub(super) fn store_room(&mut self, changes: &[RoomChange]) -> bool {
+        let persists = |change: &RoomChange| match change {
+            RoomChange::Settings(settings) => settings.is_persistent,
+            _ => false,
+        };
+        let has_row = self.state.stored.settings.is_persistent || changes.iter().any(persists);
+        if changes.is_empty() || !has_row || !self.access.is_first_pass() {
+            return true;
+        }
+        let mut planned = RoomState::new(self.state.jid.clone(), self.state.stored.clone());
+        changes.iter().for_each(|change| planned.apply(change));
+        self.step.planned_room = Some(Box::new(planned.stored));
+        false
     }
 
     /// Decides where the affiliations of accounts that were learnt go, checks the room's limits, and
@@ -115,7 +132,9 @@ impl RoomHandler<'_> {
                 continue;
             }
             members += usize::from(!is_inline && entry.affiliation == Affiliation::Member);
-            inline.push(entry.clone().into_change(account));
+            if is_inline || row.is_none() || entry.affiliation != Affiliation::None {
+                inline.push(entry.clone().into_change(account));
+            }
             if entry.affiliation < Affiliation::Member {
                 changes.set_member(account, row, None)?;
                 let is_lowered =
@@ -136,6 +155,7 @@ impl RoomHandler<'_> {
             self.record_former_owners(entries, &mut changes);
         }
         self.in_rows = in_rows;
+        self.store_room(&inline);
         self.store_rows(changes)
     }
 
@@ -227,7 +247,7 @@ impl RoomHandler<'_> {
         Ok(nick.matches(&self.reserved_nick(&holder)?).then_some(holder))
     }
 
-    /// As [`RoomState::check_nick`](crate::muc::state::RoomState::check_nick), with the nicknames in
+    /// As [`RoomState::check_nick`], with the nicknames in
     /// all tables.
     pub(super) fn check_nick(&self, account: &BareJid, nick: &str) -> Result<(), StanzaError> {
         self.state.check_nick(account, nick)?;

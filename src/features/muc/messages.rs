@@ -62,10 +62,24 @@ impl RoomHandler<'_> {
             return Ok(());
         }
         let retraction = self.own_retraction(&occupant)?;
+        if retraction.is_some() && effect == MessageEffect::Subject {
+            return Err(StanzaError::from(StanzaCondition::BadRequest)
+                .with_text("a retraction cannot set the subject"));
+        }
+        let retraction = retraction.map(|id| (id, self.retracted_by_author()));
+        if let Some((id, retracted)) = &retraction {
+            // nothing may fail after the tombstone is stored
+            stanzas::without_room_elements(stanza)?;
+            if !self.store_tombstone(id, retracted) {
+                return Ok(());
+            }
+        }
         self.send_to_all(effect, |state, id| {
             stanzas::occupant_message(state, &occupant, stanza, id)
         })?;
-        retraction.into_iter().for_each(|retraction| self.retract_own(retraction));
+        if let Some((id, retracted)) = &retraction {
+            self.retract_from_history(id, retracted);
+        }
         // an author who has not entered learns the id of the message in this way
         if self.origin == Origin::User
             && self.state.occupant_by_jid(&self.from).is_none()
@@ -120,7 +134,7 @@ impl RoomHandler<'_> {
     pub(super) fn send_to_all(
         &mut self,
         effect: MessageEffect,
-        build: impl FnOnce(&RoomState, Option<&str>) -> Result<Stanza, StanzaError>,
+        build: impl Fn(&RoomState, Option<&str>) -> Result<Stanza, StanzaError>,
     ) -> Result<(), StanzaError> {
         let dedup_id = self.input.dedup_id;
         let is_archivable = is_archivable_in_room(&self.input.stanza);
@@ -143,8 +157,16 @@ impl RoomHandler<'_> {
             MessageEffect::History => self.add_to_history(&message),
             MessageEffect::Subject => {
                 SUBJECT_LIMIT.check(message.payload.len())?;
-                let message = self.with_delay(&message);
-                self.try_apply_change(RoomChange::Subject(message))?;
+                let change = RoomChange::Subject(self.with_delay(&message));
+                self.state.check_size_limits(std::slice::from_ref(&change))?;
+                // the place in the archive is final only after the subject is stored, so the row
+                // gets that id with a second write
+                let id = stanza_id.as_deref().filter(|_| position.is_none());
+                let planned = [RoomChange::Subject(self.with_delay(&build(self.state, id)?))];
+                if !self.store_room(&planned) {
+                    return Ok(());
+                }
+                self.apply_change(change);
             }
             MessageEffect::None if is_archivable => self.add_to_history(&message),
             MessageEffect::None => {}
@@ -272,6 +294,13 @@ pub(super) fn is_text(message: &Stanza) -> bool {
     let payload = &message.payload;
     payload.starts_with(b"<body>") && !payload.starts_with(b"<body></")
         || message.elements().unwrap_or_default().iter().any(is_user_content)
+}
+
+/// Whether a message to all occupants sets the subject.
+pub(super) fn sets_subject(message: &Stanza) -> bool {
+    !message.payload.starts_with(b"<body>")
+        && memchr::memmem::find(&message.payload, b"subject").is_some()
+        && message_effect(message) == MessageEffect::Subject
 }
 
 /// Decides whether a message is added to the room's history, sets the subject, or is only

@@ -68,7 +68,7 @@ pub(super) fn input(room: &BareJid, payload: String, dedup_id: DedupId) -> RoomI
 impl RoomHandler<'_> {
     /// Handles what [`input`] has built.
     pub(super) fn handle_operator_message(&mut self) -> Result<(), StanzaError> {
-        let stanza = self.input.stanza.clone();
+        let stanza = &self.input.stanza;
         self.send_to_all(MessageEffect::History, |state, id| {
             let mut payload = stanza.payload.to_vec();
             if let Some(id) = id {
@@ -77,7 +77,7 @@ impl RoomHandler<'_> {
                     .attr("id", id);
                 id.write(CLIENT, &mut payload);
             }
-            Ok(Stanza { to: None, payload: payload.into(), ..stanza })
+            Ok(Stanza { to: None, payload: payload.into(), ..stanza.clone() })
         })
     }
 }

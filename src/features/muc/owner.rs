@@ -64,9 +64,7 @@ impl RoomHandler<'_> {
             return Ok(());
         }
         if let Some(destroy) = query.find("destroy", MUC_OWNER) {
-            self.destroy(destroy)?;
-            self.reply_result(Bytes::new());
-            return Ok(());
+            return self.destroy(destroy);
         }
         let mut forms = query.elements().filter(|child| child.is("x", DATA));
         let (Some(form), None) = (forms.next(), forms.next()) else {
@@ -86,12 +84,16 @@ impl RoomHandler<'_> {
                 let before = self.context.archive.is_on();
                 let choice = form::archive_choice(form)?
                     .filter(|choice| before.is_some_and(|before| before != *choice));
+                if settings != self.state.stored.settings {
+                    self.store_room(&[RoomChange::Settings(settings.clone())]);
+                }
+                let is_stored = self.store_rows(changes)?;
                 if choice.is_some() && self.context.stored_archive_choice.is_none() {
                     // the request is handled again when the room service has stored the choice
                     self.step.archive_choice = choice;
                     return Ok(());
                 }
-                if !self.store_rows(changes)? {
+                if !is_stored {
                     return Ok(());
                 }
                 self.configure(settings, options);
@@ -100,6 +102,7 @@ impl RoomHandler<'_> {
             Some("cancel") if self.state.locked_since.is_some() => {
                 self.destroy(&Element::new("destroy", MUC_OWNER))?;
                 self.step.closed = None;
+                return Ok(());
             }
             Some("cancel") => {}
             _ => return Err(StanzaCondition::BadRequest.into()),
@@ -146,7 +149,7 @@ impl RoomHandler<'_> {
         }
     }
 
-    /// Closes the room at the request of its owner, and informs the occupants.
+    /// Closes the room at the request of its owner, informs the occupants, and answers.
     fn destroy(&mut self, request: &Element) -> Result<(), StanzaError> {
         let text = |name: &str| request.find(name, MUC_OWNER).map(Element::own_text);
         let (password, reason) = (text("password"), text("reason"));
@@ -166,9 +169,14 @@ impl RoomHandler<'_> {
         if self.state.stored.settings.is_persistent {
             self.step.closed = Some(ClosedRoom::new(self.seconds(), reason, successor));
         }
+        let settings = RoomSettings { is_persistent: false, ..self.state.stored.settings.clone() };
+        if !self.store_room(&[RoomChange::Settings(settings)]) {
+            return Ok(());
+        }
         let (output, changes) = self.state.close(destroy);
         output.into_iter().for_each(|output| self.push_output(output));
         changes.into_iter().for_each(|change| self.record_change(change));
+        self.reply_result(Bytes::new());
         Ok(())
     }
 }

@@ -18,7 +18,7 @@ use jabiru_xmpp::namespaces::{
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::muc::affiliation::Role;
-use crate::muc::handler::RoomHandler;
+use crate::muc::handler::{Origin, RoomHandler};
 use crate::muc::limits::{ID_LIMIT, REASON_LIMIT};
 use crate::muc::room_parts::{HistoryMessage, Occupant};
 use crate::muc::step::{RoomChange, RoomOutput, RoomRecipients};
@@ -167,8 +167,9 @@ impl RoomHandler<'_> {
     pub(super) fn own_retraction(&self, author: &Occupant) -> Result<Option<String>, StanzaError> {
         let Some(id) = retracted_id(&self.input.stanza) else { return Ok(None) };
         let mut history = self.state.history.iter().map(|past| &past.message);
-        let in_history = || history.find(|message| has_stanza_id(message, &self.state.jid, &id));
-        let message = self.context.archived_message.or_else(in_history);
+        let in_history = history.find(|message| has_stanza_id(message, &self.state.jid, &id));
+        // an attempt that has failed may have left its tombstone only in the archive
+        let message = in_history.or(self.context.archived_message);
         let message = message.and_then(|message| Stanza::parse_bytes(message.clone()).ok());
         let elements = message.and_then(|message| message.elements().ok()).unwrap_or_default();
         let written_by = elements.iter().find(|element| element.is("occupant-id", OCCUPANT_ID));
@@ -178,21 +179,29 @@ impl RoomHandler<'_> {
                 Ok((!is_retracted).then_some(id))
             }
             Some(_) => Err(not_the_author()),
-            None => Ok(None),
+            // clients may still show a message that the room has not kept
+            None if self.origin == Origin::User => Ok(None),
+            None if !elements.is_empty() => Err(not_the_author()),
+            None => Err(StanzaError::from(StanzaCondition::ItemNotFound)
+                .with_text("the room has no message with this id")),
         }
     }
 
-    /// Replaces the message that [`Self::own_retraction`] has found with its tombstone.
-    pub(super) fn retract_own(&mut self, id: String) {
+    /// What remains of the message that [`Self::own_retraction`] has found.
+    pub(super) fn retracted_by_author(&self) -> Element {
         let own_id = self.input.stanza.id.as_deref();
         let own_id = own_id.filter(|own| ID_LIMIT.check(own.len()).is_ok()).unwrap_or_default();
-        let retracted = Element::new("retracted", RETRACTION)
+        Element::new("retracted", RETRACTION)
             .attr("id", own_id)
-            .attr("stamp", utc(self.context.now));
-        self.retract_from_history(&id, &retracted);
+            .attr("stamp", utc(self.context.now))
+    }
+
+    /// As [`Self::store_rows`], for the tombstone of the message `id` in the archive.
+    pub(super) fn store_tombstone(&mut self, id: &str, retracted: &Element) -> bool {
         let archived = self.context.archived_message;
-        let archived = archived.and_then(|message| tombstone(message, &self.state.jid, &retracted));
-        self.step.tombstone = archived.map(|tombstone| (id, tombstone));
+        let archived = archived.and_then(|message| tombstone(message, &self.state.jid, retracted));
+        self.step.tombstone = archived.map(|tombstone| (id.to_owned(), tombstone));
+        self.step.tombstone.is_none() || !self.access.is_first_pass()
     }
 
     /// Handles a moderator's request to retract a message.
@@ -208,14 +217,14 @@ impl RoomHandler<'_> {
         ID_LIMIT.check_text(Some(&id))?;
         REASON_LIMIT.check_text(reason.as_deref())?;
         let dedup_id = self.input.dedup_id;
-        let (position, retraction_id) = match self.context.archive {
+        // the tombstone names this id, and is stored before the place in the archive is known
+        let retraction_id = format!("{dedup_id:016x}");
+        let (position, stanza_id) = match self.context.archive {
             RoomArchiveState::On(position) => {
                 let archive_id = ArchiveId { micros: position.micros, dedup_id };
                 (Some(position), archive_id.to_string())
             }
-            RoomArchiveState::Off | RoomArchiveState::Unavailable => {
-                (None, format!("{dedup_id:016x}"))
-            }
+            RoomArchiveState::Off | RoomArchiveState::Unavailable => (None, retraction_id.clone()),
         };
         let moderated = |ns: &str| {
             let occupant_id = Element::new("occupant-id", OCCUPANT_ID).attr("id", &*moderator.id);
@@ -234,13 +243,12 @@ impl RoomHandler<'_> {
             .attr("stamp", utc(self.context.now))
             .child(moderated(MODERATION));
         let retracted = with_reason(retracted);
-        let is_in_history = self.retract_from_history(&id, &retracted);
-        let archived = self.context.archived_message;
-        let archived = archived.and_then(|message| tombstone(message, &self.state.jid, &retracted));
-        if !is_in_history && archived.is_none() {
+        if !self.store_tombstone(&id, &retracted) {
+            return Ok(());
+        }
+        if !self.retract_from_history(&id, &retracted) && self.step.tombstone.is_none() {
             return Err(StanzaCondition::ItemNotFound.into());
         }
-        self.step.tombstone = archived.map(|tombstone| (id.clone(), tombstone));
         let retract = Element::new("retract", RETRACTION)
             .attr("id", id.as_str())
             .child(moderated(MODERATION));
@@ -250,7 +258,7 @@ impl RoomHandler<'_> {
             Element::new("apply-to", FASTENING).attr("id", id).child(with_reason(moderated));
         let stanza_id = Element::new("stanza-id", STANZA_ID)
             .attr("by", self.state.jid.as_str())
-            .attr("id", retraction_id.as_str());
+            .attr("id", stanza_id);
         let mut payload = Vec::new();
         let elements = [with_reason(retract), apply_to, stanza_id];
         elements.iter().for_each(|element| element.write(CLIENT, &mut payload));
@@ -279,7 +287,7 @@ impl RoomHandler<'_> {
     /// A [`RoomChange`] cannot replace a message in the history: it can only remove at the start and
     /// append at the end. So this function removes all messages of the history and appends them
     /// again, the retracted one as a tombstone.
-    fn retract_from_history(&mut self, id: &str, retracted: &Element) -> bool {
+    pub(super) fn retract_from_history(&mut self, id: &str, retracted: &Element) -> bool {
         self.step.retracted = Some(id.into());
         let room = self.state.jid.clone();
         let is_requested = |past: &HistoryMessage| has_stanza_id(&past.message, &room, id);

@@ -1,7 +1,7 @@
 //! Reads a room's rows in `tables`, and collects changes of them.
 //!
-//! A stanza that changes such rows is handled twice. The first pass makes all checks, changes
-//! nothing and returns the changes of rows. When they are stored, the second pass carries out the
+//! A stanza that changes anything on disk is handled twice. The first pass makes all checks, changes
+//! nothing and returns what is to be written. When that is stored, the second pass carries out the
 //! rest. So a failed write has no effect on the room.
 
 use std::collections::BTreeMap;
@@ -34,6 +34,11 @@ impl<'a> RowAccess<'a> {
     /// Access for reading only.
     pub fn of(rows: &'a OwnerRows<'a>) -> Self {
         Self { rows: Some(rows), ..Self::default() }
+    }
+
+    /// Whether a change has to be stored before it is made.
+    pub(super) fn is_first_pass(self) -> bool {
+        self.rows.is_some() && !self.is_stored
     }
 
     pub(super) fn get<K: RowKey + ?Sized, V: RowValue>(

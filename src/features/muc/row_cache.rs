@@ -45,6 +45,8 @@ pub(super) struct HomeState {
     pub(super) affiliations_mark: Option<u64>,
     /// When the room's use was last recorded, in seconds since 1970.
     pub(super) use_recorded_at: u64,
+    /// Whether a change waits for the store while other stanzas pass it.
+    pub(super) awaits_store: bool,
 }
 
 impl PartialEq for HomeState {

@@ -172,8 +172,8 @@ pub struct RoomStep {
     #[serde(skip)]
     pub row_before: Option<StoredRoom>,
     /// The owner's choice in a configuration form to turn the archive on (`true`) or off (`false`).
-    /// If this field is `Some`, the step contains nothing else. The room service first stores the
-    /// choice. Then it passes the form to the room again, for the other settings.
+    /// If this field is `Some`, the room is unchanged. The room service first stores the choice,
+    /// with the other rows of the step. Then it passes the form to the room again.
     #[serde(skip)]
     pub archive_choice: Option<bool>,
     /// Permission for the room service to answer an archive query. `Some` only if the room has
@@ -202,10 +202,17 @@ pub struct RoomStep {
     /// and successor room. Administrators of the service are exempt.
     #[serde(skip)]
     pub closed: Option<ClosedRoom>,
-    /// Rows that the room service has to store. A step with such rows contains nothing else: see
+    /// Rows that the room service has to store. A step with such rows has changed nothing: see
     /// [`row_access`](crate::muc::row_access).
     #[serde(skip)]
     pub row_changes: Vec<DurableChange>,
+    /// What the room service has to store in the room's own row, together with `row_changes`. If
+    /// this is not persistent, the row is removed, or replaced by `closed`.
+    #[serde(skip)]
+    pub planned_room: Option<Box<StoredRoom>>,
+    /// Whether the store has confirmed `row_action` before the room was changed.
+    #[serde(skip)]
+    pub is_row_stored: bool,
     /// The message that the step sends to all occupants.
     #[serde(skip)]
     pub said: Option<SaidMessage>,
@@ -224,6 +231,14 @@ pub struct RoomStep {
 }
 
 impl RoomStep {
+    /// Whether this result of a first pass has anything for the room service to store.
+    pub(super) fn has_planned_writes(&self) -> bool {
+        !self.row_changes.is_empty()
+            || self.planned_room.is_some()
+            || self.archive_choice.is_some()
+            || self.tombstone.is_some()
+    }
+
     /// Whether the step changes the room's state or sends a stanza to all occupants. Only such
     /// steps are numbered and sent to the backup node. A step that only answers a request or passes
     /// on a private message is not replicated.

@@ -7,6 +7,7 @@ mod logins;
 mod lost_answers;
 mod moves;
 mod outages;
+mod rooms;
 
 use crate::support::postgres::{self, Postgres};
 use crate::support::raw::Raw;

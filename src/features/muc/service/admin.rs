@@ -7,7 +7,6 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use jabiru_cluster::services::{Codec, Service};
-use jabiru_router::route_context::RouteContext;
 use jabiru_store::DurableTables;
 use jabiru_store::engine::StoreError;
 use jabiru_util::info;
@@ -21,8 +20,9 @@ use crate::muc::merge::close_room;
 use crate::muc::operator_message;
 use crate::muc::room_parts::StoredRoom;
 use crate::muc::service::MucService;
-use crate::muc::service::room_rows::scan_rooms;
+use crate::muc::service::room_rows::{RowContent, scan_rooms};
 use crate::muc::state::RoomState;
+use crate::muc::step::RoomStep;
 
 /// Maximum number of rooms in a page.
 pub const PAGE_MAX: usize = 1_000;
@@ -126,17 +126,13 @@ impl MucService {
                 let owner = owner.and_then(|owner| BareJid::parse(&owner).ok());
                 self.create_room_here(room, owner, &Vec::new()).await
             }
-            (RoomAdminAction::Close { reason }, true) => {
-                self.close_room_here(room, reason).await;
-                Ok(())
-            }
+            (RoomAdminAction::Close { reason }, true) => self.close_room_here(room, reason).await,
             (RoomAdminAction::Affiliate { account, affiliation }, true) => {
                 self.affiliate_here(room, &[account], affiliation, "").await
             }
             (RoomAdminAction::Say { payload, dedup_id }, true) => {
                 let input = operator_message::input(room, payload, dedup_id);
-                self.handle_in_room(room, input, RouteContext::default()).await;
-                Ok(())
+                self.give_to_room(room, input.stanza, dedup_id).await.map(drop)
             }
             (_, false) => Err(RoomError::Missing),
         };
@@ -144,13 +140,22 @@ impl MucService {
         result.map_or_else(RoomAdminOutcome::Refused, |()| RoomAdminOutcome::Done)
     }
 
-    pub(super) async fn close_room_here(&self, room: &BareJid, reason: String) {
+    pub(super) async fn close_room_here(
+        &self,
+        room: &BareJid,
+        reason: String,
+    ) -> Result<(), RoomError> {
         let closed = ClosedRoom::new(now_seconds(), Some(reason), None);
+        if self.read_room(room, |state| state.stored.settings.is_persistent) == Some(true) {
+            let write = self.write_room_row(room, RowContent::Ended(Some(&closed)), Vec::new());
+            self.wait_for_store(room, write).await?;
+        }
         let step = self.update_room(room, |state| close_room(state, &closed, rand::random()));
-        let Some(step) = step else { return };
+        let step = RoomStep { is_row_stored: true, ..step.ok_or(RoomError::Missing)? };
         self.carry_out_step(room, step).await;
         self.clear_room_data(room).await;
         info!(%room, "room closed by an operator");
+        Ok(())
     }
 
     /// Lists the requested rooms that this node holds in memory as their home node.

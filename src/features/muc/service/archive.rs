@@ -20,7 +20,7 @@ use jabiru_xmpp::kind::{IqType, Kind, MessageType};
 use jabiru_xmpp::stanza::Stanza;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{Semaphore, oneshot};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::muc::account_rooms::has_tables;
 use crate::muc::affiliation::Role;
@@ -40,12 +40,15 @@ const WAITING_MAX: usize = 1_000;
 /// page may have about 256 KiB.
 const READING_MAX: usize = 32;
 
-/// The longest time that a room waits for its archive: for writes to catch up (`wait_for_disks`),
-/// or for a message to be read (`find_retracted_message`).
+/// The longest time that a room waits for the writes of its archive to catch up.
 ///
 /// If writes take longer, the room continues. Its backup node keeps only a limited number of
 /// unwritten messages, so the oldest can then be lost if this node fails.
 const DISK_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// How long a retraction or the creation of a room waits for the archive before it gets an error.
+/// This is an unmeasured default, longer than the cluster takes to give up a node.
+const REQUEST_TIME_MAX: Duration = Duration::from_secs(20);
 
 /// How many steps a room may be ahead of its oldest message that is not on disk. A message takes two
 /// round trips, to the backup node and then to the disks, so this allows 1,300 a second at 170 ms
@@ -118,47 +121,34 @@ impl MucService {
         })
     }
 
-    /// Turns the archive of a room on or off.
-    pub(super) async fn store_archive_choice(
-        &self,
-        name: &BareJid,
-        is_on: bool,
-    ) -> Result<(), StanzaError> {
-        if let Some(change) = self.router.archive().room_choice_change(name, is_on) {
-            self.modules.durable.change([change]).await.inspect_err(|error| {
-                warn!(%error, room = %name, "cannot store whether a room has an archive");
-            })?;
-        }
-        Ok(())
-    }
-
-    /// Looks up the archived message that a moderator or its author asks to retract. Returns `None`
-    /// if `stanza` is no such request, or if the message is not found. The request of a user who can
-    /// be neither causes no disk read.
+    /// Looks up the archived message `id`, which a moderator or its author asks to retract. The
+    /// request of a user who can be neither causes no disk read.
     pub(super) async fn find_retracted_message(
         &self,
         name: &BareJid,
-        stanza: &Stanza,
-    ) -> Option<Bytes> {
-        let id = retraction::requested_id(stanza)?;
-        if !self.may_retract(name, stanza) {
-            return None;
+        (stanza, origin): (&Stanza, Origin),
+        id: &str,
+    ) -> Result<Option<Bytes>, StanzaError> {
+        if origin == Origin::User && !self.may_retract(name, stanza) {
+            return Ok(None);
         }
         // the message may be of a step that is still under way
         self.replicas.drain(name.as_str()).await;
-        // if the read times out, the message is retracted only in the history, not in the archive
-        let found = timeout(DISK_TIME_MAX, self.router.archive().find_room_message(name, &id))
-            .await
-            .ok()?;
-        found.unwrap_or_else(|error| {
-            warn!(%error, room = %name, "cannot read the archive of a room");
-            None
-        })
+        let find = async {
+            self.check_age_of_retracted(stanza).await?;
+            let found =
+                timeout(REQUEST_TIME_MAX, self.router.archive().find_room_message(name, id));
+            found.await.map_err(|_| unavailable())?.map_err(|error| {
+                warn!(%error, room = %name, "cannot read the archive of a room");
+                StanzaError::from(error)
+            })
+        };
+        self.wait_for_store(name, find).await
     }
 
     /// Refuses an account's retraction of a message that is older than the account. A former
     /// account of that name had the same occupant id.
-    pub(super) async fn check_age_of_retracted(&self, stanza: &Stanza) -> Result<(), StanzaError> {
+    async fn check_age_of_retracted(&self, stanza: &Stanza) -> Result<(), StanzaError> {
         let id = matches!(stanza.kind, Kind::Message(_)).then(|| retraction::requested_id(stanza));
         let id = id.flatten().and_then(|id| id.parse::<ArchiveId>().ok());
         let from = stanza.from.as_ref().filter(|from| self.modules.serves(from.domain()));
@@ -187,32 +177,37 @@ impl MucService {
 
     /// Replaces the retracted message `id` in the room's archive with a placeholder. XEP-0425 calls
     /// this placeholder a tombstone: it is the message without its content. Its corrections get one too.
-    pub(super) async fn store_tombstone(&self, name: &BareJid, id: &str, tombstone: &Bytes) {
+    /// They come first, because a repeated request leaves a retracted message alone.
+    pub(super) async fn store_tombstone(
+        &self,
+        name: &BareJid,
+        id: &str,
+        tombstone: &Bytes,
+    ) -> Result<(), ChangeError> {
         let archive = self.router.archive();
-        let stored = async {
-            archive.replace_room_message(name, id, tombstone.clone()).await?;
-            for (_, message) in archive.latest_room_messages(name, CORRECTIONS_AMONG).await? {
-                let correction = retraction::tombstone_of_correction(&message, name, tombstone);
-                if let Some((id, tombstone)) = correction {
-                    archive.replace_room_message(name, &id, tombstone).await?;
-                }
+        for (_, message) in archive.latest_room_messages(name, CORRECTIONS_AMONG).await? {
+            let correction = retraction::tombstone_of_correction(&message, name, tombstone);
+            if let Some((id, tombstone)) = correction {
+                archive.replace_room_message(name, &id, tombstone).await?;
             }
-            Ok::<(), ChangeError>(())
-        };
-        if let Err(error) = stored.await {
-            warn!(%error, room = %name, "a retracted message is still in the archive of its room");
         }
+        archive.replace_room_message(name, id, tombstone.clone()).await
     }
 
-    /// Deletes a room's archive, and retries until that succeeds.
+    /// Deletes a room's archive, and retries for [`REQUEST_TIME_MAX`].
     ///
     /// Called when a room is removed, and also before a room is created. The occupants of a new
     /// room must not see the messages of an earlier room with the same name.
-    pub(super) async fn clear_archive(&self, name: &BareJid) {
+    pub(super) async fn clear_archive(&self, name: &BareJid) -> Result<(), ChangeError> {
+        let begun = Instant::now();
         while let Err(error) = self.router.archive().clear_room(name).await {
-            warn!(%error, room = %name, "cannot delete the archive of a room; trying again");
+            warn!(%error, room = %name, "cannot delete the archive of a room");
+            if begun.elapsed() >= REQUEST_TIME_MAX {
+                return Err(error);
+            }
             sleep(RETRY_PAUSE).await;
         }
+        Ok(())
     }
 
     /// Pauses a room if too many of its messages are still waiting to be written to the archive.

@@ -146,7 +146,8 @@ impl MucService {
                 let (mut batch, mut bytes) = (Vec::new(), 0);
                 while batch.len() < BATCH_ROWS_MAX
                     && bytes < CHANGE_BYTES_MAX / 2
-                    && let Some(change) = changes.next()
+                    && let Some(change) = changes
+                        .next_if(|next| bytes == 0 || bytes + next.size_bytes() <= CHANGE_BYTES_MAX)
                 {
                     bytes += change.size_bytes();
                     batch.push(change);
@@ -217,17 +218,21 @@ impl MucService {
             // a failing disk would show the same rows again and again
             self.modules.durable.store_error().map_or(Ok(()), Err)?;
         }
-        self.clear_archive_and_vcard(name).await;
+        self.clear_archive_and_vcard(name).await?;
         Ok(self.refresh_rows(name).await?)
     }
 
     /// Deletes the archive, the vCard and the further rows of a room that has ended. The rows of a
-    /// large room are deleted by and by.
+    /// large room are deleted by and by, and so is all that the store fails to delete.
     pub(super) async fn clear_room_data(&self, name: &BareJid) {
-        self.clear_archive_and_vcard(name).await;
-        // after a failure, the rows are deleted when a new room gets this name
-        if let Ok(false) = self.clear_some_rows(name).await {
-            self.plan_upkeep(name);
+        let cleared = async {
+            self.clear_archive_and_vcard(name).await?;
+            self.clear_some_rows(name).await
+        };
+        match cleared.await {
+            Ok(true) => {}
+            Ok(false) => self.plan_upkeep(name),
+            Err(_) => self.plan_clearing(name),
         }
     }
 

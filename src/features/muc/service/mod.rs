@@ -20,6 +20,8 @@ mod hooks;
 mod inherited_wakes;
 mod occupant_delivery;
 mod operator_requests;
+mod passing;
+mod planned_writes;
 mod remote_rooms;
 mod room_rows;
 mod stored_room_counts;
@@ -70,6 +72,7 @@ use crate::muc::config::Config;
 use crate::muc::handler::{Origin, RoomContext, RoomInput};
 use crate::muc::metrics;
 use crate::muc::requests::ROOM_REQUEST;
+use crate::muc::retraction;
 use crate::muc::row_refresh::restore_owner;
 use crate::muc::service::absent_members::{WAKE, Wakes};
 use crate::muc::service::archive::ArchiveReadLimits;
@@ -122,7 +125,7 @@ pub struct MucService {
     wakes: Wakes,
     recent_losses: RecentLosses,
     /// The rooms for which a job of `upkeep` is waiting.
-    planned_upkeep: Mutex<HashSet<BareJid>>,
+    planned_upkeep: Mutex<HashSet<(BareJid, upkeep::Leftovers)>>,
 }
 
 /// The state that the sending node keeps until a room's home node has processed a stanza.
@@ -352,8 +355,9 @@ impl MucService {
             },
             _ => context,
         };
-        let queued = self.router.account_queues.push_with(
+        let queued = self.router.account_queues.push_ordered(
             room.as_str(),
+            passing::order_of(&input.stanza),
             (input, context),
             |(input, context)| async move {
                 service.handle_in_room(&name, input, context).await;
@@ -435,6 +439,9 @@ impl MucService {
         let is_admin = from.is_some_and(|from| self.is_admin(name, &from));
         let mut creation_error = None;
         if is_entering && !self.room_exists_here(name) {
+            if self.awaits_store(name) {
+                return Err(unavailable());
+            }
             creation_error = self.room_creation_error(name, &input.stanza);
             let is_closed = self.read_room(name, |state| state.closed.is_some()) == Some(true);
             // the rows of a room that is only out of reach must stay
@@ -442,11 +449,15 @@ impl MucService {
                 self.clear_for_creation(name).await?;
             }
         }
-        self.check_age_of_retracted(&input.stanza).await?;
-        let archived_message = self.find_retracted_message(name, &input.stanza).await;
+        let archived_message = match retraction::requested_id(&input.stanza) {
+            Some(id) => {
+                Box::pin(self.find_retracted_message(name, (&input.stanza, origin), &id)).await?
+            }
+            None => None,
+        };
         let vcard = if needs_vcard(&input.stanza) { self.read_vcard(name).await? } else { None };
         let secret = self.occupant_id_key();
-        let mut context = RoomContext {
+        let context = RoomContext {
             config: self.config_of(name),
             secret: &secret,
             now: SystemTime::now(),
@@ -458,22 +469,13 @@ impl MucService {
             archived_message: archived_message.as_ref(),
             vcard: vcard.as_ref(),
         };
-        let (mut is_stored, mut admitted) = (false, Vec::new());
-        loop {
-            let mut step =
-                self.compute_room_step(name, input, context, (origin, is_stored)).await?;
-            admitted.append(&mut step.admitted);
-            if let Some(vcard) = &step.vcard_change {
-                return self.change_vcard(name, input, vcard).await;
-            } else if let Some(is_on) = step.archive_choice {
-                self.store_archive_choice(name, is_on).await?;
-                context.stored_archive_choice = Some(is_on);
-            } else if step.row_changes.is_empty() {
-                return Ok(RoomStep { admitted, ..step });
-            } else {
-                self.store_rows(name, step.row_changes).await?;
-                is_stored = true;
-            }
+        let step = self.compute_room_step(name, input, context, (origin, false)).await?;
+        if let Some(vcard) = &step.vcard_change {
+            Box::pin(self.change_vcard(name, input, vcard)).await
+        } else if step.has_planned_writes() {
+            Box::pin(self.store_and_repeat(name, (input, origin), context, step)).await
+        } else {
+            Ok(step)
         }
     }
 
@@ -490,7 +492,10 @@ impl MucService {
         // A room that is empty only because nodes were lost may still exist on the other side of a
         // network split. The archive on that side is deleted when another room gets the same name,
         // or when it expires.
-        if has_ended {
+        if has_ended && self.awaits_store(name) {
+            // the change that waits may make the room persistent
+            self.plan_clearing(name);
+        } else if has_ended {
             self.clear_room_data(name).await;
         }
         is_stored
@@ -506,6 +511,10 @@ impl MucService {
     /// Makes this node run a room, with all changes that other nodes have made to its rows. Must
     /// run in the room's queue.
     async fn open_room(&self, name: &BareJid) -> Result<(), LoadFailed> {
+        // the rows may show a change that is not confirmed
+        if self.awaits_store(name) {
+            return Ok(());
+        }
         // the rows may say that the other side of a network split has closed the room or removed
         // its last occupant; then this node sets the room up again
         for round in 0..3 {
@@ -537,7 +546,8 @@ impl MucService {
     }
 
     /// Stores the changes of `step`, the room's latest, and sends it to the backup node. Its stanzas
-    /// follow when that node has it. Returns `false` if the room's row could not be written.
+    /// follow when that node has it. Returns `false` if the room's row could not be written. The row
+    /// of a request is stored before its step (`planned_writes`).
     async fn commit_step(
         &self,
         name: &BareJid,
@@ -546,9 +556,6 @@ impl MucService {
         archive_query: Option<(Stanza, SenderVisibility)>,
     ) -> bool {
         let is_stored = self.store_room_row(name, &step).await;
-        if let Some((id, tombstone)) = &step.tombstone {
-            self.store_tombstone(name, id, tombstone).await;
-        }
         let latest = |state: &mut RoomState| {
             if step.is_replicated() {
                 self.record_use(state);
@@ -692,5 +699,5 @@ fn unavailable() -> StanzaError {
 
 /// Whether a room need not be in memory: it does not exist, or all of it is on disk.
 fn is_unused(state: &RoomState) -> bool {
-    !state.exists() || state.is_idle()
+    (!state.exists() || state.is_idle()) && !state.home.awaits_store
 }

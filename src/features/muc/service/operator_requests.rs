@@ -39,7 +39,7 @@ use crate::muc::requests::{
 };
 use crate::muc::room_parts::{AffiliationEntry, Occupant, StoredRoom};
 use crate::muc::row_access::{RowAccess, RowChanges};
-use crate::muc::service::MucService;
+use crate::muc::service::{MucService, passing};
 use crate::muc::settings::{RoomSettings, Whois};
 use crate::muc::state::RoomState;
 use crate::muc::tables::MEMBERS;
@@ -107,10 +107,16 @@ impl MucService {
             return Ok(RoomAnswer::Membership(self.membership(&room, account).await?));
         }
         let ((sender, receiver), service) = (oneshot::channel(), Arc::clone(&self));
+        let order = passing::order_of_request(&request);
         // a full queue drops the job and with it the sender
-        let _ = self.router.account_queues.push(&room.to_string(), async move {
-            drop(sender.send(service.execute_request(&room, request).await));
-        });
+        let _ = self.router.account_queues.push_ordered(
+            &room.to_string(),
+            order,
+            (),
+            |()| async move {
+                drop(sender.send(service.execute_request(&room, request).await));
+            },
+        );
         let busy = |_| RoomError::Unable("the room is busy: try again".into());
         let answer = receiver.await.map_err(busy)??;
         if let RoomAnswer::Posted(Some(_)) = answer {
@@ -196,7 +202,7 @@ impl MucService {
                     && !self.may_room_exist_elsewhere(room)
                     && self.last_use(room).await? <= since;
                 if is_unused && !is_dry {
-                    self.close_room_here(room, "The room was not used any more.".into()).await;
+                    self.close_room_here(room, "The room was not used any more.".into()).await?;
                 }
                 return Ok(RoomAnswer::Unused(is_unused));
             }
@@ -206,7 +212,7 @@ impl MucService {
     }
 
     /// Lets an open room handle an operator's stanza. Returns the id that it gets in the archive.
-    async fn give_to_room(
+    pub(super) async fn give_to_room(
         &self,
         room: &BareJid,
         stanza: Stanza,

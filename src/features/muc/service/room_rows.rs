@@ -1,4 +1,4 @@
-//! Rows of persistent rooms in the durable table [`ROOMS`]. They are written after each
+//! Rows of persistent rooms in the durable table [`ROOMS`]. They are written with each
 //! change, and read again if the other side of a network split has written them too.
 
 use std::collections::BTreeSet;
@@ -26,6 +26,16 @@ use crate::muc::step::{RoomRowAction, RoomStep};
 
 /// Number of rows that are read from the disk at a time. One can have more than 500 KiB.
 const READ_ROWS: usize = 32;
+
+/// What is written to a room's row.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum RowContent<'a> {
+    /// A persistent room. Only the fields that differ from `before` are written, so that another
+    /// node's changes to the others are kept. The default is the row as this node knows it.
+    Room { room: &'a StoredRoom, before: Option<&'a StoredRoom> },
+    /// The record of a closed room, or no row.
+    Ended(Option<&'a ClosedRoom>),
+}
 
 /// The content of a room's row when this node last read or wrote it.
 #[derive(Debug, Default)]
@@ -163,32 +173,28 @@ impl MucService {
     /// result of the event. Does nothing if `step` does not affect the row. Returns `false` if
     /// the write has failed.
     pub(super) async fn store_room_row(&self, name: &BareJid, step: &RoomStep) -> bool {
-        let (mut written, mut known) = (None, None);
-        let change = match (step.row_action, &step.closed) {
-            (RoomRowAction::Keep, _) => return true,
-            (RoomRowAction::Remove, Some(closed)) => {
-                ROOMS.put(name.as_str(), &(), &closed.encode().into())
-            }
-            (RoomRowAction::Remove, None) => ROOMS.remove(name.as_str(), &()),
-            (RoomRowAction::Write, _) => {
-                let room = self.replicas.read(name.as_str(), |home| {
-                    let before = step.row_before.as_ref().or(home.local.row.content.as_ref());
-                    known = before.map(StoredRoom::encode);
-                    home.state.stored.clone()
-                });
-                let Some(room) = room else { return false };
-                let room = written.insert(room);
-                ROOMS.put(name.as_str(), &(), &room.encode().into())
-            }
+        let written = match step.row_action {
+            RoomRowAction::Keep => return true,
+            RoomRowAction::Remove => None,
+            RoomRowAction::Write => match self.read_room(name, |state| state.stored.clone()) {
+                None => return false,
+                room => room,
+            },
         };
-        let encoded = change.value().cloned().unwrap_or_default();
-        let result = self.write_room_row(name, change, known).await;
+        let content = match &written {
+            Some(room) => RowContent::Room { room, before: step.row_before.as_ref() },
+            None => RowContent::Ended(step.closed.as_ref()),
+        };
         self.stored_room_counts.record(name, written.as_ref());
-        if let Err(error) = result {
-            // two nodes have the room in memory, and its row is written with the next change
+        if !step.is_row_stored
+            && let Err(error) = self.write_room_row(name, content, Vec::new()).await
+        {
+            // Such a step, a merge for example, confirms no request. Two nodes have the room in
+            // memory, and its row is written with the next change.
             warn!(%error, room = %name, "cannot store a room's row");
             return false;
         }
+        let encoded = written.as_ref().map(StoredRoom::encode).unwrap_or_default();
         let stored = self.read_row(name).await;
         // a newer version may have appended fields
         let is_as_written = |row: &Bytes| without_field_times(row).starts_with(&encoded);
@@ -209,28 +215,43 @@ impl MucService {
         true
     }
 
-    /// Writes or removes a room's row.
-    ///
-    /// `known` is the previous content of the row, as this node knows it. Only fields that differ
-    /// from `known` are written, so that another node's changes to the remaining fields are kept.
-    /// If `known` is `None`, the whole row is written.
-    async fn write_room_row(
+    /// Writes or removes a room's row, in one change with the last of its `further` rows.
+    pub(super) async fn write_room_row(
         &self,
         name: &BareJid,
-        change: DurableChange,
-        known: Option<Vec<u8>>,
+        content: RowContent<'_>,
+        further: Vec<DurableChange>,
     ) -> Result<(), ChangeError> {
-        let durable = &self.modules.durable;
+        let put = |row: Vec<u8>| ROOMS.put(name.as_str(), &(), &row.into());
+        let (change, known) = match content {
+            RowContent::Ended(Some(closed)) => (put(closed.encode()), None),
+            RowContent::Ended(None) => (ROOMS.remove(name.as_str(), &()), None),
+            RowContent::Room { room, before } => {
+                let known = self.replicas.read(name.as_str(), |home| {
+                    before.or(home.local.row.content.as_ref()).map(StoredRoom::encode)
+                });
+                (put(room.encode()), known.flatten())
+            }
+        };
+        let further = &further;
+        let store = |change: DurableChange| async move {
+            if further.is_empty() {
+                return self.modules.durable.change([change]).await.map(drop);
+            }
+            let mut changes = further.clone();
+            changes.push(change);
+            self.store_rows(name, changes).await
+        };
         // if this node's disk fails, the other nodes still get the whole row
         if let (Some(known), Ok(Some((_, stored)))) = (known, self.read_row(name).await) {
             let read: Bytes = with_field_times_of(&stored, &known);
-            match durable.change([change.clone().based_on(read)]).await {
+            match store(change.clone().based_on(read)).await {
                 // the row was removed in the meantime, but the room still exists: write all of it
                 Err(ChangeError::Missing) => {}
-                result => return result.map(drop),
+                result => return result,
             }
         }
-        durable.change([change]).await.map(drop)
+        store(change).await
     }
 
     /// Applies changes that another node has made to the room's row, and informs the occupants.
@@ -284,6 +305,10 @@ impl MucService {
         });
         let Some(step) = step.flatten() else { return };
         if step.is_replicated() || step.has_room_ended {
+            if step.closed.is_some() {
+                // a write that was reported as failed may have closed the room
+                self.plan_clearing(name);
+            }
             self.carry_out_step(name, step).await;
         } else {
             self.store_room_row(name, &step).await;

@@ -21,6 +21,18 @@ use crate::muc::step::{RoomChange, RoomStep};
 /// The pause before each part, in which the room handles stanzas. This is an unmeasured default.
 const PAUSE: Duration = Duration::from_millis(100);
 
+/// The pause after the store has failed. This is an unmeasured default.
+const RETRY_PAUSE: Duration = Duration::from_secs(5);
+
+/// What is deleted of a room that does not exist.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum Leftovers {
+    /// Not the archive: the room may have ended only on this side of a network split.
+    Rows,
+    /// Also the archive and the vCard.
+    All,
+}
+
 impl MucService {
     /// Whether a room has more members in its own row than it should. They are not moved while the
     /// other side of a network split may be removing them.
@@ -33,16 +45,25 @@ impl MucService {
 
     /// Queues the next part, unless one is waiting.
     pub(super) fn plan_upkeep(&self, name: &BareJid) {
+        self.queue_upkeep(name, PAUSE, Leftovers::Rows);
+    }
+
+    /// Deletes the data of a room that has ended, later and unless it exists again by then.
+    pub(super) fn plan_clearing(&self, name: &BareJid) {
+        self.queue_upkeep(name, RETRY_PAUSE, Leftovers::All);
+    }
+
+    fn queue_upkeep(&self, name: &BareJid, pause: Duration, leftovers: Leftovers) {
         let Some(service) = self.this.upgrade() else { return };
-        if !self.planned_upkeep.lock().insert(name.clone()) {
+        if !self.planned_upkeep.lock().insert((name.clone(), leftovers)) {
             return;
         }
         let name = name.clone();
         spawn(async move {
             loop {
-                sleep(PAUSE).await;
+                sleep(pause).await;
                 let (worker, room) = (Arc::clone(&service), name.clone());
-                let job = async move { worker.keep_up(&room).await };
+                let job = async move { worker.keep_up(&room, leftovers).await };
                 if service.router.account_queues.push(name.as_str(), job).is_ok() {
                     return;
                 }
@@ -50,10 +71,13 @@ impl MucService {
         });
     }
 
-    async fn keep_up(&self, name: &BareJid) {
-        self.planned_upkeep.lock().remove(name);
-        if self.node_of(name) != self.router.me() || self.open_room(name).await.is_err() {
+    async fn keep_up(&self, name: &BareJid, leftovers: Leftovers) {
+        self.planned_upkeep.lock().remove(&(name.clone(), leftovers));
+        if self.node_of(name) != self.router.me() {
             return;
+        }
+        if self.open_room(name).await.is_err() {
+            return self.queue_upkeep(name, RETRY_PAUSE, leftovers);
         }
         if self.room_exists_here(name) {
             let has_departed = self.read_room(name, |state| state.sizes().departed > 0);
@@ -64,10 +88,12 @@ impl MucService {
             if let Some(step) = step {
                 self.carry_out_step(name, step).await;
             }
-        } else if !self.may_room_exist_elsewhere(name)
-            && let Ok(false) = self.clear_some_rows(name).await
-        {
-            self.plan_upkeep(name);
+        } else if !self.may_room_exist_elsewhere(name) {
+            if leftovers == Leftovers::All {
+                self.clear_room_data(name).await;
+            } else if let Ok(false) = self.clear_some_rows(name).await {
+                self.plan_upkeep(name);
+            }
         }
         self.finish_changes(name).await;
     }
@@ -83,7 +109,7 @@ impl MucService {
         if accounts.is_empty() {
             return None;
         }
-        self.store_rows(name, changes).await.ok()?;
+        self.wait_for_store(name, self.store_rows(name, changes)).await.ok()?;
         let rows = self.modules.durable.load(name.as_str()).await.ok()?;
         self.update_room(name, |state| {
             // the occupants keep their affiliations, so they are told nothing

@@ -32,7 +32,7 @@ impl MucService {
         request: &RoomInput,
         vcard: &Bytes,
     ) -> Result<RoomStep, StanzaError> {
-        self.store_vcard(name, vcard).await?;
+        self.wait_for_store(name, self.store_vcard(name, vcard)).await?;
         let step = self.update_room(name, |state| announce_vcard(state, request, vcard));
         step.ok_or_else(|| StanzaCondition::ItemNotFound.into())
     }
@@ -52,11 +52,11 @@ impl MucService {
     ///
     /// Called when a room is removed. Also called before a room is created, because an earlier room
     /// with the same name may have left data behind.
-    pub(super) async fn clear_archive_and_vcard(&self, name: &BareJid) {
-        self.clear_archive(name).await;
+    pub(super) async fn clear_archive_and_vcard(&self, name: &BareJid) -> Result<(), ChangeError> {
+        self.clear_archive(name).await?;
         if !matches!(self.read_vcard(name).await, Ok(None)) {
-            // after a failure, the vCard is deleted when a new room gets this name
-            let _ = self.store_vcard(name, &Bytes::new()).await;
+            self.store_vcard(name, &Bytes::new()).await?;
         }
+        Ok(())
     }
 }
