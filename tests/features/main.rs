@@ -24,6 +24,7 @@ mod pubsub;
 mod push;
 mod released_archives;
 mod room_retractions;
+mod room_rules;
 mod rooms;
 mod roster;
 mod service_discovery;

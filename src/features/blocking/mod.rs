@@ -250,15 +250,20 @@ fn is_of_room(message: &Stanza) -> bool {
     elements.iter().any(|element| element.is("x", MUC_USER))
 }
 
-/// Returns the inviter if the stanza is a mediated invitation to a chat room (XEP-0045 §7.8.2).
+/// Returns the author of an invitation, or of the refusal of one, that a chat room passes on
+/// (XEP-0045 §7.8.2).
 fn inviter(stanza: &Stanza) -> Option<Jid> {
     let is_message = matches!(stanza.kind, Kind::Message(MessageType::Normal));
-    if !is_message || memchr::memmem::find(&stanza.payload, b"invite").is_none() {
+    let has = |word: &[u8]| memchr::memmem::find(&stanza.payload, word).is_some();
+    if !is_message || !(has(b"invite") || has(b"decline")) {
         return None;
     }
     let elements = stanza.elements().ok()?;
     let x = elements.iter().find(|element| element.is("x", MUC_USER))?;
-    Jid::parse(x.find("invite", MUC_USER)?.attribute("from")?).ok()
+    Jid::parse(
+        x.find("invite", MUC_USER).or_else(|| x.find("decline", MUC_USER))?.attribute("from")?,
+    )
+    .ok()
 }
 
 /// The addresses in a request, without duplicates.
@@ -380,7 +385,7 @@ mod tests {
         };
         check("", "<invite from='a@b/c'><reason>x</reason></invite>", Some("a@b/c"));
         check("", "<invite/>", None);
-        check("", "<decline from='a@b'/>", None);
+        check("", "<decline from='a@b'/>", Some("a@b"));
         check(" type='groupchat'", "<invite from='a@b'/>", None);
     }
 

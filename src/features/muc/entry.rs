@@ -12,6 +12,7 @@ use jabiru_xmpp::namespaces::MUC;
 
 use crate::muc::affiliation::{Affiliation, Role};
 use crate::muc::handler::RoomHandler;
+use crate::muc::limits::SETTING_LIMIT;
 use crate::muc::nickname::FoldedNick;
 use crate::muc::options::RoomOptions;
 use crate::muc::rates::Traffic;
@@ -101,16 +102,20 @@ impl RoomHandler<'_> {
         Ok(())
     }
 
-    /// Gives a new room its owner and the configured settings, and locks it. Returns `false` if
-    /// rows have to be stored first.
-    fn create(&mut self, owner: &BareJid) -> Result<bool, StanzaError> {
+    /// Gives a new room its owner, the configured settings and the password in `x`, and locks it.
+    /// Returns `false` if rows have to be stored first.
+    fn create(&mut self, owner: &BareJid, x: &Element) -> Result<bool, StanzaError> {
         let defaults = &self.context.config.defaults;
         let entry = AffiliationEntry::of(Affiliation::Owner);
         let mut changes = vec![
             RoomChange::Affiliation(owner.clone(), Some(entry)),
             RoomChange::Locked(Some(self.seconds())),
         ];
-        let settings = defaults.settings();
+        let mut settings = defaults.settings();
+        if let Some(password) = x.find("password", MUC).map(Element::own_text) {
+            SETTING_LIMIT.check(password.len())?;
+            settings.password = password.into();
+        }
         if settings != self.state.stored.settings {
             changes.push(RoomChange::Settings(settings));
         }
@@ -146,7 +151,7 @@ impl RoomHandler<'_> {
             true => drop(FoldedNick::of_new(address.resource())?),
             false => self.may_enter(&account, &address, x)?,
         }
-        if is_new && !self.create(&account)? {
+        if is_new && !self.create(&account, x)? {
             return Ok(());
         }
         let mut codes = Vec::new();

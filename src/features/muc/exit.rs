@@ -4,7 +4,7 @@ use bytes::Bytes;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::session::SessionRef;
 use jabiru_xml::element::Element;
-use jabiru_xmpp::error::StanzaError;
+use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::kind::{Kind, MessageType, PresenceType};
 use jabiru_xmpp::namespaces::STANZA_ERRORS;
@@ -98,14 +98,14 @@ impl RoomHandler<'_> {
     /// is now, because the client may have resumed its stream on another node.
     ///
     /// If the session is not in the room, the room tells the client so.
-    pub(super) fn handle_probe(&mut self) {
+    pub(super) fn handle_probe(&mut self) -> Result<(), StanzaError> {
         // the probes of clients and of other servers come without a session
         let Some(session_ref) = self.input.session_ref else { return self.answer_probe() };
         let Some(mut occupant) = self.state.occupant_by_jid(&self.from).cloned() else {
             if let Some(address) = self.input.stanza.to.clone() {
                 self.reply(&stanzas::not_in_room(&address, &[110, 332, 333]));
             }
-            return;
+            return Ok(());
         };
         let mut sessions = occupant.sessions.iter_mut();
         let own = sessions
@@ -114,17 +114,19 @@ impl RoomHandler<'_> {
             session.session_ref = Some(session_ref);
             self.apply_change(RoomChange::Occupant(occupant));
         }
+        Ok(())
     }
 
-    /// Answers an occupant's probe with the presence of the probed nickname (§17.3). Others get no
-    /// answer: it would reveal who is in the room.
-    fn answer_probe(&mut self) {
-        let to = self.input.stanza.to.as_ref();
-        let (Some(sender), Some(nick)) =
-            (self.state.occupant_by_jid(&self.from), to.and_then(Jid::resource))
-        else {
-            return;
+    /// Answers an occupant's probe with the presence of the probed nickname (§17.3). Others get the
+    /// same error for any nickname, which does not reveal who is in the room.
+    fn answer_probe(&mut self) -> Result<(), StanzaError> {
+        let Some(sender) = self.state.occupant_by_jid(&self.from) else {
+            return Err(StanzaError::from(StanzaCondition::NotAcceptable)
+                .with_type(ErrorType::Cancel)
+                .with_text("you are not in the room"));
         };
+        let to = self.input.stanza.to.as_ref();
+        let Some(nick) = to.and_then(Jid::resource) else { return Ok(()) };
         let answer = match self.state.occupant_by_nick(nick) {
             Some(probed) => {
                 let view = (self.state.may_see_addresses(sender), probed.address == sender.address);
@@ -136,6 +138,7 @@ impl RoomHandler<'_> {
             }
         };
         self.reply(&Stanza { id: self.input.stanza.id.clone(), ..answer });
+        Ok(())
     }
 
     /// Handles an error that was returned for a stanza from the room. If the error means that the

@@ -180,10 +180,7 @@ impl RoomHandler<'_> {
                 self.handle_unavailable_presence();
                 Ok(())
             }
-            Kind::Presence(PresenceType::Probe) => {
-                self.handle_probe();
-                Ok(())
-            }
+            Kind::Presence(PresenceType::Probe) => self.handle_probe(),
             Kind::Presence(PresenceType::Error) | Kind::Message(MessageType::Error) => {
                 self.handle_delivery_error()
             }

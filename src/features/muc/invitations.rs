@@ -156,7 +156,12 @@ impl RoomHandler<'_> {
             return Err(StanzaCondition::Forbidden.into());
         }
         self.check_rate(Traffic::Message)?;
-        let reason = reason(decline)?;
+        let role = match self.state.occupant_by_jid(&self.from) {
+            Some(occupant) => occupant.role,
+            None => Role::initial(affiliation, self.state.stored.settings.is_moderated),
+        };
+        // the room does not know whom it has invited, so a reason is a private message
+        let reason = reason(decline)?.filter(|_| self.check_private(role).is_ok());
         let to = decline.attribute("to").and_then(|to| Jid::parse(to).ok());
         let to = to.ok_or(StanzaCondition::JidMalformed)?;
         // an invitation may name the inviter by the address in the room

@@ -117,6 +117,10 @@ impl RoomHandler<'_> {
             self.reply_result(Bytes::new());
             return Ok(());
         }
+        // such as a call, or the offer of a file
+        if stanza.kind == Kind::Iq(IqType::Set) {
+            self.check_private(sender.role)?;
+        }
         let Some(recipient) = self.state.occupant_by_nick(nick).cloned() else {
             return match is_request {
                 true => Err(StanzaCondition::ItemNotFound.into()),

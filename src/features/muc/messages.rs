@@ -11,7 +11,7 @@ use jabiru_xmpp::date::utc;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::kind::{Kind, MessageType};
-use jabiru_xmpp::namespaces::{CLIENT, DELAY, MUC_USER, RETRACTION};
+use jabiru_xmpp::namespaces::{CLIENT, DELAY, MUC_USER};
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::muc::affiliation::{Affiliation, Role};
@@ -58,10 +58,15 @@ impl RoomHandler<'_> {
         fan_out::check_message(self.state, stanza)?;
         check_retractions(stanza)?;
         let content = Content::of(stanza);
-        if !self.admit_message(content)? || content == Content::Text && !self.admit_text() {
+        if !self.admit_message(content)? {
             return Ok(());
         }
         let retraction = self.own_retraction(&occupant)?;
+        // the text of a real retraction is for clients that lack retractions; a chain of them is talk
+        let is_exempt = retraction.as_deref().is_some_and(|id| !self.is_retraction(id));
+        if content == Content::Text && !is_exempt && !self.admit_text() {
+            return Ok(());
+        }
         if retraction.is_some() && effect == MessageEffect::Subject {
             return Err(StanzaError::from(StanzaCondition::BadRequest)
                 .with_text("a retraction cannot set the subject"));
@@ -229,14 +234,20 @@ impl RoomHandler<'_> {
         Stanza { payload, to: None, ..message.clone() }.write()
     }
 
-    /// Handles a private message to one occupant.
-    pub(super) fn handle_private_message(&mut self) -> Result<(), StanzaError> {
-        let sender = self.sender()?;
-        let (stanza, options) = (&self.input.stanza, &self.state.home.rows.options);
-        if !options.private_messages.allows(sender.role) {
+    /// Checks that the room lets a user with this role write to single occupants.
+    pub(super) fn check_private(&self, role: Role) -> Result<(), StanzaError> {
+        if !self.state.home.rows.options.private_messages.allows(role) {
             return Err(StanzaError::from(StanzaCondition::Forbidden)
                 .with_text("you may not send private messages in this room"));
         }
+        Ok(())
+    }
+
+    /// Handles a private message to one occupant.
+    pub(super) fn handle_private_message(&mut self) -> Result<(), StanzaError> {
+        let sender = self.sender()?;
+        let stanza = &self.input.stanza;
+        self.check_private(sender.role)?;
         if !self.admit_message(Content::of(stanza))? {
             return Ok(());
         }
@@ -258,9 +269,9 @@ impl RoomHandler<'_> {
 /// What a message is to the people who get it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Content {
-    /// A text, encrypted or not.
+    /// A text, encrypted or not, a subject or a file.
     Text,
-    /// A reaction, a retraction or a subject, with or without a text for clients that lack them.
+    /// A reaction or a retraction without a text.
     Other,
     /// Something that a client sends by itself.
     Signal,
@@ -269,24 +280,34 @@ enum Content {
 impl Content {
     fn of(message: &Stanza) -> Self {
         // most messages are texts, which need not be parsed
-        let payload = &message.payload;
-        if payload.starts_with(b"<body>") && memchr::memmem::find(payload, b"retract").is_none() {
+        if message.payload.starts_with(b"<body>") {
             return Self::Text;
         }
         let elements = message.elements().unwrap_or_default();
-        let has = |is_it: fn(&Element) -> bool| elements.iter().any(is_it);
-        let is_shown = |one: &Element| one.is("subject", CLIENT) || one.is("body", CLIENT);
-        match has(is_user_content) {
-            true if !has(is_retraction) => Self::Text,
-            _ if has(amends_earlier_message) || has(is_shown) => Self::Other,
-            _ => Self::Signal,
+        if elements.iter().any(is_shown) {
+            Self::Text
+        } else if elements.iter().any(amends_earlier_message) {
+            Self::Other
+        } else {
+            Self::Signal
         }
     }
 }
 
-/// Whether an element retracts a message. Clients do not show the body that comes with it.
-fn is_retraction(element: &Element) -> bool {
-    element.is("retract", RETRACTION)
+/// Whether some clients show an element as a message, even without a body.
+fn is_shown(element: &Element) -> bool {
+    const SHOWN: [(&str, &str); 7] = [
+        ("subject", CLIENT),
+        ("html", "http://jabber.org/protocol/xhtml-im"),
+        ("x", "jabber:x:oob"),
+        ("reference", "urn:xmpp:reference:0"),
+        ("file-sharing", "urn:xmpp:sfs:0"),
+        ("geoloc", "http://jabber.org/protocol/geoloc"),
+        ("content", "urn:xmpp:content"),
+    ];
+    is_user_content(element)
+        || element.is("body", CLIENT) && element.elements().next().is_some()
+        || SHOWN.iter().any(|(name, ns)| element.is(name, ns))
 }
 
 /// Whether a message deserves a notification.

@@ -187,6 +187,15 @@ impl RoomHandler<'_> {
         }
     }
 
+    /// Whether the room's message `id` is itself a retraction.
+    pub(super) fn is_retraction(&self, id: &str) -> bool {
+        let mut history = self.state.history.iter().map(|past| &past.message);
+        let message = history.find(|message| has_stanza_id(message, &self.state.jid, id));
+        let message = message.or(self.context.archived_message);
+        let message = message.and_then(|message| Stanza::parse_bytes(message.clone()).ok());
+        message.is_some_and(|message| retracted_id(&message).is_some())
+    }
+
     /// What remains of the message that [`Self::own_retraction`] has found.
     pub(super) fn retracted_by_author(&self) -> Element {
         let own_id = self.input.stanza.id.as_deref();

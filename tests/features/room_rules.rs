@@ -1,0 +1,112 @@
+//! The rules of a room hold on every way into it.
+
+use crate::client::{Client, online};
+use crate::rooms::{between, enter};
+use crate::support::Nodes;
+
+const MUC: &str = "http://jabber.org/protocol/muc";
+const HALL: &str = "hall@conference.localhost";
+
+fn start(config: &str) -> (Nodes, [Client; 2]) {
+    let nodes = Nodes::start_with(1, config);
+    let clients = ["ann", "bob"].map(|user| {
+        nodes.account(user, "secret");
+        online(&nodes.list[0], user, "r")
+    });
+    (nodes, clients)
+}
+
+fn configure(owner: &mut Client, room: &str, name: &str, value: &str) {
+    let field = format!("<field var='muc#roomconfig_{name}'><value>{value}</value></field>");
+    let form = format!("<x xmlns='jabber:x:data' type='submit'>{field}</x>");
+    owner.succeed("set", room, &format!("<query xmlns='{MUC}#owner'>{form}</query>"));
+}
+
+/// Sends a stanza to `room`, and returns all that the room sends back for it.
+fn answer_to(client: &mut Client, room: &str, stanza: &str) -> String {
+    let ping = "<ping xmlns='urn:xmpp:ping'/>";
+    client.request("get", room, ping);
+    client.received.clear();
+    client.send(stanza);
+    client.request("get", room, ping);
+    std::mem::take(&mut client.received)
+}
+
+fn try_to_enter(client: &mut Client, room: &str, nick: &str, inside: &str) -> String {
+    let presence = format!("<presence to='{room}/{nick}'><x xmlns='{MUC}'>{inside}</x></presence>");
+    answer_to(client, room, &presence)
+}
+
+#[test]
+fn room_has_the_password_of_the_presence_that_creates_it() {
+    let (_nodes, [mut ann, mut bob]) = start("[muc.defaults]\npersistent = true\n");
+    let password = "<password>rose</password>";
+    assert!(try_to_enter(&mut ann, HALL, "Ann", password).contains("code='201'"));
+    configure(&mut ann, HALL, "roomname", "Hall");
+    answer_to(&mut ann, HALL, &format!("<presence to='{HALL}/Ann' type='unavailable'/>"));
+    assert!(try_to_enter(&mut bob, HALL, "Bob", "").contains("<not-authorized"));
+    assert!(try_to_enter(&mut bob, HALL, "Bob", password).contains("code='110'"));
+}
+
+#[test]
+fn probe_from_outside_gets_the_same_error_for_any_nickname() {
+    let (_nodes, [mut ann, mut bob]) = start("");
+    enter(&mut ann, HALL, "Ann");
+    let [present, absent] = ["Ann", "Eve"].map(|nick| {
+        let probe = format!("<presence to='{HALL}/{nick}' type='probe'/>");
+        answer_to(&mut bob, HALL, &probe).replace(nick, "")
+    });
+    assert!(present.contains("<not-acceptable"), "{present}");
+    assert_eq!(present, absent);
+}
+
+#[test]
+fn slow_mode_holds_back_all_that_clients_show_but_no_real_retraction() {
+    let (_nodes, [mut ann, mut bob]) = start("");
+    enter(&mut ann, HALL, "Ann");
+    configure(&mut ann, HALL, "slow_mode_duration", "600");
+    enter(&mut bob, HALL, "Bob");
+    let mut say = |payload: &str| {
+        let message = format!("<message to='{HALL}' type='groupchat' id='m'>{payload}</message>");
+        answer_to(&mut bob, HALL, &message)
+    };
+    let retract =
+        |id: &str| format!("<retract xmlns='urn:xmpp:message-retract:1' id='{id}'/><body>x</body>");
+    let retraction_of = |said: String| {
+        let id = said.split_once("<stanza-id").and_then(|(_, rest)| between(rest, " id='", "'"));
+        retract(id.expect("the room has sent the message on"))
+    };
+    let real = retraction_of(say("<body>first</body>"));
+    let chained = retraction_of(say(&real));
+    for payload in [
+        retract("made-up").as_str(),
+        &real,
+        &chained,
+        "<html xmlns='http://jabber.org/protocol/xhtml-im'>\
+         <body xmlns='http://www.w3.org/1999/xhtml'>x</body></html>",
+        "<x xmlns='jabber:x:oob'><url>https://example.org/x.png</url></x>",
+        "<subject>x</subject><thread>t</thread>",
+    ] {
+        assert!(say(payload).contains("<policy-violation"), "{payload}");
+    }
+}
+
+#[test]
+fn declines_and_requests_are_no_way_around_a_block_or_a_ban_on_private_messages() {
+    let (_nodes, [mut ann, mut bob]) = start("");
+    enter(&mut ann, HALL, "Ann");
+    configure(&mut ann, HALL, "allowpm", "none");
+    enter(&mut bob, HALL, "Bob");
+    let mut decline = |ann: &mut Client| {
+        let decline = format!("<decline to='{HALL}/Ann'><reason>psst</reason></decline>");
+        bob.send(&format!("<message to='{HALL}'><x xmlns='{MUC}#user'>{decline}</x></message>"));
+        bob.send(&format!("<message to='{HALL}' type='groupchat'><body>end</body></message>"));
+        ann.read_until("<body>end")
+    };
+    let heard = decline(&mut ann);
+    assert!(heard.contains("<decline") && !heard.contains("psst"), "{heard}");
+    ann.succeed("set", "", "<block xmlns='urn:xmpp:blocking'><item jid='bob@localhost'/></block>");
+    assert!(!decline(&mut ann).contains("<decline"));
+    let call = "<jingle xmlns='urn:xmpp:jingle:1' action='session-initiate' sid='c'/>";
+    bob.fail("set", &format!("{HALL}/Ann"), call, "forbidden");
+}
