@@ -110,3 +110,33 @@ fn declines_and_requests_are_no_way_around_a_block_or_a_ban_on_private_messages(
     let call = "<jingle xmlns='urn:xmpp:jingle:1' action='session-initiate' sid='c'/>";
     bob.fail("set", &format!("{HALL}/Ann"), call, "forbidden");
 }
+
+#[test]
+fn room_counts_for_its_creator_and_not_for_its_owner() {
+    let (mut nodes, [mut ann, mut bob]) = start("[muc]\nrooms_per_account_max = 2\n");
+    let room = |name: &str| format!("{name}@conference.localhost");
+    let creates = |client: &mut Client, name: &str| {
+        let answer = try_to_enter(client, &room(name), "Creator", "");
+        assert!(
+            answer.contains("code='201'") || answer.contains("<resource-constraint"),
+            "{answer}"
+        );
+        answer.contains("code='201'")
+    };
+    for (name, is_persistent) in [("lasting", "1"), ("brief", "0")] {
+        assert!(creates(&mut ann, name));
+        let items = "<item jid='bob@localhost' affiliation='owner'/>\
+                     <item jid='ann@localhost' affiliation='none'/>";
+        ann.succeed("set", &room(name), &format!("<query xmlns='{MUC}#admin'>{items}</query>"));
+        configure(&mut bob, &room(name), "persistentroom", is_persistent);
+    }
+    assert!(!creates(&mut ann, "third"));
+    assert!(creates(&mut bob, "own"));
+    nodes.list[0].kill();
+    nodes.list[0].start();
+    let mut ann = online(&nodes.list[0], "ann", "r");
+    assert!(creates(&mut ann, "second") && !creates(&mut ann, "third"));
+    nodes.list[0].jabiru(&["room", "close", &room("lasting")], "");
+    nodes.list[0].jabiru(&["room", "create", &room("lasting")], "");
+    assert!(creates(&mut ann, "third"), "another room of the same name does not count");
+}

@@ -27,8 +27,8 @@ pub struct Config {
     /// occupants and no history is only on disk, and does not count. At this limit, creating a room
     /// fails with `resource-constraint`.
     pub rooms_max: usize,
-    /// The maximum number of rooms that one account may own on each home node. In a whole cluster,
-    /// the account can therefore own more. Persistent rooms count even while they are empty. At
+    /// The maximum number of rooms that one account may create on each home node. In a whole
+    /// cluster, it can therefore have more. Persistent rooms count even while they are empty. At
     /// this limit, creating a room fails with `resource-constraint`.
     pub rooms_per_account_max: usize,
     /// The maximum number of messages in a room's history, which users receive when they enter. The

@@ -47,6 +47,8 @@ pub(super) struct HomeState {
     pub(super) use_recorded_at: u64,
     /// Whether a change waits for the store while other stanzas pass it.
     pub(super) awaits_store: bool,
+    /// The account that has created the room at this node, or is creating it.
+    pub(super) creator: Option<BareJid>,
 }
 
 impl PartialEq for HomeState {

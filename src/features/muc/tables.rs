@@ -50,6 +50,12 @@ pub const INDEXED: OwnerTable<(), u64> =
 pub const LAST_USE: OwnerTable<(), u64> =
     OwnerTable::of_accounts(83, "last use of rooms").with_backup(BackupPolicy::Excluded);
 
+/// For each account, the persistent rooms that it has created. It may name too many.
+pub const CREATED_ROOMS: OwnerTable<BareJid, ()> = OwnerTable::of_accounts(84, "created rooms");
+
+/// The hash of the account that has created a persistent room, which so keeps no name of it.
+pub const CREATOR: OwnerTable<(), u64> = OwnerTable::of_accounts(85, "creators of rooms");
+
 pub(crate) const ROOM_TABLES: &[TableSchema] = &[
     MEMBERS.schema(),
     REGISTRATIONS.schema(),
@@ -62,6 +68,8 @@ pub(crate) const ROOM_TABLES: &[TableSchema] = &[
     REMOTE_ROOMS.schema(),
     INDEXED.schema(),
     LAST_USE.schema(),
+    CREATED_ROOMS.schema(),
+    CREATOR.schema(),
 ];
 
 /// A kind of row whose number is in [`DETAILS`]. The entry exists from the first such row on. The

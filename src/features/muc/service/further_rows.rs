@@ -23,8 +23,8 @@ use crate::muc::state::RoomState;
 use crate::muc::step::{RoomOutput, RoomStep};
 use crate::muc::step_stanzas::StepStanzas;
 use crate::muc::tables::{
-    Counted, DETAILS, FORMER_OWNERS, HATS, INDEXED, LAST_USE, MEMBERS, NICKS, REGISTRATIONS,
-    WORN_HATS,
+    CREATOR, Counted, DETAILS, FORMER_OWNERS, HATS, INDEXED, LAST_USE, MEMBERS, NICKS,
+    REGISTRATIONS, WORN_HATS,
 };
 
 /// The maximum number of rows that are written, or deleted, in one change.
@@ -194,7 +194,7 @@ impl MucService {
     /// Deletes some rows of a room that has ended. Returns whether none are left.
     pub(super) async fn clear_some_rows(&self, name: &BareJid) -> Result<bool, ChangeError> {
         let (rows, mut removals) = (self.modules.durable.load(name.as_str()).await?, Vec::new());
-        for table in [&INDEXED, &LAST_USE] {
+        for table in [&INDEXED, &LAST_USE, &CREATOR] {
             let is_stored = has_tables(&self.modules) && rows.get(table, &())?.is_some();
             removals.extend(is_stored.then(|| table.remove(name.as_str(), &())));
         }

@@ -23,8 +23,8 @@ mod operator_requests;
 mod passing;
 mod planned_writes;
 mod remote_rooms;
+mod room_limits;
 mod room_rows;
-mod stored_room_counts;
 mod upkeep;
 mod vcard;
 
@@ -58,7 +58,7 @@ use jabiru_util::account_queues::AccountQueueFull;
 use jabiru_util::flow_order::{FlowGuard, FlowOrder};
 use jabiru_util::log_rate_limiter::LogRateLimiter;
 use jabiru_util::supervision::spawn;
-use jabiru_util::{debug, info, warn};
+use jabiru_util::{debug, info};
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{Kind, MessageType, PresenceType};
@@ -67,7 +67,6 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::muc::actions;
-use crate::muc::affiliation::Affiliation;
 use crate::muc::config::Config;
 use crate::muc::handler::{Origin, RoomContext, RoomInput};
 use crate::muc::metrics;
@@ -78,7 +77,7 @@ use crate::muc::service::absent_members::{WAKE, Wakes};
 use crate::muc::service::archive::ArchiveReadLimits;
 use crate::muc::service::inherited_wakes::RecentLosses;
 use crate::muc::service::occupant_delivery::RoomEffect;
-use crate::muc::service::stored_room_counts::{RoomCount, StoredRoomCounts};
+use crate::muc::service::room_limits::limit_error;
 use crate::muc::stanzas::error_by;
 use crate::muc::state::RoomState;
 use crate::muc::step::{RoomRowAction, RoomStep};
@@ -119,8 +118,7 @@ pub struct MucService {
     /// The cluster members after their last change, or `None` before the first.
     members: Mutex<Option<Arc<ClusterMembers>>>,
     archive_read_limits: ArchiveReadLimits,
-    stored_room_counts: StoredRoomCounts,
-    /// Rate-limits the warning that no more rooms can be created.
+    /// Rate-limits the warning that no more rooms can be created. Held while rooms are counted.
     rooms_max_warning: Mutex<LogRateLimiter>,
     wakes: Wakes,
     recent_losses: RecentLosses,
@@ -171,7 +169,6 @@ impl MucService {
             resent_routes: Arc::default(),
             members: Mutex::default(),
             archive_read_limits: ArchiveReadLimits::default(),
-            stored_room_counts: StoredRoomCounts::default(),
             rooms_max_warning: Mutex::default(),
             wakes: Wakes::default(),
             recent_losses: RecentLosses::default(),
@@ -442,7 +439,7 @@ impl MucService {
             if self.awaits_store(name) {
                 return Err(unavailable());
             }
-            creation_error = self.room_creation_error(name, &input.stanza);
+            creation_error = self.room_creation_error(name, &input.stanza).await;
             let is_closed = self.read_room(name, |state| state.closed.is_some()) == Some(true);
             // the rows of a room that is only out of reach must stay
             if creation_error.is_none() && (is_admin || !is_closed) {
@@ -560,6 +557,9 @@ impl MucService {
             if step.is_replicated() {
                 self.record_use(state);
             }
+            if !state.exists() {
+                state.home.creator = None;
+            }
             let is_written = step.row_action == RoomRowAction::Write;
             if state.sizes().departed > 0 || is_written && self.has_surplus_members(state) {
                 self.plan_upkeep(name);
@@ -593,7 +593,7 @@ impl MucService {
 
     /// Returns the error to send if the sender of `stanza` may not create the room `name`, or
     /// `None` if creation is allowed.
-    fn room_creation_error(&self, name: &BareJid, stanza: &Stanza) -> Option<StanzaError> {
+    async fn room_creation_error(&self, name: &BareJid, stanza: &Stanza) -> Option<StanzaError> {
         let from = stanza.from.as_ref()?;
         let (config, account) = (self.config_of(name), from.bare());
         let is_local = self.modules.serves(from.domain()) && self.config_of(&account).enabled;
@@ -605,60 +605,12 @@ impl MucService {
         if is_guest(from.as_str()) {
             return Some(StanzaCondition::NotAllowed.into());
         }
-        let limit_error = |text| {
-            StanzaError::from(StanzaCondition::ResourceConstraint)
-                .with_type(ErrorType::Wait)
-                .with_text(text)
-        };
         if self.may_room_exist_elsewhere(name) {
             return Some(limit_error(
                 "the room cannot be created now: a cluster node does not answer; try again in a minute",
             ));
         }
-        let RoomCount { total, owned } = self.count_rooms(&account);
-        if total >= config.rooms_max {
-            let mut warning = self.rooms_max_warning.lock();
-            if let Some(refused) = warning.record_event() {
-                warn!(
-                    rooms = total,
-                    refused,
-                    "no more chat rooms can be created on this node: close some, or raise muc.rooms_max"
-                );
-            }
-            return Some(limit_error("there are too many rooms"));
-        }
-        (owned >= config.rooms_per_account_max).then(|| limit_error("you own too many rooms"))
-    }
-
-    /// Counts rooms for the limits on room creation. Both counts cover only the rooms whose home
-    /// node is this node:
-    ///
-    /// - `total`: the rooms in memory, of any owner.
-    /// - `owned`: the rooms that list `account` as an owner, including those that are only on disk.
-    ///
-    /// A room can also list a whole domain as an owner, but `owned` ignores those entries.
-    /// Otherwise one user could give many rooms to a domain, and no account in that domain could
-    /// create a room.
-    fn count_rooms(&self, account: &BareJid) -> RoomCount {
-        self.update_stored_room_counts();
-        let (mut temporary, mut persistent) = (RoomCount::default(), RoomCount::default());
-        self.replicas.for_each(|state| {
-            if state.exists() {
-                let stored = &state.stored;
-                let count =
-                    if stored.settings.is_persistent { &mut persistent } else { &mut temporary };
-                let entry = stored.affiliations.get(account);
-                let is_owner = entry.is_some_and(|entry| entry.affiliation == Affiliation::Owner);
-                count.total += 1;
-                count.owned += usize::from(is_owner);
-            }
-        });
-        // the count of stored rooms includes those in memory, but is incomplete right after a start
-        let stored = self.stored_room_counts.count(account);
-        RoomCount {
-            total: temporary.total + persistent.total,
-            owned: temporary.owned + persistent.owned.max(stored.owned),
-        }
+        Box::pin(self.count_for(name, &account)).await.err()
     }
 
     /// The key for computing occupant ids (XEP-0421). It is derived from the cluster's secret, so

@@ -277,7 +277,6 @@ impl MucService {
         rows.push(ROOMS.put(room.as_str(), &(), &stored.encode().into()));
         self.clear_for_creation(room).await?;
         self.modules.durable.change(rows).await?;
-        self.stored_room_counts.record(room, Some(&stored));
         self.update_index(room, owner.into_iter().collect(), Vec::new()).await;
         info!(%room, "room created by an operator");
         Ok(())

@@ -5,7 +5,7 @@
 use jabiru_store::change::ChangeError;
 use jabiru_util::warn;
 use jabiru_xmpp::error::StanzaError;
-use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::jid::{BareJid, Jid};
 
 use crate::muc::handler::{Origin, RoomContext, RoomInput};
 use crate::muc::service::MucService;
@@ -21,6 +21,13 @@ impl MucService {
         context: RoomContext<'_>,
         mut planned: RoomStep,
     ) -> Result<RoomStep, StanzaError> {
+        if planned.planned_room.is_some()
+            && self.read_room(name, |state| state.stored.settings.is_persistent) == Some(false)
+        {
+            let sender = input.stanza.from.as_ref().filter(|_| origin == Origin::User);
+            let record = self.record_creator(name, sender.map(Jid::bare));
+            planned.row_changes.extend(self.wait_for_store(name, record).await?);
+        }
         let stored = self.wait_for_store(name, self.store_planned(name, &mut planned)).await;
         stored
             .inspect_err(|error| warn!(%error, room = %name, "cannot store a change of a room"))?;

@@ -185,7 +185,6 @@ impl MucService {
             Some(room) => RowContent::Room { room, before: step.row_before.as_ref() },
             None => RowContent::Ended(step.closed.as_ref()),
         };
-        self.stored_room_counts.record(name, written.as_ref());
         if !step.is_row_stored
             && let Err(error) = self.write_room_row(name, content, Vec::new()).await
         {

@@ -33,7 +33,9 @@ use crate::muc::state::RoomState;
 use crate::muc::step::{
     HistoryRequest, RemovedOccupant, RoomChange, RoomOutput, RoomRecipients, RoomStep,
 };
-use crate::muc::tables::{Detail, FormerOwner, Hat, NickHolder, Registration, WornHats};
+use crate::muc::tables::{
+    CREATED_ROOMS, Detail, FormerOwner, Hat, NickHolder, Registration, WornHats,
+};
 
 const NODE: NodeId = NodeId { generation: 300, random: 2 };
 const MESSAGE: Bytes = Bytes::from_static(b"<message/>");
@@ -225,6 +227,8 @@ fn formats_of_groups_are_stable() {
     check_postcard(&mut wire_format, "a holder", &NickHolder(account.clone()));
     wire_format.check_encoding("the key of a nickname", &FoldedNick::of("Romeo").key());
     check_postcard(&mut wire_format, "a detail", &Detail("300".into()));
+    let created = CREATED_ROOMS.put(account.as_str(), &room(), &());
+    wire_format.check_encoding("the key of a created room", created.stored_key());
     check_postcard(&mut wire_format, "a hat", &hat);
     check_postcard(&mut wire_format, "worn hats", &WornHats(vec![300, 7]));
     check_postcard(&mut wire_format, "a former owner", &former);
