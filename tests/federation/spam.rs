@@ -193,3 +193,30 @@ fn links_in_group_messages_come_only_from_rooms_that_were_entered() {
     romeo.send(&link("news"));
     assert!(!juliet.read_until("www.news.example").contains("spam"));
 }
+
+#[test]
+fn links_arrive_from_an_archive_that_was_asked_for_them() {
+    let rules = "[abuse]\nlinks = false\n";
+    let services = start(vec![Plan::new(A).nodes(2).add_config(rules), Plan::new(B)]);
+    let mut juliet = Person::online(&services[0], 1, "juliet");
+    let mut romeo = Person::online(&services[1], 0, "romeo");
+    // Romeo's client stands for the room
+    let [to, room] = [&juliet, &romeo].map(|person| format!("{}/phone", person.jid));
+    let result = |to: &str, id: &str, more: &str| {
+        format!(
+            "<message to='{to}' id='{id}'><result xmlns='urn:xmpp:mam:2' id='1'>\
+             <forwarded xmlns='urn:xmpp:forward:0'><message xmlns='jabber:client'>\
+             <body>www.{id}.example</body></message></forwarded></result>{more}</message>"
+        )
+    };
+    for to in [&to, &format!("{to}-that-is-away")] {
+        romeo.send(&result(to, "spam", ""));
+        romeo.read_until("<policy-violation");
+    }
+    juliet.send(&format!("<iq type='set' to='{room}' id='q'><query xmlns='urn:xmpp:mam:2'/></iq>"));
+    juliet.send(&format!("<iq type='get' to='{B}' id='p'><ping xmlns='urn:xmpp:ping'/></iq>"));
+    juliet.read_until("id='p'");
+    romeo.send(&result(&to, "spam", "<body>hi</body>"));
+    romeo.send(&result(&to, "news", ""));
+    assert!(!juliet.read_until("www.news.example").contains("spam"));
+}

@@ -14,6 +14,7 @@ mod content;
 mod metrics;
 pub mod reporting;
 pub mod reports;
+mod requested;
 pub mod rules;
 mod spammer_file;
 mod spammer_lists;
@@ -108,6 +109,7 @@ pub struct AbuseFilter {
     spammers: Spammers,
     strangers: StrangerLimits,
     contacted: ContactedAddresses,
+    queried: requested::QueriedArchives,
     rules: RwLock<Arc<AbuseRules>>,
     by_domain: PerDomain<StrangerRules>,
     /// Whether any domain forbids strangers to send links or files.
@@ -263,6 +265,7 @@ impl AbuseFilter {
             spammers: Spammers::default(),
             strangers: StrangerLimits::new(Instant::now()),
             contacted,
+            queried: requested::QueriedArchives::default(),
             rules: RwLock::new(AbuseRules::new(by_domain.general().config.clone(), &local)),
             by_domain,
             forbids_content: AtomicBool::default(),
@@ -338,7 +341,10 @@ impl AbuseFilter {
         if is_for_room {
             return self.check_invitations(stanza, from, to);
         }
-        if !rules.config.limits_strangers() || matches!(stanza.kind, Kind::Iq(_)) {
+        if !rules.config.limits_strangers()
+            || matches!(stanza.kind, Kind::Iq(_))
+            || self.is_archive_result_for_session(stanza, to)
+        {
             return AbuseVerdict::Pass;
         }
         let checked = CheckedStanza { stanza, from, to, is_recipient_local: true };
@@ -365,6 +371,10 @@ impl AbuseFilter {
             Kind::Message(MessageType::Error) => return AbuseVerdict::Pass,
             Kind::Message(kind) => (true, kind != MessageType::Groupchat),
             Kind::Presence(PresenceType::Subscribe) => (false, true),
+            Kind::Iq(IqType::Set) if sender.config.forbids_content() => {
+                self.note_request(stanza, from, to);
+                return AbuseVerdict::Pass;
+            }
             _ => return AbuseVerdict::Pass,
         };
         if self.local.conferences.contains(to.domain()) {
@@ -395,12 +405,14 @@ impl AbuseFilter {
 
     /// Decides whether a message or directed presence may be written to a session of this node.
     ///
-    /// Presence and messages of type `groupchat` pass the other checks, because a room is a stranger
-    /// to its occupants. Only the session's node knows whether the session has entered such a room.
+    /// Presence, messages of type `groupchat` and results from archives pass the other checks, because
+    /// a room is a stranger to its occupants. Only the session's node knows
+    /// whether the session has entered such a room, or has asked for its archive.
     pub fn check_for_session(&self, session: SessionNumber, bytes: &Bytes) -> AbuseVerdict {
         if !self.forbids_content.load(Ordering::Acquire)
             || !bytes.starts_with(b"<presence")
                 && memchr::memmem::find(bytes, b"groupchat").is_none()
+                && !requested::names_archive(bytes)
         {
             return AbuseVerdict::Pass;
         }
@@ -409,7 +421,7 @@ impl AbuseFilter {
                 stanza.kind,
                 Kind::Message(MessageType::Groupchat)
                     | Kind::Presence(PresenceType::Available | PresenceType::Unavailable)
-            )
+            ) || requested::may_be_archive_result(stanza)
         });
         let (Some(stanza), Some(session)) = (stanza, self.tables.sessions.local(session)) else {
             return AbuseVerdict::Pass;
@@ -426,7 +438,10 @@ impl AbuseFilter {
                     .iter()
                     .any(|to| to.bare_str() == from.bare_str())
         };
-        if self.limits_between(from, to).is_none() || has_entered() {
+        if self.limits_between(from, to).is_none()
+            || has_entered()
+            || requested::may_be_archive_result(&stanza) && self.queried.contains(to, from)
+        {
             return AbuseVerdict::Pass;
         }
         let elements = stanza.elements().unwrap_or_default();
