@@ -34,6 +34,7 @@ use jabiru_session_manager::offline_copies::{CopyStage, MessageToCopy, OfflineCo
 use jabiru_session_manager::offline_rules::{OfflineDecision, decide_offline};
 use jabiru_session_manager::session::{
     BoundSession, CARBONS, CONTINUED, DISCONNECTED, SessionNumber, SessionRef, SessionWriteError,
+    may_wake,
 };
 use jabiru_session_manager::session_mirror::written_attribute;
 use jabiru_session_manager::sessions::{SessionEntries, bound_at};
@@ -269,7 +270,7 @@ impl Resumption {
         let (mut only_here, mut pending) = (Vec::new(), PendingOfflineCopies::new());
         for item in uncertain.items_mut().chain(&mut waiting) {
             let copy = self.prepare_offline_copy(session, item, is_alone);
-            if copy.is_none() && item.bytes.starts_with(b"<message") {
+            if copy.is_none() && may_wake(&item.bytes) {
                 only_here.push(item.bytes.clone());
             }
             pending.extend(copy);

@@ -22,6 +22,7 @@ use jabiru_net::outbox::{HoldRule, Outbox, OutboxError, OutboxItem};
 use jabiru_store::row_owners::AccountIncarnation;
 use jabiru_xmpp::error::{StreamCondition, StreamError};
 use jabiru_xmpp::jid::{FullJid, Jid};
+use jabiru_xmpp::namespaces::JINGLE;
 use jabiru_xmpp::stanza::{Stanza, is_stanza};
 use parking_lot::{Mutex, MutexGuard};
 
@@ -471,7 +472,7 @@ impl BoundSession {
             let full = self.check_overflow(Err(OutboxError::Full(OutboxItem { bytes, token })));
             return full.map(|()| SessionWriteOutcome::Written);
         }
-        let unread = (is_disconnected && bytes.starts_with(b"<message")).then(|| bytes.clone());
+        let unread = (is_disconnected && may_wake(&bytes)).then(|| bytes.clone());
         self.push(OutboxItem { bytes, token }, dedup_id)?;
         // record the id only after the outbox has accepted the message. A refused message is sent
         // again, and must not count as a duplicate then.
@@ -744,6 +745,12 @@ pub fn keep_latest_presence(items: &mut Vec<OutboxItem<DeliveryToken>>) {
         }
     }
     items.reverse();
+}
+
+/// Whether a stanza may be a reason to wake a disconnected client: a message, or a call's request.
+pub fn may_wake(stanza: &[u8]) -> bool {
+    stanza.starts_with(b"<message")
+        || is_iq_set(stanza) && memchr::memmem::find(stanza, JINGLE.as_bytes()).is_some()
 }
 
 /// Whether a stanza that this server has written is an IQ of the type `set`, such as a roster push.

@@ -11,7 +11,7 @@ pub enum SessionWriteOutcome {
     /// The stanza is queued for the client. Presence and chat states may be held back while the
     /// client is inactive (XEP-0352).
     Written,
-    /// The stanza is a message, and is queued until the disconnected client resumes its session.
+    /// The stanza is a message or a call, and is queued until the disconnected client resumes.
     /// Contains a copy of the message, which the caller reports to extensions such as push
     /// notifications.
     AwaitsResumption(Bytes),

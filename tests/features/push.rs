@@ -2,6 +2,7 @@
 //! that it has named. This service is a component at any node.
 
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use crate::client::{Client, log_in, online, wait_for_sessions};
 use crate::rooms::{between, enter};
@@ -284,4 +285,36 @@ fn disconnected_client_is_notified_while_another_reads() {
     });
     romeo.send_chat("juliet@localhost", "four");
     service.wait_for_counts(&[("desk", 1), ("phone", 3), ("tablet", 2)]);
+}
+
+#[test]
+fn calls_do_not_wait_for_the_pause_between_notifications() {
+    let nodes = Nodes::start_with(1, CONFIG);
+    nodes.account("romeo", "secret");
+    nodes.account("juliet", "secret");
+    let node = &nodes.list[0];
+    let mut service = Service::at(node);
+    let mut romeo = online(node, "romeo", "garden");
+    let mut phone = log_in_resumable(node, "phone");
+    phone.send("<presence to='romeo@localhost/garden'/>");
+    phone.succeed("set", "", &enable("n"));
+    drop(phone);
+    romeo.send_chat("juliet@localhost", "Art thou there?");
+    service.wait_for_counts(&[("n", 1)]);
+    let [propose, retract] = ["propose", "retract"].map(|name| {
+        let call = format!("<{name} xmlns='urn:xmpp:jingle-message:0' id='c'/>");
+        format!("<message to='juliet@localhost' type='chat'>{call}</message>")
+    });
+    let request = "<iq type='set' id='j' to='juliet@localhost/phone'>\
+                   <jingle xmlns='urn:xmpp:jingle:1' action='session-initiate' sid='c'/></iq>";
+    let begun = Instant::now();
+    for (count, call) in (2..).zip([propose.as_str(), &retract, request].repeat(2)) {
+        romeo.send(call);
+        service.wait_for_counts(&[("n", count)]);
+    }
+    // the next notification of a text is a minute away
+    romeo.send_chat("juliet@localhost", "Speak again");
+    romeo.send(&propose);
+    service.wait_for_counts(&[("n", 9)]);
+    assert!(begun.elapsed() < Duration::from_secs(45), "{:?}", begun.elapsed());
 }

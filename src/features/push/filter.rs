@@ -2,29 +2,55 @@
 //! notifications and read markers do not. No I/O.
 
 use jabiru_router::archive::content::is_user_content;
-use jabiru_xmpp::kind::{Kind, MessageType};
-use jabiru_xmpp::namespaces::{CARBONS, CLIENT, FORWARD};
+use jabiru_xml::element::Element;
+use jabiru_xmpp::kind::{IqType, Kind, MessageType};
+use jabiru_xmpp::namespaces::{CALLS, CARBONS, CLIENT, FORWARD, JINGLE};
 use jabiru_xmpp::stanza::Stanza;
 
-/// Whether the user should be notified of this message. A carbon copy (XEP-0280) is judged by the
-/// original message that it contains. Returns false for copies of messages that the account itself
-/// has sent.
-pub(super) fn is_worth_push(message: &Stanza) -> bool {
-    let Kind::Message(MessageType::Chat | MessageType::Normal | MessageType::Groupchat) =
-        message.kind
-    else {
-        return false;
-    };
-    let elements = message.elements().unwrap_or_default();
-    match elements.iter().find(|element| element.ns == CARBONS && element.name != "private") {
-        Some(copy) => {
-            let original = copy.find("forwarded", FORWARD);
-            let original = original.and_then(|forwarded| forwarded.find("message", CLIENT));
-            copy.name == "received"
-                && original.is_some_and(|message| message.elements().any(is_user_content))
+/// How soon a client has to hear of a stanza.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Urgency {
+    /// It may share a later notification.
+    Message,
+    /// The phone has to ring, or to stop ringing.
+    Call,
+}
+
+/// Returns `None` if the user should not be notified of this stanza. A carbon copy (XEP-0280) is
+/// judged by the original message that it contains. Of what the account itself has sent, only the
+/// answer to a call counts.
+pub(super) fn urgency_of(stanza: &Stanza) -> Option<Urgency> {
+    let elements = stanza.elements().unwrap_or_default();
+    match stanza.kind {
+        Kind::Message(MessageType::Chat | MessageType::Normal) => {}
+        Kind::Message(MessageType::Groupchat) => {
+            return elements.iter().any(is_user_content).then_some(Urgency::Message);
         }
-        None => elements.iter().any(is_user_content),
+        Kind::Iq(IqType::Set) => {
+            let jingle = elements.iter().find(|one| one.is("jingle", JINGLE))?;
+            return Some(match jingle.attribute("action") {
+                Some("session-initiate" | "session-terminate") => Urgency::Call,
+                // a call has many of these, which must not delay its end
+                _ => Urgency::Message,
+            });
+        }
+        _ => return None,
     }
+    let Some(copy) = elements.iter().find(|one| one.ns == CARBONS && one.name != "private") else {
+        return elements.iter().filter_map(urgency_of_received).max();
+    };
+    let mut original = copy.find("forwarded", FORWARD)?.find("message", CLIENT)?.elements();
+    if copy.name == "received" {
+        return original.filter_map(urgency_of_received).max();
+    }
+    original.any(|one| one.is("proceed", CALLS) || one.is("reject", CALLS)).then_some(Urgency::Call)
+}
+
+fn urgency_of_received(element: &Element) -> Option<Urgency> {
+    if element.is("propose", CALLS) || element.is("retract", CALLS) {
+        return Some(Urgency::Call);
+    }
+    is_user_content(element).then_some(Urgency::Message)
 }
 
 #[cfg(test)]
@@ -37,7 +63,7 @@ mod tests {
     fn check(kind: MessageType, payload: &str, expected: bool) {
         let payload = bytes::Bytes::from(payload.to_owned());
         let message = Stanza::new(Kind::Message(kind), None, None, payload);
-        assert_eq!(is_worth_push(&message), expected, "{kind:?}: {:?}", message.payload);
+        assert_eq!(urgency_of(&message).is_some(), expected, "{kind:?}: {:?}", message.payload);
     }
 
     #[test]
@@ -71,7 +97,7 @@ mod tests {
     #[test]
     fn calls_and_invitations_are_worth_a_push() {
         check(Chat, "<propose xmlns='urn:xmpp:jingle-message:0' id='1'/>", true);
-        check(Chat, "<retract xmlns='urn:xmpp:jingle-message:0' id='1'/>", false);
+        check(Chat, "<retract xmlns='urn:xmpp:jingle-message:0' id='1'/>", true);
         check(Normal, "<x xmlns='jabber:x:conference' jid='a@b'/>", true);
         let muc = "http://jabber.org/protocol/muc#user";
         check(Normal, &format!("<x xmlns='{muc}'><invite from='a@b'/></x>"), true);
@@ -88,6 +114,7 @@ mod tests {
         };
         check(Chat, &copy("received", "<body>hi</body>"), true);
         check(Chat, &copy("received", "<thread>1</thread>"), false);
+        check(Chat, &copy("sent", "<proceed xmlns='urn:xmpp:jingle-message:0' id='1'/>"), true);
         check(Chat, &copy("sent", "<body>hi</body>"), false);
         check(Chat, "<body>hi</body><private xmlns='urn:xmpp:carbons:2'/>", true);
     }

@@ -21,7 +21,7 @@ use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use crate::push::filter::is_worth_push;
+use crate::push::filter::{Urgency, urgency_of};
 use crate::push::metrics;
 use crate::push::notification::notification_payload;
 use crate::push::rate_limiter::PushRateLimiter;
@@ -84,6 +84,7 @@ impl PushNotifier {
         account: &BareJid,
         key: &PushKey,
         messages: usize,
+        urgency: Urgency,
     ) -> Option<Duration> {
         if self.rate_limiters.len() >= ACCOUNTS_MAX && !self.rate_limiters.contains_key(account) {
             if self.limiters_sweep.is_due() {
@@ -96,7 +97,11 @@ impl PushNotifier {
             }
         }
         let mut limiters = self.rate_limiters.entry(account.clone()).or_default();
-        limiters.entry(key.clone()).or_default().add_messages(Instant::now(), messages)
+        let limiter = limiters.entry(key.clone()).or_default();
+        match urgency {
+            Urgency::Message => limiter.add_messages(Instant::now(), messages),
+            Urgency::Call => limiter.add_call(Instant::now(), messages),
+        }
     }
 
     /// Calls `update` with the rate limiter of the registration `key`, and returns the result.
@@ -133,14 +138,21 @@ impl PushNotifier {
         if selected.peek().is_none() {
             return;
         }
-        let messages = messages.filter(|message| is_worth_push(message)).count();
-        for registration in selected.filter(|_| messages > 0) {
-            let Some(wait) = self.add_messages(account, &registration.key, messages) else {
+        let urgencies: Vec<Urgency> = messages.filter_map(|one| urgency_of(&one)).collect();
+        let Some(&urgency) = urgencies.iter().max() else { return };
+        for registration in selected {
+            let Some(wait) =
+                self.add_messages(account, &registration.key, urgencies.len(), urgency)
+            else {
                 continue;
             };
             let has_session =
                 sessions_of_client(&registration.stored.client, &entries).next().is_some();
-            let wait_min = if has_session { RETURN_TIME } else { Duration::ZERO };
+            let wait_min = if has_session && urgency == Urgency::Message {
+                RETURN_TIME
+            } else {
+                Duration::ZERO
+            };
             let (account, key) = (account.clone(), registration.key.clone());
             self.send_push_after(router, wait.max(wait_min), account, key);
         }

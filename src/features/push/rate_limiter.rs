@@ -1,6 +1,6 @@
 //! Rate limit for push notifications to one client. The first message causes a notification at
 //! once. Later messages are combined: the next notification follows after a pause, and the pauses
-//! grow until the client connects. No I/O.
+//! grow until the client connects. Calls do not wait for these pauses. No I/O.
 
 use std::time::{Duration, Instant};
 
@@ -16,6 +16,12 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// This is an unmeasured default. A shorter pause lets a busy chat room ring a phone more often.
 /// With a longer one, the phone shows an outdated number of messages for longer.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// Calls cause this many notifications at once, and further ones after [`CALL_PAUSE`] each. Both are
+/// unmeasured defaults: a caller may try four times and give up, and a flood delays a call by less
+/// than it rings.
+const CALL_BURST: u32 = 8;
+const CALL_PAUSE: Duration = Duration::from_secs(5);
 
 /// Number of refusals in a row after which a registration is removed. XEP-0357 §7.1 lets the server
 /// decide how many errors to tolerate; Prosody uses the same value.
@@ -36,6 +42,12 @@ pub(super) struct PushRateLimiter {
     next_allowed: Option<Instant>,
     /// Whether a notification is scheduled and was not sent yet.
     is_pending: bool,
+    /// Whether the scheduled notification is for a call.
+    is_call_pending: bool,
+    /// Whether the last notification was the first attempt for a call.
+    was_call: bool,
+    /// When calls have their whole [`CALL_BURST`] again.
+    calls_rested_at: Option<Instant>,
     /// Time of the first failure since the push service last accepted a notification. `None` if
     /// there has been no such failure.
     failing_since: Option<Instant>,
@@ -54,13 +66,32 @@ impl PushRateLimiter {
         (!std::mem::replace(&mut self.is_pending, true)).then_some(wait)
     }
 
+    /// As [`Self::add_messages`], if a call is among the messages. Its notification replaces one
+    /// that is scheduled for other messages.
+    pub(super) fn add_call(&mut self, now: Instant, messages: usize) -> Option<Duration> {
+        self.add_messages(now, messages);
+        if std::mem::replace(&mut self.is_call_pending, true) {
+            return None;
+        }
+        let rested_at =
+            self.calls_rested_at.unwrap_or(now).clamp(now, now + CALL_PAUSE * CALL_BURST)
+                + CALL_PAUSE;
+        self.calls_rested_at = Some(rested_at);
+        Some(rested_at.duration_since(now).saturating_sub(CALL_PAUSE * CALL_BURST))
+    }
+
+    fn repeat(&mut self, now: Instant) -> Option<Duration> {
+        let wait = self.add_messages(now, 0);
+        if std::mem::take(&mut self.was_call) { Some(PAUSE_MIN) } else { wait }
+    }
+
     /// Schedules the retry of a failed notification, and returns the delay after which the caller
     /// must send it. Returns `None` if another notification is already scheduled, if no messages
     /// are waiting, or if the service has been failing for `RETRY_TIME_MAX`.
     pub(super) fn schedule_retry(&mut self, now: Instant) -> Option<Duration> {
         let is_short = |since: Instant| now.duration_since(since) < RETRY_TIME_MAX;
         let is_worth_it = self.messages > 0 && self.failing_since.is_some_and(is_short);
-        if is_worth_it { self.add_messages(now, 0) } else { None }
+        if is_worth_it { self.repeat(now) } else { None }
     }
 
     /// Records that the scheduled notification is being sent, and returns the number of messages to
@@ -70,6 +101,7 @@ impl PushRateLimiter {
         if !std::mem::take(&mut self.is_pending) {
             return None;
         }
+        self.was_call = std::mem::take(&mut self.is_call_pending);
         self.notifications = self.notifications.saturating_add(1);
         let pause = Backoff::new(PAUSE_MIN, PAUSE_MAX).pause_after(self.notifications);
         self.next_allowed = Some(now + pause);
@@ -116,7 +148,7 @@ impl PushRateLimiter {
                 *self = Self::default();
                 AfterFailure::Remove
             }
-            1 if self.messages > 0 => self.add_messages(now, 0).into(),
+            1 if self.messages > 0 => self.repeat(now).into(),
             _ => AfterFailure::Wait,
         }
     }
@@ -175,6 +207,21 @@ mod tests {
         assert!(limiter.is_idle());
         assert_eq!(limiter.add_messages(now, 1), Some(Duration::ZERO));
         assert_eq!(limiter.start_notification(now), Some(1));
+    }
+
+    #[test]
+    fn calls_pass_the_pause_and_a_flood_of_them_is_merged() {
+        let (mut limiter, now) = (PushRateLimiter::default(), Instant::now());
+        for _ in 0..CALL_BURST {
+            limiter.add_messages(now, 1);
+            assert_eq!(limiter.add_call(now, 1), Some(Duration::ZERO));
+            limiter.start_notification(now);
+        }
+        assert_eq!(limiter.add_call(now, 1), Some(CALL_PAUSE));
+        assert_eq!(limiter.add_call(now, 1), None);
+        assert_eq!(limiter.start_notification(now + CALL_PAUSE), Some(18));
+        limiter.note_failed(now + CALL_PAUSE);
+        assert_eq!(limiter.schedule_retry(now + CALL_PAUSE), Some(PAUSE_MIN));
     }
 
     #[test]

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use jabiru_router::extension::RouterHandle;
 use jabiru_xmpp::jid::BareJid;
 
+use crate::push::filter::Urgency;
 use crate::push::notifier::PushNotifier;
 
 impl PushNotifier {
@@ -22,7 +23,9 @@ impl PushNotifier {
         };
         for registration in registrations.iter().filter(|one| !present.contains(&one.stored.client))
         {
-            if let Some(wait) = self.add_messages(account, &registration.key, messages) {
+            if let Some(wait) =
+                self.add_messages(account, &registration.key, messages, Urgency::Message)
+            {
                 self.send_push_after(router, wait, account.clone(), registration.key.clone());
             }
         }

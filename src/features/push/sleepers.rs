@@ -21,6 +21,7 @@ use tokio::task::consume_budget;
 use tokio::time::sleep;
 
 use crate::account_tables::SLEEPING_STREAMS;
+use crate::push::filter::Urgency;
 use crate::push::notifier::PushNotifier;
 use crate::push::registrations::PushKey;
 
@@ -132,7 +133,7 @@ impl PushNotifier {
         }
         if self.waking.insert(client, end) {
             for key in keys {
-                if let Some(wait) = self.add_messages(&account, &key, 1) {
+                if let Some(wait) = self.add_messages(&account, &key, 1, Urgency::Message) {
                     self.send_push_after(router, wait, account.clone(), key);
                 }
             }
