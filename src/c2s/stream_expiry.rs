@@ -200,7 +200,7 @@ impl C2sListener {
 }
 
 /// When the connection of a suspended session was found to be lost.
-fn lost_at(session: &BoundSession) -> SystemTime {
+pub(super) fn lost_at(session: &BoundSession) -> SystemTime {
     let suspension = session.mirror().and_then(|mirror| mirror.facts(|facts| facts.suspension));
     let now = SystemTime::now();
     suspension.and_then(|suspension| now.checked_sub(suspension.lost.elapsed())).unwrap_or(now)

@@ -22,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use crate::listener::C2sListener;
+use crate::stream_expiry::lost_at;
 use crate::suspended_stream::SuspendedC2sStream;
 
 /// Asks a node for the description of a stream. That closes the stream's connection.
@@ -378,6 +379,9 @@ impl C2sListener {
             }
             if session.is_asleep() {
                 keep_latest_presence(items);
+            }
+            if let Some(mirror) = session.mirror() {
+                mirror.add_delays(items, session.jid.domain(), lost_at(&session));
             }
         };
         self.router.resumption.begin_handover(&session, items, *to, prepare);

@@ -19,6 +19,7 @@ pub mod contact;
 pub mod contacts;
 pub mod csi;
 pub mod dedup;
+mod delay_stamp;
 pub mod delivery;
 pub mod delivery_token;
 pub mod failed_logins;

@@ -2,7 +2,7 @@
 
 use jabiru_xml::element::Element;
 use jabiru_xmpp::kind::{Kind, MessageType};
-use jabiru_xmpp::namespaces::{CHAT_STATES, CLIENT, HINTS};
+use jabiru_xmpp::namespaces::{CHAT_STATES, CLIENT, DELAY, HINTS};
 use jabiru_xmpp::stanza::Stanza;
 
 /// What happens to a message for an offline account.
@@ -32,7 +32,7 @@ pub fn decide_offline(stanza: &Stanza) -> OfflineDecision {
         return if has_body { OfflineDecision::Bounce } else { OfflineDecision::Ignore };
     }
     let has_content = |child: &Element| {
-        child.ns != CHAT_STATES && child.ns != HINTS && !child.is("thread", CLIENT)
+        ![CHAT_STATES, HINTS, DELAY].contains(&child.ns.as_str()) && !child.is("thread", CLIENT)
     };
     match has_body || has_hint("store") || children.iter().any(has_content) {
         true => OfflineDecision::Store,

@@ -12,7 +12,7 @@ use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use jabiru_cluster::ephemeral_rows::SessionRow;
@@ -29,6 +29,7 @@ use parking_lot::{Mutex, MutexGuard};
 use crate::client_tokens::ClientTokens;
 use crate::csi::{CsiBuffer, CsiState};
 use crate::dedup::{DedupId, DedupWindow};
+use crate::delay_stamp::stamped;
 use crate::delivery_token::{DeliveryToken, Duty};
 use crate::pep_interests::PepInterests;
 use crate::session_copy::{QueuePart, SessionStep};
@@ -472,6 +473,9 @@ impl BoundSession {
             let full = self.check_overflow(Err(OutboxError::Full(OutboxItem { bytes, token })));
             return full.map(|()| SessionWriteOutcome::Written);
         }
+        // stamped here, so that the time is in the session's copy
+        let stamp = || stamped(&bytes, self.jid.domain(), SystemTime::now());
+        let bytes = is_disconnected.then(stamp).flatten().unwrap_or(bytes);
         let unread = (is_disconnected && may_wake(&bytes)).then(|| bytes.clone());
         self.push(OutboxItem { bytes, token }, dedup_id)?;
         // record the id only after the outbox has accepted the message. A refused message is sent

@@ -3,8 +3,9 @@
 //!
 //! A stanza is recognised by the address of its bytes, which the outbox never copies.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Weak};
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use jabiru_cluster::node::NodeId;
@@ -17,6 +18,7 @@ use tokio::sync::Notify;
 
 use crate::client_tokens::{ClientTokens, CountMirror};
 use crate::dedup::DedupId;
+use crate::delay_stamp::stamped;
 use crate::delivery_token::DeliveryToken;
 use crate::session_copy::{QueuePart, SessionCopy, SessionStep};
 use crate::session_ref::SessionNumber;
@@ -28,6 +30,10 @@ const REQUESTS_MAX: usize = 32;
 
 /// Requests with a longer id are not followed.
 const REQUEST_ID_BYTES_MAX: usize = 128;
+
+/// A message that has waited for less counts as undelayed: its client has only changed its network
+/// or its node. This is an unmeasured default.
+const DELAY_MIN: Duration = Duration::from_secs(1);
 
 /// The stream of steps to one backup node.
 pub type BackupLink = MirrorLink<SessionCopy>;
@@ -48,6 +54,8 @@ pub struct SessionMirror {
 struct State {
     /// Without a description.
     copy: SessionCopy,
+    /// When the latest messages were queued. No longer than the queue of `copy`.
+    queued_at: VecDeque<(DedupId, SystemTime)>,
     facts: StreamFacts,
     link: Option<Arc<BackupLink>>,
     /// Whether the link knows that the session has changes without a step.
@@ -80,6 +88,7 @@ impl SessionMirror {
     ) -> Arc<Self> {
         let state = Mutex::new(State {
             copy,
+            queued_at: VecDeque::new(),
             facts,
             link: None,
             is_touched: false,
@@ -267,11 +276,45 @@ impl SessionMirror {
         }
     }
 
+    /// Gives the messages among `items` that have waited a `<delay/>` from `domain`. Those that were
+    /// queued on another node get the time `otherwise`. The mirror does not recognise them afterwards.
+    pub fn add_delays(
+        &self,
+        items: &mut [OutboxItem<DeliveryToken>],
+        domain: &str,
+        otherwise: SystemTime,
+    ) {
+        self.add_dedup_ids(items.iter_mut());
+        let times: HashMap<DedupId, SystemTime> =
+            self.state.lock().queued_at.iter().copied().collect();
+        for item in items {
+            let came = times.get(&item.token.dedup_id()).copied().unwrap_or(otherwise);
+            if came.elapsed().is_ok_and(|waited| waited >= DELAY_MIN)
+                && let Some(bytes) = stamped(&item.bytes, domain, came)
+            {
+                item.bytes = bytes;
+            }
+        }
+    }
+
     fn step(&self, state: &mut State, step: SessionStep, payload: Bytes) {
         if let Some(link) = &state.link {
             link.push(self.number, CopyChange::Step(step), payload.clone());
         }
         state.copy.apply_step(step, payload);
+        match step {
+            SessionStep::Queue(_, dedup_id @ 1..) => {
+                state.queued_at.push_back((dedup_id, SystemTime::now()));
+            }
+            SessionStep::Acknowledge(_) => {
+                let waiting = state.copy.ready.len() + state.copy.held.len();
+                state.queued_at.drain(..state.queued_at.len().saturating_sub(waiting));
+                if waiting == 0 {
+                    state.queued_at.shrink_to(4);
+                }
+            }
+            _ => {}
+        }
     }
 
     fn touch(&self, state: &mut State) {

@@ -8,6 +8,7 @@ use crate::client::{Client, log_in, online, wait_for_sessions};
 use crate::rooms::{between, enter};
 use crate::support::component::Component;
 use crate::support::raw::Raw;
+use crate::support::resumption::{ResumableClient, attribute};
 use crate::support::{Node, Nodes, wait_for};
 
 const SERVICE: &str = "push.localhost";
@@ -317,4 +318,46 @@ fn calls_do_not_wait_for_the_pause_between_notifications() {
     romeo.send(&propose);
     service.wait_for_counts(&[("n", 9)]);
     assert!(begun.elapsed() < Duration::from_secs(45), "{:?}", begun.elapsed());
+}
+
+#[test]
+fn messages_that_have_waited_for_a_resumption_say_when_they_came() {
+    let nodes = Nodes::start_with(2, CONFIG);
+    nodes.account("romeo", "r0m30");
+    nodes.account("juliet", "secret");
+    let room = "hall@conference.localhost";
+    nodes.list[0].jabiru(&["room", "create", room], "");
+    let mut service = Service::at(&nodes.list[0]);
+    let mut juliet = online(&nodes.list[0], "juliet", "balcony");
+    enter(&mut juliet, room, "juliet");
+    // with another device online, nothing goes to the offline store
+    let _desk = ResumableClient::online(&nodes, 0, "desk");
+    let mut phone = ResumableClient::online(&nodes, 0, "phone");
+    phone.raw.send(format!("<iq type='set' id='push'>{}</iq>", enable("n")).as_bytes());
+    phone.read_until("id='push'");
+    let x = "<x xmlns='http://jabber.org/protocol/muc'/>";
+    phone.raw.send(format!("<presence to='{room}/romeo'>{x}</presence>").as_bytes());
+    phone.read_until("<subject");
+    let text = |id: &str| {
+        format!("<message to='{room}' type='groupchat' id='{id}'><body>{id}</body></message>")
+    };
+    juliet.send(&text("unread"));
+    phone.raw.read_until("unread</body>");
+    phone.raw = Raw::plain(&nodes.list[0]);
+    service.wait_for_counts(&[("n", 1)]);
+    juliet.send(&text("asleep"));
+    juliet.send(
+        "<message to='romeo@localhost/phone' type='chat' id='call'>\
+         <propose xmlns='urn:xmpp:jingle-message:0' id='c'/></message>",
+    );
+    service.wait_for_counts(&[("n", 3)]);
+    assert!(phone.resume(&nodes, 1).starts_with("<resumed"));
+    juliet.send(&text("end"));
+    phone.read_until("end</body>");
+    let [unread, asleep, call] = ["unread", "asleep", "call"].map(|id| {
+        let message = between(&phone.received, &format!(" id='{id}'"), "</message>").expect(id);
+        assert_eq!(message.matches("<delay ").count(), 1, "{message}");
+        attribute(message, "stamp")
+    });
+    assert!(unread < asleep && unread < call, "{}", phone.received);
 }
