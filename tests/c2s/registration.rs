@@ -74,7 +74,8 @@ fn disabled_registration_is_refused() {
     let mut raw = open_stream(&nodes.list[0]);
     let request = format!("<iq type='set' id='1'>{}</iq>", registration("romeo", "balcony1"));
     raw.send(request.as_bytes());
-    assert!(raw.read_until_closed().contains("<not-authorized"));
+    assert!(raw.read_until("</iq>").contains("<service-unavailable"));
+    assert_eq!(nodes.list[0].jabiru(&["user", "list"], ""), "");
 }
 
 #[test]

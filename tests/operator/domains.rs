@@ -115,7 +115,7 @@ fn registration_is_open_at_one_domain_only() {
     has(&open(node, "localhost").1, &[], &["iq-register", "ibr-token"]);
     let (mut closed, _) = open(node, "localhost");
     closed.send(format!("<iq type='set' id='a'>{}</iq>", registration("ceo")).as_bytes());
-    has(&closed.read_until_closed(), &["<not-authorized"], &[]);
+    has(&closed.read_until("</iq>"), &["<service-unavailable"], &[]);
     let (code, text) =
         run_command(&["invite", "--domain", "localhost", "--socket", &node.socket()], "");
     assert!(code == 1 && text.contains("turned off"), "{text}");

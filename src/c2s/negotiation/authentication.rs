@@ -75,10 +75,9 @@ impl ExpectAuth {
                 );
                 Ok(State::ExpectAuth(self))
             }
-            ("iq", CLIENT) if !self.must_start_tls(cx) => match &cx.settings.registration {
-                Some(rules) => self.handle_registration(raw, rules, cx),
-                None => Err(end_stream(StreamCondition::NotAuthorized)),
-            },
+            ("iq", CLIENT) if !self.must_start_tls(cx) => {
+                self.handle_registration(raw, cx.settings.registration.as_ref(), cx)
+            }
             // before authentication, no stanza is allowed (RFC 6120 §4.3.5), and no other element
             // either
             _ => Err(end_stream(StreamCondition::NotAuthorized)),

@@ -25,18 +25,18 @@ use crate::negotiation::states::{
 const REGISTRATIONS_MAX: u32 = 10;
 
 impl ExpectAuth {
-    /// Handles a registration request before authentication.
+    /// Handles a registration request before authentication. Without `rules`, registration is closed.
     pub(super) fn handle_registration(
         mut self,
         raw: &Raw,
-        rules: &RegistrationRules,
+        rules: Option<&RegistrationRules>,
         cx: &mut ClientStreamContext<'_>,
     ) -> ClientStreamStep {
         let request = Stanza::read(raw, CLIENT).ok();
         let invitations = cx.settings.invitations;
         let is_registration = |request: &Stanza| {
             let is_known = request.child.as_ref().is_some_and(|child| match &*child.ns {
-                PREAUTH => invitations != InvitationRequirement::Off,
+                PREAUTH => rules.is_none() || invitations != InvitationRequirement::Off,
                 ns => ns == REGISTER,
             });
             let is_to_domain =
@@ -48,6 +48,12 @@ impl ExpectAuth {
         };
         // the client is not authenticated, so `from` means nothing
         let request = Stanza { from: None, ..request };
+        let Some(rules) = rules else {
+            self.count_registration()?;
+            let closed = StanzaError::from(StanzaCondition::ServiceUnavailable)
+                .with_text("this server does not offer registration");
+            return Ok(self.refuse_request(&request, closed, cx));
+        };
         if request.child.as_ref().is_some_and(|child| &*child.ns == PREAUTH) {
             return self.handle_invitation(request, cx);
         }

@@ -51,6 +51,10 @@ const DEVICES_MAX: usize = 64;
 /// is far from expiring.
 const RENEWED_AFTER: u32 = 8;
 
+/// Number of a device's replaced tokens that are recognised. Older ones count as guesses. This is an
+/// unmeasured default.
+const REPLACED_MAX: usize = 4;
+
 /// The tokens of one device (XEP-0484 §5.1). New fields may only be appended.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct DeviceTokens {
@@ -60,6 +64,10 @@ pub(super) struct DeviceTokens {
     new: Option<LoginToken>,
     /// The token with which the client last logged in. `None` if it has not used any.
     current: Option<LoginToken>,
+    /// The tokens that were last replaced, the latest first. A client that still has one is told to
+    /// use the password (§4.2). They are stored behind the other fields, if there are any.
+    #[serde(skip)]
+    replaced: Vec<LoginToken>,
 }
 
 /// A login token as it is stored. New fields may only be appended.
@@ -118,11 +126,29 @@ impl RowValue for DeviceTokens {
 
 impl DeviceTokens {
     fn decode(stored: &[u8]) -> Option<Self> {
-        postcard::take_from_bytes(stored).ok().map(|(device, _)| device)
+        let (device, rest) = postcard::take_from_bytes::<Self>(stored).ok()?;
+        Some(Self { replaced: postcard::from_bytes(rest).unwrap_or_default(), ..device })
     }
 
     fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("a token has only fields that postcard knows")
+        let encoded = if self.replaced.is_empty() {
+            postcard::to_stdvec(self)
+        } else {
+            postcard::to_stdvec(&(self, &self.replaced))
+        };
+        encoded.expect("a token has only fields that postcard knows")
+    }
+
+    fn set_new(&mut self, new: Option<LoginToken>) {
+        let unused = std::mem::replace(&mut self.new, new);
+        self.note_replaced(unused);
+    }
+
+    fn note_replaced(&mut self, token: Option<LoginToken>) {
+        if let Some(token) = token {
+            self.replaced.insert(0, token);
+            self.replaced.truncate(REPLACED_MAX);
+        }
     }
 
     fn tokens(&self) -> impl Iterator<Item = &LoginToken> {
@@ -152,8 +178,13 @@ impl DeviceTokens {
             |token: &LoginToken| token.mechanism == proof.mechanism && proof.matches(&token.secret);
         let is_new = self.new.as_ref().is_some_and(is_matching);
         let mut found = if is_new { self.new.clone() } else { self.current.clone() };
-        let token =
-            found.as_mut().filter(|token| is_matching(token)).ok_or(SaslFailure::NotAuthorized)?;
+        let token = match found.as_mut().filter(|token| is_matching(token)) {
+            Some(token) => token,
+            None if self.replaced.iter().any(is_matching) => {
+                return Err(SaslFailure::CredentialsExpired);
+            }
+            None => return Err(SaslFailure::NotAuthorized),
+        };
         if token.expires <= now || token.password != password {
             return Err(SaslFailure::CredentialsExpired);
         }
@@ -166,9 +197,10 @@ impl DeviceTokens {
         let is_due = now.saturating_sub(token.issued)
             > token.expires.saturating_sub(token.issued) / u64::from(RENEWED_AFTER);
         let secret = token.secret.clone();
-        self.current = found;
+        let former = std::mem::replace(&mut self.current, found);
         if is_new {
             self.new = None;
+            self.note_replaced(former);
         }
         Ok(MatchedToken { secret, is_changed: is_new || count.is_some(), is_due })
     }
@@ -235,12 +267,15 @@ impl AccountStore {
         let change = match (login.invalidates_token, &new) {
             (true, _) => {
                 // kept as expired, so that its client is told to use the password (XEP-0484 §4.2)
-                let current = device.current.take().map(|token| LoginToken { expires: 0, ..token });
-                let device = DeviceTokens { new: new.clone(), current };
+                device.current =
+                    device.current.take().map(|token| LoginToken { expires: 0, ..token });
+                device.set_new(new.clone());
                 Some(LOGIN_TOKENS.put(account, &key, &device))
             }
             (false, _) => {
-                device.new = new.clone().or(device.new.take());
+                if new.is_some() {
+                    device.set_new(new.clone());
+                }
                 let is_changed = found.is_changed || new.is_some();
                 is_changed.then(|| LOGIN_TOKENS.put(account, &key, &device))
             }
@@ -291,8 +326,8 @@ impl AccountStore {
                 token.ok_or_else(|| ChangeError::Store("cannot get random bytes".into()))?;
             let (key, mut rows) = (key(device), self.devices(account).await?);
             let tokens = rows.iter().position(|(other, _)| *other == key);
-            let tokens = tokens.map(|index| rows.swap_remove(index).1).unwrap_or_default();
-            let tokens = DeviceTokens { new: Some(token.clone()), ..tokens };
+            let mut tokens = tokens.map(|index| rows.swap_remove(index).1).unwrap_or_default();
+            tokens.set_new(Some(token.clone()));
             let mut changes = vec![LOGIN_TOKENS.put(account.as_str(), &key, &tokens)];
             // put the devices first whose tokens expire last
             rows.sort_by_key(|(_, device)| std::cmp::Reverse(device.expires()));
@@ -380,43 +415,56 @@ mod tests {
         );
         let new = LoginToken { mechanism: TokenMechanism::EndPoint, ..token("b", 300) };
         let current = LoginToken { counter: Some(300), ..token("a", 300) };
-        let device = DeviceTokens { new: Some(new), current: Some(current) };
+        let device = DeviceTokens { new: Some(new), current: Some(current), replaced: Vec::new() };
         wire_format.check_codec("a device", &device, DeviceTokens::encode, DeviceTokens::decode);
+        let device = DeviceTokens { replaced: Vec::from_iter(device.new.clone()), ..device };
+        wire_format.check_codec(
+            "with a replaced token",
+            &device,
+            DeviceTokens::encode,
+            DeviceTokens::decode,
+        );
         wire_format.finish();
     }
 
     #[test]
     fn new_login_token_replaces_the_old_one_when_it_is_used() {
-        let both = || DeviceTokens { new: Some(token("b", DAY)), current: Some(token("a", 0)) };
+        let both = || DeviceTokens {
+            new: Some(token("b", DAY)),
+            current: Some(token("a", 0)),
+            replaced: Vec::new(),
+        };
         let mut device = both();
         let found = device.find(&proof("a"), None, &[1], 2 * DAY).expect("still good");
         assert_eq!((found.is_changed, found.is_due), (false, false));
         assert_eq!(device, both(), "the client may not have received the new one");
         let found = device.find(&proof("b"), None, &[1], 4 * DAY).expect("good");
         assert_eq!((found.is_changed, found.is_due), (true, true));
-        assert_eq!(device, DeviceTokens { new: None, current: Some(token("b", DAY)) });
+        assert_eq!((&device.new, &device.current), (&None, &Some(token("b", DAY))));
         let result = device.find(&proof("a"), None, &[1], 4 * DAY);
-        assert_eq!(result, Err(SaslFailure::NotAuthorized));
+        assert_eq!(result, Err(SaslFailure::CredentialsExpired));
     }
 
     #[test]
     fn invalid_login_token_is_refused_with_the_reason() {
         let check = |proof: &TokenProof, password: &[u8], now, failure: SaslFailure| {
-            let mut device = DeviceTokens { new: None, current: Some(token("a", 0)) };
+            let mut device =
+                DeviceTokens { new: None, current: Some(token("a", 0)), replaced: Vec::new() };
             assert_eq!(device.find(proof, None, password, now), Err(failure));
         };
         check(&proof("b"), &[1], 0, SaslFailure::NotAuthorized);
         check(&proof("a"), &[1], 16 * DAY, SaslFailure::CredentialsExpired);
         check(&proof("a"), &[2], 0, SaslFailure::CredentialsExpired);
         let other = LoginToken { mechanism: TokenMechanism::Exporter, ..token("a", 0) };
-        let mut device = DeviceTokens { new: None, current: Some(other) };
+        let mut device = DeviceTokens { new: None, current: Some(other), replaced: Vec::new() };
         let found = device.find(&proof("a"), None, &[1], 0);
         assert_eq!(found, Err(SaslFailure::NotAuthorized), "of another mechanism");
     }
 
     #[test]
     fn counted_login_token_cannot_be_replayed() {
-        let mut device = DeviceTokens { new: None, current: Some(token("a", 0)) };
+        let mut device =
+            DeviceTokens { new: None, current: Some(token("a", 0)), replaced: Vec::new() };
         let mut try_count = |count| device.find(&proof("a"), count, &[1], 0).is_ok();
         assert!(try_count(Some(3)));
         assert!(!try_count(Some(3)) && !try_count(Some(2)));

@@ -159,7 +159,15 @@ fn invalid_fast_token_is_refused_with_the_reason() {
         let received = raw.read_until("</failure>");
         assert!(received.contains(&format!("<{condition} ")), "{condition}: {received}");
     };
+    // a login with a counter is stored before it is confirmed
+    let first_use = device_and_fast.replace("<fast ", "<fast count='1' ");
+    let used = new_token("r0m30");
+    check("romeo", &used, &first_use, "romeo@localhost");
+    let unused = new_token("r0m30");
     let token = new_token("r0m30");
+    check("romeo", &token, &first_use, "romeo@localhost");
+    refused(&used, "credentials-expired");
+    refused(&unused, "credentials-expired");
     check("romeo", &token, &device_and_fast, "romeo@localhost");
     // tokens of another account, of another device, and an invented one
     for (name, token, inside) in [

@@ -116,7 +116,8 @@ fn other_requests_are_refused_before_authentication() {
             (&elsewhere, refused),
         ],
     );
-    check_rows(Harness::secured, &[(GET, refused)]);
+    let closed = "iq error service-unavailable";
+    check_rows(Harness::secured, &[(GET, closed), (&elsewhere, refused)]);
 }
 
 const INVITED: &str = "<preauth xmlns='urn:xmpp:pars:0' token='for-nurse'/>";
