@@ -23,6 +23,17 @@ type Release = (&'static str, u8, u16);
 
 const FIRST: Release = ("4ab93df", 191, 39_300);
 const SECOND: Release = ("f6f866b", 196, 24_300);
+const THIRD: Release = ("249282e", 196, 24_300);
+
+/// Held while nodes use the addresses that [`SECOND`] and [`THIRD`] share. Each test may be a
+/// process of its own.
+fn lock_shared_addresses() -> std::fs::File {
+    let file = std::fs::File::open(samples(SECOND).join("backup")).expect("readable");
+    file.lock().expect("a lock");
+    file
+}
+
+const ACCOUNTS: &[&str] = &["keep-a", "keep-b", "keep-c", "pest"];
 
 fn samples((commit, ..): Release) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(commit)
@@ -98,8 +109,8 @@ fn assert_has(text: &str, parts: &[&str]) {
 }
 
 /// Checks what the samples of all releases have.
-fn check_common_data(node: &Node) {
-    let accounts = ["keep-a", "keep-b", "keep-c", "pest"].map(|user| format!("{user}@{DOMAIN}"));
+fn check_common_data(node: &Node, users: &[&str]) {
+    let accounts = Vec::from_iter(users.iter().map(|user| format!("{user}@{DOMAIN}")));
     assert_eq!(node.accounts(), accounts);
     let mut anna = log_in(node, "keep-a");
     let items = |node| {
@@ -162,18 +173,62 @@ fn check_further_data(node: &Node) {
     assert_eq!(notes, 300);
 }
 
+fn check_third_release(node: &Node) {
+    check_common_data(node, &["keep-a", "keep-b", "keep-c", "keep-d", "pest"]);
+    check_further_data(node);
+    let pubsub = |command| -> serde_json::Value {
+        let words = ["pubsub", command, "pubsub.sut.lab", "keepnews", "--json"];
+        serde_json::from_str(&node.jabiru(&words, "")).expect("JSON")
+    };
+    let news = pubsub("show");
+    assert_eq!(news["options"]["title"], "Kept");
+    assert_eq!(news["affiliations"]["keep-a@sut.lab"], "owner");
+    assert_eq!(news["affiliations"]["pest@sut.lab"], "outcast");
+    assert_eq!(news["subscriptions"]["keep-b@sut.lab"], "subscribed");
+    assert_has(&pubsub("items").to_string(), &[r#""id":"1""#]);
+
+    let mut anna = log_in(node, "keep-a");
+    let crowd = "type='get' to='keepcrowd@conference.sut.lab'";
+    let members =
+        "<query xmlns='http://jabber.org/protocol/muc#admin'><item affiliation='member'/></query>";
+    assert_eq!(ask(&mut anna, crowd, members).matches("affiliation='member'").count(), 100);
+    let form = ask(&mut anna, crowd, "<query xmlns='http://jabber.org/protocol/muc#owner'/>");
+    let slow_mode = form.split("<field").find(|field| field.contains("slow_mode"));
+    assert_has(slow_mode.expect("a field"), &["<value>17<"]);
+
+    let mut dora = log_in(node, "keep-d");
+    dora.send(b"<presence/>");
+    let waiting = dora.read_until("<body>waiting-29");
+    let numbers = waiting.split("<body>waiting-").skip(1).map(|rest| rest[..2].parse().ok());
+    assert!(numbers.eq((0..30).map(Some::<u8>)), "{waiting}");
+}
+
 #[test]
 fn data_of_the_first_release_opens() {
     let nodes = open_data(FIRST);
-    check_common_data(&nodes.list[1]);
+    check_common_data(&nodes.list[1], ACCOUNTS);
 }
 
 #[test]
 fn data_of_the_second_release_opens() {
+    let _addresses = lock_shared_addresses();
     let nodes = open_data(SECOND);
+    check_common_data(&nodes.list[1], ACCOUNTS);
+    check_further_data(&nodes.list[1]);
+    check_file_and_token(&nodes);
+}
+
+#[test]
+fn data_of_the_third_release_opens() {
+    let _addresses = lock_shared_addresses();
+    let nodes = open_data(THIRD);
+    check_third_release(&nodes.list[1]);
+    check_file_and_token(&nodes);
+}
+
+/// Checks what the data has and the backup lacks.
+fn check_file_and_token(nodes: &Nodes) {
     let node = &nodes.list[1];
-    check_common_data(node);
-    check_further_data(node);
     let kept = std::fs::read(nodes.folder.path().join("sample/kept.json")).expect("readable");
     let kept: serde_json::Value = serde_json::from_slice(&kept).expect("JSON");
     let text = |name: &str| kept[name].as_str().expect("text");
@@ -202,12 +257,18 @@ fn data_of_the_second_release_opens() {
 #[test]
 fn backup_of_the_first_release_is_restored() {
     let nodes = restore_backup(FIRST);
-    check_common_data(&nodes.list[0]);
+    check_common_data(&nodes.list[0], ACCOUNTS);
 }
 
 #[test]
 fn backup_of_the_second_release_is_restored() {
     let nodes = restore_backup(SECOND);
-    check_common_data(&nodes.list[0]);
+    check_common_data(&nodes.list[0], ACCOUNTS);
     check_further_data(&nodes.list[0]);
+}
+
+#[test]
+fn backup_of_the_third_release_is_restored() {
+    let nodes = restore_backup(THIRD);
+    check_third_release(&nodes.list[0]);
 }
