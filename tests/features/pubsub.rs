@@ -1,6 +1,8 @@
 //! The publish-subscribe service in a cluster, and as operators use it. `tests/plays/pubsub.play`
 //! has the protocol.
 
+mod removed_creators;
+
 use std::fs;
 use std::time::Instant;
 

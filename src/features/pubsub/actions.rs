@@ -439,8 +439,7 @@ async fn find(
 ) -> ActionResult<(RowOwner, NodeOptions)> {
     let owner = row_owner(address, node)?;
     catch_up(modules).await;
-    let _rows = modules.durable.load(owner.name()).await?;
-    let options = owner.store(&modules.durable).node(node)?;
+    let options = Pubsub::load_node(modules, &owner, node).await?;
     let missing = || ActionError::Missing(format!("{address} has no node {node}"));
     Ok((owner.clone(), options.ok_or_else(missing)?))
 }
@@ -474,7 +473,7 @@ async fn list(modules: &Modules, query: NodeListQuery) -> ActionResult<NodeList>
     for owner in
         owners.iter().filter(|it| address.as_ref().is_none_or(|address| address == it.address()))
     {
-        let _rows = modules.durable.load(owner.name()).await?;
+        Pubsub::load_node(modules, owner, owner.node()).await?;
         let store = owner.store(&modules.durable);
         for (node, options) in store.nodes()? {
             nodes.push(NodeSummary {

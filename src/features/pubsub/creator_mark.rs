@@ -11,8 +11,8 @@ use jabiru_xmpp::jid::BareJid;
 const END: u8 = 0xff;
 
 /// Stands for the creator of a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct CreatorMark([u8; 8]);
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CreatorMark(pub(super) [u8; 8]);
 
 impl CreatorMark {
     pub(crate) fn of(creator: &BareJid) -> Self {
@@ -25,9 +25,10 @@ impl CreatorMark {
 pub(crate) struct Marked<V>(pub(crate) V, pub(crate) Option<CreatorMark>);
 
 impl<V> Marked<V> {
-    /// The value, unless it belongs to the node of another creator.
-    pub(crate) fn of_node(self, node: Option<CreatorMark>) -> Option<V> {
-        self.1.zip(node).is_none_or(|(own, node)| own == node).then_some(self.0)
+    /// The value, unless it belongs to the node of another creator. `node` are the marks of
+    /// the rows of the node that exists.
+    pub(crate) fn of_node(self, node: Option<[CreatorMark; 2]>) -> Option<V> {
+        self.1.zip(node).is_none_or(|(own, node)| node.contains(&own)).then_some(self.0)
     }
 }
 

@@ -6,7 +6,7 @@ pub(crate) mod access;
 mod actions;
 pub mod affiliation;
 pub mod config;
-mod creator_mark;
+pub mod creator_mark;
 pub(crate) mod errors;
 pub(crate) mod expiry;
 mod item_index;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use jabiru_session_manager::access_model::AccessModel;
-use jabiru_store::fields::FieldValues;
+use jabiru_store::fields::{FieldValues, without_field_times};
 use jabiru_xml::element::Element;
 use jabiru_xmpp::data_form::{FORM_TYPE, Field, FieldType, Form, SubmittedField, SubmittedForm};
 use jabiru_xmpp::error::StanzaError;
@@ -11,6 +11,8 @@ use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::namespaces::DATA;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+
+use crate::pubsub::creator_mark::CreatorMark;
 
 /// `FORM_TYPE` of the configuration form.
 pub const NODE_CONFIG: &str = "http://jabber.org/protocol/pubsub#node_config";
@@ -105,6 +107,9 @@ pub struct NodeOptions {
     /// How a node of a service came to be; `None` for the node of an account.
     #[serde(skip)]
     pub origin: Option<Origin>,
+    /// Who has created a node whose payer is the service: an operator, or a removed account.
+    #[serde(skip)]
+    pub creator: Option<CreatorMark>,
 }
 
 /// Who may publish, besides owners and publishers.
@@ -196,6 +201,7 @@ impl Default for NodeOptions {
             publish_model: PublishModel::Publishers,
             delivery: Delivery::default(),
             origin: None,
+            creator: None,
         }
     }
 }
@@ -365,16 +371,22 @@ impl NodeOptions {
         match (later == LaterOptions::default(), sharing == SharingOptions::default()) {
             (true, true) => encode(self),
             (false, true) => encode(&(self, later)),
-            (_, false) => encode(&(self, later, sharing)),
+            (_, false) => {
+                let mut row = encode(&(self, later, sharing));
+                row.extend(self.creator.iter().flat_map(|mark| mark.0));
+                row
+            }
         }
     }
 
     /// Decodes the value of a row; `None` if it is invalid.
     pub fn decode(row: &[u8]) -> Option<Self> {
-        Some(Self::decode_start(row)?.0)
+        let (options, rest) = Self::decode_start(row)?;
+        let creator = without_field_times(rest).first_chunk().copied().map(CreatorMark);
+        Some(Self { creator, ..options })
     }
 
-    /// Also returns the bytes that follow the options of this version.
+    /// Also returns the bytes from [`Self::creator`] on, which all versions merge as one part.
     fn decode_start(row: &[u8]) -> Option<(Self, &[u8])> {
         let (mut it, mut rest) = postcard::take_from_bytes::<Self>(row).ok()?;
         if !rest.is_empty() {

@@ -231,15 +231,19 @@ impl<'a> NodeStore<'a> {
         self.durable.loaded(self.owner)
     }
 
-    /// The mark of a service's node that exists.
-    fn mark(&self) -> Result<Option<CreatorMark>, StoreError> {
+    /// The marks of the rows of a service's node that exists: the payer's, and the creator's.
+    fn marks(&self) -> Result<Option<[CreatorMark; 2]>, StoreError> {
         let node = self.owner.split_once('/').map(|(_, node)| self.node(node)).transpose()?;
-        Ok(node.flatten().and_then(|node| node.origin).map(|origin| CreatorMark::of(&origin.payer)))
+        let Some(NodeOptions { origin: Some(origin), creator, .. }) = node.flatten() else {
+            return Ok(None);
+        };
+        let payer = CreatorMark::of(&origin.payer);
+        Ok(Some([payer, creator.filter(|_| origin.payer == *self.address).unwrap_or(payer)]))
     }
 
     /// The caller has read the node before, so reading it again does not fail.
     fn marked<V>(&self, value: V) -> Marked<V> {
-        Marked(value, self.mark().ok().flatten())
+        Marked(value, self.marks().ok().flatten().map(|[payer, _]| payer))
     }
 
     fn get<V: RowValue>(
@@ -248,7 +252,7 @@ impl<'a> NodeStore<'a> {
         key: &str,
     ) -> Result<Option<V>, StoreError> {
         let Some(row) = self.rows()?.get(table, key)? else { return Ok(None) };
-        Ok(row.of_node(self.mark()?))
+        Ok(row.of_node(self.marks()?))
     }
 
     fn starting_with<V: RowValue>(
@@ -256,7 +260,7 @@ impl<'a> NodeStore<'a> {
         table: &OwnerTable<str, Marked<V>>,
         prefix: &[u8],
     ) -> Result<Vec<(String, V)>, StoreError> {
-        let (rows, mark) = (self.rows()?.starting_with(table, prefix)?, self.mark()?);
+        let (rows, mark) = (self.rows()?.starting_with(table, prefix)?, self.marks()?);
         Ok(rows.into_iter().filter_map(|(key, row)| Some((key, row.of_node(mark)?))).collect())
     }
 
@@ -695,6 +699,9 @@ mod tests {
             NodeOptions::encode,
             NodeOptions::decode,
         );
+        let node = NodeOptions { creator: Some(CreatorMark(*b"abcdefgh")), ..node };
+        let name = "a node of a service with its creator";
+        wire_format.check_codec(name, &node, NodeOptions::encode, NodeOptions::decode);
         let (write, read) = (
             |item: &Item| item.to_row().to_vec(),
             |bytes: &[u8]| Item::from_row(bytes.to_vec().into()),

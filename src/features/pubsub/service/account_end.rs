@@ -12,11 +12,13 @@ use jabiru_router::Router;
 use jabiru_router::account_end::{AccountEndFuture, AccountEndListener, EndedAccounts};
 use jabiru_router::extension::Modules;
 use jabiru_store::change::ChangeError;
+use jabiru_store::engine::StoreError;
 use jabiru_xmpp::jid::BareJid;
 
 use crate::pubsub::affiliation::Affiliation;
-use crate::pubsub::service::Pubsub;
+use crate::pubsub::options::NodeOptions;
 use crate::pubsub::service::ledger::{CHANGE_TIME_MAX, LINKS, USAGE};
+use crate::pubsub::service::{Pubsub, orphans};
 use crate::pubsub::store::RowOwner;
 
 /// Has the home node of the node with this [`RowOwner::name`] remove the accounts from it.
@@ -56,6 +58,29 @@ impl AccountEndListener for Pubsub {
     }
 }
 
+impl Pubsub {
+    /// Loads a node for a reader outside the node's queue, and returns its configuration. The home
+    /// node first recovers what the removal of its creator has hidden.
+    pub(in crate::pubsub) async fn load_node(
+        modules: &Modules,
+        owner: &RowOwner,
+        node: &str,
+    ) -> Result<Option<NodeOptions>, StoreError> {
+        let _rows = modules.durable.load(owner.name()).await?;
+        let options = owner.store(&modules.durable).node(node)?;
+        if options.as_ref().is_some_and(|options| orphans::lacks_creator(owner, options)) {
+            let failed =
+                |reason: String| StoreError { place: "pubsub nodes".into(), reason: reason.into() };
+            let request = (owner.name().to_owned(), EndedAccounts::default());
+            let answer = modules.cluster.call_home(FORGET, owner.name(), &request).await;
+            let stored = answer.map_err(|error| failed(error.to_string()))?;
+            stored.map_err(|error| failed(error.to_string()))?;
+            modules.durable.flush().await;
+        }
+        Ok(options)
+    }
+}
+
 pub(super) fn serve(router: &Arc<Router>) {
     router.modules.cluster.serve_in_queue(
         FORGET,
@@ -69,15 +94,10 @@ async fn forget(modules: &Modules, name: &str, ended: &EndedAccounts) -> Result<
     let Some(owner) = RowOwner::parse(name) else { return Ok(()) };
     let _rows = modules.durable.load(name).await?;
     let (store, node) = (owner.store(&modules.durable), owner.node());
+    orphans::recover(modules, &owner).await?;
     for account in ended.unused(modules, ended.accounts())? {
-        let mut changes = store.removal_of_user(node, &account)?;
-        if let Some(mut options) = store.node(node)?
-            && let Some(origin) = options.origin.as_mut().filter(|origin| origin.payer == account)
-        {
-            origin.payer = owner.address().clone();
-            changes.push(store.update_node(node, &options)?);
-        }
-        store.commit(changes).await?;
+        store.commit(store.removal_of_user(node, &account)?).await?;
+        orphans::release(modules, &owner, &account).await?;
         let mut changes = vec![USAGE.remove(account.as_str(), name)];
         if store.own_affiliation(node, &account)? == Affiliation::None {
             changes.push(LINKS.remove(account.as_str(), name));

@@ -28,12 +28,13 @@ use serde::{Deserialize, Serialize};
 use crate::pubsub::access;
 use crate::pubsub::affiliation::Affiliation;
 use crate::pubsub::config::Creation;
+use crate::pubsub::creator_mark::CreatorMark;
 use crate::pubsub::node::{NodeContext, NodeLimits, NodeResult, NodeRules, Outcome};
 use crate::pubsub::options::{NodeOptions, Origin};
 use crate::pubsub::request::{self, NODE_BYTES_MAX, PubsubRequest};
 use crate::pubsub::service::ledger::{self, Link};
 use crate::pubsub::service::open_calls::{OpenCall, is_awaited};
-use crate::pubsub::service::{Pubsub, fan_out};
+use crate::pubsub::service::{Pubsub, fan_out, orphans};
 use crate::pubsub::store::RowOwner;
 
 /// Carries out a request at the home node of its node. Only an operator gets the answer this way.
@@ -244,11 +245,11 @@ fn send_answer(
 }
 
 /// The defaults of a node that this request creates.
-struct ServiceRules(Origin);
+struct ServiceRules(NodeOptions);
 
 impl NodeRules for ServiceRules {
     fn default_options(&self, _: &str) -> NodeOptions {
-        NodeOptions::of_service(self.0.clone())
+        self.0.clone()
     }
 }
 
@@ -263,13 +264,17 @@ async fn carry_out(
     let (pubsub, from) =
         (Pubsub::of(modules), stanza.from.as_ref().ok_or(StanzaCondition::BadRequest)?);
     let _rows = modules.durable.load(owner.name()).await?;
+    orphans::recover(modules, owner).await?;
     let (actor, is_privileged) = match &call.purpose {
         Purpose::Operator { creator } => (creator.as_ref().unwrap_or(service).clone(), true),
         _ if from.bare() == *service => return Err(StanzaCondition::Forbidden.into()),
         _ => (from.bare(), modules.administrators.administers(&from.bare(), service.as_str())),
     };
     let config = Pubsub::config_of(modules, service.as_str());
-    let rules = ServiceRules(Origin { payer: actor.clone(), created: call.time });
+    let rules = ServiceRules(NodeOptions {
+        creator: (actor == *service).then(|| CreatorMark::of(service)),
+        ..NodeOptions::of_service(Origin { payer: actor.clone(), created: call.time })
+    });
     let mut cx = NodeContext {
         modules,
         store: owner.store(&modules.durable),

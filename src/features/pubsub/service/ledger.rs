@@ -209,8 +209,7 @@ pub(super) async fn linked_nodes(
     let mut nodes = Vec::new();
     let links = links.iter().filter(|(_, link)| kind.is_none_or(|kind| kind == *link));
     for owner in links.filter_map(|(name, _)| RowOwner::parse(name)) {
-        let _rows = modules.durable.load(owner.name()).await?;
-        let options = owner.store(&modules.durable).node(owner.node())?;
+        let options = Pubsub::load_node(modules, &owner, owner.node()).await?;
         nodes.extend(options.map(|options| (owner.clone(), options)));
     }
     Ok(nodes)

@@ -14,6 +14,7 @@ mod home;
 pub(crate) mod ledger;
 pub mod names;
 mod open_calls;
+mod orphans;
 
 use std::sync::{Arc, OnceLock, Weak};
 
