@@ -2,6 +2,7 @@
 //! has the protocol.
 
 mod removed_creators;
+mod subscriptions;
 
 use std::fs;
 use std::time::Instant;
@@ -280,10 +281,19 @@ fn export_and_import_keep_nodes() {
     subscribe(&mut juliet, "juliet", "club");
     ["2", "1"].iter().for_each(|id| set(&mut romeo, &publication("club", id, "text")));
     operate(old, "subscribe club nurse@example.net");
+    operate(old, "subscribe club paris@example.net/desk");
+    operate(old, "subscribe club paris@example.net/laptop");
+    assert_eq!(operate(old, "show club").matches("paris@").count(), 2);
+    old.jabiru(&["pubsub", "add", "romeo@localhost", "diary", "--option=access_model=open"], "");
+    for device in ["paris@example.net/desk", "paris@example.net/laptop"] {
+        old.jabiru(&["pubsub", "subscribe", "romeo@localhost", "diary", device], "");
+    }
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("all.xml").display().to_string();
     old.jabiru(&["export", "--output", &file], "");
     new.jabiru(&["import", &file], "");
+    let diary = new.jabiru(&["pubsub", "show", "romeo@localhost", "diary"], "");
+    assert_eq!(diary.matches("paris@").count(), 2, "{diary}");
     for words in ["list", "show club", "items club"] {
         assert_eq!(operate(new, words), operate(old, words), "{words}");
     }

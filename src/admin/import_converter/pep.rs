@@ -1,6 +1,7 @@
 //! Converts what an account has published (XEP-0163): nodes, items and subscribers, and the avatar
 //! and the bookmarks that older clients keep in the vCard and in private XML.
 
+use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use base64::Engine as _;
@@ -14,11 +15,12 @@ use jabiru_features::private;
 use jabiru_features::pubsub::affiliation::Affiliation;
 use jabiru_features::pubsub::options::NodeOptions;
 use jabiru_features::pubsub::store::Item;
+use jabiru_features::pubsub::subscriber::Subscriber;
 use jabiru_features::pubsub::transfer::imported_publisher;
 use jabiru_sasl::hash::HashFunction;
 use jabiru_session_manager::access_model::AccessModel;
 use jabiru_xml::element::Element;
-use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::namespaces::{
     AVATAR_DATA, AVATAR_METADATA, DATA, OLD_BOOKMARKS, PUBSUB, VCARD, VCARD4_NODE,
 };
@@ -68,7 +70,9 @@ impl<'a> ImportConverter<'a> {
                 results.fold(Ok(()), Result::and)
             }
             "subscriptions" => {
-                let results = element.elements().map(|entry| self.convert_subscriber(node, entry));
+                let mut all = Subscriber::in_list(element);
+                let results =
+                    element.elements().map(|entry| self.convert_subscriber(node, entry, &mut all));
                 results.fold(Ok(()), Result::and)
             }
             name => Err(format!("the node {node}: <{name}/> is not supported")),
@@ -179,13 +183,22 @@ impl<'a> ImportConverter<'a> {
         Err(format!("the node {node}: only its owner may read it from now on: it bans {jid}"))
     }
 
-    fn convert_subscriber(&mut self, node: &str, entry: &Element) -> ConversionResult {
+    /// A user's first entry takes its addresses out of `all`.
+    fn convert_subscriber(
+        &mut self,
+        node: &str,
+        entry: &Element,
+        all: &mut BTreeMap<BareJid, Subscriber>,
+    ) -> ConversionResult {
         self.remarks.add_unread(entry, &["jid", "subscription", "subscribed", "subid"], &[]);
         let jid = entry.attribute("jid").and_then(|jid| Jid::parse(jid).ok());
         let jid = jid.ok_or_else(|| format!("the node {node}: a subscriber has no address"))?;
         // Prosody names the attribute after its value
         match entry.attribute("subscription").or(entry.attribute("subscribed")) {
-            Some("subscribed") => self.put(self.pep_store().put_subscriber(node, &jid)),
+            Some("subscribed") => match all.remove_entry(&jid.bare()) {
+                Some((user, own)) => self.put(self.pep_store().put_subscriber(node, &user, own)),
+                None => Ok(()),
+            },
             Some("none") => Ok(()),
             Some("pending")
                 if self.admin.modules.cluster.members().supports(Capability::FurtherTables) =>

@@ -2,6 +2,7 @@
 //! unit that the node takes over or leaves out, and that the report counts.
 
 use std::borrow::Cow;
+use std::collections::HashMap;
 
 use jabiru_admin::import::PIE_JABIRU;
 use jabiru_xml::element::Element;
@@ -132,12 +133,32 @@ fn service_node(origin: &ImportOrigin, outer: &Element, part: Element) -> Vec<En
         "subscriptions" => "pubsub subscriptions",
         _ => return vec![entry("pubsub nodes", part)],
     };
-    let list = start_tag(&part);
-    let single = |child: Element| Entry {
-        subject: child.attribute("jid").and_then(|jid| jid.split('/').next()).map(str::to_owned),
-        ..entry(kind, list.clone().child(child))
+    let single = |list: Element| {
+        let subject = list.elements().next().and_then(user_of);
+        Entry { subject, ..entry(kind, list) }
     };
-    part.into_elements().map(single).collect()
+    split_list(part).into_iter().map(single).collect()
+}
+
+/// Splits a list of a node into lists with one child. The subscriptions of one user stay together,
+/// because they make one row.
+fn split_list(list: Element) -> Vec<Element> {
+    let start = start_tag(&list);
+    let mut groups: Vec<Vec<Element>> = Vec::new();
+    let mut places = HashMap::new();
+    for child in list.into_elements() {
+        let user = user_of(&child).filter(|_| child.name == "subscription");
+        let place = user.map(|user| *places.entry(user).or_insert(groups.len()));
+        match place.and_then(|place| groups.get_mut(place)) {
+            Some(group) => group.push(child),
+            None => groups.push(vec![child]),
+        }
+    }
+    groups.into_iter().map(|group| group.into_iter().fold(start.clone(), Element::child)).collect()
+}
+
+fn user_of(entry: &Element) -> Option<String> {
+    entry.attribute("jid")?.split('/').next().map(str::to_owned)
 }
 
 /// Replaces the characters that XML 1.0 §2.2 forbids with U+FFFD, which no address may contain.
@@ -209,15 +230,16 @@ fn pep(origin: &ImportOrigin, outer: &Element, child: Element) -> Vec<Entry> {
         "subscriptions" => "PEP subscriptions",
         _ => return vec![entry(OTHER, Rank::Free, child)],
     };
-    let one = |one: Element| {
+    let one = |list: Element| {
+        let affiliation = list.elements().next().and_then(|one| one.attribute("affiliation"));
         // an outcast closes the node, so it follows the options at once
-        let rank = match one.attribute("affiliation").filter(|_| kind != PEP_ITEMS) {
+        let rank = match affiliation.filter(|_| kind != PEP_ITEMS) {
             None | Some("owner" | "publisher" | "publish-only" | "member" | "none") => Rank::Free,
             Some(_) => linked(1),
         };
-        entry(kind, rank, inner.clone().child(one))
+        entry(kind, rank, list)
     };
-    child.into_elements().map(one).collect()
+    split_list(child).into_iter().map(one).collect()
 }
 
 /// Splits a shared group into the group itself and its members.

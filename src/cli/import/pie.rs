@@ -435,7 +435,7 @@ impl PieReader {
             ([], "offline-messages", _) | ([], "archive", PIE_MAM) => true,
             ([], "query", ROSTER | PRIVATE) | ([], "blocklist", BLOCKING) => true,
             ([], "pubsub", PUBSUB | PUBSUB_OWNER) => true,
-            ([list], "items" | "affiliations" | "subscriptions", _) => list.name == "pubsub",
+            ([list], "items" | "affiliations", _) => list.name == "pubsub",
             _ => false,
         };
         if is_list {

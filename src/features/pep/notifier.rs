@@ -99,7 +99,7 @@ impl PepNotifier {
             subscribers(modules, &account, node, access).into_iter().collect();
         let others =
             subscribers.iter().map(Jid::bare).filter(|subscriber| !readers.contains(subscriber));
-        let accounts = readers.iter().cloned().chain(others);
+        let accounts = readers.iter().cloned().chain(BTreeSet::from_iter(others));
         let sessions: Vec<_> =
             accounts.flat_map(|reader| modules.sessions.local_sessions(&reader)).collect();
         let wants_event = |session: &BoundSession, interests: &PepInterests| {

@@ -17,6 +17,7 @@ pub mod pages;
 pub mod request;
 pub mod service;
 pub mod store;
+pub mod subscriber;
 pub mod transfer;
 pub mod xml;
 

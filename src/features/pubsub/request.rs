@@ -370,7 +370,8 @@ fn entries<T>(
         let jid = jid.ok_or_else(|| refusal("an entry has no valid address"))?;
         let Some(word) = entry.attribute(name) else { continue };
         let value = read(word).ok_or_else(|| refusal("an entry has a value that cannot be set"))?;
-        if !seen.insert(jid.bare()) {
+        let address = if name == "subscription" { jid.as_str() } else { jid.bare_str() };
+        if !seen.insert(address.to_owned()) {
             return Err(refusal("two entries are for the same address"));
         }
         entries.push((jid, value));

@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use crate::pubsub::affiliation::Affiliation;
 use crate::pubsub::creator_mark::{CreatorMark, Marked};
 use crate::pubsub::options::NodeOptions;
+use crate::pubsub::subscriber::Subscriber;
 
 /// The tables for one kind of nodes. The key of a node is its name. The other keys are the name of
 /// the node, a NUL, and the id of an item or a bare JID.
@@ -31,7 +32,7 @@ pub(crate) struct Tables {
     pub(crate) subscribers: OwnerTable<str, Marked<Subscriber>>,
     pub(crate) affiliations: OwnerTable<str, Marked<Affiliation>>,
     /// Subscriptions that wait for approval.
-    pub(crate) pending: OwnerTable<str, Marked<Subscriber>>,
+    pub(crate) pending: OwnerTable<str, Marked<Applicant>>,
 }
 
 pub(crate) const OF_ACCOUNTS: Tables = Tables {
@@ -123,11 +124,11 @@ impl RowValue for Item {
     }
 }
 
-/// The address with which a user has subscribed.
+/// The address with which a user waits for approval.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Subscriber(Jid);
+pub(crate) struct Applicant(Jid);
 
-impl PostcardValue for Subscriber {}
+impl PostcardValue for Applicant {}
 
 impl PostcardValue for Affiliation {}
 
@@ -377,34 +378,38 @@ impl<'a> NodeStore<'a> {
         Ok(items)
     }
 
-    /// Subscribers of a node: bare JIDs and full JIDs.
+    /// Subscribers of a node: bare JIDs and full JIDs. Those of one user follow each other.
     ///
     /// # Errors
     ///
     /// [`StoreError`].
     pub fn subscribers(&self, node: &str) -> Result<Vec<Jid>, StoreError> {
         let rows = self.starting_with(&self.tables().subscribers, key_in(node, "").as_bytes())?;
-        Ok(rows.into_iter().map(|(_, subscriber)| subscriber.0).collect())
+        Ok(rows.into_iter().flat_map(|(_, subscriber)| subscriber.0).collect())
     }
 
-    /// The subscriptions to all nodes: the name of the node, and the subscribed address.
+    /// The subscriptions to all nodes: the name of the node, and one address of each user.
     ///
     /// # Errors
     ///
     /// [`StoreError`].
     pub fn all_subscriptions(&self) -> Result<Vec<(String, Jid)>, StoreError> {
         let rows = self.starting_with(&self.tables().subscribers, b"")?.into_iter();
-        rows.map(|(key, subscriber)| Ok((split_key(&key)?.0.to_owned(), subscriber.0))).collect()
+        let rows = rows.filter_map(|(key, mut subscriber)| Some((key, subscriber.0.pop()?)));
+        rows.map(|(key, jid)| Ok((split_key(&key)?.0.to_owned(), jid))).collect()
     }
 
-    /// The address with which `reader` has subscribed to a node, if any.
+    /// The addresses with which `reader` has subscribed to a node, if any.
     ///
     /// # Errors
     ///
     /// [`StoreError`].
-    pub fn subscriber(&self, node: &str, reader: &BareJid) -> Result<Option<Jid>, StoreError> {
-        let row = self.get(&self.tables().subscribers, &key_in(node, reader.as_str()))?;
-        Ok(row.map(|subscriber| subscriber.0))
+    pub fn subscriber(
+        &self,
+        node: &str,
+        reader: &BareJid,
+    ) -> Result<Option<Subscriber>, StoreError> {
+        self.get(&self.tables().subscribers, &key_in(node, reader.as_str()))
     }
 
     /// The address with which `reader` waits for the approval of a subscription, if any.
@@ -502,7 +507,9 @@ impl<'a> NodeStore<'a> {
     ///
     /// # Errors
     /// [`ChangeError`]; the first changes may be stored.
-    pub async fn commit(&self, changes: Vec<DurableChange>) -> Result<(), ChangeError> {
+    pub async fn commit(&self, mut changes: Vec<DurableChange>) -> Result<(), ChangeError> {
+        // the addresses of one subscriber share a row
+        changes.dedup();
         let (mut batch, mut bytes) = (Vec::new(), 0);
         for change in changes {
             let is_full = bytes + change.size_bytes() > BATCH_BYTES_MAX || batch.len() == BATCH_MAX;
@@ -568,7 +575,7 @@ impl<'a> NodeStore<'a> {
         self.tables().pending.put(
             self.owner,
             &key_in(node, jid.bare_str()),
-            &self.marked(Subscriber(jid.clone())),
+            &self.marked(Applicant(jid.clone())),
         )
     }
 
@@ -593,11 +600,12 @@ impl<'a> NodeStore<'a> {
         self.tables().items.put(self.owner, &key_in(node, id), &self.marked(item.clone()))
     }
 
-    /// Returns the change that subscribes `jid` to a node. A user has at most one subscription per
-    /// node, so this replaces an earlier subscription with the same bare JID.
-    pub fn put_subscriber(&self, node: &str, jid: &Jid) -> DurableChange {
-        let key = key_in(node, jid.bare_str());
-        self.tables().subscribers.put(self.owner, &key, &self.marked(Subscriber(jid.clone())))
+    /// Returns the change that replaces the addresses with which `user` has subscribed to a node.
+    pub fn put_subscriber(&self, node: &str, user: &BareJid, all: Subscriber) -> DurableChange {
+        if all.is_empty() {
+            return self.remove_subscriber(node, user);
+        }
+        self.tables().subscribers.put(self.owner, &key_in(node, user.as_str()), &self.marked(all))
     }
 
     /// Returns the change that removes a subscriber of a node.
@@ -657,9 +665,11 @@ mod tests {
         ] {
             wire_format.check_encoding(name, &change.stored_key()[1..]);
         }
-        let write = |jid: &Jid| Subscriber(jid.clone()).to_row().to_vec();
-        let read = |bytes: &[u8]| Some(Subscriber::from_row(bytes.to_vec().into())?.0);
-        wire_format.check_codec("a subscriber", &reader, write, read);
+        let write = |all: &Subscriber| all.to_row().to_vec();
+        let read = |bytes: &[u8]| Subscriber::from_row(bytes.to_vec().into());
+        wire_format.check_codec("a subscriber", &Subscriber(vec![reader.clone()]), write, read);
+        let both = Subscriber(vec![reader.clone(), reader.bare().into()]);
+        wire_format.check_codec("a subscriber with two addresses", &both, write, read);
         let roster = AccessModel::Roster(["Friends".to_owned()].into());
         for (name, access, send_last) in [
             ("a node: open, never", AccessModel::Open, SendLastItem::Never),

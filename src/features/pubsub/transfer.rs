@@ -1,6 +1,7 @@
 //! The nodes of services in exports and imports. XEP-0227 has no place for them, so each part of a
 //! node is in a `<pubsub-node/>`, in the form that XEP-0227 §4.10 has for the nodes of accounts.
 
+use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use jabiru_session_manager::access_model::AccessModel;
@@ -19,11 +20,12 @@ use crate::pubsub::request::{ID_BYTES_MAX, NODE_BYTES_MAX};
 use crate::pubsub::service::Pubsub;
 use crate::pubsub::service::ledger::{LINKS, Link, directory_changes};
 use crate::pubsub::store::{Item, NodeStore, Publisher, RowOwner};
+use crate::pubsub::subscriber::Subscriber;
 
 /// The name of the element.
 pub const ELEMENT: &str = "pubsub-node";
 
-/// Maximum number of affiliations or subscriptions in one element, which is read whole.
+/// Maximum number of users in one element, which is read whole.
 const ENTRIES_MAX: usize = 100;
 
 /// Maximum size of an imported payload, which must fit into a transaction.
@@ -60,13 +62,18 @@ pub fn export_settings(
         [("affiliations", affiliations), ("subscriptions", subscriptions.collect())]
     {
         let size = if store.is_account() { usize::MAX } else { ENTRIES_MAX };
+        let users = Vec::from_iter(entries.chunk_by(|one, next| user_of(one) == user_of(next)));
         parts.extend(
-            entries
+            users
                 .chunks(size)
-                .map(|chunk| chunk.iter().cloned().fold(list(name), Element::child)),
+                .map(|chunk| chunk.concat().into_iter().fold(list(name), Element::child)),
         );
     }
     Ok(parts)
+}
+
+fn user_of(entry: &Element) -> Option<&str> {
+    entry.attribute("jid")?.split('/').next()
 }
 
 /// An `<item/>` with its publisher and its payload.
@@ -131,8 +138,9 @@ fn convert(
             changes.extend(directory_changes(modules, &owner, Some(&options)).map_err(text)?);
         }
         "affiliations" | "subscriptions" => {
+            let mut subscribers = Subscriber::in_list(part);
             for entry in part.elements() {
-                changes.extend(convert_user(import, &owner, entry)?);
+                changes.extend(convert_user(import, &owner, entry, &mut subscribers)?);
             }
         }
         "items" => {
@@ -185,11 +193,13 @@ fn read_options(
     options
 }
 
-/// Converts an `<affiliation/>` or a `<subscription/>`.
+/// Converts an `<affiliation/>` or a `<subscription/>`. A user's first subscription takes all its
+/// addresses out of `subscribers`.
 fn convert_user(
     import: &DomainImport<'_>,
     owner: &RowOwner,
     entry: &Element,
+    subscribers: &mut BTreeMap<BareJid, Subscriber>,
 ) -> Result<Vec<DurableChange>, String> {
     let (store, node) = (owner.store(&import.modules.durable), owner.node());
     let address = entry.attribute("jid").unwrap_or_default();
@@ -199,7 +209,10 @@ fn convert_user(
     let change = match (entry.name.as_str(), word) {
         (_, "none") => return Ok(Vec::new()),
         ("affiliation", _) => store.set_affiliation(node, &user, affiliation),
-        (_, "subscribed") => store.put_subscriber(node, &jid),
+        (_, "subscribed") => match subscribers.remove(&user) {
+            Some(addresses) => store.put_subscriber(node, &user, addresses),
+            None => return Ok(Vec::new()),
+        },
         _ => store.put_pending(node, &jid),
     };
     // otherwise whoever registers the name would get the rights

@@ -126,7 +126,8 @@ impl NodeContext<'_> {
             return Ok(found);
         }
         for (jid, _) in entries {
-            found.extend(store.subscriber(node, jid)?.map(|jid| (jid, false)));
+            let addresses = store.subscriber(node, jid)?.unwrap_or_default();
+            found.extend(addresses.0.into_iter().map(|jid| (jid, false)));
             found.extend(store.pending(node, jid)?.map(|jid| (jid, true)));
         }
         Ok(found)

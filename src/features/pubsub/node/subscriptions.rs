@@ -1,7 +1,8 @@
 //! Explicit subscriptions (XEP-0060 §6.1, §6.2), and their management by owners (§8.6 to §8.8). A
-//! user has at most one subscription to a node: a new address replaces the previous one.
+//! user may subscribe with several addresses. Approvals and limits apply to users.
 
 use std::collections::BTreeMap;
+use std::mem::take;
 
 use bytes::Bytes;
 use jabiru_store::engine::StoreError;
@@ -20,6 +21,7 @@ use crate::pubsub::options::{NodeOptions, SendLastItem};
 use crate::pubsub::pages::PageRequest;
 use crate::pubsub::request::AUTHORIZATION;
 use crate::pubsub::store::NodeStore;
+use crate::pubsub::subscriber::Subscriber;
 use crate::pubsub::{access, xml};
 
 /// Maximum number of subscriptions that wait for approval in one store. This is an unmeasured
@@ -42,13 +44,15 @@ impl NodeContext<'_> {
             access::check_read(self.modules, store, (node, &options), &self.actor)?;
         }
         let mut messages = Vec::from_iter(self.last_item_for(&options, &jid)?);
-        if before.as_ref() != Some(&jid) {
-            let added = usize::from(before.is_none());
+        let mut addresses = before.unwrap_or_default();
+        if !addresses.0.contains(&jid) {
+            let added = usize::from(addresses.is_empty());
             let (count, writes) = (self.subscriber_count()?, store.subscriber_write_count()?);
             if added > 0 && count >= self.limits.subscribers {
                 return Err(too_many());
             }
-            let mut changes = vec![store.put_subscriber(node, &jid)];
+            messages.extend(self.add_address(&mut addresses, &jid));
+            let mut changes = vec![store.put_subscriber(node, &self.actor, addresses)];
             changes.extend(
                 store.pending(node, &self.actor)?.map(|_| store.remove_pending(node, &self.actor)),
             );
@@ -58,6 +62,13 @@ impl NodeContext<'_> {
         }
         let payload = xml::answer(xml::subscription(PUBSUB, node, &jid, "subscribed"), None);
         Ok(Outcome { payload, messages, event: None })
+    }
+
+    /// Returns the message for the address whose subscription ends to make room.
+    fn add_address(&self, addresses: &mut Subscriber, jid: &Jid) -> Option<Stanza> {
+        let sessions = self.modules.sessions.of(jid.bare_str());
+        let is_bound = |jid: &Jid| sessions.iter().any(|entry| *entry.row.jid == *jid.as_str());
+        addresses.add(jid.clone(), is_bound).map(|ended| self.subscription_event(&ended, "none"))
     }
 
     async fn ask_owners(&self, jid: Jid) -> NodeResult {
@@ -98,26 +109,34 @@ impl NodeContext<'_> {
         if !store.is_account() {
             self.existing_node()?;
         }
-        let Some(subscribed) = store.subscriber(node, &self.actor)? else {
+        let mut addresses = store.subscriber(node, &self.actor)?.unwrap_or_default();
+        let ended = addresses.remove(jid);
+        if ended.is_empty() {
             if store.pending(node, &self.actor)?.is_none() {
                 let error = pubsub_error(StanzaCondition::UnexpectedRequest, "not-subscribed");
                 return Err(error.with_type(ErrorType::Cancel));
             }
             store.commit(vec![store.remove_pending(node, &self.actor)]).await?;
             return Ok(Outcome::default());
-        };
+        }
         let (count, writes) = (self.subscriber_count()?, store.subscriber_write_count()?);
-        store.commit(vec![store.remove_subscriber(node, &self.actor)]).await?;
-        self.note_subscriber_count(writes, count.saturating_sub(1));
-        let messages = match self.rules.options(store, node)? {
-            Some(options) => self.news_for_owners(&options, &subscribed, "none")?,
-            None => Vec::new(),
-        };
+        let removed = usize::from(addresses.is_empty());
+        store.commit(vec![store.put_subscriber(node, &self.actor, addresses)]).await?;
+        self.note_subscriber_count(writes, count.saturating_sub(removed));
+        let mut messages = Vec::new();
+        if let Some(options) = self.rules.options(store, node)? {
+            for jid in &ended {
+                messages.extend(self.news_for_owners(&options, jid, "none")?);
+            }
+        }
         Ok(Outcome { messages, ..Outcome::default() })
     }
 
     pub(super) fn subscriber_count(&self) -> Result<usize, StoreError> {
-        let count = || Ok(self.store.subscribers(self.node)?.len());
+        let count = || {
+            let all = self.store.subscribers(self.node)?;
+            Ok(all.chunk_by(|one, next| one.bare_str() == next.bare_str()).count())
+        };
         let Some(counts) = self.subscriber_counts else { return count() };
         let writes = self.store.subscriber_write_count()?;
         Ok(counts.get(self.store.owner, writes, || Ok(vec![count()?]))?.iter().sum())
@@ -185,37 +204,40 @@ impl NodeContext<'_> {
     }
 
     /// Applies all entries or none.
-    pub(super) async fn set_subscribers(&self, entries: Vec<(Jid, bool)>) -> NodeResult {
+    pub(super) async fn set_subscribers(&self, mut entries: Vec<(Jid, bool)>) -> NodeResult {
         let (store, node, options) = (&self.store, self.node, self.owned_node()?);
         let (mut changes, mut messages) = (Vec::new(), Vec::new());
         let (count_before, mut approved) = (self.subscriber_count()?, Vec::new());
         let mut count = count_before;
-        for (jid, is_subscribed) in entries {
-            let reader = jid.bare();
-            let (before, pending) =
-                (store.subscriber(node, &reader)?, store.pending(node, &reader)?);
+        // a user's subscriptions end before others begin
+        entries.sort_by_cached_key(|(jid, is_subscribed)| (jid.bare(), *is_subscribed));
+        for entries in entries.chunk_by(|one, next| one.0.bare_str() == next.0.bare_str()) {
+            let Some(reader) = entries.first().map(|(jid, _)| jid.bare()) else { continue };
+            let before = store.subscriber(node, &reader)?.unwrap_or_default();
+            let mut after = before.clone();
+            let mut pending = store.pending(node, &reader)?;
             changes.extend(pending.as_ref().map(|_| store.remove_pending(node, &reader)));
-            if !is_subscribed {
-                count = count.saturating_sub(usize::from(before.is_some()));
-                changes.extend(before.as_ref().map(|_| store.remove_subscriber(node, &reader)));
-                messages
-                    .extend(before.or(pending).map(|jid| self.subscription_event(&jid, "none")));
-                continue;
+            for (jid, is_subscribed) in entries {
+                let is_bare = jid.resource().is_none();
+                if !is_subscribed {
+                    let ended = if is_bare { take(&mut after.0) } else { after.remove(jid) };
+                    let ended = ended.into_iter().chain(pending.take());
+                    messages.extend(ended.map(|jid| self.subscription_event(&jid, "none")));
+                    continue;
+                }
+                self.check_subscribable(&options, &reader)?;
+                // a bare JID names the user, who may have chosen the addresses that get the events
+                if after.is_empty() || !is_bare && !after.reaches(jid) {
+                    let jid = pending.as_ref().unwrap_or(jid);
+                    messages.extend(self.add_address(&mut after, jid));
+                    messages.push(self.subscription_event(jid, "subscribed"));
+                    approved.extend(pending.take());
+                }
             }
-            let is_approval =
-                options.needs_approval && store.affiliation(node, &reader)? == Affiliation::None;
-            if !is_approval && !self.may_read(&options, &reader)? {
-                return Err(not_acceptable(
-                    "an address that may not read the node cannot be subscribed",
-                ));
-            }
-            // the user has chosen the address that gets the events
-            if before.is_none() {
-                count += 1;
-                let jid = pending.clone().unwrap_or(jid);
-                changes.push(store.put_subscriber(node, &jid));
-                messages.push(self.subscription_event(&jid, "subscribed"));
-                approved.extend(pending);
+            if after != before {
+                count += usize::from(before.is_empty());
+                count = count.saturating_sub(usize::from(after.is_empty()));
+                changes.push(store.put_subscriber(node, &reader, after));
             }
         }
         if count > self.limits.subscribers.max(count_before) {
@@ -229,6 +251,19 @@ impl NodeContext<'_> {
                 .extend(approved.into_iter().map(|jid| Stanza { to: Some(jid), ..event.clone() }));
         }
         Ok(Outcome { messages, ..Outcome::default() })
+    }
+
+    fn check_subscribable(
+        &self,
+        options: &NodeOptions,
+        reader: &BareJid,
+    ) -> Result<(), StanzaError> {
+        let is_approval = options.needs_approval
+            && self.store.affiliation(self.node, reader)? == Affiliation::None;
+        if is_approval || self.may_read(options, reader)? {
+            return Ok(());
+        }
+        Err(not_acceptable("an address that may not read the node cannot be subscribed"))
     }
 
     pub(super) async fn decide(&self, jid: &Jid, allows: bool) -> NodeResult {
@@ -260,12 +295,14 @@ pub(crate) fn own_subscriptions(
 ) -> Result<Bytes, StanzaError> {
     let mut entries = Vec::new();
     for (store, node) in nodes {
-        let found = match store.subscriber(node, reader)? {
-            Some(jid) => Some((jid, "subscribed")),
-            None => store.pending(node, reader)?.map(|jid| (jid, "pending")),
+        let (addresses, state) = match store.subscriber(node, reader)? {
+            Some(addresses) => (addresses.0, "subscribed"),
+            None => (Vec::from_iter(store.pending(node, reader)?), "pending"),
         };
-        let entry = found.map(|(jid, state)| xml::subscription(PUBSUB, node, &jid, state));
-        entries.extend(entry.map(|entry| ((*node).to_owned(), entry)));
+        for (number, jid) in addresses.iter().rev().enumerate() {
+            let id = if number == 0 { (*node).to_owned() } else { format!("{node}\t{number}") };
+            entries.push((id, xml::subscription(PUBSUB, node, jid, state)));
+        }
     }
     let (list, set) = page.fill(Element::new("subscriptions", PUBSUB), &entries)?;
     Ok(xml::answer(list, set))

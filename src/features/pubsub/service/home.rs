@@ -323,7 +323,7 @@ fn last_item(cx: &NodeContext<'_>, client: &Jid) -> NodeResult {
     let mut outcome = Outcome::default();
     if let Some(options) = cx.store.node(cx.node)?
         && let Some(subscribed) = cx.store.subscriber(cx.node, &cx.actor)?
-        && (subscribed.resource().is_none() || subscribed == *client)
+        && subscribed.reaches(client)
         && access::may_read(cx.modules, &cx.store, (cx.node, &options), &cx.actor)?
     {
         let event = cx.last_event(&options)?;

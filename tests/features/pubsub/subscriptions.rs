@@ -1,0 +1,52 @@
+//! Which addresses get the events of a node.
+
+use super::{of_owner, publication, pubsub, service, start};
+use crate::client::{Client, online, wait_for_sessions};
+
+/// Reads up to the event of the item `last`, and returns the ids of all published items.
+#[track_caller]
+fn events_until(client: &mut Client, last: &str) -> String {
+    let events = client.read_until(&format!("<item id='{last}'"));
+    events.split("<item id='").skip(1).filter_map(|rest| rest.split('\'').next()).collect()
+}
+
+#[test]
+fn each_device_has_its_own_subscription() {
+    let nodes = start(2, "");
+    let mut romeo = online(&nodes.list[0], "romeo", "a");
+    let mut desk = online(&nodes.list[0], "juliet", "desk");
+    let mut laptop = online(&nodes.list[1], "juliet", "laptop");
+    wait_for_sessions(&nodes, 3);
+    let of_device = |verb: &str, device: &str| {
+        pubsub(&format!("<{verb} node='n' jid='juliet@localhost/{device}'/>"))
+    };
+    for to in [&*service(), "romeo@localhost"] {
+        let options = ["--option=access_model=open", "--option=send_last_published_item=never"];
+        romeo.succeed("set", to, &pubsub("<create node='n'/>"));
+        nodes.list[0].jabiru(&["pubsub", "set", to, "n", options[0], options[1]], "");
+        let mut publish = |id| {
+            nodes.wait_until_all_agree();
+            romeo.succeed("set", to, &publication("n", id, ""));
+        };
+        desk.succeed("set", to, &of_device("subscribe", "desk"));
+        laptop.succeed("set", to, &of_device("subscribe", "laptop"));
+        publish("1");
+        let own = desk.succeed("get", to, &pubsub("<subscriptions/>"));
+        assert!(own.matches("<subscription ").count() == 2, "{own}");
+        assert_eq!(events_until(&mut laptop, "1"), "1");
+        laptop.succeed("set", to, &of_device("unsubscribe", "laptop"));
+        laptop.fail("set", to, &of_device("unsubscribe", "laptop"), "unexpected-request");
+        publish("2");
+        assert_eq!(events_until(&mut desk, "2"), "12");
+        // addresses that are left behind do not push out one that is in use
+        for device in (0..31).map(|number| number.to_string()).chain(["laptop".into()]) {
+            laptop.succeed("set", to, &of_device("subscribe", &device));
+        }
+        publish("3");
+        assert_eq!([&mut desk, &mut laptop].map(|it| events_until(it, "3")), ["3", "3"]);
+        let list = of_owner("<subscriptions node='n'/>");
+        assert_eq!(romeo.succeed("get", to, &list).matches("<subscription ").count(), 32);
+        nodes.list[0].jabiru(&["pubsub", "affiliate", to, "n", "juliet@localhost", "outcast"], "");
+        assert!(!romeo.succeed("get", to, &list).contains("juliet"));
+    }
+}
