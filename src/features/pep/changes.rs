@@ -1,7 +1,7 @@
 //! Carries out requests to an account's nodes with `features/pubsub`, and adds the rules for the
 //! nodes of bookmarks and avatars.
 
-use jabiru_router::extension::{Effect, IqContext, IqReply, IqResult};
+use jabiru_router::extension::{Effect, HookVerdict, IqContext, IqReply, IqResult};
 use jabiru_session_manager::guests::is_guest;
 use jabiru_store::engine::StoreError;
 use jabiru_xmpp::error::StanzaCondition;
@@ -133,7 +133,15 @@ impl Pep {
             }
             _ => {}
         }
-        let outcome = self.context(cx, (account, &node), actor).run(request).await?;
+        let context = self.context(cx, (account, &node), actor);
+        let filter = |stanza: &Stanza| {
+            let hooks = cx.extensions.iter().filter_map(|extension| extension.stanza_hooks());
+            let mut verdicts = hooks.map(|hooks| hooks.filter_arriving(cx.modules, stanza));
+            verdicts.find(|verdict| *verdict != HookVerdict::Pass).unwrap_or(HookVerdict::Pass)
+        };
+        context.check_newcomers(&filter, &request).await?;
+        let mut outcome = context.run(request).await?;
+        context.withhold_blocked(&filter, &mut outcome.messages);
         // who gets an event without its payload reads the item at once, on any cluster node
         let is_fetched = outcome.event.is_some()
             && store.node(&node)?.is_some_and(|it| !it.delivery.has_payloads);

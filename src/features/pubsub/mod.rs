@@ -5,6 +5,7 @@
 pub(crate) mod access;
 mod actions;
 pub mod affiliation;
+pub(crate) mod blocks;
 pub mod config;
 pub mod creator_mark;
 pub(crate) mod errors;

@@ -1,6 +1,6 @@
 //! Which addresses get the events of a node.
 
-use super::{of_owner, publication, pubsub, service, start};
+use super::{of_owner, operate, publication, pubsub, service, set, start, subscribe};
 use crate::client::{Client, online, wait_for_sessions};
 
 /// Reads up to the event of the item `last`, and returns the ids of all published items.
@@ -48,5 +48,41 @@ fn each_device_has_its_own_subscription() {
         assert_eq!(romeo.succeed("get", to, &list).matches("<subscription ").count(), 32);
         nodes.list[0].jabiru(&["pubsub", "affiliate", to, "n", "juliet@localhost", "outcast"], "");
         assert!(!romeo.succeed("get", to, &list).contains("juliet"));
+    }
+}
+
+#[test]
+fn blocked_user_does_not_reach_the_blocker_through_a_node() {
+    let nodes = start(2, "");
+    let node = &nodes.list[0];
+    let mut romeo = online(node, "romeo", "a");
+    let mut juliet = online(&nodes.list[1], "juliet", "a");
+    wait_for_sessions(&nodes, 2);
+    let entry = |name: &str, word: &str| {
+        let entry = format!("<{name} jid='juliet@localhost' {name}='{word}'/>");
+        of_owner(&format!("<{name}s node='n'>{entry}</{name}s>"))
+    };
+    for kind in ["headline", "normal"] {
+        let options = format!("--option itemreply=owner --option notification_type={kind}");
+        operate(node, &format!("add {kind} --owner romeo@localhost {options}"));
+        subscribe(&mut juliet, "juliet", kind);
+    }
+    let block = "<block xmlns='urn:xmpp:blocking'><item jid='romeo@localhost'/></block>";
+    juliet.succeed("set", "", block);
+    nodes.wait_until_all_agree();
+    for to in [&*service(), "romeo@localhost"] {
+        romeo.succeed("set", to, &pubsub("<create node='n'/>"));
+        node.jabiru(&["pubsub", "set", to, "n", "--option=access_model=open"], "");
+        romeo.fail("set", to, &entry("subscription", "subscribed"), "not-acceptable");
+        romeo.fail("set", to, &entry("affiliation", "owner"), "not-acceptable");
+        romeo.succeed("set", to, &entry("affiliation", "outcast"));
+    }
+    operate(node, "add hers --owner juliet@localhost --option access_model=authorize");
+    subscribe(&mut romeo, "romeo", "hers");
+    for kind in ["headline", "normal"] {
+        set(&mut romeo, &publication(kind, "of-romeo", ""));
+        operate(node, &format!("publish {kind} last <a\txmlns='urn:a'/>"));
+        let heard = juliet.read_until("<item id='last'");
+        assert!(!heard.contains("romeo"), "{heard}");
     }
 }

@@ -30,7 +30,7 @@ use crate::pubsub::metrics::{EVENTS_RECEIVED, NOTIFICATIONS};
 use crate::pubsub::options::NodeOptions;
 use crate::pubsub::service::Pubsub;
 use crate::pubsub::store::RowOwner;
-use crate::pubsub::xml;
+use crate::pubsub::{blocks, xml};
 
 /// Has a cluster node deliver an event.
 const DELIVER: Service<EventDelivery, ()> =
@@ -47,7 +47,8 @@ const COPIES_BYTES_MAX: usize = 256 << 20;
 struct EventDelivery {
     /// [`RowOwner::name`].
     node: String,
-    /// The messages, without a recipient. All have the same type.
+    /// The messages. All have the same type. In place of a recipient they have the user who has
+    /// caused them, or nothing from a node of protocol 4.
     events: Vec<(Bytes, DedupId)>,
     /// Sessions on the called node, and whether each has subscribed with its full JID.
     sessions: Vec<(SessionNumber, bool)>,
@@ -185,14 +186,22 @@ async fn deliver(
         Some((xml::event_for(&Stanza::parse_bytes(event).ok()?, count, COPIES_BYTES_MAX), dedup_id))
     };
     let mut events: Vec<(Stanza, DedupId)> = events.into_iter().filter_map(parse).collect();
+    let actor = events.first().and_then(|(event, _)| event.to.clone());
+    let filter = |stanza: &Stanza| router.local_router.filter_arriving(stanza);
+    let is_welcome = |to: &Jid| {
+        actor.as_ref().is_none_or(|by| blocks::check(&router.modules, &filter, by, to).is_ok())
+    };
     NOTIFICATIONS.add(count * events.len());
     let largest = events.iter().map(|(event, _)| event.payload.len()).max().unwrap_or(0);
     for events in events.chunks_mut((COPIES_BYTES_MAX / (largest * count).max(1)).max(1)) {
         for (number, is_full) in &sessions {
             consume_budget().await;
-            write_to_session(router, events, *number, *is_full);
+            write_to_session(router, events, *number, *is_full, is_welcome);
         }
         for to in &addresses {
+            if !is_welcome(to) {
+                continue;
+            }
             for (event, dedup_id) in &*events {
                 consume_budget().await;
                 // one component gets the copies for many addresses, which must not look like repetitions
@@ -210,10 +219,11 @@ fn write_to_session(
     events: &mut [(Stanza, DedupId)],
     number: SessionNumber,
     is_full: bool,
+    is_welcome: impl Fn(&Jid) -> bool,
 ) {
     let session =
         router.modules.sessions.local(number).or_else(|| router.resumption.former_session(number));
-    let Some(session) = session else { return };
+    let Some(session) = session.filter(|it| is_welcome(it.jid.as_jid())) else { return };
     let to = if is_full { session.jid.as_jid().clone() } else { session.jid.bare().into() };
     for (event, dedup_id) in events {
         event.to = Some(to.clone());

@@ -202,6 +202,8 @@ async fn handle(router: Arc<Router>, mut call: NodeCall, reply: Reply<Option<Byt
             tokio::task::consume_budget().await;
         }
         if let Some((event, _)) = event.filter(|_| !audience.is_empty()) {
+            // see `EventDelivery::events`
+            let event = Stanza { to: stanza.from.clone(), ..event };
             // never 0, which stands for no id
             events.push((event, seed as u64 | 1));
             recipients = audience;
@@ -313,7 +315,11 @@ async fn carry_out(
             if is_local_user && !router.account_exists(&cx.actor.clone().into())? {
                 return Err(StanzaCondition::Forbidden.into());
             }
-            return change(router, &mut cx, owner, request).await;
+            let filter = |stanza: &Stanza| router.local_router.filter_arriving(stanza);
+            cx.check_newcomers(&filter, &request).await?;
+            let (mut outcome, audience) = change(router, &mut cx, owner, request).await?;
+            cx.withhold_blocked(&filter, &mut outcome.messages);
+            return Ok((outcome, audience));
         }
     };
     Ok((outcome, Arc::default()))
