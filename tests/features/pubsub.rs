@@ -119,7 +119,8 @@ fn publications_in_a_burst_keep_their_order_and_get_their_own_answers() {
     wait_for_sessions(&nodes, 2);
     set(&mut romeo, &pubsub("<create node='news'/>"));
     subscribe(&mut juliet, "juliet", "news");
-    // one has two payloads, and one is for a node that does not exist
+    // one has two payloads, and one is for a node of another user
+    set(&mut juliet, &pubsub("<create node='other'/>"));
     let (malformed, elsewhere) = (10, 20);
     let request = |number: usize| {
         let node = if number == elsewhere { "other" } else { "news" };
@@ -430,4 +431,11 @@ fn nodes_of_ejabberd_are_imported() {
     };
     let items = [("a", "juliet", "000002"), ("z", "romeo", "000001")].map(item).concat();
     check_import(&[("move.sql", node.to_owned() + &items)], "move.sql");
+}
+
+#[test]
+fn publication_creates_no_node_where_users_may_not() {
+    let nodes = start(1, "[pubsub]\ncreation = \"operators\"\n");
+    let mut romeo = online(&nodes.list[0], "romeo", "a");
+    romeo.fail("set", &service(), &publication("n", "1", ""), "item-not-found");
 }

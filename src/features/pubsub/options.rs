@@ -5,10 +5,12 @@ use std::collections::BTreeSet;
 use jabiru_session_manager::access_model::AccessModel;
 use jabiru_store::fields::{FieldValues, without_field_times};
 use jabiru_xml::element::Element;
-use jabiru_xmpp::data_form::{FORM_TYPE, Field, FieldType, Form, SubmittedField, SubmittedForm};
+use jabiru_xmpp::data_form::{
+    FORM_TYPE, Field, FieldType, Form, SubmittedField, SubmittedForm, unchecked_fields,
+};
 use jabiru_xmpp::error::StanzaError;
 use jabiru_xmpp::jid::BareJid;
-use jabiru_xmpp::namespaces::DATA;
+use jabiru_xmpp::namespaces::{DATA, PUBSUB_OWNER};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -258,11 +260,13 @@ impl NodeOptions {
         }
         let mut options = self.clone();
         let (mut access, mut groups) = (self.access_word(), self.access.groups());
-        for (var, field) in SubmittedForm::read(form)?.fields() {
-            if var == FORM_TYPE {
-                field.one_of(&[NODE_CONFIG, PUBLISH_OPTIONS])?;
-                continue;
-            }
+        // Asterisk sends two types, of which the first is the namespace of owners
+        for field in unchecked_fields(form).filter(|field| field.var() == FORM_TYPE) {
+            field.one_of(&[NODE_CONFIG, PUBLISH_OPTIONS, PUBSUB_OWNER])?;
+        }
+        let others = form.elements().filter(|field| field.attribute("var") != Some(FORM_TYPE));
+        let form = others.cloned().fold(Element::new("x", DATA), Element::child);
+        for (var, field) in SubmittedForm::read(&form)?.fields() {
             match var.strip_prefix("pubsub#").unwrap_or_default() {
                 // Converse.js sends back without a value each list that it does not mean to change
                 "send_last_published_item"

@@ -41,7 +41,7 @@ const RETRACTED_BYTES_MAX: usize = 16 << 10;
 pub enum PubsubRequest {
     /// Publish an item (§7.1).
     Publish {
-        /// Name of the node. That of an account is created if it does not exist.
+        /// Name of the node. It is created if it does not exist.
         node: String,
         /// Id of the item; generated if absent.
         id: Option<String>,
@@ -409,8 +409,8 @@ fn publish(
     let payload = children(item).map_err(|_| pubsub_error("invalid-payload"))?;
     match payload.as_slice() {
         [] => Ok(PubsubRequest::Publish { node, id, payload: Bytes::new(), options }),
-        // with its own namespace declaration, the payload keeps its meaning inside an event
-        [element] if matches!(element.head.ns, Ns::Declared(_)) => {
+        // a payload without a namespace stays without one; other prefixes belong to the stream
+        [element] if matches!(element.head.ns, Ns::Declared(_) | Ns::Inherited) => {
             Ok(PubsubRequest::Publish { node, id, payload: element.bytes.clone(), options })
         }
         _ => Err(pubsub_error("invalid-payload")),
@@ -566,7 +566,7 @@ mod tests {
             ("<publish><item><a xmlns='u'/></item></publish>", "nodeid-required"),
             ("<publish node=''><item><a xmlns='u'/></item></publish>", "nodeid-required"),
             ("<publish node='n'><a xmlns='u'/></publish>", "item-required"),
-            ("<publish node='n'><item><a/></item></publish>", "invalid-payload"),
+            ("<publish node='n'><item><xml:a/></item></publish>", "invalid-payload"),
             ("<publish node='n'><item>text</item></publish>", "invalid-payload"),
             (
                 "<publish node='n'><item><a xmlns='u'/><a xmlns='u'/></item></publish>",

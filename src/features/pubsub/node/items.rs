@@ -36,7 +36,7 @@ impl NodeContext<'_> {
     ) -> NodeResult {
         let (store, node) = (&self.store, self.node);
         let existing = store.node(node)?;
-        // only accounts create nodes by publishing
+        // a service has created a missing node before
         let affiliation = match store.is_account() && self.is_host() {
             true => Affiliation::Owner,
             false => self.check_publish(&self.node_to_change()?)?,

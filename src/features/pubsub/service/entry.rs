@@ -31,7 +31,7 @@ use crate::pubsub::service::{Pubsub, ledger};
 use crate::pubsub::store::RowOwner;
 use crate::pubsub::{access, node_features, xml};
 
-const FEATURES: &[&str] = node_features!["get-pending"];
+const FEATURES: &[&str] = node_features!["auto-create", "get-pending"];
 
 /// Maximum number of nodes on a page of the list of nodes, each of which is read. This is an
 /// unmeasured default.

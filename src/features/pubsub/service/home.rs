@@ -317,7 +317,10 @@ async fn carry_out(
             }
             let filter = |stanza: &Stanza| router.local_router.filter_arriving(stanza);
             cx.check_newcomers(&filter, &request).await?;
-            let (mut outcome, audience) = change(router, &mut cx, owner, request).await?;
+            let (mut outcome, audience) = match call.purpose {
+                Purpose::User => create_and_change(router, &mut cx, owner, request).await?,
+                _ => change(router, &mut cx, owner, request).await?,
+            };
             cx.withhold_blocked(&filter, &mut outcome.messages);
             return Ok((outcome, audience));
         }
@@ -336,6 +339,30 @@ fn last_item(cx: &NodeContext<'_>, client: &Jid) -> NodeResult {
         outcome.messages.extend(event.map(|event| Stanza { to: Some(client.clone()), ..event }));
     }
     Ok(outcome)
+}
+
+/// As [`change`], but a publication creates its node, with the publish options (XEP-0060 §7.1.4).
+async fn create_and_change(
+    router: &Router,
+    cx: &mut NodeContext<'_>,
+    owner: &RowOwner,
+    request: PubsubRequest,
+) -> Result<(Outcome, Arc<[Jid]>), StanzaError> {
+    let mut created = None;
+    if let PubsubRequest::Publish { node, options, .. } = &request
+        && cx.store.node(node)?.is_none()
+        && check_creation(cx).is_ok()
+    {
+        let options = options.clone();
+        let creation = PubsubRequest::Create { node: node.clone(), is_instant: false, options };
+        change(router, cx, owner, creation).await?;
+        created = Some(node.clone());
+    }
+    let result = change(router, cx, owner, request).await;
+    if let Some(node) = created.filter(|_| result.is_err()) {
+        change(router, cx, owner, PubsubRequest::Delete { node, redirect: None }).await?;
+    }
+    result
 }
 
 /// Carries out a change, and keeps the tables of `ledger` in step with it.
