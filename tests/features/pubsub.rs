@@ -1,6 +1,7 @@
 //! The publish-subscribe service in a cluster, and as operators use it. `tests/plays/pubsub.play`
 //! has the protocol.
 
+mod pages;
 mod removed_creators;
 mod subscriptions;
 

@@ -34,6 +34,7 @@ mod large_imports;
 mod old_servers;
 mod packaging;
 mod purge;
+mod pubsub_pages;
 mod released_json;
 mod reload;
 mod round_trip;

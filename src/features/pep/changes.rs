@@ -78,6 +78,7 @@ impl Pep {
             },
             keeper: &self.items,
             subscriber_counts: None,
+            user_lists: &Pubsub::of(cx.modules).user_lists,
             actor: actor.clone(),
             is_privileged: false,
             now: cx.now,

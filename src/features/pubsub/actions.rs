@@ -27,7 +27,7 @@ use crate::pubsub::options::{NodeOptions, UNSUPPORTED};
 use crate::pubsub::pages::ANSWER_BYTES_MAX;
 use crate::pubsub::request::NODE_BYTES_MAX;
 use crate::pubsub::service::Pubsub;
-use crate::pubsub::store::{Item, NodeStore, OF_SERVICES, RowOwner};
+use crate::pubsub::store::{Item, OF_SERVICES, RowOwner};
 use crate::pubsub::transfer;
 
 const LIST: ActionName<NodeListQuery, NodeList> = ActionName::new("pubsub list");
@@ -516,9 +516,9 @@ async fn show(modules: &Modules, OfNode { address, node }: OfNode) -> ActionResu
 type ItemPage = (Vec<(String, Item)>, Option<String>);
 
 /// A page of items, the oldest first. `from` has the form `TIME ID`.
-fn item_page(
-    store: &NodeStore<'_>,
-    node: &str,
+async fn item_page(
+    modules: &Modules,
+    (owner, node): (&RowOwner, &str),
     from: Option<&str>,
     limit: Option<usize>,
 ) -> ActionResult<ItemPage> {
@@ -528,12 +528,14 @@ fn item_page(
     let from: (u64, &str) =
         from.ok_or_else(|| ActionError::argument("from", "it is not the start of a page"))?;
     let (mut page, mut bytes) = (Vec::new(), 0);
-    for (id, item) in
-        store.items(node)?.into_iter().rev().filter(|(id, it)| (it.time, id.as_str()) >= from)
-    {
-        if bytes >= ANSWER_BYTES_MAX || page.len() >= limit {
-            return Ok((page, Some(format!("{} {id}", item.time))));
+    let store = owner.store(&modules.durable);
+    let from = (from.0, from.1.to_owned());
+    let places = Pubsub::item_places(modules, (owner, node), from, limit + 1).await?;
+    for (count, (time, id)) in places.into_iter().enumerate() {
+        if bytes >= ANSWER_BYTES_MAX || count == limit {
+            return Ok((page, Some(format!("{time} {id}"))));
         }
+        let Some(item) = store.item(node, &id)? else { continue };
         bytes += store.item_bytes(node, &id, &item.payload);
         page.push((id, item));
     }
@@ -545,7 +547,7 @@ async fn items(
     ItemListQuery { address, node, from, limit }: ItemListQuery,
 ) -> ActionResult<PublishedItemList> {
     let (owner, _) = find(modules, &address, &node).await?;
-    let (items, next) = item_page(&owner.store(&modules.durable), &node, from.as_deref(), limit)?;
+    let (items, next) = item_page(modules, (&owner, &node), from.as_deref(), limit).await?;
     let item = |(id, item): (String, Item)| PublishedItem {
         id,
         published: item.time / 1_000,
@@ -570,7 +572,7 @@ async fn export_page(
     } else {
         Vec::new()
     };
-    let (items, next) = item_page(&store, &node, from.as_deref(), limit)?;
+    let (items, next) = item_page(modules, (&owner, &node), from.as_deref(), limit).await?;
     parts.extend(items.iter().map(|(id, item)| {
         let item = transfer::export_item(id, item).attr("time", item.time.to_string());
         Element::new("items", PUBSUB).attr("node", node.as_str()).child(item)

@@ -80,6 +80,25 @@ impl ItemIndexes {
         }
     }
 
+    /// Calls `read` with the account's index, on any cluster node and outside the account's queue.
+    /// `read` must not use the store, because it runs under a lock.
+    pub(super) fn inspect<T>(
+        &self,
+        store: &NodeStore<'_>,
+        read: impl FnOnce(&ItemIndex) -> T,
+    ) -> Result<T, StoreError> {
+        let write_count = store.write_count()?;
+        if let Some(index) = self.0.lock().0.get(store.owner)
+            && index.write_count == write_count
+        {
+            return Ok(read(index));
+        }
+        let index = ItemIndex::read(store, write_count)?;
+        let result = read(&index);
+        self.keep(store.owner, index);
+        Ok(result)
+    }
+
     /// Puts an index back.
     pub(super) fn keep(&self, owner: &str, index: ItemIndex) {
         let (indexes, bytes) = &mut *self.0.lock();
@@ -120,7 +139,7 @@ impl ItemIndex {
     }
 
     /// The items of a node, the latest first.
-    pub(super) fn items(&self, node: &str) -> impl Iterator<Item = &ItemEntry> {
+    pub(super) fn items(&self, node: &str) -> impl DoubleEndedIterator<Item = &ItemEntry> {
         self.nodes.get(node).into_iter().flat_map(|node| &node.items)
     }
 

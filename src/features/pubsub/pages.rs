@@ -1,5 +1,7 @@
 //! Pages of long lists (XEP-0059). No I/O.
 
+use std::ops::Range;
+
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::namespaces::RESULT_SET;
@@ -8,6 +10,10 @@ use jabiru_xmpp::namespaces::RESULT_SET;
 /// separately (XEP-0060 §6.5.4). The first entry is always included, whatever its size. The value is
 /// half the default of `[c2s] outbox_bytes_max`.
 pub const ANSWER_BYTES_MAX: usize = 512 << 10;
+
+/// Precedes the ids in the `<set/>` of a list of items that was cut although the client has asked for
+/// all. That list has the latest item first, and goes on so for a client that sends such an id back.
+const LATEST_FIRST: &str = "latest-first:";
 
 /// The part of a list that a client asks for.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -23,6 +29,9 @@ pub struct PageRequest {
     pub index: Option<usize>,
     /// Whether the request has a `<set/>`, and so gets one even with the whole list.
     pub is_explicit: bool,
+    /// Whether only the entries around the page were read, so that the answer can have no position
+    /// and no count.
+    pub is_excerpt: bool,
 }
 
 impl PageRequest {
@@ -41,6 +50,7 @@ impl PageRequest {
             before: text("before"),
             index: number("index")?,
             is_explicit: true,
+            is_excerpt: false,
         })
     }
 
@@ -64,32 +74,93 @@ impl PageRequest {
         id: impl Fn(&T) -> &str,
         bytes: impl Fn(&T) -> usize,
     ) -> Result<(&'a [T], Option<Element>), StanzaCondition> {
+        let range = self.range(all, &id, bytes)?;
+        let page = &all[range.clone()];
+        let ends = page.first().zip(page.last()).map(|(first, last)| [first, last].map(&id));
+        Ok((page, self.describe(ends.map(|ends| ends.map(str::to_owned)), range, all.len())))
+    }
+
+    /// As [`Self::select`] for the items of a node, which `all` has with the latest first.
+    ///
+    /// `<after/>` leads to later items, and `<before/>` to earlier ones. A page begins with the item
+    /// next to that id, so its `<last/>` is where to go on in both directions, as Movim expects from
+    /// ejabberd. A request without a `<set/>` gets the latest items.
+    pub(super) fn select_items<T>(
+        &self,
+        mut all: Vec<T>,
+        id: impl Fn(&T) -> &str,
+        bytes: impl Fn(&T) -> usize,
+    ) -> Result<(Vec<T>, Option<Element>), StanzaCondition> {
+        let mut request = self.clone();
+        let mut is_latest_first = !self.is_explicit && self.max.is_none();
+        for cursor in [&mut request.after, &mut request.before].into_iter().flatten() {
+            if cursor.starts_with(LATEST_FIRST) && all.iter().all(|item| id(item) != *cursor) {
+                cursor.replace_range(..LATEST_FIRST.len(), "");
+                is_latest_first = true;
+            }
+        }
+        if !is_latest_first {
+            all.reverse();
+            if !self.is_explicit {
+                request.before = Some(String::new());
+            }
+        }
+        let count = all.len();
+        let mut range = request.range(&all, &id, bytes)?;
+        let mut page = Vec::from_iter(all.drain(range.clone()));
+        if !is_latest_first && request.before.is_some() {
+            page.reverse();
+            range = count - range.end..count - range.start;
+        }
+        let cursor = |item| [if is_latest_first { LATEST_FIRST } else { "" }, id(item)].concat();
+        let ends = page.first().zip(page.last()).map(|(first, last)| [first, last].map(cursor));
+        let set = self.describe(ends, range, count);
+        Ok((page, set))
+    }
+
+    /// The positions of the requested entries.
+    fn range<T>(
+        &self,
+        all: &[T],
+        id: impl Fn(&T) -> &str,
+        bytes: impl Fn(&T) -> usize,
+    ) -> Result<Range<usize>, StanzaCondition> {
         let position = |wanted: &String| {
             all.iter().position(|entry| id(entry) == wanted).ok_or(StanzaCondition::ItemNotFound)
         };
         let after = self.after.as_ref().map(position).transpose()?;
         let before = self.before.as_ref().filter(|id| !id.is_empty()).map(position).transpose()?;
-        let mut from = after.map_or(self.index.unwrap_or(0), |after| after + 1);
-        let wanted = all.get(from..before.unwrap_or(all.len())).unwrap_or_default();
-        let page = if self.before.is_some() {
-            let left_out = wanted.len() - self.fitting_count(wanted.iter().rev().map(bytes));
-            from += left_out;
-            &wanted[left_out..]
+        let end = before.unwrap_or(all.len());
+        let start = after.map_or(self.index.unwrap_or(0), |after| after + 1).min(end);
+        let sizes = all[start..end].iter().map(bytes);
+        Ok(if self.before.is_some() {
+            end - self.fitting_count(sizes.rev())..end
         } else {
-            &wanted[..self.fitting_count(wanted.iter().map(bytes))]
-        };
+            start..start + self.fitting_count(sizes)
+        })
+    }
+
+    /// The `<set/>` of a page, if it needs one. `ends` are the ids of its first and last entry.
+    fn describe(
+        &self,
+        ends: Option<[String; 2]>,
+        page: Range<usize>,
+        count: usize,
+    ) -> Option<Element> {
         // with a limit of 0, the client asks for the number of entries (XEP-0059 §2.7)
-        if page.len() == all.len() && self.max != Some(0) && !self.is_explicit {
-            return Ok((page, None));
+        if page.len() == count && self.max != Some(0) && !self.is_explicit {
+            return None;
         }
-        let part = |name, text: &str| Element::new(name, RESULT_SET).text(text);
+        let part = |name, text: String| Element::new(name, RESULT_SET).text(text);
         let mut set = Element::new("set", RESULT_SET);
-        if let (Some(first), Some(last)) = (page.first(), page.last()) {
-            set = set
-                .child(part("first", id(first)).attr("index", from.to_string()))
-                .child(part("last", id(last)));
+        if let Some([first, last]) = ends {
+            let mut first = part("first", first);
+            if !self.is_excerpt {
+                first = first.attr("index", page.start.to_string());
+            }
+            set = set.child(first).child(part("last", last));
         }
-        Ok((page, Some(set.child(part("count", &all.len().to_string())))))
+        Some(if self.is_excerpt { set } else { set.child(part("count", count.to_string())) })
     }
 
     /// Adds to `list` the requested ones of `entries`, each of which has its id. Also returns the

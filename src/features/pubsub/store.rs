@@ -290,6 +290,12 @@ impl<'a> NodeStore<'a> {
         Ok(of_users.wrapping_add(rows.write_count(&tables.nodes)))
     }
 
+    /// As [`Self::audience_write_count`], with pending subscriptions.
+    pub(super) fn user_write_count(&self) -> Result<u64, StoreError> {
+        let pending = self.rows()?.write_count(&self.tables().pending);
+        Ok(self.audience_write_count()?.wrapping_add(pending))
+    }
+
     /// Whether a node of this name was deleted, as far as the tables remember.
     pub(super) fn was_deleted(&self, node: &str) -> Result<bool, StoreError> {
         Ok(self.rows()?.removed_millis(&self.tables().nodes, node)?.is_some())

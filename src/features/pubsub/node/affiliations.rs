@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use jabiru_store::engine::StoreError;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::StanzaError;
 use jabiru_xmpp::jid::{BareJid, Jid};
-use jabiru_xmpp::namespaces::{PUBSUB, PUBSUB_OWNER};
+use jabiru_xmpp::namespaces::PUBSUB;
 
 use crate::pubsub::affiliation::Affiliation;
 use crate::pubsub::errors::{not_acceptable, over_quota};
@@ -20,7 +21,7 @@ use crate::pubsub::{access, xml};
 const OWNERS_MAX: usize = 50;
 
 impl NodeContext<'_> {
-    fn affiliates(&self) -> Result<BTreeMap<BareJid, Affiliation>, StanzaError> {
+    fn affiliates(&self) -> Result<BTreeMap<BareJid, Affiliation>, StoreError> {
         let stored = self.store.affiliations(Some(self.node))?.into_iter();
         let account =
             self.store.is_account().then(|| (self.store.address.clone(), Affiliation::Owner));
@@ -28,15 +29,9 @@ impl NodeContext<'_> {
     }
 
     pub(super) fn list_affiliates(&self, page: &PageRequest) -> NodeResult {
-        self.owned_node()?;
-        let entry = |(jid, affiliation): (BareJid, Affiliation)| {
-            let entry = Element::new("affiliation", PUBSUB_OWNER).attr("jid", jid.as_str());
-            (jid.to_string(), entry.attr("affiliation", affiliation.word()))
-        };
-        let entries: Vec<_> = self.affiliates()?.into_iter().map(entry).collect();
-        let list = Element::new("affiliations", PUBSUB_OWNER).attr("node", self.node);
-        let (list, set) = page.fill(list, &entries)?;
-        Ok(xml::answer(list, set).into())
+        self.list_users(("affiliation", false), page, || {
+            Ok(self.affiliates()?.into_iter().map(|(jid, it)| (jid.into(), it.word())).collect())
+        })
     }
 
     /// Applies all entries or none. Those who lose the right to read lose their subscriptions.

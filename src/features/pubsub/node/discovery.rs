@@ -76,24 +76,17 @@ impl NodeContext<'_> {
     ) -> Result<Element, StanzaError> {
         self.check_read(options)?;
         let (store, node, address) = (&self.store, self.node, self.store.address.as_str());
-        let ids: Vec<String> = match self.rules.generated_items(store, node)? {
-            Some(items) => items.into_iter().map(|(id, _)| id).collect(),
-            None if store.is_account() => {
-                store.items(node)?.into_iter().map(|(id, _)| id).collect()
+        let bytes = |id: &String| xml::escaped_bytes(id) + address.len() + 24;
+        let (ids, set) = match self.rules.generated_items(store, node)? {
+            None if self.reads_by_index(options, page) => {
+                self.indexed_page(page, |_| true, |item| bytes(&item.id))?
             }
-            None => {
-                let since = store.live_since(node)?;
-                self.with_index(|index| {
-                    index
-                        .items(node)
-                        .filter(|item| item.time >= since)
-                        .map(|item| item.id.clone())
-                        .collect()
-                })?
+            generated => {
+                let items = generated.map_or_else(|| store.items(node), Ok)?;
+                let ids: Vec<String> = items.into_iter().map(|(id, _)| id).collect();
+                page.select_items(ids, |id| id, bytes)?
             }
         };
-        let (ids, set) =
-            page.select(&ids, |id| id, |id| xml::escaped_bytes(id) + address.len() + 24)?;
         let item =
             |id: &String| Element::new("item", DISCO_ITEMS).attr("jid", address).attr("name", id);
         Ok(ids.iter().map(item).chain(set).fold(query, Element::child))

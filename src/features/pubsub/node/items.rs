@@ -272,7 +272,7 @@ impl NodeContext<'_> {
         Ok(event)
     }
 
-    /// One page of the items with these ids, or of all items, the latest first.
+    /// One page of the items with these ids, or of all items.
     pub(super) fn read_items(
         &self,
         options: &NodeOptions,
@@ -289,21 +289,14 @@ impl NodeContext<'_> {
         let mut all = match self.rules.generated_items(store, node)? {
             Some(items) => items,
             None if ids.len() == 1 => fetch(&mut ids.iter())?,
-            // any cluster node reads for an account, and only the home node has its index
-            None if store.is_account() => store.items(node)?,
+            None if !self.reads_by_index(options, page) => store.items(node)?,
             None => {
-                let since = store.live_since(node)?;
-                return self.with_index(|index| {
-                    let all =
-                        index.items(node).filter(|item| item.time >= since && is_wanted(&item.id));
-                    let all: Vec<&ItemEntry> = all.collect();
-                    let bytes = |item: &&ItemEntry| {
-                        let publisher = item.publisher.as_ref().map_or(0, |jid| jid.as_str().len());
-                        item.bytes - item.id.len() + xml::escaped_bytes(&item.id) + publisher
-                    };
-                    let (entries, set) = page.select(&all, |item| &item.id, bytes)?;
-                    Ok((fetch(&mut entries.iter().map(|item| &item.id))?, set))
-                })?;
+                let bytes = |item: &ItemEntry| {
+                    let publisher = item.publisher.as_ref().map_or(0, |jid| jid.as_str().len());
+                    item.bytes - item.id.len() + xml::escaped_bytes(&item.id) + publisher
+                };
+                let (ids, set) = self.indexed_page(page, is_wanted, bytes)?;
+                return Ok((fetch(&mut ids.iter())?, set));
             }
         };
         all.retain(|(id, _)| is_wanted(id));
@@ -313,8 +306,29 @@ impl NodeContext<'_> {
                 + item.payload.len()
                 + publisher.map_or(0, |jid| jid.as_str().len())
         };
-        let (items, set) = page.select(&all, |(id, _)| id, bytes)?;
-        Ok((items.to_vec(), set))
+        Ok(page.select_items(all, |(id, _)| id, bytes)?)
+    }
+
+    /// The index of an account covers all its nodes, so it pays only for a client that pages.
+    pub(super) fn reads_by_index(&self, options: &NodeOptions, page: &PageRequest) -> bool {
+        !self.store.is_account()
+            || options.items_max != Some(1) && (page.is_explicit || page.max > Some(1))
+    }
+
+    /// The ids on a page of items, and its `<set/>`.
+    pub(super) fn indexed_page(
+        &self,
+        page: &PageRequest,
+        is_wanted: impl Fn(&String) -> bool,
+        bytes: impl Fn(&ItemEntry) -> usize,
+    ) -> Result<(Vec<String>, Option<Element>), StanzaError> {
+        let since = self.store.live_since(self.node)?;
+        self.keeper.indexes.inspect(&self.store, |index| {
+            let all = index.items(self.node).filter(|it| it.time >= since && is_wanted(&it.id));
+            let all: Vec<&ItemEntry> = all.collect();
+            let (items, set) = page.select_items(all, |item| &item.id, |item| bytes(item))?;
+            Ok((items.into_iter().map(|item| item.id.clone()).collect(), set))
+        })?
     }
 }
 

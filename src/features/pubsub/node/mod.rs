@@ -19,7 +19,7 @@ use jabiru_session_manager::row_cache::AccountRowCache;
 use jabiru_store::engine::StoreError;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
-use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::namespaces::PUBSUB_OWNER;
 use jabiru_xmpp::stanza::Stanza;
 
@@ -29,6 +29,7 @@ use crate::pubsub::expiry::ItemKeeper;
 pub(crate) use crate::pubsub::node::affiliations::own_affiliations;
 pub(crate) use crate::pubsub::node::subscriptions::own_subscriptions;
 use crate::pubsub::options::NodeOptions;
+use crate::pubsub::pages::PageRequest;
 use crate::pubsub::request::PubsubRequest;
 use crate::pubsub::store::{Item, NodeStore};
 use crate::pubsub::xml::{self, NodeEvent};
@@ -86,6 +87,8 @@ pub(crate) struct NodeContext<'a> {
     pub(crate) keeper: &'a ItemKeeper,
     /// The number of subscribers of the nodes of services, each as a list with one entry.
     pub(crate) subscriber_counts: Option<&'a AccountRowCache<usize>>,
+    /// The lists that owners read in pages.
+    pub(crate) user_lists: &'a AccountRowCache<(Jid, &'static str)>,
     /// Who asks. An operator asks with the address of the service.
     pub(crate) actor: BareJid,
     /// Whether the actor has the rights of an owner without being one.
@@ -182,6 +185,26 @@ impl NodeContext<'_> {
             Affiliation::Owner => Ok(options),
             _ => Err(StanzaCondition::Forbidden.into()),
         }
+    }
+
+    /// Answers an owner with a page of entries called `name`. `read` returns all addresses with their
+    /// states, and is called again only after a change.
+    fn list_users(
+        &self,
+        (name, with_pending): (&str, bool),
+        page: &PageRequest,
+        read: impl FnOnce() -> Result<Vec<(Jid, &'static str)>, StoreError>,
+    ) -> NodeResult {
+        self.owned_node()?;
+        let key = format!("{name} {with_pending} {}/{}", self.store.address, self.node);
+        let all = self.user_lists.get(&key, self.store.user_write_count()?, read)?;
+        let bytes = |(jid, _): &(Jid, &str)| xml::escaped_bytes(jid.as_str()) + 48;
+        let (entries, set) = page.select(&all, |(jid, _)| jid.as_str(), bytes)?;
+        let entry = |(jid, state): &(Jid, &str)| {
+            Element::new(name, PUBSUB_OWNER).attr("jid", jid.as_str()).attr(name, *state)
+        };
+        let list = Element::new(&format!("{name}s"), PUBSUB_OWNER).attr("node", self.node);
+        Ok(xml::answer(entries.iter().map(entry).fold(list, Element::child), set).into())
     }
 
     fn check_read(&self, options: &NodeOptions) -> Result<(), StanzaError> {

@@ -11,7 +11,7 @@ use jabiru_xmpp::data_form::{Field, FieldType, Form};
 use jabiru_xmpp::error::{ErrorType, StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{Kind, MessageType};
-use jabiru_xmpp::namespaces::{PUBSUB, PUBSUB_OWNER};
+use jabiru_xmpp::namespaces::PUBSUB;
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::pubsub::affiliation::Affiliation;
@@ -180,27 +180,16 @@ impl NodeContext<'_> {
 
     /// An account has no command that lists the pending subscriptions, so they are in this list.
     pub(super) fn list_subscribers(&self, page: &PageRequest) -> NodeResult {
-        self.owned_node()?;
-        let subscribers = self.store.subscribers(self.node)?.into_iter();
-        let mut all: BTreeMap<Jid, &str> = subscribers.map(|jid| (jid, "subscribed")).collect();
-        if self.is_host() || self.store.is_account() {
-            all.extend(
-                self.store
-                    .all_pending(Some(self.node))?
-                    .into_iter()
-                    .map(|(_, jid)| (jid, "pending")),
-            );
-        }
-        let all = Vec::from_iter(all);
-        let bytes = |(jid, _): &(Jid, &str)| xml::escaped_bytes(jid.as_str()) + 48;
-        let (entries, set) = page.select(&all, |(jid, _)| jid.as_str(), bytes)?;
-        let entry = |(jid, state): &(Jid, &str)| {
-            Element::new("subscription", PUBSUB_OWNER)
-                .attr("jid", jid.as_str())
-                .attr("subscription", *state)
-        };
-        let list = Element::new("subscriptions", PUBSUB_OWNER).attr("node", self.node);
-        Ok(xml::answer(entries.iter().map(entry).fold(list, Element::child), set).into())
+        let with_pending = self.is_host() || self.store.is_account();
+        self.list_users(("subscription", with_pending), page, || {
+            let subscribers = self.store.subscribers(self.node)?.into_iter();
+            let mut all = BTreeMap::from_iter(subscribers.map(|jid| (jid, "subscribed")));
+            if with_pending {
+                let pending = self.store.all_pending(Some(self.node))?;
+                all.extend(pending.into_iter().map(|(_, jid)| (jid, "pending")));
+            }
+            Ok(Vec::from_iter(all))
+        })
     }
 
     /// Applies all entries or none.

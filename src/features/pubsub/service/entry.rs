@@ -1,7 +1,6 @@
 //! Takes a stanza for the service on the cluster node at which it has entered. Answers what is not
 //! about one node, and passes the rest to `home`.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -20,14 +19,14 @@ use jabiru_xmpp::namespaces::{CLIENT, COMMANDS, DISCO_INFO, DISCO_ITEMS, RESULT_
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::pubsub::affiliation::Affiliation;
-use crate::pubsub::node::{default_answer, own_affiliations, own_subscriptions};
+use crate::pubsub::node::default_answer;
 use crate::pubsub::options::{NodeOptions, Origin, SendLastItem};
 use crate::pubsub::pages::PageRequest;
 use crate::pubsub::request::{AUTHORIZATION, PubsubRequest};
 use crate::pubsub::service::bursts::QueuedStanza;
 use crate::pubsub::service::home::{self, GET_PENDING, Job, Purpose};
 use crate::pubsub::service::ledger::Link;
-use crate::pubsub::service::{Pubsub, ledger};
+use crate::pubsub::service::{Pubsub, ledger, own_lists};
 use crate::pubsub::store::RowOwner;
 use crate::pubsub::{access, node_features, xml};
 
@@ -86,20 +85,9 @@ async fn handle(
             default_answer(&NodeOptions::of_service(Origin { payer: user, created: 0 }))
         }
         Job::Request(
-            PubsubRequest::Subscriptions { node, page }
-            | PubsubRequest::Affiliations { node, page },
-        ) => {
-            let mut owners = own_nodes(modules, &user, &service).await?;
-            owners.retain(|owner| node.as_ref().is_none_or(|node| node == owner.node()));
-            let nodes: Vec<_> =
-                owners.iter().map(|it| (it.store(&modules.durable), it.node())).collect();
-            match job {
-                Job::Request(PubsubRequest::Subscriptions { .. }) => {
-                    own_subscriptions(&nodes, &user, page)?
-                }
-                _ => own_affiliations(&nodes, &user, page)?,
-            }
-        }
+            request @ (PubsubRequest::Subscriptions { page, .. }
+            | PubsubRequest::Affiliations { page, .. }),
+        ) => own_lists::answer(modules, (&user, &service), request, page).await?,
         Job::Discover(query) if job.node().is_none() => match query.ns.as_str() {
             DISCO_INFO => info(query),
             _ if query.attribute("node") == Some(COMMANDS) => commands(&service),
@@ -130,19 +118,6 @@ async fn handle(
         }
     };
     Ok(Some(payload))
-}
-
-/// The nodes of `service` in which `user` may have an affiliation or a subscription, including
-/// those of the requests that have been answered.
-async fn own_nodes(
-    modules: &Modules,
-    user: &BareJid,
-    service: &BareJid,
-) -> Result<Vec<RowOwner>, StanzaError> {
-    modules.cluster.barrier().await;
-    modules.durable.flush().await;
-    let nodes = ledger::linked_nodes(modules, user, Some(service), None).await?;
-    Ok(nodes.into_iter().map(|(owner, _)| owner).collect())
 }
 
 fn info(query: &Element) -> Element {
@@ -177,42 +152,53 @@ async fn list_nodes(
     service: &BareJid,
     page: &PageRequest,
 ) -> Result<Element, StanzaError> {
-    let mut own = BTreeSet::new();
-    for owner in own_nodes(modules, user, service).await? {
-        let (store, node) = (owner.store(&modules.durable), owner.node());
-        if let Some(options) = store.node(node)?
-            && options.access != AccessModel::Open
-            && access::may_read(modules, &store, (node, &options), user)?
-        {
-            own.insert(node.to_owned());
-        }
-    }
+    let linked = own_lists::linked_names(modules, user, service).await?;
     let rows = modules.durable.load(service.as_str()).await?;
     let read = || Ok(rows.all(&ledger::DIRECTORY)?.into_iter().map(|(node, ())| node).collect());
     let writes = rows.write_count(&ledger::DIRECTORY);
     let open = Pubsub::of(modules).directories.get(service.as_str(), writes, read)?;
-    let mut names: Vec<&String> = open.iter().filter(|node| !node.is_empty()).chain(&own).collect();
+    let closed = Vec::from_iter(linked.iter().filter(|node| open.binary_search(node).is_err()));
+    // of many closed nodes, only those on the page are loaded
+    let is_excerpt = closed.len() > own_lists::COUNTED_MAX && page.max > Some(0);
+    let mut names: Vec<&String> = open.iter().filter(|node| !node.is_empty()).collect();
+    for node in closed {
+        if is_excerpt || listed_node(modules, user, service, node).await?.is_some() {
+            names.push(node);
+        }
+    }
     names.sort();
-    names.dedup();
     let max = page
         .max
         .or((names.len() > LISTED_MAX).then_some(LISTED_MAX))
         .map(|max| max.min(LISTED_MAX));
     // with room for a title
     let bytes = |node: &&String| xml::escaped_bytes(node) + service.as_str().len() + 300;
-    let (names, set) = PageRequest { max, ..page.clone() }.select(&names, |node| node, bytes)?;
+    let (names, set) =
+        PageRequest { max, is_excerpt, ..page.clone() }.select(&names, |node| node, bytes)?;
     let mut query = Element::new("query", DISCO_ITEMS);
     for node in names {
-        let owner = RowOwner::of_node(service, node);
-        let _rows = modules.durable.load(owner.name()).await?;
-        let options = owner.store(&modules.durable).node(node)?;
-        if let Some(options) =
-            options.filter(|it| it.access == AccessModel::Open || own.contains(*node))
-        {
+        if let Some(options) = listed_node(modules, user, service, node).await? {
             query = query.child(xml::disco_item(service, node, &options));
         }
     }
     Ok(set.into_iter().fold(query, Element::child))
+}
+
+/// The configuration of a node, if it is open or `user` may read it.
+async fn listed_node(
+    modules: &Modules,
+    user: &BareJid,
+    service: &BareJid,
+    node: &str,
+) -> Result<Option<NodeOptions>, StanzaError> {
+    let owner = RowOwner::of_node(service, node);
+    let _rows = modules.durable.load(owner.name()).await?;
+    let store = owner.store(&modules.durable);
+    let Some(options) = store.node(node)? else { return Ok(None) };
+    let is_listed = options.access == AccessModel::Open
+        || Pubsub::load_node(modules, &owner, node).await?.is_some()
+            && access::may_read(modules, &store, (node, &options), user)?;
+    Ok(is_listed.then_some(options))
 }
 
 /// The first step of the command of §8.7: the user's nodes that have pending subscriptions.
@@ -226,9 +212,11 @@ async fn pending_form(
         return Ok(home::command_answer(command, "canceled").to_bytes(CLIENT));
     }
     let mut nodes = Vec::new();
-    for owner in own_nodes(modules, user, service).await? {
-        let (store, node) = (owner.store(&modules.durable), owner.node());
-        if store.own_affiliation(node, user)? == Affiliation::Owner
+    for node in own_lists::linked_names(modules, user, service).await?.iter() {
+        let owner = RowOwner::of_node(service, node);
+        let store = owner.store(&modules.durable);
+        if Pubsub::load_node(modules, &owner, node).await?.is_some()
+            && store.own_affiliation(node, user)? == Affiliation::Owner
             && !store.all_pending(Some(node))?.is_empty()
         {
             nodes.push(node.to_owned());

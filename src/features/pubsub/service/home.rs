@@ -294,6 +294,7 @@ async fn carry_out(
         },
         keeper: &pubsub.keeper,
         subscriber_counts: Some(&pubsub.subscriber_counts),
+        user_lists: &pubsub.user_lists,
         actor,
         is_privileged,
         now: SystemTime::now(),

@@ -11,10 +11,12 @@ mod bursts;
 mod entry;
 mod fan_out;
 mod home;
+mod item_pages;
 pub(crate) mod ledger;
 pub mod names;
 mod open_calls;
 mod orphans;
+mod own_lists;
 
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -67,6 +69,10 @@ pub struct Pubsub {
     audiences: AccountRowCache<Jid>,
     /// The names of each service's open nodes.
     directories: AccountRowCache<String>,
+    /// The names of the nodes to which each user has a link.
+    links: AccountRowCache<String>,
+    /// The lists that owners read in pages, also those of accounts: addresses with their states.
+    pub(crate) user_lists: AccountRowCache<(Jid, &'static str)>,
     /// By node: the events that this cluster node sends, those that it delivers. By payer: changes
     /// of reservations. None of these jobs waits for a job of an earlier kind.
     sending: Arc<AccountQueues>,
@@ -89,6 +95,8 @@ impl Pubsub {
             subscriber_counts: AccountRowCache::new(CACHED_MAX),
             audiences: AccountRowCache::new(CACHED_MAX),
             directories: AccountRowCache::new(CACHED_MAX),
+            links: AccountRowCache::new(CACHED_MAX),
+            user_lists: AccountRowCache::new(CACHED_MAX),
             sending: Arc::default(),
             delivering: Arc::default(),
             reserving: Arc::default(),
@@ -109,6 +117,7 @@ impl Pubsub {
         let _ = pubsub.router.set(Arc::downgrade(router));
         home::serve(router);
         fan_out::serve(router);
+        item_pages::serve(router);
         ledger::serve(router);
         open_calls::serve(router);
         account_end::serve(router);

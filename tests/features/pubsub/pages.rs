@@ -1,0 +1,76 @@
+//! Pages of items and of other lists (XEP-0059).
+
+use super::{publication, pubsub, service, set, start};
+use crate::client::{Client, online};
+use crate::rooms::between;
+
+fn page(list: &str, max: usize, place: &str) -> String {
+    let set = format!("<set xmlns='http://jabber.org/protocol/rsm'><max>{max}</max>{place}</set>");
+    pubsub(&format!("{list}{set}"))
+}
+
+/// The values behind each `mark` in the answer to `request`, and the answer's `<last/>`.
+#[track_caller]
+fn read(client: &mut Client, to: &str, request: &str, mark: &str) -> (String, String) {
+    let answer = client.succeed("get", to, request);
+    let values = answer.split(mark).skip(1).filter_map(|rest| rest.split('\'').next());
+    (values.collect(), between(&answer, "<last>", "<").unwrap_or_default().to_owned())
+}
+
+#[test]
+fn pages_of_items_follow_the_time() {
+    let nodes = start(1, "");
+    let mut romeo = online(&nodes.list[0], "romeo", "a");
+    for to in [&*service(), "romeo@localhost"] {
+        romeo.succeed("set", to, &pubsub("<create node='n'/>"));
+        nodes.list[0].jabiru(&["pubsub", "set", to, "n", "--option=max_items=max"], "");
+        for id in 1..=9 {
+            romeo.succeed("set", to, &publication("n", &id.to_string(), &"x".repeat(60_000)));
+        }
+        let mut items = |request: String| read(&mut romeo, to, &request, "<item id='");
+        let three = |place: &str| page("<items node='n'/>", 3, place);
+        for (first, direction, expected) in [
+            (pubsub("<items node='n' max_items='3'/>"), "before", ["987", "654", "321"]),
+            (three("<before/>"), "before", ["987", "654", "321"]),
+            (three(""), "after", ["123", "456", "789"]),
+            (pubsub("<items node='n'/>"), "after", ["98765432", "1", ""]),
+        ] {
+            let mut request = first;
+            for expected in expected {
+                let (ids, last) = items(request);
+                assert_eq!(ids, expected, "{to}");
+                request = three(&format!("<{direction}>{last}</{direction}>"));
+            }
+        }
+    }
+}
+
+#[test]
+fn page_of_own_list_reads_only_its_nodes() {
+    let mut nodes = start(1, "");
+    let node = &mut nodes.list[0];
+    let mut romeo = online(node, "romeo", "a");
+    let closed = "<configure><x xmlns='jabber:x:data' type='submit'>\
+        <field var='pubsub#access_model'><value>whitelist</value></field></x></configure>";
+    for name in (10..62).map(|number| number.to_string()).chain(["3-unreadable".into()]) {
+        set(&mut romeo, &pubsub(&format!("<create node='{name}'/>{closed}")));
+    }
+    node.kill();
+    node.placement.set("JABIRU_FAULT", "read:3-unreadable:1000");
+    node.start();
+    let mut romeo = online(node, "romeo", "a");
+    for (place, expected) in [
+        ("", "1011"),
+        ("<after>11</after>", "1213"),
+        ("<before/>", "6061"),
+        ("<before>60</before>", "5859"),
+    ] {
+        let discovery =
+            page("", 2, place).replace("pubsub'", "disco#items'").replace("pubsub", "query");
+        for request in [page("<affiliations/>", 2, place), discovery] {
+            assert_eq!(read(&mut romeo, &service(), &request, " node='").0, expected);
+        }
+    }
+    let all = romeo.request("get", &service(), &pubsub("<affiliations/>"));
+    assert!(all.contains("type='error'"), "{all}");
+}
