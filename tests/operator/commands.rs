@@ -315,7 +315,7 @@ fn reference_configuration_has_every_key_with_its_default() {
     expected.acme.external_account_key_file = Some("acme.key".into());
     let members = ["Romeo Montague <romeo@example.org>", "juliet@example.org", "example.org"];
     let webhook = "url = 'https://app.example.org/chat-events'\nsecret_file = 'webhook.secret'\n\
-        events = ['message.sent']\nname = 'app'\nca_file = 'app-ca.pem'";
+        events = ['message.sent']\ndomains = ['example.org']\nname = 'app'\nca_file = 'app-ca.pem'";
     expected.webhooks = vec![toml::from_str(webhook).expect("a webhook")];
     expected.group = vec![jabiru::features::shared_groups::config::GroupConfig {
         name: "Staff".into(),

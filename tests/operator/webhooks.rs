@@ -306,3 +306,35 @@ fn a_bad_receiver_gets_later_tries_and_a_full_outbox_drops_and_counts() {
     wait_for("the outbox is full", || node.metric("jabiru_webhook_outbox_fill_percent") > 99.0);
     assert!(!node.log().contains("AAECAwQF"), "no secret is logged");
 }
+
+#[test]
+fn a_webhook_gets_only_the_events_of_its_domains() {
+    let keys = format!("{ALL_EVENTS}\ndomains = [\"Other.localhost\"]");
+    let (receiver, nodes, ports, _secret) = Receiver::start(1, &keys);
+    let all = &token(&nodes, "all", ALL_SCOPES);
+    let post = |path: &str, body: String| {
+        check(ports[0], &format!("POST {path}"), all, Some(&body), 201);
+    };
+    let (nurse, hall) = ("nurse@other.localhost", "hall@conference.other.localhost");
+    ["romeo", "juliet"].iter().for_each(|user| nodes.account(user, "secret"));
+    post("/accounts", json!({ "account": nurse, "password": "secret" }).to_string());
+    let mut romeo = online(&nodes.list[0], "romeo");
+    for to in ["juliet@localhost", nurse] {
+        post("/messages", text("romeo@localhost", to, "hello"));
+    }
+    for room in ["hall@conference.localhost", hall] {
+        post("/rooms", json!({ "room": room }).to_string());
+        let entry = format!(
+            "<presence to='{room}/R'><x xmlns='http://jabber.org/protocol/muc'/></presence>"
+        );
+        let words =
+            format!("<message to='{room}' type='groupchat'><body>in {room}</body></message>");
+        romeo.send((entry + &words).as_bytes());
+        romeo.read_until(&format!("in {room}"));
+    }
+    wait_for("its events", || {
+        receiver.kinds_of(nurse).len() == 3 && receiver.kinds_of(hall).len() == 1
+    });
+    assert_eq!(receiver.kinds_of(nurse), ["account.created", "message.sent", "message.offline"]);
+    assert_eq!(receiver.taken.lock().unwrap().len(), 4);
+}

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use data_encoding::HEXLOWER;
 use jabiru_session_manager::server_events::EventKind;
 use jabiru_util::units::{Size, Span};
+use jabiru_xmpp::jid::Domain;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -28,6 +29,10 @@ pub struct WebhookConfig {
     pub secret_file: PathBuf,
     /// The events that the receiver gets.
     pub events: BTreeSet<EventKind>,
+    /// The domains whose events it gets, with their rooms. `None` stands for all, and is not part of
+    /// the hash that nodes compare.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub domains: Option<BTreeSet<Domain>>,
     /// Names the outbox, so that its events outlast a change of `url`.
     #[serde(default)]
     pub name: Option<String>,
@@ -76,6 +81,7 @@ impl WebhookConfig {
         };
         let faults = [
             (self.events.is_empty(), "events names no event"),
+            (self.domains.as_ref().is_some_and(BTreeSet::is_empty), "domains names no domain"),
             (!self.name.iter().all(is_name), "a name has 1 to 64 letters, digits, `-`, `_` or `.`"),
             (
                 !(100..=120_000).contains(&self.timeout.get().as_millis()),

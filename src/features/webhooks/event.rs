@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jabiru_router::archive::content::{amends_earlier_message, is_user_content};
-use jabiru_router::extension::Modules;
 use jabiru_session_manager::guests::is_guest;
 use jabiru_session_manager::server_events::{EventKind, ServerEvent};
 use jabiru_util::unix_time::{now_millis, system_time};
@@ -70,8 +69,9 @@ struct Payload {
 }
 
 impl Report {
-    /// `None` for a message that no person has written, such as a receipt.
-    pub(super) fn of(modules: &Modules, event: ServerEvent<'_>) -> Option<Self> {
+    /// `None` for a message that no person has written, such as a receipt. `is_own` says which
+    /// domains count as those of this server.
+    pub(super) fn of(event: ServerEvent<'_>, is_own: impl Fn(&str) -> bool) -> Option<Self> {
         let random_if_none = |id| if id == 0 { rand::random() } else { id };
         let session = |jid: &FullJid, bound, start| {
             let (jid, millis) = (jid.as_str().into(), now_millis());
@@ -80,8 +80,8 @@ impl Report {
         let (account, source, data) = match event {
             ServerEvent::MessageSent(message, dedup_id) => {
                 let (from, to) = message.from.as_ref().zip(message.to.as_ref())?;
-                let is_local = modules.serves(from.domain());
-                let is_for_here = modules.serves(to.domain());
+                let is_local = is_own(from.domain());
+                let is_for_here = is_own(to.domain());
                 // the message of a group is an event of its room
                 let is_direct = !matches!(
                     message.kind,

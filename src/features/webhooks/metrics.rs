@@ -11,7 +11,7 @@ pub(super) const REQUESTS: Metric = Metric {
 pub(super) const DROPPED: Metric = Metric {
     name: "jabiru_webhook_events_dropped_total",
     description: "Events that their receiver will never get, by reason.",
-    reasons: &["outbox full", "expired", "not stored", "upgrade pending"],
+    reasons: &["outbox full", "expired", "not stored", "upgrade pending", "other domain"],
 };
 
 pub(super) const OUTBOX_EVENTS: Metric = Metric {

@@ -131,6 +131,14 @@ impl Webhooks {
     fn connect_feeds(&self) {
         let (modules, mut feeds) = (self.modules(), self.feeds.write());
         let feed = |receiver: &Arc<Receiver>| {
+            for domain in receiver.config.domains.iter().flatten().map(|domain| domain.as_str()) {
+                if !modules.serves(domain) && !modules.muc_domains.contains(domain) {
+                    warn!(
+                        webhook = &*receiver.name,
+                        domain, "a webhook names a domain that this server does not have"
+                    );
+                }
+            }
             let new = |part| Feeder::new(outbox::part_name(&receiver.name, part), &modules.cluster);
             let feeders = match feeds.iter().find(|(old, _)| old.name == receiver.name) {
                 Some((_, feeders)) => feeders.clone(),
@@ -162,7 +170,8 @@ impl Webhooks {
             return Some(open.batches.clone());
         }
         let (batches, mut inbox) = mpsc::channel(BATCHES_MAX);
-        let window = Window::new(outbox::webhook_of(name), self.receivers.subscribe());
+        let window =
+            Window::new(outbox::webhook_of(name), self.receivers.subscribe(), self.modules());
         let level = Arc::<Level>::default();
         let modules = Arc::clone(self.modules());
         let part = Part::new(name.into(), modules, Arc::clone(&window), Arc::clone(&level));
@@ -247,12 +256,24 @@ fn feeder_of<'a>(feeders: &'a [Arc<Feeder>], account: &str) -> Option<&'a Arc<Fe
 impl EventListener for Webhooks {
     fn take(&self, event: ServerEvent<'_>, guard: Transit) {
         let kind = event.kind();
-        let Some(event) = Report::of(self.modules(), event) else { return };
+        let modules = self.modules();
+        let Some(report) = Report::of(event, |domain| modules.serves(domain)) else { return };
         let feeds = self.feeds.read();
-        let wanting = feeds.iter().filter(|(receiver, _)| receiver.reported.contains(&kind));
-        for feeder in wanting.filter_map(|(_, feeders)| feeder_of(feeders, event.account())) {
-            feeder.push(event.clone());
-            feeder.hold(&guard);
+        for (receiver, feeders) in feeds.iter().filter(|feed| feed.0.reported.contains(&kind)) {
+            let report = match event {
+                _ if receiver.covers(modules, report.account()) => Some(report.clone()),
+                // for the recipient's webhook, the sender's domain is like another server
+                ServerEvent::MessageSent(..) => {
+                    Report::of(event, |it| modules.serves(it) && receiver.covers(modules, it))
+                }
+                _ => None,
+            };
+            if let Some(report) = report
+                && let Some(feeder) = feeder_of(feeders, report.account())
+            {
+                feeder.push(report);
+                feeder.hold(&guard);
+            }
         }
     }
 

@@ -19,14 +19,12 @@ use tokio::task::{spawn_blocking, yield_now};
 
 use crate::webhooks::event::{Event, SessionChange, account_of};
 use crate::webhooks::outbox;
+use crate::webhooks::receiver::Receiver;
 use crate::webhooks::row_keys::RowKeys;
 
 /// The open sessions, each under a key that the writing node has chosen.
 pub(super) const OPEN_SESSIONS: OwnerTable<[u8], OpenSession> =
     OwnerTable::of_names(169, "sessions that webhooks know").with_backup(BackupPolicy::Excluded);
-
-/// The kinds of events that [`OpenSessions`] makes.
-pub(super) const KINDS: [EventKind; 2] = [EventKind::SessionStarted, EventKind::SessionEnded];
 
 /// Number of rows that are read before other tasks run.
 const PAGE_ROWS: usize = 512;
@@ -156,13 +154,17 @@ impl OpenSessions {
         !self.doubts.is_empty()
     }
 
-    /// Compares the stored rows with the session table, and notes the differences. Only with
-    /// `finds_starts` does it look for sessions without a row.
-    pub(super) async fn compare(&mut self, finds_starts: bool) -> Result<(), StoreError> {
+    /// Compares the stored rows with the session table, and notes the differences. Only for a
+    /// `follower` does it look for sessions without a row.
+    pub(super) async fn compare(&mut self, follower: Option<&Receiver>) -> Result<(), StoreError> {
         self.is_loaded = false;
         self.load().await?;
-        let mut addresses = if finds_starts { self.live_addresses().await } else { Vec::new() };
-        addresses.retain(|jid| !self.by_jid.contains_key(jid));
+        let mut addresses =
+            if follower.is_some() { self.live_addresses().await } else { Vec::new() };
+        addresses.retain(|jid| {
+            !self.by_jid.contains_key(jid)
+                && follower.is_some_and(|one| one.covers(&self.modules, account_of(jid)))
+        });
         addresses.extend(self.by_jid.keys().cloned());
         self.doubts.clear();
         for page in addresses.chunks(PAGE_ROWS) {

@@ -223,7 +223,8 @@ impl Part {
         if !self.modules.cluster.members().supports(Capability::FurtherTables) {
             return true;
         }
-        if let Err(error) = self.sessions.compare(self.follows_sessions()).await {
+        let follower = self.window.receiver().filter(|_| self.follows_sessions());
+        if let Err(error) = self.sessions.compare(follower.as_deref()).await {
             return self.note_failure(&error);
         }
         // behind a backlog, a row that is found later loses nothing

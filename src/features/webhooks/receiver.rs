@@ -11,6 +11,7 @@ use hmac::{Hmac, Mac};
 use jabiru_net::http_client::header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use jabiru_net::http_client::{HttpClient, HttpLimits, Method, Repeat};
 use jabiru_net::secret_file::SecretFile;
+use jabiru_router::extension::Modules;
 use jabiru_session_manager::server_events::EventKind;
 use jabiru_util::error_chain::error_chain;
 use jabiru_util::log_rate_limiter::LogRateLimiter;
@@ -24,7 +25,7 @@ use zeroize::Zeroizing;
 
 use crate::webhooks::config::WebhookConfig;
 use crate::webhooks::event::Event;
-use crate::webhooks::{metrics, open_sessions};
+use crate::webhooks::metrics;
 
 /// Maximum number of requests that one node has under way to a receiver. Others wait.
 const REQUESTS_MAX: usize = 64;
@@ -91,8 +92,9 @@ impl Receiver {
             )
         })?;
         let mut reported = config.events.clone();
-        if open_sessions::KINDS.iter().any(|kind| reported.contains(kind)) {
-            reported.extend(open_sessions::KINDS);
+        let of_sessions = [EventKind::SessionStarted, EventKind::SessionEnded];
+        if of_sessions.iter().any(|kind| reported.contains(kind)) {
+            reported.extend(of_sessions);
         }
         Ok(Self {
             reported,
@@ -103,6 +105,14 @@ impl Receiver {
             requests: Semaphore::new(REQUESTS_MAX),
             warnings: Mutex::default(),
         })
+    }
+
+    /// Whether the webhook gets the events of this account, room or domain of this server.
+    pub(super) fn covers(&self, modules: &Modules, address: &str) -> bool {
+        let Some(domains) = &self.config.domains else { return true };
+        let name = address.split_once('@').map_or(address, |(_, domain)| domain);
+        let owner = modules.owner_of(name).filter(|_| modules.muc_domains.contains(name));
+        domains.iter().any(|domain| domain.as_str() == name || Some(domain.as_str()) == owner)
     }
 
     /// Posts an event once. Only a whole answer with a status of 200 to 299 is a success.

@@ -5,6 +5,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_router::extension::Modules;
 use jabiru_util::backoff::{Backoff, Jitter};
 use jabiru_util::unix_time::now_millis;
 use parking_lot::Mutex;
@@ -23,6 +24,10 @@ const WINDOW_BYTES_MAX: usize = 1 << 20;
 /// receiver was away.
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(15));
 
+/// How long an event of a domain that the webhook lacks here waits for a reload that other nodes
+/// have made. Unmeasured default.
+const RELOAD_TIME_MAX: Duration = Duration::from_secs(300);
+
 /// The receivers that are configured.
 pub(super) type Receivers = watch::Receiver<Vec<Arc<Receiver>>>;
 
@@ -31,6 +36,7 @@ pub(super) type Receivers = watch::Receiver<Vec<Arc<Receiver>>>;
 pub(super) struct Window {
     webhook: Box<str>,
     receivers: Receivers,
+    modules: Arc<Modules>,
     state: Mutex<State>,
     /// Notified when a row is finished.
     pub(super) progress: Notify,
@@ -50,9 +56,15 @@ struct State {
 }
 
 impl Window {
-    pub(super) fn new(webhook: &str, receivers: Receivers) -> Arc<Self> {
+    pub(super) fn new(webhook: &str, receivers: Receivers, modules: &Arc<Modules>) -> Arc<Self> {
         let (state, progress) = (Mutex::default(), Notify::new());
-        Arc::new(Self { webhook: webhook.into(), receivers, state, progress })
+        Arc::new(Self {
+            webhook: webhook.into(),
+            receivers,
+            modules: Arc::clone(modules),
+            state,
+            progress,
+        })
     }
 
     /// The receiver, or `None` if this node's configuration lacks the webhook.
@@ -120,6 +132,13 @@ impl Window {
                 return metrics::count_dropped("expired", 1);
             }
             let asked = match receiver {
+                // it was stored before `domains` was set, or by a node without that setting
+                Some(receiver) if !receiver.covers(&self.modules, &event.account) => {
+                    if Duration::from_millis(age) > RELOAD_TIME_MAX {
+                        return metrics::count_dropped("other domain", 1);
+                    }
+                    Duration::ZERO
+                }
                 Some(receiver) => match receiver.post(event).await {
                     Ok(()) => return,
                     Err(NotDelivered(asked)) => asked,
