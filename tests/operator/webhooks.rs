@@ -6,10 +6,11 @@ use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 use std::{fs, thread};
 
+use jabiru::cluster::hash::stable_hash;
 use serde_json::{Value, json};
 
 use crate::chat_api::{online, text};
@@ -31,6 +32,9 @@ struct Receiver {
     /// The headers and the body of each request that was answered with 204.
     taken: Mutex<Vec<(BTreeMap<String, String>, String)>>,
     is_away: AtomicBool,
+    /// Requests with this text get no answer while it is set.
+    held: Mutex<Option<&'static str>>,
+    released: Condvar,
     /// What the next requests get instead of 204.
     faults: Mutex<VecDeque<&'static str>>,
 }
@@ -68,6 +72,10 @@ impl Receiver {
                 lines.take_while(|line| !line.is_empty()).filter_map(header).collect();
             let mut body = vec![0; headers.get("content-length")?.parse().ok()?];
             reader.read_exact(&mut body).ok()?;
+            let is_held = |held: &mut Option<&str>| {
+                held.is_some_and(|text| String::from_utf8_lossy(&body).contains(text))
+            };
+            drop(self.released.wait_while(self.held.lock().ok()?, is_held).ok()?);
             let fault = self.faults.lock().ok()?.pop_front();
             let answer = match fault {
                 _ if self.is_away.load(Ordering::SeqCst) => return None,
@@ -337,4 +345,36 @@ fn a_webhook_gets_only_the_events_of_its_domains() {
     });
     assert_eq!(receiver.kinds_of(nurse), ["account.created", "message.sent", "message.offline"]);
     assert_eq!(receiver.taken.lock().unwrap().len(), 4);
+}
+
+#[test]
+fn an_account_with_many_events_neither_holds_up_nor_pushes_out_those_of_another() {
+    let keys = "events = [\"message.sent\"]\ntimeout = \"2m\"\noutbox_bytes_max = \"24MiB\"";
+    let (receiver, nodes, ports, _secret) = Receiver::start(1, keys);
+    let (all, node) = (&token(&nodes, "all", ALL_SCOPES), &nodes.list[0]);
+    let part = |user: &str| stable_hash(format!("{user}@localhost").as_bytes()) % 16;
+    let quiet = (0..999).map(|number| format!("u{number}")).find(|it| part(it) == part("busy"));
+    let quiet = quiet.expect("an account in the same part");
+    ["busy", &quiet].iter().for_each(|user| nodes.account(user, "secret"));
+    let (busy, quiet) = ("busy@localhost", &format!("{quiet}@localhost"));
+    let send = |from: &str, body: &str| {
+        check(ports[0], "POST /messages", all, Some(&text(from, quiet, body)), 201);
+    };
+    *receiver.held.lock().unwrap() = Some(busy);
+    // the small rows are joined, and the large ones fill the part
+    let body =
+        |n: usize| format!("{n}{}", " ".repeat(if (1..41).contains(&n) { 0 } else { 30_000 }));
+    (0..70).for_each(|number| send(busy, &body(number)));
+    let dropped =
+        node.metric("jabiru_webhook_events_dropped_total{reason=\"outbox full\"}") as usize;
+    assert!((1..10).contains(&dropped), "{dropped}");
+    send(quiet, "hello");
+    wait_for("the other account's event", || receiver.events_of(quiet).len() == 1);
+
+    *receiver.held.lock().unwrap() = None;
+    receiver.released.notify_all();
+    wait_for("all events", || receiver.taken.lock().unwrap().len() == 71 - dropped);
+    let bodies = receiver.events_of(busy).into_iter().map(|event| event["data"]["body"].clone());
+    assert!(bodies.eq((0..70 - dropped).map(body)));
+    wait_for("the outbox is empty", || node.metric("jabiru_webhook_outbox_events") < 1.0);
 }

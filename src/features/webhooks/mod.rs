@@ -5,7 +5,7 @@
 //!    node of the account's part of the outbox (`feeder`, `outbox`). What has caused the event is
 //!    acknowledged when the event is stored.
 //! 2. That node stores batches of events as durable rows (`part`), posts the oldest events
-//!    (`window`, `receiver`), and removes the rows that are delivered. It also makes the events of
+//!    (`lanes`, `window`, `receiver`), and removes the rows that are delivered. It also makes the events of
 //!    sessions (`open_sessions`).
 //! 3. If it is lost, the next home node reads the rows and goes on.
 
@@ -13,6 +13,7 @@ pub mod config;
 mod creations;
 mod event;
 mod feeder;
+mod lanes;
 mod metrics;
 mod open_sessions;
 mod outbox;
@@ -242,7 +243,8 @@ impl Webhooks {
         metrics::OUTBOX_EVENTS.set(levels().map(|one| one.events.load(Ordering::Relaxed)).sum());
         let fullest = levels().map(|level| level.percent.load(Ordering::Relaxed)).max();
         metrics::OUTBOX_FILL.set(fullest.unwrap_or(0));
-        let oldest = parts.values().filter_map(|part| part.window.oldest_millis()).min();
+        let oldest =
+            parts.values().filter_map(|part| part.window.lanes.lock().oldest_millis()).min();
         let age = oldest.map_or(0, |oldest| now_millis().saturating_sub(oldest) / 1_000);
         metrics::OUTBOX_AGE.set(usize::try_from(age).unwrap_or(usize::MAX));
         !parts.is_empty()

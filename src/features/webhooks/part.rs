@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::iter::from_fn;
+use std::mem::take;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime};
@@ -24,6 +25,7 @@ use tokio::time::sleep_until;
 
 use crate::webhooks::config::OUTBOX_BYTES_DEFAULT;
 use crate::webhooks::event::{Event, Report};
+use crate::webhooks::lanes::Key;
 use crate::webhooks::metrics;
 use crate::webhooks::open_sessions::OpenSessions;
 use crate::webhooks::outbox::{Appended, BATCH_BYTES_MAX, OUTBOXES, PARTS, Row};
@@ -48,17 +50,15 @@ const CORRECTION_PAUSE: Duration = Duration::from_secs(1);
 /// Pause after the store has failed.
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 
-/// Number of rows that a search reads before it lets other tasks run.
+/// Number of rows that are read before other work gets its turn.
 const PAGE_ROWS: usize = 64;
 
-/// While the window is full, the newest rows are joined when there are this many, so that a long
+/// The newest rows outside the window are joined when there are this many, so that a long
 /// outage leaves few rows.
 const JOINED_ROWS: usize = 32;
 
 /// Rows of this size are not joined.
 const SMALL_ROW_BYTES: usize = 3 << 10;
-
-type Key = Arc<[u8]>;
 
 /// Events to store, and the way to the node that waits for that.
 pub(super) type Batch = (Vec<Report>, Reply<Appended>);
@@ -84,7 +84,9 @@ pub(super) struct Part {
     total: (usize, usize),
     /// The rows that are not in the window yet, by their places.
     backlog: BTreeSet<(u64, Key)>,
-    /// The newest rows of the backlog, if they are small.
+    /// Whether parked events are read before the next row of the backlog.
+    is_turn_of_parked: bool,
+    /// The newest rows, if they are small, and in the backlog or parked as a whole.
     tail: Vec<(Key, Row)>,
     last_place: u64,
     /// Rows that are delivered and not removed yet.
@@ -123,6 +125,7 @@ impl Part {
             rows: HashMap::new(),
             total: (0, 0),
             backlog: BTreeSet::new(),
+            is_turn_of_parked: false,
             tail: Vec::new(),
             last_place: 0,
             delivered: HashSet::new(),
@@ -144,8 +147,8 @@ impl Part {
         let (mut search_at, mut correction_at) = (Instant::now(), Instant::now());
         let mut removal_at = None;
         while is_home(&self.modules, &self.name) {
-            self.take_delivered();
             let is_filled = self.fill_window().await;
+            self.take_delivered();
             self.publish_level();
             if self.delivered.is_empty() && is_filled {
                 removal_at = None;
@@ -257,37 +260,56 @@ impl Part {
         false
     }
 
-    /// Moves the oldest rows into the window. Returns `false` if the store has failed.
+    /// Reads rows into the window: those of the backlog, and those with parked events, in turn.
+    /// Returns `false` if the store has failed.
     async fn fill_window(&mut self) -> bool {
-        while let Some((_, key)) = self.backlog.first() {
-            if !self.window.has_space() {
-                break;
+        for count in 0..PAGE_ROWS {
+            if !self.window.lanes.lock().has_space() {
+                return true;
             }
-            let key = Arc::clone(key);
-            let events = match self.tail.first().is_some_and(|(first, _)| *first == key) {
-                true => self.tail.remove(0).1.events,
-                false => match self.read_events(&key).await {
+            let wanted = self.window.lanes.lock().wanted_row();
+            let wanted = wanted.filter(|_| self.is_turn_of_parked || self.backlog.is_empty());
+            let Some(key) = wanted.clone().or_else(|| Some(Arc::clone(&self.backlog.first()?.1)))
+            else {
+                return true;
+            };
+            if count == 0 {
+                // two other disks may have confirmed the rows before this node's
+                self.modules.durable.flush().await;
+            }
+            let in_tail = self.tail.iter().position(|(other, _)| *other == key);
+            let events = match in_tail.and_then(|at| self.tail.drain(..=at).next_back()) {
+                Some((_, row)) => row.events,
+                None => match self.read_events(&key).await {
                     Ok(events) => events,
                     Err(error) => return self.note_failure(&error),
                 },
             };
-            self.backlog.pop_first();
-            self.deliver(&key, events);
+            if wanted.is_some() {
+                self.window.lanes.lock().resume(&events);
+                self.is_turn_of_parked = false;
+            } else {
+                self.backlog.pop_first();
+                self.is_turn_of_parked = self.window.lanes.lock().add(&key, &events);
+            }
+            self.start_deliveries();
         }
+        // batches that wait come first
+        self.is_turn_of_parked = true;
+        self.window.progress.notify_one();
+        yield_now().await;
         true
     }
 
     async fn read_events(&self, key: &[u8]) -> Result<Vec<Event>, StoreError> {
-        let durable = &self.modules.durable;
-        // two other disks may have confirmed the row before this node's
-        durable.flush().await;
-        let stored = durable.load(&self.name).await?.get(&OUTBOXES, key)?;
+        let stored = self.modules.durable.load(&self.name).await?.get(&OUTBOXES, key)?;
         Ok(stored.and_then(Row::decode).map(|row| row.events).unwrap_or_default())
     }
 
-    fn deliver(&mut self, key: &Key, events: Vec<Event>) {
+    fn start_deliveries(&mut self) {
         while self.lanes.try_join_next().is_some() {}
-        for account in self.window.add(key, events) {
+        let started = take(&mut self.window.lanes.lock().started);
+        for account in started {
             self.lanes.spawn(Arc::clone(&self.window).deliver(account));
         }
     }
@@ -349,12 +371,13 @@ impl Part {
         whole.bytes() / PARTS as usize
     }
 
-    /// Drops the events that find the part full.
+    /// Drops the events that find the part full. Its last eighth is for accounts that are not behind.
     fn drop_surplus(&mut self, events: &mut Vec<Event>) {
         let (mut bytes, bytes_max, count) = (self.total.1, self.bytes_max(), events.len());
         events.retain(|event| {
-            let has_space = bytes < bytes_max;
-            bytes += event.bytes();
+            let has_space = bytes < bytes_max / 8 * 7
+                || bytes < bytes_max && !self.window.lanes.lock().is_behind(&event.account);
+            bytes += if has_space { event.bytes() } else { 0 };
             has_space
         });
         if events.len() < count {
@@ -371,7 +394,7 @@ impl Part {
         let mut place = micros(SystemTime::now()).max(self.last_place + 1);
         let mut joined = Vec::new();
         if self.tail.len() >= JOINED_ROWS && is_small {
-            joined = std::mem::take(&mut self.tail);
+            joined = take(&mut self.tail);
             place = joined.first().map_or(place, |(_, row)| row.place);
             let older = joined.iter().flat_map(|(_, row)| row.events.iter().cloned());
             events = older.chain(events).collect();
@@ -384,18 +407,22 @@ impl Part {
             self.search().await;
             return false;
         }
-        for (key, row) in &joined {
-            self.backlog.remove(&(row.place, Arc::clone(key)));
+        for (key, row) in joined.iter().rev() {
+            if !self.backlog.remove(&(row.place, Arc::clone(key))) {
+                self.window.lanes.lock().withdraw(key, &row.events);
+            }
             self.forget_row(key);
             self.keys.release(Arc::clone(key), Instant::now());
         }
         self.note_row(&key, &row);
-        if self.backlog.is_empty() && self.window.has_space() {
-            self.deliver(&key, row.events);
-            return true;
+        let mut is_in_memory = false;
+        if self.backlog.is_empty() && self.window.lanes.lock().has_space() {
+            is_in_memory = self.window.lanes.lock().add(&key, &row.events);
+            self.start_deliveries();
+        } else {
+            self.backlog.insert((place, Arc::clone(&key)));
         }
-        self.backlog.insert((place, Arc::clone(&key)));
-        match is_small && joined.is_empty() {
+        match is_small && joined.is_empty() && !is_in_memory {
             true => self.tail.push((key, row)),
             false => self.tail.clear(),
         }
@@ -420,7 +447,8 @@ impl Part {
     }
 
     fn take_delivered(&mut self) {
-        for key in self.window.take_finished() {
+        let finished = take(&mut self.window.lanes.lock().finished);
+        for key in finished {
             self.forget_row(&key);
             self.delivered.insert(key);
         }

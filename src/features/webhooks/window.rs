@@ -1,7 +1,6 @@
 //! The oldest events of one part of an outbox, which are in memory and being delivered. Each account
 //! has one request under way at a time, so an event that fails holds up only its own account.
 
-use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,11 +13,9 @@ use tokio::time::sleep;
 
 use crate::webhooks::config::KEEP_DEFAULT;
 use crate::webhooks::event::Event;
+use crate::webhooks::lanes::Lanes;
 use crate::webhooks::metrics;
 use crate::webhooks::receiver::{NotDelivered, Receiver};
-
-/// Size of the undelivered events from which a window takes no further row.
-const WINDOW_BYTES_MAX: usize = 1 << 20;
 
 /// Pauses between the tries of one event. The longest decides how soon events flow again after the
 /// receiver was away.
@@ -37,32 +34,19 @@ pub(super) struct Window {
     webhook: Box<str>,
     receivers: Receivers,
     modules: Arc<Modules>,
-    state: Mutex<State>,
-    /// Notified when a row is finished.
+    pub(super) lanes: Mutex<Lanes>,
+    /// Notified when a row can be removed or read.
     pub(super) progress: Notify,
-}
-
-/// The events of one account, each with the key of its row.
-type Lane = VecDeque<(Arc<[u8]>, Event)>;
-
-#[derive(Debug, Default)]
-struct State {
-    /// The events of each account. An entry has a task.
-    lanes: HashMap<Box<str>, Lane>,
-    /// For each row, the number of its events that are not delivered.
-    open: HashMap<Arc<[u8]>, usize>,
-    finished: Vec<Arc<[u8]>>,
-    bytes: usize,
 }
 
 impl Window {
     pub(super) fn new(webhook: &str, receivers: Receivers, modules: &Arc<Modules>) -> Arc<Self> {
-        let (state, progress) = (Mutex::default(), Notify::new());
+        let (lanes, progress) = (Mutex::default(), Notify::new());
         Arc::new(Self {
             webhook: webhook.into(),
             receivers,
             modules: Arc::clone(modules),
-            state,
+            lanes,
             progress,
         })
     }
@@ -79,47 +63,16 @@ impl Window {
         receivers
     }
 
-    pub(super) fn has_space(&self) -> bool {
-        self.state.lock().bytes < WINDOW_BYTES_MAX
-    }
-
-    /// Takes the events of a row. Returns the accounts that need a task for [`Self::deliver`].
-    pub(super) fn add(&self, key: &Arc<[u8]>, events: Vec<Event>) -> Vec<Box<str>> {
-        let (mut state, mut new) = (self.state.lock(), Vec::new());
-        if events.is_empty() {
-            state.finished.push(Arc::clone(key));
-            self.progress.notify_one();
-            return new;
-        }
-        state.open.insert(Arc::clone(key), events.len());
-        for event in events {
-            state.bytes += event.bytes();
-            let lane = state.lanes.entry(event.account.clone()).or_default();
-            if lane.is_empty() {
-                new.push(event.account.clone());
-            }
-            lane.push_back((Arc::clone(key), event));
-        }
-        new
-    }
-
-    /// The keys of the rows whose events are all delivered, each once.
-    pub(super) fn take_finished(&self) -> Vec<Arc<[u8]>> {
-        std::mem::take(&mut self.state.lock().finished)
-    }
-
-    /// When the oldest undelivered event happened, in milliseconds since 1970.
-    pub(super) fn oldest_millis(&self) -> Option<u64> {
-        self.state.lock().lanes.values().filter_map(|lane| Some(lane.front()?.1.millis)).min()
-    }
-
-    /// Delivers the events of an account, until it has none.
+    /// Delivers the events of an account, until it has none in memory.
     pub(super) async fn deliver(self: Arc<Self>, account: Box<str>) {
-        let first = |lane: &VecDeque<(_, Event)>| Some(lane.front()?.1.clone());
-        let mut next = self.state.lock().lanes.get(&account).and_then(first);
+        let mut next = self.lanes.lock().first(&account);
         while let Some(event) = next {
             self.post_until_taken(&event).await;
-            next = self.finish_first(&account);
+            let mut lanes = self.lanes.lock();
+            if lanes.finish_first(&account) {
+                self.progress.notify_one();
+            }
+            next = lanes.first(&account);
         }
     }
 
@@ -148,30 +101,5 @@ impl Window {
             let pause = Jitter::Shorten.apply(pauses.next_pause(), rand::random());
             sleep(pause.max(asked)).await;
         }
-    }
-
-    /// Removes the first event of an account, and returns its next one.
-    fn finish_first(&self, account: &str) -> Option<Event> {
-        let state = &mut *self.state.lock();
-        let lane = state.lanes.get_mut(account)?;
-        let (key, event) = lane.pop_front()?;
-        let next = lane.front().map(|(_, event)| event.clone());
-        if next.is_none() {
-            state.lanes.remove(account);
-        }
-        let was_full = state.bytes >= WINDOW_BYTES_MAX;
-        state.bytes -= event.bytes();
-        let open = state.open.get_mut(&key).map(|open| {
-            *open -= 1;
-            *open
-        });
-        if open == Some(0) {
-            state.open.remove(&key);
-            state.finished.push(key);
-        }
-        if open == Some(0) || (was_full && state.bytes < WINDOW_BYTES_MAX) {
-            self.progress.notify_one();
-        }
-        next
     }
 }
