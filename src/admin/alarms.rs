@@ -78,10 +78,23 @@ pub(super) fn all<'a>(
         alarms.extend(version_alarms(report));
         alarms.extend(directory_alarm(report));
         alarms.extend(service_alarms(report));
+        alarms.extend(webhook_alarms(report));
         alarms.extend(database_alarms(report));
     }
     alarms.sort_by_key(|alarm| (!alarm.is_critical, alarm.since.unwrap_or(u64::MAX)));
     alarms
+}
+
+/// The alarms of a node whose events a webhook's receiver does not take.
+pub(super) fn webhook_alarms(report: &NodeReport) -> impl Iterator<Item = Alarm> {
+    let cure = "repair the receiver or remove its `[[webhooks]]`, and run `jabiru reload`; \
+                its events wait for the time `keep`";
+    let node = &report.name;
+    report.webhook_faults.iter().map(move |fault| {
+        let words =
+            format!("{node} cannot deliver to the webhook {}: {}", fault.name, fault.reason);
+        Alarm { since: Some(fault.since), ..Alarm::new(node, words, cure) }
+    })
 }
 
 fn gone_node_alarm(gone: &GoneNode) -> Alarm {

@@ -133,7 +133,8 @@ pub(super) fn notes(own: &NodeReport, received: &[ReceivedReport]) -> Vec<String
             notes.push(format!("{} does not serve yet: {obstacle}", report.name));
         }
         let alarms = alarms::machine_alarms(report).chain(alarms::seed_alarms(report));
-        let alarms = alarms.chain(alarms::version_alarms(report));
+        let alarms =
+            alarms.chain(alarms::version_alarms(report)).chain(alarms::webhook_alarms(report));
         let alarms =
             alarms.chain(alarms::directory_alarm(report)).chain(alarms::service_alarms(report));
         notes.extend(alarms.chain(alarms::database_alarms(report)).map(|alarm| alarm.words));

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use jabiru_cluster::node::{NodeId, NodeState};
 use jabiru_cluster::peer_view::{PeerPath, PeerView};
 use jabiru_cluster::services::{Codec, Service};
+use jabiru_features::webhooks::{WebhookFault, Webhooks};
 use jabiru_session_manager::auth::ServiceFault;
 use jabiru_session_manager::shared_contacts::DirectoryFault;
 use jabiru_store::copies::CopyState;
@@ -118,6 +119,9 @@ pub struct NodeReport {
     /// Problems of the external services that know accounts (`[[auth]]`).
     #[serde(default)]
     pub service_faults: Vec<ServiceFault>,
+    /// The webhooks to which this node cannot deliver.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub webhook_faults: Vec<WebhookFault>,
     /// The state of the database, if the node has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub database: Option<DatabaseStatus>,
@@ -194,6 +198,7 @@ impl NodeReport {
             too_old_nodes: cluster.too_old.names(),
             directory_fault: admin.modules.contacts.shared().directory_fault(),
             service_faults: admin.modules.accounts.auth_services().faults(),
+            webhook_faults: Webhooks::of(&admin.modules).faults(),
             database: admin.durable.database_status(),
             activity: Some(admin.current_activity()),
             history: None,

@@ -378,3 +378,31 @@ fn an_account_with_many_events_neither_holds_up_nor_pushes_out_those_of_another(
     assert!(bodies.eq((0..70 - dropped).map(body)));
     wait_for("the outbox is empty", || node.metric("jabiru_webhook_outbox_events") < 1.0);
 }
+
+#[test]
+fn a_receiver_that_is_gone_or_asks_for_a_pause_gets_no_request_and_is_an_alarm() {
+    let (receiver, nodes, ports, _secret) = Receiver::start(1, r#"events = ["message.sent"]"#);
+    let (all, node) = (&token(&nodes, "all", ALL_SCOPES), &nodes.list[0]);
+    nodes.account("romeo", "secret");
+    let send = |from: &str| {
+        check(ports[0], "POST /messages", all, Some(&text(from, "romeo@localhost", "hi")), 201);
+    };
+    let has_alarm = |text| node.status().expect("a status")["alarms"].to_string().contains(text);
+    let pause = "429 Too Many Requests\r\ndate: Sun, 06 Nov 1994 08:00:00 GMT\r\n\
+                 retry-after: Sun, 06 Nov 1994 08:30:00 GMT";
+    for (answer, failed) in [("410 Gone", 1.0), (pause, 2.0)] {
+        receiver.taken.lock().unwrap().clear();
+        receiver.faults.lock().unwrap().push_back(answer);
+        send("localhost");
+        let failures = || node.metric("jabiru_webhook_requests_total{reason=\"failed\"}");
+        wait_for("the answer has arrived", || failures() >= failed);
+        send("romeo@localhost");
+        wait_for("the alarm", || has_alarm(&answer[..7]));
+        wait_for("the events wait", || node.metric("jabiru_webhook_outbox_age_seconds") >= 2.0);
+        assert!(node.jabiru(&["status"], "").contains("cannot deliver to the webhook"));
+        assert_eq!(receiver.taken.lock().unwrap().len(), 0);
+        node.jabiru(&["reload"], "");
+        wait_for("both events", || receiver.taken.lock().unwrap().len() == 2);
+        assert!(!has_alarm("webhook"));
+    }
+}

@@ -41,6 +41,7 @@ use jabiru_util::unix_time::now_millis;
 use jabiru_util::warn;
 use jabiru_xmpp::jid::BareJid;
 use parking_lot::{Mutex, RwLock};
+use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -69,6 +70,20 @@ const SEARCH_PAUSES: Backoff = Backoff::new(Duration::from_secs(1), Duration::fr
 
 /// How often the gauges are set while this node delivers events.
 const GAUGE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long an event fails before that is an alarm: several tries. Unmeasured default.
+const ALARM_AFTER_MILLIS: u64 = 5_000;
+
+/// A webhook to which a node cannot deliver.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WebhookFault {
+    /// The name of the webhook.
+    pub name: String,
+    /// What its receiver does.
+    pub reason: String,
+    /// In milliseconds since 1970.
+    pub since: u64,
+}
 
 /// A receiver, with the ways into the parts of its outbox.
 type Feed = (Arc<Receiver>, Vec<Arc<Feeder>>);
@@ -112,6 +127,28 @@ impl Webhooks {
     pub fn configure(&self, receivers: Vec<Receiver>) {
         self.receivers.send_replace(receivers.into_iter().map(Arc::new).collect());
         self.connect_feeds();
+    }
+
+    /// The webhooks to which this node cannot deliver.
+    pub fn faults(&self) -> Vec<WebhookFault> {
+        let receivers = self.receivers.borrow().clone();
+        let parts = self.parts.lock();
+        let fault = |receiver: &Arc<Receiver>| {
+            let name = receiver.name.to_string();
+            if let Some(&since) = receiver.gone_since.get() {
+                let reason = "it has answered with 410 Gone, and gets no further request".into();
+                return Some(WebhookFault { name, reason, since });
+            }
+            let own = parts.iter().filter(|(part, _)| outbox::webhook_of(part) == name);
+            let since = own.filter_map(|(_, part)| part.window.failing_since()).min()?;
+            let reason = receiver.last_failure.lock().clone()?;
+            (now_millis() >= since + ALARM_AFTER_MILLIS).then_some(WebhookFault {
+                name,
+                reason,
+                since,
+            })
+        };
+        receivers.iter().filter_map(fault).collect()
     }
 
     fn start(router: &Arc<dyn RouterHandle>) {

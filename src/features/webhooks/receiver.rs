@@ -2,20 +2,21 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::time::Duration;
+use std::sync::OnceLock;
+use std::time::{Duration, Instant, SystemTime};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use data_encoding::HEXLOWER;
 use hmac::{Hmac, Mac};
-use jabiru_net::http_client::header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER};
-use jabiru_net::http_client::{HttpClient, HttpLimits, Method, Repeat};
+use jabiru_net::http_client::header::{CONTENT_TYPE, DATE, HeaderMap, HeaderValue, RETRY_AFTER};
+use jabiru_net::http_client::{HttpClient, HttpLimits, Method, Repeat, StatusCode};
 use jabiru_net::secret_file::SecretFile;
 use jabiru_router::extension::Modules;
 use jabiru_session_manager::server_events::EventKind;
 use jabiru_util::error_chain::error_chain;
 use jabiru_util::log_rate_limiter::LogRateLimiter;
-use jabiru_util::unix_time::now_seconds;
+use jabiru_util::unix_time::{now_millis, now_seconds};
 use jabiru_util::warn;
 use parking_lot::Mutex;
 use sha2::Sha256;
@@ -38,7 +39,7 @@ const ANSWER_BYTES_MAX: usize = 1 << 20;
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 
 /// The longest pause that a receiver can ask for with `Retry-After`.
-const RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
 
 /// The shortest secret that the specification allows.
 const SECRET_BYTES_MIN: usize = 24;
@@ -53,6 +54,12 @@ pub struct Receiver {
     /// Each signs every request, so that a secret can be replaced without a gap.
     keys: SecretFile,
     requests: Semaphore,
+    /// When it has answered with 410, in milliseconds since 1970. It then gets no further request.
+    pub(super) gone_since: OnceLock<u64>,
+    /// The end of the pause that it has asked for because of its load.
+    paused_until: Mutex<Instant>,
+    /// Why a request has failed last.
+    pub(super) last_failure: Mutex<Option<String>>,
     warnings: Mutex<LogRateLimiter>,
 }
 
@@ -103,6 +110,9 @@ impl Receiver {
             client,
             keys,
             requests: Semaphore::new(REQUESTS_MAX),
+            gone_since: OnceLock::new(),
+            paused_until: Mutex::new(Instant::now()),
+            last_failure: Mutex::default(),
             warnings: Mutex::default(),
         })
     }
@@ -118,6 +128,10 @@ impl Receiver {
     /// Posts an event once. Only a whole answer with a status of 200 to 299 is a success.
     pub(super) async fn post(&self, event: &Event) -> Result<(), NotDelivered> {
         let _permit = self.requests.acquire().await;
+        let pause = self.paused_until.lock().saturating_duration_since(Instant::now());
+        if !pause.is_zero() || self.gone_since.get().is_some() {
+            return Err(NotDelivered(pause));
+        }
         let id = format!("evt_{}", HEXLOWER.encode(&event.id));
         let timestamp = now_seconds().to_string();
         let signature = sign(&self.keys.all(), &id, &timestamp, &event.body);
@@ -132,27 +146,53 @@ impl Receiver {
         for (name, value) in signed {
             headers.insert(name, HeaderValue::try_from(value).expect("printable ASCII"));
         }
-        let (reason, seconds) = match self.client.send(request, Repeat::Harmless).await {
+        let (reason, pause) = match self.client.send(request, Repeat::Harmless).await {
             Ok(answer) if answer.status().is_success() => {
                 metrics::REQUESTS.count("delivered");
                 return Ok(());
             }
             Ok(answer) => {
-                let pause = answer.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
-                let seconds = pause.and_then(|seconds| seconds.parse().ok());
-                (format!("it answers with the status {}", answer.status()), seconds)
+                let pause = asked_pause(answer.headers()).unwrap_or_default().min(RETRY_AFTER_MAX);
+                self.obey(answer.status(), pause);
+                (format!("it answers with the status {}", answer.status()), pause)
             }
-            Err(error) => (error.to_string(), None),
+            Err(error) => (error.to_string(), Duration::ZERO),
         };
         metrics::REQUESTS.count("failed");
         let failures = self.warnings.lock().record_event();
-        if let Some(failures) = failures {
+        if let Some(failures) = failures.filter(|_| self.gone_since.get().is_none()) {
             let webhook = &*self.name;
             warn!(webhook, failures, %reason, "the receiver of a webhook does not take events; they are tried again");
         }
+        *self.last_failure.lock() = Some(reason);
         sleep(FAILURE_PAUSE).await;
-        Err(NotDelivered(Duration::from_secs(seconds.unwrap_or(0)).min(RETRY_AFTER_MAX)))
+        Err(NotDelivered(pause.saturating_sub(FAILURE_PAUSE)))
     }
+
+    /// Applies an answer that is about the receiver, and not about one event.
+    fn obey(&self, status: StatusCode, pause: Duration) {
+        if status == StatusCode::GONE && self.gone_since.set(now_millis()).is_ok() {
+            let webhook = &*self.name;
+            warn!(
+                webhook,
+                "the receiver of a webhook answers with 410 Gone; it gets no events until `jabiru reload`"
+            );
+        }
+        if matches!(status.as_u16(), 429 | 502..=504) {
+            let mut until = self.paused_until.lock();
+            *until = (*until).max(Instant::now() + pause);
+        }
+    }
+}
+
+/// Reads `Retry-After` (RFC 9110 §10.2.3). A date is one of the receiver's clock.
+fn asked_pause(headers: &HeaderMap) -> Option<Duration> {
+    let text = |name| headers.get(name)?.to_str().ok();
+    if let Ok(seconds) = text(RETRY_AFTER)?.parse() {
+        return Some(Duration::from_secs(seconds));
+    }
+    let date = |name| httpdate::parse_http_date(text(name)?).ok();
+    date(RETRY_AFTER)?.duration_since(date(DATE).unwrap_or_else(SystemTime::now)).ok()
 }
 
 impl fmt::Debug for Receiver {

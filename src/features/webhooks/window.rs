@@ -1,6 +1,7 @@
 //! The oldest events of one part of an outbox, which are in memory and being delivered. Each account
 //! has one request under way at a time, so an event that fails holds up only its own account.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,6 +36,9 @@ pub(super) struct Window {
     receivers: Receivers,
     modules: Arc<Modules>,
     pub(super) lanes: Mutex<Lanes>,
+    /// For the accounts whose oldest event has failed, the time of its first try in milliseconds
+    /// since 1970.
+    failing: Mutex<HashMap<Box<str>, u64>>,
     /// Notified when a row can be removed or read.
     pub(super) progress: Notify,
 }
@@ -47,6 +51,7 @@ impl Window {
             receivers,
             modules: Arc::clone(modules),
             lanes,
+            failing: Mutex::default(),
             progress,
         })
     }
@@ -63,11 +68,17 @@ impl Window {
         receivers
     }
 
+    /// Since when an event has been failing, in milliseconds since 1970.
+    pub(super) fn failing_since(&self) -> Option<u64> {
+        self.failing.lock().values().copied().min()
+    }
+
     /// Delivers the events of an account, until it has none in memory.
     pub(super) async fn deliver(self: Arc<Self>, account: Box<str>) {
         let mut next = self.lanes.lock().first(&account);
         while let Some(event) = next {
             self.post_until_taken(&event).await;
+            self.failing.lock().remove(&account);
             let mut lanes = self.lanes.lock();
             if lanes.finish_first(&account) {
                 self.progress.notify_one();
@@ -78,7 +89,9 @@ impl Window {
 
     async fn post_until_taken(&self, event: &Event) {
         let mut pauses = PAUSES;
+        let first_try = now_millis();
         loop {
+            let mut reloads = self.watch_receivers();
             let receiver = self.receiver();
             let keep = receiver.as_ref().map_or(KEEP_DEFAULT, |receiver| receiver.config.keep);
             if Duration::from_millis(now_millis().saturating_sub(event.millis)) > keep.get() {
@@ -99,7 +112,11 @@ impl Window {
                 None => Duration::ZERO,
             };
             let pause = Jitter::Shorten.apply(pauses.next_pause(), rand::random());
-            sleep(pause.max(asked)).await;
+            self.failing.lock().insert(event.account.clone(), first_try);
+            tokio::select! {
+                () = sleep(pause.max(asked)) => {}
+                Ok(()) = reloads.changed() => {}
+            }
         }
     }
 }
