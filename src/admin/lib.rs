@@ -46,6 +46,7 @@ pub mod reload;
 pub mod report;
 mod request_origin;
 mod restore;
+mod row_agreement;
 mod safe_to_stop;
 pub mod servers;
 pub mod session_history;
@@ -211,6 +212,7 @@ impl Admin {
     /// Begins to answer the requests of other nodes.
     pub fn serve_nodes(self: &Arc<Self>) {
         node_report::serve(self);
+        row_agreement::serve(self);
         membership::serve(self);
         hand_over::serve(self);
         lifecycle::serve(self);

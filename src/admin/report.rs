@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use futures::future::join_all;
 use jabiru_cluster::node::NodeId;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_util::metrics;
@@ -15,7 +16,6 @@ use jabiru_util::warn;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use crate::Admin;
 use crate::acme_certificates::{self, AcmeCertificateInfo};
 use crate::alarms::{self, Alarm};
 use crate::certificates::{ClusterCertificateFault, merge_faults};
@@ -23,6 +23,7 @@ use crate::cluster_faults::{CLOCK_OFF_MAX, faults, notes, stuck_delivery_alarms}
 use crate::copy_status::{self, DataPlacement, MissingCopies};
 use crate::gone_nodes::{GoneNode, gone_nodes};
 use crate::node_report::{Activity, NodeReport, ReceivedReport, request_reports};
+use crate::{Admin, row_agreement};
 
 /// How long a node must be unreachable before the status lists it as `silent`. The delay applies
 /// only to nodes that have lost their connections, but are still alive according to gossip.
@@ -159,8 +160,20 @@ pub struct NodeStatus {
 impl ClusterStatus {
     /// Asks all nodes for their reports, and combines them.
     pub async fn collect(admin: &Admin) -> Self {
-        let received = request_reports(admin, b"").await;
-        Self::from_reports(&NodeReport::of(admin), &received, admin)
+        let mut received = request_reports(admin, b"").await;
+        let own = &NodeReport::of(admin);
+        let mut comparisons = Vec::new();
+        for ReceivedReport { report, .. } in &mut received {
+            comparisons.push(async move {
+                if report.durable_digest != own.durable_digest
+                    && row_agreement::agrees(admin, report.id).await
+                {
+                    report.durable_digest = own.durable_digest;
+                }
+            });
+        }
+        join_all(comparisons).await;
+        Self::from_reports(own, &received, admin)
     }
 
     fn from_reports(own: &NodeReport, received: &[ReceivedReport], admin: &Admin) -> Self {
@@ -280,13 +293,12 @@ pub async fn watch_clocks(admin: std::sync::Arc<Admin>) {
         // an error means that the cluster module has ended, because this process stops
         let _ = timeout(pause, members.changed()).await;
         members.mark_unchanged();
-        let is_off = |node: &NodeStatus| {
-            let off = Duration::from_millis(node.clock_off.unwrap_or(0).unsigned_abs());
-            off > CLOCK_OFF_MAX
+        let is_off = |node: &ReceivedReport| {
+            Duration::from_millis(node.clock_off.unsigned_abs()) > CLOCK_OFF_MAX
         };
-        let off = ClusterStatus::collect(&admin).await.nodes.into_iter().filter(is_off);
-        let off: BTreeMap<String, Option<i64>> =
-            off.map(|node| (node.node, node.clock_off)).collect();
+        let off = request_reports(&admin, b"").await.into_iter().filter(is_off);
+        let off: BTreeMap<String, i64> =
+            off.map(|node| (node.report.name, node.clock_off)).collect();
         metrics::set(metrics::CLOCKS_OFF, off.len());
         logged_nodes.retain(|node| off.contains_key(node));
         for (node, milliseconds) in off {

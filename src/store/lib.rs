@@ -351,6 +351,11 @@ impl DurableTables {
         self.checksums.read().digest()
     }
 
+    /// The checksums of the groups of rows, of which [`Self::digest`] is made.
+    pub fn group_checksums(&self) -> Vec<u64> {
+        self.checksums.read().groups().to_vec()
+    }
+
     /// Returns a channel that is notified after each commit to the local disk. By then,
     /// the write counters already include the commit. Ignore the value in the channel.
     pub fn watch_commits(&self) -> watch::Receiver<u64> {

@@ -406,3 +406,24 @@ fn a_receiver_that_is_gone_or_asks_for_a_pause_gets_no_request_and_is_an_alarm()
         assert!(!has_alarm("webhook"));
     }
 }
+
+#[test]
+fn rows_on_their_way_are_no_fault_in_the_status() {
+    let (_receiver, nodes, ports, _secret) = Receiver::start(3, r#"events = ["message.sent"]"#);
+    let all = &token(&nodes, "all", ALL_SCOPES);
+    nodes.account("romeo", "secret");
+    nodes.wait_until_all_agree();
+    let mut romeo = online(&nodes.list[1], "romeo");
+    thread::scope(|scope| {
+        let operator = scope.spawn(|| {
+            for port in ports.iter().cycle().take(60) {
+                let status = check(*port, "GET /cluster", all, None, 200);
+                assert_eq!(status["verdict"], "3 nodes, all agree");
+            }
+        });
+        while !operator.is_finished() {
+            romeo.send(b"<message to='romeo@localhost/here' type='chat'><body>hi</body></message>");
+            romeo.read_until("</message>");
+        }
+    });
+}
