@@ -109,10 +109,6 @@ fn try_export(
         return write_folder(args, load, &accounts, folder);
     }
     let is_everything = args.accounts.is_empty() && args.domain.is_none();
-    let mut groups = Vec::new();
-    for feature in REGISTERED.iter().filter(|_| is_everything) {
-        groups.extend((feature.export)(&terminal)?);
-    }
     let mut out: Box<dyn Write> = match &args.output {
         None => Box::new(BufWriter::new(io::stdout().lock())),
         Some(path) => Box::new(create_private(path)?),
@@ -121,17 +117,28 @@ fn try_export(
         write_hosts(args, load, &accounts, out)?;
         // ejabberd stops at a domain without accounts, and at each element that it does not know
         // outside of a <user/>. It creates no account for a <user/> without a password.
-        let shelter = accounts.keys().next().filter(|_| !rooms.is_empty() || !groups.is_empty());
-        if let Some(domain) = shelter {
-            let domain = escaped(domain);
-            writeln!(
+        let mut shelter = accounts.keys().next().map(|domain| escaped(domain));
+        let mut open_shelter = |out: &mut dyn Write| match shelter.take() {
+            Some(domain) => writeln!(
                 out,
                 "<host jid='{domain}'><user name=''><j:services xmlns:j='{PIE_JABIRU}'>"
-            )?;
+            ),
+            None => Ok(()),
+        };
+        if !rooms.is_empty() {
+            open_shelter(out)?;
         }
         write_hosts(args, load, &rooms, out)?;
-        groups.iter().try_for_each(|group| writeln!(out, "{}", text_of(group)))?;
-        if shelter.is_some() {
+        for feature in REGISTERED.iter().filter(|_| is_everything) {
+            let mut written = Ok(());
+            let fetched = (feature.export)(&terminal, &mut |element| {
+                written = open_shelter(out).and_then(|()| writeln!(out, "{}", text_of(&element)));
+                if written.is_ok() { Ok(()) } else { Err(Exit::Failed) }
+            });
+            written?;
+            fetched?;
+        }
+        if shelter.is_none() && !accounts.is_empty() {
             writeln!(out, "</j:services></user></host>")?;
         }
         Ok(())

@@ -24,6 +24,9 @@ use crate::operator::import::NewImporter;
 /// The future of a hook.
 pub type HookFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
+/// Writes an element of an export. An error ends the export.
+pub type ExportSink<'a> = &'a mut dyn FnMut(Element) -> CommandResult;
+
 /// The hooks of one feature. They find its state in [`Modules::shared`]. A feature names those that
 /// it has, and takes the others from [`Feature::NONE`].
 #[derive(Debug, Clone, Copy)]
@@ -42,7 +45,7 @@ pub struct Feature {
     /// function that begins to do so.
     pub importer: Option<(&'static str, NewImporter)>,
     /// Fetches the data that belongs to no account, for `jabiru export`.
-    pub export: fn(&Terminal<'_>) -> CommandResult<Vec<Element>>,
+    pub export: fn(&Terminal<'_>, ExportSink<'_>) -> CommandResult,
     /// Says why the feature keeps an account from logging in, for `jabiru user status`.
     pub login_obstacle: fn(&Modules, &BareJid) -> Result<Option<LoginObstacle>, StoreError>,
 }
@@ -56,7 +59,7 @@ impl Feature {
         account_end_listener: |_| None,
         web_pages: None,
         importer: None,
-        export: |_| Ok(Vec::new()),
+        export: |_, _| Ok(()),
         login_obstacle: |_, _| Ok(None),
     };
 }

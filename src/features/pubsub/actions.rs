@@ -15,6 +15,7 @@ use jabiru_xmpp::stanza::Stanza;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::feature::ExportSink;
 use crate::operator::catalog::Catalog;
 use crate::operator::command::{ActionName, CommandResult, Printed, Terminal};
 use crate::operator::reach::Reach;
@@ -583,21 +584,24 @@ async fn export_page(
     Ok(ExportPage { elements: parts.into_iter().map(text).collect(), next })
 }
 
-/// Fetches the nodes of all services.
-pub(super) fn export(terminal: &Terminal<'_>) -> CommandResult<Vec<Element>> {
-    let mut elements = Vec::new();
-    for NodeSummary { address, node, .. } in
-        terminal.call_for_all(LIST, &NodeListQuery::default())?.nodes
-    {
-        let all = terminal.call_for_all(
-            EXPORT,
-            &ItemListQuery { address, node, from: None, limit: Some(LIST_LIMIT_MAX) },
-        )?;
-        elements.extend(
-            all.elements.iter().filter_map(|text| Element::parse(text.as_bytes(), "").ok()),
-        );
+/// Fetches the nodes of all services, a page at a time.
+pub(super) fn export(terminal: &Terminal<'_>, write: ExportSink<'_>) -> CommandResult {
+    let mut list = Some(NodeListQuery::default());
+    while let Some(query) = list {
+        let NodeList { nodes, next } = terminal.call(LIST, &query)?;
+        for NodeSummary { address, node, .. } in nodes {
+            let mut items =
+                Some(ItemListQuery { address, node, from: None, limit: Some(LIST_LIMIT_MAX) });
+            while let Some(query) = items {
+                let page = terminal.call(EXPORT, &query)?;
+                let parse = |text: &String| Element::parse(text.as_bytes(), "").ok();
+                page.elements.iter().filter_map(parse).try_for_each(&mut *write)?;
+                items = page.next.map(|next| ItemListQuery { from: Some(next), ..query });
+            }
+        }
+        list = next.map(|next| NodeListQuery { from: Some(next), ..query });
     }
-    Ok(elements)
+    Ok(())
 }
 
 /// Sends the request that consists of `action`, with the attribute `node` added, and `more`.

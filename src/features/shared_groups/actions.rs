@@ -9,6 +9,7 @@ use jabiru_xml::element::Element;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::feature::ExportSink;
 use crate::operator::ad_hoc::{AdHocOutcome, AdHocRequest, AdHocResult};
 use crate::operator::catalog::Catalog;
 use crate::operator::command::{ActionName, CommandResult, Printed, Terminal};
@@ -347,9 +348,8 @@ async fn show(modules: &Modules, OfGroup { group }: OfGroup) -> ActionResult<Gro
 
 /// Fetches the shared groups and members that commands have defined. Those of the configuration
 /// and of a directory come from there again.
-pub(super) fn export(terminal: &Terminal<'_>) -> CommandResult<Vec<Element>> {
+pub(super) fn export(terminal: &Terminal<'_>, write: ExportSink<'_>) -> CommandResult {
     let groups = terminal.call(LIST, &NoInput {})?.groups;
-    let mut elements = Vec::new();
     for info in groups.into_iter().filter(|info| info.sources.iter().any(|by| by == "command")) {
         let group = terminal.call(SHOW, &OfGroup { group: info.group })?;
         let members = group.members.into_iter().filter(|member| member.by == "command");
@@ -357,7 +357,7 @@ pub(super) fn export(terminal: &Terminal<'_>) -> CommandResult<Vec<Element>> {
             Element::new("member", PIE_JABIRU).attr("jid", member.member).attr("name", member.name)
         });
         let empty = shared_group(&group.group, &group.label, group.sees, [""; 0]);
-        elements.push(members.fold(empty, Element::child));
+        write(members.fold(empty, Element::child))?;
     }
-    Ok(elements)
+    Ok(())
 }
