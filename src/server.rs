@@ -144,6 +144,7 @@ pub async fn serve(
     let features = features::all(&config.xep, &config.node_archive());
     // the metrics are exported while the node waits to be admitted to the cluster
     features.iter().flat_map(|feature| feature.about().metrics).for_each(Metric::describe);
+    jabiru_store::metrics::ROWS_SEARCHED.describe();
     database::metrics::ALL.iter().for_each(Metric::describe);
     let keyring = read_keyring(&config)?;
     let secrets = read_component_secrets(&config)?;
@@ -186,6 +187,10 @@ pub async fn serve(
     else {
         return Ok(());
     };
+    let settings =
+        durable_settings::durable_settings(&config).map_err(jabiru_store::DurableError::from)?;
+    // this may take long, so it is done before the node is a member
+    jabiru_store::index::build_index(&store, &settings.tables);
     let database = match config.database.is_on() {
         true => Some(OpenDatabase::open(&config.database, &store).await?),
         false => None,
@@ -199,7 +204,7 @@ pub async fn serve(
     let durable = DurableTables::with_database(
         Arc::clone(&cluster),
         store.erased_regularly(),
-        durable_settings::durable_settings(&config).map_err(jabiru_store::DurableError::from)?,
+        settings,
         database,
     )?;
     durable.start_database().await?;

@@ -59,7 +59,7 @@ pub fn accounts(setup: &Setup, table: &mut Table) {
                 "INSERT INTO jabiru.owners SELECT id, 1, 1 FROM {copies} ORDER BY id; \
                  INSERT INTO jabiru.items \
                  SELECT id, '\\x01'::bytea || jid::bytea, tail_hash, tail, value, is_small, \
-                     expires, jid, tbl, peer, details \
+                     expires, jid, tbl, peer, details, labels, due, indexed \
                  FROM jabiru.items, {copies} WHERE tbl = 1 ORDER BY id; ANALYZE"
             ),
         );

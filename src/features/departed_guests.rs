@@ -22,7 +22,7 @@ use crate::pubsub::service::ledger::LINKS;
 /// The shortest pause between two searches. Unmeasured default.
 const PAUSE_MIN: Duration = Duration::from_secs(3);
 
-/// Ending guests reads all accounts and rooms, so a pause is this many times as long as the work.
+/// A pause is this many times as long as the work.
 const PAUSE_FACTOR: u32 = 20;
 
 /// Number of owners that are listed at a time.

@@ -70,6 +70,11 @@ impl EndedAccounts {
         self.0.keys()
     }
 
+    /// Their addresses, for a lookup in the index.
+    pub fn names(&self) -> Vec<&str> {
+        self.accounts().map(BareJid::as_str).collect()
+    }
+
     /// Whether this account has ended.
     pub fn contains(&self, account: &BareJid) -> bool {
         self.0.contains_key(account)
@@ -86,32 +91,8 @@ pub async fn search<T: Send + 'static>(
     Ok(tokio::task::spawn_blocking(search).await.map_err(|_| aborted())??)
 }
 
-/// Returns the existing accounts for which `is_holder` is true.
-///
-/// # Errors
-/// If the store cannot be read.
-pub async fn find_accounts(
-    modules: Arc<Modules>,
-    is_holder: impl Fn(&Modules, &BareJid) -> Result<bool, StoreError> + Send + 'static,
-) -> Result<Vec<BareJid>, ChangeError> {
-    search(move || {
-        let (mut holders, mut from) = (Vec::new(), Some(String::new()));
-        while let Some(start) = from {
-            let (accounts, next) = modules.accounts.list(&start)?;
-            for account in accounts.iter().filter_map(|name| BareJid::parse(name).ok()) {
-                if is_holder(&modules, &account)? {
-                    holders.push(account);
-                }
-            }
-            from = next;
-        }
-        Ok(holders)
-    })
-    .await
-}
-
-/// Like [`find_accounts`], for holders that have a row whose key ends in an ended account. A
-/// database finds those by an index, and the other accounts are not read.
+/// Returns the existing accounts that have a row whose key ends in an ended account, and for which
+/// `is_holder` is true.
 ///
 /// # Errors
 /// [`ChangeError`] if the store cannot be read.
@@ -120,10 +101,7 @@ pub async fn find_holders(
     ended: Arc<EndedAccounts>,
     is_holder: impl Fn(&Modules, &BareJid) -> Result<bool, StoreError> + Send + 'static,
 ) -> Result<Vec<BareJid>, ChangeError> {
-    let names: Vec<&str> = ended.accounts().map(|account| account.as_str()).collect();
-    let Some(owners) = modules.durable.owners_naming(&names).await? else {
-        return find_accounts(modules, is_holder).await;
-    };
+    let owners = modules.durable.owners_naming(&ended.names()).await?;
     search(move || {
         let mut holders = Vec::new();
         for account in owners.iter().filter_map(|name| BareJid::parse(name).ok()) {

@@ -25,10 +25,11 @@ use jabiru_store::DurableTables;
 use jabiru_store::change::{ChangeConfirmation, ChangeError, DurableChange, Precondition};
 use jabiru_store::engine::StoreError;
 use jabiru_store::fields::{FieldValues, without_field_times};
+use jabiru_store::index::{RECREATED, REMOVED};
 use jabiru_store::owner_rows::{OwnerRows, Page};
 use jabiru_store::restore::AccountLikeness;
 use jabiru_store::row_owners::AccountIncarnation;
-use jabiru_store::schema::TableSchema;
+use jabiru_store::schema::{IndexTerms, IndexedRow, TableSchema};
 use jabiru_store::table::OwnerTable;
 use jabiru_util::unix_time::{now_seconds, system_time};
 use jabiru_xmpp::jid::BareJid;
@@ -39,9 +40,15 @@ use crate::accounts::external_accounts::ExternalAccounts;
 use crate::accounts::sha512_keys::sha512_keys_change;
 use crate::server_events::ServerEvents;
 
-/// The row of each account, with its field times.
-pub const ACCOUNTS: OwnerTable<(), Bytes> =
-    OwnerTable::of_names(1, "accounts").merged_by_fields(split, join).with_details(details);
+/// The row of each account, with its field times. The index has the times of removed and recreated
+/// accounts.
+pub const ACCOUNTS: OwnerTable<(), Bytes> = OwnerTable::of_names(1, "accounts")
+    .merged_by_fields(split, join)
+    .with_details(details)
+    .indexed(terms);
+
+/// The label of an account that is being removed. Any other has `@` and its domain.
+const BEING_REMOVED: &str = "being removed";
 
 /// The tables of accounts and of their credentials.
 pub(super) const TABLES: &[TableSchema] = &[
@@ -193,6 +200,13 @@ fn details(_: &[u8], stored: &[u8]) -> Option<serde_json::Value> {
     let AccountStatus { ban, is_being_removed } = AccountRow::decode(stored)?.status;
     let ban_reason = ban.map(|ban| ban.reason);
     Some(serde_json::json!({ "ban_reason": ban_reason, "is_being_removed": is_being_removed }))
+}
+
+fn terms(row: &IndexedRow<'_>) -> IndexTerms {
+    if AccountRow::decode_prefix(row.value).is_some_and(|(row, _)| row.status.is_being_removed) {
+        return IndexTerms::labels([BEING_REMOVED]);
+    }
+    IndexTerms::labels(row.owner.split_once('@').map(|(_, domain)| format!("@{domain}")))
 }
 
 fn split(stored: &[u8]) -> Option<FieldValues> {
@@ -441,28 +455,53 @@ impl AccountStore {
         self.rows(account)?.incarnation()
     }
 
-    /// Returns a page of removed accounts, starting at the address `from`. Callers use it to find
-    /// data that these accounts have left behind. An account is listed only as long as the
-    /// tombstone of its row exists.
-    pub fn removed(&self, from: &str) -> Result<AccountPage<String>, StoreError> {
-        self.durable.scan_removed_blocking(&ACCOUNTS, from.as_bytes(), LIST_ROWS).map(account_page)
-    }
-
-    /// Returns a page of the accounts that reuse the name of a removed account, starting at the
-    /// address `from`. Callers use it to find data that the removed accounts have left behind.
+    /// The accounts that were removed, as long as their tombstones exist. Like all results of the
+    /// [index](jabiru_store::index), they must be checked. May block.
     ///
     /// # Errors
     /// [`StoreError`] if the store cannot be read.
-    pub fn recreated(&self, from: &str) -> Result<AccountPage<String>, StoreError> {
-        self.durable.recreated_accounts(from.as_bytes(), LIST_ROWS).map(account_page)
+    pub fn removed(&self) -> Result<Vec<BareJid>, StoreError> {
+        self.labelled(REMOVED, usize::MAX)
     }
 
-    /// A page of the accounts that are being removed. The page starts at the address `from`.
+    /// Like [`Self::removed`], for the accounts that have the name of a removed one.
     ///
     /// # Errors
     /// [`StoreError`] if the store cannot be read.
-    pub fn being_removed(&self, from: &str) -> Result<AccountPage<String>, StoreError> {
-        self.scan(from, |name, row| row?.status.is_being_removed.then_some(name))
+    pub fn recreated(&self) -> Result<Vec<BareJid>, StoreError> {
+        self.labelled(RECREATED, usize::MAX)
+    }
+
+    /// The accounts that are being removed. May block.
+    ///
+    /// # Errors
+    /// [`StoreError`] if the store cannot be read.
+    pub fn being_removed(&self) -> Result<Vec<BareJid>, StoreError> {
+        let mut marked = Vec::new();
+        for account in self.labelled(BEING_REMOVED, usize::MAX)? {
+            // not from a copy in memory, which may lack the last change of a lost node
+            let page =
+                self.durable.scan_table_blocking(&ACCOUNTS, account.as_str().as_bytes(), 1)?;
+            let row = page.rows.first().filter(|(name, ..)| name == account.as_str());
+            let row = row.and_then(|(_, (), row)| AccountRow::decode(row));
+            marked.extend(row.is_some_and(|row| row.status.is_being_removed).then_some(account));
+        }
+        Ok(marked)
+    }
+
+    /// At most `limit` accounts of a domain. May block.
+    ///
+    /// # Errors
+    /// [`StoreError`] if the store cannot be read.
+    pub fn of_domain(&self, domain: &str, limit: usize) -> Result<Vec<BareJid>, StoreError> {
+        let mut accounts = self.labelled(&format!("@{domain}"), limit)?;
+        accounts.retain(|account| account.domain() == domain);
+        Ok(accounts)
+    }
+
+    fn labelled(&self, label: &str, limit: usize) -> Result<Vec<BareJid>, StoreError> {
+        let found = self.durable.find_by_label_blocking(&ACCOUNTS, &[label], limit)?;
+        Ok(found.0.iter().filter_map(|(name, ())| BareJid::parse(name).ok()).collect())
     }
 
     fn scan<T>(

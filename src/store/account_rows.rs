@@ -1,12 +1,10 @@
 //! Finds what has to be deleted of a removed account: its rows in all tables of accounts, also in
 //! those that this program does not know, and the rows of former accounts of the same name.
 
-use crate::DurableTables;
 use crate::change::DurableChange;
 use crate::engine::StoreError;
-use crate::fields::split_field_times;
-use crate::layout::{KeySpace, owner_in, row_key};
-use crate::owner_rows::{OwnerRows, Page};
+use crate::layout::{KeySpace, row_key};
+use crate::owner_rows::OwnerRows;
 use crate::queries::PAGE_ROWS;
 use crate::row::DurableRow;
 use crate::row_owners::RowOwnerCache;
@@ -32,6 +30,15 @@ impl OwnerRows<'_> {
             Some(row) => Ok(!owners.is_owned(&*self.durable.rows, key, row)?),
             None => Ok(false),
         })
+    }
+
+    /// Whether this account has replaced a removed one of the same name.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn is_recreated(&self) -> Result<bool, StoreError> {
+        let times = self.durable.account_times(self.owner().as_bytes())?;
+        Ok(times.is_some_and(|times| !times.former_tags.is_empty()))
     }
 
     /// `is_selected` gets each row that is no tombstone, or `None` for a damaged one.
@@ -65,26 +72,5 @@ impl OwnerRows<'_> {
             }
         }
         Ok(removals)
-    }
-}
-
-impl DurableTables {
-    /// Lists accounts that have replaced a removed account of the same name. Examines at most
-    /// `limit` accounts, starting at the position `from` (`table_scan`). May block.
-    ///
-    /// # Errors
-    /// [`StoreError`].
-    pub fn recreated_accounts(
-        &self,
-        from: &[u8],
-        limit: usize,
-    ) -> Result<Page<String>, StoreError> {
-        let space = KeySpace::ACCOUNTS;
-        let found = self.live_rows(&[space.0], &row_key(space, from), limit)?;
-        let recreated = found.rows.iter().filter(|(_, value)| {
-            split_field_times(value).1.is_some_and(|times| !times.former_tags.is_empty())
-        });
-        let names = recreated.filter_map(|(key, _)| String::from_utf8(owner_in(key).to_vec()).ok());
-        Ok(Page { rows: names.collect(), next: found.next.map(|next| next[1..].to_vec()) })
     }
 }

@@ -4,6 +4,7 @@
 //!
 //! - an index of the rows by bucket, to find differing rows without reading the others,
 //! - an index of the tombstones by time, to find those that have expired,
+//! - an index of the rows by their terms (`indexed_store`),
 //! - the checksums of the buckets, and a journal of how the latest commits have changed them
 //!   (`checksums`),
 //! - the persistent state of this node ([`SyncHistory`](super::sync_history::SyncHistory)).
@@ -28,6 +29,12 @@ const TOMBSTONES: u8 = 0xf1;
 const CHECKSUMS: u8 = 0xf2;
 const JOURNAL: u8 = 0xf3;
 const METADATA: u8 = 0xf4;
+
+/// The prefix of all keys in the index of terms.
+pub(super) const TERMS_PREFIX: &[u8] = &[0xf5];
+
+/// The key that says which commit the index of terms covers.
+pub(super) const INDEX_STAMP_KEY: &[u8] = &[METADATA, b'i'];
 
 /// The prefix of the keys of all entries in the journal of checksum changes.
 pub const JOURNAL_PREFIX: &[u8] = &[JOURNAL];
@@ -120,6 +127,11 @@ impl KeySpace {
 /// The owner in a row's key in the store.
 pub(super) fn owner_in(stored_key: &[u8]) -> &[u8] {
     crate::owner_of(stored_key.get(1..).unwrap_or_default())
+}
+
+/// Whether all keys with this prefix have the same owner.
+pub(super) fn has_one_owner(prefix: &[u8]) -> bool {
+    prefix.len() > 1 + owner_in(prefix).len()
 }
 
 /// Encodes a row's key in the store as changes and backups have it, for `#[serde(with)]`: the

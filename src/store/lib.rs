@@ -15,12 +15,13 @@
 //! disk (`engine`).
 //!
 //! The modules that use a table declare it (`table`). They read the rows of one owner through a
-//! handle (`owner_rows`), and those of all owners in pages (`table_scan`).
+//! handle (`owner_rows`), and those of all owners in pages (`table_scan`) or by the `index`.
 //!
 //! With a `database`, the rows are there instead, behind the same methods.
 
 pub mod engine;
 pub mod log;
+pub mod metrics;
 pub mod node_registry;
 pub mod readiness;
 pub mod row;
@@ -36,6 +37,8 @@ pub mod change;
 pub mod clock;
 pub mod fields;
 mod incarnation;
+mod index_terms;
+mod indexed_store;
 pub mod intent;
 pub mod requests;
 pub mod sync_history;
@@ -74,6 +77,7 @@ mod commit_thread;
 pub mod copies;
 pub mod database;
 mod driver;
+pub mod index;
 pub mod owner_rows;
 mod queries;
 pub mod restore;
@@ -109,6 +113,7 @@ use crate::core::DurableCore;
 use crate::database::{Database, EmbeddedParts, OpenDatabase};
 use crate::engine::{KEY_BYTES_MAX, Store, StoreError};
 use crate::events::{DurableEvent, DurableSettings};
+use crate::indexed_store::IndexedStore;
 use crate::layout::HISTORY_KEY;
 use crate::row::{DurableRow, hlc_from_millis};
 use crate::row_owners::RowOwnerCache;
@@ -147,6 +152,8 @@ pub struct DurableTables {
     cluster: Arc<Cluster>,
     /// The embedded store.
     store: Arc<dyn Store>,
+    /// The same, for lookups.
+    indexed: Arc<IndexedStore>,
     /// Where rows are read: `store`, or `database` if there is one.
     rows: Arc<dyn Store>,
     database: Option<Arc<Database>>,
@@ -221,6 +228,8 @@ impl DurableTables {
         let (me, tombstones_kept) = (cluster.me().clone(), settings.tombstones_kept);
         let (planner, checksums) = CommitPlanner::read(me.id, &*store.snapshot()?)?;
         let tables = Arc::clone(&settings.tables);
+        let indexed = Arc::new(IndexedStore::open(store, Arc::clone(&tables)));
+        let store: Arc<dyn Store> = Arc::<IndexedStore>::clone(&indexed);
         let planner =
             planner.with_tables(Arc::clone(&tables)).with_tombstones_kept(settings.tombstones_kept);
         info!(rows = checksums.row_count(), "durable tables are open");
@@ -258,6 +267,7 @@ impl DurableTables {
                 weak_self: Weak::clone(weak_self),
                 cluster,
                 store,
+                indexed,
                 rows,
                 database,
                 tables,

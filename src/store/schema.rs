@@ -17,6 +17,53 @@ pub type GrantTest = fn(&[u8], &[u8], AccountTest<'_>) -> bool;
 /// have no secrets.
 pub type RowDetails = fn(&[u8], &[u8]) -> Option<serde_json::Value>;
 
+/// Says by what the index finds a row. The result must depend on nothing but the row.
+pub type Indexer = fn(&IndexedRow<'_>) -> IndexTerms;
+
+/// A row as an [`Indexer`] gets it.
+#[derive(Debug, Clone, Copy)]
+pub struct IndexedRow<'a> {
+    /// The owner; empty in a table of the cluster.
+    pub owner: &'a str,
+    /// The bytes of the key.
+    pub key: &'a [u8],
+    /// The value, without field times.
+    pub value: &'a [u8],
+    /// When the row was last written, in milliseconds since 1970.
+    pub written_millis: u64,
+}
+
+/// By what the index finds a row among those of its table.
+#[derive(Debug, Default)]
+pub struct IndexTerms {
+    /// Words or addresses. Only their hashes are stored.
+    pub labels: Vec<String>,
+    /// A time in milliseconds since 1970, from which a job can tell when the row is due.
+    pub millis: Option<u64>,
+}
+
+impl IndexTerms {
+    /// These labels.
+    pub fn labels(labels: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        Self { labels: labels.into_iter().map(Into::into).collect(), millis: None }
+    }
+
+    /// One label or none.
+    pub fn label_if(applies: bool, label: &str) -> Self {
+        Self::labels(applies.then_some(label))
+    }
+
+    /// A time or none.
+    pub fn time(millis: Option<u64>) -> Self {
+        Self { labels: Vec::new(), millis }
+    }
+
+    /// The time at which the row was last written.
+    pub fn written(row: &IndexedRow<'_>) -> Self {
+        Self::time(Some(row.written_millis))
+    }
+}
+
 /// The declaration of a table, without the types of its keys and values.
 #[derive(Debug, Clone, Copy)]
 pub struct TableSchema {
@@ -30,6 +77,8 @@ pub struct TableSchema {
     pub backup: BackupPolicy,
     /// Which accounts a row grants something to.
     pub grants_to: Option<GrantTest>,
+    /// By what the index finds a row.
+    pub indexer: Option<Indexer>,
     /// How a restore changes a value that has entries of several accounts.
     pub account_entries: Option<AccountEntries>,
     /// How a value is split into fields and joined again, if versions are merged field by field.
@@ -122,6 +171,7 @@ impl TableSchema {
             owner,
             backup: BackupPolicy::Restored,
             grants_to: None,
+            indexer: None,
             account_entries: None,
             fields: None,
             arrivals: None,

@@ -20,8 +20,8 @@ use crate::change::DurableChange;
 use crate::engine::StoreError;
 use crate::fields::{FieldCodec, FieldValues};
 use crate::schema::{
-    AccountEntries, Arrivals, BackupPolicy, GrantTest, OwnerKind, Place, RowDetails, TableSchema,
-    key_names_account,
+    AccountEntries, Arrivals, BackupPolicy, GrantTest, Indexer, OwnerKind, Place, RowDetails,
+    TableSchema, key_names_account,
 };
 
 /// A table in which each row has an owner, such as an account or a chat room.
@@ -137,6 +137,12 @@ impl<O, K: RowKey + ?Sized, V: RowValue> DeclaredTable<O, K, V> {
     #[must_use]
     pub const fn granting(self, grants_to: GrantTest) -> Self {
         Self::of(TableSchema { grants_to: Some(grants_to), ..self.schema })
+    }
+
+    /// Gives the rows labels or a time, by which the [index](crate::index) finds them.
+    #[must_use]
+    pub const fn indexed(self, indexer: Indexer) -> Self {
+        Self::of(TableSchema { indexer: Some(indexer), ..self.schema })
     }
 
     /// Says that a value has entries of several accounts, which a restore treats one by one.

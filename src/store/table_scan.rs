@@ -5,7 +5,6 @@
 
 use crate::engine::StoreError;
 use crate::owner_rows::Page;
-use crate::row::DurableRow;
 use crate::schema::TableSchema;
 use crate::table::{OwnerTable, RowKey, RowValue};
 use crate::{DurableTables, owner_of};
@@ -86,44 +85,6 @@ impl DurableTables {
             Ok(Page { rows, next: Some(from) })
         })
         .await
-    }
-
-    /// Lists the owners whose row in `table` was removed in the last days. Examines at most `limit`
-    /// rows, beginning at the position `from`.
-    ///
-    /// # Errors
-    /// [`StoreError`].
-    pub async fn scan_removed<V>(
-        &self,
-        table: &'static OwnerTable<(), V>,
-        from: &[u8],
-        limit: usize,
-    ) -> Result<Page<String>, StoreError> {
-        let from = from.to_vec();
-        self.on_blocking_thread(move |durable| durable.scan_removed_blocking(table, &from, limit))
-            .await
-    }
-
-    /// Like [`Self::scan_removed`], for a thread that may block.
-    ///
-    /// # Errors
-    /// [`StoreError`].
-    pub fn scan_removed_blocking<V>(
-        &self,
-        table: &OwnerTable<(), V>,
-        from: &[u8],
-        limit: usize,
-    ) -> Result<Page<String>, StoreError> {
-        let prefix = table.schema.table_prefix();
-        let found = self.rows.scan(&prefix, &[&prefix, from].concat(), limit)?;
-        let last = found.last().filter(|_| found.len() == limit);
-        let next = last.map(|(key, _)| [position(&prefix, key), vec![0]].concat());
-        let removed = found.iter().filter(|(_, stored)| {
-            DurableRow::decode(stored).is_some_and(|row| row.value.is_none())
-        });
-        let owners =
-            removed.filter_map(|(key, _)| <str as RowKey>::parse(table.schema.split(key)?.0));
-        Ok(Page { rows: owners.collect(), next })
     }
 
     /// `false` if it is certain that no owner has a row in `table`. The answer holds as long as

@@ -162,7 +162,7 @@ fn node_that_was_frozen_gives_a_newcomer_no_room() {
 }
 
 #[test]
-fn many_removals_are_completed_together() {
+fn purge_of_many_accounts_ends_all_their_affiliations() {
     let users: Vec<String> = (0..36).map(|number| format!("user{number}")).collect();
     let nodes = with_accounts(1, "", &["juliet"]);
     let node = &nodes.list[0];

@@ -134,7 +134,9 @@ fn interrupted_removal_is_completed() {
         row.stamp.time += 1;
         row.value = Some(value.into());
         let written = row.encode();
-        store.write(&[StoreWrite::Put(key, written)]).expect("written");
+        // a version without the index has written the mark, so the store has no stamp of an index
+        let no_stamp = StoreWrite::Delete(b"\xf4i".to_vec());
+        store.write(&[StoreWrite::Put(key, written), no_stamp]).expect("written");
     }
     nodes.list[0].start();
     let node = &nodes.list[0];

@@ -9,6 +9,7 @@ pub mod crowds;
 pub mod deadline;
 pub mod disk;
 pub mod files;
+pub mod population;
 pub mod postgres;
 pub mod raw;
 pub mod resumption;

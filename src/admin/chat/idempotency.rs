@@ -12,7 +12,7 @@ use jabiru_cluster::services::{Codec, Service};
 use jabiru_features::operator::ActionError;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_store::change::{ChangeError, Precondition};
-use jabiru_store::schema::BackupPolicy;
+use jabiru_store::schema::{BackupPolicy, IndexTerms};
 use jabiru_store::table::{OwnerTable, PostcardValue};
 use jabiru_util::supervision::spawn_critical;
 use jabiru_util::unix_time::now_seconds;
@@ -24,8 +24,9 @@ use crate::Admin;
 use crate::chat::delivery::{self, Failure, Message, Outcome};
 
 /// The keys. Each is its own owner: a digest, which names no account.
-pub(super) const KEYS: OwnerTable<(), KeyUse> =
-    OwnerTable::of_names(168, "idempotency keys").with_backup(BackupPolicy::Excluded);
+pub(super) const KEYS: OwnerTable<(), KeyUse> = OwnerTable::of_names(168, "idempotency keys")
+    .with_backup(BackupPolicy::Excluded)
+    .indexed(IndexTerms::written);
 
 const SEND_ONCE: Service<KeyedMessage, Outcome> =
     Service::new(173, "message with an idempotency key", Codec::POSTCARD, Codec::POSTCARD)
@@ -38,7 +39,7 @@ const KEY_SECONDS: u64 = 86_400;
 /// How often keys that have expired are removed.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(3_600);
 
-/// Number of rows that the expiry reads, and removes, at a time.
+/// Number of rows that the expiry removes at a time.
 const PAGE_ROWS: usize = 256;
 
 /// A row of [`KEYS`]. New fields may only be appended.
@@ -143,19 +144,21 @@ async fn begin(
 
 /// Removes the expired keys whose home node is this one.
 async fn remove_expired(admin: &Arc<Admin>) -> Result<(), ChangeError> {
-    let mut from = Some(Vec::new());
-    while let Some(start) = from {
-        let page = admin.durable.scan_table(&KEYS, &start, PAGE_ROWS).await?;
+    let written = 0..admin.durable.cluster_time_millis().saturating_sub(KEY_SECONDS * 1_000);
+    for page in admin.durable.find_by_time(&KEYS, written).await?.0.chunks(PAGE_ROWS) {
         let (members, now) = (admin.cluster.members(), now_seconds());
         let mut removals = tokio::task::JoinSet::new();
-        for (key, (), known) in page.rows {
-            if known.expires <= now && members.home_node(key.as_bytes()) == members.me() {
+        for (key, ()) in page {
+            if members.home_node(key.as_bytes()) == members.me()
+                && let Some(known) = admin.durable.load(key).await?.get(&KEYS, &())?
+                && known.expires <= now
+            {
+                let key = key.clone();
                 let durable = Arc::clone(&admin.durable);
                 removals.spawn(async move { durable.change([KEYS.remove(&key, &())]).await });
             }
         }
         removals.join_all().await.into_iter().try_for_each(|removed| removed.map(drop))?;
-        from = page.next;
     }
     Ok(())
 }

@@ -46,7 +46,10 @@ impl Invites {
     /// The invitations stay as expired ones, so that their pages can say so.
     fn ended_invitations(&self, ended: &EndedAccounts) -> Result<Vec<DurableChange>, StoreError> {
         let mut changes = Vec::new();
-        for (id, row) in self.durable.global().all(&INVITATIONS)? {
+        for id in
+            self.durable.find_by_label_blocking(&INVITATIONS, &ended.names(), usize::MAX)?.keys()
+        {
+            let Some(row) = self.durable.global().get(&INVITATIONS, &id)? else { continue };
             let Some(invitation) = Invitation::decode(&row) else { continue };
             let is_ended = |account: &str| has_ended_since(ended, account, invitation.created_at);
             let allows_anything = invitation.allows_registration || invitation.adds_contact;
@@ -65,7 +68,10 @@ impl Invites {
 
     fn ended_uses(&self, ended: &EndedAccounts) -> Result<Vec<DurableChange>, StoreError> {
         let mut changes = Vec::new();
-        for (key, row) in self.durable.global().all(&uses::USES)? {
+        for key in
+            self.durable.find_by_label_blocking(&uses::USES, &ended.names(), usize::MAX)?.keys()
+        {
+            let Some(row) = self.durable.global().get(&uses::USES, &key)? else { continue };
             let unfinished = InvitationUse::decode(&row).filter(|used| {
                 matches!(used.progress, Progress::Begun | Progress::Created)
                     && has_ended_since(ended, &used.used_by, used.began_at)

@@ -151,7 +151,12 @@ impl Invitation {
 
     /// Whether the invitation is by or for an account of which `is_account` is true.
     pub(super) fn names(&self, is_account: impl Fn(&str) -> bool) -> bool {
-        is_account(&self.inviter) || is_account(&format!("{}@{}", self.username, self.domain))
+        self.accounts().iter().any(|account| is_account(account))
+    }
+
+    /// The addresses of the inviter and of the invited account.
+    pub(super) fn accounts(&self) -> [String; 2] {
+        [self.inviter.clone(), format!("{}@{}", self.username, self.domain)]
     }
 
     /// When the invitation was created.

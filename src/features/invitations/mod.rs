@@ -45,7 +45,7 @@ use jabiru_session_manager::per_domain::{DomainSet, PerDomain};
 use jabiru_store::DurableTables;
 use jabiru_store::change::{ChangeError, Precondition};
 use jabiru_store::engine::StoreError;
-use jabiru_store::schema::{Place, TableSchema};
+use jabiru_store::schema::{IndexTerms, Place, TableSchema};
 use jabiru_store::table::GlobalTable;
 use jabiru_store::value_cache::ValueCache;
 use jabiru_util::info;
@@ -81,6 +81,9 @@ pub(crate) const FEATURE: Feature = Feature {
 /// The invitations by their ids. Each grants something to the accounts that it names.
 const INVITATIONS: GlobalTable<str, Bytes> = GlobalTable::global(32, "invitations")
     .stored_at(Place::settings("invitations"))
+    .indexed(|row| {
+        IndexTerms::labels(Invitation::decode(row.value).iter().flat_map(Invitation::accounts))
+    })
     .granting(|_, row, is_account| {
         Invitation::decode(row).is_some_and(|invitation| invitation.names(is_account))
     });

@@ -19,7 +19,7 @@ use jabiru_sasl::credentials::Credentials;
 use jabiru_session_manager::accounts::ACCOUNTS;
 use jabiru_store::change::{ChangeError, Precondition};
 use jabiru_store::engine::StoreError;
-use jabiru_store::schema::Place;
+use jabiru_store::schema::{IndexTerms, Place};
 use jabiru_store::table::GlobalTable;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_xmpp::jid::BareJid;
@@ -30,7 +30,8 @@ use crate::invitations::{Invites, REPEATABLE_SECONDS};
 
 /// The uses of invitations, by their [`key`].
 pub(super) const USES: GlobalTable<[u8], Bytes> = GlobalTable::global(33, "uses of invitations")
-    .stored_at(Place::settings("uses of invitations"));
+    .stored_at(Place::settings("uses of invitations"))
+    .indexed(|row| IndexTerms::labels(InvitationUse::decode(row.value).map(|used| used.used_by)));
 
 /// Maximum number of void uses ([`Progress::Void`]) of an invitation. At this limit, the invitation
 /// is refused. For a reusable invitation, the uses are counted separately for each requested

@@ -1,17 +1,18 @@
-//! The index by which the persistent rooms of an account are found ([`ACCOUNT_ROOMS`]). It may name
-//! too many rooms, so a reader asks each of them.
+//! Finds the persistent rooms of an account, by the store's index.
 //!
-//! A room's home node writes the index with each change. A background pass adds what imports,
-//! restores and nodes of version 0.1.0 have written.
+//! Nodes of protocol 4 use [`ACCOUNT_ROOMS`] instead, and so does the search for departed guests. A
+//! room's home node writes that table with each change. While such nodes are members, a background
+//! pass adds what imports, restores and nodes of version 0.1.0 have written.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::stream::{self, StreamExt, TryStreamExt};
 use jabiru_cluster::hash::stable_hash;
-use jabiru_cluster::protocol::Capability;
+use jabiru_cluster::protocol::{Capability, Protocol};
 use jabiru_router::extension::{Modules, RouterHandle};
 use jabiru_store::change::ChangeError;
+use jabiru_store::engine::StoreError;
 use jabiru_store::fields::without_field_times;
 use jabiru_util::debug;
 use jabiru_util::supervision::spawn;
@@ -50,6 +51,21 @@ impl StoredRoom {
 /// Whether all nodes have the tables in `tables`.
 pub fn has_tables(modules: &Modules) -> bool {
     modules.cluster.members().supports(Capability::FurtherTables)
+}
+
+/// The persistent rooms with which `account` may have an affiliation, in the order of their
+/// addresses and beginning at `from`.
+pub(super) async fn rooms_naming(
+    modules: &Modules,
+    account: &BareJid,
+    from: &str,
+) -> Result<Vec<BareJid>, StoreError> {
+    let names = [account.as_str()];
+    modules.durable.flush().await;
+    // members move from the room's own row into rows of their own, so these are read last
+    let mut rooms = modules.durable.find_by_label(&ROOMS, &names).await?.owners();
+    rooms.extend(modules.durable.find_by_address(&MEMBERS, &names).await?.owners());
+    Ok(rooms.split_off(from).iter().filter_map(|room| BareJid::parse(room).ok()).collect())
 }
 
 /// Adds `room` to the rooms of those `accounts` that are of this server, or removes it.
@@ -95,7 +111,7 @@ pub(super) fn start(router: &Arc<dyn RouterHandle>) {
             let count = modules.durable.table_write_count(&ROOMS)
                 + modules.durable.table_write_count(&INDEXED);
             let is_done = |(old, known): &(u64, _)| *old == count && Arc::ptr_eq(known, &members);
-            if done.as_ref().is_some_and(is_done) || !has_tables(&modules) {
+            if done.as_ref().is_some_and(is_done) || members.version() != Protocol::V4 {
                 let changed = futures::future::select(
                     std::pin::pin!(commits.changed()),
                     std::pin::pin!(nodes.changed()),

@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use jabiru_cluster::hash::stable_hash;
 use jabiru_store::fields::FieldValues;
+use jabiru_store::schema::{IndexTerms, IndexedRow};
 use jabiru_store::table::OwnerTable;
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +19,16 @@ use crate::muc::settings::RoomSettings;
 pub const ROOMS: OwnerTable<(), Bytes> = OwnerTable::of_names(13, "rooms")
     .merged_by_fields(split, join)
     .with_details(details)
-    .with_account_entries(AFFILIATIONS);
+    .with_account_entries(AFFILIATIONS)
+    .indexed(terms);
+
+/// The labels of a room are the addresses that have an entry other than a ban.
+fn terms(row: &IndexedRow<'_>) -> IndexTerms {
+    let room = super::closed_room::persistent_room(row.value);
+    let entries = room.iter().flat_map(|room| &room.affiliations);
+    let unbanned = entries.filter(|(_, entry)| entry.affiliation != Affiliation::Outcast);
+    IndexTerms::labels(unbanned.map(|(jid, _)| jid.as_str()))
+}
 
 /// What the view `rooms` of a database shows.
 fn details(_: &[u8], stored: &[u8]) -> Option<serde_json::Value> {

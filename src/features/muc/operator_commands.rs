@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
+use crate::muc::account_rooms::rooms_naming;
 use crate::muc::actions::{RoomAffiliation, RoomError, parse_room};
 use crate::muc::config::AddressViewers;
 use crate::muc::operator_message;
@@ -25,7 +26,6 @@ use crate::muc::requests::{
     RoomRequest,
 };
 use crate::muc::service::MucService;
-use crate::muc::tables::ACCOUNT_ROOMS;
 use crate::operator::catalog::Catalog;
 use crate::operator::command::{ActionName, CommandResult, Printed, Terminal};
 use crate::operator::confirmation::{ConfirmationArgs, confirm_deletion};
@@ -516,14 +516,7 @@ async fn rooms_of(modules: &Modules, query: AccountRoomQuery) -> ActionResult<Ac
     let (account, limit) = (local_account(modules, &query.account)?, parse_limit(query.limit)?);
     let upgraded = modules.cluster.members().require(Capability::FurtherTables);
     upgraded.map_err(|pending| ActionError::Unable(pending.to_string()))?;
-    let (mut names, mut next) = (Vec::new(), Some(query.from.unwrap_or_default().into_bytes()));
-    // one more than the page has, to know where the next one begins
-    while let Some(from) = next.filter(|_| names.len() <= limit) {
-        let rows = modules.durable.load(account.as_str()).await?;
-        let page = rows.page(&ACCOUNT_ROOMS, &from, limit + 1)?;
-        names.extend(page.rows.into_iter().map(|(room, ())| room));
-        next = page.next;
-    }
+    let mut names = rooms_naming(modules, &account, &query.from.unwrap_or_default()).await?;
     let next = names.get(limit).map(ToString::to_string);
     names.truncate(limit);
     let mut rooms = Vec::new();

@@ -2,15 +2,13 @@
 //! [`NodeStore`] leaves out an item from the moment at which it expires.
 //!
 //! A node of a service counts as an account here. An account's home node notes when the next item expires. Such notes are lost when nodes stop or
-//! accounts move, so each node also looks through the nodes of its accounts once an hour.
+//! accounts move, so each node also looks up the nodes whose items expire, once an hour.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use jabiru_router::account_end::search;
 use jabiru_router::extension::{Modules, RouterHandle};
-use jabiru_store::change::ChangeError;
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::unix_time::micros;
 use jabiru_util::warn;
@@ -19,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::pubsub::item_index::{ItemIndex, ItemIndexes};
-use crate::pubsub::store::{NodeStore, RowOwner, Tables};
+use crate::pubsub::store::{EXPIRING, NodeStore, RowOwner, Tables};
 
 // Unmeasured defaults.
 
@@ -27,11 +25,9 @@ use crate::pubsub::store::{NodeStore, RowOwner, Tables};
 const TICK: Duration = Duration::from_secs(1);
 /// Maximum number of accounts whose items are removed in one tick; others wait for the next.
 const REMOVALS_PER_TICK_MAX: usize = 100;
-/// Number of accounts that a search looks at in one tick: a million take less than an hour.
-const SEARCHED_PER_TICK: usize = 500;
 /// The time from the start of the node to the first search, in which the cluster settles.
 const FIRST_SEARCH_AFTER: Duration = Duration::from_secs(60);
-/// The time from the end of a search to the start of the next.
+/// The time between two searches.
 const SEARCH_PAUSE: Duration = Duration::from_secs(3_600);
 /// Maximum number of notes. Beyond it, the latest is dropped, and a search finds its account.
 const NOTES_MAX: usize = 100_000;
@@ -68,21 +64,22 @@ impl ItemKeeper {
         router: Arc<dyn RouterHandle>,
         tables: &'static Tables,
     ) {
-        let (mut search_at, mut from) = (Instant::now() + FIRST_SEARCH_AFTER, Vec::new());
+        let mut search_at = Instant::now() + FIRST_SEARCH_AFTER;
+        let mut found: Vec<String> = Vec::new();
+        let modules = router.modules();
         loop {
             aligned_sleep(TICK).await;
-            self.take_due().into_iter().for_each(|account| self.queue_removal(&router, account));
-            if Instant::now() < search_at {
+            let mut due = self.take_due();
+            due.extend(found.drain(found.len().saturating_sub(REMOVALS_PER_TICK_MAX)..));
+            due.into_iter().for_each(|account| self.queue_removal(&router, account));
+            if Instant::now() < search_at || !found.is_empty() {
                 continue;
             }
-            match self.search(router.modules(), tables, &std::mem::take(&mut from)).await {
-                Ok(Some(next)) => {
-                    from = next;
-                    continue;
-                }
-                Ok(None) => {}
+            match modules.durable.find_by_label(&tables.nodes, &[EXPIRING]).await {
+                Ok(nodes) => found.extend(nodes.owners()),
                 Err(error) => warn!(%error, "cannot look for expired items"),
             }
+            found.retain(|account| is_home(modules, account));
             search_at = Instant::now() + SEARCH_PAUSE;
         }
     }
@@ -94,34 +91,6 @@ impl ItemKeeper {
             due.extend(notes.pop_first().map(|(_, account)| account));
         }
         due
-    }
-
-    /// Notes this node's accounts that have a node whose items expire. Begins at the key
-    /// `from`, and returns the key at which to go on.
-    async fn search(
-        self: &Arc<Self>,
-        modules: &Arc<Modules>,
-        tables: &Tables,
-        from: &[u8],
-    ) -> Result<Option<Vec<u8>>, ChangeError> {
-        let page = modules.durable.scan_owners(&tables.nodes, from, SEARCHED_PER_TICK).await?;
-        let (keeper, modules) = (Arc::clone(self), Arc::clone(modules));
-        search(move || {
-            let accounts = page.rows.iter().filter(|account| is_home(&modules, account));
-            for account in accounts {
-                let Some(owner) = RowOwner::parse(account) else { continue };
-                match owner.store(&modules.durable).nodes() {
-                    Ok(nodes)
-                        if nodes.iter().all(|(_, options)| options.item_seconds.is_none()) => {}
-                    Ok(_) => keeper.note(account, 0),
-                    Err(error) => {
-                        warn!(%error, %account, "cannot read published nodes")
-                    }
-                }
-            }
-            Ok(page.next)
-        })
-        .await
     }
 
     fn queue_removal(self: &Arc<Self>, router: &Arc<dyn RouterHandle>, account: String) {
@@ -140,6 +109,7 @@ impl ItemKeeper {
 
     async fn remove_expired(&self, modules: &Modules, account: &str) -> Result<(), StanzaError> {
         let Some(owner) = RowOwner::parse(account) else { return Ok(()) };
+        let _rows = modules.durable.load(account).await?;
         let store = owner.store(&modules.durable);
         let mut index = self.indexes.take(&store)?;
         index.remove_expired(&store, micros(SystemTime::now())).await?;

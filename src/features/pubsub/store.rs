@@ -12,7 +12,7 @@ use jabiru_store::DurableTables;
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
 use jabiru_store::owner_rows::OwnerRows;
-use jabiru_store::schema::{AccountTest, Place};
+use jabiru_store::schema::{AccountTest, IndexTerms, IndexedRow, Place};
 use jabiru_store::table::{OwnerTable, PostcardValue, RowValue};
 use jabiru_util::unix_time::micros;
 use jabiru_xmpp::jid::{BareJid, Jid};
@@ -36,7 +36,9 @@ pub(crate) struct Tables {
 }
 
 pub(crate) const OF_ACCOUNTS: Tables = Tables {
-    nodes: OwnerTable::of_accounts(11, "PEP nodes").stored_at(Place::shared(11, b"n\0")),
+    nodes: OwnerTable::of_accounts(11, "PEP nodes")
+        .stored_at(Place::shared(11, b"n\0"))
+        .indexed(node_terms),
     items: OwnerTable::of_accounts(21, "PEP items").stored_at(Place::shared(11, b"i\0")),
     subscribers: OwnerTable::of_accounts(22, "PEP subscribers")
         .stored_at(Place::shared(11, b"s\0"))
@@ -47,12 +49,21 @@ pub(crate) const OF_ACCOUNTS: Tables = Tables {
 
 pub(crate) const OF_SERVICES: Tables = Tables {
     nodes: OwnerTable::of_names(158, "pubsub nodes")
-        .merged_by_fields(NodeOptions::split, NodeOptions::join),
+        .merged_by_fields(NodeOptions::split, NodeOptions::join)
+        .indexed(node_terms),
     items: OwnerTable::of_names(159, "pubsub items"),
     subscribers: OwnerTable::of_names(160, "pubsub subscribers").granting(names_subscriber),
     affiliations: OwnerTable::of_names(161, "pubsub affiliations").granting(names_affiliate),
     pending: OwnerTable::of_names(162, "pending pubsub subscribers").granting(names_subscriber),
 };
+
+/// The label of a node whose items expire.
+pub(crate) const EXPIRING: &str = "expiring";
+
+fn node_terms(row: &IndexedRow<'_>) -> IndexTerms {
+    let item_seconds = NodeOptions::decode(row.value).and_then(|options| options.item_seconds);
+    IndexTerms::label_if(item_seconds.is_some(), EXPIRING)
+}
 
 /// Maximum size of the changes in one transaction, a little below `CHANGE_BYTES_MAX`.
 const BATCH_BYTES_MAX: usize = 480 << 10;

@@ -459,26 +459,8 @@ impl SharedGroups {
             groups.values().flat_map(|group| &group.domains).map(|domain| domain.as_str());
         let domains: BTreeSet<&str> =
             domains.filter(|domain| !search.domain_accounts.contains_key(*domain)).collect();
-        if domains.is_empty() {
-            return Ok(());
-        }
-        let mut accounts_by_domain: Vec<(&str, Vec<BareJid>)> =
-            domains.into_iter().map(|domain| (domain, Vec::new())).collect();
-        let mut from = Some(String::new());
-        while let Some(start) = from {
-            let (accounts, next) = self.accounts.list(&start)?;
-            for jid in accounts.iter().filter_map(|account| BareJid::parse(account).ok()) {
-                let members =
-                    accounts_by_domain.iter_mut().find(|(domain, _)| *domain == jid.domain());
-                if let Some((_, members)) =
-                    members.filter(|(_, members)| members.len() <= MEMBERS_MAX)
-                {
-                    members.push(jid);
-                }
-            }
-            from = next;
-        }
-        for (domain, mut members) in accounts_by_domain {
+        for domain in domains {
+            let mut members = self.accounts.of_domain(domain, MEMBERS_MAX + 1)?;
             if members.len() <= MEMBERS_MAX {
                 search.large_domains.remove(domain);
             } else {

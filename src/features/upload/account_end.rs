@@ -6,11 +6,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 use jabiru_cluster::hash::stable_hash;
 use jabiru_router::account_end::{AccountEndFuture, AccountEndListener, EndedAccounts, search};
 use jabiru_router::extension::{Modules, RouterHandle};
 use jabiru_store::change::ChangeError;
-use jabiru_store::schema::Place;
+use jabiru_store::schema::{IndexTerms, Place};
 use jabiru_store::table::GlobalTable;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_util::warn;
@@ -20,9 +21,13 @@ use crate::upload::Uploads;
 use crate::upload::account_files::{BATCH_ROWS_MAX, UPLOADS};
 use crate::upload::slot::FileId;
 
-/// The marks of deleted files. The value is [`account_hash`].
-pub(super) const DELETED: GlobalTable<FileId, Bytes> =
-    GlobalTable::global(40, "deleted uploads").stored_at(Place::settings("deleted uploads"));
+/// The marks of deleted files. The value is [`account_hash`], and the label its hex digits.
+pub(super) const DELETED: GlobalTable<FileId, Bytes> = GlobalTable::global(40, "deleted uploads")
+    .stored_at(Place::settings("deleted uploads"))
+    .indexed(|row| IndexTerms {
+        labels: vec![HEXLOWER.encode(row.value)],
+        ..IndexTerms::written(row)
+    });
 
 impl AccountEndListener for Uploads {
     fn begin(
@@ -55,9 +60,13 @@ impl AccountEndListener for Uploads {
         _: Vec<BareJid>,
     ) -> AccountEndFuture {
         Box::pin(async move {
-            let hashes: Vec<Bytes> = ended.accounts().map(account_hash).collect();
-            for file in self.marked_files(move |mark| hashes.contains(mark)).await? {
-                self.files.remove(file).await;
+            let label = |account| HEXLOWER.encode(&account_hash(account));
+            let labels: Vec<String> = ended.accounts().map(label).collect();
+            let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
+            for file in self.durable.find_by_label(&DELETED, &labels).await?.keys() {
+                if self.is_marked(file) {
+                    self.files.remove(file).await;
+                }
             }
             Ok(())
         })
@@ -98,7 +107,7 @@ impl Uploads {
     pub(super) async fn tidy_deleted_files(&self) -> Result<(), ChangeError> {
         let is_home = self.durable.global().is_home_node(&DELETED);
         let mut expired = Vec::new();
-        for file in self.marked_files(|_| true).await? {
+        for file in self.marked_files().await? {
             self.files.remove(file).await;
             if is_home && self.retention.expires_at(file) < now_seconds() {
                 expired.push(DELETED.remove(&file));
@@ -107,14 +116,11 @@ impl Uploads {
         self.change_in_batches(&expired).await
     }
 
-    pub(super) async fn marked_files(
-        &self,
-        is_selected: impl Fn(&Bytes) -> bool + Send + 'static,
-    ) -> Result<Vec<FileId>, ChangeError> {
+    pub(super) async fn marked_files(&self) -> Result<Vec<FileId>, ChangeError> {
         let durable = Arc::clone(&self.durable);
         search(move || {
             let marks = durable.global().all(&DELETED)?.into_iter();
-            Ok(marks.filter(|(_, mark)| is_selected(mark)).map(|(file, _)| file).collect())
+            Ok(marks.map(|(file, _)| file).collect())
         })
         .await
     }

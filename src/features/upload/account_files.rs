@@ -4,21 +4,24 @@
 //! row is written by the account's home node, which is the node that makes all changes to the
 //! account. That node removes the row when the file expires, or earlier if the slot was never used.
 
+use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 
 use jabiru_session_manager::row_cache::AccountRowCache;
 use jabiru_store::DurableTables;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
-use jabiru_store::schema::Place;
+use jabiru_store::schema::{IndexTerms, Place};
 use jabiru_store::table::{OwnerTable, RowKey};
 
 use crate::upload::retention::Retention;
 use crate::upload::slot::FileId;
 
 /// The size of each file or slot of an account. The owner may also be the domain of a component.
-pub(super) const UPLOADS: OwnerTable<FileId, u64> =
-    OwnerTable::of_names(39, "uploads").stored_at(Place::shared(10, b"upload "));
+pub(super) const UPLOADS: OwnerTable<FileId, u64> = OwnerTable::of_names(39, "uploads")
+    .stored_at(Place::shared(10, b"upload "))
+    .indexed(|row| IndexTerms::time(FileId::parse(row.key).map(|file| file.index_time())));
 
 /// Every file counts against its account's quota with at least this many bytes, because its row and
 /// its directory entry also take space. This is an unmeasured default.
@@ -67,6 +70,25 @@ impl AccountFiles {
         bytes: u64,
     ) -> Result<(), ChangeError> {
         self.durable.change([UPLOADS.put(account, &file, &bytes)]).await.map(drop)
+    }
+
+    /// The files of the selected accounts that have one of these [`FileId::index_time`]s.
+    pub(super) async fn find_by_time(
+        &self,
+        times: Vec<Range<u64>>,
+        is_selected: impl Fn(&str) -> bool,
+    ) -> Result<Vec<(String, AccountFile)>, StoreError> {
+        let mut found = BTreeSet::new();
+        for times in times {
+            found.extend(self.durable.find_by_time(&UPLOADS, times).await?.0);
+        }
+        found.retain(|(account, _)| is_selected(account));
+        let mut files = Vec::new();
+        for (account, file) in found {
+            let bytes = self.durable.load(&account).await?.get(&UPLOADS, &file)?;
+            files.extend(bytes.map(|bytes| (account, AccountFile { file, bytes })));
+        }
+        Ok(files)
     }
 
     /// Searches the files of all accounts, and returns the selected ones with their accounts.

@@ -117,7 +117,7 @@ impl Uploads {
         bucket: &Bucket,
         erased: &mut BTreeSet<FileId>,
     ) -> Result<(), BucketError> {
-        if let Ok(marked) = self.marked_files(|_| true).await {
+        if let Ok(marked) = self.marked_files().await {
             let new: Vec<FileId> =
                 marked.iter().filter(|file| !erased.contains(file)).copied().collect();
             bucket.remove(&new).await?;

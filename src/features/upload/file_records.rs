@@ -6,22 +6,29 @@
 
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
-use jabiru_store::schema::BackupPolicy;
+use jabiru_store::schema::{BackupPolicy, IndexTerms};
 use jabiru_store::table::{OwnerTable, PostcardValue};
 use jabiru_util::debug;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::upload::Uploads;
+use crate::upload::account_end::DELETED;
 use crate::upload::account_files::BATCH_ROWS_MAX;
 use crate::upload::slot::FileId;
 
 /// The owner is the name of the file. A restore writes the rows of the files that it brings back.
 pub(super) const RECORDS: OwnerTable<(), FileRecord> =
-    OwnerTable::of_names(136, "uploaded files").with_backup(BackupPolicy::Excluded);
+    OwnerTable::of_names(136, "uploaded files").with_backup(BackupPolicy::Excluded).indexed(
+        |row| IndexTerms::time(FileId::from_file_name(row.owner).map(|file| file.index_time())),
+    );
 
 /// The key whose home node removes needless rows.
 const TIDYING_KEY: &[u8] = b"uploaded files";
+
+/// For how long after the deletion of a file its row is looked for. A row that is missed stays until
+/// the file would have expired.
+const RECENT_MARKS_MILLIS: u64 = 3_600_000;
 
 /// The size and the checksum of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -100,7 +107,14 @@ impl Uploads {
         if members.home_node(TIDYING_KEY) != members.me() {
             return Ok(());
         }
-        let needless = self.recorded_files(|file| !self.is_wanted(file)).await?;
+        let now = self.durable.cluster_time_millis();
+        let recently = now.saturating_sub(RECENT_MARKS_MILLIS)..u64::MAX;
+        let mut needless = self.durable.find_by_time(&DELETED, recently).await?.keys();
+        for times in self.retention.expired_times(now / 1_000) {
+            let names = self.durable.find_by_time(&RECORDS, times).await?.owners();
+            needless.extend(names.iter().filter_map(|name| FileId::from_file_name(name)));
+        }
+        needless.retain(|file| !self.is_wanted(*file));
         self.remove_records(&needless).await
     }
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use jabiru_sasl::hash::HashFunction;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
-use jabiru_store::schema::Place;
+use jabiru_store::schema::{IndexTerms, Place};
 use jabiru_store::table::GlobalTable;
 use jabiru_util::percent::decode_percent;
 use jabiru_util::unix_time::now_seconds;
@@ -22,8 +22,9 @@ use crate::upload::slot::{self, FilePurpose, UploadSlot};
 use crate::upload::{PutError, Uploads};
 
 /// The token of each imported file's slot, by [`link_key`].
-pub(super) const LINKS: GlobalTable<[u8], Bytes> =
-    GlobalTable::global(41, "imported files").stored_at(Place::settings("imported files"));
+pub(super) const LINKS: GlobalTable<[u8], Bytes> = GlobalTable::global(41, "imported files")
+    .stored_at(Place::settings("imported files"))
+    .indexed(IndexTerms::written);
 
 /// Minimum length of a link's random part: the least that ejabberd allows (`secret_length`). A file
 /// with a shorter one is not imported, because its link could be guessed.
@@ -170,14 +171,19 @@ impl Uploads {
     }
 
     async fn try_remove_expired_links(&self) -> Result<(), ChangeError> {
-        let mut from = Some(Vec::new());
-        while let Some(key) = from {
-            let page = self.durable.global().page(&LINKS, &key, BATCH_ROWS_MAX)?;
-            let expired = page.rows.iter().filter(|(_, token)| self.slot_of_row(token).is_none());
-            let removals: Vec<_> = expired.map(|(key, _)| LINKS.remove(key)).collect();
+        let kept_millis = self.retention.message_seconds.saturating_mul(1_000);
+        let written = 0..self.durable.cluster_time_millis().saturating_sub(kept_millis);
+        for keys in self.durable.find_by_time(&LINKS, written).await?.keys().chunks(BATCH_ROWS_MAX)
+        {
+            let mut removals = Vec::new();
+            for key in keys {
+                let token = self.durable.global().get(&LINKS, key)?;
+                if token.is_some_and(|token| self.slot_of_row(&token).is_none()) {
+                    removals.push(LINKS.remove(key));
+                }
+            }
             self.change_in_batches(&removals).await?;
             tokio::task::yield_now().await;
-            from = page.next;
         }
         Ok(())
     }

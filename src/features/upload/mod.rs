@@ -342,12 +342,13 @@ impl Uploads {
         let (now, retention) = (now_seconds(), self.retention);
         let is_expired = move |entry: &AccountFile| retention.expires_at(entry.file) < now;
         let members = self.cluster.members();
-        let is_due = |account: &str, entry: &AccountFile| {
-            let age = now.saturating_sub(entry.file.granted_at());
-            (is_expired(entry) || UNUSED_AFTER.contains(&age))
-                && members.home_node(account.as_bytes()) == members.me()
-        };
-        let files = match self.account_files.find_all(is_due).await {
+        let is_own = |account: &str| members.home_node(account.as_bytes()) == members.me();
+        let unused = now.saturating_sub(UNUSED_AFTER.end)..now.saturating_sub(UNUSED_AFTER.start);
+        let mut times = Vec::from(retention.expired_times(now));
+        for purpose in [FilePurpose::Message, FilePurpose::Profile] {
+            times.push(purpose.index_times(unused.clone()));
+        }
+        let files = match self.account_files.find_by_time(times, is_own).await {
             Ok(files) => files,
             Err(error) => return warn!(%error, "cannot read the records of uploaded files"),
         };

@@ -2,6 +2,8 @@
 //! than files shared in a chat. A file in a chat is downloaded soon after it is sent, whereas an
 //! avatar is shown for as long as its owner uses it.
 
+use std::ops::Range;
+
 use crate::upload::config::Config;
 use crate::upload::slot::{FileId, FilePurpose};
 
@@ -18,6 +20,14 @@ impl Retention {
         let profile_seconds = config.profile_keep.map_or(0, |keep| keep.get().as_secs());
         // no file of a profile is deleted earlier than one of a chat
         Self { message_seconds, profile_seconds: profile_seconds.max(message_seconds) }
+    }
+
+    /// The [`FileId::index_time`]s of the files that have expired before `now`.
+    pub(super) fn expired_times(&self, now: u64) -> [Range<u64>; 2] {
+        [
+            FilePurpose::Message.index_times(0..now.saturating_sub(self.message_seconds)),
+            FilePurpose::Profile.index_times(0..now.saturating_sub(self.profile_seconds)),
+        ]
     }
 
     /// The time at which a file expires, in seconds since 1970.

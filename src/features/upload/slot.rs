@@ -91,6 +91,11 @@ impl UploadSlot {
 }
 
 impl FilePurpose {
+    /// The [`FileId::index_time`]s of the slots that were granted in a range of seconds since 1970.
+    pub(super) fn index_times(self, granted: std::ops::Range<u64>) -> std::ops::Range<u64> {
+        self.stamp(granted.start) * 1_000..self.stamp(granted.end) * 1_000
+    }
+
     /// Returns the `stamp` of a [`FileId`]: a number that encodes the time `now` and the file's
     /// purpose. `now` is when the slot is granted, in seconds since 1970.
     pub(super) fn stamp(self, now: u64) -> u64 {
@@ -113,6 +118,11 @@ impl FileId {
     /// When the slot was granted, in seconds since 1970.
     pub(super) fn granted_at(&self) -> u64 {
         self.stamp & !PROFILE_BIT
+    }
+
+    /// The file's time in the index, where each purpose has a range of its own.
+    pub(super) fn index_time(&self) -> u64 {
+        self.stamp.saturating_mul(1_000)
     }
 
     /// What the file is for.

@@ -11,12 +11,11 @@ pub(crate) mod announcement;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use jabiru_net::rate_limit::UseRateLimit;
 use jabiru_session_manager::account_commands::AccountCommandError;
+use jabiru_session_manager::accounts::AccountStore;
 use jabiru_session_manager::accounts::removed_names::RemovedName;
-use jabiru_session_manager::accounts::{AccountPage, AccountStore};
 use jabiru_session_manager::guests::is_guest;
 use jabiru_session_manager::server_events::ServerEvent;
 use jabiru_session_manager::sessions::bound_at;
@@ -31,7 +30,6 @@ use jabiru_util::supervision::{for_each_caught, spawn};
 use jabiru_util::{info, warn};
 use jabiru_xmpp::error::{StreamCondition, StreamError};
 use jabiru_xmpp::jid::BareJid;
-use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use self::announcement::ADDRESSES_MAX;
@@ -64,11 +62,6 @@ const SYNC_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// the time at which a session was bound.
 const CLOCK_SKEW_MILLIS_MAX: u64 = 2_000;
 
-/// How many removals in a minute tell the listeners by themselves. Listeners search all accounts
-/// and rooms, so further removals, as in a purge, are told together by
-/// [`AccountRemoval::complete_removals`]. This is an unmeasured default.
-const SINGLE_ENDS_PER_MINUTE_MAX: u32 = 30;
-
 /// How long [`AccountRemoval::complete_removals`] collects removals. The pause grows with each
 /// failure. These are unmeasured defaults.
 const BATCH_PAUSES: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
@@ -77,31 +70,12 @@ const BATCH_PAUSES: Backoff = Backoff::new(Duration::from_secs(1), Duration::fro
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// Decides when the listeners are told of the end of accounts.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct RemovalSchedule {
-    /// The state of the limit [`SINGLE_ENDS_PER_MINUTE_MAX`].
-    single_ends: Mutex<Instant>,
     /// Wakes [`AccountRemoval::complete_removals`].
     has_work: Notify,
     /// Whether nodes have joined that may have missed the end of accounts.
     may_have_missed: AtomicBool,
-}
-
-impl Default for RemovalSchedule {
-    fn default() -> Self {
-        Self {
-            single_ends: Mutex::new(Instant::now()),
-            has_work: Notify::new(),
-            may_have_missed: AtomicBool::new(false),
-        }
-    }
-}
-
-impl RemovalSchedule {
-    fn allows_single_end(&self) -> bool {
-        let limit = UseRateLimit::new(SINGLE_ENDS_PER_MINUTE_MAX, Duration::from_secs(60));
-        limit.try_use(&mut self.single_ends.lock(), Instant::now())
-    }
 }
 
 /// Whether a session's account has been removed and created again since the session was bound.
@@ -151,7 +125,7 @@ impl AccountRemoval {
     }
 
     /// Removes an account: informs its contacts, closes its sessions, deletes its data, and tells
-    /// the listeners. If they are told later, the account stays marked until then. To be called only
+    /// the listeners. If that fails, the account stays marked until they are told. To be called only
     /// at the account's home node, by a job in the account queue.
     pub(crate) async fn remove_account(
         &self,
@@ -167,13 +141,9 @@ impl AccountRemoval {
             marked => marked?,
         };
         self.empty_account(account).await?;
-        if self.schedule.allows_single_end() {
-            match self.announce_end(self.ending_now([account])?).await {
-                Ok(is_complete) => return self.delete_mark(account, is_complete).await,
-                Err(error) => {
-                    info!(%account, %error, "the removal of an account is completed later")
-                }
-            }
+        match self.announce_end(self.ending_now([account])?).await {
+            Ok(is_complete) => return self.delete_mark(account, is_complete).await,
+            Err(error) => info!(%account, %error, "the removal of an account is completed later"),
         }
         self.schedule.has_work.notify_one();
         Ok(marked)
@@ -364,23 +334,18 @@ impl AccountRemoval {
         Ok(())
     }
 
-    /// The accounts on all pages of a list that have this node as their home node.
+    /// The accounts of a list that have this node as their home node.
     async fn own_accounts(
         &self,
-        page: fn(&AccountStore, &str) -> Result<AccountPage<String>, StoreError>,
+        list: fn(&AccountStore) -> Result<Vec<BareJid>, StoreError>,
     ) -> Result<Vec<BareJid>, ChangeError> {
-        let (store, members) = (Arc::clone(&self.modules.accounts), self.modules.cluster.members());
-        search(move || {
-            let (mut own, mut from) = (Vec::new(), Some(String::new()));
-            while let Some(start) = from {
-                let (mut names, next) = page(&store, &start)?;
-                names.retain(|name| members.home_node(name.as_bytes()) == members.me());
-                own.extend(names.iter().filter_map(|name| BareJid::parse(name).ok()));
-                from = next;
-            }
-            Ok(own)
-        })
-        .await
+        let store = Arc::clone(&self.modules.accounts);
+        Ok(self.at_home(search(move || list(&store)).await?))
+    }
+
+    fn at_home(&self, mut accounts: Vec<BareJid>) -> Vec<BareJid> {
+        accounts.retain(|account| self.router.home_node_of(account) == self.router.me());
+        accounts
     }
 
     /// Deletes all data of an account that is removed, or marked as being removed. The mark itself
@@ -552,53 +517,25 @@ impl AccountRemoval {
     /// `is_synced` is true, also queues the deletion of data that removed accounts have left
     /// behind. `is_synced` means that this node has received the database rows of all other nodes.
     fn queue_unfinished_removals(&self, is_synced: bool) -> Result<(), StoreError> {
-        let mut from = String::new();
-        loop {
-            let (being_removed, next) = self.modules.accounts.being_removed(&from)?;
-            for account in being_removed.iter().filter_map(|name| BareJid::parse(name).ok()) {
-                let home = self.modules.cluster.members().home_node(account.as_str().as_bytes());
-                if home == self.router.me() {
-                    self.queue_removal(account);
-                }
-            }
-            match next {
-                Some(next) => from = next,
-                None => break,
-            }
+        for account in self.at_home(self.modules.accounts.being_removed()?) {
+            self.queue_removal(account);
         }
         if !is_synced {
             return Ok(());
         }
         self.schedule.may_have_missed.store(true, Ordering::Relaxed);
         self.schedule.has_work.notify_one();
-        from = String::new();
-        loop {
-            let (removed, next) = self.modules.accounts.removed(&from)?;
-            for account in removed.iter().filter_map(|name| BareJid::parse(name).ok()) {
-                let home = self.modules.cluster.members().home_node(account.as_str().as_bytes());
-                if home == self.router.me() && self.has_account_rows(&account)? {
-                    self.queue_leftover_deletion(account);
-                }
-            }
-            match next {
-                Some(next) => from = next,
-                None => break,
+        for account in self.at_home(self.modules.accounts.removed()?) {
+            if self.has_account_rows(&account)? {
+                self.queue_leftover_deletion(account);
             }
         }
-        from = String::new();
-        loop {
-            let (recreated, next) = self.modules.accounts.recreated(&from)?;
-            for account in recreated.iter().filter_map(|name| BareJid::parse(name).ok()) {
-                let home = self.modules.cluster.members().home_node(account.as_str().as_bytes());
-                if home == self.router.me() && self.has_former_rows(&account)? {
-                    self.queue_former_data_deletion(account);
-                }
-            }
-            match next {
-                Some(next) => from = next,
-                None => return Ok(()),
+        for account in self.at_home(self.modules.accounts.recreated()?) {
+            if self.has_former_rows(&account)? {
+                self.queue_former_data_deletion(account);
             }
         }
+        Ok(())
     }
 
     /// Queues the deletion of the rows that an earlier incarnation of `account` has left on disk.

@@ -404,7 +404,7 @@ impl Wake for ThreadWaker {
 }
 
 /// Blocks this thread until `future` is ready. The future may wait only for statements.
-pub(super) fn wait_in_place<T>(future: impl Future<Output = T>) -> T {
+pub(crate) fn wait_in_place<T>(future: impl Future<Output = T>) -> T {
     let wait = || {
         let waker = Waker::from(Arc::new(ThreadWaker(std::thread::current())));
         let mut future = pin!(unconstrained(future));

@@ -9,14 +9,16 @@ use super::owner_copy::{Extent, OwnerCopy, OwnerUpdate, Version, expiry, is_smal
 use super::sql::{Parameter, Row, Statement, owner_id, storable};
 use crate::engine::{StoredRows, key_range};
 use crate::fields::without_field_times;
+use crate::index_terms::{StoredTerms, peer_in};
 use crate::row::DurableRow;
 use crate::schema::TableRegistry;
 
 /// How many bytes of a key are in the indexes, whose entries have at most 2,704 bytes.
 const INDEXED_BYTES_MAX: usize = 2_000;
 
-/// Size of the longest bare address (RFC 7622 §3.1).
-const ADDRESS_BYTES_MAX: usize = 2_047;
+/// The condition of the index `items_unindexed`.
+const UNINDEXED: &str = "(get_byte(key, 0) IN (1, 10, 12, 13, 66, 67, 136, 158, 168) OR tbl = 11) \
+                         AND indexed IS DISTINCT FROM substring(value FROM 2 FOR 8)";
 
 /// How many expired rows one statement deletes.
 pub(super) const DELETED_MAX: i64 = 5_000;
@@ -30,6 +32,7 @@ struct Item<'a> {
     name: Option<String>,
     peer: Option<String>,
     details: Option<String>,
+    terms: StoredTerms,
 }
 
 fn split_key(key: &[u8]) -> (&[u8], &[u8]) {
@@ -40,11 +43,26 @@ fn owner_ids<'a>(owners: impl IntoIterator<Item = &'a [u8]>) -> Parameter {
     Parameter::ByteStrings(owners.into_iter().map(|owner| Some(owner_id(owner))).collect())
 }
 
-/// The bare address in the last part of a key, if there is one.
-fn peer_in(key: &[u8]) -> Option<String> {
-    let last = str::from_utf8(key.rsplit(|byte| *byte == 0).next()?).ok()?;
-    let bare = last.split('/').next()?;
-    (bare.contains('@') && bare.len() <= ADDRESS_BYTES_MAX).then(|| bare.to_owned())
+fn tail_hash(key: &[u8]) -> Vec<u8> {
+    match split_key(key).1 {
+        [] => Vec::new(),
+        tail => Sha256::digest(tail).to_vec(),
+    }
+}
+
+/// The columns `labels`, as text, `due` and `indexed`.
+fn term_columns(items: &[Item<'_>]) -> [Parameter; 3] {
+    let labels = |item: &Item<'_>| {
+        let labels = item.terms.labels.iter().map(|label| label.cast_signed().to_string());
+        (!item.terms.labels.is_empty()).then(|| format!("{{{}}}", Vec::from_iter(labels).join(",")))
+    };
+    // the checksum follows the version of the row's format
+    let checksum = |item: &Item<'_>| Some(item.row.iter().skip(1).take(8).copied().collect());
+    [
+        Parameter::Texts(items.iter().map(labels).collect()),
+        Parameter::Ints(items.iter().map(|item| item.terms.time.map(u64::cast_signed)).collect()),
+        Parameter::ByteStrings(items.iter().map(checksum).collect()),
+    ]
 }
 
 impl<'a> Item<'a> {
@@ -52,15 +70,16 @@ impl<'a> Item<'a> {
         let decoded = DurableRow::decode(row);
         let expires = decoded.as_ref().and_then(|row| expiry(key, row, tombstones_kept));
         let expires = expires.map(|millis| i64::try_from(millis).unwrap_or(i64::MAX));
+        let terms = decoded.as_ref().map(|row| tables.terms_of(key, row)).unwrap_or_default();
         let mut item =
-            Self { key, row, expires, table: None, name: None, peer: None, details: None };
+            Self { key, row, expires, table: None, name: None, peer: None, details: None, terms };
         if let Some(value) = decoded.and_then(|row| row.value)
             && let Some(table) = tables.table_of(key)
             && let Some((owner, key)) = table.split(key)
         {
             item.table = Some(table.id.into());
             item.name = Some(storable(&String::from_utf8_lossy(owner)));
-            item.peer = peer_in(key);
+            item.peer = peer_in(key).map(String::from);
             let details =
                 table.details.and_then(|details| details(key, without_field_times(&value)));
             item.details = details.map(|details| details.to_string().replace("\\u0000", "\\ufffd"));
@@ -139,15 +158,18 @@ pub(super) fn write(
     let text = format!(
         "WITH checked AS ({check} RETURNING 1), \
          written AS (INSERT INTO {{s}}.items \
-             (owner, key, tail_hash, tail, value, is_small, expires, name, tbl, peer, details) \
+             (owner, key, tail_hash, tail, value, is_small, expires, name, tbl, peer, details, \
+                 labels, due, indexed) \
              SELECT $1, key, tail_hash, tail, value, small = 1, expires, name, tbl, peer, \
-                 details::jsonb \
-             FROM unnest($5, $6, $7, $8, $9, $10, $11, $12, $13, $14) \
-                 AS given (key, tail_hash, tail, value, small, expires, name, tbl, peer, details) \
+                 details::jsonb, labels::bigint[], due, indexed \
+             FROM unnest($5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17) \
+                 AS given (key, tail_hash, tail, value, small, expires, name, tbl, peer, details, \
+                     labels, due, indexed) \
              WHERE EXISTS (SELECT 1 FROM checked) \
              ON CONFLICT (owner, key, tail_hash) DO UPDATE SET value = excluded.value, \
                  is_small = excluded.is_small, expires = excluded.expires, name = excluded.name, \
-                 tbl = excluded.tbl, peer = excluded.peer, details = excluded.details) \
+                 tbl = excluded.tbl, peer = excluded.peer, details = excluded.details, \
+                 labels = excluded.labels, due = excluded.due, indexed = excluded.indexed) \
          SELECT count(*) FROM checked"
     );
     let items: Vec<Item<'_>> =
@@ -166,10 +188,7 @@ pub(super) fn write(
         Parameter::Int(update.to.change),
         Parameter::Int(update.from.change),
         bytes(|item| split_key(item.key).0.to_vec()),
-        bytes(|item| match split_key(item.key).1 {
-            [] => Vec::new(),
-            tail => Sha256::digest(tail).to_vec(),
-        }),
+        bytes(|item| tail_hash(item.key)),
         bytes(|item| split_key(item.key).1.to_vec()),
         bytes(|item| item.row.to_vec()),
         ints(|item| Some(is_small(item.key, item.row).into())),
@@ -179,7 +198,11 @@ pub(super) fn write(
         texts(|item| item.peer.clone()),
         texts(|item| item.details.clone()),
     ];
-    Statement::new("change", text, parameters)
+    Statement::new(
+        "change",
+        text,
+        Vec::from_iter(parameters.into_iter().chain(term_columns(&items))),
+    )
 }
 
 /// The result is 1 if `update` is this process's last committed change of its owner, and else 0.
@@ -221,11 +244,38 @@ pub(super) fn scanned(rows: Vec<Row>) -> StoredRows {
     rows.into_iter().map(row).collect()
 }
 
-/// Reads the keys of the rows whose keys end in one of these bare addresses.
-pub(super) fn naming(addresses: &[&str]) -> Statement {
-    let addresses = addresses.iter().map(|address| Some(storable(address)));
-    let text = "SELECT key || tail, NULL::bytea FROM {s}.items WHERE peer = ANY($1)";
-    Statement::new("scan", text, [Parameter::Texts(addresses.collect())]).long()
+/// Reads at most `limit` rows whose terms are missing or outdated, from the owner with the id `from`.
+pub(super) fn unindexed(from: &[u8], limit: usize) -> Statement {
+    let text = format!(
+        "SELECT owner, key || tail, value FROM {{s}}.items WHERE {UNINDEXED} \
+         AND substring(owner FOR 8) >= $1 ORDER BY substring(owner FOR 8) LIMIT $2"
+    );
+    Statement::new("scan", text, [Parameter::Bytes(from.to_vec()), Parameter::count(limit)])
+}
+
+/// Writes the terms of rows that [`unindexed`] has read. A row that another version has changed
+/// meanwhile stays outdated, because its checksum differs.
+pub(super) fn write_terms(
+    (tables, tombstones_kept): (&TableRegistry, Duration),
+    mut rows: Vec<Row>,
+) -> Statement {
+    let owners = Parameter::ByteStrings(rows.iter_mut().map(Row::bytes).collect());
+    let rows = scanned(rows);
+    let text = "UPDATE {s}.items AS item \
+                SET labels = given.labels::bigint[], due = given.due, indexed = given.indexed \
+                FROM unnest($1, $2, $3, $4, $5, $6) \
+                    AS given (owner, key, tail_hash, labels, due, indexed) \
+                WHERE item.owner = given.owner AND item.key = given.key \
+                    AND item.tail_hash = given.tail_hash \
+                    AND item.indexed IS DISTINCT FROM substring(item.value FROM 2 FOR 8)";
+    let items: Vec<Item<'_>> =
+        rows.iter().map(|(key, row)| Item::of(tables, tombstones_kept, key, row)).collect();
+    let of_keys = |column: fn(&[u8]) -> Vec<u8>| {
+        Parameter::ByteStrings(rows.iter().map(|(key, _)| Some(column(key))).collect())
+    };
+    let mut parameters = vec![owners, of_keys(|key| split_key(key).0.to_vec()), of_keys(tail_hash)];
+    parameters.extend(term_columns(&items));
+    Statement::new("upkeep", text, parameters)
 }
 
 /// Deletes at most [`DELETED_MAX`] expired tombstones. The result is their number.
@@ -243,15 +293,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn address_at_the_end_of_a_key_is_its_peer() {
-        for (key, peer) in [
-            (&b"a@b"[..], Some("a@b")),
-            (b"node\0a@b/c@d", Some("a@b")),
-            (b"a@b\0item", None),
-            (b"b/c@d", None),
-            (b"\xff@", None),
-        ] {
-            assert_eq!(peer_in(key).as_deref(), peer);
-        }
+    fn unindexed_rows_are_read_with_the_condition_of_their_index() {
+        assert!(include_str!("index.sql").contains(UNINDEXED));
     }
 }

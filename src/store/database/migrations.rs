@@ -85,6 +85,18 @@ async fn next_step(client: &Arc<Client>, schema: &str) -> Result<Option<String>,
             version + 1
         )));
     }
+    // It has no number, because older versions ignore its columns, but would refuse to start.
+    for index in ["items_by_label", "items_by_due", "items_unindexed"] {
+        let name = format!("\"{schema}\".{index}");
+        let text = "SELECT count(*) FROM pg_catalog.pg_index WHERE indexrelid = to_regclass($1)";
+        if count(client, text, &name).await? == 0 {
+            return Ok(Some(include_str!("index.sql").into()));
+        }
+        // an administrator's concurrent build was interrupted
+        if count(client, &format!("{text} AND NOT indisvalid"), &name).await? > 0 {
+            return Ok(Some(format!("DROP INDEX IF EXISTS {{s}}.{index}")));
+        }
+    }
     if !has_citus(client).await? {
         return Ok(None);
     }

@@ -23,6 +23,7 @@ mod cache;
 mod changes;
 mod check;
 mod client;
+mod index;
 mod items;
 mod keeping;
 mod loading;
@@ -59,6 +60,7 @@ use self::cache::OwnerCache;
 use self::changes::ChangeQueues;
 pub use self::check::{CheckedDatabase, check};
 use self::client::Client;
+pub(crate) use self::client::wait_in_place;
 use self::config::Config;
 use self::loading::Loads;
 pub use self::phase::DatabaseMark;
@@ -303,7 +305,8 @@ impl Database {
         })
     }
 
-    /// Registers the services, starts the tasks, and loads the rows of the cluster.
+    /// Registers the services, starts the tasks, loads the rows of the cluster, and completes the
+    /// index.
     async fn start(self: &Arc<Self>) -> Result<(), DatabaseError> {
         metrics::SPOOL_BYTES_MAX.set_bytes(self.spool_bytes_max);
         self.serve_copies();
@@ -316,7 +319,7 @@ impl Database {
         spawn_critical("tombstones in the database", Arc::clone(self).expire_tombstones());
         let mut pauses = CONNECT_PAUSES;
         while self.is_in_use()
-            && let Err(error) = self.load_kept().await
+            && let Err(error) = self.load_kept().await.and(self.complete_index().await)
         {
             if !error.is_temporary() {
                 return Err(error);

@@ -12,7 +12,8 @@ use super::owner_copy::{Extent, OwnerCopy};
 use super::sql::DatabaseError;
 use super::{Database, is_embedded, items};
 use crate::engine::{Store, StoreError, StoreReader, StoreWrite, StoredRows};
-use crate::layout::{KeySpace, owner_in, row_key};
+use crate::layout::{KeySpace, has_one_owner, owner_in, row_key};
+use crate::metrics::ROWS_SEARCHED;
 
 /// How often a read loads its owner. An update or an eviction can come between load and read.
 const LOADS_MAX: usize = 4;
@@ -22,11 +23,6 @@ struct DatabaseSnapshot {
     snapshot: Snapshot,
     /// The accounts of the owners on the last page, for which a backup asks next.
     accounts: Mutex<HashMap<Vec<u8>, Option<Vec<u8>>>>,
-}
-
-/// Whether all keys with this prefix have the same owner.
-fn has_one_owner(prefix: &[u8]) -> bool {
-    prefix.len() > 1 + owner_in(prefix).len()
 }
 
 impl Database {
@@ -61,7 +57,9 @@ impl Database {
             // the page then ends before the first row that only the embedded store has
             self.move_owners_of(&self.embedded.scan(prefix, from, limit)?).await?;
         }
-        Ok(items::scanned(self.client.query(items::scan(prefix, from, limit, has_values)).await?))
+        let rows = self.client.query(items::scan(prefix, from, limit, has_values)).await?;
+        ROWS_SEARCHED.add(rows.len());
+        Ok(items::scanned(rows))
     }
 }
 

@@ -1,6 +1,5 @@
 //! The methods of `DurableTables` that concern the database. Without one they do nothing.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,13 +9,12 @@ use jabiru_cluster::ephemeral_rows::{EphemeralRow, RowChange};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
-use super::items::{self, DELETED_MAX};
+use super::items::DELETED_MAX;
 use super::phase::read_mark;
 use super::sql::{DatabaseError, single_int};
 use super::{Database, DatabaseStatus, Phase, is_embedded, record_table};
 use crate::change::{ChangeConfirmation, ChangeError, DurableChange};
 use crate::engine::StoreError;
-use crate::layout::owner_in;
 use crate::log::record::RecordId;
 use crate::queries::Page;
 use crate::{DurableTables, owner_of};
@@ -32,7 +30,7 @@ const DECISION_PAUSE: Duration = Duration::from_millis(250);
 
 impl DurableTables {
     /// The database, if it has the rows.
-    fn used_database(&self) -> Option<&Arc<Database>> {
+    pub(crate) fn used_database(&self) -> Option<&Arc<Database>> {
         self.database.as_ref().filter(|database| database.is_in_use())
     }
 
@@ -169,26 +167,6 @@ impl DurableTables {
     pub fn watch_accounts_at_home(&self) -> Option<mpsc::Receiver<Box<str>>> {
         let (sender, receiver) = mpsc::channel(AT_HOME_MAX);
         self.database.as_ref()?.home_listener.set(sender).ok().map(|()| receiver)
-    }
-
-    /// The owners with a row whose key ends in one of these bare addresses, or in a full one of
-    /// them. `None` if only a scan can tell.
-    ///
-    /// # Errors
-    /// [`StoreError`].
-    pub async fn owners_naming(
-        &self,
-        addresses: &[&str],
-    ) -> Result<Option<BTreeSet<String>>, StoreError> {
-        let Some(database) = self.used_database().filter(|one| !one.is_moving()) else {
-            return Ok(None);
-        };
-        let rows =
-            database.client.query_patiently(Instant::now(), || items::naming(addresses)).await?;
-        let keys = items::scanned(rows).into_iter();
-        Ok(Some(
-            keys.filter_map(|(key, _)| String::from_utf8(owner_in(&key).to_vec()).ok()).collect(),
-        ))
     }
 
     /// Deletes the records of an archive before `end` from the database.

@@ -3,6 +3,7 @@
 
 mod checks;
 mod contents;
+mod index;
 mod logins;
 mod lost_answers;
 mod moves;

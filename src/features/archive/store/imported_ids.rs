@@ -18,7 +18,7 @@ use jabiru_router::archive::preferences::BACKUP;
 use jabiru_store::DurableTables;
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
-use jabiru_store::schema::Place;
+use jabiru_store::schema::{IndexTerms, Place};
 use jabiru_store::table::OwnerTable;
 use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
@@ -32,7 +32,10 @@ use crate::archive::store::storage::ArchiveReader;
 /// first come first. A value is a list of [`IndexEntry`].
 pub(crate) const INDEX: OwnerTable<[u8], Bytes> = OwnerTable::of_accounts(25, "imported ids")
     .stored_at(Place::shared(12, &[0; 8]))
-    .with_backup(BACKUP);
+    .with_backup(BACKUP)
+    .indexed(|row| {
+        IndexTerms::time(row.key.first_chunk().map(|last| u64::from_be_bytes(*last) / 1_000))
+    });
 
 /// Maximum length of an imported id in bytes. Those of known servers have at most 36.
 pub(super) const IMPORTED_ID_BYTES_MAX: usize = 1_023;
@@ -201,13 +204,10 @@ impl ArchiveStore {
     /// Removes those index rows of this node's archives whose messages have all expired.
     pub(super) async fn remove_expired_index_rows(&self) -> Result<(), ChangeError> {
         let kept = self.by_domain.values().map(Config::keep_micros).max().unwrap_or_default();
-        let (since, mut from) = (self.now_micros().saturating_sub(kept), Some(Vec::new()));
-        while let Some(start) = from {
-            let owners = self.durable.scan_owners(&INDEX, &start, READ_ROWS).await?;
-            for owner in owners.rows.iter().filter(|owner| self.storage.is_home(owner)) {
-                self.remove_index_rows(owner, since).await?;
-            }
-            from = owners.next;
+        let since = self.now_micros().saturating_sub(kept);
+        let owners = self.durable.find_by_time(&INDEX, 0..since / 1_000).await?.owners();
+        for owner in owners.iter().filter(|owner| self.storage.is_home(owner)) {
+            self.remove_index_rows(owner, since).await?;
         }
         Ok(())
     }

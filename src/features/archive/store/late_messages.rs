@@ -26,6 +26,7 @@ use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_store::log::driver::ReceivedRecords;
 use jabiru_store::node_registry::NodeRegistry;
+use jabiru_store::schema::IndexTerms;
 use jabiru_store::table::OwnerTable;
 use jabiru_util::{debug, info, warn};
 use parking_lot::Mutex;
@@ -43,10 +44,10 @@ use crate::archive::store::storage::ArchiveReader;
 use crate::archive::store::{ArchiveStore, STORED_TIME_MAX};
 
 /// The overlaps of each archive. A row has only a key: [`Overlap::key`].
-pub(crate) const OVERLAPS: OwnerTable<[u8], ()> = OwnerTable::of_accounts(66, "archive overlaps");
-
-/// Number of rows that are read at once.
-const READ_ROWS: usize = 64;
+pub(crate) const OVERLAPS: OwnerTable<[u8], ()> = OwnerTable::of_accounts(66, "archive overlaps")
+    .indexed(|row| {
+        IndexTerms::time(Overlap::of_key(row.key).map(|overlap| overlap.last.micros / 1_000))
+    });
 
 /// How far the clock of another node may be ahead, in microseconds.
 const CLOCK_AHEAD_MICROS_MAX: u64 = 60_000_000;
@@ -264,13 +265,10 @@ impl ArchiveStore {
     /// Removes the expired overlaps of this node's archives.
     pub(super) async fn remove_expired_overlaps(&self) -> Result<(), ChangeError> {
         let kept = self.by_domain.values().map(Config::keep_micros).max().unwrap_or_default();
-        let (since, mut from) = (self.now_micros().saturating_sub(kept), Some(Vec::new()));
-        while let Some(start) = from {
-            let owners = self.durable.scan_owners(&OVERLAPS, &start, READ_ROWS).await?;
-            for owner in owners.rows.iter().filter(|owner| self.storage.is_home(owner)) {
-                self.remove_overlaps(owner, since).await?;
-            }
-            from = owners.next;
+        let since = self.now_micros().saturating_sub(kept);
+        let owners = self.durable.find_by_time(&OVERLAPS, 0..since / 1_000).await?.owners();
+        for owner in owners.iter().filter(|owner| self.storage.is_home(owner)) {
+            self.remove_overlaps(owner, since).await?;
         }
         Ok(())
     }

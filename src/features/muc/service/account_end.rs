@@ -3,7 +3,6 @@
 //! until an operator names one.
 
 use std::collections::BTreeSet;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use jabiru_router::account_end::{
@@ -21,20 +20,19 @@ use jabiru_xmpp::stanza::Stanza;
 
 use crate::muc::actions::{self, RoomError};
 use crate::muc::affiliation::{Affiliation, Role};
-use crate::muc::closed_room::persistent_room;
+use crate::muc::fields::ROOMS;
 use crate::muc::handler::{finish_step, stanza_output};
 use crate::muc::merge::apply_merged_changes;
 use crate::muc::room_parts::StoredRoom;
 use crate::muc::row_access::{RowAccess, RowChanges};
 use crate::muc::service::MucService;
-use crate::muc::service::room_rows::scan_rooms;
 use crate::muc::state::RoomState;
 use crate::muc::step::{RoomChange, RoomRecipients, RoomRowAction, RoomStep};
 use crate::muc::tables::{
-    ACCOUNT_ROOMS, Counted, DETAILS, FORMER_OWNERS, MEMBERS, REGISTRATIONS, WORN_HATS,
+    ACCOUNT_ROOMS, Counted, FORMER_OWNERS, MEMBERS, REGISTRATIONS, WORN_HATS,
 };
 
-/// The number of rooms that are listed, or removed from the index, at a time.
+/// The number of rooms that are removed from [`ACCOUNT_ROOMS`] at a time.
 const OWNERS_PER_PAGE: usize = 200;
 
 impl AccountEndListener for MucService {
@@ -45,7 +43,10 @@ impl AccountEndListener for MucService {
         ended: Arc<EndedAccounts>,
     ) -> AccountEndFuture<Vec<BareJid>> {
         Box::pin(async move {
+            // members move from the room's own row into rows of their own, so these are read last
+            let naming = modules.durable.find_by_label(&ROOMS, &ended.names()).await?.owners();
             let mut rooms = rooms_with_rows_of(&modules, &ended).await?;
+            rooms.extend(naming.iter().filter_map(|room| BareJid::parse(room).ok()));
             for account in ended.unused(&modules, ended.accounts())? {
                 let indexed = modules.durable.load(account.as_str()).await?.all(&ACCOUNT_ROOMS)?;
                 for indexed in indexed.chunks(OWNERS_PER_PAGE) {
@@ -53,14 +54,7 @@ impl AccountEndListener for MucService {
                     modules.durable.change(indexed.iter().map(remove).collect::<Vec<_>>()).await?;
                 }
             }
-            search(move || {
-                scan_rooms(&modules.durable, "", |room, row| {
-                    rooms.extend(row_names(row, &ended).then_some(room));
-                    ControlFlow::Continue(())
-                })?;
-                Ok(rooms.into_iter().collect())
-            })
-            .await
+            Ok(rooms.into_iter().collect())
         })
     }
 
@@ -225,28 +219,17 @@ async fn rooms_with_rows_of(
     modules: &Arc<Modules>,
     ended: &Arc<EndedAccounts>,
 ) -> Result<BTreeSet<BareJid>, ChangeError> {
-    let among = |owners: Vec<String>| {
-        let (modules, ended) = (Arc::clone(modules), Arc::clone(ended));
-        search(move || {
-            let mut found = Vec::new();
-            let owners = owners.iter().filter_map(|name| BareJid::parse(name).ok());
-            for room in owners.filter(|owner| !modules.serves(owner.domain())) {
-                found.extend((!named_in_rows(&modules, &room, &ended)?.is_empty()).then_some(room));
-            }
-            Ok(found)
-        })
-    };
-    let names: Vec<&str> = ended.accounts().map(|account| account.as_str()).collect();
-    if let Some(owners) = modules.durable.owners_naming(&names).await? {
-        return Ok(BTreeSet::from_iter(among(Vec::from_iter(owners)).await?));
-    }
-    let (mut rooms, mut next) = (BTreeSet::new(), Some(Vec::new()));
-    while let Some(from) = next {
-        let page = modules.durable.scan_owners(&DETAILS, &from, OWNERS_PER_PAGE).await?;
-        rooms.extend(among(page.rows).await?);
-        next = page.next;
-    }
-    Ok(rooms)
+    let owners = modules.durable.owners_naming(&ended.names()).await?;
+    let (modules, ended) = (Arc::clone(modules), Arc::clone(ended));
+    search(move || {
+        let mut found = BTreeSet::new();
+        let owners = owners.iter().filter_map(|name| BareJid::parse(name).ok());
+        for room in owners.filter(|owner| !modules.serves(owner.domain())) {
+            found.extend((!named_in_rows(&modules, &room, &ended)?.is_empty()).then_some(room));
+        }
+        Ok(found)
+    })
+    .await
 }
 
 /// The ended accounts that have an affiliation other than a ban.
@@ -258,14 +241,6 @@ fn affiliated<'a>(
         let entry = room.affiliations.get(*account);
         entry.is_some_and(|entry| entry.affiliation != Affiliation::Outcast)
     })
-}
-
-fn row_names(row: &[u8], ended: &EndedAccounts) -> bool {
-    // decoding parses every address, which is much slower than this search
-    let is_in_row =
-        |account: &BareJid| memchr::memmem::find(row, account.as_str().as_bytes()).is_some();
-    ended.accounts().any(is_in_row)
-        && persistent_room(row).is_some_and(|room| affiliated(&room, ended).next().is_some())
 }
 
 fn remove_affiliations(state: &mut RoomState, accounts: &[BareJid]) -> RoomStep {

@@ -26,7 +26,7 @@ use jabiru_store::log::driver::RetentionPolicy;
 use jabiru_store::log::record::{LogRecord, RecordId};
 use jabiru_store::log::store::LogSize;
 use jabiru_store::row_owners::AccountIncarnation;
-use jabiru_store::schema::Place;
+use jabiru_store::schema::{IndexTerms, Place};
 use jabiru_store::table::OwnerTable;
 use parking_lot::RwLock;
 
@@ -39,7 +39,8 @@ use crate::archive::store::record::{
 pub(crate) const MARKS: OwnerTable<ArchiveId, Bytes> =
     OwnerTable::of_accounts(24, "deletion marks")
         .stored_at(Place::shared(12, &[0xff; 8]))
-        .with_backup(BACKUP);
+        .with_backup(BACKUP)
+        .indexed(IndexTerms::written);
 
 /// The marks below which the log has restored messages, so that it must keep the records there.
 pub(crate) const RESTORED_MARKS: OwnerTable<ArchiveId, ()> =
@@ -58,10 +59,10 @@ pub(super) struct DeletionMarks {
     settings: PerDomain<Config>,
     /// For each owner, the first id to keep, as far as this node knows. There are two kinds of
     /// entries:
-    /// - The id in a mark. The last periodic scan of the table found the mark, or this node has
+    /// - The id in a mark. A regular pass has found the mark, or this node has
     ///   written it since.
     /// - For a removed account, the lowest possible id for the time of the removal. The entry is
-    ///   added once the account's messages are deleted from the log. A later scan that finds the
+    ///   added once the account's messages are deleted from the log. A later pass that finds the
     ///   entry does not delete them again.
     pub(super) known: RwLock<HashMap<Box<str>, RecordId>>,
 }

@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use jabiru_cluster::protocol::Protocol;
 use jabiru_router::archive::id::ArchiveId;
-use jabiru_session_manager::accounts::ACCOUNTS;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_store::log::driver::RetentionPolicy;
 use jabiru_store::log::record::{LogRecord, OwnedRecord, RecordId};
 use jabiru_store::log::record_store::RecordStore;
 use jabiru_store::log::store::{ErasedRanges, Retention};
+use jabiru_store::schema::IndexTerms;
 use jabiru_store::table::OwnerTable;
 use jabiru_util::supervision::is_fault_wanted;
 use jabiru_util::warn;
@@ -27,10 +27,12 @@ use tokio::time::sleep;
 use crate::archive::store::record::{ArchiveEntry, LoggedMessage, archive_id, record_id};
 use crate::archive::store::storage::ArchiveStorage;
 use crate::archive::store::storage::message_rows::message_row;
+use crate::archive::store::storage::recent_deletions::DeletionPass;
 
 /// The ranges of ids in which deleted messages are erased. A row has only a key: the last and the
 /// first id of a range. A range of one id is a retracted message.
-pub(crate) const ERASURES: OwnerTable<[u8], ()> = OwnerTable::of_accounts(67, "erased messages");
+pub(crate) const ERASURES: OwnerTable<[u8], ()> =
+    OwnerTable::of_accounts(67, "erased messages").indexed(IndexTerms::written);
 
 /// How often deleted messages are erased. They are promised to be gone within an hour, which allows
 /// for failed attempts and for large files.
@@ -39,7 +41,7 @@ const INTERVAL: Duration = Duration::from_secs(15 * 60);
 /// The time to the next attempt after the start, and while this node lacks rows of others.
 const FIRST_PAUSE: Duration = Duration::from_secs(60);
 
-/// Number of rows or records that are read at a time.
+/// Number of records that are read at a time.
 const READ_MAX: usize = 256;
 
 /// Number of messages that one change replaces.
@@ -138,16 +140,15 @@ impl ArchiveStorage {
     }
 
     async fn erase(self: &Arc<Self>) -> Result<(), ChangeError> {
+        let pass = self.erased.begin(&self.durable);
         self.tidy().await?;
-        let mut ranges = self.ranges_of_former_accounts().await?;
-        let mut from = Some(Vec::new());
-        while let Some(start) = from {
-            let owners = self.durable.scan_owners(&ERASURES, &start, READ_MAX).await?;
-            for owner in owners.rows {
-                let noted = self.unexpired_ranges(&owner).await?;
-                ranges.entry(owner.into()).or_default().extend(noted);
-            }
-            from = owners.next;
+        let mut ranges = self.ranges_of_former_accounts(&pass).await?;
+        let expired = 0..self.first_filed_micros() / 1_000;
+        let mut owners = self.durable.find_by_time(&ERASURES, pass.written()).await?.owners();
+        owners.extend(self.durable.find_by_time(&ERASURES, expired).await?.owners());
+        for owner in owners {
+            let noted = self.unexpired_ranges(&owner).await?;
+            ranges.entry(owner.into()).or_default().extend(noted);
         }
         let erase = move |storage: &Self, _: &str| {
             for (owner, all) in &ranges {
@@ -166,7 +167,14 @@ impl ArchiveStorage {
             let retention = Retention { now, kept, expired_before: 0, first_kept };
             storage.open_log()?.log().erase(&retention, &ranges)
         };
-        Ok(self.blocking("", erase).await?)
+        self.blocking("", erase).await?;
+        self.erased.finish(pass);
+        Ok(())
+    }
+
+    /// No file has records before this time: a file is deleted when its last record expires.
+    fn first_filed_micros(&self) -> u64 {
+        self.deletions.first_unexpired().micros().saturating_sub(self.deletions.kept())
     }
 
     /// The noted ranges of `owner`. The home node removes those whose files have expired.
@@ -175,8 +183,7 @@ impl ArchiveStorage {
         owner: &str,
     ) -> Result<Vec<RangeInclusive<RecordId>>, ChangeError> {
         let ranges = self.erased_ranges(owner).await?;
-        // a file is deleted when its last record expires
-        let since = self.deletions.first_unexpired().micros().saturating_sub(self.deletions.kept());
+        let since = self.first_filed_micros();
         let expired = ranges.iter().filter(|range| range.end().micros() < since);
         let removals: Vec<_> =
             expired.map(|range| ERASURES.remove(owner, &key_of(range))).collect();
@@ -186,20 +193,13 @@ impl ArchiveStorage {
         Ok(ranges)
     }
 
-    async fn ranges_of_former_accounts(self: &Arc<Self>) -> Result<ErasedRanges, StoreError> {
-        let (mut names, mut from) = (Vec::new(), Some(Vec::new()));
-        while let Some(start) = from {
-            let removed = self.durable.scan_removed(&ACCOUNTS, &start, READ_MAX).await?;
-            names.extend(removed.rows);
-            from = removed.next;
-        }
+    async fn ranges_of_former_accounts(
+        self: &Arc<Self>,
+        pass: &DeletionPass,
+    ) -> Result<ErasedRanges, StoreError> {
+        let names = self.ended_accounts(pass).await?;
         let find = move |storage: &Self, _: &str| {
-            let (mut ranges, mut from) = (ErasedRanges::new(), Some(Vec::new()));
-            while let Some(start) = from {
-                let recreated = storage.durable.recreated_accounts(&start, READ_MAX)?;
-                names.extend(recreated.rows);
-                from = recreated.next;
-            }
+            let mut ranges = ErasedRanges::new();
             for name in names {
                 let view = storage.deletions.view(&name)?;
                 let created =

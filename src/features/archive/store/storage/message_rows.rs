@@ -25,7 +25,7 @@ use jabiru_store::log::record::{LogRecord, OwnedRecord, RecordId};
 use jabiru_store::log::replication::DISKS_MIN;
 use jabiru_store::node_registry::NodeRegistry;
 use jabiru_store::owner_rows::Page;
-use jabiru_store::schema::Place;
+use jabiru_store::schema::{IndexTerms, Place};
 use jabiru_store::table::OwnerTable;
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::{info, warn};
@@ -42,7 +42,11 @@ use crate::archive::store::storage::{ArchiveStorage, INCOMPLETE, storage_error};
 pub(crate) const MESSAGE_ROWS: OwnerTable<ArchiveId, Bytes> =
     OwnerTable::of_accounts(23, "archived messages")
         .stored_at(Place::shared(12, b""))
-        .with_backup(BACKUP);
+        .with_backup(BACKUP)
+        .indexed(|row| IndexTerms::label_if(ArchiveId::of_key(row.key).is_some(), UNMOVED));
+
+/// The label of all rows with messages.
+const UNMOVED: &str = "unmoved";
 
 const FIRST_KEY: &[u8] = &1_u64.to_be_bytes();
 const END_KEY: &[u8] = &[u8::MAX];
@@ -262,16 +266,14 @@ impl ArchiveStorage {
     }
 
     async fn move_own_rows(self: &Arc<Self>) -> Result<(), StoreError> {
-        let (mut from, mut count, mut result) = (Some(Vec::new()), 0, Ok(()));
-        while let Some(start) = from {
-            let owners = self.durable.scan_owners(&MESSAGE_ROWS, &start, OWNERS_PAGE).await?;
-            for owner in owners.rows.iter().filter(|owner| self.is_home(owner)) {
-                match self.move_rows(owner).await {
-                    Ok(moved) => count += moved,
-                    Err(error) => result = Err(error),
-                }
+        let mut count = 0;
+        let mut result = Ok(());
+        let owners = self.durable.find_by_label(&MESSAGE_ROWS, &[UNMOVED]).await?.owners();
+        for owner in owners.iter().filter(|owner| self.is_home(owner)) {
+            match self.move_rows(owner).await {
+                Ok(moved) => count += moved,
+                Err(error) => result = Err(error),
             }
-            from = owners.next;
         }
         if count > 0 {
             info!(count, "archived messages have moved from the durable tables into the log");

@@ -16,6 +16,7 @@ mod erasure;
 mod export;
 mod message_rows;
 mod reader;
+mod recent_deletions;
 mod removal;
 
 use std::sync::Arc;
@@ -38,6 +39,7 @@ pub(crate) use self::erasure::ERASURES;
 use self::message_rows::RowMover;
 pub(crate) use self::message_rows::{MESSAGE_ROWS, message_row};
 pub(crate) use self::reader::ArchiveReader;
+use self::recent_deletions::RecentDeletions;
 use crate::archive::store::record::{ArchiveEntry, LoggedMessage, record_id};
 
 /// Name of the log's folder, inside the data directory.
@@ -61,6 +63,8 @@ pub(crate) struct ArchiveStorage {
     /// any chat room, which must not reappear when the log is next opened if the room was closed.
     has_closed_log: bool,
     deletions: Arc<DeletionMarks>,
+    tidied: RecentDeletions,
+    erased: RecentDeletions,
     mover: RowMover,
 }
 
@@ -101,6 +105,8 @@ impl ArchiveStorage {
             log,
             log_error,
             deletions,
+            tidied: RecentDeletions::default(),
+            erased: RecentDeletions::default(),
             mover: RowMover::default(),
         });
         if storage.log.is_none() {
@@ -155,8 +161,7 @@ impl ArchiveStorage {
         owner: &str,
         messages: Vec<ArchiveEntry>,
     ) -> Result<Vec<DurableChange>, StoreError> {
-        let recreated = self.durable.recreated_accounts(owner.as_bytes(), 1)?.rows;
-        let is_recreated = recreated.first().is_some_and(|first| first == owner);
+        let is_recreated = self.durable.load(owner).await?.is_recreated()?;
         let view = self.deletions.view(owner)?;
         let (mut records, mut rows) = (Vec::new(), Vec::new());
         for entry in messages {

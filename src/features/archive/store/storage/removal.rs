@@ -1,15 +1,16 @@
 //! Deletes messages before they expire. All of it runs on the owner's home node.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_session_manager::accounts::ACCOUNTS;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
+use jabiru_store::index::REMOVED;
 use jabiru_store::log::driver::RetentionPolicy;
 use jabiru_store::log::record::{LogRecord, OwnedRecord, RecordId};
-use jabiru_store::log::record_store::{OwnerPage, RecordStore};
+use jabiru_store::log::record_store::{OwnerPage, RecordStore, StorePosition};
 use jabiru_util::warn;
 
 use crate::archive::store::paging::ArchiveEntries;
@@ -17,6 +18,7 @@ use crate::archive::store::record::{archive_id, record_id};
 use crate::archive::store::storage::ArchiveStorage;
 use crate::archive::store::storage::deletions::MARKS;
 use crate::archive::store::storage::message_rows::OWNERS_PAGE;
+use crate::archive::store::storage::recent_deletions::DeletionPass;
 
 /// Number of messages that are read at a time.
 const READ_MAX: usize = 256;
@@ -147,10 +149,20 @@ impl ArchiveStorage {
         .await
     }
 
-    /// A page of the owners that have records on this node, after the name `after`.
-    pub(crate) async fn owners(self: &Arc<Self>, after: &str) -> Result<OwnerPage, StoreError> {
-        let list = |storage: &Self, after: &str| {
-            storage.open_log()?.log().changed_owners(None, after, OWNERS_PAGE)
+    /// The present end of this node's log.
+    pub(crate) fn position(&self) -> Result<StorePosition, StoreError> {
+        Ok(self.open_log()?.log().position())
+    }
+
+    /// A page of the owners that have records on this node, after the name `after`. Owners whose
+    /// records are all before `since` may be left out.
+    pub(crate) async fn owners(
+        self: &Arc<Self>,
+        since: Option<StorePosition>,
+        after: &str,
+    ) -> Result<OwnerPage, StoreError> {
+        let list = move |storage: &Self, after: &str| {
+            storage.open_log()?.log().changed_owners(since, after, OWNERS_PAGE)
         };
         self.blocking(after, list).await
     }
@@ -158,37 +170,54 @@ impl ArchiveStorage {
     /// Deletes the messages of removed accounts and expired marks, and tells the log which records
     /// it may discard. Must be called regularly on each node.
     pub(crate) async fn tidy(self: &Arc<Self>) -> Result<(), ChangeError> {
-        let (mut known, mut from) = (HashMap::new(), Some(Vec::new()));
-        while let Some(start) = from {
-            let accounts = self.durable.scan_removed(&ACCOUNTS, &start, OWNERS_PAGE).await?;
-            for name in accounts.rows {
-                match self.delete_removed_account(&name).await {
-                    Ok(removed_at) => known.extend(removed_at.map(|at| (name.into(), at))),
-                    Err(error) => {
-                        warn!(account = %name, %error, "cannot delete the messages of a removed account");
-                    }
+        let pass = self.tidied.begin(&self.durable);
+        let mut known = HashMap::new();
+        let mut is_complete = true;
+        for name in self.ended_accounts(&pass).await? {
+            match self.delete_removed_account(&name).await {
+                Ok(removed_at) => known.extend(removed_at.map(|at| (name.into(), at))),
+                Err(error) => {
+                    warn!(account = %name, %error, "cannot delete the messages of a removed account");
+                    is_complete = false;
                 }
             }
-            from = accounts.next;
         }
-        from = Some(Vec::new());
-        while let Some(start) = from {
-            let owners = self.durable.scan_owners(&MARKS, &start, OWNERS_PAGE).await?;
-            for owner in owners.rows {
-                let view = self.deletions.view(&owner)?;
-                if self.is_home(&owner) {
-                    if view.mark > RecordId::MIN && !view.has_restored {
-                        // the node that wrote the mark may not have got to this
-                        self.durable.delete_records_before(&owner, view.mark).await?;
-                    }
-                    self.deletions.remove_expired(&owner, &view).await?;
+        let expired = 0..self.deletions.first_unexpired().micros() / 1_000;
+        let mut owners = self.durable.find_by_time(&MARKS, pass.written()).await?.owners();
+        owners.extend(self.durable.find_by_time(&MARKS, expired).await?.owners());
+        for owner in owners {
+            let _rows = self.durable.load(&owner).await?;
+            let view = self.deletions.view(&owner)?;
+            if self.is_home(&owner) {
+                if view.mark > RecordId::MIN && !view.has_restored {
+                    // the node that wrote the mark may not have got to this
+                    self.durable.delete_records_before(&owner, view.mark).await?;
                 }
-                known.extend((view.mark > RecordId::MIN).then(|| (owner.into(), view.mark)));
+                self.deletions.remove_expired(&owner, &view).await?;
             }
-            from = owners.next;
+            known.extend((view.mark > RecordId::MIN).then(|| (owner.into(), view.mark)));
         }
-        *self.deletions.known.write() = known;
+        if pass.is_review {
+            *self.deletions.known.write() = known;
+        } else {
+            self.deletions.known.write().extend(known);
+        }
+        if is_complete {
+            self.tidied.finish(pass);
+        }
         Ok(())
+    }
+
+    /// The removed and the recreated accounts that `pass` must look at.
+    pub(super) async fn ended_accounts(
+        &self,
+        pass: &DeletionPass,
+    ) -> Result<BTreeSet<String>, StoreError> {
+        let mut names = self.durable.find_by_time(&ACCOUNTS, pass.written()).await?.owners();
+        if pass.is_review {
+            names.extend(self.durable.find_by_label(&ACCOUNTS, &[REMOVED]).await?.owners());
+        }
+        Ok(names)
     }
 
     /// Deletes a removed account's messages from the log. The account's tombstone hides them only

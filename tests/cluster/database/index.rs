@@ -1,0 +1,130 @@
+//! Removals and background jobs find their rows by the index, in either store, whatever has written
+//! those rows.
+
+use super::*;
+use crate::support::population::{self, CIRCLE, jid, user};
+use crate::support::wait_for;
+
+const SEARCHED: &str = "jabiru_rows_searched_total";
+
+/// Gives the first account a room.
+fn create_room(node: &Node) {
+    Person::online(node, &user(0)).create_room();
+}
+
+fn has_room(node: &Node, number: usize) -> bool {
+    node.jabiru(&["room", "of", &jid(number)], "").contains(ROOM)
+}
+
+/// Removes the first account, and checks that a new one with its name inherits nothing.
+fn remove_first_account(node: &Node) {
+    node.jabiru(&["user", "remove", &jid(0)], "");
+    // the erasure of archives has to find the removal
+    let searched = node.metric(SEARCHED);
+    wait_for("the background jobs have run", || node.metric(SEARCHED) >= searched + 4.0);
+    node.jabiru(&["user", "add", &jid(0)], "secret");
+    assert_eq!(node.subscription_state(&jid(1), &jid(0)).expect("an account").0, "none");
+    let mut heir = Person::online(node, &user(0));
+    heir.enter_room("heir");
+    assert!(heir.received.contains("affiliation='none'"), "{}", heir.received);
+}
+
+fn start_erasing_soon(node: &mut Node) {
+    node.placement.set("JABIRU_FAULT", "erase:soon:9");
+    node.start();
+    wait_for("the node is ready", || node.http("/readyz").starts_with("HTTP/1.1 200"));
+}
+
+#[test]
+fn start_removal_and_erasure_read_few_rows_of_a_restored_embedded_store() {
+    const ACCOUNTS: usize = 200;
+    let source = start(1, "[archive]\n[database]\n", &[]);
+    population::import(&source.list[0], 0..CIRCLE);
+    create_room(&source.list[0]);
+    let backup = source.folder.path().join("backup").display().to_string();
+    source.list[0].jabiru(&["backup", &backup], "");
+
+    let mut nodes = start(1, "[archive]\n[database]\n", &[]);
+    let node = &mut nodes.list[0];
+    node.jabiru(&["restore", &backup, "--all"], "");
+    assert!(has_room(node, 0));
+    population::import(node, CIRCLE..ACCOUNTS);
+    node.kill();
+    start_erasing_soon(node);
+    remove_first_account(node);
+    let searched = node.metric(SEARCHED);
+    assert!(searched < ACCOUNTS as f64, "{searched} rows");
+    assert!(!node.log().contains("building the index"));
+    assert_eq!(node.accounts().len(), ACCOUNTS);
+    assert!(node.metric(SEARCHED) >= searched + ACCOUNTS as f64, "a scan is counted");
+}
+
+#[test]
+fn start_removal_and_erasure_read_few_rows_of_a_database() {
+    const ACCOUNTS: usize = 2_000;
+    let server = Postgres::start_with(population::SETTINGS);
+    let schema = Schema::at(&server.url());
+    let mut nodes = start(1, &schema.sections, &[]);
+    let node = &mut nodes.list[0];
+    let stop_and_count = |node: &mut Node| {
+        node.kill();
+        wait_for("the connections have ended", || population::connections(&schema.url) == 0);
+        population::rows_read(&schema.url, &schema.name)
+    };
+    population::import(node, 0..CIRCLE);
+    wait_for("the work for a new database is done", || {
+        schema.sql("SELECT to_regclass('S.records_by_address') IS NOT NULL") == "t"
+    });
+    schema.sql(&population::copies(&schema.name, ACCOUNTS));
+    create_room(node);
+    assert_eq!(node.accounts().len(), ACCOUNTS);
+    let before = stop_and_count(node);
+    start_erasing_soon(node);
+    remove_first_account(node);
+    let read = stop_and_count(node) - before;
+    assert!(read < ACCOUNTS as u64, "{read} rows");
+}
+
+#[test]
+fn rows_of_a_version_without_the_index_are_found_in_a_database() {
+    let schema = Schema::anywhere();
+    let mut nodes = start(1, &schema.sections, &[]);
+    let node = &mut nodes.list[0];
+    population::import(node, 0..CIRCLE);
+    create_room(node);
+    node.kill();
+    schema.sql("ALTER TABLE S.items DROP labels, DROP due, DROP indexed");
+    schema.sql(&population::copies(&schema.name, 300));
+    // a concurrent build that fails leaves an invalid index
+    schema.sql(
+        "\\set ON_ERROR_STOP 0\nCREATE UNIQUE INDEX CONCURRENTLY items_by_due ON S.items (owner);",
+    );
+    let is_valid = "SELECT indisvalid FROM pg_index WHERE indexrelid = 'S.items_by_due'::regclass";
+    assert_eq!(schema.sql(is_valid), "f");
+    start_erasing_soon(node);
+    assert_eq!(schema.sql("SELECT count(labels) FROM S.items WHERE tbl = 1"), "300");
+    assert_eq!(schema.sql(is_valid), "t");
+    assert!(has_room(node, 0) && !has_room(node, 1));
+
+    // such a version changes the value of a row, and leaves its terms
+    let terms = schema.sql("SELECT format('%L, %L', labels, indexed) FROM S.items WHERE tbl = 13");
+    node.jabiru(&["room", "affiliate", ROOM, "admin", &jid(1)], "");
+    schema.sql(&format!("UPDATE S.items SET (labels, indexed) = ({terms}) WHERE tbl = 13"));
+    assert!(has_room(node, 1));
+    remove_first_account(node);
+}
+
+#[test]
+fn rooms_of_an_account_include_those_that_named_it_among_many_before_it_existed() {
+    let nodes = start(1, "[archive]\n", &["romeo"]);
+    let mut romeo = Person::online(&nodes.list[0], "romeo");
+    romeo.create_room();
+    let item = |number| format!("<item jid='{}' affiliation='member'/>", jid(number));
+    let items: String = (0..400).map(item).collect();
+    let query = format!("<query xmlns='http://jabber.org/protocol/muc#admin'>{items}</query>");
+    assert!(!romeo.ask(&format!("type='set' to='{ROOM}'"), &query).contains("<error"));
+    for number in [0, 399] {
+        nodes.account(&user(number), "secret");
+        assert!(has_room(&nodes.list[0], number));
+    }
+}
