@@ -102,6 +102,8 @@ pub struct Config {
     pub api: jabiru_admin::api::config::Config,
     /// Services that get events by HTTP.
     pub webhooks: Vec<webhooks::config::WebhookConfig>,
+    /// The storage budgets of accounts.
+    pub storage: jabiru_router::storage_config::Config,
     /// Clients without an account.
     pub guests: jabiru_features::guests::Config,
 }
@@ -332,6 +334,7 @@ impl Config {
             ("register", stable_hash(register.as_bytes())),
             ("invitations", hash(&self.invitations)),
             ("webhooks", hash(&webhooks::config::shared(&self.webhooks))),
+            ("storage", hash(&self.storage)),
             ("guests", hash(&self.guests)),
             ("admin.admins", hash(&self.admin.admins)),
             ("component.domains", hash(&components::component_domains(self))),

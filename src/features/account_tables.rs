@@ -2,13 +2,15 @@
 //! so that a build without blocking or push notifications loses no data.
 
 use bytes::Bytes;
+use jabiru_store::budget::Need;
 use jabiru_store::schema::{BackupPolicy, TableSchema};
 use jabiru_store::table::{OwnerTable, PostcardValue, RowKey};
 use jabiru_xmpp::jid::Jid;
 use serde::{Deserialize, Serialize};
 
 /// Elements of private XML (XEP-0049), by their namespace, a NUL and their name.
-pub const PRIVATE_XML: OwnerTable<str, Bytes> = OwnerTable::of_accounts(5, "private XML");
+pub const PRIVATE_XML: OwnerTable<str, Bytes> =
+    OwnerTable::of_accounts(5, "private XML").with_need(Need::Optional);
 
 /// The addresses that an account has blocked (XEP-0191).
 pub const BLOCKED: OwnerTable<str, ()> = OwnerTable::of_accounts(7, "blocked addresses")

@@ -32,6 +32,7 @@ pub mod register;
 pub mod server_info;
 pub mod session_establishment;
 pub mod shared_groups;
+pub mod storage_budget;
 pub mod stored_announcements;
 pub mod stream_management;
 pub mod time;
@@ -55,6 +56,7 @@ use crate::feature::Feature;
 pub const REGISTERED: &[Feature] = &[
     invitations::FEATURE,
     password_reset::FEATURE,
+    storage_budget::FEATURE,
     stored_announcements::FEATURE,
     shared_groups::FEATURE,
     abuse::FEATURE,

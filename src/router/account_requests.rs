@@ -12,6 +12,7 @@ use jabiru_session_manager::delivery_token::{DeliveryToken, Transit};
 use jabiru_session_manager::guests::is_guest;
 use jabiru_session_manager::recovery::ReplyDuty;
 use jabiru_session_manager::session::{BoundSession, INTERESTED};
+use jabiru_store::budget::{Payer, Purpose};
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, warn};
 use jabiru_xmpp::error::{StanzaCondition, StanzaError, StreamCondition, StreamError};
@@ -266,7 +267,7 @@ impl Router {
     }
 
     /// Queues `job`, which handles `stanza`, in the queue of `account`. The stanza counts as
-    /// delivered when the job finishes.
+    /// delivered when the job finishes. Its sender pays for the rows that the job writes.
     ///
     /// If the job is aborted, for example by a panic, the delivery token in `context` is dropped,
     /// so the stanza is handled again. If `context` has no delivery token, the sender of a request
@@ -295,7 +296,8 @@ impl Router {
                 if context.hops > 0 && is_from_unknown_session(&router, &stanza) {
                     router.modules.cluster.barrier().await;
                 }
-                job(router, stanza).await;
+                let payer = stanza.from.as_ref().map(|from| Payer::new(from, Purpose::Accounts));
+                Payer::scope(payer, job(router, stanza)).await;
                 reply_duty.into_iter().for_each(ReplyDuty::done);
                 context.token.delivered();
             },

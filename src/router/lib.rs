@@ -38,6 +38,7 @@ pub mod resumption;
 mod route_choices;
 pub mod route_context;
 mod session_commands;
+pub mod storage_config;
 pub mod submissions;
 
 use std::fmt;

@@ -163,6 +163,7 @@ impl ServedDomains {
         layout.publish(settings, upload_offer);
         layout.publish(settings, |config| config.muc.clone());
         layout.publish(settings, |config| config.guests.clone());
+        layout.publish(settings, |config| config.storage.clone());
         layout.publish(settings, |config| config.pubsub.clone());
         layout.publish(settings, |config| config.s2s_manager.federation_rules());
         layout.publish(settings, |config| config.xep.contacts.clone());

@@ -22,6 +22,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use jabiru_sasl::credentials::{Credentials, InvalidPassword, Iterations, SALT_BYTES};
 use jabiru_store::DurableTables;
+use jabiru_store::budget::Need;
 use jabiru_store::change::{ChangeConfirmation, ChangeError, DurableChange, Precondition};
 use jabiru_store::engine::StoreError;
 use jabiru_store::fields::{FieldValues, without_field_times};
@@ -43,6 +44,7 @@ use crate::server_events::ServerEvents;
 /// The row of each account, with its field times. The index has the times of removed and recreated
 /// accounts.
 pub const ACCOUNTS: OwnerTable<(), Bytes> = OwnerTable::of_names(1, "accounts")
+    .with_need(Need::Required)
     .merged_by_fields(split, join)
     .with_details(details)
     .indexed(terms);

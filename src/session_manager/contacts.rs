@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use jabiru_store::DurableTables;
+use jabiru_store::budget::Need;
 use jabiru_store::change::{ChangeConfirmation, ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
 use jabiru_store::schema::key_names_account;
@@ -26,8 +27,10 @@ use crate::row_cache::AccountRowCache;
 use crate::shared_contacts::{SharedContactView, SharedContacts, WriteRosterItem};
 
 /// The name and the groups of each contact.
-pub const ROSTER: OwnerTable<BareJid, RosterItem> =
-    OwnerTable::of_accounts(2, "roster").granting(key_names_account).with_details(item_details);
+pub const ROSTER: OwnerTable<BareJid, RosterItem> = OwnerTable::of_accounts(2, "roster")
+    .with_need(Need::Optional)
+    .granting(key_names_account)
+    .with_details(item_details);
 
 /// The presence subscriptions with each contact.
 pub const SUBSCRIPTIONS: OwnerTable<BareJid, ContactSubscription> =

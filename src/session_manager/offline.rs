@@ -19,6 +19,7 @@ use bytes::Bytes;
 use dashmap::{DashMap, DashSet};
 use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::hash::stable_hash;
+use jabiru_store::budget::Cost;
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
 use jabiru_store::owner_rows::Page;
@@ -574,6 +575,13 @@ impl<'a> SenderQuotas<'a> {
         self.cache.insert(sender.bare_str().into(), quota_owner.clone());
         quota_owner
     }
+}
+
+/// Adds to `cost` the row of a message for `account` whose content and attributes have this size.
+pub fn with_offline_row(cost: Cost, account: &str, message_bytes: usize) -> Cost {
+    /// The tags of a message, and its `<delay/>`. An estimate.
+    const TAGS_BYTES: usize = 150;
+    cost.with_row(&OFFLINE, account, (size_of::<(u64, DedupId)>(), message_bytes + TAGS_BYTES))
 }
 
 /// Chooses the time for a message's row key. Normally the result is the sending time `sent`, so

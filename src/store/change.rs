@@ -55,6 +55,10 @@ pub enum ChangeError {
     /// caller must read the row again.
     #[error("another node has changed it at the same time")]
     Conflict,
+    /// The rows do not fit into the budget of the account that causes them (`budget`). Nothing was
+    /// written, and repeating the change does not help. Nodes do not send this to each other.
+    #[error("the storage budget of the account is used up")]
+    OverBudget,
 }
 
 impl From<StoreError> for ChangeError {

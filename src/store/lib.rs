@@ -73,6 +73,7 @@ mod write_counters;
 
 mod account_rows;
 pub mod backup;
+pub mod budget;
 mod commit_thread;
 pub mod copies;
 pub mod database;
@@ -103,6 +104,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 
 use crate::arrivals::ArrivalListeners;
+use crate::budget::{Budgets, Payer};
 use crate::change::{CHANGE_BYTES_MAX, ChangeConfirmation, ChangeError, DurableChange};
 use crate::checksums::BucketChecksums;
 use crate::clock::ClockReading;
@@ -159,6 +161,7 @@ pub struct DurableTables {
     database: Option<Arc<Database>>,
     tables: Arc<TableRegistry>,
     arrival_listeners: ArrivalListeners,
+    budgets: Budgets,
     core: Mutex<DurableCore>,
     /// A copy from `core`, whose lock each archived message would otherwise take.
     clock_offset_millis: AtomicI64,
@@ -272,6 +275,7 @@ impl DurableTables {
                 database,
                 tables,
                 arrival_listeners: ArrivalListeners::default(),
+                budgets: Budgets::default(),
                 core: Mutex::new(core),
                 clock_offset_millis: AtomicI64::new(0),
                 checksums,
@@ -297,7 +301,8 @@ impl DurableTables {
 
     /// Applies `changes` atomically. All changed rows must have the same owner, and the owner's
     /// home node makes the change. When this function returns `Ok`, the rows are on at least one
-    /// disk, and the [`ChangeConfirmation`] says how many nodes have them.
+    /// disk, and the [`ChangeConfirmation`] says how many nodes have them. The current [`Payer`] is
+    /// charged for them.
     ///
     /// # Errors
     /// [`ChangeError`].
@@ -305,7 +310,18 @@ impl DurableTables {
         self: &Arc<Self>,
         changes: impl Into<Vec<DurableChange>>,
     ) -> Result<ChangeConfirmation, ChangeError> {
-        let mut changes = changes.into();
+        let changes = changes.into();
+        let write = |changes| self.change_unpaid(changes);
+        match Payer::current() {
+            Some(payer) => Box::pin(self.write_paid(payer, changes, write)).await,
+            None => write(changes).await,
+        }
+    }
+
+    async fn change_unpaid(
+        self: &Arc<Self>,
+        mut changes: Vec<DurableChange>,
+    ) -> Result<ChangeConfirmation, ChangeError> {
         if changes.iter().any(|change| is_fault_wanted("change", change.stored_key())) {
             info!("a test makes a change fail");
             return Err(ChangeError::Store("a test wants it".into()));

@@ -1,5 +1,6 @@
 //! What the store knows about a declared table (`table`), and the registry of all of them.
 
+use crate::budget::Need;
 use crate::fields::FieldCodec;
 use crate::layout::KeySpace;
 use crate::owner_of;
@@ -71,6 +72,8 @@ pub struct TableSchema {
     pub id: u8,
     /// The table's name in errors.
     pub name: &'static str,
+    /// What happens to rows that do not fit into a budget.
+    pub need: Need,
     /// Who owns the rows.
     pub owner: OwnerKind,
     /// What backups and restores do with the rows.
@@ -168,6 +171,7 @@ impl TableSchema {
         Self {
             id,
             name,
+            need: Need::Essential,
             owner,
             backup: BackupPolicy::Restored,
             grants_to: None,

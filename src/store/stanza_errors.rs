@@ -15,7 +15,13 @@ impl From<StoreError> for StanzaError {
 
 /// The error for a request whose change of durable rows has failed. The sender may try again.
 impl From<ChangeError> for StanzaError {
-    fn from(_: ChangeError) -> Self {
+    fn from(error: ChangeError) -> Self {
+        if error == ChangeError::OverBudget {
+            return Self::from(StanzaCondition::ResourceConstraint).with_text(
+                "your storage budget on this server is used up: remove something, or try again in \
+                 a few days",
+            );
+        }
         Self::from(StanzaCondition::InternalServerError).with_type(ErrorType::Wait)
     }
 }

@@ -16,6 +16,7 @@ use jabiru_xmpp::jid::BareJid;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::budget::Need;
 use crate::change::DurableChange;
 use crate::engine::StoreError;
 use crate::fields::{FieldCodec, FieldValues};
@@ -124,6 +125,12 @@ impl<O, K: RowKey + ?Sized, V: RowValue> DeclaredTable<O, K, V> {
     #[must_use]
     pub const fn stored_at(self, place: Place) -> Self {
         Self::of(TableSchema { place, ..self.schema })
+    }
+
+    /// Sets what happens to rows that do not fit into a budget. The default is [`Need::Essential`].
+    #[must_use]
+    pub const fn with_need(self, need: Need) -> Self {
+        Self::of(TableSchema { need, ..self.schema })
     }
 
     /// Sets what backups and restores do with the rows. The default is [`BackupPolicy::Restored`].

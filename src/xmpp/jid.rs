@@ -165,6 +165,11 @@ impl BareJid {
     pub fn as_str(&self) -> &str {
         self.0.as_str()
     }
+
+    /// The address as a [`Jid`].
+    pub fn as_jid(&self) -> &Jid {
+        &self.0
+    }
 }
 
 impl FullJid {

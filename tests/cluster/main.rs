@@ -23,4 +23,5 @@ mod load_balancers;
 mod membership;
 mod released_data;
 mod simulated_peer;
+mod storage_budget;
 mod supervision;

@@ -81,7 +81,9 @@ impl From<ActionError> for Problem {
             ActionError::Refused(_) => StatusCode::CONFLICT,
             ActionError::Unable(_) => StatusCode::SERVICE_UNAVAILABLE,
             ActionError::Account { reason, .. } => match reason {
-                AccountCommandError::Change(ChangeError::Exists) => StatusCode::CONFLICT,
+                AccountCommandError::Change(ChangeError::Exists | ChangeError::OverBudget) => {
+                    StatusCode::CONFLICT
+                }
                 AccountCommandError::Change(ChangeError::Missing)
                 | AccountCommandError::NoAccount
                 | AccountCommandError::NoContact => StatusCode::NOT_FOUND,

@@ -12,6 +12,7 @@ use dashmap::DashSet;
 use hashbrown::DefaultHashBuilder;
 use jabiru_session_manager::guests::is_guest;
 use jabiru_store::DurableTables;
+use jabiru_store::budget::{Payer, Purpose};
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_store::schema::{BackupPolicy, Place};
@@ -115,7 +116,10 @@ impl ContactedAddresses {
         if is_guest(account.as_str()) {
             return;
         }
-        match self.try_store(&account, &other).await {
+        let payer = Payer::new(account.as_jid(), Purpose::Accounts);
+        match Payer::scope(Some(payer), self.try_store(&account, &other)).await {
+            // the budget has logged it, and this node's cache has the address
+            Err(ChangeError::OverBudget) => {}
             Ok(()) => debug!(%account, "the account has written to an address outside its roster"),
             Err(error) => {
                 warn!(%account, %error, "cannot store that an account has written to an address");
@@ -138,7 +142,9 @@ impl ContactedAddresses {
         // removed
         rows.retain(|(jid, _)| jid != other);
         let mut changes = vec![CONTACTED.put(account, other, &now)];
-        rows.sort_by_key(|(_, time)| *time);
+        // a guest of an earlier day has probably left, and its address is never used again
+        let may_return = |jid: &BareJid, time: u64| !is_guest(jid.as_str()) || time + 86_400 > now;
+        rows.sort_by_key(|(jid, time)| (may_return(jid, *time), *time));
         let surplus = (rows.len() + 1).saturating_sub(ADDRESSES_PER_ACCOUNT_MAX);
         changes.extend(rows.iter().take(surplus).map(|(jid, _)| CONTACTED.remove(account, jid)));
         self.durable.change(changes).await.map(drop)

@@ -43,6 +43,7 @@ use jabiru_router::extension::{Modules, Preapprovals};
 use jabiru_session_manager::accounts::AccountStore;
 use jabiru_session_manager::per_domain::{DomainSet, PerDomain};
 use jabiru_store::DurableTables;
+use jabiru_store::budget::Need;
 use jabiru_store::change::{ChangeError, Precondition};
 use jabiru_store::engine::StoreError;
 use jabiru_store::schema::{IndexTerms, Place, TableSchema};
@@ -80,6 +81,7 @@ pub(crate) const FEATURE: Feature = Feature {
 
 /// The invitations by their ids. Each grants something to the accounts that it names.
 const INVITATIONS: GlobalTable<str, Bytes> = GlobalTable::global(32, "invitations")
+    .with_need(Need::Optional)
     .stored_at(Place::settings("invitations"))
     .indexed(|row| {
         IndexTerms::labels(Invitation::decode(row.value).iter().flat_map(Invitation::accounts))

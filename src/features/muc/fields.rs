@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use jabiru_cluster::hash::stable_hash;
+use jabiru_store::budget::Need;
 use jabiru_store::fields::FieldValues;
 use jabiru_store::schema::{IndexTerms, IndexedRow};
 use jabiru_store::table::OwnerTable;
@@ -17,6 +18,7 @@ use crate::muc::settings::RoomSettings;
 /// The persistent rooms ([`StoredRoom`]) and the records of closed ones, with the times of their
 /// fields.
 pub const ROOMS: OwnerTable<(), Bytes> = OwnerTable::of_names(13, "rooms")
+    .with_need(Need::Optional)
     .merged_by_fields(split, join)
     .with_details(details)
     .with_account_entries(AFFILIATIONS)

@@ -3,6 +3,7 @@
 //!
 //! A room has no rows in the other tables of `ROOM_TABLES` unless it has one in [`DETAILS`].
 
+use jabiru_store::budget::Need;
 use jabiru_store::schema::{BackupPolicy, TableSchema, key_names_account};
 use jabiru_store::table::{OwnerTable, PostcardValue};
 use jabiru_xmpp::jid::BareJid;
@@ -12,27 +13,34 @@ use crate::muc::room_parts::AffiliationEntry;
 
 /// Members of a large room, by account. An entry in the room's own row takes precedence.
 pub const MEMBERS: OwnerTable<BareJid, AffiliationEntry> =
-    OwnerTable::of_names(150, "members of rooms").granting(key_names_account);
+    OwnerTable::of_names(150, "members of rooms")
+        .with_need(Need::Optional)
+        .granting(key_names_account);
 
 /// The accounts that have registered with a room (XEP-0045 §7.10).
 pub const REGISTRATIONS: OwnerTable<BareJid, Registration> =
-    OwnerTable::of_names(151, "registrations with rooms").granting(key_names_account);
+    OwnerTable::of_names(151, "registrations with rooms")
+        .with_need(Need::Optional)
+        .granting(key_names_account);
 
 /// Finds the nicknames of [`MEMBERS`] and [`REGISTRATIONS`] by a hash. An entry may be outdated.
-pub const NICKS: OwnerTable<[u8], NickHolder> = OwnerTable::of_names(152, "nicknames in rooms");
+pub const NICKS: OwnerTable<[u8], NickHolder> =
+    OwnerTable::of_names(152, "nicknames in rooms").with_need(Need::Optional);
 
 /// The options of a room, and the numbers of its rows ([`Counted`]), by name.
 pub const DETAILS: OwnerTable<str, Detail> = OwnerTable::of_names(153, "details of rooms");
 
 /// The hats of a room (XEP-0317), by URI.
-pub const HATS: OwnerTable<str, Hat> = OwnerTable::of_names(154, "hats of rooms");
+pub const HATS: OwnerTable<str, Hat> =
+    OwnerTable::of_names(154, "hats of rooms").with_need(Need::Optional);
 
 /// For each account of this server, the persistent rooms with which it may have an affiliation.
-pub const ACCOUNT_ROOMS: OwnerTable<BareJid, ()> = OwnerTable::of_names(155, "rooms of accounts");
+pub const ACCOUNT_ROOMS: OwnerTable<BareJid, ()> =
+    OwnerTable::of_names(155, "rooms of accounts").with_need(Need::Optional);
 
 /// The hats that an account wears in a room.
 pub const WORN_HATS: OwnerTable<BareJid, WornHats> =
-    OwnerTable::of_names(156, "worn hats").granting(key_names_account);
+    OwnerTable::of_names(156, "worn hats").with_need(Need::Optional).granting(key_names_account);
 
 /// The accounts that were last removed as owners of a room.
 pub const FORMER_OWNERS: OwnerTable<BareJid, FormerOwner> =
@@ -40,7 +48,7 @@ pub const FORMER_OWNERS: OwnerTable<BareJid, FormerOwner> =
 
 /// The rooms on other servers with which an account has registered.
 pub const REMOTE_ROOMS: OwnerTable<BareJid, ()> =
-    OwnerTable::of_accounts(81, "registrations with remote rooms");
+    OwnerTable::of_accounts(81, "registrations with remote rooms").with_need(Need::Optional);
 
 /// The hash of a room's row when its affiliations were last entered in [`ACCOUNT_ROOMS`].
 pub const INDEXED: OwnerTable<(), u64> =

@@ -141,7 +141,7 @@ impl Pep {
             verdicts.find(|verdict| *verdict != HookVerdict::Pass).unwrap_or(HookVerdict::Pass)
         };
         context.check_newcomers(&filter, &request).await?;
-        let mut outcome = context.run(request).await?;
+        let mut outcome = context.run_paid(request).await?;
         context.withhold_blocked(&filter, &mut outcome.messages);
         // who gets an event without its payload reads the item at once, on any cluster node
         let is_fetched = outcome.event.is_some()

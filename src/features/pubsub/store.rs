@@ -9,6 +9,7 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use jabiru_store::DurableTables;
+use jabiru_store::budget::Need;
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
 use jabiru_store::owner_rows::OwnerRows;
@@ -37,24 +38,39 @@ pub(crate) struct Tables {
 
 pub(crate) const OF_ACCOUNTS: Tables = Tables {
     nodes: OwnerTable::of_accounts(11, "PEP nodes")
+        .with_need(Need::Optional)
         .stored_at(Place::shared(11, b"n\0"))
         .indexed(node_terms),
-    items: OwnerTable::of_accounts(21, "PEP items").stored_at(Place::shared(11, b"i\0")),
+    items: OwnerTable::of_accounts(21, "PEP items")
+        .with_need(Need::Optional)
+        .stored_at(Place::shared(11, b"i\0")),
     subscribers: OwnerTable::of_accounts(22, "PEP subscribers")
+        .with_need(Need::Optional)
         .stored_at(Place::shared(11, b"s\0"))
         .granting(names_subscriber),
-    affiliations: OwnerTable::of_accounts(87, "PEP affiliations").granting(names_affiliate),
-    pending: OwnerTable::of_accounts(88, "pending PEP subscribers").granting(names_subscriber),
+    affiliations: OwnerTable::of_accounts(87, "PEP affiliations")
+        .with_need(Need::Optional)
+        .granting(names_affiliate),
+    pending: OwnerTable::of_accounts(88, "pending PEP subscribers")
+        .with_need(Need::Optional)
+        .granting(names_subscriber),
 };
 
 pub(crate) const OF_SERVICES: Tables = Tables {
     nodes: OwnerTable::of_names(158, "pubsub nodes")
+        .with_need(Need::Optional)
         .merged_by_fields(NodeOptions::split, NodeOptions::join)
         .indexed(node_terms),
-    items: OwnerTable::of_names(159, "pubsub items"),
-    subscribers: OwnerTable::of_names(160, "pubsub subscribers").granting(names_subscriber),
-    affiliations: OwnerTable::of_names(161, "pubsub affiliations").granting(names_affiliate),
-    pending: OwnerTable::of_names(162, "pending pubsub subscribers").granting(names_subscriber),
+    items: OwnerTable::of_names(159, "pubsub items").with_need(Need::Optional),
+    subscribers: OwnerTable::of_names(160, "pubsub subscribers")
+        .with_need(Need::Optional)
+        .granting(names_subscriber),
+    affiliations: OwnerTable::of_names(161, "pubsub affiliations")
+        .with_need(Need::Optional)
+        .granting(names_affiliate),
+    pending: OwnerTable::of_names(162, "pending pubsub subscribers")
+        .with_need(Need::Optional)
+        .granting(names_subscriber),
 };
 
 /// The label of a node whose items expire.

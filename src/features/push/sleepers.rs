@@ -13,6 +13,7 @@ use jabiru_cluster::node::NodeId;
 use jabiru_router::extension::{Modules, RouterHandle, StreamEnd};
 use jabiru_session_manager::session::{CONTINUED, DISCONNECTED};
 use jabiru_store::DurableTables;
+use jabiru_store::budget::{Payer, Purpose};
 use jabiru_store::change::DurableChange;
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, warn};
@@ -58,6 +59,7 @@ fn in_queue(
     client: &FullJid,
     job: impl Future<Output = ()> + Send + 'static,
 ) {
+    let job = Payer::scope(Some(Payer::new(client.as_jid(), Purpose::Accounts)), job);
     router.run_in_account_queue(&format!("sleep {client}"), Box::pin(job));
 }
 

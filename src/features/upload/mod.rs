@@ -43,6 +43,7 @@ use jabiru_cluster::handle::Cluster;
 use jabiru_session_manager::cluster_secret::ClusterSecret;
 use jabiru_session_manager::per_domain::PerDomain;
 use jabiru_store::DurableTables;
+use jabiru_store::budget::{Payer, Purpose};
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
 use jabiru_store::schema::TableSchema;
@@ -50,6 +51,7 @@ use jabiru_util::account_queues::AccountQueues;
 use jabiru_util::units::Size;
 use jabiru_util::unix_time::now_seconds;
 use jabiru_util::warn;
+use jabiru_xmpp::jid::Jid;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::spawn_blocking;
@@ -331,7 +333,13 @@ impl Uploads {
         let token = slot::seal(&secret, stamp, *size, media_type, rand::random());
         if let Some(slot) = slot::open(&secret, &token) {
             // without this row, the file would not count, and would outlive its account
-            self.account_files.add(account, slot.file, *size).await?;
+            let added = self.account_files.add(account, slot.file, *size);
+            let payer = Jid::parse(account).ok().map(|jid| Payer::new(&jid, Purpose::Accounts));
+            match Payer::scope(payer, added).await {
+                // clients are told of a quota, and to ask again in an hour
+                Err(ChangeError::OverBudget) => return Ok(Err(now + 3_600)),
+                added => added?,
+            }
         }
         Ok(Ok(token))
     }

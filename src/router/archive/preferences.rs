@@ -1,6 +1,7 @@
 //! The archiving preferences of an account (XEP-0441), or the choice of a room's owner. Imports and
 //! exports need them also in a build without archives.
 
+use jabiru_store::budget::Need;
 use jabiru_store::schema::BackupPolicy;
 use jabiru_store::table::{OwnerTable, PostcardValue};
 use jabiru_xml::element::Element;
@@ -15,7 +16,9 @@ pub const BACKUP: BackupPolicy = BackupPolicy::RestoredAfterLoss("archive entrie
 
 /// The preferences of accounts and rooms that have chosen any.
 pub const PREFERENCES: OwnerTable<(), ArchivePreferences> =
-    OwnerTable::of_accounts(12, "archive preferences").with_backup(BACKUP);
+    OwnerTable::of_accounts(12, "archive preferences")
+        .with_need(Need::Optional)
+        .with_backup(BACKUP);
 
 /// The preferences of one account. New fields are only added at the end, because the stored form
 /// has no field names.

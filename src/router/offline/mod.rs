@@ -2,6 +2,7 @@
 //! that a client has not acknowledged, and `fetch` brings them to a session. The rows are in
 //! `session_manager/offline`.
 
+mod admission;
 mod copies;
 mod fetch;
 mod postponed;

@@ -150,6 +150,10 @@ impl OfflineMessages {
             }
             Err(error) => return self.postpone(account, unstored, error.into()),
         }
+        let charges = self.admit(account, &mut unstored).await;
+        if unstored.is_empty() {
+            return;
+        }
         let now = SystemTime::now();
         let mut quotas = SenderQuotas::of(account);
         let offline_message = |(stanza, context): &(Stanza, RouteContext)| OfflineMessage {
@@ -161,6 +165,7 @@ impl OfflineMessages {
         };
         let offline_messages: Vec<OfflineMessage> = unstored.iter().map(offline_message).collect();
         let stored = self.modules.offline.store(account, &offline_messages, None).await;
+        self.refund_unstored(charges, &stored.times);
         let failed = unstored.split_off(stored.count.min(unstored.len()));
         let (mut refused, mut position) = (UnstoredMessages::new(), 0);
         refused.extend(unstored.extract_if(.., |_| {

@@ -14,6 +14,7 @@ use jabiru_sasl::credentials::Credentials;
 use jabiru_sasl::failure::SaslFailure;
 use jabiru_sasl::hash::HashFunction;
 use jabiru_sasl::token::{FastTokenLogin, TokenMechanism, TokenProof};
+use jabiru_store::budget::{Payer, Purpose};
 use jabiru_store::change::{ChangeConfirmation, ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
 use jabiru_store::schema::{BackupPolicy, Place};
@@ -340,6 +341,7 @@ impl AccountStore {
             within_login_time(self.durable.change(changes)).await?;
             Ok::<_, ChangeError>(token.to_issued())
         };
+        let issue = Payer::scope(Some(Payer::new(account.as_jid(), Purpose::Accounts)), issue);
         issue.await.inspect_err(|error| info!(%account, %error, "cannot issue a login token")).ok()
     }
 

@@ -202,7 +202,7 @@ impl Database {
         }
     }
 
-    async fn read_patiently(
+    pub(super) async fn read_patiently(
         &self,
         owner: &[u8],
         extent: Extent,

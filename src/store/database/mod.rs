@@ -36,6 +36,7 @@ mod record_table;
 mod records;
 mod refusals;
 mod seam;
+mod sizes;
 mod spool;
 mod updates;
 #[cfg(test)]

@@ -132,6 +132,7 @@ impl Record {
                 change.done = Some(Acknowledged { at: now, confirmation: *confirmation, rows });
             }
             Err(ChangeError::Conflict) => panic!("conflict, but no change is based on a read row"),
+            Err(ChangeError::OverBudget) => panic!("over a budget, but no change has a payer"),
             Err(error @ (ChangeError::Exists | ChangeError::Missing)) => {
                 // whether this row, or its absence, explains the error
                 let is_reason = |row: Option<&DurableRow>| match error {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use jabiru_store::budget::Payer;
 use jabiru_store::change::{CHANGE_BYTES_MAX, ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
 use jabiru_store::owner_rows::OwnerRows;
@@ -176,6 +177,7 @@ impl MucService {
         }
         let (modules, room) = (Arc::clone(&self.modules), name.clone());
         let (done, is_done) = oneshot::channel::<()>();
+        let payer = Payer::current();
         spawn(async move {
             let indexed = async {
                 account_rooms::index(&modules, &room, added, true).await?;
@@ -183,7 +185,7 @@ impl MucService {
                 removed.retain(|account| matches!(rows.get(&MEMBERS, account), Ok(None)));
                 account_rooms::index(&modules, &room, removed, false).await
             };
-            if let Err(error) = indexed.await {
+            if let Err(error) = Payer::follow_up(payer, indexed).await {
                 debug!(%error, %room, "cannot index the accounts of a room");
             }
             drop(done);

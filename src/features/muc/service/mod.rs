@@ -54,6 +54,7 @@ use jabiru_session_manager::dedup::DedupId;
 use jabiru_session_manager::delivery_token::DeliveryToken;
 use jabiru_session_manager::guests::is_guest;
 use jabiru_session_manager::session::{BoundSession, SessionRef};
+use jabiru_store::budget::{Cost, Need, Payer, Purpose};
 use jabiru_util::account_queues::AccountQueueFull;
 use jabiru_util::flow_order::{FlowGuard, FlowOrder};
 use jabiru_util::log_rate_limiter::LogRateLimiter;
@@ -68,6 +69,7 @@ use tokio::sync::oneshot;
 
 use crate::muc::actions;
 use crate::muc::config::Config;
+use crate::muc::fields::ROOMS;
 use crate::muc::handler::{Origin, RoomContext, RoomInput};
 use crate::muc::metrics;
 use crate::muc::requests::ROOM_REQUEST;
@@ -403,14 +405,17 @@ impl MucService {
         }
         let opened = self.open_room(name).await;
         let input = self.without_ended_session(input);
+        let payer = input.stanza.from.as_ref().map(|from| Payer::new(from, Purpose::Rooms));
         let step = match opened {
-            Ok(()) => self.compute_step(name, &input, Origin::User).await,
+            Ok(()) => {
+                Payer::scope(payer.clone(), self.compute_step(name, &input, Origin::User)).await
+            }
             Err(LoadFailed) => Err(unavailable()),
         };
         match step {
             Ok(step) => {
                 let query = step.archive_access.map(|visibility| (input.stanza, visibility));
-                self.conclude_step(name, step, context.token, query).await;
+                Payer::follow_up(payer, self.conclude_step(name, step, context.token, query)).await;
             }
             Err(error) => {
                 self.refuse(&input.stanza, error);
@@ -443,6 +448,11 @@ impl MucService {
             let is_closed = self.read_room(name, |state| state.closed.is_some()) == Some(true);
             // the rows of a room that is only out of reach must stay
             if creation_error.is_none() && (is_admin || !is_closed) {
+                // even a temporary room leaves rows when it ends
+                if let Some(payer) = Payer::current() {
+                    let cost = Cost::new(Need::Optional).with_row(&ROOMS, name.as_str(), (0, 0));
+                    Box::pin(self.modules.durable.check_budget(&payer, &cost)).await?;
+                }
                 self.clear_for_creation(name).await?;
             }
         }

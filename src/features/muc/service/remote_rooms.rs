@@ -4,6 +4,7 @@
 
 use jabiru_cluster::protocol::Protocol;
 use jabiru_session_manager::session::DISCONNECTED;
+use jabiru_store::budget::{Payer, Purpose};
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_util::debug;
@@ -62,7 +63,8 @@ impl MucService {
             }
             _ => return Ok(()),
         };
-        self.modules.durable.change([change]).await.map(drop)
+        let payer = Payer::new(account.as_jid(), Purpose::Rooms);
+        Payer::scope(Some(payer), self.modules.durable.change([change])).await.map(drop)
     }
 
     /// Handles a message of the type `groupchat` to a bare address. Returns `false` if the account

@@ -4,6 +4,7 @@
 //! The caller sends the answer, the messages and the events of the [`Outcome`].
 
 mod affiliations;
+mod copies;
 mod discovery;
 mod items;
 mod settings;

@@ -11,6 +11,7 @@ use jabiru_cluster::services::{Codec, Reply, Service};
 use jabiru_router::Router;
 use jabiru_router::extension::Modules;
 use jabiru_router::route_context::RouteContext;
+use jabiru_store::budget::Payer;
 use jabiru_util::unix_time::micros;
 use jabiru_util::{debug, warn};
 use jabiru_xml::element::Element;
@@ -319,7 +320,10 @@ async fn carry_out(
             let filter = |stanza: &Stanza| router.local_router.filter_arriving(stanza);
             cx.check_newcomers(&filter, &request).await?;
             let (mut outcome, audience) = match call.purpose {
-                Purpose::User => create_and_change(router, &mut cx, owner, request).await?,
+                Purpose::User => {
+                    let payer = Some(ledger::payer(&cx)?);
+                    Payer::scope(payer, create_and_change(router, &mut cx, owner, request)).await?
+                }
                 _ => change(router, &mut cx, owner, request).await?,
             };
             cx.withhold_blocked(&filter, &mut outcome.messages);
@@ -432,7 +436,7 @@ async fn change(
     let links = stream::iter(gains)
         .map(|(user, by)| async move { ledger::link(modules, &user, owner, by).await });
     let result = match links.buffer_unordered(PARALLEL_LINKS_MAX).try_collect::<()>().await {
-        Ok(()) => cx.run(request).await,
+        Ok(()) => cx.run_paid(request).await,
         Err(error) => Err(error),
     };
 
@@ -471,7 +475,7 @@ async fn change(
         let _ = router.account_queues.push(owner.name(), job);
         Ok(())
     };
-    if let Err(error) = tidied.await {
+    if let Err(error) = Payer::follow_up(Payer::current(), tidied).await {
         warn!(?error, node = owner.name(), "cannot update the lists that name a pubsub node");
     }
     let outcome = result?;

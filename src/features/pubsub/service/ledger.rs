@@ -10,6 +10,7 @@ use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::Router;
 use jabiru_router::extension::Modules;
 use jabiru_session_manager::access_model::AccessModel;
+use jabiru_store::budget::{Cost, Need, Payer, Purpose};
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
 use jabiru_store::table::{OwnerTable, PostcardValue};
@@ -19,6 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::pubsub::affiliation::Affiliation;
 use crate::pubsub::errors::pubsub_error;
+use crate::pubsub::node::NodeContext;
 use crate::pubsub::options::NodeOptions;
 use crate::pubsub::service::Pubsub;
 use crate::pubsub::store::RowOwner;
@@ -28,7 +30,8 @@ pub(in crate::pubsub) const DIRECTORY: OwnerTable<str, ()> =
     OwnerTable::of_names(163, "open pubsub nodes");
 /// For each user, the nodes in which it may have an affiliation or a subscription, by
 /// [`RowOwner::name`].
-pub(crate) const LINKS: OwnerTable<str, Link> = OwnerTable::of_names(164, "pubsub nodes of users");
+pub(crate) const LINKS: OwnerTable<str, Link> =
+    OwnerTable::of_names(164, "pubsub nodes of users").with_need(Need::Optional);
 /// For each payer, the bytes that are reserved for each of its nodes, by [`RowOwner::name`].
 pub(in crate::pubsub) const USAGE: OwnerTable<str, u64> =
     OwnerTable::of_names(165, "storage of pubsub nodes");
@@ -115,6 +118,21 @@ async fn call(
     granted.ok_or(pubsub_error(StanzaCondition::ResourceConstraint, "max-nodes-exceeded"))
 }
 
+/// The actor of a request, as the payer of its rows. In the nodes that it has created, all else may
+/// take as much as the items may: subscriptions, affiliations, keys and tombstones.
+pub(super) fn payer(cx: &NodeContext<'_>) -> Result<Payer, StoreError> {
+    /// So that a small quota for items leaves room for the nodes themselves.
+    const FURTHER_BYTES_MIN: u64 = 512 << 10;
+    let origin = cx.store.node(cx.node)?.and_then(|options| options.origin);
+    if origin.is_some_and(|origin| origin.payer != cx.actor) {
+        return Ok(Payer::new(cx.actor.as_jid(), Purpose::OtherNodes));
+    }
+    let config = Pubsub::config_of(cx.modules, cx.store.address.as_str());
+    let items = config.account_bytes_max.bytes() as u64;
+    let share = items + items.max(FURTHER_BYTES_MIN);
+    Ok(Payer::new(cx.actor.as_jid(), Purpose::OwnNodes).with_share(share))
+}
+
 /// Counts a new node towards the limits of its payer.
 pub(super) async fn open(
     modules: &Modules,
@@ -122,6 +140,12 @@ pub(super) async fn open(
     node: &RowOwner,
 ) -> Result<(), StanzaError> {
     if payer != node.address() {
+        // another task writes this row
+        if let Some(actor) = Payer::current() {
+            let sizes = (node.name().len(), size_of::<u64>());
+            let cost = Cost::new(Need::Optional).with_row(&USAGE, payer.as_str(), sizes);
+            modules.durable.charge(&actor, &cost).await?;
+        }
         call(modules, payer, node, Some(0)).await?;
     }
     Ok(())

@@ -20,6 +20,7 @@ use jabiru_router::extension::Modules;
 use jabiru_session_manager::accounts::ACCOUNTS;
 use jabiru_session_manager::per_domain::PerDomain;
 use jabiru_store::DurableTables;
+use jabiru_store::budget::Need;
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
 use jabiru_store::log::driver::RetentionPolicy;
@@ -38,6 +39,7 @@ use crate::archive::store::record::{
 /// The deletion marks, with the values of [`mark_value`].
 pub(crate) const MARKS: OwnerTable<ArchiveId, Bytes> =
     OwnerTable::of_accounts(24, "deletion marks")
+        .with_need(Need::Required)
         .stored_at(Place::shared(12, &[0xff; 8]))
         .with_backup(BACKUP)
         .indexed(IndexTerms::written);
@@ -45,6 +47,7 @@ pub(crate) const MARKS: OwnerTable<ArchiveId, Bytes> =
 /// The marks below which the log has restored messages, so that it must keep the records there.
 pub(crate) const RESTORED_MARKS: OwnerTable<ArchiveId, ()> =
     OwnerTable::of_accounts(45, "marks with restored messages")
+        .with_need(Need::Required)
         .stored_at(Place::shared(12, b"\xff\xff\xff\xff\xff\xff\xff\xfe"))
         .with_backup(BACKUP);
 

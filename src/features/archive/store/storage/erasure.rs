@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use jabiru_cluster::protocol::Protocol;
 use jabiru_router::archive::id::ArchiveId;
+use jabiru_store::budget::Need;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_store::log::driver::RetentionPolicy;
@@ -31,8 +32,9 @@ use crate::archive::store::storage::recent_deletions::DeletionPass;
 
 /// The ranges of ids in which deleted messages are erased. A row has only a key: the last and the
 /// first id of a range. A range of one id is a retracted message.
-pub(crate) const ERASURES: OwnerTable<[u8], ()> =
-    OwnerTable::of_accounts(67, "erased messages").indexed(IndexTerms::written);
+pub(crate) const ERASURES: OwnerTable<[u8], ()> = OwnerTable::of_accounts(67, "erased messages")
+    .with_need(Need::Required)
+    .indexed(IndexTerms::written);
 
 /// How often deleted messages are erased. They are promised to be gone within an hour, which allows
 /// for failed attempts and for large files.

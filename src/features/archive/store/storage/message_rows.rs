@@ -19,6 +19,7 @@ use jabiru_cluster::hash::stable_hash;
 use jabiru_cluster::protocol::Capability;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_router::archive::preferences::BACKUP;
+use jabiru_store::budget::Need;
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
 use jabiru_store::log::record::{LogRecord, OwnedRecord, RecordId};
@@ -41,6 +42,7 @@ use crate::archive::store::storage::{ArchiveStorage, INCOMPLETE, storage_error};
 /// archives share its place: their keys begin with zeros, or with [`END_KEY`].
 pub(crate) const MESSAGE_ROWS: OwnerTable<ArchiveId, Bytes> =
     OwnerTable::of_accounts(23, "archived messages")
+        .with_need(Need::Required)
         .stored_at(Place::shared(12, b""))
         .with_backup(BACKUP)
         .indexed(|row| IndexTerms::label_if(ArchiveId::of_key(row.key).is_some(), UNMOVED));

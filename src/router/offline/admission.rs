@@ -1,0 +1,109 @@
+//! Decides which messages for an absent account reach the offline store: its recipient may have
+//! none, and its sender pays for it.
+
+use std::borrow::Cow;
+
+use jabiru_session_manager::delivery_token::Transit;
+use jabiru_session_manager::offline::with_offline_row;
+use jabiru_session_manager::server_events::{EventKind, ServerEvent};
+use jabiru_store::budget::{Cost, Need, Payer, Purpose};
+use jabiru_util::metrics;
+use jabiru_xmpp::error::StanzaCondition;
+use jabiru_xmpp::jid::BareJid;
+use jabiru_xmpp::stanza::Stanza;
+
+use super::OfflineMessages;
+use crate::archive::config::Config as ArchiveConfig;
+use crate::extension::WaitingPlace;
+use crate::route_context::RouteContext;
+use crate::storage_config::{Config, includes};
+
+/// Size up to which a sender at its budget can still leave a message. It is what archives take
+/// while a disk is low.
+const SHORT_BYTES_MAX: usize = 16 << 10;
+
+type Messages = Vec<(Stanza, RouteContext)>;
+
+/// For each message, what its sender was charged.
+pub(super) struct SenderCharges(Vec<Option<(Payer, Cost, Purpose)>>);
+
+impl OfflineMessages {
+    /// Ends the way of the messages in `messages` that are not to be stored, and charges the senders
+    /// of the others.
+    pub(super) async fn admit(&self, account: &BareJid, messages: &mut Messages) -> SenderCharges {
+        let config = self.modules.settings::<Config>(account.domain());
+        // a session that waits to be resumed gets its messages from the store
+        if includes(&config.without_offline_store, account.as_jid())
+            && self.modules.sessions.of(account.as_str()).is_empty()
+        {
+            self.pass_over(account, std::mem::take(messages));
+        }
+        let mut charges = Vec::with_capacity(messages.len());
+        for (stanza, context) in std::mem::take(messages) {
+            let mut charge = None;
+            if let Some(payer) = self.payer_of(&stanza) {
+                let texts = [&stanza.id, &stanza.lang].into_iter().flatten().map(|text| text.len());
+                let addresses = stanza.from.iter().chain(&stanza.to).map(|jid| jid.as_str().len());
+                let bytes = stanza.payload.len()
+                    + stanza.extra.len()
+                    + texts.chain(addresses).sum::<usize>();
+                let need = if bytes <= SHORT_BYTES_MAX { Need::Essential } else { Need::Optional };
+                let cost = with_offline_row(Cost::new(need), account.as_str(), bytes);
+                match self.modules.durable.charge(&payer, &cost).await {
+                    Ok(purpose) => charge = Some((payer, cost, purpose)),
+                    Err(error) => {
+                        metrics::add(metrics::OFFLINE_REFUSED, 1);
+                        self.router.return_to_sender(&stanza, context, error.into());
+                        continue;
+                    }
+                }
+            }
+            charges.push(charge);
+            messages.push((stanza, context));
+        }
+        SenderCharges(charges)
+    }
+
+    /// Takes back the charges for messages that were not stored. `times` are those of the result.
+    pub(super) fn refund_unstored(&self, charges: SenderCharges, times: &[u64]) {
+        for (index, charge) in charges.0.into_iter().enumerate() {
+            if let Some((payer, cost, purpose)) = charge
+                && times.get(index).is_none_or(|time| *time == 0)
+            {
+                self.modules.durable.refund(&payer, cost, purpose);
+            }
+        }
+    }
+
+    fn payer_of(&self, message: &Stanza) -> Option<Payer> {
+        let from = message.from.as_ref()?;
+        // the server writes from an account's bare address: events, which their publisher has paid
+        let is_of_server = from.resource().is_none() && self.modules.serves(from.domain());
+        let exempt = &self.modules.settings::<ArchiveConfig>(from.domain()).exempt;
+        (!is_of_server && !includes(exempt, from)).then(|| Payer::new(from, Purpose::Messages))
+    }
+
+    /// Handles messages for an account without an offline store. They have arrived if archives or
+    /// webhooks take messages; otherwise their senders are told (RFC 6121 §8.5.2.2.1).
+    fn pass_over(&self, account: &BareJid, messages: Messages) {
+        let events = &self.modules.accounts.events;
+        let kinds = [EventKind::MessageSent, EventKind::MessageOffline];
+        if !self.modules.settings::<ArchiveConfig>(account.domain()).enabled
+            && kinds.into_iter().all(|kind| events.listener_for(kind).is_none())
+        {
+            let error = StanzaCondition::ServiceUnavailable.into();
+            for (stanza, context) in messages {
+                self.router.return_to_sender(&stanza, context, error);
+            }
+            return;
+        }
+        self.router.hooks.report_waiting_messages(account, WaitingPlace::OfflineStore, || {
+            messages.iter().map(|(stanza, _)| Cow::Borrowed(stanza))
+        });
+        for (stanza, context) in messages {
+            let event = ServerEvent::MessageOffline(&stanza, context.dedup_id);
+            events.report(event, || Transit::delaying(&context.token));
+            context.token.stored();
+        }
+    }
+}

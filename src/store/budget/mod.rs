@@ -1,0 +1,88 @@
+//! One budget in bytes for each account, for all rows that its requests cause.
+//!
+//! A request runs in the [scope](Payer::scope) of its **payer**. `DurableTables::change` charges
+//! the payer with the growth of each change in that scope, whoever owns the rows, and refuses a
+//! change that does not fit. Changes outside a scope are those of operators and of the server.
+//!
+//! Charges are kept by **place**: the rows of one owner in one key space. Rows also go without their
+//! payer: a message is delivered, a tombstone expires. So a **recount** lowers each charge to what
+//! its place still holds. It reads the places of one payer, and nothing else.
+//!
+//! | file | |
+//! |---|---|
+//! | `rules` | what a change costs, and whether it fits |
+//! | `ledger` | the stored charges of a payer |
+//! | `charging` | the charges that a node has not passed on |
+//! | `settlement` | the payer's home node, which stores and recounts |
+
+mod charging;
+mod ledger;
+mod rules;
+mod settlement;
+
+use std::cell::Cell;
+
+use jabiru_util::metrics::Metric;
+use jabiru_xmpp::jid::Jid;
+
+pub(crate) use self::charging::Budgets;
+pub(crate) use self::ledger::RowPlace;
+pub use self::ledger::{Purpose, TABLES, Usage};
+pub use self::rules::{Cost, Need};
+pub(crate) use self::rules::{KEY_COPIES, ROW_BYTES};
+
+/// Counts refusals.
+pub const REFUSED: Metric = Metric {
+    name: "jabiru_storage_refused_total",
+    description: "Writes that were refused because the account that caused them is at its budget.",
+    reasons: &[],
+};
+
+tokio::task_local! {
+    static CURRENT: Scope;
+}
+
+/// The address that pays for the rows of a request.
+#[derive(Debug, Clone)]
+pub struct Payer {
+    /// Its resource does not matter.
+    address: Jid,
+    purpose: Purpose,
+    purpose_bytes_max: u64,
+}
+
+struct Scope {
+    payer: Option<Payer>,
+    /// Whether a change of this request has fitted into the budget.
+    has_begun: Cell<bool>,
+    need_min: Need,
+}
+
+impl Payer {
+    /// The account of `address`, or a user of another server.
+    pub fn new(address: &Jid, purpose: Purpose) -> Self {
+        Self { address: address.clone(), purpose, purpose_bytes_max: u64::MAX }
+    }
+
+    /// Limits what the payer has for this purpose, within its budget.
+    #[must_use]
+    pub fn with_share(self, purpose_bytes_max: u64) -> Self {
+        Self { purpose_bytes_max, ..self }
+    }
+
+    /// Runs `request` so that `payer` pays for its changes. A task that it spawns has no payer.
+    pub fn scope<F: Future>(payer: Option<Self>, request: F) -> impl Future<Output = F::Output> {
+        CURRENT
+            .scope(Scope { payer, has_begun: Cell::new(false), need_min: Need::Optional }, request)
+    }
+
+    /// Like [`Self::scope`], for work that completes a stored change, and so is never refused.
+    pub fn follow_up<F: Future>(payer: Option<Self>, work: F) -> impl Future<Output = F::Output> {
+        CURRENT.scope(Scope { payer, has_begun: Cell::new(false), need_min: Need::Required }, work)
+    }
+
+    /// The payer of the running request.
+    pub fn current() -> Option<Self> {
+        CURRENT.try_with(|scope| scope.payer.clone()).ok().flatten()
+    }
+}
