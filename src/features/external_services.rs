@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime};
 use jabiru_router::extension::{Answer, Extension, ExtensionInfo, IqAddressee, IqContext};
 use jabiru_sasl::hash::HashFunction;
 use jabiru_session_manager::cluster_secret::ClusterSecret;
+use jabiru_session_manager::guests::is_guest;
 use jabiru_util::units::SecretText;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::date::utc;
@@ -59,7 +60,7 @@ impl Extension for ExternalServices {
     }
 
     /// Answers only requests of local accounts, because TURN traffic costs this server's operator
-    /// money.
+    /// money. A guest gets the services that need no credentials.
     fn answer<'a>(
         &'a self,
         cx: &'a IqContext<'_>,
@@ -74,12 +75,12 @@ impl Extension for ExternalServices {
             let account = from.ok_or(StanzaCondition::Forbidden)?.bare_str();
             let secret = cx.modules.shared.get::<Arc<ClusterSecret>>();
             let secret = secret.ok_or(StanzaCondition::InternalServerError)?.secret();
-            let user = pseudonym(&*secret, account);
+            let user = (!is_guest(account)).then(|| pseudonym(&*secret, account));
             let query = request.elements().map_err(|_| StanzaCondition::BadRequest)?;
             let query = query.first().ok_or(StanzaCondition::BadRequest)?;
             let answer = match (request.kind, &*child.name) {
                 (Kind::Iq(IqType::Get), "services") => {
-                    self.matching_services("services", query, &user, cx.now)
+                    self.matching_services("services", query, user.as_deref(), cx.now)
                 }
                 (Kind::Iq(IqType::Get), "credentials") => {
                     let service = query.find("service", EXTERNAL_SERVICES);
@@ -87,7 +88,7 @@ impl Extension for ExternalServices {
                     if service.attribute("host").is_none() || service.attribute("type").is_none() {
                         return Err(StanzaCondition::BadRequest.into());
                     }
-                    self.matching_services("credentials", service, &user, cx.now)
+                    self.matching_services("credentials", service, user.as_deref(), cx.now)
                 }
                 _ => return Err(StanzaCondition::BadRequest.into()),
             };
@@ -108,19 +109,20 @@ impl ExternalServices {
         &self,
         name: &str,
         query: &Element,
-        user: &str,
+        user: Option<&str>,
         now: SystemTime,
     ) -> Element {
         let matches = |service: &&ExternalService| {
             let is = |name, value: &str| query.attribute(name).is_none_or(|wanted| wanted == value);
             let port = service.announced_port().map(|port| port.to_string());
-            is("type", &service.kind)
+            (user.is_some() || service.secret.is_none())
+                && is("type", &service.kind)
                 && is("host", &service.host)
                 && port.is_none_or(|port| is("port", &port))
         };
         let services = self.services.iter().filter(matches);
         services.fold(Element::new(name, EXTERNAL_SERVICES), |answer, service| {
-            answer.child(service_element(service, user, now))
+            answer.child(service_element(service, user.unwrap_or_default(), now))
         })
     }
 }
@@ -175,8 +177,9 @@ mod tests {
     fn check(query: &str, expected: &str) {
         let query = Element::parse(query.as_bytes(), EXTERNAL_SERVICES).expect("an element");
         let now = UNIX_EPOCH + Duration::from_secs(1_600_000_000);
-        let answer =
-            services().matching_services("services", &query, "u", now).to_bytes(EXTERNAL_SERVICES);
+        let answer = services()
+            .matching_services("services", &query, Some("u"), now)
+            .to_bytes(EXTERNAL_SERVICES);
         assert_eq!(String::from_utf8_lossy(&answer), expected);
     }
 

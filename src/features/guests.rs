@@ -17,19 +17,35 @@ use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{IqType, Kind};
 use jabiru_xmpp::namespaces::{
-    BLOCKING, CARBONS, DISCO_INFO, DISCO_ITEMS, MAM, MUC_USER, PING, PRIVATE, PUBSUB, ROSTER, TIME,
-    VCARD, VERSION,
+    BLOCKING, CARBONS, DISCO_INFO, DISCO_ITEMS, EXTERNAL_SERVICES, MAM, MUC_ADMIN, MUC_USER, PING,
+    PRIVATE, PUBSUB, ROSTER, SESSION, TIME, VCARD, VCARD4, VERSION,
 };
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// What a guest may ask of the server, an account, a room or a service with an IQ `get`.
-const QUERIES: [&str; 11] =
-    [DISCO_INFO, DISCO_ITEMS, PING, TIME, VERSION, ROSTER, VCARD, PUBSUB, BLOCKING, PRIVATE, MAM];
+use crate::abuse::AbuseFilter;
 
-/// The same for an IQ `set`. Neither stores anything for a guest.
-const COMMANDS: [&str; 2] = [CARBONS, MAM];
+/// What a guest may ask of the server, an account, a room or a service with an IQ `get`.
+const QUERIES: [&str; 14] = [
+    DISCO_INFO,
+    DISCO_ITEMS,
+    PING,
+    TIME,
+    VERSION,
+    ROSTER,
+    VCARD,
+    PUBSUB,
+    BLOCKING,
+    PRIVATE,
+    MAM,
+    VCARD4,
+    MUC_ADMIN,
+    EXTERNAL_SERVICES,
+];
+
+/// The same for an IQ `set`. None stores anything for a guest.
+const COMMANDS: [&str; 3] = [CARBONS, MAM, SESSION];
 
 /// For how long a guest may send without a pause: enough for what a web client asks at its start.
 const BURST: Span = Span::seconds(20);
@@ -157,7 +173,7 @@ impl Guests {
         if stanza.to.iter().chain(&invited(stanza)).any(|to| !belongs_to(modules, to, domain)) {
             return refusal(StanzaCondition::NotAllowed, "a guest cannot write to other domains");
         }
-        match is_allowed(stanza) {
+        match is_allowed(modules, stanza) {
             true => None,
             false => refusal(StanzaCondition::NotAllowed, "this needs an account"),
         }
@@ -178,7 +194,12 @@ fn invited(stanza: &Stanza) -> Vec<Jid> {
     requests.filter_map(|request| Jid::parse(request.attribute("to")?).ok()).collect()
 }
 
-fn is_allowed(stanza: &Stanza) -> bool {
+fn is_allowed(modules: &Modules, stanza: &Stanza) -> bool {
+    // a component decides for itself what it does for guests
+    let components = &AbuseFilter::of(modules).local.components;
+    if stanza.kind.is_request() && stanza.to.iter().any(|to| components.contains(to.domain())) {
+        return true;
+    }
     // clients answer requests to a full JID, such as those that set up a call
     let is_for_client =
         stanza.to.as_ref().is_some_and(|to| to.local().and(to.resource()).is_some());

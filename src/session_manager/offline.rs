@@ -571,7 +571,13 @@ impl<'a> SenderQuotas<'a> {
                 contact.item.is_some() || contact.is_subscriber() || contact.is_subscribed_to()
             })
         };
-        let quota_owner = QuotaOwner::of(sender, is_contact);
+        let quota_owner = match QuotaOwner::of(sender, is_contact) {
+            // guests write only within their domain; another server can use any name
+            QuotaOwner::Guest(_) if sender.domain() != self.account.domain() => {
+                QuotaOwner::Strangers(sender.domain().into())
+            }
+            owner => owner,
+        };
         self.cache.insert(sender.bare_str().into(), quota_owner.clone());
         quota_owner
     }

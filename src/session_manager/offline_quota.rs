@@ -6,7 +6,7 @@
 //! A sender may use only a share of the space that other senders leave free, so there is always
 //! space for another sender. A "stranger" is a sender who is not a contact of the account. All
 //! strangers from one domain count as one sender, because one person can easily register many
-//! accounts. All strangers together may use half of the account's space.
+//! accounts. All strangers together may use half of the account's space, and all guests a quarter.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -16,6 +16,7 @@ use jabiru_store::engine::StoreError;
 use jabiru_xmpp::jid::{BareJid, Jid};
 
 use crate::config::Config;
+use crate::guests::is_guest;
 
 /// How long the count of an account's stored messages is cached. This is an unmeasured default,
 /// chosen to be longer than most bursts of messages.
@@ -36,15 +37,18 @@ pub enum QuotaOwner {
     Contact(Box<str>),
     /// All senders from this domain that are not contacts of the account.
     Strangers(Box<str>),
+    /// A guest, by bare JID.
+    Guest(Box<str>),
 }
 
 impl QuotaOwner {
     /// Returns whose quota a message from `sender` counts against. If `sender` is a contact of the
-    /// recipient (`is_contact`), the result is that contact. Otherwise the result stands for all
-    /// strangers from the sender's domain.
+    /// recipient (`is_contact`), the result is that contact. Otherwise it is a guest, or stands for
+    /// all strangers from the sender's domain.
     pub fn of(sender: &Jid, is_contact: bool) -> Self {
         match is_contact {
             true => Self::Contact(sender.bare_str().into()),
+            false if is_guest(sender.as_str()) => Self::Guest(sender.bare_str().into()),
             false => Self::Strangers(sender.domain().into()),
         }
     }
@@ -73,6 +77,10 @@ impl Amount {
         Self { messages: messages.saturating_mul(count), bytes: bytes.saturating_mul(count) }
     }
 
+    fn halved(self) -> Self {
+        Self { messages: self.messages.div_ceil(2), bytes: self.bytes / 2 }
+    }
+
     fn fits(self, limit: Self) -> bool {
         self.messages <= limit.messages && self.bytes <= limit.bytes
     }
@@ -83,6 +91,7 @@ impl Amount {
 pub struct OfflineUsage {
     total: Amount,
     strangers: Amount,
+    guests: Amount,
     by_owner: HashMap<QuotaOwner, Amount>,
     /// The timestamp of the newest stored message, in microseconds since 1970.
     pub latest: u64,
@@ -99,7 +108,15 @@ pub struct OfflineUsage {
 impl Default for OfflineUsage {
     fn default() -> Self {
         let (total, strangers, by_owner) = (Amount::default(), Amount::default(), HashMap::new());
-        Self { total, strangers, by_owner, latest: 0, latest_assigned: 0, counted: Instant::now() }
+        Self {
+            total,
+            strangers,
+            guests: Amount::default(),
+            by_owner,
+            latest: 0,
+            latest_assigned: 0,
+            counted: Instant::now(),
+        }
     }
 }
 
@@ -107,8 +124,10 @@ impl OfflineUsage {
     /// Counts a stored message. `time` is the message's timestamp.
     pub fn add(&mut self, owner: QuotaOwner, bytes: usize, time: u64) {
         self.total = self.total.with_message(bytes);
-        if matches!(owner, QuotaOwner::Strangers(_)) {
-            self.strangers = self.strangers.with_message(bytes);
+        match owner {
+            QuotaOwner::Strangers(_) => self.strangers = self.strangers.with_message(bytes),
+            QuotaOwner::Guest(_) => self.guests = self.guests.with_message(bytes),
+            QuotaOwner::Contact(_) => {}
         }
         let usage = self.by_owner.entry(owner).or_default();
         *usage = usage.with_message(bytes);
@@ -191,14 +210,19 @@ impl OfflineQuotas {
     /// of one contact, or that of all strangers from one domain.
     pub fn fits(&self, usage: &OfflineUsage, owner: &QuotaOwner, bytes: usize) -> bool {
         let own = usage.by_owner.get(owner).copied().unwrap_or_default();
-        let half =
-            Amount { messages: self.limit.messages.div_ceil(2), bytes: self.limit.bytes / 2 };
+        let half = self.limit.halved();
         let free = self.limit.minus(usage.total);
         usage.total.with_message(bytes).fits(self.limit)
             && match owner {
                 QuotaOwner::Contact(_) => own.fits(free.multiplied(CONTACT_SHARE)),
                 QuotaOwner::Strangers(_) => {
                     own.fits(free) && usage.strangers.with_message(bytes).fits(half)
+                }
+                QuotaOwner::Guest(_) => {
+                    let share = half.halved();
+                    own.fits(share.minus(usage.guests))
+                        && usage.guests.fits(free)
+                        && usage.guests.with_message(bytes).fits(share)
                 }
             }
     }

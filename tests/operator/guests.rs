@@ -11,7 +11,7 @@ use crate::support::{Node, Nodes, deadline, free_port, wait_for};
 const AUTH: &str = "<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl' mechanism='ANONYMOUS'/>";
 
 /// Logs in as a guest. Returns the client, and the answer to its request to bind.
-fn guest(node: &Node) -> (Raw, String) {
+pub fn guest(node: &Node) -> (Raw, String) {
     let mut client = Raw::direct(node);
     client.send(HEADER.as_bytes());
     assert!(client.read_until("</stream:features>").contains("ANONYMOUS"));

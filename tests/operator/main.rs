@@ -21,6 +21,7 @@ mod ejabberdctl;
 mod external_accounts;
 mod failed_logins;
 mod fuzzing;
+mod guest_limits;
 mod guests;
 mod help_desk;
 mod http_api;

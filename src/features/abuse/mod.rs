@@ -34,6 +34,7 @@ use jabiru_router::domains::Administrators;
 use jabiru_router::extension::Modules;
 use jabiru_session_manager::contact::Contact;
 use jabiru_session_manager::contacts::ContactStore;
+use jabiru_session_manager::guests::is_guest;
 use jabiru_session_manager::per_domain::{DomainSet, PerDomain};
 use jabiru_session_manager::session::SessionNumber;
 use jabiru_session_manager::sessions::SessionRegistry;
@@ -364,7 +365,13 @@ impl AbuseFilter {
         let sender = self.by_domain.get(from.domain());
         let recipient = if is_recipient_local { self.by_domain.get(to.domain()) } else { sender };
         let limits_local_accounts = sender.limits_own_accounts() || recipient.limits_own_accounts();
-        if is_recipient_local && !limits_local_accounts {
+        // guests are strangers, until an account answers them
+        let concerns_guest = || {
+            is_guest(from.as_str())
+                || is_guest(to.as_str())
+                    && (sender.config.forbids_content() || sender.config.messages_max > 0)
+        };
+        if is_recipient_local && !limits_local_accounts && !concerns_guest() {
             return AbuseVerdict::Pass;
         }
         let (is_message, is_limited) = match stanza.kind {
@@ -477,15 +484,16 @@ impl AbuseFilter {
 
     /// The limits for what `from` sends to `to` as a stranger; `None` if there are none.
     ///
-    /// A sender on another server has those of the recipient's domain. An account of this server
+    /// A guest and a sender on another server have those of the recipient's domain. An account
     /// has those of its own domain and of the recipient's, as far as each has `own_accounts`.
     fn limits_between(&self, from: &Jid, to: &Jid) -> Option<Config> {
         let is_local_sender = self.local.domains.contains(from.domain());
         let of = |jid: &Jid| {
             let rules = self.by_domain.get(jid.domain());
-            let applies = (!is_local_sender || rules.limits_own_accounts())
-                && self.local.domains.contains(jid.domain())
-                && !rules.exempts(from, to);
+            let applies =
+                (!is_local_sender || is_guest(from.as_str()) || rules.limits_own_accounts())
+                    && self.local.domains.contains(jid.domain())
+                    && !rules.exempts(from, to);
             applies.then_some(&rules.config)
         };
         let (sender, recipient) = (of(from), of(to));

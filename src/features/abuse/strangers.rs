@@ -11,6 +11,7 @@ use dashmap::DashMap;
 use hashbrown::DefaultHashBuilder;
 use jabiru_net::rate_limit::UseRateLimit;
 use jabiru_router::archive::content::is_user_content;
+use jabiru_session_manager::guests::is_guest;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::kind::{Kind, MessageType};
@@ -167,8 +168,11 @@ impl StrangerLimits {
             if !self.senders.try_acquire(hash(from), rules.accounts_max, now, seconds) {
                 return Err(AbuseRefusal::Accounts);
             }
+            // guests have a limit of their own, so that they cannot keep other strangers out
+            let is_from_guest = is_guest(from.as_str()) && from.domain() == to.domain();
+            let recipient = hash(to).wrapping_add(is_from_guest.into());
             if is_recipient_local
-                && !self.recipients.try_acquire(hash(to), rules.strangers_max, now, seconds)
+                && !self.recipients.try_acquire(recipient, rules.strangers_max, now, seconds)
             {
                 return Err(AbuseRefusal::Strangers);
             }
