@@ -1,6 +1,6 @@
 //! Actions that delete old messages or unused accounts.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use jabiru_features::operator::catalog::Catalog;
 use jabiru_features::operator::command::{ActionName, Printed};
@@ -71,8 +71,7 @@ impl Printed for PurgeResult {
 
 pub(super) async fn run(admin: &Admin, request: PurgeRequest) -> ActionResult<PurgeResult> {
     let PurgeRequest { messages, age, domain, is_dry, from } = request;
-    let before = SystemTime::now().checked_sub(age.get()).unwrap_or(UNIX_EPOCH);
-    let options = PurgeOptions { before, domain, is_dry_run: is_dry, from };
+    let options = PurgeOptions { age: age.get(), domain, is_dry_run: is_dry, from };
     match messages {
         None => purge::purge_accounts(&admin.modules, options).await,
         Some(kind) => {

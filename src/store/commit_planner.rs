@@ -365,7 +365,10 @@ impl CommitPlanner {
             if incoming.discard.is_some() {
                 received_keys.insert((bucket_of(&key), key.clone()));
             }
-            if row.stamp.time > incoming.time_max {
+            // If all clocks were ahead, this node has a version from the future itself, and only a
+            // later one can replace it.
+            let is_ahead = |row: &DurableRow| row.stamp.time > incoming.time_max;
+            if is_ahead(&row) && !matches!(overlay.row(&key)?, Ok(Some(old)) if is_ahead(&old)) {
                 outcome.future_rows.push((key, row.stamp));
                 continue;
             }

@@ -23,6 +23,7 @@ use crate::change_replication::{ChangeReplication, has_waited};
 use crate::checksums::BucketChecksums;
 use crate::clock::{AHEAD_MAX, ClockReading, ClusterClock};
 use crate::comparison::Comparisons;
+use crate::deletion_clock::DeletionClock;
 use crate::engine::StoreError;
 use crate::events::{DurableAction, DurableEvent, DurableLogMessage, DurableSettings};
 use crate::intent::{Intent, IntentOutcome};
@@ -82,6 +83,7 @@ pub struct DurableCore {
     pub(super) settings: DurableSettings,
     pub(super) members: Arc<ClusterMembers>,
     pub(super) clock: ClusterClock,
+    pub(super) deletion_clock: DeletionClock,
     pub(super) history: SyncHistory,
     pub(super) comparisons: Comparisons,
     last_number: u64,
@@ -112,10 +114,12 @@ impl DurableCore {
         history: Option<&[u8]>,
         at: ClockReading,
     ) -> Self {
+        let history = SyncHistory::at_start(history, at.wall, settings.tombstones_kept);
         Self {
             me: members.me(),
             name,
-            history: SyncHistory::at_start(history, at.wall, settings.tombstones_kept),
+            deletion_clock: DeletionClock::new(at.steady, history.deletion_time.unwrap_or(at.wall)),
+            history,
             clock: ClusterClock::new(
                 (settings.tombstones_kept / CLOCK_DEVIATION_DIVISOR).max(AHEAD_MAX),
             ),

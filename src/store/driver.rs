@@ -38,6 +38,7 @@ impl DurableTables {
     /// to the core, and notifies the core when the cluster membership changes.
     pub async fn keep_in_sync(self: Arc<Self>) {
         let mut members = self.cluster.watch_members();
+        let mut is_lagging = false;
         loop {
             let current = Arc::clone(&members.borrow_and_update());
             self.handle_event(DurableEvent::Members(current));
@@ -58,6 +59,7 @@ impl DurableTables {
                     () = self.tick_due.notified() => {}
                 }
                 self.handle_event(DurableEvent::Tick);
+                is_lagging = self.report_deletion_lag(is_lagging);
                 let (has_caught_up, is_clock_in_sync) = {
                     let core = self.core.lock();
                     (core.has_caught_up(), core.clock.is_local_in_sync(self.read_clocks()))
@@ -148,6 +150,7 @@ impl DurableTables {
             let checksums = self.checksums.read();
             core.handle(self.read_clocks(), &checksums, event, &mut out);
             self.clock_offset_millis.store(core.clock.offset_millis(), Ordering::Relaxed);
+            self.deletion_millis_max.store(core.deletion_clock.time_max(), Ordering::Relaxed);
             if core.has_due_notices(self.read_clocks()) {
                 self.tick_due.notify_one();
             }

@@ -35,6 +35,7 @@ pub mod layout;
 
 pub mod change;
 pub mod clock;
+mod deletion_clock;
 pub mod fields;
 mod incarnation;
 mod index_terms;
@@ -165,6 +166,8 @@ pub struct DurableTables {
     core: Mutex<DurableCore>,
     /// A copy from `core`, whose lock each archived message would otherwise take.
     clock_offset_millis: AtomicI64,
+    /// A copy from the deletion clock of `core`.
+    deletion_millis_max: AtomicU64,
     checksums: Arc<RwLock<BucketChecksums>>,
     commit_handle: CommitHandle,
     runtime: Handle,
@@ -276,6 +279,7 @@ impl DurableTables {
                 tables,
                 arrival_listeners: ArrivalListeners::default(),
                 budgets: Budgets::default(),
+                deletion_millis_max: AtomicU64::new(core.deletion_clock.time_max()),
                 core: Mutex::new(core),
                 clock_offset_millis: AtomicI64::new(0),
                 checksums,
@@ -292,6 +296,10 @@ impl DurableTables {
             }
         });
         durable.serve();
+        if history.is_none() {
+            // the first tick stores the deletion clock, which must not come later than the data
+            durable.tick_due.notify_one();
+        }
         let weak = Arc::downgrade(&durable);
         commit_thread.start(move |event| {
             weak.upgrade().inspect(|durable| durable.handle_event(event)).is_some()

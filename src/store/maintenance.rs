@@ -55,6 +55,8 @@ impl DurableCore {
         self.history
             .judge_downtime(self.clock.latest(at).saturating_sub(at.steady), tombstones_kept);
         self.history.record_running(self.clock.now(at), tombstones_kept);
+        self.history.deletion_time =
+            Some(self.deletion_clock.follow(at.steady, self.clock.now(at)));
         self.save_history(at, false, out);
         self.start_next_comparison(at, out);
         self.notify_nodes_behind(at, out);

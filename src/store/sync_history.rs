@@ -54,6 +54,10 @@ pub struct SyncHistory {
     /// `None` if the downtime need not be recomputed, for example after a sync with another node.
     #[serde(skip)]
     pub last_running_before_start: Option<u64>,
+    /// The last time of the clock by which data is deleted (`deletion_clock`). It is encoded behind
+    /// the other fields, where older versions ignore it.
+    #[serde(skip)]
+    pub deletion_time: Option<u64>,
 }
 
 /// A period in which a node did not run.
@@ -117,8 +121,7 @@ impl SyncHistory {
     /// Creates the history of a node that is starting now. `stored` is the encoded history from the
     /// disk, if there is one. `tombstones_kept` is the retention period.
     pub fn at_start(stored: Option<&[u8]>, now: u64, tombstones_kept: Duration) -> Self {
-        let history = stored.and_then(|stored| postcard::from_bytes(stored).ok());
-        let mut history: Self = history.unwrap_or_default();
+        let mut history = stored.and_then(Self::decode).unwrap_or_default();
         if history.last_in_sync.is_some() && history.downtime.is_none() {
             history.last_running_before_start = Some(history.last_running);
         }
@@ -153,7 +156,17 @@ impl SyncHistory {
 
     /// Encodes the history for the store.
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("the history has only fields that postcard knows")
+        let encoded = match self.deletion_time {
+            Some(time) => postcard::to_stdvec(&(self, time)),
+            None => postcard::to_stdvec(self),
+        };
+        encoded.expect("the history has only fields that postcard knows")
+    }
+
+    fn decode(stored: &[u8]) -> Option<Self> {
+        let (history, rest): (Self, _) = postcard::take_from_bytes(stored).ok()?;
+        let deletion_time = postcard::from_bytes(rest).unwrap_or(history.last_running);
+        Some(Self { deletion_time: Some(deletion_time), ..history })
     }
 
     /// Records that the node is running at `now`.
@@ -194,12 +207,14 @@ impl SyncHistory {
     pub fn horizon(&self, now: u64, tombstones_kept: Duration) -> u64 {
         let kept = millis(tombstones_kept);
         let step = (kept / EXPIRY_STEPS).max(1);
+        let believed = self.deletion_time.unwrap_or(now);
         let synced_until =
-            self.last_in_sync.map_or(now, |synced_at| synced_at.saturating_add(kept));
+            self.last_in_sync.map_or(believed, |synced_at| synced_at.saturating_add(kept));
         let until = self.downtime.map_or(synced_until, |downtime| downtime.from.min(synced_until));
         // limited, because the other nodes may never come back
-        let until =
-            until.max(now.saturating_sub(kept.saturating_mul(ISOLATED_KEPT_FACTOR))).min(now);
+        let until = until
+            .max(believed.min(now).saturating_sub(kept.saturating_mul(ISOLATED_KEPT_FACTOR)))
+            .min(now);
         hlc_from_millis(until.saturating_sub(kept.saturating_add(kept / 8)) / step * step)
     }
 
@@ -323,8 +338,26 @@ mod tests {
         );
         assert_eq!(
             history.horizon(200 * DAY, TOMBSTONES_KEPT),
+            hlc_from_millis(106 * DAY + 3 * HOUR),
+            "the clock has leapt"
+        );
+        history.deletion_time = Some(200 * DAY);
+        assert_eq!(
+            history.horizon(200 * DAY, TOMBSTONES_KEPT),
             hlc_from_millis(122 * DAY + 3 * HOUR)
         );
+    }
+
+    #[test]
+    fn deletion_time_is_stored_behind_the_fields_of_older_versions() {
+        let former = [7, 0, 0, 0];
+        let stored = SyncHistory::at_start(Some(&former), 100, TOMBSTONES_KEPT).encode();
+        assert_eq!(stored, [100, 0, 0, 0, 7]);
+        assert_eq!(
+            SyncHistory::at_start(Some(&stored), 101, TOMBSTONES_KEPT).deletion_time,
+            Some(7)
+        );
+        assert!(postcard::from_bytes::<SyncHistory>(&stored).is_ok());
     }
 
     #[test]

@@ -96,6 +96,7 @@ fn store_layout_stays_the_same() {
         downtime: Some(Downtime { from: 5, until: 300 }),
         known_nodes: [1, u64::MAX].into(),
         last_running_before_start: None,
+        deletion_time: None,
     };
     format_test.check_codec("marks", &history, SyncHistory::encode, |bytes| decode(bytes));
     let delta = ChecksumDelta { buckets: [(300, u64::MAX), (2, 1)].into(), rows: -2 };

@@ -46,6 +46,7 @@ mod status_page;
 mod terminal;
 mod top;
 mod webhooks;
+mod wrong_clocks;
 
 use self::support::run;
 

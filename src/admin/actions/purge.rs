@@ -4,7 +4,7 @@
 //! at which the next call continues. This keeps callers from timing out, and lets them resume an
 //! interrupted purge.
 
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use jabiru_features::operator::ActionError;
 use jabiru_router::archive::{MessageArchive, OldMessageCounts};
@@ -52,9 +52,8 @@ pub enum StoredMessageKind {
 /// Selects the old data to delete.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PurgeOptions {
-    /// The cutoff time. [`purge_accounts`] deletes accounts whose last session ended before this
-    /// time. [`purge_messages`] deletes messages that were stored before this time.
-    pub before: SystemTime,
+    /// For how long an account was not used, or a message is stored.
+    pub age: Duration,
     /// Restricts the purge to the accounts and rooms of this domain. `None` selects all domains.
     pub domain: Option<String>,
     /// Whether to delete nothing, and only return what would be deleted.
@@ -77,7 +76,7 @@ pub struct PurgeResult {
     pub next: Option<String>,
 }
 
-/// Deletes the accounts that have been offline since before the cutoff time, `options.before`. An
+/// Deletes the accounts that have been offline for `options.age`. An
 /// account that never had a session counts as offline since its creation. Administrators are kept.
 ///
 /// # Errors
@@ -88,7 +87,8 @@ pub async fn purge_accounts(
     options: PurgeOptions,
 ) -> Result<PurgeResult, ActionError> {
     let started = Instant::now();
-    let (domain, inactive_since) = (options.domain, Some(options.before));
+    let (domain, inactive_since) =
+        (options.domain, Some(modules.durable.purge_cutoff(options.age)));
     let filter = AccountFilter { domain, inactive_since, ..AccountFilter::default() };
     let (mut purged, mut from) = (PurgeResult::default(), Some(options.from));
     while let Some(at) = from {
@@ -132,7 +132,7 @@ async fn remove_if_unused(
     }
 }
 
-/// Deletes messages that were stored before `options.before`.
+/// Deletes messages that are older than `options.age`.
 ///
 /// # Errors
 ///
@@ -144,7 +144,7 @@ pub async fn purge_messages(
     options: PurgeOptions,
 ) -> Result<PurgeResult, ActionError> {
     let started = Instant::now();
-    let before = micros(options.before);
+    let before = micros(modules.durable.purge_cutoff(options.age));
     let is_archive = kind != StoredMessageKind::Offline;
     let (mut purged, mut from) = (PurgeResult::default(), Some(options.from));
     let is_selected = |owner: &str| {

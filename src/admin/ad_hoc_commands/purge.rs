@@ -7,7 +7,7 @@
 //! The command `purge-messages` divides its work into parts. A part is one kind of stored message
 //! (such as offline messages) in one domain.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use jabiru_features::operator::ActionError;
 use jabiru_features::operator::ad_hoc::{
@@ -79,10 +79,9 @@ pub(super) fn days(values: &FormValues) -> Result<Duration, StanzaError> {
 }
 
 fn purge_selection(domain: &str, values: &FormValues) -> Result<PurgeOptions, StanzaError> {
-    let before = SystemTime::now().checked_sub(days(values)?).unwrap_or(UNIX_EPOCH);
     let is_dry = value_of(values, "dry_run") != "no";
     Ok(PurgeOptions {
-        before,
+        age: days(values)?,
         domain: Some(domain.to_owned()),
         is_dry_run: is_dry,
         from: value_of(values, NEXT_FROM).to_owned(),

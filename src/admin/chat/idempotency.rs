@@ -144,7 +144,7 @@ async fn begin(
 
 /// Removes the expired keys whose home node is this one.
 async fn remove_expired(admin: &Arc<Admin>) -> Result<(), ChangeError> {
-    let written = 0..admin.durable.cluster_time_millis().saturating_sub(KEY_SECONDS * 1_000);
+    let written = 0..admin.durable.deletion_time_millis().saturating_sub(KEY_SECONDS * 1_000);
     for page in admin.durable.find_by_time(&KEYS, written).await?.0.chunks(PAGE_ROWS) {
         let (members, now) = (admin.cluster.members(), now_seconds());
         let mut removals = tokio::task::JoinSet::new();

@@ -145,6 +145,7 @@ impl BlockTable {
     /// [`ChangeError`], if the rows cannot be removed, or if another node changes one of them at
     /// the same time.
     pub async fn remove_expired(&self, now: u64) -> Result<(), ChangeError> {
+        let now = now.min(self.durable.deletion_time_seconds());
         let blocks = self.all();
         let expired = blocks.iter().filter(|(_, block)| !block.is_in_force(now));
         // the change fails on a conflict, so that it cannot remove a block that an operator has

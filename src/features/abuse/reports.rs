@@ -240,7 +240,8 @@ impl AbuseReports {
     /// [`ChangeError`].
     pub(super) async fn remove_expired(&self) -> Result<(), ChangeError> {
         for stored in self.all()? {
-            if stored.report.time.saturating_add(RETENTION_SECONDS) < now_seconds()
+            if stored.report.time.saturating_add(RETENTION_SECONDS)
+                < self.durable.deletion_time_seconds()
                 && self.durable.load(&stored.reporter).await?.is_home_node(&REPORTS)
             {
                 self.remove_row(&stored).await?;

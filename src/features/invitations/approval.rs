@@ -86,7 +86,11 @@ impl RegistrationRow {
     }
 
     fn is_expired(&self) -> bool {
-        self.requested_at + RETENTION.as_secs() < now_seconds()
+        self.is_expired_at(now_seconds())
+    }
+
+    fn is_expired_at(&self, now: u64) -> bool {
+        self.requested_at + RETENTION.as_secs() < now
     }
 }
 
@@ -259,8 +263,9 @@ impl Invites {
     /// decided about them.
     pub(super) fn expired_registrations(&self) -> Result<Vec<DurableChange>, StoreError> {
         let rows = self.durable.global().all(&REGISTRATIONS)?.into_iter();
+        let now = self.durable.deletion_time_seconds();
         let old = rows.filter(|(_, stored)| {
-            RegistrationRow::decode(stored).is_some_and(|row| row.is_expired())
+            RegistrationRow::decode(stored).is_some_and(|row| row.is_expired_at(now))
         });
         Ok(old.map(|(account, _)| REGISTRATIONS.remove(&account)).collect())
     }

@@ -514,7 +514,7 @@ impl Invites {
     }
 
     async fn remove_expired(&self) -> Result<(), ChangeError> {
-        let (all, now) = (self.all(), now_seconds());
+        let (all, now) = (self.all(), self.durable.deletion_time_seconds());
         // Rows of other nodes arrive in any order. An invitation that is missing on this node may
         // be valid, and could be used again if the row of its use were removed.
         let is_obsolete = |id: &str, used: &InvitationUse| match all.get(id) {

@@ -6,7 +6,7 @@ use futures::stream::{self, StreamExt};
 use jabiru_cluster::protocol::Capability;
 use jabiru_router::extension::Modules;
 use jabiru_util::units::Span;
-use jabiru_util::unix_time::now_seconds;
+use jabiru_util::unix_time::since_1970;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::jid::BareJid;
 use jabiru_xmpp::kind::{Kind, MessageType};
@@ -593,7 +593,7 @@ pub async fn purge(service: &MucService, purge: RoomPurge) -> ActionResult<Purge
     if domain.is_some_and(|domain| !modules.muc_domains.contains(domain)) {
         return Err(ActionError::argument("domain", "this domain has no chat rooms"));
     }
-    let since = now_seconds().saturating_sub(purge.older_than.get().as_secs());
+    let since = since_1970(modules.durable.purge_cutoff(purge.older_than.get())).as_secs();
     let page = service.list_all_rooms(domain, &from, parse_limit(None)?).await?;
     let mut candidates = Vec::new();
     for summary in page.rooms.iter().filter(|room| room.is_persistent && room.occupants == 0) {

@@ -6,11 +6,10 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use jabiru_router::extension::{Modules, RouterHandle};
 use jabiru_util::aligned_sleep::aligned_sleep;
-use jabiru_util::unix_time::micros;
 use jabiru_util::warn;
 use jabiru_xmpp::error::StanzaError;
 use parking_lot::Mutex;
@@ -69,7 +68,7 @@ impl ItemKeeper {
         let modules = router.modules();
         loop {
             aligned_sleep(TICK).await;
-            let mut due = self.take_due();
+            let mut due = self.take_due(modules.durable.deletion_time_micros());
             due.extend(found.drain(found.len().saturating_sub(REMOVALS_PER_TICK_MAX)..));
             due.into_iter().for_each(|account| self.queue_removal(&router, account));
             if Instant::now() < search_at || !found.is_empty() {
@@ -84,8 +83,8 @@ impl ItemKeeper {
         }
     }
 
-    fn take_due(&self) -> BTreeSet<String> {
-        let (now, mut notes) = (micros(SystemTime::now()), self.notes.lock());
+    fn take_due(&self, now: u64) -> BTreeSet<String> {
+        let mut notes = self.notes.lock();
         let mut due = BTreeSet::new();
         while due.len() < REMOVALS_PER_TICK_MAX && notes.first().is_some_and(|(at, _)| *at <= now) {
             due.extend(notes.pop_first().map(|(_, account)| account));
@@ -112,7 +111,7 @@ impl ItemKeeper {
         let _rows = modules.durable.load(account).await?;
         let store = owner.store(&modules.durable);
         let mut index = self.indexes.take(&store)?;
-        index.remove_expired(&store, micros(SystemTime::now())).await?;
+        index.remove_expired(&store, modules.durable.deletion_time_micros()).await?;
         self.keep(&store, index);
         Ok(())
     }

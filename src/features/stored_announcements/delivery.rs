@@ -20,7 +20,6 @@ use jabiru_store::value_cache::ValueCache;
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::debug;
 use jabiru_util::supervision::spawn_critical;
-use jabiru_util::unix_time::now_seconds;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::{Kind, MessageType};
@@ -142,7 +141,7 @@ impl Deliveries {
         }
         let messages = due.iter().map(|(id, one)| Effect::SendMessage(message(id, one, account)));
         router.apply_effects(messages.collect());
-        delivered.0.retain(|(_, expires_at)| *expires_at > now_seconds());
+        delivered.0.retain(|(_, expires_at)| *expires_at > modules.durable.deletion_time_seconds());
         delivered.0.extend(due.iter().map(|(id, one)| (id.clone(), one.expires_at)));
         modules.durable.change([DELIVERED.put(account.as_str(), &(), &delivered)]).await.map(drop)
     }
@@ -168,7 +167,8 @@ async fn deliver(modules: &Modules, all: &Announcements, account: &BareJid) -> b
 }
 
 async fn remove_expired(modules: &Modules, all: &Announcements) {
-    let expired = all.iter().filter(|(_, announcement)| announcement.is_expired());
+    let now = modules.durable.deletion_time_seconds();
+    let expired = all.iter().filter(|(_, announcement)| announcement.expires_at <= now);
     let removals = Vec::from_iter(expired.map(|(id, _)| ANNOUNCEMENTS.remove(id)));
     if !removals.is_empty()
         && modules.durable.global().is_home_node(&ANNOUNCEMENTS)

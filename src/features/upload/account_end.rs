@@ -109,7 +109,7 @@ impl Uploads {
         let mut expired = Vec::new();
         for file in self.marked_files().await? {
             self.files.remove(file).await;
-            if is_home && self.retention.expires_at(file) < now_seconds() {
+            if is_home && self.retention.expires_at(file) < self.durable.deletion_time_seconds() {
                 expired.push(DELETED.remove(&file));
             }
         }

@@ -11,7 +11,6 @@ use std::time::Duration;
 use jabiru_cluster::protocol::Capability;
 use jabiru_store::change::{ChangeError, Precondition};
 use jabiru_store::readiness::wait_until_joined;
-use jabiru_util::unix_time::now_seconds;
 use jabiru_util::{debug, info};
 use tokio::time::{Instant, sleep};
 
@@ -123,8 +122,7 @@ impl Uploads {
             bucket.remove(&new).await?;
             *erased = marked.into_iter().collect();
         }
-        // a clock that is far ahead deletes nothing, because servers refuse its signatures
-        let now = now_seconds().min(self.durable.cluster_time_millis() / 1_000);
+        let now = self.durable.deletion_time_seconds();
         let mut count = 0;
         for purpose in [FilePurpose::Message, FilePurpose::Profile] {
             let mut after = FileId::before_all_of(purpose);

@@ -107,7 +107,7 @@ impl Uploads {
         if members.home_node(TIDYING_KEY) != members.me() {
             return Ok(());
         }
-        let now = self.durable.cluster_time_millis();
+        let now = self.durable.deletion_time_millis();
         let recently = now.saturating_sub(RECENT_MARKS_MILLIS)..u64::MAX;
         let mut needless = self.durable.find_by_time(&DELETED, recently).await?.keys();
         for times in self.retention.expired_times(now / 1_000) {

@@ -7,7 +7,6 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use jabiru_util::unix_time::now_seconds;
 use jabiru_util::{info, warn};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -145,7 +144,7 @@ impl Drop for PartialFile {
 }
 
 impl UploadFiles {
-    /// Opens `folder`, or creates it, and removes incomplete and expired files. `bytes_max` limits
+    /// Opens `folder`, or creates it, and removes incomplete files. `bytes_max` limits
     /// the total size of the files.
     pub(super) fn new(folder: PathBuf, retention: Retention, bytes_max: u64) -> io::Result<Self> {
         match fs::remove_dir_all(folder.join(PARTIAL_FOLDER)) {
@@ -158,7 +157,7 @@ impl UploadFiles {
         }
         let (bytes, unconfirmed, displaced) = Default::default();
         let files = Self { folder, retention, bytes_max, bytes, unconfirmed, displaced };
-        files.remove_expired()?;
+        files.remove_expired(0)?;
         Ok(files)
     }
 
@@ -305,7 +304,7 @@ impl UploadFiles {
             *bytes
         };
         if bytes > self.bytes_max {
-            self.remove_expired()?;
+            self.remove_expired(0)?;
             if !fs::exists(&file.final_path)? {
                 return Err(ErrorKind::StorageFull.into());
             }
@@ -338,14 +337,14 @@ impl UploadFiles {
         }
     }
 
-    /// Removes expired files. If the remaining files still exceed the limit on their total size,
-    /// also removes the oldest files.
+    /// Removes the files that have expired at `now`, in seconds since 1970. If the remaining files
+    /// exceed the limit on their total size, also removes the oldest files.
     ///
     /// # Errors
     /// The folder cannot be read.
-    pub(super) fn remove_expired(&self) -> io::Result<()> {
+    pub(super) fn remove_expired(&self, now: u64) -> io::Result<()> {
         let mut bytes = self.bytes.lock();
-        let (mut message_files, mut profile_files, now) = (Vec::new(), Vec::new(), now_seconds());
+        let (mut message_files, mut profile_files) = (Vec::new(), Vec::new());
         for entry in fs::read_dir(&self.folder)? {
             let entry = entry?;
             let file = entry.file_name().to_str().and_then(FileId::from_file_name);
@@ -418,6 +417,8 @@ fn remove(path: &Path) {
 
 #[cfg(test)]
 mod tests {
+    use jabiru_util::unix_time::now_seconds;
+
     use super::*;
     use crate::upload::slot;
 
@@ -451,7 +452,7 @@ mod tests {
         assert!(files.open(old).await.is_none());
         assert!(files.open(young).await.is_some() && files.open(last).await.is_some());
         write(&files, id(now - 2_000, 1), b"1").await.expect("written");
-        files.remove_expired().expect("readable");
+        files.remove_expired(now).expect("readable");
         // two files, and the folder of incomplete ones
         assert_eq!(count(folder.path()), 3);
     }
@@ -466,7 +467,7 @@ mod tests {
         for file in [expired, old, young] {
             write(&files, file, b"1234").await.expect("written");
         }
-        files.remove_expired().expect("readable");
+        files.remove_expired(now).expect("readable");
         assert!(files.open(expired).await.is_none() && files.open(old).await.is_some());
         // files of chats take up the rest
         let [first, last] = [10, 0].map(|age| id(now - age, 2));

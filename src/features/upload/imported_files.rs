@@ -172,7 +172,7 @@ impl Uploads {
 
     async fn try_remove_expired_links(&self) -> Result<(), ChangeError> {
         let kept_millis = self.retention.message_seconds.saturating_mul(1_000);
-        let written = 0..self.durable.cluster_time_millis().saturating_sub(kept_millis);
+        let written = 0..self.durable.deletion_time_millis().saturating_sub(kept_millis);
         for keys in self.durable.find_by_time(&LINKS, written).await?.keys().chunks(BATCH_ROWS_MAX)
         {
             let mut removals = Vec::new();

@@ -189,6 +189,7 @@ impl Uploads {
         let disk_space = DiskSpace::new(folder.clone(), config.free_bytes_min.map_or(0, bytes));
         let retention = Retention::new(config);
         let files = UploadFiles::new(folder, retention, config.bytes_max.bytes() as u64)?;
+        files.remove_expired(durable.deletion_time_seconds())?;
         let uploads = Arc::new(Self {
             limits: PerDomain::new(UploadLimits::new(config, account_bytes_max)),
             retention,
@@ -216,7 +217,8 @@ impl Uploads {
         loop {
             tokio::time::sleep(TIDY_INTERVAL).await;
             let files = Arc::clone(&self.files);
-            if let Ok(Err(error)) = spawn_blocking(move || files.remove_expired()).await {
+            let now = self.durable.deletion_time_seconds();
+            if let Ok(Err(error)) = spawn_blocking(move || files.remove_expired(now)).await {
                 warn!(%error, "cannot remove expired uploaded files");
             }
             self.remove_stale_records().await;
@@ -347,7 +349,7 @@ impl Uploads {
     /// Removes the records of expired files and of slots that were never used. Handles only the
     /// accounts that have this node as their home node.
     async fn remove_stale_records(&self) {
-        let (now, retention) = (now_seconds(), self.retention);
+        let (now, retention) = (self.durable.deletion_time_seconds(), self.retention);
         let is_expired = move |entry: &AccountFile| retention.expires_at(entry.file) < now;
         let members = self.cluster.members();
         let is_own = |account: &str| members.home_node(account.as_bytes()) == members.me();

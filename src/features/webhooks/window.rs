@@ -94,7 +94,8 @@ impl Window {
             let mut reloads = self.watch_receivers();
             let receiver = self.receiver();
             let keep = receiver.as_ref().map_or(KEEP_DEFAULT, |receiver| receiver.config.keep);
-            if Duration::from_millis(now_millis().saturating_sub(event.millis)) > keep.get() {
+            let age = self.modules.durable.deletion_time_millis().saturating_sub(event.millis);
+            if Duration::from_millis(age) > keep.get() {
                 return metrics::count_dropped("expired", 1);
             }
             let asked = match receiver {

@@ -332,6 +332,7 @@ impl AccountStore {
             let mut changes = vec![LOGIN_TOKENS.put(account.as_str(), &key, &tokens)];
             // put the devices first whose tokens expire last
             rows.sort_by_key(|(_, device)| std::cmp::Reverse(device.expires()));
+            let now = self.durable.deletion_time_seconds();
             let remaining =
                 rows.iter().take(DEVICES_MAX - 1).take_while(|(_, device)| device.expires() > now);
             let remaining = remaining.count();

@@ -65,7 +65,7 @@ impl AccountStore {
 
     /// Whether a removal at this time keeps its name from registration.
     pub fn is_kept(&self, removed: RemovedName) -> bool {
-        let age = self.durable.cluster_time_millis().saturating_sub(removed.at_millis);
+        let age = self.durable.deletion_time_millis().saturating_sub(removed.at_millis);
         Duration::from_millis(age) < self.removed_names_kept
     }
 

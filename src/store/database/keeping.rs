@@ -178,7 +178,8 @@ impl Database {
     pub(super) async fn expire_tombstones(self: Arc<Self>) {
         loop {
             sleep(EXPIRY_INTERVAL).await;
-            let (this, now) = (Arc::clone(&self), self.now_millis());
+            let this = Arc::clone(&self);
+            let now = self.durable.upgrade().map_or(0, |durable| durable.deletion_time_millis());
             let _ = spawn_blocking(move || {
                 for (owner, _) in this.cache.versions() {
                     this.cache

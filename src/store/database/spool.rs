@@ -296,7 +296,8 @@ impl Spool {
         loop {
             sleep(EXPIRY_INTERVAL).await;
             while self.database.is_in_use() && self.database.does_upkeep() {
-                let delete = record_table::delete_expired(self.policy.now(), self.policy.kept());
+                let delete =
+                    record_table::delete_expired(self.policy.deletion_time(), self.policy.kept());
                 match self.database.client.query(delete).await.map(single_int) {
                     Ok(DELETED_MAX) => {}
                     Ok(_) => break,

@@ -72,23 +72,9 @@ const SYNCS: Pace = Pace::behind_beat(Duration::from_millis(2), Duration::from_m
 /// How long the file maintenance thread sleeps when it has nothing to do.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often files are searched for records that are not needed any more, and how often
-/// [`ExpiryClock`] checks the system clock.
+/// How often files are searched for records that are not needed any more. Nothing expires for this
+/// time after the start, in which an operator can correct a wrong retention period.
 const GARBAGE_INTERVAL: Duration = Duration::from_secs(3_600);
-
-/// Limit for how much time the system clock may gain on the monotonic clock between two hourly
-/// checks.
-///
-/// If the system clock gains more, its time may be wrong, and records could expire too early. So no
-/// further records expire until a later check is within the limit (see `ExpiryClock`).
-const CLOCK_LEAP_MAX: Duration = Duration::from_secs(60);
-
-/// How far the newest record may be ahead of the clock when the log is opened, in microseconds.
-///
-/// Up to this limit, the clock is assumed to have been set back since the record was written, and
-/// new messages get positions after that record. Beyond the limit, the record's time is assumed to
-/// be wrong, and does not affect new positions.
-const CLOCK_BACK_MICROS_MAX: u64 = 86_400_000_000;
 
 /// Safety margin before the expiry of a record, in microseconds. Records that expire within this
 /// time are left out of comparisons between nodes. A node whose clock is ahead may already have
@@ -135,6 +121,9 @@ pub trait RetentionPolicy: Send + Sync {
     /// The present time, in microseconds since 1970.
     fn now(&self) -> u64;
 
+    /// The time by which expired records are deleted, in microseconds since 1970.
+    fn deletion_time(&self) -> u64;
+
     /// How long records are kept, in microseconds.
     fn kept(&self) -> u64;
 
@@ -175,27 +164,6 @@ struct QueuedWrite {
     flushed: Option<oneshot::Sender<()>>,
 }
 
-/// The clock that decides when records expire.
-///
-/// The system clock can be briefly wrong, for example between boot and the first contact with a
-/// time server. That must not delete archives. This clock therefore lags one to two hours behind
-/// the system clock, and stops while the system clock looks wrong.
-#[derive(Debug)]
-struct ExpiryClock {
-    /// When the system clock was last compared with the monotonic clock.
-    checked_at: Instant,
-    /// The time of the system clock at `checked_at`, in microseconds since 1970.
-    time: u64,
-    /// The time against which expiry is measured, in microseconds since 1970. It is 0 at first, so
-    /// nothing expires.
-    ///
-    /// The system clock is read once an hour. If it has jumped forward by more than
-    /// `CLOCK_LEAP_MAX` in that hour, this field stays unchanged. Otherwise the field gets the
-    /// smaller of the last two readings. So a single reading that is too far ahead deletes no
-    /// messages.
-    trusted_time: u64,
-}
-
 /// This node's log, together with its replication to and from other nodes.
 pub struct ReplicatedLog {
     weak_self: Weak<Self>,
@@ -222,6 +190,8 @@ pub struct ReplicatedLog {
     was_caught_up: AtomicBool,
     /// The time of the newest record on this node's disk: see [`Self::last_micros`].
     last_micros: AtomicU64,
+    /// The time of the newest record that `last_micros` leaves out, or 0.
+    future_micros: AtomicU64,
     /// The members that the state machine has received last.
     members: Mutex<Option<Arc<ClusterMembers>>>,
     shortfall: Shortfall,
@@ -257,28 +227,6 @@ pub fn refuse_requests<T: Send + Sync + 'static>(cluster: &Cluster, owner: &Arc<
     });
 }
 
-impl ExpiryClock {
-    fn new(now: Instant, time: u64) -> Self {
-        Self { checked_at: now, time, trusted_time: 0 }
-    }
-
-    /// Takes a reading of the system clock, at most once an hour. Sets `trusted_time` to the
-    /// smaller of the last two readings, unless the clock has jumped forward between them.
-    ///
-    /// Must be called regularly. `time` is the current system time, in microseconds since 1970.
-    fn update(&mut self, now: Instant, time: u64) {
-        let elapsed = now.saturating_duration_since(self.checked_at);
-        if elapsed < GARBAGE_INTERVAL {
-            return;
-        }
-        let expected = self.time.saturating_add(micros(elapsed));
-        if time <= expected.saturating_add(micros(CLOCK_LEAP_MAX)) {
-            self.trusted_time = self.time.min(time);
-        }
-        (self.checked_at, self.time) = (now, time);
-    }
-}
-
 fn micros(span: Duration) -> u64 {
     u64::try_from(span.as_micros()).unwrap_or(u64::MAX)
 }
@@ -303,9 +251,7 @@ impl ReplicatedLog {
         // marks are the results of earlier comparisons with other nodes; without them, all records
         // are compared again
         let marks = log.read_marks()?;
-        // positions from a clock that was far ahead for a moment do not count
-        let last_micros = log.last_id().map_or(0, RecordId::micros);
-        let is_plausible = last_micros <= policy.now().saturating_add(CLOCK_BACK_MICROS_MAX);
+        let newest_micros = log.last_id().map_or(0, RecordId::micros);
         let (name, members) = (cluster.me().name.clone(), cluster.members());
         let core = ReplicationCore::new(name, members, marks.as_deref());
         let (writes, queued_writes) = sync_channel(QUEUED_WRITES_MAX);
@@ -333,10 +279,12 @@ impl ReplicatedLog {
             health,
             has_caught_up: AtomicBool::new(false),
             was_caught_up: AtomicBool::new(false),
-            last_micros: AtomicU64::new(if is_plausible { last_micros } else { 0 }),
+            last_micros: AtomicU64::new(newest_micros),
+            future_micros: AtomicU64::new(0),
             members: Mutex::default(),
             shortfall: Shortfall::default(),
         });
+        replicated_log.set_future_aside();
         replicated_log.report_loss();
         let weak = Arc::downgrade(&replicated_log);
         let write = move || write_queued_records(&queued_writes, &weak);
@@ -360,6 +308,22 @@ impl ReplicatedLog {
     /// may come from a former home node whose clock was ahead.
     pub fn last_micros(&self) -> u64 {
         self.last_micros.load(Ordering::Relaxed)
+    }
+
+    /// Whether some records are later than [`Self::last_micros`], because the clocks were far ahead
+    /// when they were written. Only new messages of the same archives must follow them.
+    pub fn has_future_records(&self) -> bool {
+        self.future_micros.load(Ordering::Relaxed) > self.last_micros()
+    }
+
+    /// Takes [`Self::last_micros`] back to the present if the clocks were set back far.
+    fn set_future_aside(&self) {
+        let last = self.last_micros();
+        let now = self.policy.now();
+        if last > now.saturating_add(micros(AHEAD_MAX)) {
+            self.future_micros.fetch_max(last, Ordering::Relaxed);
+            self.last_micros.store(now, Ordering::Relaxed);
+        }
     }
 
     /// The error of this node's disk, or `None` if the disk works.
@@ -813,6 +777,9 @@ impl ReplicatedLog {
         self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
         // before the records are confirmed, so that later messages come after them
         let times = records.iter().map(|record| record.record.id.micros());
+        if let Some(future) = times.clone().filter(|time| *time > accepted_max).max() {
+            self.future_micros.fetch_max(future, Ordering::Relaxed);
+        }
         if let Some(last) = times.filter(|time| *time <= accepted_max).max() {
             self.last_micros.fetch_max(last, Ordering::Relaxed);
         }
@@ -882,17 +849,17 @@ fn write_queued_records(queue: &Receiver<QueuedWrite>, replicated_log: &Weak<Rep
 /// again.
 fn maintain_files(replicated_log: &Weak<ReplicatedLog>) {
     let mut next_collection = Instant::now() + GARBAGE_INTERVAL;
-    let (mut expiry_clock, mut last_error): (Option<ExpiryClock>, _) = (None, None);
+    let mut last_error = None;
     let (mut scrub, mut is_first_pass) = (Scrub::default(), true);
     while let Some(replicated_log) = replicated_log.upgrade() {
         replicated_log.probe_disk();
+        replicated_log.set_future_aside();
         let policy = &*replicated_log.policy;
         let first_stored = |owner: &str| policy.first_stored(owner);
         let (now, kept) = (policy.now(), policy.kept());
-        let expiry_clock =
-            expiry_clock.get_or_insert_with(|| ExpiryClock::new(Instant::now(), now));
-        expiry_clock.update(Instant::now(), now);
-        let expired_before = expiry_clock.trusted_time.saturating_sub(kept);
+        let is_settled = replicated_log.started.elapsed() >= GARBAGE_INTERVAL;
+        let expired_before =
+            if is_settled { policy.deletion_time().saturating_sub(kept) } else { 0 };
         let retention = Retention { now, kept, expired_before, first_kept: &first_stored };
         let mut result = replicated_log.log.maintain(&retention);
         if Instant::now() >= next_collection {
@@ -921,27 +888,5 @@ fn maintain_files(replicated_log: &Weak<ReplicatedLog>) {
             }
         }
         std::thread::sleep(MAINTENANCE_INTERVAL);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn archives_do_not_expire_by_a_clock_that_was_set() {
-        const HOUR: u64 = 3_600_000_000;
-        let start = Instant::now();
-        let mut clock = ExpiryClock::new(start, 1_000 * HOUR);
-        let mut check = |hours: u32, time: u64, expected: u64| {
-            clock.update(start + GARBAGE_INTERVAL * hours, time * HOUR);
-            assert_eq!(clock.trusted_time, expected * HOUR, "after {hours} hours");
-        };
-        check(0, 9_000, 0);
-        check(1, 1_001, 1_000);
-        check(2, 9_000, 1_000);
-        check(3, 1_003, 1_003);
-        check(4, 1_004, 1_003);
-        check(6, 1_006, 1_004);
     }
 }

@@ -30,7 +30,7 @@
 //! | power failure | a batch that was not synced is lost; it was not confirmed |
 //! | a write or a sync fails | the batch fails, and the next one goes to a new journal, because a later sync of the old one may report success although data is lost. The other nodes have the records |
 //! | the disk is full | the same as after a failed write. Files can still be read, and expired ones are deleted. Files are rewritten only if enough space stays free |
-//! | the clock is wrong for a moment | nothing expires: see `driver` |
+//! | the clock is wrong for a moment | nothing is deleted: see `deletion_clock` |
 //! | a part of a file is damaged | all intact parts are kept and rewritten. The node compares all its records with those of the other nodes and fetches what it lacks. Until the file is rewritten, about a second, reads of the damaged part fail |
 //! | a file is deleted or cut | the same: the list of files (`manifest`) shows it. A slow scrub finds damage in parts that no query reads |
 //! | the disk cannot read a part of a file | reads of that part fail until the disk recovers. If it does not, the file counts as damaged, but is set aside instead of deleted, and tried again from time to time |

@@ -204,7 +204,7 @@ impl ArchiveStore {
     /// Removes those index rows of this node's archives whose messages have all expired.
     pub(super) async fn remove_expired_index_rows(&self) -> Result<(), ChangeError> {
         let kept = self.by_domain.values().map(Config::keep_micros).max().unwrap_or_default();
-        let since = self.now_micros().saturating_sub(kept);
+        let since = self.durable.deletion_time_micros().saturating_sub(kept);
         let owners = self.durable.find_by_time(&INDEX, 0..since / 1_000).await?.owners();
         for owner in owners.iter().filter(|owner| self.storage.is_home(owner)) {
             self.remove_index_rows(owner, since).await?;

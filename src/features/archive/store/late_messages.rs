@@ -201,7 +201,7 @@ impl ArchiveStore {
     async fn store_overlaps(&self, owner: &str, new: &[Overlap]) -> Result<(), ChangeError> {
         let rows = self.durable.load(owner).await?.all(&OVERLAPS)?;
         let kept = self.by_domain.values().map(Config::keep_micros).max().unwrap_or_default();
-        let since = self.now_micros().saturating_sub(kept);
+        let since = self.durable.deletion_time_micros().saturating_sub(kept);
         let is_obsolete = |old: &Overlap| {
             !new.contains(old)
                 && (old.last.micros < since || new.iter().any(|new| new.includes(old)))
@@ -265,7 +265,7 @@ impl ArchiveStore {
     /// Removes the expired overlaps of this node's archives.
     pub(super) async fn remove_expired_overlaps(&self) -> Result<(), ChangeError> {
         let kept = self.by_domain.values().map(Config::keep_micros).max().unwrap_or_default();
-        let since = self.now_micros().saturating_sub(kept);
+        let since = self.durable.deletion_time_micros().saturating_sub(kept);
         let owners = self.durable.find_by_time(&OVERLAPS, 0..since / 1_000).await?.owners();
         for owner in owners.iter().filter(|owner| self.storage.is_home(owner)) {
             self.remove_overlaps(owner, since).await?;

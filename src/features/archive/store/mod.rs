@@ -455,7 +455,12 @@ impl ArchiveStore {
             let tails_max = TAILS_MAX.max(self.tails.len() + TAILS_MAX / 2);
             self.tails_max.store(tails_max, Ordering::Relaxed);
         }
-        Arc::clone(&self.tails.entry(account.as_str().into()).or_default())
+        let tail = Arc::clone(&self.tails.entry(account.as_str().into()).or_default());
+        // a client that knows a message from the future asks only for those behind it
+        if self.storage.log().is_some_and(|log| log.has_future_records()) {
+            self.continue_numbers(account);
+        }
+        tail
     }
 }
 

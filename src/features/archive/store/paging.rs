@@ -193,7 +193,7 @@ pub(super) fn read_page(
     rows: &impl ArchiveEntries,
     query: &ArchiveQuery,
 ) -> Result<ArchivePage, ArchivePageError> {
-    let query_range = ArchiveIdRange::of(query);
+    let query_range = ArchiveIdRange::of(rows, query)?;
     let (range, direction) = match query.page {
         RsmPosition::First => (query_range, Direction::Forward),
         RsmPosition::After(id) => (
@@ -321,22 +321,55 @@ impl ArchiveQuery {
     }
 
     fn matches(&self, entry: &ArchiveEntry) -> bool {
-        self.with.as_ref().is_none_or(|with| entry.record.is_with(with))
+        (self.start.unwrap_or(0)..=self.end.unwrap_or(u64::MAX)).contains(&entry.time())
+            && self.with.as_ref().is_none_or(|with| entry.record.is_with(with))
             && self.occupant.as_ref().is_none_or(|occupant| entry.record.is_from_occupant(occupant))
     }
 }
 
 impl ArchiveIdRange {
     /// The range that contains all messages that can match `query`, whichever page it asks for.
-    fn of(query: &ArchiveQuery) -> Self {
+    fn of(rows: &impl ArchiveEntries, query: &ArchiveQuery) -> Result<Self, StoreError> {
         let start = query.start.and_then(|micros| ArchiveId { micros, dedup_id: 0 }.previous());
-        let end = query.end.and_then(|micros| ArchiveId { micros, dedup_id: u64::MAX }.next());
-        Self { after: max(start, query.after), before: earlier(end, query.before) }
+        let end =
+            query.end.map(|end| last_id_until(rows, end)).transpose()?.and_then(ArchiveId::next);
+        Ok(Self { after: max(start, query.after), before: earlier(end, query.before) })
     }
 
     fn contains(&self, id: ArchiveId) -> bool {
         self.after.is_none_or(|after| after < id) && self.before.is_none_or(|before| id < before)
     }
+}
+
+/// The last id that a message with a time up to `end` has. Displaced messages have later ids than
+/// their times. They are found if the archive ends with one, or if fewer than [`READ_MAX`] messages
+/// of the wrong clock precede them.
+fn last_id_until(rows: &impl ArchiveEntries, end: u64) -> Result<ArchiveId, StoreError> {
+    let mut last = ArchiveId { micros: end, dedup_id: u64::MAX };
+    let Some(newest) = rows.before(None, 1)?.into_iter().next() else { return Ok(last) };
+    if newest.time() <= end {
+        return Ok(last.max(newest.id));
+    }
+    let mut after = last;
+    let mut skipped = 0;
+    while skipped < READ_MAX || newest.is_displaced() {
+        let entries = rows.after(Some(after), READ_MAX)?;
+        if entries.is_empty() {
+            break;
+        }
+        for entry in entries {
+            after = entry.id;
+            if entry.time() <= end {
+                last = entry.id;
+                skipped = 0;
+            } else if entry.is_displaced() {
+                return Ok(last);
+            } else {
+                skipped += 1;
+            }
+        }
+    }
+    Ok(last)
 }
 
 /// The earlier of two upper bounds; `None` means unbounded.

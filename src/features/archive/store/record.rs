@@ -61,6 +61,10 @@ pub struct LoggedMessage {
 /// than one node waits for another to acknowledge a message.
 pub const RESENT_MICROS_MAX: u64 = 600_000_000;
 
+/// How far a position may be ahead of the clock for ordinary reasons, in microseconds. This is an
+/// unmeasured default.
+const DISPLACED_MICROS_MIN: u64 = 10_000_000;
+
 /// Begins the [`ArchiveRecord::imported_id`] of a resent message. No id in XML can contain it.
 const RESENT_MARK: char = '\0';
 
@@ -96,7 +100,25 @@ pub(super) fn append_logged(mut out: Vec<u8>, tag: u32, record: &ArchiveRecord) 
     record.append_to(out)
 }
 
+/// The time of a message in microseconds since 1970. That is its position, unless it is
+/// **displaced**: it had to follow a message that was archived while the clocks were ahead.
+pub(super) fn message_time(position: u64, archived_millis: u64) -> u64 {
+    let archived = archived_millis.saturating_mul(1_000);
+    let is_displaced = archived > 0 && position.saturating_sub(archived) > DISPLACED_MICROS_MIN;
+    if is_displaced { archived } else { position }
+}
+
 impl ArchiveEntry {
+    /// See [`message_time`].
+    pub(super) fn time(&self) -> u64 {
+        message_time(self.id.micros, self.record.archived_millis)
+    }
+
+    /// See [`message_time`].
+    pub(super) fn is_displaced(&self) -> bool {
+        self.time() != self.id.micros
+    }
+
     /// The id by which clients know the message (XEP-0359).
     pub fn public_id(&self) -> String {
         self.record.known_id().map_or_else(|| self.id.to_string(), str::to_owned)

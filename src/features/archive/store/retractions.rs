@@ -209,7 +209,8 @@ impl ArchiveStore {
         if !found.dedup_ids.is_empty() {
             self.offline.remove_where(&account, |id, _| found.dedup_ids.contains(&id)).await?;
         }
-        let since = self.now_micros().saturating_sub(self.config_of(owner).keep_micros());
+        let since =
+            self.durable.deletion_time_micros().saturating_sub(self.config_of(owner).keep_micros());
         let is_done = |id: &&ArchiveId| is_whole || !found.open.contains(*id) || id.micros < since;
         let removals: Vec<_> =
             ids.iter().filter(is_done).map(|id| RETRACTIONS.remove(owner, id)).collect();

@@ -24,7 +24,7 @@ use tokio::task::block_in_place;
 
 use crate::archive::store::ArchiveStore;
 use crate::archive::store::paging::ArchiveEntries;
-use crate::archive::store::record::{ArchiveEntry, ArchiveRecord};
+use crate::archive::store::record::{ArchiveEntry, ArchiveRecord, message_time};
 use crate::archive::store::storage::ArchiveReader;
 use crate::archive::store::write_queue::ArchiveWrite;
 
@@ -97,12 +97,13 @@ impl ArchiveStore {
             return token.returned();
         }
         let ArchivedRoomMessage { position, sender, message } = room_message;
+        let time = message_time(position.micros, self.durable.cluster_time_millis());
         let write = ArchiveWrite {
             owner: room.clone(),
             id: ArchiveId { micros: position.micros, dedup_id },
             record: ArchiveRecord {
                 number: position.number,
-                archived_millis: position.micros / 1_000,
+                archived_millis: time / 1_000,
                 with: sender.as_str().into(),
                 message: message.clone(),
                 imported_id: None,
@@ -194,11 +195,11 @@ impl ArchiveStore {
         self.continue_numbers(room);
     }
 
-    /// Reads the last message of a room's archive, so that new messages continue its sequence of
-    /// numbers.
-    fn continue_numbers(&self, room: &BareJid) {
-        if let Err(error) = read_in_place(|| self.read_end(room)) {
-            warn!(%error, %room, "cannot read the end of a room's archive: counts may be wrong");
+    /// Reads the last message of an archive, so that new messages follow it and continue its
+    /// sequence of numbers.
+    pub(super) fn continue_numbers(&self, owner: &BareJid) {
+        if let Err(error) = read_in_place(|| self.read_end(owner)) {
+            warn!(%error, %owner, "cannot read the end of an archive: counts may be wrong");
         }
     }
 

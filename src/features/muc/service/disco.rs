@@ -202,7 +202,10 @@ impl MucService {
         // if the queue is full, the row is deleted the next time that rooms are listed
         let _ = self.router.account_queues.push(&room.to_string(), async move {
             if let Ok(Some((_, row))) = service.read_row(&room).await
-                && ClosedRoom::is_expired_row(without_field_times(&row), now_seconds())
+                && ClosedRoom::is_expired_row(
+                    without_field_times(&row),
+                    service.modules.durable.deletion_time_seconds(),
+                )
                 && let Err(error) =
                     service.modules.durable.change([ROOMS.remove(room.as_str(), &())]).await
             {

@@ -107,7 +107,11 @@ impl NodeContext<'_> {
     ) -> Result<(), StanzaError> {
         let (store, node, now) = (&self.store, self.node, micros(self.now));
         let Publication { options, is_new, affiliation, id } = *publication;
-        index.remove_expired(store, now).await?;
+        // items that only a leap of the clock has ended stay, unless their space is needed
+        let needed = index.bytes() + store.item_bytes(node, id, &item.payload);
+        let is_full = needed > self.limits.bytes.min(self.limits.node_bytes);
+        let expired_at = if is_full { now } else { self.modules.durable.deletion_time_micros() };
+        index.remove_expired(store, expired_at).await?;
         let items_max = options.stored_items_max(self.limits.items);
         // also removes items left by a former node of this name
         let (removed, freed) = index.surplus(node, id, if is_new { 0 } else { items_max });

@@ -93,7 +93,13 @@ impl NodeContext<'_> {
         self.check_known_to_all(&after)?;
         // expired items go first: with a longer lifetime they would be served again
         let mut index = self.keeper.indexes.take(store)?;
-        index.remove_expired(store, micros(self.now)).await?;
+        let lifetimes = [&before, &after].map(|options| options.item_micros().unwrap_or(u64::MAX));
+        let expired_at = if lifetimes[1] > lifetimes[0] {
+            micros(self.now)
+        } else {
+            self.modules.durable.deletion_time_micros()
+        };
+        index.remove_expired(store, expired_at).await?;
         let surplus = index.items(node).skip(after.stored_items_max(self.limits.items));
         let removed: Vec<String> = surplus.map(|item| item.id.clone()).collect();
         let (mut changes, mut messages) = (Vec::new(), Vec::new());

@@ -163,26 +163,33 @@ impl DeletionMarks {
         owner: &str,
         view: &ArchiveView,
     ) -> Result<(), ChangeError> {
-        if view.mark > RecordId::MIN && view.mark < self.first_unexpired() {
+        if view.mark > RecordId::MIN && view.mark < self.first_retained() {
             self.durable.change(mark_removals(owner, view)).await?;
         }
         Ok(())
     }
 
-    /// Messages before this id have expired.
-    pub(super) fn first_unexpired(&self) -> RecordId {
-        RecordId::first_at(self.now().saturating_sub(self.kept()))
+    /// Messages before this id may be deleted for their age.
+    pub(super) fn first_retained(&self) -> RecordId {
+        RecordId::first_at(self.deletion_time().saturating_sub(self.kept()))
     }
 
-    /// Like [`Self::first_unexpired`], by the time that the domain of `owner` sets.
+    /// Like [`Self::first_retained`], by the time that the domain of `owner` sets.
+    pub(super) fn first_retained_of(&self, owner: &str) -> RecordId {
+        let kept = self.settings.of_address(owner).keep_micros();
+        RecordId::first_at(self.deletion_time().saturating_sub(kept))
+    }
+
+    /// Messages of `owner` before this id have expired, and readers skip them.
     pub(super) fn first_unexpired_of(&self, owner: &str) -> RecordId {
         RecordId::first_at(self.now().saturating_sub(self.settings.of_address(owner).keep_micros()))
     }
 
-    /// Like [`Self::first_unexpired`], by the shortest time that a domain sets, if that differs.
-    pub(super) fn first_unexpired_in_all_domains(&self) -> Option<RecordId> {
+    /// Like [`Self::first_retained`], by the shortest time that a domain sets, if that differs.
+    pub(super) fn first_retained_in_all_domains(&self) -> Option<RecordId> {
         let shortest = self.settings.values().map(Config::keep_micros).min()?;
-        (shortest < self.kept()).then(|| RecordId::first_at(self.now().saturating_sub(shortest)))
+        (shortest < self.kept())
+            .then(|| RecordId::first_at(self.deletion_time().saturating_sub(shortest)))
     }
 
     pub(super) fn last_known(&self, owner: &str) -> RecordId {
@@ -199,6 +206,10 @@ fn mark_removals(owner: &str, view: &ArchiveView) -> Vec<DurableChange> {
 impl RetentionPolicy for DeletionMarks {
     fn now(&self) -> u64 {
         self.durable.cluster_time_millis().saturating_mul(1_000)
+    }
+
+    fn deletion_time(&self) -> u64 {
+        self.durable.deletion_time_micros()
     }
 
     fn kept(&self) -> u64 {

@@ -176,7 +176,7 @@ impl ArchiveStorage {
 
     /// No file has records before this time: a file is deleted when its last record expires.
     fn first_filed_micros(&self) -> u64 {
-        self.deletions.first_unexpired().micros().saturating_sub(self.deletions.kept())
+        self.deletions.first_retained().micros().saturating_sub(self.deletions.kept())
     }
 
     /// The noted ranges of `owner`. The home node removes those whose files have expired.

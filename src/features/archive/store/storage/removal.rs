@@ -58,8 +58,8 @@ impl ArchiveStorage {
         owner: &str,
     ) -> Result<(), ChangeError> {
         // read first, so that it is not the later one if the domain has the longest time
-        let end = self.deletions.first_unexpired_of(owner);
-        if end > self.deletions.first_unexpired() {
+        let end = self.deletions.first_retained_of(owner);
+        if end > self.deletions.first_retained() {
             self.remove_before(owner, end.micros()).await?;
         }
         Ok(())
@@ -70,7 +70,7 @@ impl ArchiveStorage {
     pub(crate) async fn remove_expired_early_in_database(
         self: &Arc<Self>,
     ) -> Result<(), ChangeError> {
-        let Some(end) = self.deletions.first_unexpired_in_all_domains() else { return Ok(()) };
+        let Some(end) = self.deletions.first_retained_in_all_domains() else { return Ok(()) };
         let mut first = (self.log.is_some() && self.durable.is_in_database()).then(String::new);
         while let Some(name) = first {
             let mut owners = self.records()?.count_in_database(end, &name, LISTED_MAX + 1).await?;
@@ -182,7 +182,7 @@ impl ArchiveStorage {
                 }
             }
         }
-        let expired = 0..self.deletions.first_unexpired().micros() / 1_000;
+        let expired = 0..self.deletions.first_retained().micros() / 1_000;
         let mut owners = self.durable.find_by_time(&MARKS, pass.written()).await?.owners();
         owners.extend(self.durable.find_by_time(&MARKS, expired).await?.owners());
         for owner in owners {

@@ -1,0 +1,105 @@
+//! All nodes run with clocks that are far ahead, and then with correct ones.
+
+use std::time::{Duration, SystemTime};
+
+use jabiru::xmpp::date::utc;
+use serde_json::{Value, json};
+
+use crate::chat_api::text;
+use crate::domains::has;
+use crate::http_api::{ALL_SCOPES, check, nodes, token};
+use crate::support::raw::Raw;
+use crate::support::{Nodes, files};
+
+const ROOM: &str = "hall@conference.localhost";
+
+fn restart(nodes: &mut Nodes, shift: Option<&str>) {
+    for node in &mut nodes.list {
+        node.kill();
+    }
+    for node in &mut nodes.list {
+        node.placement.environment.clear();
+        if let Some(shift) = shift {
+            node.placement.shift_clock(shift);
+        }
+        node.spawn();
+    }
+    nodes.wait_until_all_agree();
+}
+
+#[test]
+fn clock_that_is_a_year_ahead_deletes_nothing() {
+    let (mut nodes, ports) = nodes(1, "[archive]");
+    let all = &token(&nodes, "all", ALL_SCOPES);
+    nodes.account("romeo", "secret");
+    let post = |path: &str, body: Value| {
+        check(ports[0], &format!("POST {path}"), all, Some(&body.to_string()), 201)
+    };
+    let slot = post("/accounts/romeo@localhost/uploads", json!({ "filename": "a", "size": 5 }));
+    assert_eq!(files::put(&nodes.list[0], slot["put"].as_str().unwrap(), b"hello"), 201);
+    post("/messages", json!({ "from": "localhost", "to": "romeo@localhost", "body": "kept" }));
+    post("/rooms", json!({ "room": ROOM }));
+    let run =
+        |nodes: &Nodes, line: &str| nodes.list[0].jabiru(&Vec::from_iter(line.split(' ')), "");
+    run(&nodes, "block spam.example --for 1d");
+
+    // the second start must not believe the time of the first
+    for _ in 0..2 {
+        restart(&mut nodes, Some("+366d"));
+        for purge in ["purge offline", "purge archives", "purge accounts", "room purge"] {
+            run(&nodes, &format!("{purge} --older-than 30d"));
+        }
+    }
+    restart(&mut nodes, None);
+    assert_eq!(files::get(&nodes.list[0], slot["get"].as_str().unwrap()).body, b"hello");
+    assert_eq!(run(&nodes, "offline romeo@localhost count"), "1\n");
+    has(&run(&nodes, "message list romeo@localhost"), &["kept"], &[]);
+    has(&run(&nodes, "room list"), &[ROOM], &[]);
+    has(&check(ports[0], "GET /blocks", all, None, 200).to_string(), &["spam.example"], &[]);
+    has(&nodes.list[0].log(), &["the clock has leapt forward"], &[]);
+}
+
+#[test]
+fn corrected_clocks_end_the_trouble_with_passwords_and_archives() {
+    let (mut nodes, ports) = nodes(3, "requests_per_second_max = 0\n[archive]");
+    let all = &token(&nodes, "all", ALL_SCOPES);
+    nodes.account("romeo", "secret");
+    nodes.account("juliet", "secret");
+    nodes.list[0].jabiru(&["room", "create", ROOM], "");
+    let send = |to: &str, body: &str| {
+        let sent = check(ports[0], "POST /messages", all, Some(&text("localhost", to, body)), 201);
+        sent["archive_id"].as_str().expect("an id").to_owned()
+    };
+    restart(&mut nodes, Some("+2h"));
+    nodes.list[0].jabiru(&["user", "password", "romeo@localhost"], "ahead");
+    let known = ["romeo@localhost", ROOM].map(|to| (to, send(to, "ahead")));
+    nodes.wait_until_all_agree();
+
+    restart(&mut nodes, None);
+    for password in ["first", "second"] {
+        nodes.list[0].jabiru(&["user", "password", "romeo@localhost"], password);
+        nodes.wait_until_all_agree();
+        for node in &nodes.list {
+            assert!(Raw::direct(node).can_log_in("romeo", password), "{password}");
+        }
+    }
+    let read = |owner: &str, query: &str| {
+        let kind = if owner == ROOM { "rooms" } else { "accounts" };
+        let page =
+            check(ports[1], &format!("GET /{kind}/{owner}/messages?{query}"), all, None, 200);
+        let messages = page["messages"].as_array().expect("messages").iter();
+        Vec::from_iter(messages.filter_map(|message| message["body"].as_str())).join(" ")
+    };
+    let margin = Duration::from_secs(600);
+    let [start, end] = [SystemTime::now() - margin, SystemTime::now() + margin].map(utc);
+    for owner in ["romeo@localhost", "juliet@localhost", ROOM] {
+        send(owner, "one");
+        send(owner, "two");
+        assert_eq!(read(owner, &format!("start={start}&end={end}")), "one two", "{owner}");
+        assert_eq!(read(owner, &format!("end={start}")), "", "{owner}");
+    }
+    for (owner, id) in known {
+        assert_eq!(read(owner, &format!("from={id}")), "one two", "{owner} catches up");
+        assert_eq!(read(owner, &format!("start={end}")), "ahead", "{owner}");
+    }
+}
