@@ -57,6 +57,7 @@ use jabiru_router::extension::{self, AccountEndListener, Extension, RouterHandle
 use jabiru_router::im;
 use jabiru_router::local_router::LocalRouter;
 use jabiru_s2s::routing::RemoteServers;
+use jabiru_session_manager::account_uses::AccountUses;
 use jabiru_session_manager::accounts::AccountStore;
 use jabiru_session_manager::accounts::external_accounts::ExternalAccounts;
 use jabiru_session_manager::auth::{Abilities, AuthServices};
@@ -250,9 +251,12 @@ pub async fn serve(
         contacts,
         offline,
         last_activity: Arc::new(LastSeen::new(Arc::clone(&durable))),
+        uses: AccountUses::new(Arc::clone(&durable)),
         preapprovals,
         shared,
     });
+    let uses = Arc::clone(&modules.uses).run(Arc::clone(&accounts), Arc::clone(&sessions));
+    spawn_critical("uses of accounts", uses);
     let extensions: Vec<Box<dyn Extension>> = im::all(&config.im)
         .into_iter()
         .chain(features)

@@ -118,6 +118,7 @@ pub(super) async fn send(
         return route(admin, message).await;
     }
     check_local(admin, &from).await?;
+    admin.modules.uses.note(from.bare_str());
     match (from.resource(), to.resource()) {
         (_, None) => match operator_message::send(&admin.modules, &to.bare(), &message).await {
             Ok(()) => done(format!("message sent: {to} has said it")),
@@ -153,6 +154,7 @@ async fn route(admin: &Admin, stanza: Stanza) -> ActionResult {
         return refused("a stanza needs the attributes `from` and `to`");
     };
     check_local(admin, &from).await?;
+    admin.modules.uses.note(from.bare_str());
     // accounts are checked only on domains of this server: it does not know those of components and
     // other servers
     match to.domain() {

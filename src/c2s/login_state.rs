@@ -9,7 +9,7 @@ use jabiru_xmpp::jid::BareJid;
 /// The state of an account that a proof of identity is valid for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct LoginState {
-    account: BareJid,
+    pub(super) account: BareJid,
     incarnation: Option<AccountIncarnation>,
     /// Changes whenever a password is set.
     password: Vec<u8>,

@@ -35,6 +35,14 @@ impl PendingClient<'_> {
         let _ = self.listener.router.modules.durable.load_or_fail(account.as_str()).await;
     }
 
+    /// Counts a successful authentication, which is a use of the account even without a session.
+    pub(super) fn count_login(&self) {
+        self.listener.logins.count_success();
+        if let Some(state) = &self.login_state {
+            self.listener.router.modules.uses.note(state.account.as_str());
+        }
+    }
+
     pub(super) fn look_up_account(&mut self, account: &BareJid) -> SaslAccountLookup {
         if self.note_login_state(account).is_err() {
             return SaslAccountLookup::Unavailable;

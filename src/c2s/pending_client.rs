@@ -371,13 +371,13 @@ impl<'a> PendingClient<'a> {
                     continue;
                 }
                 ClientStreamAction::Restart => {
-                    self.listener.logins.count_success();
+                    self.count_login();
                     self.framer.restart();
                     self.apply_authenticated_limits(connection);
                     continue;
                 }
                 ClientStreamAction::Authenticated => {
-                    self.listener.logins.count_success();
+                    self.count_login();
                     self.apply_authenticated_limits(connection);
                     continue;
                 }

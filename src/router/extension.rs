@@ -20,6 +20,7 @@ use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::handle::Cluster;
 use jabiru_session_manager::access_model::AccessModel;
+use jabiru_session_manager::account_uses::AccountUses;
 use jabiru_session_manager::accounts::AccountStore;
 use jabiru_session_manager::contacts::ContactStore;
 use jabiru_session_manager::last_activity::LastSeen;
@@ -121,6 +122,8 @@ pub struct Modules {
     pub offline: Arc<OfflineStore>,
     /// When accounts were last online.
     pub last_activity: Arc<LastSeen>,
+    /// When accounts were last used in any way.
+    pub uses: Arc<AccountUses>,
     /// Invitations that approve a subscription in advance.
     pub preapprovals: Arc<dyn Preapprovals>,
     /// State that features share with each other and with administrative commands. Each value is

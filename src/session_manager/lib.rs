@@ -7,6 +7,7 @@
 
 pub mod access_model;
 pub mod account_commands;
+pub mod account_uses;
 pub mod accounts;
 pub mod all_nodes;
 pub mod auth;
@@ -63,6 +64,7 @@ pub fn tables() -> Vec<jabiru_store::schema::TableSchema> {
         // accounts
         accounts::TABLES,
         &[cluster_secret::SECRETS.schema(), sha1_accounts::MARKS.schema()],
+        &[account_uses::USES.schema(), account_uses::RECORDED_SINCE.schema()],
         // contacts and messages
         &[contacts::ROSTER.schema(), contacts::SUBSCRIPTIONS.schema(), offline::OFFLINE.schema()],
         &[last_activity::LAST_ACTIVITY.schema(), vcards::VCARDS.schema()],

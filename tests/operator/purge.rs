@@ -2,10 +2,11 @@
 
 use serde_json::json;
 
+use crate::chat_api::text;
 use crate::http_api::{ALL_SCOPES, check as check_api, nodes, token};
 use crate::run_command;
 use crate::support::raw::Raw;
-use crate::support::wait_for;
+use crate::support::{Nodes, wait_for};
 
 #[test]
 fn old_messages_and_accounts_are_listed_and_deleted() {
@@ -56,4 +57,63 @@ fn old_messages_and_accounts_are_listed_and_deleted() {
     let (exit, text) = run(&["purge", "accounts", "--older-than", "0s"]);
     assert_eq!((exit, &*text), (0, "juliet@localhost\n1 account deleted\n"));
     assert_eq!(run(&["user", "list"]), (0, "romeo@localhost\n".into()));
+}
+
+#[test]
+fn any_use_at_any_node_keeps_an_account_from_the_purge() {
+    let (mut nodes, ports) = nodes(2, "requests_per_second_max = 0\n[archive]");
+    let all = &token(&nodes, "all", ALL_SCOPES);
+    for user in ["script", "login", "bot", "checked", "idle"] {
+        nodes.account(user, "secret");
+    }
+    let socket = format!("--socket={}", nodes.list[0].socket());
+    let purge = |flag| run_command(&["purge", &socket, "accounts", "--older-than=8s", flag], "");
+    wait_for("all accounts are unused", || purge("--dry-run").1.contains("5 accounts"));
+
+    let node = &nodes.list[1];
+    Raw::direct(node).bind("script", "secret", "without-presence");
+    assert!(Raw::direct(node).can_log_in("login", "secret"));
+    check_api(
+        ports[1],
+        "POST /messages",
+        all,
+        Some(&text("bot@localhost", "idle@localhost", "x")),
+        201,
+    );
+    node.jabiru(&["user", "check", "checked@localhost"], "secret");
+    wait_for("the session has ended", || nodes.list[0].sessions().is_empty());
+    assert_eq!(purge("--yes"), (0, "idle@localhost\n1 account deleted\n".into()));
+
+    // only the other node knows of these uses, and then no node does
+    nodes.list[1].kill();
+    let (exit, output) = purge("--yes");
+    assert!(exit == 1 && output.contains("may be in use at the node n1"), "{output}");
+    nodes.list[1].start();
+    purge("--yes");
+    assert_eq!(nodes.list[0].accounts().len(), 4);
+}
+
+#[test]
+fn use_without_presence_is_stored_and_hidden_from_contacts() {
+    let mut nodes = Nodes::prepare(2, "");
+    nodes.list[0].placement.shift_clock("-2d");
+    nodes.list[0].start();
+    for user in ["script", "idle"] {
+        nodes.account(user, "secret");
+    }
+    nodes.list[0].stop();
+    nodes.list[0].placement.environment.clear();
+    for node in &mut nodes.list {
+        node.start();
+    }
+    nodes.wait_until_all_agree();
+    let inactive = || nodes.list[0].jabiru(&["user", "list", "--inactive", "1d"], "");
+    assert_eq!(inactive(), "idle@localhost\nscript@localhost\n");
+    assert!(Raw::direct(&nodes.list[1]).can_log_in("script", "secret"));
+    wait_for("the other node reads the use", || inactive() == "idle@localhost\n");
+    let last = nodes.list[0].jabiru(&["ctl", "get_last", "script", "localhost"], "");
+    assert!(last.contains("didn't login"), "{last}");
+    // the record does not reach back that far
+    let purged = nodes.list[1].jabiru(&["purge", "accounts", "--older-than", "1d"], "");
+    assert_eq!(nodes.list[1].accounts().len(), 2, "{purged}");
 }

@@ -10,10 +10,11 @@ use jabiru_sasl::failure::{SaslFailure, SaslRefusal};
 use jabiru_session_manager::account_commands::{
     self, AccountCommand, AccountCommandDone, AccountCommandError,
 };
+use jabiru_session_manager::account_uses::AccountUses;
 use jabiru_session_manager::accounts::external_accounts::ForwardError;
 use jabiru_session_manager::accounts::{AccountBan, AccountPage, AccountStore};
 use jabiru_session_manager::auth::AuthOperation;
-use jabiru_session_manager::last_activity::{LastActivity, LastSeen};
+use jabiru_session_manager::last_activity::LastActivity;
 use jabiru_session_manager::sessions::SessionRegistry;
 use jabiru_store::change::{ChangeConfirmation, ChangeError};
 use jabiru_store::engine::StoreError;
@@ -104,8 +105,20 @@ pub async fn check_password(
     password: &str,
 ) -> Result<bool, ActionError> {
     let account = parse_account(account)?;
-    if modules.accounts.auth_service(&account).is_some() {
-        return match modules.accounts.log_in(&account, password).await {
+    let is_right = is_password_of(modules, &account, password).await?;
+    if is_right {
+        modules.uses.note(account.as_str());
+    }
+    Ok(is_right)
+}
+
+async fn is_password_of(
+    modules: &Modules,
+    account: &BareJid,
+    password: &str,
+) -> Result<bool, ActionError> {
+    if modules.accounts.auth_service(account).is_some() {
+        return match modules.accounts.log_in(account, password).await {
             Ok(()) => Ok(true),
             Err(SaslRefusal { failure: SaslFailure::TemporaryAuthFailure, .. }) => {
                 let message = "the service that checks its password does not answer";
@@ -114,7 +127,7 @@ pub async fn check_password(
             Err(_) => Ok(false),
         };
     }
-    let credentials = modules.accounts.credentials(&account)?;
+    let credentials = modules.accounts.credentials(account)?;
     let Some(credentials) = credentials.filter(|credentials| !credentials.is_disabled) else {
         return Ok(false);
     };
@@ -244,11 +257,8 @@ async fn scan<T: Send + 'static>(
     from: String,
     mut take: impl FnMut(Option<String>, bool) -> Option<T> + Send + 'static,
 ) -> Result<T, ActionError> {
-    let tables = (
-        Arc::clone(&modules.accounts),
-        Arc::clone(&modules.last_activity),
-        Arc::clone(&modules.sessions),
-    );
+    let tables =
+        (Arc::clone(&modules.accounts), Arc::clone(&modules.uses), Arc::clone(&modules.sessions));
     let filter = AccountFilter { search: filter.search.map(|text| text.to_lowercase()), ..filter };
     let scanning = move || -> Result<T, StoreError> {
         let mut from = Some(from);
@@ -290,7 +300,7 @@ impl AccountFilter {
     /// [`StoreError`].
     pub fn matches(
         &self,
-        (accounts, last_seen, sessions): (&AccountStore, &LastSeen, &SessionRegistry),
+        (accounts, uses, sessions): (&AccountStore, &AccountUses, &SessionRegistry),
         account: &str,
     ) -> Result<bool, StoreError> {
         let domain = account.split_once('@').map_or(account, |(_, domain)| domain);
@@ -311,8 +321,8 @@ impl AccountFilter {
         if !sessions.of(account).is_empty() {
             return Ok(false);
         }
-        let active = match last_seen.get(&jid)? {
-            Some(last_activity) => Some(last_activity.when()),
+        let active = match uses.last_known(account)? {
+            Some(millis) => UNIX_EPOCH.checked_add(Duration::from_millis(millis)),
             None => created_at(accounts, &jid)?,
         };
         Ok(active.is_some_and(|active| active < since))

@@ -14,7 +14,9 @@ use jabiru_session_manager::offline::{OFFLINE, time_of};
 use jabiru_store::DurableTables;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
-use jabiru_util::unix_time::micros;
+use jabiru_util::unix_time::{micros, system_time};
+use jabiru_util::warn;
+use jabiru_xmpp::date::utc;
 use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
 
@@ -76,8 +78,8 @@ pub struct PurgeResult {
     pub next: Option<String>,
 }
 
-/// Deletes the accounts that have been offline for `options.age`. An
-/// account that never had a session counts as offline since its creation. Administrators are kept.
+/// Deletes the accounts that were certainly not used for `options.age`; with the age zero, all that
+/// have no session. Administrators are kept.
 ///
 /// # Errors
 ///
@@ -87,8 +89,16 @@ pub async fn purge_accounts(
     options: PurgeOptions,
 ) -> Result<PurgeResult, ActionError> {
     let started = Instant::now();
-    let (domain, inactive_since) =
-        (options.domain, Some(modules.durable.purge_cutoff(options.age)));
+    let cutoff = modules.durable.purge_cutoff(options.age);
+    let cutoff_millis = micros(cutoff) / 1_000;
+    let recorded_since = modules.uses.recorded_since()?;
+    if !options.age.is_zero() && cutoff_millis <= recorded_since {
+        let since = utc(system_time(Duration::from_millis(recorded_since)));
+        warn!(%since, "no account is purged: the record of uses is younger than the given age");
+        return Ok(PurgeResult::default());
+    }
+    let domain = options.domain;
+    let inactive_since = Some(cutoff);
     let filter = AccountFilter { domain, inactive_since, ..AccountFilter::default() };
     let (mut purged, mut from) = (PurgeResult::default(), Some(options.from));
     while let Some(at) = from {
@@ -97,6 +107,8 @@ pub async fn purge_accounts(
         while let Some(account) = accounts.next() {
             let is_spared = modules.administrators.all.contains(&account);
             if !is_spared
+                && (options.age.is_zero()
+                    || modules.uses.is_unused_since(&account, cutoff_millis).await?)
                 && (options.is_dry_run || remove_if_unused(modules, &filter, &account).await?)
             {
                 purged.owners.push(account);
@@ -118,7 +130,7 @@ async fn remove_if_unused(
     filter: &AccountFilter,
     account: &str,
 ) -> Result<bool, ActionError> {
-    if !filter.matches((&modules.accounts, &modules.last_activity, &modules.sessions), account)? {
+    if !filter.matches((&modules.accounts, &modules.uses, &modules.sessions), account)? {
         return Ok(false);
     }
     match accounts::remove(modules, account).await {

@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::Admin;
-use crate::chat::{load_account, refusal};
+use crate::chat::{refusal, use_account};
 
 /// Reads a page at the home node of the archive.
 const READ: Service<(BareJid, Selection), Result<QueriedPage, ReadFailure>> =
@@ -233,7 +233,7 @@ impl From<QueriedMessage> for ArchivedMessage {
 }
 
 async fn of_account(admin: &Admin, query: AccountArchiveQuery) -> ActionResult<MessageList> {
-    let account = load_account(&admin.modules, &query.account).await?;
+    let account = use_account(&admin.modules, &query.account).await?;
     read(admin, account, query.selection()?).await
 }
 

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::accounts::spare_administrators;
-use crate::chat::{NO_ACCOUNT, load_account};
+use crate::chat::{NO_ACCOUNT, use_account};
 
 /// The lifetime of a token by default: enough to load a page and connect.
 const SECONDS_DEFAULT: u32 = 300;
@@ -70,7 +70,7 @@ async fn issue(modules: &Modules, new: NewLoginToken) -> ActionResult<LoginToken
         let message = format!("a token is valid for 1 to {SECONDS_MAX} seconds");
         return Err(ActionError::argument("valid_seconds", message));
     }
-    let account = load_account(modules, &new.account).await?;
+    let account = use_account(modules, &new.account).await?;
     if !modules.accounts.may_be_used(&account)? {
         return Err(ActionError::Refused(format!("{account} is banned")));
     }

@@ -54,6 +54,11 @@ async fn load_account(modules: &Modules, address: &str) -> ActionResult<BareJid>
     parse_existing(modules, account.as_str())
 }
 
+/// Like [`load_account`], for an account in whose name the application acts.
+async fn use_account(modules: &Modules, address: &str) -> ActionResult<BareJid> {
+    load_account(modules, address).await.inspect(|account| modules.uses.note(account.as_str()))
+}
+
 /// The error of an action for what a client would get as `error`.
 fn refusal(what: &str, error: StanzaError) -> ActionError {
     let text = error.text.map(|text| format!(" ({text})")).unwrap_or_default();

@@ -23,7 +23,7 @@ use utoipa::ToSchema;
 use crate::Admin;
 use crate::chat::delivery::{self, Message};
 use crate::chat::idempotency::{self, KeyedMessage};
-use crate::chat::load_account;
+use crate::chat::{load_account, use_account};
 use crate::messages::{TextMessageType, check_remote};
 
 /// Maximum length of an idempotency key.
@@ -193,7 +193,7 @@ async fn check_sender(admin: &Admin, reach: &Reach, from: &Jid) -> ActionResult<
         ));
     }
     if from.local().is_some() {
-        let account = load_account(&admin.modules, from.bare_str()).await?;
+        let account = use_account(&admin.modules, from.bare_str()).await?;
         if !admin.modules.accounts.may_be_used(&account)? {
             return Err(ActionError::Forbidden(format!("{account} is banned")));
         }

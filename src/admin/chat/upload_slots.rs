@@ -19,7 +19,7 @@ use jabiru_xmpp::stanza::{ChildName, Stanza};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::chat::{NO_ACCOUNT, load_account, refusal};
+use crate::chat::{NO_ACCOUNT, refusal, use_account};
 
 pub(super) fn declare(catalog: &mut Catalog) {
     catalog
@@ -70,7 +70,7 @@ impl Printed for UploadSlot {
 }
 
 async fn request(router: &Router, new: NewUpload) -> ActionResult<UploadSlot> {
-    let account = load_account(&router.modules, &new.account).await?;
+    let account = use_account(&router.modules, &new.account).await?;
     if !router.modules.accounts.may_be_used(&account)? {
         return Err(ActionError::Refused(format!("{account} is banned")));
     }

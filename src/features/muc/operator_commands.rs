@@ -472,6 +472,9 @@ async fn post(modules: &Modules, new: RoomPost) -> ActionResult<PostedRoomMessag
             ));
         }
     }
+    if let Some(author) = &author {
+        modules.uses.note(author.as_str());
+    }
     let body = Element::new("body", CLIENT).text(new.text).to_bytes(CLIENT);
     let from = author.unwrap_or_else(|| room.clone()).into();
     let message = Stanza::new(Kind::Message(MessageType::Groupchat), Some(from), None, body);

@@ -628,6 +628,7 @@ async fn request(
             Pubsub::operate(modules, &owner, &stanza, creator).await.ok().flatten()
         }
         (Some(_), Some(router)) if modules.serves(to.domain()) && router.account_exists(&to)? => {
+            modules.uses.note(to.as_str());
             router.outbound_iqs.send(stanza).await
         }
         _ => {

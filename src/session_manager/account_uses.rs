@@ -1,0 +1,264 @@
+//! When each account was last used in any way: by a login, by a session with or without presence,
+//! or by an application. A purge deletes by it. Contacts see only `last_activity`.
+//!
+//! A use is noted in the memory of its node. It is stored at once only if the stored time is old,
+//! so a busy account costs a few writes a day. A purge asks all nodes for the rest.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use dashmap::{DashMap, DashSet};
+use jabiru_cluster::protocol::Protocol;
+use jabiru_cluster::services::{Codec, Service};
+use jabiru_store::DurableTables;
+use jabiru_store::change::ChangeError;
+use jabiru_store::copies::absent_nodes;
+use jabiru_store::engine::StoreError;
+use jabiru_store::schema::BackupPolicy;
+use jabiru_store::table::{GlobalTable, OwnerTable};
+use jabiru_util::aligned_sleep::aligned_sleep;
+use jabiru_util::debug;
+use jabiru_util::unix_time::micros;
+use jabiru_xmpp::jid::BareJid;
+use parking_lot::Mutex;
+use tokio::task::JoinSet;
+
+use crate::accounts::AccountStore;
+use crate::guests::is_guest;
+use crate::last_activity::LAST_ACTIVITY;
+use crate::sessions::SessionRegistry;
+
+/// A time at which the account was used. All times here are milliseconds since 1970.
+pub(super) const USES: OwnerTable<(), u64> = OwnerTable::of_accounts(96, "last uses");
+
+/// Since when all nodes record uses. A backup lacks the uses that came after it.
+pub(super) const RECORDED_SINCE: GlobalTable<(), u64> =
+    GlobalTable::global(139, "start of the record of uses").with_backup(BackupPolicy::Excluded);
+
+/// Asks a node when it started, and for the last use of an account that it has in memory, or 0.
+const UNSTORED: Service<String, (u64, u64)> =
+    Service::new(220, "last use of an account", Codec::TEXT, Codec::POSTCARD).since(Protocol::V5);
+
+// Unmeasured defaults.
+
+/// How old a stored use may be before a new one replaces it, and how often all others are stored.
+/// A node that ends thus leaves times that are too early by at most twice this.
+const PRECISION_MILLIS: u64 = 6 * 3_600_000;
+/// How often new uses are looked at.
+const TICK: Duration = Duration::from_secs(1);
+/// For how long all members must have recorded uses before [`RECORDED_SINCE`] is written. An older
+/// node may only be restarting.
+const SETTLING_TIME: Duration = Duration::from_secs(600);
+/// Number of uses in memory from which on further ones are stored at once.
+const UNSTORED_MAX: usize = 100_000;
+/// Number of uses that are stored at the same time.
+const PARALLEL_MAX: usize = 32;
+
+/// The record of uses.
+#[derive(Debug)]
+pub struct AccountUses {
+    durable: Arc<DurableTables>,
+    /// The last use of accounts at this node, until the store has it.
+    unstored: DashMap<String, u64>,
+    /// The accounts in `unstored` that were used since the last tick.
+    fresh: DashSet<String>,
+    /// Since when this node has seen no member of a version without the record.
+    upgraded: Mutex<Instant>,
+}
+
+impl AccountUses {
+    /// Creates the record, and begins to answer other nodes. [`Self::run`] must follow.
+    pub fn new(durable: Arc<DurableTables>) -> Arc<Self> {
+        let started = Instant::now();
+        let uses = Arc::new(Self {
+            durable,
+            unstored: DashMap::new(),
+            fresh: DashSet::new(),
+            upgraded: Mutex::new(started),
+        });
+        uses.durable.cluster().serve_now(UNSTORED, &uses, move |uses, account| {
+            (uses.time_of(started), uses.in_memory(&account))
+        });
+        uses
+    }
+
+    /// Notes that the account with this bare address is being used. Domains and guests have no record.
+    pub fn note(&self, account: &str) {
+        if account.contains('@') && !is_guest(account) {
+            self.unstored.insert(account.to_owned(), self.durable.cluster_time_millis());
+            self.fresh.insert(account.to_owned());
+        }
+    }
+
+    /// The last use that this node knows, in milliseconds since 1970. The account must be loaded.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn last_known(&self, account: &str) -> Result<Option<u64>, StoreError> {
+        let noted = Some(self.in_memory(account)).filter(|time| *time > 0);
+        Ok(noted.max(self.stored(account)?))
+    }
+
+    /// Since when the record is complete, in milliseconds since 1970.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn recorded_since(&self) -> Result<u64, StoreError> {
+        let stored = self.durable.global().get(&RECORDED_SINCE, &())?;
+        Ok(stored.unwrap_or_else(|| self.time_of(*self.upgraded.lock())))
+    }
+
+    /// Whether the account was certainly not used from `cutoff` on, which is in milliseconds since
+    /// 1970, provided that it has no session.
+    ///
+    /// # Errors
+    /// [`StoreError`], also if a node cannot be asked.
+    pub async fn is_unused_since(&self, account: &str, cutoff: u64) -> Result<bool, StoreError> {
+        let cluster = self.durable.cluster();
+        let unknown = |node: String| StoreError {
+            place: account.into(),
+            reason: format!("it may be in use at the node {node}, which is away or not upgraded")
+                .into(),
+        };
+        if let Some(name) = absent_nodes(cluster).first() {
+            return Err(unknown(name.to_string()));
+        }
+        let mut last = self.recorded_since()?;
+        let mut last_start = 0;
+        for (node, answer) in cluster.call_all(UNSTORED, &account.to_owned()).await {
+            let (started, noted) = answer.map_err(|_| unknown(node.name.to_string()))?;
+            last = last.max(noted);
+            last_start = last_start.max(started);
+        }
+        // a node forgets a use when it is stored, which this node's disk may get later than others
+        self.durable.flush().await;
+        let stored = self.stored_or_created(account).await?;
+        let forgotten = stored.saturating_add(2 * PRECISION_MILLIS).min(last_start);
+        Ok(last.max(stored).max(forgotten) < cutoff)
+    }
+
+    /// Stores uses as long as the server runs.
+    pub async fn run(self: Arc<Self>, accounts: Arc<AccountStore>, sessions: Arc<SessionRegistry>) {
+        let mut swept = Instant::now();
+        loop {
+            aligned_sleep(TICK).await;
+            if let Err(error) = self.update_start().await {
+                debug!(%error, "cannot store since when uses of accounts are recorded");
+            }
+            if !self.is_upgraded() {
+                continue;
+            }
+            let is_sweep = swept.elapsed() >= Duration::from_millis(PRECISION_MILLIS);
+            if is_sweep {
+                swept = Instant::now();
+                for session in sessions.all_local() {
+                    self.note(session.jid.bare().as_str());
+                }
+                for entry in &self.unstored {
+                    self.fresh.insert(entry.key().clone());
+                }
+            }
+            if !self.fresh.is_empty() {
+                self.store_fresh(&accounts, is_sweep || self.unstored.len() > UNSTORED_MAX).await;
+            }
+        }
+    }
+
+    async fn store_fresh(self: &Arc<Self>, accounts: &Arc<AccountStore>, is_forced: bool) {
+        let names = Vec::from_iter(self.fresh.iter().map(|name| name.clone()));
+        for batch in names.chunks(PARALLEL_MAX) {
+            let mut writes = JoinSet::new();
+            for name in batch.iter().filter_map(|name| self.fresh.remove(name)) {
+                let uses = Arc::clone(self);
+                let accounts = Arc::clone(accounts);
+                writes.spawn(async move {
+                    let stored = uses.store(&accounts, &name, is_forced).await;
+                    stored.inspect_err(|_| _ = uses.fresh.insert(name))
+                });
+            }
+            if let Some(error) = writes.join_all().await.into_iter().find_map(Result::err) {
+                return debug!(%error, "cannot store when an account was used; trying again");
+            }
+        }
+    }
+
+    async fn store(
+        &self,
+        accounts: &AccountStore,
+        account: &str,
+        is_forced: bool,
+    ) -> Result<(), ChangeError> {
+        let noted = self.in_memory(account);
+        let stored = self.stored_or_created(account).await?;
+        // the last activity has whole seconds
+        if noted / 1_000 > stored / 1_000
+            && let Ok(jid) = BareJid::parse(account)
+            && accounts.exists(&jid)?
+        {
+            if !is_forced && noted - stored < PRECISION_MILLIS {
+                return Ok(());
+            }
+            self.durable.change([USES.put(account, &(), &noted)]).await?;
+        }
+        self.unstored.remove_if(account, |_, time| *time == noted);
+        Ok(())
+    }
+
+    /// Writes [`RECORDED_SINCE`], or removes it while a member records nothing.
+    async fn update_start(&self) -> Result<(), ChangeError> {
+        let is_upgraded = self.is_upgraded();
+        if !is_upgraded {
+            *self.upgraded.lock() = Instant::now();
+        }
+        let since = *self.upgraded.lock();
+        if is_upgraded && since.elapsed() < SETTLING_TIME || !self.durable.has_caught_up() {
+            return Ok(());
+        }
+        let change = match self.durable.global().get(&RECORDED_SINCE, &())? {
+            None if is_upgraded => RECORDED_SINCE.put(&(), &self.time_of(since)),
+            Some(_) if !is_upgraded => RECORDED_SINCE.remove(&()),
+            _ => return Ok(()),
+        };
+        self.durable.change([change]).await.map(drop)
+    }
+
+    fn is_upgraded(&self) -> bool {
+        self.durable.cluster().members().version() >= Protocol::V5
+    }
+
+    fn in_memory(&self, account: &str) -> u64 {
+        self.unstored.get(account).map_or(0, |time| *time)
+    }
+
+    fn stored(&self, account: &str) -> Result<Option<u64>, StoreError> {
+        let rows = self.durable.loaded(account)?;
+        let online = rows.get(&LAST_ACTIVITY, &())?.map(|last| micros(last.when()) / 1_000);
+        Ok(online.max(rows.get(&USES, &())?))
+    }
+
+    /// The creation counts because an import brings only the last activity.
+    async fn stored_or_created(&self, account: &str) -> Result<u64, StoreError> {
+        let incarnation = self.durable.load(account).await?.incarnation()?;
+        let created = incarnation.map(|incarnation| incarnation.created_millis());
+        Ok(created.max(self.stored(account)?).unwrap_or(0))
+    }
+
+    fn time_of(&self, moment: Instant) -> u64 {
+        let elapsed = u64::try_from(moment.elapsed().as_millis()).unwrap_or(u64::MAX);
+        self.durable.cluster_time_millis().saturating_sub(elapsed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use jabiru_store::table::RowValue;
+
+    use super::*;
+
+    #[test]
+    fn uses_keep_their_stored_format() {
+        assert!(USES.remove("a@b", &()).stored_key().starts_with(b"\x60a@b"));
+        assert_eq!(RECORDED_SINCE.remove(&()).stored_key()[0], 139);
+        assert_eq!(300_u64.to_row(), [0xac, 2][..]);
+    }
+}
