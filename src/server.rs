@@ -311,7 +311,6 @@ pub async fn serve(
         settings_hashes: RwLock::new(config.shared_hashes()),
         leave_lock: tokio::sync::Mutex::default(),
         roster_limits: config.im.clone(),
-        administrators: domains.administrators.clone(),
         uploads: Arc::clone(&uploads),
         started,
         s2s_links,

@@ -19,8 +19,8 @@ use utoipa::ToSchema;
 
 use crate::actions::account_lookup::look_up;
 use crate::actions::accounts::{self, AccountDetails, AccountFilter};
+use crate::logins;
 use crate::purge::days_to_duration;
-use crate::{Admin, logins};
 
 /// Creates an account.
 pub const ADD: ActionName<NewAccount, Done> = ActionName::new("user-add");
@@ -41,7 +41,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
     catalog
         .action(add)
         .on_socket(ADD)
-        .guard(|admin, input| spare_administrators(admin, &input.account))
+        .controls(|input| &input.account)
         .http("add_account", "POST /accounts", Scope::AccountsWrite)
         .checks_domains()
         .summary("Creates an account.")
@@ -51,14 +51,14 @@ pub(super) fn declare(catalog: &mut Catalog) {
         .action(remove)
         .on_socket("user-remove")
         .command("user remove", "Remove an account with all its data, and end its sessions.")
-        .guard(|admin, input| spare_administrators(admin, &input.account))
+        .controls(|input| &input.account)
         .http("remove_account", "DELETE /accounts/{account}", Scope::AccountsWrite)
         .status(204, "removed; its sessions have ended")
         .missing(NO_ACCOUNT);
     catalog
         .action(set_password)
         .on_socket(SET_PASSWORD)
-        .guard(|admin, input| spare_administrators(admin, &input.account))
+        .controls(|input| &input.account)
         .http("set_password", "PUT /accounts/{account}/password", Scope::AccountsWrite)
         .summary("Changes the password of an account. Its sessions stay connected.")
         .status(204, "changed")
@@ -116,7 +116,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
     catalog
         .action(ban)
         .on_socket(BAN)
-        .guard(|admin, input| spare_administrators(admin, &input.account))
+        .controls(|input| &input.account)
         .http("ban_account", "PUT /accounts/{account}/ban", Scope::AccountsWrite)
         .summary(help)
         .status(204, "banned; its sessions have ended")
@@ -124,20 +124,10 @@ pub(super) fn declare(catalog: &mut Catalog) {
     catalog
         .action(unban)
         .command("unban", "Let a banned account log in again.")
-        .guard(|admin, input| spare_administrators(admin, &input.account))
+        .controls(|input| &input.account)
         .http("unban_account", "DELETE /accounts/{account}/ban", Scope::AccountsWrite)
         .status(204, "the account is not banned; also if it was not banned before")
         .missing(NO_ACCOUNT);
-}
-
-/// The API must not change the account of an administrator. Otherwise, anyone with an
-/// `accounts:write` token could set an administrator's password and log in with it.
-pub(super) fn spare_administrators(admin: &Admin, account: &str) -> ActionResult<()> {
-    let message = "the account of an administrator cannot be changed through the API";
-    match admin.administrators.contains(&parse_account(account)?) {
-        true => Err(ActionError::Forbidden(message.into())),
-        false => Ok(()),
-    }
 }
 
 /// A new account.
@@ -153,7 +143,6 @@ pub struct NewAccount {
 }
 
 async fn add(modules: &Modules, NewAccount { account, password }: NewAccount) -> ActionResult {
-    Reach::current().check(&account)?;
     let outcome = accounts::add(modules, &account, &password).await?;
     stored(format!("{} added", parse_account(&account)?), outcome.confirmation)
 }

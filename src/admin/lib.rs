@@ -71,7 +71,6 @@ use jabiru_features::operator::function::NodeParts;
 pub use jabiru_features::operator::import_elements;
 use jabiru_features::upload::Uploads;
 use jabiru_router::Router;
-use jabiru_router::domains::Administrators;
 use jabiru_router::extension::Modules;
 use jabiru_router::im;
 use jabiru_s2s::manager::incoming_streams::IncomingStreamTable;
@@ -164,8 +163,6 @@ pub struct Admin {
     pub leave_lock: tokio::sync::Mutex<()>,
     /// Limits for rosters (`[im]`).
     pub roster_limits: im::config::Config,
-    /// Accounts that can administer the server or its domains from their clients.
-    pub administrators: Administrators,
     /// The files that people have uploaded.
     pub uploads: Arc<Uploads>,
     /// When the process of this node started.

@@ -47,7 +47,8 @@ impl PendingClient<'_> {
         if self.note_login_state(account).is_err() {
             return SaslAccountLookup::Unavailable;
         }
-        match self.listener.accounts.temporary_passwords(account) {
+        let is_administrator = self.listener.router.modules.administrators.contains(account);
+        match self.listener.accounts.temporary_passwords(account, is_administrator) {
             Ok(passwords) => self.temporary_passwords = passwords,
             Err(error) => {
                 info!(%error, "cannot read an account");

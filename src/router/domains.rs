@@ -16,7 +16,8 @@ pub struct DomainOwner {
     pub has_federation: bool,
 }
 
-/// The accounts that administer the server, or some of its domains.
+/// The accounts that administer the server, or some of its domains. `authority` decides what they
+/// may do.
 #[derive(Debug, Clone, Default)]
 pub struct Administrators {
     /// The administrators of the server as the general value. That of a domain begins with them.
@@ -45,12 +46,6 @@ impl Administrators {
     pub fn of(&self, domain: &str) -> &[BareJid] {
         self.by_domain.get(domain)
     }
-
-    /// Whether `user` administers all that `other` does. Otherwise it must not get hold of that
-    /// account, for example by setting its password.
-    pub fn includes(&self, user: &BareJid, other: &BareJid) -> bool {
-        self.by_domain.values().all(|admins| !admins.contains(other) || admins.contains(user))
-    }
 }
 
 #[cfg(test)]
@@ -58,9 +53,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn administrator_of_a_domain_includes_only_those_with_no_more_domains() {
-        let [root, both, one, user] = ["root@a", "both@a", "one@a", "user@a"]
-            .map(|text| BareJid::parse(text).expect("an address"));
+    fn administrator_of_a_domain_is_not_one_of_the_server() {
+        let [root, both, one] =
+            ["root@a", "both@a", "one@a"].map(|text| BareJid::parse(text).expect("an address"));
         let administrators = Administrators::default();
         let (of_a, of_b) =
             (vec![root.clone(), both.clone(), one.clone()], vec![root.clone(), both.clone()]);
@@ -71,10 +66,5 @@ mod tests {
             administrators.administers(&one, "rooms.a") && !administrators.administers(&one, "b")
         );
         assert!(administrators.is_of_server(&root) && !administrators.is_of_server(&both));
-        let included =
-            |by| [&root, &both, &one, &user].map(|other| administrators.includes(by, other));
-        assert_eq!(included(&root), [true; 4]);
-        assert_eq!(included(&both), [false, true, true, true]);
-        assert_eq!(included(&one), [false, false, true, true]);
     }
 }

@@ -12,6 +12,7 @@ pub mod account_removal;
 pub mod account_requests;
 pub mod adoption;
 pub mod archive;
+pub mod authority;
 pub mod client_stanzas;
 pub mod cluster_backpressure;
 pub mod dispatch;

@@ -117,12 +117,8 @@ impl<'a> DomainLayout<'a> {
         let federation = self.config.by_domain(|_, own| own.s2s_manager.enabled);
         let owner = |(domain, rooms): &(Domain, Vec<Domain>)| {
             let is_own = |rooms: &&Domain| {
-                let mut parents = std::iter::successors(Some(rooms.as_str()), |name| {
-                    Some(name.split_once('.')?.1)
-                });
                 self.own_rooms.contains_key(*rooms)
-                    || parents
-                        .find(|name| served.contains(name))
+                    || closest_domain(rooms.as_str(), &served)
                         .is_none_or(|name| name == domain.as_str())
             };
             // `[muc] domains` may give all domains one service, whose name is below one of them
@@ -135,6 +131,24 @@ impl<'a> DomainLayout<'a> {
         };
         let owners = BTreeMap::from_iter(self.domains.iter().map(|one| (&one.0, owner(one))));
         let values = self.names().map(|(name, owner)| (name.as_str(), owners.get(owner).cloned()));
+        let mut values = BTreeMap::from_iter(values);
+        // a service that several domains list belongs to none of them, whatever its name
+        let mut listed = BTreeSet::new();
+        for owner in owners.values() {
+            let services = BTreeSet::from_iter(owner.muc_domains.iter().map(|name| &**name));
+            values.extend(
+                services.into_iter().filter(|name| !listed.insert(*name)).map(|name| (name, None)),
+            );
+        }
+        // so does one that a single domain lists, below the name of another
+        for (domain, owner) in &owners {
+            let is_foreign = |name: &&str| {
+                closest_domain(name, &served).is_some_and(|parent| parent != domain.as_str())
+            };
+            for name in owner.muc_domains.iter().map(|name| &**name).filter(is_foreign) {
+                values.entry(name).or_insert(None);
+            }
+        }
         table.replace(DomainOwner::default(), values);
     }
 
@@ -145,6 +159,12 @@ impl<'a> DomainLayout<'a> {
     fn room_domains(&self) -> impl Iterator<Item = &str> {
         self.domains.iter().flat_map(|(_, rooms)| rooms).map(Domain::as_str)
     }
+}
+
+/// The closest of `domains` above `name`.
+fn closest_domain<'a>(name: &'a str, domains: &BTreeSet<&str>) -> Option<&'a str> {
+    std::iter::successors(Some(name), |name| Some(name.split_once('.')?.1))
+        .find(|name| domains.contains(name))
 }
 
 impl ServedDomains {
@@ -243,6 +263,23 @@ impl ServedDomains {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn service_that_another_domain_uses_has_no_owner() {
+        for (keys, expected) in [
+            ("muc.domains = ['c.a.org', 'c.b.org']", Some("b.org")),
+            ("domain.'a.org'.muc.domains = ['c.b.org']", Some("a.org")),
+            ("muc.domains = ['c.b.org']", None),
+            ("muc.domains = ['c.b.org']\ndomain.'b.org'.muc.enabled = false", None),
+            ("muc.domains = ['c.b.org']\ndomain.'b.org'.muc.domains = ['c.b.org']", None),
+        ] {
+            let text = format!("server.domains = ['a.org', 'b.org']\n{keys}");
+            let config: Config = toml::from_str(&text).expect("a configuration");
+            let table = PerDomain::default();
+            DomainLayout::new(&config).fill_owners(&table);
+            assert_eq!(table.get("c.b.org").name.as_deref(), expected, "{keys}");
+        }
+    }
 
     #[test]
     fn domain_lists_its_own_rooms_or_else_the_shared_ones() {

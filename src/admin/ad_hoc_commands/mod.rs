@@ -51,7 +51,7 @@ impl Commands {
     /// any command.
     fn authorized_user(&self, cx: &IqContext<'_>, request: &Stanza) -> Option<AdHocUser> {
         let (account, host) = (request.from.as_ref()?.bare(), request.to.as_ref()?.domain());
-        let is_admin = cx.modules.administrators.administers(&account, host);
+        let is_admin = cx.modules.is_administrator_of(&account, host);
         let is_local_user = account.local().is_some() && account.domain() == host;
         (is_admin || is_local_user && cx.modules.serves(host)).then(|| AdHocUser {
             account,

@@ -99,8 +99,7 @@ fn number_of(values: &FormValues, var: &str) -> usize {
 fn room_domains<'a>(request: AdHocRequest<'a>) -> Vec<&'a str> {
     let AdHocRequest { modules, domain, user, .. } = request;
     let is_covered = |name: &&str| {
-        modules.is_service_of(name, domain)
-            && modules.administrators.administers(&user.account, name)
+        modules.is_service_of(name, domain) && modules.is_administrator_of(&user.account, name)
     };
     modules.muc_domains.iter().map(|name| &**name).filter(is_covered).collect()
 }

@@ -191,8 +191,5 @@ fn authorize(state: &ApiState, scope: Scope, request: &Request) -> Result<Reach,
     if scope == Scope::MessagesRead {
         info!(token = %holder.id, path = %request.uri().path(), "API request that reads messages");
     }
-    Ok(match holder.domains.is_empty() {
-        true => Reach::default(),
-        false => Reach::of_domains(&state.admin.modules, holder.domains),
-    })
+    Ok(Reach::of_token(&state.admin.modules, holder.domains))
 }

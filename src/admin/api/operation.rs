@@ -78,7 +78,13 @@ fn check_reach(endpoint: &Endpoint, input: &HttpInput) -> Result<(), ActionError
         return Err(ActionError::Forbidden(message.into()));
     }
     let is_limiting = |(name, _): &&(String, String)| Some(&**name) == endpoint.limiting_field();
-    input.path.iter().filter(is_limiting).try_for_each(|(_, address)| reach.check(address))
+    input.path.iter().filter(is_limiting).try_for_each(|(_, address)| {
+        if endpoint.scope.only_looks_up() {
+            reach.check(address)
+        } else {
+            reach.check_represent(address)
+        }
+    })
 }
 
 fn read_header(headers: &HeaderMap, name: &str) -> Result<Option<String>, Problem> {

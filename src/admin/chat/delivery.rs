@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{CallError, Codec, Service};
+use jabiru_features::muc::handler::Origin;
 use jabiru_features::muc::operator_message;
 use jabiru_features::operator::ActionError;
 use jabiru_router::submissions::submit;
@@ -38,6 +39,9 @@ pub(super) struct Message {
     pub(super) dedup_id: DedupId,
     /// Whether it may have been sent before.
     pub(super) is_repeated: bool,
+    /// Whether it goes to a room outside the caller's domains. `idempotency` encodes it.
+    #[serde(skip)]
+    pub(super) is_outsider: bool,
 }
 
 /// Why a message was not sent. Part of the protocol between nodes.
@@ -81,8 +85,9 @@ pub(super) async fn send(admin: &Admin, message: Message) -> Outcome {
 
 async fn post_to_room(admin: &Admin, message: &Message) -> Outcome {
     let stanza = parse(message)?;
+    let origin = if message.is_outsider { Origin::Application } else { Origin::Operator };
     let posted =
-        operator_message::post(&admin.modules, &message.archive, &stanza, message.dedup_id);
+        operator_message::post(&admin.modules, &message.archive, &stanza, message.dedup_id, origin);
     Ok(posted.await.map_err(ActionError::from)?)
 }
 

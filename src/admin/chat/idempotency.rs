@@ -29,9 +29,23 @@ pub(super) const KEYS: OwnerTable<(), KeyUse> = OwnerTable::of_names(168, "idemp
     .indexed(IndexTerms::written);
 
 const SEND_ONCE: Service<KeyedMessage, Outcome> =
-    Service::new(173, "message with an idempotency key", Codec::POSTCARD, Codec::POSTCARD)
+    Service::new(173, "message with an idempotency key", KEYED_MESSAGE, Codec::POSTCARD)
         .since(Protocol::V4)
         .deadline(Duration::from_secs(25));
+
+/// A byte at the end stands for [`Message::is_outsider`].
+const KEYED_MESSAGE: Codec<KeyedMessage> = Codec {
+    encode: |keyed| {
+        let mut bytes = postcard::to_stdvec(keyed).expect("a message can be encoded");
+        bytes.extend(keyed.message.is_outsider.then_some(1));
+        bytes.into()
+    },
+    decode: |bytes| {
+        let (mut keyed, rest): (KeyedMessage, _) = postcard::take_from_bytes(&bytes).ok()?;
+        keyed.message.is_outsider = rest.first() == Some(&1);
+        Some(keyed)
+    },
+};
 
 /// For how long a key holds, in seconds.
 const KEY_SECONDS: u64 = 86_400;
@@ -176,8 +190,17 @@ mod tests {
         let row = KeyUse { request: vec![9], expires: 2, dedup_id: 3, is_sent: true, archive_id };
         assert_eq!(row.to_row(), [1, 9, 2, 3, 1, 1, 1, b'a'][..]);
         let archive = BareJid::parse("b").unwrap();
-        let message = Message { stanza: "m".into(), archive, dedup_id: 3, is_repeated: true };
+        let message = Message {
+            stanza: "m".into(),
+            archive,
+            dedup_id: 3,
+            is_repeated: true,
+            is_outsider: true,
+        };
         let keyed = KeyedMessage { key: "k".into(), request: vec![9], message };
         assert_eq!(postcard::to_stdvec(&keyed).unwrap(), [1, b'k', 1, 9, 1, b'm', 1, b'b', 3, 1]);
+        let bytes = (KEYED_MESSAGE.encode)(&keyed);
+        assert_eq!(bytes[10..], [1]);
+        assert_eq!((KEYED_MESSAGE.decode)(bytes), Some(keyed));
     }
 }

@@ -12,7 +12,6 @@ use jabiru_xmpp::date::utc;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::accounts::spare_administrators;
 use crate::chat::{NO_ACCOUNT, use_account};
 
 /// The lifetime of a token by default: enough to load a page and connect.
@@ -28,7 +27,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
             "user login-token",
             "Create a token that any client can use as the password of an account, for a short time.",
         )
-        .guard(|admin, input| spare_administrators(admin, &input.account))
+        .controls(|input| &input.account)
         .http("add_login_token", "POST /accounts/{account}/login-tokens", Scope::LoginsWrite)
         .status(201, "the token")
         .missing(NO_ACCOUNT)
@@ -75,6 +74,8 @@ async fn issue(modules: &Modules, new: NewLoginToken) -> ActionResult<LoginToken
         return Err(ActionError::Refused(format!("{account} is banned")));
     }
     let lifetime = Duration::from_secs(seconds.into());
-    let (token, ends) = modules.accounts.issue_temporary_password(&account, lifetime).await?;
+    let is_administrator = modules.administrators.contains(&account);
+    let (token, ends) =
+        modules.accounts.issue_temporary_password(&account, lifetime, is_administrator).await?;
     Ok(LoginToken { account: account.to_string(), token, ends: utc(ends) })
 }

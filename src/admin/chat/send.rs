@@ -3,11 +3,13 @@
 use bytes::BytesMut;
 use clap::Args;
 use data_encoding::HEXLOWER;
+use jabiru_cluster::protocol::Protocol;
 use jabiru_features::operator::catalog::Catalog;
 use jabiru_features::operator::command::Printed;
 use jabiru_features::operator::reach::Reach;
 use jabiru_features::operator::scope::Scope;
 use jabiru_features::operator::{ActionError, ActionResult, check_text};
+use jabiru_features::pubsub::service::Pubsub;
 use jabiru_sasl::hash::HashFunction;
 use jabiru_session_manager::guests::is_guest;
 use jabiru_xml::element::Element;
@@ -100,6 +102,11 @@ async fn send(admin: &Admin, mut input: NewMessage) -> ActionResult<SentMessage>
     let (mut stanza, from, to) = read(admin, &input)?;
     check_sender(admin, &reach, &from).await?;
     let archive = check_recipient(admin, &reach, (&from, &to), stanza.kind).await?;
+    let is_outsider = admin.modules.muc_domains.contains(to.domain()) && !reach.has(to.as_str());
+    if is_outsider && admin.cluster.members().version() < Protocol::V5 {
+        let message = "a token can write to rooms outside its domains when all nodes are upgraded";
+        return Err(ActionError::Unable(message.into()));
+    }
 
     // callers with other domains cannot see or use up each other's keys
     let key = (!key.is_empty()).then(|| HEXLOWER.encode(&digest(&(reach.domains(), key))));
@@ -111,7 +118,8 @@ async fn send(admin: &Admin, mut input: NewMessage) -> ActionResult<SentMessage>
     let id = stanza.id.get_or_insert_with(|| new_id().into()).to_string();
     let dedup_id = rand::random::<u64>().max(1);
     let name = archive.to_string();
-    let message = Message { stanza: stanza.write(), archive, dedup_id, is_repeated: false };
+    let message =
+        Message { stanza: stanza.write(), archive, dedup_id, is_repeated: false, is_outsider };
     let archive_id = match key {
         Some(key) => {
             let keyed = KeyedMessage { key: format!("key {key}"), request, message };
@@ -185,7 +193,7 @@ fn parse_message(xml: &str) -> ActionResult<Stanza> {
 }
 
 async fn check_sender(admin: &Admin, reach: &Reach, from: &Jid) -> ActionResult<()> {
-    reach.check(from.as_str())?;
+    reach.check_represent(from.as_str())?;
     if !admin.modules.serves(from.domain()) {
         return Err(ActionError::argument(
             "from",
@@ -221,6 +229,10 @@ async fn check_recipient(
         return Ok(to.bare());
     }
     if !modules.serves(to.domain()) {
+        // the service takes a message as a decision, with the rights of its sender
+        if Pubsub::of(modules).serves(modules, to.domain()) {
+            reach.check_control(from.as_str())?;
+        }
         if !admin.components.serves(to.domain()) {
             check_remote(admin, to)?;
         }

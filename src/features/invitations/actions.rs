@@ -72,6 +72,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
         .action(accept)
         .on_socket("invitations accept")
         .command("user accept", "Accept a registration: the account can be used from now on.")
+        .controls(|input| &input.account)
         .http("accept_registration", "PUT /registrations/{account}", Scope::InvitationsWrite)
         .status(204, "accepted")
         .missing("the account does not wait")
@@ -203,7 +204,7 @@ pub async fn invite(invites: &Invites, input: OperatorInvitation) -> ActionResul
         }
         None => {}
     }
-    contact.iter().try_for_each(|contact| reach.check(contact))?;
+    contact.iter().try_for_each(|contact| reach.check_represent(contact))?;
     let options = InviteOptions {
         is_by_operator: true,
         domain: account_domain.or(domain).unwrap_or_default(),

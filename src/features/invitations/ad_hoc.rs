@@ -83,7 +83,7 @@ fn may_invite_to_register(user: &AdHocUser, modules: &Modules) -> bool {
 
 fn may_invite_at(user: &AdHocUser, modules: &Modules, domain: &str) -> bool {
     let policy = Invites::of(modules).policy(domain);
-    match modules.administrators.administers(&user.account, domain) {
+    match modules.is_administrator_of(&user.account, domain) {
         true => policy.may_admins_invite(),
         false => policy.may_users_invite(),
     }
@@ -97,7 +97,7 @@ async fn invite(request: AdHocRequest<'_>, purpose: AdHocInvitation) -> AdHocRes
     let name = request.value(USERNAME.var).trim();
     let wants_contact = matches!(request.value(SUBSCRIPTION.var), "1" | "true");
     let domain = if is_for_contact { user.account.domain() } else { domain };
-    let is_by_operator = modules.administrators.administers(&user.account, domain);
+    let is_by_operator = modules.is_administrator_of(&user.account, domain);
     if is_by_operator && !name.is_empty() {
         request.reaches(&format!("{name}@{domain}"))?;
     }

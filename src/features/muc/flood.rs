@@ -8,7 +8,7 @@ use jabiru_xmpp::namespaces::{CLIENT, STANZA_ERRORS};
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::muc::affiliation::{Affiliation, Role};
-use crate::muc::handler::RoomHandler;
+use crate::muc::handler::{Origin, RoomHandler};
 use crate::muc::metrics;
 use crate::muc::rates::Traffic;
 
@@ -64,6 +64,10 @@ impl RoomHandler<'_> {
             return true;
         }
         metrics::MUC_LIMITED.count("slow mode");
+        if self.origin != Origin::User {
+            let error = StanzaError::from(StanzaCondition::PolicyViolation);
+            self.step.refusal = Some(error.with_text("the room is in slow mode: wait a little"));
+        }
         let text = format!("this room allows you one message every {seconds} seconds");
         let error = Element::new("error", CLIENT)
             .attr("type", "wait")

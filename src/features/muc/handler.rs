@@ -80,6 +80,9 @@ pub enum Origin {
     /// An operator, who gets [`RoomStep::refusal`] instead of answers. The stanza is from the room's
     /// own address, or is a message in the name of an account.
     Operator,
+    /// An application that does not administer the room, with a message in the name of an account.
+    /// It has that account's rights, and gets [`RoomStep::refusal`] instead of answers.
+    Application,
 }
 
 /// Handles one stanza for a room, and collects the changes and stanzas that result from it.
@@ -304,7 +307,7 @@ impl RoomHandler<'_> {
     }
 
     fn reply_error(&mut self, error: StanzaError) {
-        self.step.refusal = Some(error).filter(|_| self.origin == Origin::Operator);
+        self.step.refusal = Some(error).filter(|_| self.origin != Origin::User);
         let Some(mut answer) = stanzas::error_by(&self.input.stanza, error) else { return };
         if let Kind::Presence(_) = answer.kind {
             // by this element clients recognise an error from a room

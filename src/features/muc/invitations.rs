@@ -62,7 +62,7 @@ impl RoomHandler<'_> {
     fn invite(&mut self, invites: &[&Element]) -> Result<(), StanzaError> {
         let (inviter, affiliation) = (self.account(), self.authority());
         let role = match self.origin {
-            Origin::User => self.occupant()?.role,
+            Origin::User | Origin::Application => self.occupant()?.role,
             Origin::Operator => Role::Moderator,
         };
         let settings = &self.state.stored.settings;
@@ -119,7 +119,9 @@ impl RoomHandler<'_> {
         let mut invite = Element::new("invite", MUC_USER).attr("from", inviter.as_str());
         let mut direct = Element::new("x", CONFERENCE).attr("jid", room.as_str());
         let mut body = match self.origin {
-            Origin::User => format!("{inviter} invites you to the room {room}"),
+            Origin::User | Origin::Application => {
+                format!("{inviter} invites you to the room {room}")
+            }
             Origin::Operator => format!("You are invited to the room {room}"),
         };
         if let Some(reason) = reason {

@@ -100,7 +100,8 @@ impl RoomHandler<'_> {
     /// error, because no person has sent it.
     fn admit_message(&mut self, content: Content) -> Result<bool, StanzaError> {
         match content {
-            Content::Signal => Ok(self.admit(Traffic::Signal)),
+            Content::Signal if self.origin == Origin::User => Ok(self.admit(Traffic::Signal)),
+            Content::Signal => self.check_rate(Traffic::Signal).map(|()| true),
             Content::Text | Content::Other => self.check_rate(Traffic::Message).map(|()| true),
         }
     }
@@ -118,6 +119,11 @@ impl RoomHandler<'_> {
         self.may_be_in_room(&account)?;
         if let Some(occupant) = self.state.occupants().find(|one| one.account == account) {
             return Ok(occupant.clone());
+        }
+        if self.origin == Origin::Application && !self.may_read_room() {
+            return Err(
+                StanzaError::from(StanzaCondition::Forbidden).with_text("the room has a password")
+            );
         }
         let id = occupant_id(self.context.secret, &self.state.jid, &account);
         // the name of the account would give the address away

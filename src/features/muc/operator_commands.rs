@@ -19,6 +19,7 @@ use utoipa::ToSchema;
 use crate::muc::account_rooms::rooms_naming;
 use crate::muc::actions::{RoomAffiliation, RoomError, parse_room};
 use crate::muc::config::AddressViewers;
+use crate::muc::handler::Origin;
 use crate::muc::operator_message;
 use crate::muc::options::PrivateMessages;
 use crate::muc::requests::{
@@ -458,7 +459,7 @@ struct PostedRoomMessage {
 async fn post(modules: &Modules, new: RoomPost) -> ActionResult<PostedRoomMessage> {
     let room = parse_room(modules, &new.room)?;
     check_text(&new.text)?;
-    new.author.iter().try_for_each(|author| Reach::current().check(author))?;
+    new.author.iter().try_for_each(|author| Reach::current().check_represent(author))?;
     let author = new.author.as_deref().map(|author| local_account(modules, author)).transpose();
     let author = author.map_err(|error| ActionError::argument("author", error))?;
     if let Some(author) = &author
@@ -478,7 +479,9 @@ async fn post(modules: &Modules, new: RoomPost) -> ActionResult<PostedRoomMessag
     let body = Element::new("body", CLIENT).text(new.text).to_bytes(CLIENT);
     let from = author.unwrap_or_else(|| room.clone()).into();
     let message = Stanza::new(Kind::Message(MessageType::Groupchat), Some(from), None, body);
-    Ok(PostedRoomMessage { id: operator_message::post(modules, &room, &message, 0).await? })
+    Ok(PostedRoomMessage {
+        id: operator_message::post(modules, &room, &message, 0, Origin::Operator).await?,
+    })
 }
 
 impl Printed for PostedRoomMessage {

@@ -12,8 +12,8 @@ use jabiru_xmpp::namespaces::{CLIENT, STANZA_ID};
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::muc::actions::{self, RoomAdminAction, RoomError};
-use crate::muc::handler::{RoomHandler, RoomInput};
-use crate::muc::messages::MessageEffect;
+use crate::muc::handler::{Origin, RoomHandler, RoomInput};
+use crate::muc::messages::{MessageEffect, sets_subject};
 use crate::muc::requests::{self, RoomAnswer, RoomRequest};
 
 /// Lets `room` say the content of `message`, which must have a body.
@@ -46,10 +46,12 @@ pub async fn post(
     room: &BareJid,
     message: &Stanza,
     dedup_id: DedupId,
+    origin: Origin,
 ) -> Result<Option<String>, RoomError> {
     let message = String::from_utf8_lossy(&message.write()).into_owned();
     let dedup_id = if dedup_id == 0 { rand::random::<DedupId>().max(1) } else { dedup_id };
-    match requests::send(modules, room.as_str(), RoomRequest::Post { message, dedup_id }).await? {
+    let request = RoomRequest::Post { message, dedup_id, is_outsider: origin != Origin::Operator };
+    match requests::send(modules, room.as_str(), request).await? {
         RoomAnswer::Posted(id) => Ok(id),
         _ => Err(RoomError::Silent),
     }
@@ -69,7 +71,15 @@ impl RoomHandler<'_> {
     /// Handles what [`input`] has built.
     pub(super) fn handle_operator_message(&mut self) -> Result<(), StanzaError> {
         let stanza = &self.input.stanza;
-        self.send_to_all(MessageEffect::History, |state, id| {
+        let retraction = self.retraction_by_room()?.map(|id| (id, self.retracted_by_author()));
+        if let Some((id, retracted)) = &retraction
+            && !self.store_tombstone(id, retracted)
+        {
+            return Ok(());
+        }
+        let is_subject = retraction.is_none() && sets_subject(stanza);
+        let effect = if is_subject { MessageEffect::Subject } else { MessageEffect::History };
+        self.send_to_all(effect, |state, id| {
             let mut payload = stanza.payload.to_vec();
             if let Some(id) = id {
                 let id = Element::new("stanza-id", STANZA_ID)
@@ -78,6 +88,10 @@ impl RoomHandler<'_> {
                 id.write(CLIENT, &mut payload);
             }
             Ok(Stanza { to: None, payload: payload.into(), ..stanza.clone() })
-        })
+        })?;
+        if let Some((id, retracted)) = &retraction {
+            self.retract_from_history(id, retracted);
+        }
+        Ok(())
     }
 }

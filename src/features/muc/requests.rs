@@ -67,6 +67,9 @@ pub enum RoomRequest {
         message: String,
         /// Lets the room recognise a repetition.
         dedup_id: u64,
+        /// Whether the author has only its own rights. Nodes before protocol 5 ignore it.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_outsider: bool,
     },
     /// Describe it.
     Show,

@@ -213,6 +213,30 @@ impl RoomHandler<'_> {
         self.step.tombstone.is_none() || !self.access.is_first_pass()
     }
 
+    /// Like [`Self::own_retraction`], for a message that the room says. Clients believe that it
+    /// retracts the message of an occupant only if it is a moderation.
+    pub(super) fn retraction_by_room(&self) -> Result<Option<String>, StanzaError> {
+        let stanza = &self.input.stanza;
+        let Some(id) = retracted_id(stanza) else {
+            return check_retractions(stanza).map(|()| None);
+        };
+        let mut history = self.state.history.iter().map(|past| &past.message);
+        let in_history = || history.find(|message| has_stanza_id(message, &self.state.jid, &id));
+        let message = self.context.archived_message.or_else(in_history);
+        let message = message.and_then(|message| Stanza::parse_bytes(message.clone()).ok());
+        let missing = StanzaError::from(StanzaCondition::ItemNotFound)
+            .with_text("the room has no message with this id");
+        let is_own = message.ok_or(missing)?.from == stanza.from;
+        let is_moderation = |one: &Element| {
+            one.is("retract", RETRACTION) && one.find("moderated", MODERATION).is_some()
+        };
+        if is_own || stanza.elements().unwrap_or_default().iter().any(is_moderation) {
+            Ok(Some(id))
+        } else {
+            Err(not_the_author())
+        }
+    }
+
     /// Handles a moderator's request to retract a message.
     pub(super) fn handle_retraction(&mut self, query: &Element) -> Result<(), StanzaError> {
         if self.input.stanza.kind != Kind::Iq(IqType::Set) {

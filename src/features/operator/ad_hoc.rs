@@ -4,6 +4,7 @@
 use std::pin::Pin;
 
 use jabiru_router::archive::MessageArchive;
+use jabiru_router::authority::{Act, Caller};
 use jabiru_router::extension::Modules;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
@@ -52,7 +53,8 @@ pub struct AdHocCommand {
 impl AdHocCommand {
     /// Keeps the command from the administrators of single domains, because it concerns all.
     pub fn for_server_admins(&mut self) -> &mut Self {
-        self.is_for = |user, modules| modules.administrators.is_of_server(&user.account);
+        self.is_for =
+            |user, modules| modules.permits(Caller::Account(&user.account), Act::ManageServer);
         self
     }
 
@@ -107,12 +109,9 @@ impl<'a> AdHocRequest<'a> {
     /// [`ActionError::Forbidden`] if it belongs to another domain, or is the account of an
     /// administrator with further domains.
     pub fn reaches(&self, address: &str) -> ActionResult<()> {
-        let (administrators, user) = (&self.modules.administrators, &self.user.account);
-        let is_reached = |jid: Jid| {
-            administrators.administers(user, jid.domain())
-                && administrators.includes(user, &jid.bare())
-        };
-        match administrators.is_of_server(user) || Jid::parse(address).is_ok_and(is_reached) {
+        let object = Jid::parse(address).map(|jid| jid.bare());
+        let act = object.as_ref().map_or(Act::ManageServer, Act::Control);
+        match self.modules.permits(Caller::Account(&self.user.account), act) {
             true => Ok(()),
             false => Err(ActionError::Forbidden(format!("{address}: you do not administer it"))),
         }

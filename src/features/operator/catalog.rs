@@ -24,6 +24,7 @@ use crate::operator::ad_hoc::{AdHocCommand, RunAdHoc};
 use crate::operator::command::{ActionName, Command, CommandResult, Exit, Printed, Terminal};
 use crate::operator::endpoint::{Endpoint, HttpOutput, schemas_of};
 use crate::operator::function::{ActionFunction, ActionFuture, Handler, NodeParts};
+use crate::operator::reach::Reach;
 use crate::operator::scope::Scope;
 use crate::operator::{ActionError, ActionResult};
 
@@ -182,6 +183,15 @@ impl<'a, I: DeserializeOwned + Send + 'static, O: Send + 'static> Declaration<'a
     /// than an operator on the node's machine.
     pub fn guard<P: Send + Sync + 'static>(self, check: fn(&P, &I) -> ActionResult<()>) -> Self {
         Self { guard: Some(Arc::new(move |parts, input| check(parts.get()?, input))), ..self }
+    }
+
+    /// Declares that the action decides who can log in to the account that `account` takes from the
+    /// input: see [`Reach::check_control`].
+    pub fn controls(self, account: fn(&I) -> &str) -> Self {
+        Self {
+            guard: Some(Arc::new(move |_, input| Reach::current().check_control(account(input)))),
+            ..self
+        }
     }
 
     /// Offers the action in the HTTP API as the operation `id`. `request` is the method, a space

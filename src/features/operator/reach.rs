@@ -1,10 +1,11 @@
-//! The domains to which the caller of an action is limited, for example by its token.
+//! The caller of the running action, and the errors for what `router/authority` denies it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use jabiru_router::authority::{Act, Caller};
 use jabiru_router::extension::Modules;
-use jabiru_xmpp::jid::Jid;
+use jabiru_xmpp::jid::{BareJid, Jid};
 
 use crate::operator::{ActionError, ActionResult};
 
@@ -12,24 +13,35 @@ tokio::task_local! {
     static CURRENT: Reach;
 }
 
-/// The addresses on which a caller may act. The default is all.
+/// The addresses on which a caller may act. The default is that of an operator.
 #[derive(Debug, Clone, Default)]
-pub struct Reach(Option<Arc<Limit>>);
+pub struct Reach(Option<Arc<Token>>);
 
 #[derive(Debug)]
-struct Limit {
-    domains: BTreeSet<Box<str>>,
+struct Token {
+    domains: Option<BTreeSet<Box<str>>>,
     modules: Arc<Modules>,
 }
 
 impl Reach {
-    /// The accounts of `domains`, and the rooms and services that belong to them.
-    pub fn of_domains(
+    /// The reach of a token of the HTTP API. Without `domains`, it has all.
+    pub fn of_token(
         modules: &Arc<Modules>,
         domains: impl IntoIterator<Item = impl Into<Box<str>>>,
     ) -> Self {
-        let domains = domains.into_iter().map(Into::into).collect();
-        Self(Some(Arc::new(Limit { domains, modules: Arc::clone(modules) })))
+        let domains: BTreeSet<Box<str>> = domains.into_iter().map(Into::into).collect();
+        let domains = Some(domains).filter(|domains| !domains.is_empty());
+        Self(Some(Arc::new(Token { domains, modules: Arc::clone(modules) })))
+    }
+
+    fn permits(&self, act: Act<'_>) -> bool {
+        self.0
+            .as_ref()
+            .is_none_or(|token| token.modules.permits(Caller::Token(token.domains.as_ref()), act))
+    }
+
+    fn permits_on(&self, address: &str, act: fn(&BareJid) -> Act<'_>) -> bool {
+        Jid::parse(address).map_or(!self.is_limited(), |jid| self.permits(act(&jid.bare())))
     }
 
     /// The reach of the caller of the running action. A task that the action spawns does not
@@ -45,18 +57,18 @@ impl Reach {
 
     /// Whether some addresses are out of reach.
     pub fn is_limited(&self) -> bool {
-        self.0.is_some()
+        !self.permits(Act::ManageServer)
     }
 
     /// The domains, if the caller is limited.
     pub fn domains(&self) -> Option<&BTreeSet<Box<str>>> {
-        self.0.as_ref().map(|limit| &limit.domains)
+        self.0.as_ref()?.domains.as_ref()
     }
 
     /// Whether the caller may act on an address or a domain. An invalid one is out of a limited
     /// caller's reach.
     pub fn has(&self, address: &str) -> bool {
-        self.0.as_ref().is_none_or(|limit| Jid::parse(address).is_ok_and(|jid| limit.has(&jid)))
+        self.permits_on(address, |jid| Act::Manage(jid))
     }
 
     /// Refuses an address or a domain that is out of reach.
@@ -72,6 +84,33 @@ impl Reach {
         }
     }
 
+    /// Refuses an address that the caller may not [represent](Act::Represent).
+    ///
+    /// # Errors
+    /// [`ActionError::Forbidden`].
+    pub fn check_represent(&self, address: &str) -> ActionResult<()> {
+        self.check(address)?;
+        if self.permits_on(address, |jid| Act::Represent(jid)) {
+            return Ok(());
+        }
+        Err(ActionError::Forbidden(format!(
+            "{address:?} administers more than the domains to which the caller is limited"
+        )))
+    }
+
+    /// Refuses an account that the caller may not [control](Act::Control).
+    ///
+    /// # Errors
+    /// [`ActionError::Forbidden`].
+    pub fn check_control(&self, account: &str) -> ActionResult<()> {
+        self.check(account)?;
+        if self.permits_on(account, |jid| Act::Control(jid)) {
+            return Ok(());
+        }
+        let message = "the account of an administrator cannot be changed through the API, nor its rights be used";
+        Err(ActionError::Forbidden(message.into()))
+    }
+
     /// The domain of accounts, or of rooms, by which a list must be filtered: `chosen`, or else the
     /// only one of a limited caller. `None` stands for all.
     ///
@@ -82,13 +121,15 @@ impl Reach {
         chosen: Option<String>,
         of_rooms: bool,
     ) -> ActionResult<Option<String>> {
-        let Some(limit) = &self.0 else { return Ok(chosen) };
+        let Some((limit, domains)) = self.0.as_ref().zip(self.domains()) else { return Ok(chosen) };
         if let Some(chosen) = chosen {
-            return self.check(&chosen).map(|()| Some(chosen));
+            self.check(&chosen)?;
+            // the caller must also reach what is listed
+            return self.check(&format!("any@{chosen}")).map(|()| Some(chosen));
         }
         let mut own: Vec<String> = match of_rooms {
             true => limit.modules.muc_domains.iter().map(ToString::to_string).collect(),
-            false => limit.domains.iter().map(ToString::to_string).collect(),
+            false => domains.iter().map(ToString::to_string).collect(),
         };
         own.retain(|domain| self.has(domain) && (of_rooms || limit.modules.serves(domain)));
         match own.len() {
@@ -96,14 +137,5 @@ impl Reach {
             1 => Ok(own.pop()),
             _ => Err(ActionError::argument("domain", format!("name one of: {}", own.join(", ")))),
         }
-    }
-}
-
-impl Limit {
-    fn has(&self, jid: &Jid) -> bool {
-        let domain = jid.domain();
-        let is_owned = || self.modules.owner_of(domain).is_some_and(|by| self.domains.contains(by));
-        let is_service = || jid.local().is_none() || self.modules.muc_domains.contains(domain);
-        self.domains.contains(domain) || (is_owned() && is_service())
     }
 }

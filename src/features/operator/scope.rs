@@ -94,3 +94,10 @@ scopes! {
     /// Drain nodes.
     ClusterWrite = "cluster:write",
 }
+
+impl Scope {
+    /// Whether the operations of this scope neither change an account nor read its private data.
+    pub fn only_looks_up(self) -> bool {
+        matches!(self, Self::AccountsRead | Self::VcardsRead | Self::PresenceRead)
+    }
+}

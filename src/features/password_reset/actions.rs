@@ -40,7 +40,7 @@ pub(super) fn declare(catalog: &mut Catalog) {
     catalog
         .action(create)
         .on_socket(CREATE)
-        .guard(|modules, input| spare_administrators(modules, &input.account))
+        .controls(|input| &input.account)
         .http("add_reset_link", "POST /accounts/{account}/reset-link", Scope::AccountsWrite)
         .summary(
             "Creates a link with which the user chooses a new password. It works once, replaces an \
@@ -52,19 +52,11 @@ pub(super) fn declare(catalog: &mut Catalog) {
     catalog
         .action(revoke)
         .on_socket(REVOKE)
-        .guard(|modules, input| spare_administrators(modules, &input.account))
+        .controls(|input| &input.account)
         .http("remove_reset_link", "DELETE /accounts/{account}/reset-link", Scope::AccountsWrite)
         .summary("Revokes the link that resets the password of an account.")
         .status(204, "the account has no link; also if it had none")
         .missing("there is no such account");
-}
-
-fn spare_administrators(modules: &Modules, account: &str) -> ActionResult<()> {
-    let message = "the account of an administrator cannot be changed through the API";
-    match modules.administrators.contains(&parse_account(account)?) {
-        true => Err(ActionError::Forbidden(message.into())),
-        false => Ok(()),
-    }
 }
 
 #[derive(Args)]

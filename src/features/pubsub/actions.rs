@@ -417,7 +417,7 @@ fn checked(name: &'static str, text: &str) -> ActionResult<String> {
 /// The owner of the rows of a node, which need not exist.
 fn row_owner(address: &str, node: &str) -> ActionResult<RowOwner> {
     let address = parse_address(address)?;
-    Reach::current().check(address.as_str())?;
+    Reach::current().check_represent(address.as_str())?;
     if checked("node", node)?.len() > NODE_BYTES_MAX {
         return Err(ActionError::argument("node", "it is too long"));
     }
@@ -449,7 +449,7 @@ async fn list(modules: &Modules, query: NodeListQuery) -> ActionResult<NodeList>
     let (address, limit) =
         (query.address.as_deref().map(parse_address).transpose()?, parse_limit(query.limit)?);
     let reach = Reach::current();
-    address.iter().try_for_each(|address| reach.check(address.as_str()))?;
+    address.iter().try_for_each(|address| reach.check_represent(address.as_str()))?;
     // the start of the next page would name a node of another domain
     if reach.is_limited() && address.is_none() {
         return Err(ActionError::argument(
@@ -682,7 +682,7 @@ fn form(options: &[String]) -> ActionResult<Element> {
 async fn add(modules: &Modules, new: NewNode) -> ActionResult {
     let owner = new.owner.as_deref().map(parse_account).transpose();
     let owner = owner.map_err(|error| ActionError::argument("owner", error))?;
-    owner.iter().try_for_each(|owner| Reach::current().check(owner.as_str()))?;
+    owner.iter().try_for_each(|owner| Reach::current().check_represent(owner.as_str()))?;
     if owner.is_some() && new.address.contains('@') {
         return Err(ActionError::argument("owner", "an account owns its nodes itself"));
     }

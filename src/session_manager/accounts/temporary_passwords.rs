@@ -21,6 +21,10 @@ pub(super) const TEMPORARY_PASSWORDS: OwnerTable<str, StoredPassword> =
 /// How every temporary password begins, so that secret scanners can recognise one.
 const PREFIX: &str = "jabirulogin";
 
+/// How the id of a password begins that was made for an administrator. The API makes none, and none
+/// of its passwords may become one when its account is made an administrator.
+const ADMINISTRATOR_MARK: &str = "!";
+
 /// Maximum number of valid temporary passwords of an account. A further one replaces the one that
 /// would expire first. Unmeasured default: more than the pages that a person has open.
 const PASSWORDS_MAX: usize = 20;
@@ -47,6 +51,7 @@ impl AccountStore {
         &self,
         account: &BareJid,
         lifetime: Duration,
+        is_administrator: bool,
     ) -> Result<(String, SystemTime), ChangeError> {
         let mut rows = self.durable.load(account.as_str()).await?.all(&TEMPORARY_PASSWORDS)?;
         let credentials = self.login_credentials(account)?.ok_or(ChangeError::Missing)?;
@@ -65,7 +70,8 @@ impl AccountStore {
         let old = rows.iter().take(surplus.max(expired));
         let mut changes: Vec<_> =
             old.map(|(id, _)| TEMPORARY_PASSWORDS.remove(account.as_str(), id)).collect();
-        let id = format!("{:016x}", rand::random::<u64>());
+        let mark = if is_administrator { ADMINISTRATOR_MARK } else { "" };
+        let id = format!("{mark}{:016x}", rand::random::<u64>());
         let row = StoredPassword { expires, fingerprint, password };
         changes.push(TEMPORARY_PASSWORDS.put(account.as_str(), &id, &row));
         self.durable.change(changes).await?;
@@ -79,8 +85,10 @@ impl AccountStore {
     pub fn temporary_passwords(
         &self,
         account: &BareJid,
+        is_administrator: bool,
     ) -> Result<Vec<TemporaryPassword>, StoreError> {
-        let rows = self.durable.loaded(account.as_str())?.all(&TEMPORARY_PASSWORDS)?;
+        let mut rows = self.durable.loaded(account.as_str())?.all(&TEMPORARY_PASSWORDS)?;
+        rows.retain(|(id, _)| !is_administrator || id.starts_with(ADMINISTRATOR_MARK));
         if rows.is_empty() {
             return Ok(Vec::new());
         }

@@ -210,7 +210,7 @@ impl MucService {
     /// Whether an account administers the server, or the domain of a room. It may do what the
     /// room's owner may, and recreate a persistent room soon after it was destroyed.
     fn is_admin(&self, room: &BareJid, account: &BareJid) -> bool {
-        self.modules.administrators.administers(account, room.domain())
+        self.modules.is_administrator_of(account, room.domain())
     }
 
     pub(super) fn modules(&self) -> &Modules {

@@ -184,8 +184,9 @@ impl MucService {
                 let message = Stanza::new(kind, Some(own.clone()), Some(own), x.to_bytes(CLIENT));
                 self.give_to_room(room, message, 0).await?;
             }
-            RoomRequest::Post { message, dedup_id } => {
-                let id = self.post_here(room, message, dedup_id).await?;
+            RoomRequest::Post { message, dedup_id, is_outsider } => {
+                let origin = if is_outsider { Origin::Application } else { Origin::Operator };
+                let id = self.post_here(room, message, dedup_id, origin).await?;
                 return Ok(RoomAnswer::Posted(id.map(|id| id.to_string())));
             }
             RoomRequest::Show => return Ok(RoomAnswer::Shown(Box::new(self.details(room).await?))),
@@ -218,9 +219,19 @@ impl MucService {
         stanza: Stanza,
         dedup_id: DedupId,
     ) -> Result<Option<ArchiveId>, RoomError> {
+        self.give_to_room_as(room, stanza, dedup_id, Origin::Operator).await
+    }
+
+    async fn give_to_room_as(
+        &self,
+        room: &BareJid,
+        stanza: Stanza,
+        dedup_id: DedupId,
+        origin: Origin,
+    ) -> Result<Option<ArchiveId>, RoomError> {
         let dedup_id = if dedup_id == 0 { rand::random::<DedupId>().max(1) } else { dedup_id };
         let input = RoomInput { stanza, session_ref: None, dedup_id };
-        let step = self.compute_step(room, &input, Origin::Operator).await?;
+        let step = self.compute_step(room, &input, origin).await?;
         if let Some(error) = step.refusal {
             return Err(error.into());
         }
@@ -317,6 +328,7 @@ impl MucService {
         room: &BareJid,
         message: String,
         dedup_id: DedupId,
+        origin: Origin,
     ) -> Result<Option<ArchiveId>, RoomError> {
         if self.read_room(room, |state| state.has_processed(dedup_id)) == Some(true) {
             self.replicas.drain(room.as_str()).await;
@@ -334,7 +346,7 @@ impl MucService {
             id: message.id.clone().or_else(|| Some(format!("said-{dedup_id:016x}").into())),
             ..message
         };
-        self.give_to_room(room, message, dedup_id).await
+        self.give_to_room_as(room, message, dedup_id, origin).await
     }
 
     async fn details(&self, room: &BareJid) -> Result<RoomDetails, RoomError> {

@@ -271,7 +271,7 @@ async fn carry_out(
     let (actor, is_privileged) = match &call.purpose {
         Purpose::Operator { creator } => (creator.as_ref().unwrap_or(service).clone(), true),
         _ if from.bare() == *service => return Err(StanzaCondition::Forbidden.into()),
-        _ => (from.bare(), modules.administrators.administers(&from.bare(), service.as_str())),
+        _ => (from.bare(), modules.is_administrator_of(&from.bare(), service.as_str())),
     };
     let config = Pubsub::config_of(modules, service.as_str());
     let rules = ServiceRules(NodeOptions {

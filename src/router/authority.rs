@@ -1,0 +1,83 @@
+//! Decides who may act on what. The HTTP API, ad-hoc commands and stanzas all ask
+//! [`Modules::permits`] when they act, so a reload of the configuration holds at once.
+//!
+//! Scopes of tokens, and the rights that rooms and nodes give to ordinary users, come on top.
+
+use std::collections::BTreeSet;
+
+use jabiru_xmpp::jid::BareJid;
+
+use crate::extension::Modules;
+
+/// Who wants to act. Commands on the control socket, also those of `jabiru ctl`, may do everything.
+#[derive(Debug, Clone, Copy)]
+pub enum Caller<'a> {
+    /// A token of the HTTP API, with the domains to which it is limited.
+    Token(Option<&'a BTreeSet<Box<str>>>),
+    /// A client of this account.
+    Account(&'a BareJid),
+}
+
+/// What a caller wants to do. For an address, each includes those above it.
+#[derive(Debug, Clone, Copy)]
+pub enum Act<'a> {
+    /// Administer what concerns all domains.
+    ManageServer,
+    /// Administer a domain, a service or a room, or look an account up.
+    Manage(&'a BareJid),
+    /// Read or change an account's private data, or send in its name. The caller must reach all
+    /// that the account administers.
+    Represent(&'a BareJid),
+    /// Decide who can log in to an account, or use its rights as an administrator. No token may do
+    /// that to an administrator, whose rights have no scopes.
+    Control(&'a BareJid),
+}
+
+impl Modules {
+    /// Whether `caller` may do `act`.
+    pub fn permits(&self, caller: Caller<'_>, act: Act<'_>) -> bool {
+        let administrators = &self.administrators;
+        let has_all = match caller {
+            Caller::Token(domains) => domains.is_none(),
+            // every stanza to a room asks
+            Caller::Account(account) if !administrators.contains(account) => return false,
+            Caller::Account(account) => administrators.is_of_server(account),
+        };
+        let has_domain = |domain: &str| match caller {
+            Caller::Token(Some(domains)) => domains.contains(domain),
+            Caller::Account(account) => {
+                self.serves(domain) && administrators.administers(account, domain)
+            }
+            Caller::Token(None) => true,
+        };
+        let manages = |address: &BareJid| {
+            let domain = address.domain();
+            // accounts below a domain are those of another one, which is not served any more
+            let is_service = address.local().is_none() || self.muc_domains.contains(domain);
+            has_domain(domain) || is_service && self.owner_of(domain).is_some_and(has_domain)
+        };
+        let has_further_rights = |account: &BareJid| {
+            let is_further =
+                |domain: &str| administrators.administers(account, domain) && !has_domain(domain);
+            administrators.is_of_server(account)
+                || administrators.contains(account)
+                    && self.domains.iter().any(|domain| is_further(domain))
+        };
+        match (caller, act) {
+            (Caller::Token(_), Act::Control(account)) if administrators.contains(account) => false,
+            _ if has_all => true,
+            (_, Act::ManageServer) => false,
+            (_, Act::Manage(address)) => manages(address),
+            (_, Act::Represent(account) | Act::Control(account)) => {
+                manages(account) && !has_further_rights(account)
+            }
+        }
+    }
+
+    /// Whether the clients of `account` may [manage](Act::Manage) a domain or a service.
+    pub fn is_administrator_of(&self, account: &BareJid, domain: &str) -> bool {
+        self.administrators.contains(account)
+            && BareJid::parse(domain)
+                .is_ok_and(|domain| self.permits(Caller::Account(account), Act::Manage(&domain)))
+    }
+}
