@@ -10,7 +10,6 @@ use jabiru_features::invitations::actions::{self as invitations, OperatorInvitat
 use jabiru_features::muc::actions::{self as rooms, RoomAffiliation, RoomError};
 use jabiru_features::muc::service::admin::PAGE_MAX;
 use jabiru_features::operator::{ActionError, check_text, parse_account};
-use jabiru_features::shared_groups::operations::{self as groups, GroupSettings};
 use jabiru_session_manager::account_commands::{self, AccountCommand, AccountCommandError};
 use jabiru_session_manager::contact::RosterItem;
 use jabiru_session_manager::subscription::SubscriptionState;
@@ -34,6 +33,7 @@ use crate::purge::PurgeRequest;
 use crate::sessions::{SessionInfo, SessionListFilter};
 use crate::{Admin, messages, purge, sessions as listed};
 
+mod group_commands;
 mod room_commands;
 
 /// Page size for reading the list of accounts. Also the maximum number of sessions that are listed
@@ -123,8 +123,9 @@ const COMMANDS: &[CtlCommand] = &[
         "make a shared group; display: the groups that its members see, with , or ; between them",
     ),
     ("srg_delete", "group host", "remove a shared group"),
+    ("srg_get_info", "group host", "show the label, the displayed groups and the description"),
     ("srg_get_members", "group host", "list the accounts in a shared group"),
-    ("srg_list", "host", "list the shared groups"),
+    ("srg_list", "host", "list the shared groups of a domain"),
     (
         "srg_user_add",
         "user host group grouphost",
@@ -172,8 +173,8 @@ pub fn purge_request(words: &[String]) -> Option<PurgeRequest> {
 pub async fn run(admin: &Admin, words: &[String]) -> ControlResponse {
     let mut warning = None;
     let outcome = match words {
-        [] => Err(help()),
-        [name, ..] if name == "help" => Ok(help()),
+        [] => Err(help(&[])),
+        [name, parts @ ..] if name == "help" => Ok(help(parts)),
         [name] if name == "reload_config" => match admin.reload_queue.request().await {
             ControlResponse::Done { message } => {
                 warning = message.contains(NEEDS_RESTART).then_some(message);
@@ -197,13 +198,20 @@ pub async fn run(admin: &Admin, words: &[String]) -> ControlResponse {
         },
     };
     let is_done = outcome.is_ok();
+    let warning =
+        warning.or_else(|| room_commands::without_effect(admin, words).filter(|_| is_done));
     let (Ok(output) | Err(output)) = outcome;
     ControlResponse::Ctl { output, is_done, warning }
 }
 
-fn help() -> String {
+/// Describes the commands whose names contain one of `parts`, or all if none does.
+fn help(parts: &[String]) -> String {
     let mut help = "Commands of ejabberdctl:\n".to_owned();
-    for (name, arguments, description) in COMMANDS {
+    let is_named =
+        |command: &CtlCommand| parts.iter().any(|part| command.0.contains(part.trim_matches('*')));
+    let has_named = COMMANDS.iter().any(is_named);
+    for (name, arguments, description) in COMMANDS.iter().filter(|one| !has_named || is_named(one))
+    {
         let _ = writeln!(help, "  {name} {arguments}\n      {description}");
     }
     help
@@ -298,9 +306,9 @@ async fn run_command(admin: &Admin, name: &str, arguments: &[String]) -> CtlResu
                 .map_err(error_text)?;
             Ok(output_line(result.sessions))
         }
-        ("kick_session", [user, host, resource, _]) => {
+        ("kick_session", [user, host, resource, reason]) => {
             let address = format!("{}/{resource}", account_address(user, host));
-            without_output(sessions::kick(&admin.modules, &address).await)
+            without_output(sessions::kick_with_reason(&admin.modules, &address, reason).await)
         }
         ("ban_account", [user, host, reason]) => {
             let banned =
@@ -367,39 +375,8 @@ async fn run_command(admin: &Admin, name: &str, arguments: &[String]) -> CtlResu
         ("set_vcard", [user, host, field, content]) => {
             set_vcard_field(admin, &account_address(user, host), field, content).await
         }
-        ("srg_list", [host]) => {
-            check_served(admin, host)?;
-            let groups = groups::list(&admin.modules).map_err(error_text)?;
-            Ok(output_lines(groups.iter().map(|group| group.group.as_str())))
-        }
-        ("srg_create", [group, host, label, _, display]) => {
-            check_served(admin, host)?;
-            set_group(admin, group, label, display).await
-        }
-        ("srg_delete", [group, host]) => {
-            check_served(admin, host)?;
-            ignore_missing(groups::remove(&admin.modules, group).await)
-        }
-        ("srg_get_members", [group, host]) => {
-            check_served(admin, host)?;
-            let members = match groups::show(&admin.modules, group) {
-                Err(ActionError::Missing(_)) => Vec::new(),
-                group => group.map_err(error_text)?.members,
-            };
-            let accounts = members.iter().map(|member| member.member.as_str());
-            Ok(output_lines(accounts.filter(|member| member.contains('@'))))
-        }
-        ("srg_user_add", [user, host, group, group_host]) => {
-            check_served(admin, group_host)?;
-            let added =
-                groups::add_members(&admin.modules, group, &[group_member(user, host)]).await;
-            without_output(added)
-        }
-        ("srg_user_del", [user, host, group, group_host]) => {
-            check_served(admin, group_host)?;
-            let removed =
-                groups::remove_members(&admin.modules, group, &[group_member(user, host)]).await;
-            ignore_missing(removed)
+        (name, arguments) if name.starts_with("srg_") => {
+            group_commands::run(admin, name, arguments).await
         }
         ("muc_online_rooms", [service]) => online_rooms(admin, service).await,
         ("create_room", [name, service, host]) => {
@@ -594,34 +571,6 @@ fn parse_list(list: &str) -> BTreeSet<String> {
         false => list.split(',').map(str::trim).collect(),
     };
     names.into_iter().filter(|name| !name.is_empty()).map(str::to_owned).collect()
-}
-
-/// Creates a shared group, or changes it if it exists.
-/// - `label` is the group's name in rosters.
-/// - `display` lists the groups whose members appear in the rosters of this group's members; if it
-///   is empty, none do. Older versions of ejabberd separate the names by `\n`.
-async fn set_group(admin: &Admin, group: &str, label: &str, display: &str) -> CtlResult {
-    let sees = parse_list(&display.replace("\\n", ";").replace('\n', ";"));
-    let sees = Some(Vec::from_iter(sees)).filter(|sees| !sees.is_empty());
-    let settings = GroupSettings { label: Some(label.to_owned()), sees };
-    let stored = match groups::set(&admin.modules, group, settings.clone()).await {
-        Err(ActionError::Missing(_)) => {
-            groups::add(&admin.modules, group, settings.clone(), &[]).await
-        }
-        stored => stored,
-    };
-    match stored {
-        Ok(_) if settings.sees.is_none() => {
-            without_output(groups::see_no_group(&admin.modules, group).await)
-        }
-        stored => without_output(stored),
-    }
-}
-
-/// Returns the member of a shared group that the arguments `user` and `host` name: the account
-/// `user@host`, or the whole domain `host` if `user` is `@all@`.
-fn group_member(user: &str, host: &str) -> String {
-    if user == "@all@" { host.to_owned() } else { account_address(user, host) }
 }
 
 async fn online_rooms(admin: &Admin, service: &str) -> CtlResult {

@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use jabiru_cluster::services::{Codec, Service};
-use jabiru_session_manager::all_nodes::{ADDRESSES, ANNOUNCE, Announcement, COUNT, KICK};
+use jabiru_session_manager::all_nodes::{
+    ADDRESSES, ANNOUNCE, Announcement, COUNT, KICK, KICK_WITH_REASON,
+};
 use jabiru_session_manager::session::SessionRef;
 use jabiru_util::supervision::for_each_caught;
 use jabiru_xml::element::Element;
@@ -30,8 +32,12 @@ impl Router {
         cluster.serve(KICK_OR_ACCOUNT_END, self, |router, request, reply| {
             match AccountEndRequest::decode(&request) {
                 Some(request) => router.removal.answer_account_end(request, reply),
-                None => reply.send(&(COUNT.encode)(&router.kick_here(&request))),
+                None => reply
+                    .send(&(COUNT.encode)(&router.kick_here(&request, "ended by the operator"))),
             }
+        });
+        cluster.serve_now(KICK_WITH_REASON, self, |router, (address, reason)| {
+            router.kick_here(address.as_bytes(), &reason)
         });
         cluster.serve(ANNOUNCE, self, |router, announcement, reply| {
             tokio::task::spawn_blocking(move || {
@@ -45,10 +51,10 @@ impl Router {
     }
 
     /// Closes the sessions of a bare or full JID, and returns how many they were.
-    fn kick_here(&self, address: &[u8]) -> u64 {
+    fn kick_here(&self, address: &[u8], reason: &str) -> u64 {
         let address = std::str::from_utf8(address).ok().and_then(|text| Jid::parse(text).ok());
         let Some(address) = address else { return 0 };
-        let error = StreamError::new(StreamCondition::PolicyViolation, "ended by the operator");
+        let error = StreamError::new(StreamCondition::PolicyViolation, reason.to_owned());
         self.modules.sessions.end(&address.bare(), address.resource(), &error) as u64
     }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::node::{ClusterNode, NodeId};
+use jabiru_cluster::protocol::Protocol;
 use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_util::warn;
 use jabiru_xmpp::jid::Jid;
@@ -20,6 +21,12 @@ use crate::session::{SessionNumber, SessionRef};
 /// accounts (`router/account_removal/announcement`).
 pub const KICK: Service<String, u64> =
     Service::new(13, "end of sessions", Codec::TEXT, COUNT).deadline(ANSWER_TIME_MAX);
+
+/// Like [`KICK`], with a text for the clients.
+pub const KICK_WITH_REASON: Service<(String, String), u64> =
+    Service::new(221, "end of sessions with a reason", Codec::POSTCARD, COUNT)
+        .deadline(ANSWER_TIME_MAX)
+        .since(Protocol::V5);
 
 /// Sends an announcement to the sessions of a node, and answers how many they were.
 pub const ANNOUNCE: Service<Announcement, u64> =
@@ -73,6 +80,18 @@ pub async fn kick(cluster: &Arc<Cluster>, address: &Jid) -> AllNodesResult {
     let nodes = members.iter().map(|member| member.node.clone());
     let owners = nodes.filter(|node| entries.iter().any(|entry| entry.owner == node.id)).collect();
     add_up(cluster.call_each(KICK, owners, &address.as_str().to_owned()).await)
+}
+
+/// Like [`kick`], and tells the clients `reason`, unless it is empty or a member cannot.
+pub async fn kick_with_reason(
+    cluster: &Arc<Cluster>,
+    address: &Jid,
+    reason: &str,
+) -> AllNodesResult {
+    if reason.is_empty() || cluster.members().version() < Protocol::V5 {
+        return kick(cluster, address).await;
+    }
+    add_up(cluster.call_all(KICK_WITH_REASON, &(address.to_string(), reason.to_owned())).await)
 }
 
 /// Sends an announcement to all available sessions of a domain.

@@ -12,6 +12,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 use crate::accounts::check;
+use crate::domains::{add_account, has, log_in};
 use crate::support::deadline::{Deadline, lines};
 use crate::support::raw::{HEADER, Raw};
 use crate::support::{Nodes, STEP_TIME_MAX, free_port, run, wait_for};
@@ -364,4 +365,57 @@ fn accounts_of_a_service_are_found_before_their_first_login() {
     // the program ends when it gets this password
     let (exit, text) = jabiru_ctl(&nodes, &["check_password", "romeo", "localhost", "die"]);
     assert!(exit == 1 && text.contains("does not answer"), "{text}");
+}
+
+#[test]
+fn each_domain_has_its_own_groups_and_no_argument_is_ignored() {
+    let nodes = Nodes::start(1);
+    let node = &nodes.list[0];
+    let ctl = |line: &str| node.jabiru(&format!("ctl|{line}").split('|').collect::<Vec<_>>(), "");
+    let hosts = ["localhost", "other.localhost"];
+    for host in hosts {
+        ctl(&format!("srg_create|staff|{host}||Of {host}|staff,bots"));
+    }
+    // the first domain has named this group, and the second one creates it first
+    for host in hosts.into_iter().rev() {
+        ctl(&format!("srg_create|bots|{host}|Bots||"));
+        for (user, group) in [("ann", "staff"), ("bob", "staff"), ("bot", "bots")] {
+            add_account(node, &format!("{user}@{host}"));
+            ctl(&format!("srg_user_add|{user}|{host}|{group}|{host}"));
+        }
+    }
+    for host in hosts {
+        assert_eq!(
+            ctl(&format!("srg_get_members|staff|{host}")),
+            format!("ann@{host}\nbob@{host}\n")
+        );
+        assert_eq!(ctl(&format!("srg_list|{host}")), "bots\nstaff\n");
+        has(
+            &ctl(&format!("srg_get_info|staff|{host}")),
+            &[&format!("\tOf {host}\n"), "\tbots,staff\n"],
+            &[],
+        );
+        let roster = || ctl(&format!("get_roster|ann|{host}"));
+        wait_for("the roster has the groups", || roster().contains(&format!("bot@{host}")));
+        assert_eq!(roster().matches('@').count(), 2, "{}", roster());
+    }
+    node.jabiru(&["group", "add", "both", "ann@localhost", "ann@other.localhost"], "");
+    for group in ["staff", "staff", "both"] {
+        ctl(&format!("srg_delete|{group}|localhost"));
+    }
+    assert_eq!(ctl("srg_list|localhost"), "bots\n");
+    assert_eq!(ctl("srg_list|other.localhost"), "both\nbots\nstaff\n");
+
+    let mut ann = log_in(node, "ann@localhost", "desk");
+    ctl("kick_session|ann|localhost|desk|moved to <new>");
+    has(&ann.read_until("</stream:error>"), &["moved to &lt;new"], &[]);
+    has(&ctl("help|srg_list"), &["srg_list"], &["unregister"]);
+    for (line, warning) in [
+        ("create_room a conference.localhost other.localhost", "the host has no effect"),
+        ("create_room_with_opts b conference.localhost localhost persistent:false", "persistent"),
+        ("change_room_option b conference.localhost password_protected true", "no effect"),
+        ("send_message chat ann@localhost b@conference.localhost s text", "sender have no effect"),
+    ] {
+        check(node, &Vec::from_iter(["ctl"].into_iter().chain(line.split(' '))), 0, warning);
+    }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use jabiru_features::operator::ActionError;
+use jabiru_features::operator::{ActionError, check_text};
 use jabiru_router::extension::Modules;
 use jabiru_session_manager::all_nodes::{self, AllNodesResult};
 use jabiru_xmpp::jid::Jid;
@@ -13,9 +13,25 @@ use jabiru_xmpp::jid::Jid;
 ///
 /// [`ActionError::Argument`].
 pub async fn kick(modules: &Modules, address: &str) -> Result<AllNodesResult, ActionError> {
+    kick_with_reason(modules, address, "").await
+}
+
+/// Like [`kick`], and tells the clients `reason` unless it is empty.
+///
+/// # Errors
+///
+/// [`ActionError::Argument`].
+pub async fn kick_with_reason(
+    modules: &Modules,
+    address: &str,
+    reason: &str,
+) -> Result<AllNodesResult, ActionError> {
+    if !reason.is_empty() {
+        check_text(reason)?;
+    }
     let message = || format!("{address:?} is not an address");
     let jid = Jid::parse(address).map_err(|_| ActionError::argument("address", message()))?;
-    Ok(all_nodes::kick(&modules.cluster, &jid).await)
+    Ok(all_nodes::kick_with_reason(&modules.cluster, &jid, reason).await)
 }
 
 /// Bare JIDs of a domain's accounts that have an available session.

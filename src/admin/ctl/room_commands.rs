@@ -83,6 +83,39 @@ pub(super) async fn run(admin: &Admin, name: &str, arguments: &[&str]) -> CtlRes
     }
 }
 
+/// Names the arguments of a command that have no effect here. Scripts pass them, so they are no
+/// errors.
+pub(super) fn without_effect(admin: &Admin, words: &[String]) -> Option<String> {
+    const PASSWORD: &str = "password_protected has no effect: the option password alone decides";
+    let mut notes = Vec::new();
+    match Vec::from_iter(words.iter().map(String::as_str))[..] {
+        ["create_room" | "create_room_with_opts", _, service, host, ref options @ ..] => {
+            let has = |start| {
+                options.iter().flat_map(|all| all.split(',')).any(|one| one.starts_with(start))
+            };
+            if !admin.modules.is_service_of(service, host) {
+                notes.push("the host has no effect: the room belongs to the domain of its service");
+            }
+            if has("persistent:false") {
+                notes.push("persistent:false has no effect: an empty room must be persistent");
+            }
+            if has("password_protected:true") && !has("password:") {
+                notes.push(PASSWORD);
+            }
+        }
+        ["change_room_option", _, _, "password_protected", "true"] => notes.push(PASSWORD),
+        ["send_message", _, _, to, ..]
+            if !to.contains('/')
+                && BareJid::parse(to)
+                    .is_ok_and(|to| admin.modules.muc_domains.contains(to.domain())) =>
+        {
+            notes.push("type and sender have no effect: the room has said it; see `jabiru room send --from`");
+        }
+        _ => {}
+    }
+    (!notes.is_empty()).then(|| notes.join("; "))
+}
+
 async fn ask(admin: &Admin, room: &str, request: RoomRequest) -> Result<RoomAnswer, String> {
     let answer = requests::send(&admin.modules, room, request).await;
     answer.map_err(|error| room_result(Err(error)).err().unwrap_or_default())

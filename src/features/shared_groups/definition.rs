@@ -34,6 +34,10 @@ pub struct GroupDefinition {
     pub accounts: BTreeMap<BareJid, String>,
     /// The domains whose accounts are all members.
     pub domains: BTreeSet<Domain>,
+    /// The domain for which `jabiru ctl` has created the group; else empty.
+    pub host: String,
+    /// A note of the operator.
+    pub description: String,
 }
 
 /// A member of a group. As text: `romeo@example.org`, `Romeo Montague <romeo@example.org>` or
@@ -103,12 +107,32 @@ impl GroupDefinition {
         }
     }
 
+    /// Whether the group is one of `domain`, as other servers keep the groups of their domains
+    /// apart. Without a host, it is one of the domains of its members, or of all if it has none.
+    pub fn is_of(&self, domain: &str) -> bool {
+        if !self.host.is_empty() {
+            return self.host == domain;
+        }
+        self.member_domains().next().is_none() || self.member_domains().any(|own| own == domain)
+    }
+
+    /// The domain of each member.
+    pub fn member_domains(&self) -> impl Iterator<Item = &str> {
+        self.accounts.keys().map(BareJid::domain).chain(self.domains.iter().map(Domain::as_str))
+    }
+
     /// Adds the members and settings of `other`, a definition of the same group from another
     /// source. Where both have a value, `self` wins. This applies to the fields `label` and `sees`,
     /// and to each member's display name.
     pub fn merge(&mut self, other: Self) {
         if self.label.is_empty() {
             self.label = other.label;
+        }
+        if self.host.is_empty() {
+            self.host = other.host;
+        }
+        if self.description.is_empty() {
+            self.description = other.description;
         }
         self.sees = self.sees.take().or(other.sees);
         for (jid, name) in other.accounts {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use jabiru_store::change::DurableChange;
 use jabiru_store::engine::StoreError;
 use jabiru_xml::element::Element;
-use jabiru_xmpp::jid::{BareJid, Domain};
+use jabiru_xmpp::jid::Domain;
 
 use crate::operator::import::{DomainImport, Importer};
 use crate::operator::import_elements::PIE_JABIRU;
@@ -25,12 +25,7 @@ struct GroupImporter {
 
 pub(super) fn importer(import: &DomainImport<'_>) -> Result<Importer, StoreError> {
     let (groups, domain) = (SharedGroups::of(import.modules).all()?, import.domain);
-    let is_foreign = |group: &GroupDefinition| {
-        let accounts = group.accounts.keys().map(BareJid::domain);
-        let domains: BTreeSet<&str> =
-            accounts.chain(group.domains.iter().map(Domain::as_str)).collect();
-        !domain.is_empty() && !domains.is_empty() && !domains.contains(domain)
-    };
+    let is_foreign = |group: &GroupDefinition| !domain.is_empty() && !group.is_of(domain);
     let foreign_groups = groups.iter().filter(|(_, group)| is_foreign(group));
     let foreign_groups = foreign_groups.map(|(name, _)| name.clone()).collect();
     let mut importer = GroupImporter { groups, foreign_groups };

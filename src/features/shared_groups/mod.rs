@@ -20,6 +20,7 @@ mod directory;
 pub mod directory_reader;
 mod distinguished_name;
 mod import;
+pub mod of_domain;
 pub mod operations;
 pub mod snapshot;
 mod stored;

@@ -189,23 +189,6 @@ pub async fn set(
         .await
 }
 
-/// Lets the members of a group see no group through it, not even each other. Other groups can still
-/// see them.
-///
-/// # Errors
-///
-/// [`ActionError`].
-pub async fn see_no_group(
-    modules: &Modules,
-    name: &str,
-) -> Result<ChangeConfirmation, ActionError> {
-    change_commanded(modules, |groups| {
-        groups.get_mut(name).ok_or_else(|| no_such_group(name))?.sees = Some(BTreeSet::new());
-        Ok(())
-    })
-    .await
-}
-
 /// Removes a group that was created by a command. Its members keep the contacts that they added to
 /// their rosters themselves.
 ///
@@ -315,7 +298,7 @@ impl GroupSettings {
 ///
 /// A group from the configuration or from LDAP can also have a definition from commands. That
 /// definition holds what commands have added to the group, such as members.
-async fn change_commanded(
+pub(super) async fn change_commanded(
     modules: &Modules,
     change: impl FnOnce(&mut GroupDefinitions) -> Result<(), ActionError>,
 ) -> Result<ChangeConfirmation, ActionError> {
@@ -353,7 +336,7 @@ fn check_size(name: &str, group: &GroupDefinition) -> Result<(), ActionError> {
     }
 }
 
-fn check_group_name(argument: &'static str, name: &str) -> Result<(), ActionError> {
+pub(super) fn check_group_name(argument: &'static str, name: &str) -> Result<(), ActionError> {
     check_name(name).map_err(|error| ActionError::argument(argument, error))
 }
 

@@ -51,7 +51,7 @@ pub const TABLES: &[TableSchema] =
 /// [`DirectoryReadRow`]. If the writing node stops halfway, the marker never arrives.
 const READ_TIME_DELAY_MAX: Duration = Duration::from_secs(10);
 
-/// The row of a group, without its members. New fields are only ever added at the end.
+/// The row of a group, without its members. Its host and its description follow, if it has any.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct GroupRow {
     label: String,
@@ -239,7 +239,12 @@ fn row_changes(
     let (old, new) = (members(before), members(after));
     let group_key = name.as_bytes();
     let group_row = |definition: &GroupDefinition| {
-        encode(&GroupRow { label: definition.label.clone(), sees: definition.sees.clone() })
+        let GroupDefinition { label, sees, host, description, .. } = definition;
+        let mut row = encode(&GroupRow { label: label.clone(), sees: sees.clone() });
+        if !host.is_empty() || !description.is_empty() {
+            row.extend(encode(&(host, description)));
+        }
+        row
     };
     let (old_row, new_row) = (before.map(group_row), after.map(group_row));
     if let Some(row) = new_row.clone().filter(|_| old_row != new_row) {
@@ -291,8 +296,9 @@ fn decode_row(groups: &mut GroupDefinitions, key: &[u8], row: &[u8]) -> Option<(
     let group = groups.entry(name.to_owned()).or_default();
     match member {
         None => {
-            let (group_row, _): (GroupRow, _) = postcard::take_from_bytes(row).ok()?;
+            let (group_row, rest): (GroupRow, _) = postcard::take_from_bytes(row).ok()?;
             (group.label, group.sees) = (group_row.label, group_row.sees);
+            (group.host, group.description) = postcard::from_bytes(rest).unwrap_or_default();
         }
         Some(member) if member.contains('@') => {
             let (member_row, _): (GroupMemberRow, _) = postcard::take_from_bytes(row).ok()?;
@@ -319,6 +325,15 @@ mod tests {
             GroupDefinition { label: label.into(), sees, ..GroupDefinition::default() };
         members.iter().for_each(|member| definition.add(member.parse().expect("a member")));
         definition
+    }
+
+    #[test]
+    fn host_and_description_follow_the_row_of_a_group() {
+        let mut groups = GroupDefinitions::new();
+        decode_row(&mut groups, b"old", b"\x01L\x00").expect("a row");
+        decode_row(&mut groups, b"new", b"\x01L\x00\x01h\x01d").expect("a row");
+        let read = |name: &str| [&*groups[name].host, &*groups[name].description];
+        assert_eq!([read("old"), read("new")], [["", ""], ["h", "d"]]);
     }
 
     #[test]
