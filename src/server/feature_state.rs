@@ -138,18 +138,20 @@ fn pages_base_url(config: &Config) -> Option<DomainBaseUrl> {
     config.invitations.url.clone().map(DomainBaseUrl::Fixed).or_else(|| web_base_url(config))
 }
 
-/// The policy for registration and invitations. `reserved` are further reserved names.
+/// The policy for registration and invitations. `reserved` are the names of administrators.
 fn registration_policy<'a>(
     config: &Config,
     reserved: impl Iterator<Item = &'a String>,
 ) -> RegistrationPolicy {
     let mut rules = config.register.rules();
-    rules.reserved.extend(reserved.cloned());
+    let administrators = Vec::from_iter(reserved.cloned());
+    rules.reserved.extend(administrators.iter().cloned());
     RegistrationPolicy {
         config: config.invitations.clone(),
         is_open: config.register.enabled,
         needs_approval: config.register.approval,
         rules,
+        administrators,
         pages: pages_base_url(config),
     }
 }

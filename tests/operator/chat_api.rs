@@ -27,7 +27,7 @@ pub(super) fn text(from: &str, to: &str, body: &str) -> String {
 }
 
 /// Sends a message with an `Idempotency-Key`.
-fn send_with_key(port: u16, token: &str, key: &str, body: &str) -> (u16, Value) {
+pub(super) fn send_with_key(port: u16, token: &str, key: &str, body: &str) -> (u16, Value) {
     finish_request(begin_request((port, "/messages"), token, key, body), body)
 }
 

@@ -53,14 +53,14 @@ fn disco(raw: &mut Raw, to: &str, kind: &str) -> String {
 }
 
 /// Opens a stream, and returns its features or its error.
-fn open(node: &Node, domain: &str) -> (Raw, String) {
+pub(super) fn open(node: &Node, domain: &str) -> (Raw, String) {
     let mut raw = Raw::direct(node);
     raw.send(HEADER.replace("to='localhost'", &format!("to='{domain}'")).as_bytes());
     let answer = raw.read_more_until_any(String::new(), &["</stream:features>", "</stream:error>"]);
     (raw, answer)
 }
 
-fn registration(user: &str) -> String {
+pub(super) fn registration(user: &str) -> String {
     let fields = format!("<username>{user}</username><password>long enough</password>");
     format!("<query xmlns='jabber:iq:register'>{fields}</query>")
 }

@@ -71,6 +71,12 @@ struct Response {
     body: Value,
 }
 
+/// The status and the body of the answer to a request.
+pub(super) fn answer(port: u16, line: &str, token: &str, body: Option<&str>) -> (u16, Value) {
+    let response = request(port, line, token, body);
+    (response.status, response.body)
+}
+
 /// Sends a request on a new connection.
 fn request(port: u16, line: &str, token: &str, body: Option<&str>) -> Response {
     let tcp = TcpStream::connect(("127.0.0.1", port)).expect("the API listens");

@@ -9,6 +9,7 @@ mod account_lists;
 mod accounts;
 mod acme;
 mod alerts;
+mod authority;
 mod blocks_and_reports;
 mod calls;
 mod certificates;

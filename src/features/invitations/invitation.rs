@@ -60,6 +60,10 @@ pub struct Invitation {
     pub created_at: u64,
     /// When the invitation expires, in seconds since 1970.
     pub expires_at: u64,
+    /// Whether `username` was not that of an administrator when the invitation was created, and
+    /// must not be when it is used. It is encoded only if it is true.
+    #[serde(skip)]
+    pub(super) is_for_user: bool,
 }
 
 impl InvitationToken {
@@ -133,15 +137,19 @@ impl Invitation {
             is_reusable: false,
             created_at: 0,
             expires_at: 0,
+            is_for_user: false,
         }
     }
 
     pub(super) fn decode(stored: &[u8]) -> Option<Self> {
-        postcard::take_from_bytes(stored).ok().map(|(invitation, _)| invitation)
+        let (invitation, rest) = postcard::take_from_bytes(stored).ok()?;
+        Some(Self { is_for_user: rest.first() == Some(&1), ..invitation })
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("it has only fields that postcard knows")
+        let mut row = postcard::to_stdvec(self).expect("it has only fields that postcard knows");
+        row.extend(self.is_for_user.then_some(1));
+        row
     }
 
     /// Whether `token` belongs to this invitation. The comparison takes constant time.

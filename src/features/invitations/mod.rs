@@ -422,6 +422,7 @@ impl Invites {
         let invitation = Invitation {
             inviter: inviter.to_owned(),
             allows_registration: options.allows_registration && !is_outside,
+            is_for_user: account.as_ref().is_some_and(|name| !policy.administrators.contains(name)),
             username: account.unwrap_or_default(),
             adds_contact: options.adds_contact && options.inviter.is_some(),
             is_reusable: options.is_reusable,

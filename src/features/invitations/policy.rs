@@ -15,6 +15,8 @@ pub struct RegistrationPolicy {
     pub needs_approval: bool,
     /// Rules for names and passwords.
     pub rules: RegistrationRules,
+    /// The usernames that are reserved for administrators.
+    pub administrators: Vec<String>,
     /// Base URL of the invitations' web pages. `None` if browsers cannot reach them.
     pub pages: Option<DomainBaseUrl>,
 }

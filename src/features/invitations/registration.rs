@@ -276,6 +276,9 @@ impl Invites {
                 return Err(RegisterError::Taken);
             }
             "" => {}
+            _ if invitation.is_for_user && policy.administrators.contains(&invitation.username) => {
+                return Err(RegisterError::Reserved);
+            }
             name if applicant.account.local() == Some(name) => {}
             _ => return Err(RegisterError::OtherName),
         }

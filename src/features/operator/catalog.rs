@@ -20,20 +20,17 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use utoipa::ToSchema;
 
+use crate::operator::ActionError;
 use crate::operator::ad_hoc::{AdHocCommand, RunAdHoc};
 use crate::operator::command::{ActionName, Command, CommandResult, Exit, Printed, Terminal};
 use crate::operator::endpoint::{Endpoint, HttpOutput, schemas_of};
 use crate::operator::function::{ActionFunction, ActionFuture, Handler, NodeParts};
 use crate::operator::reach::Reach;
 use crate::operator::scope::Scope;
-use crate::operator::{ActionError, ActionResult};
 
 /// Reads the input from a request of the control socket, runs the action, and returns the response.
 pub type RunOnSocket =
     Box<dyn for<'a> Fn(&'a NodeParts, Value) -> ActionFuture<'a, Vec<u8>> + Send + Sync>;
-
-/// Refuses an input that only operators on the node's machine may give.
-type Guard<I> = Arc<dyn Fn(&NodeParts, &I) -> ActionResult<()> + Send + Sync>;
 
 /// All declared actions, by the interface that offers them.
 #[derive(Default)]
@@ -55,7 +52,7 @@ pub struct Declaration<'a, I, O> {
     handler: Handler<I, O>,
     name: Option<&'static str>,
     help: &'static str,
-    guard: Option<Guard<I>>,
+    controlled: Option<fn(&I) -> &str>,
 }
 
 /// A response on the control socket.
@@ -85,7 +82,7 @@ impl Catalog {
             Ok(part) => function.run(part, input),
             Err(error) => Box::pin(ready(Err(error))),
         });
-        Declaration { catalog: self, handler, name: None, help: "", guard: None }
+        Declaration { catalog: self, handler, name: None, help: "", controlled: None }
     }
 
     /// Declares a command that only has subcommands.
@@ -179,19 +176,10 @@ impl<'a, I: DeserializeOwned + Send + 'static, O: Send + 'static> Declaration<'a
         Self { help, ..declaration }
     }
 
-    /// Lets `check` refuse the input if it comes from the HTTP API, whose callers are trusted less
-    /// than an operator on the node's machine.
-    pub fn guard<P: Send + Sync + 'static>(self, check: fn(&P, &I) -> ActionResult<()>) -> Self {
-        Self { guard: Some(Arc::new(move |parts, input| check(parts.get()?, input))), ..self }
-    }
-
     /// Declares that the action decides who can log in to the account that `account` takes from the
     /// input: see [`Reach::check_control`].
     pub fn controls(self, account: fn(&I) -> &str) -> Self {
-        Self {
-            guard: Some(Arc::new(move |_, input| Reach::current().check_control(account(input)))),
-            ..self
-        }
+        Self { controlled: Some(account), ..self }
     }
 
     /// Offers the action in the HTTP API as the operation `id`. `request` is the method, a space
@@ -204,7 +192,7 @@ impl<'a, I: DeserializeOwned + Send + 'static, O: Send + 'static> Declaration<'a
         I: ToSchema,
         O: HttpOutput,
     {
-        let Self { catalog, handler, help, guard, .. } = self;
+        let Self { catalog, handler, help, controlled, .. } = self;
         let (method, path) = request.split_once(' ').expect("a method and a path");
         let method: Method = method.parse().expect("a method");
         catalog.endpoints.push_mut(Endpoint {
@@ -224,7 +212,9 @@ impl<'a, I: DeserializeOwned + Send + 'static, O: Send + 'static> Declaration<'a
             output: O::describe,
             run: Box::new(move |parts, request| {
                 let output = request.read().and_then(|input| {
-                    guard.iter().try_for_each(|guard| guard(parts, &input))?;
+                    if let Some(account) = controlled {
+                        Reach::current().check_control(account(&input))?;
+                    }
                     Ok(handler(parts, input))
                 });
                 Box::pin(async move { Ok(output?.await?.body()) })
@@ -245,6 +235,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::operator::ActionResult;
     use crate::operator::endpoint::HttpInput;
 
     struct Hall(Vec<String>);
@@ -278,20 +269,17 @@ mod tests {
 
     fn declared() -> (Catalog, NodeParts) {
         let mut catalog = Catalog::default();
-        catalog
-            .action(guests)
-            .command("room guests", "List guests.")
-            .guard(|_: &Hall, query| match &*query.room {
-                "vault" => Err(ActionError::Forbidden("closed".into())),
-                _ => Ok(()),
-            })
-            .http("list_guests", "GET /rooms/{room}/guests", Scope::RoomsRead);
+        catalog.action(guests).command("room guests", "List guests.").http(
+            "list_guests",
+            "GET /rooms/{room}/guests",
+            Scope::RoomsRead,
+        );
         let hall = Arc::new(Hall(vec!["romeo".into(), "juliet".into()]));
         (catalog, NodeParts::default().with(&hall))
     }
 
     #[test]
-    fn declared_action_is_a_command_that_joins_pages_and_passes_the_guard() {
+    fn declared_action_is_a_command_that_joins_pages() {
         thread_local!(static PRINTED: RefCell<String> = RefCell::default());
         let (catalog, node) = declared();
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
@@ -326,7 +314,6 @@ mod tests {
         let page = r#"{"guests":["hall/juliet"],"next":null}"#;
         assert_eq!(call("hall", "from=1", None).await, page);
         assert_eq!(call("hall", "", Some(r#"{"from": 1}"#)).await, page);
-        assert_eq!(call("vault", "", None).await, "closed");
         assert_eq!(call("hall", "from=x", None).await, "from");
         assert_eq!(call("hall", "dance=1", None).await, "dance");
         // query and body cannot replace what the path names
