@@ -184,7 +184,15 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} cannot use the database: chat goes on, but logins and changes fail"
-          description: "Start the database or promote its standby. `jabiru check` names what is wrong."
+          description: "Start the database or its standby, promote the standby, or end the lock. `jabiru store status` names what is wrong."
+
+      - alert: JabiruDatabaseTwoPrimaries
+        expr: jabiru_database_other_primaries > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} finds a second database server that accepts writes"
+          description: "Stop the former primary, or make it a standby. `jabiru status` names it."
 
       - alert: JabiruSpoolFilling
         expr: jabiru_database_spool_bytes > jabiru_database_spool_bytes_max / 2

@@ -6,6 +6,7 @@ mod admission;
 pub mod cluster_events;
 mod components;
 pub mod data_directory;
+mod database_wait;
 mod domains;
 mod durable_settings;
 pub mod errors;
@@ -70,7 +71,7 @@ use jabiru_session_manager::recovery::recovery_channel;
 use jabiru_session_manager::sessions::SessionRegistry;
 use jabiru_session_manager::sha1_accounts::Sha1Accounts;
 use jabiru_store::DurableTables;
-use jabiru_store::database::{self, OpenDatabase};
+use jabiru_store::database::{self, OpeningDatabase};
 use jabiru_store::engine::embedded::EmbeddedStore;
 use jabiru_store::node_registry::NodeRegistry;
 use jabiru_store::readiness::serve_when_ready;
@@ -192,10 +193,14 @@ pub async fn serve(
         durable_settings::durable_settings(&config).map_err(jabiru_store::DurableError::from)?;
     // this may take long, so it is done before the node is a member
     jabiru_store::index::build_index(&store, &settings.tables);
-    let database = match config.database.is_on() {
-        true => Some(OpenDatabase::open(&config.database, &store).await?),
-        false => None,
-    };
+    let opening =
+        config.database.is_on().then(|| OpeningDatabase::new(&config.database)).transpose()?;
+    let mut database = None;
+    if let Some(opening) = &opening {
+        let opened = database_wait::answering(&control, opening, opening.open(&store));
+        let Some(opened) = opened.await else { return Ok(()) };
+        database = Some(opened?);
+    }
     let (cluster, events, cluster_thread) = driver::start(config.cluster.clone(), &keyring, me)?;
     cluster.set_configured_seeds(configured.cluster.seeds.clone());
     cluster.history.prepend(saved_state::load_events(&data_dir));
@@ -208,7 +213,11 @@ pub async fn serve(
         settings,
         database,
     )?;
-    durable.start_database().await?;
+    if let Some(opening) = &opening {
+        let loaded = database_wait::answering(&control, opening, durable.start_database());
+        let Some(loaded) = loaded.await else { return Ok(()) };
+        loaded?;
+    }
     let registry = NodeRegistry::new(Arc::clone(&durable));
     let accounts = AccountStore::new(Arc::clone(&durable), config.sasl.iterations)
         .with_sha512_keys(config.sasl.has_sha512_keys())

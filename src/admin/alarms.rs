@@ -205,14 +205,18 @@ pub(super) fn service_alarms(report: &NodeReport) -> impl Iterator<Item = Alarm>
     })
 }
 
-/// The alarms of a node that cannot use its database, or whose spool is half full.
+/// The alarms of a node that cannot use its database, finds two primaries, or whose spool is half full.
 pub(super) fn database_alarms(report: &NodeReport) -> Vec<Alarm> {
     let (node, mut alarms) = (&report.name, Vec::new());
     let Some(database) = &report.database else { return alarms };
-    let cure = "start the database or promote its standby; `jabiru check` names what is wrong";
+    let cure = "start the database or its standby, promote the standby, or end the lock; `jabiru check` names what is wrong";
     if let Some(fault) = &database.fault {
         let alarm = Alarm::new(node, format!("{node} cannot use the database: {fault}"), cure);
         alarms.push(Alarm { is_critical: true, since: database.away_since, ..alarm });
+    }
+    for other in &database.other_primaries {
+        let words = format!("{node} uses {}, but {other} accepts writes too", database.server);
+        alarms.push(Alarm::new(node, words, "stop the former primary, or make it a standby"));
     }
     let used = percent(database.spool_bytes, database.spool_bytes_max);
     if let Some(used) = used.filter(|used| *used >= 50) {

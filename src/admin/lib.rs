@@ -47,12 +47,12 @@ pub mod report;
 mod request_origin;
 mod restore;
 mod row_agreement;
-mod safe_to_stop;
+pub mod safe_to_stop;
 pub mod servers;
 pub mod session_history;
 pub mod sessions;
 pub mod socket;
-mod store_actions;
+pub mod store_actions;
 mod stored_data;
 
 use std::collections::BTreeMap;

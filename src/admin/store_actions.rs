@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use clap::Args;
 use jabiru_features::operator::catalog::Catalog;
 use jabiru_features::operator::command::{ActionName, CommandResult, Printed, Terminal};
 use jabiru_features::operator::text::counted;
-use jabiru_features::operator::{ActionError, ActionResult, NoInput};
+use jabiru_features::operator::{ActionError, ActionResult, NoInput, done};
 use jabiru_features::upload::bucket_move::FileMoveProgress;
-use jabiru_store::database::{DatabaseStatus, Phase};
+use jabiru_store::database::{DatabaseError, DatabaseStatus, Phase};
 use jabiru_store::node_registry::NodeRegistry;
 use serde::{Deserialize, Serialize};
 
@@ -17,12 +18,19 @@ use crate::node_report::{NodeReport, request_reports};
 
 const MOVE: ActionName<NoInput, MoveProgress> = ActionName::new("store move");
 
+/// The name of an action that a node also carries out while it waits for its database.
+pub const ACCEPT: &str = "store accept";
+
 /// Time between two questions of `jabiru store move`.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) fn declare(catalog: &mut Catalog) {
     catalog.command_group("store", "Show where the data is, or move it to a database and S3.");
     catalog.action(status).command("store status", "Show each node's view of the database.");
+    catalog.action(accept).command(
+        ACCEPT,
+        "Use a database server that is refused for its older timeline. What it lacks is lost.",
+    );
     catalog.action(advance_move).on_socket(MOVE);
     catalog.custom_command(
         "store move",
@@ -30,6 +38,13 @@ pub(super) fn declare(catalog: &mut Catalog) {
          the command is interrupted; repeat it to see the progress.",
         run_move,
     );
+}
+
+#[derive(Debug, Args, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct AcceptedServer {
+    /// Host and port, as `jabiru store status` shows them.
+    server: String,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -87,6 +102,20 @@ async fn status(admin: &Admin, _: NoInput) -> ActionResult<StoreStatus> {
     let mut nodes: Vec<_> = others.chain([NodeReport::of(admin)]).map(node).collect();
     nodes.sort_by(|one, other| one.name.cmp(&other.name));
     Ok(StoreStatus { nodes })
+}
+
+async fn accept(admin: &Admin, AcceptedServer { server }: AcceptedServer) -> ActionResult {
+    let accepted = admin.durable.accept_database_server(&server).await;
+    done(acceptance(&server, accepted).map_err(ActionError::Refused)?)
+}
+
+/// The answer to [`ACCEPT`].
+///
+/// # Errors
+/// The text for a refusal.
+pub fn acceptance(server: &str, result: Result<(), DatabaseError>) -> Result<String, String> {
+    result.map_err(|error| format!("{server} is not accepted: {error}"))?;
+    Ok(format!("{server} is accepted, and all nodes move to it"))
 }
 
 /// Begins the move if necessary, and says how far it is.

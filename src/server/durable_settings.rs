@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use jabiru_store::database::MARK;
+use jabiru_store::database::{LINEAGE, MARK};
 use jabiru_store::events::DurableSettings;
 use jabiru_store::node_registry::NODES;
 use jabiru_store::schema::{SchemaError, TableRegistry};
@@ -24,5 +24,9 @@ pub(super) fn durable_settings(config: &Config) -> Result<DurableSettings, Schem
 fn registry() -> Result<TableRegistry, SchemaError> {
     let layers =
         [jabiru_session_manager::tables(), jabiru_features::tables(), jabiru_admin::tables()];
-    TableRegistry::new(layers.into_iter().flatten().chain([NODES.schema(), MARK.schema()]))
+    TableRegistry::new(layers.into_iter().flatten().chain([
+        NODES.schema(),
+        MARK.schema(),
+        LINEAGE.schema(),
+    ]))
 }

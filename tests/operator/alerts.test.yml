@@ -22,6 +22,7 @@ tests:
   - interval: 1m
     input_series:
       - {series: 'jabiru_database_away{instance="a"}', values: "0 0 1x20"}
+      - {series: 'jabiru_database_other_primaries{instance="b"}', values: "0 0 1x20"}
       - {series: 'jabiru_database_refusing{instance="b"}', values: "0 0 1x20"}
       - {series: 'jabiru_database_spool_bytes{instance="a"}', values: "0+10x20"}
       - {series: 'jabiru_database_spool_bytes_max{instance="a"}', values: "200x20"}
@@ -34,7 +35,14 @@ tests:
           - exp_labels: {severity: critical, instance: a}
             exp_annotations:
               summary: "a cannot use the database: chat goes on, but logins and changes fail"
-              description: "Start the database or promote its standby. `jabiru check` names what is wrong."
+              description: "Start the database or its standby, promote the standby, or end the lock. `jabiru store status` names what is wrong."
+      - eval_time: 5m
+        alertname: JabiruDatabaseTwoPrimaries
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: b}
+            exp_annotations:
+              summary: b finds a second database server that accepts writes
+              description: "Stop the former primary, or make it a standby. `jabiru status` names it."
       - eval_time: 5m
         alertname: JabiruDatabaseRefuses
         exp_alerts:

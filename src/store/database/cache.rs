@@ -135,7 +135,9 @@ impl OwnerCache {
         }
         let Some(copy) = &mut entry.copy else { return true };
         if copy.version != update.from {
-            return copy.version == update.to || copy.version.number > update.to.number;
+            // the numbers of an owner begin again after it was deleted
+            let is_later = update.from.is_stored() && copy.version.number > update.to.number;
+            return copy.version == update.to || is_later;
         }
         let bytes = entry.bytes.saturating_add_signed(copy.apply(update));
         self.set_bytes(entry, bytes);
@@ -338,9 +340,11 @@ mod tests {
     fn missing_update_is_noticed_and_a_repeated_one_is_harmless() {
         let cache = OwnerCache::default();
         load(&cache, 1, Source::Database);
-        assert!(cache.apply(&update(2)) && cache.apply(&update(2)) && cache.apply(&update(1)));
-        assert!(!cache.apply(&update(4)));
-        assert_eq!(cached(&cache), Some(2));
+        assert!(cache.apply(&update(2)) && cache.apply(&update(2)));
+        assert!(cache.apply(&update(3)) && cache.apply(&update(2)));
+        assert!(!cache.apply(&update(5)));
+        assert!(!cache.apply(&update(1)), "the owner may have been deleted");
+        assert_eq!(cached(&cache), Some(3));
     }
 
     #[test]

@@ -142,10 +142,22 @@ impl Database {
             batch.iter_mut().for_each(|waiting| waiting.note_conflict(&former));
             let rows = self.plan(batch, &former)?;
             if rows.is_empty() {
-                if is_compared || !self.may_miss_updates() {
+                if !is_compared && !self.may_miss_updates() {
                     return Ok(None);
                 }
-                // without a write, nothing else checks the version
+                // without a write, nothing else checks the version, or that the standbys have it
+                let is_current = if version.is_stored() {
+                    let confirm = || items::has_version(owner, version);
+                    single_int(self.client.query_patiently(begun, confirm).await?) == 1
+                } else {
+                    is_compared
+                };
+                if is_current {
+                    return Ok(None);
+                }
+                if begun.elapsed() > self.client.wait_time_max() {
+                    return Err(changes_too_fast());
+                }
                 is_compared = true;
                 self.read_patiently(owner, Extent::Small, begun).await?;
                 continue;
@@ -165,6 +177,7 @@ impl Database {
                 return Ok(Some(update));
             }
             metrics::CONFLICTS.add(1);
+            is_compared = true;
             // the owner has left `version`, so no try that is still under way can succeed
             let was_written = self.client.query_patiently(begun, || items::was_written(&update));
             if single_int(was_written.await?) == 1 {

@@ -1,4 +1,4 @@
-//! Tries the connection, the schema and the rights, for `jabiru check`. It changes nothing.
+//! Tries the connection, the schema, the rights and a write, for `jabiru check`. It changes nothing.
 
 use std::sync::Arc;
 
@@ -11,6 +11,10 @@ use super::sql::{DatabaseError, Parameter, Statement, single_int};
 const CONNECTIONS_MAX: &str = "SELECT least(current_setting('max_connections')::bigint, \
     (SELECT nullif(rolconnlimit, -1) FROM pg_roles WHERE rolname = current_user), \
     (SELECT nullif(datconnlimit, -1) FROM pg_database WHERE datname = current_database()))";
+
+const MISSING_VIEWS: &str = "SELECT name \
+    FROM (VALUES ('accounts'), ('contacts'), ('messages'), ('rooms')) AS views (name) \
+    WHERE NOT EXISTS (SELECT FROM pg_class WHERE oid = to_regclass('{s}.' || name) AND relkind = 'v')";
 
 /// What a check has found in a database that can be used.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,13 +31,15 @@ pub struct CheckedDatabase {
 /// What keeps a node from using it.
 pub async fn check(config: &Config) -> Result<CheckedDatabase, DatabaseError> {
     let client = Client::new(config)?;
-    client.find_primary().await?;
+    let found = client.find_primary().await?;
     let schema = &config.schema;
     let version = migrations::version(&client, schema).await?.unwrap_or(0);
     check_rights(&client, schema, version).await?;
     if version > 0 {
-        client.probe_tables();
-        client.find_primary().await?;
+        client.try_write(found).await.map_err(|error| client.named(error))?;
+        if let Some(refusal) = client.refusals.latest() {
+            return Err(DatabaseError::Unusable(refusal));
+        }
     }
     let setting = async |name: &str| {
         let name = Parameter::Text(name.into());
@@ -41,8 +47,15 @@ pub async fn check(config: &Config) -> Result<CheckedDatabase, DatabaseError> {
             client.query(Statement::new("upkeep", "SELECT current_setting($1, true)", [name]));
         rows.await.map(|mut rows| rows.first_mut().map(|row| row.text()).unwrap_or_default())
     };
-    check_encoding(&client).await?;
     let mut warnings = Vec::new();
+    if version > 0 {
+        for rival in client.find_rivals().await {
+            warnings.push(format!("{rival} accepts writes too: stop it, or make it a standby"));
+        }
+        for mut view in client.query(Statement::new("upkeep", MISSING_VIEWS, [])).await? {
+            warnings.push(format!("the view {schema}.{} is missing or replaced", view.text()));
+        }
+    }
     for name in ["fsync", "synchronous_commit"] {
         if setting(name).await? == "off" {
             warnings
@@ -66,6 +79,9 @@ pub async fn check(config: &Config) -> Result<CheckedDatabase, DatabaseError> {
     if has_standby && !is_synchronous {
         warnings.push("no standby is synchronous: a failover loses confirmed changes".into());
     }
+    if is_synchronous && !has_standby {
+        warnings.push("no standby is connected, and commits wait for a synchronous one".into());
+    }
     let state = match version {
         0 => "is created at the first start".into(),
         VERSION => format!("has version {VERSION}"),
@@ -76,17 +92,6 @@ pub async fn check(config: &Config) -> Result<CheckedDatabase, DatabaseError> {
     let description =
         format!("{server} runs PostgreSQL {release}{citus}; the schema {schema} {state}");
     Ok(CheckedDatabase { description, warnings })
-}
-
-/// Refuses a database that cannot store all addresses and texts.
-pub(super) async fn check_encoding(client: &Arc<Client>) -> Result<(), DatabaseError> {
-    let statement = Statement::new("upkeep", "SELECT current_setting('server_encoding')", []);
-    match client.query(statement).await?.first_mut().map(|row| row.text()) {
-        Some(encoding) if encoding != "UTF8" => Err(DatabaseError::Unusable(format!(
-            "the database has the encoding {encoding}: create it with UTF8"
-        ))),
-        _ => Ok(()),
-    }
 }
 
 async fn check_rights(

@@ -1,42 +1,39 @@
-//! Sends statements to the primary server, notices when it is away, and finds the next one.
+//! Sends statements to the primary server, which `probes` finds and **admits**. No statement runs on
+//! another server or on other tables than the admitted ones, or reads what the standbys may lack.
 //!
 //! The connections have a thread of their own. So a thread of the main runtime can wait for a
 //! statement ([`wait_in_place`]) whatever the other threads are waiting for.
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use futures::future::select_ok;
 use jabiru_util::backoff::{Backoff, Jitter};
-use jabiru_util::supervision::{critical, spawn_critical_thread};
+use jabiru_util::supervision::spawn_critical_thread;
 use jabiru_util::unix_time::now_millis;
 use jabiru_util::{error, info};
+use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle, RuntimeFlavor};
-use tokio::sync::{Notify, Semaphore, oneshot, watch};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::{block_in_place, unconstrained};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::config::Config;
-use super::driver::{Connection, Server};
+use super::inspection::{Inspection, SHORT_LOCKS, explained, incomplete};
+use super::lineage::Lineage;
 use super::metrics;
+use super::pool::{Lease, Server};
 use super::refusals::Refusals;
-use super::sql::{DatabaseError, Row, Statement};
+use super::sql::{DatabaseError, Parameter, Row, Statement};
 
 /// When a statement has taken this long, a probe finds out whether the server is frozen or the
 /// statement is slow. Unmeasured default.
 const SUSPICION_AFTER: Duration = Duration::from_secs(1);
 
 /// Deadline of a probe, including its connection. Unmeasured default.
-const PROBE_TIME_MAX: Duration = Duration::from_secs(4);
-
-/// Time between two probes of a server that works.
-const PROBE_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Pauses between searches for a primary server.
-const SEARCH_PAUSES: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
+pub(super) const PROBE_TIME_MAX: Duration = Duration::from_secs(4);
 
 /// Pauses before a statement is repeated.
 pub(super) const RETRY_PAUSES: Backoff =
@@ -45,27 +42,34 @@ pub(super) const RETRY_PAUSES: Backoff =
 /// How often a statement is sent before its caller hears of the error.
 const TRIES_MAX: u32 = 4;
 
-/// A time in which no primary server answers.
+/// A time in which no primary server commits.
 #[derive(Debug, Clone)]
 pub(super) struct Outage {
     began: Instant,
     pub(super) since_millis: u64,
     pub(super) reason: String,
+    /// Whether only writes wait, for a standby or a lock.
+    allows_loads: bool,
 }
 
 /// The way to the database.
 pub(super) struct Client {
-    servers: Vec<Server>,
+    pub(super) servers: Vec<Arc<Server>>,
     /// The index of the primary in `servers`.
     primary: AtomicUsize,
-    /// The name of the schema, in quotes.
-    schema: String,
-    /// Whether the schema is complete, so that a probe can read from it.
-    has_tables: AtomicBool,
-    runtime: Handle,
-    permits: Semaphore,
+    pub(super) schema: String,
+    /// The last inspection of the primary; `None` until its schema is complete.
+    admitted: Mutex<Option<Arc<Inspection>>>,
+    pub(super) lineage: Mutex<Lineage>,
+    /// The other servers that accept writes.
+    pub(super) rivals: Mutex<Vec<String>>,
+    pub(super) runtime: Handle,
+    /// Also wakes its receivers after a restart or a restore that has caused no outage.
     outage: watch::Sender<Option<Outage>>,
-    suspicion: Notify,
+    /// Makes the next probe begin.
+    pub(super) suspicion: Notify,
+    /// Told when a statement ends whose caller has had an error.
+    pub(super) late_ends: Arc<Notify>,
     pub(super) refusals: Refusals,
     wait_time_max: Duration,
 }
@@ -73,13 +77,14 @@ pub(super) struct Client {
 /// A view of the database that later changes do not affect.
 pub(super) struct Snapshot {
     client: Arc<Client>,
-    connection: Arc<Connection>,
+    lease: Arc<tokio::sync::Mutex<Lease>>,
 }
 
 impl Client {
     /// Starts the thread of the connections. Connects to no server.
     pub(super) fn new(config: &Config) -> Result<Arc<Self>, DatabaseError> {
-        let servers = Server::all(config)?;
+        let late_ends = Arc::default();
+        let servers = Server::all(config, &late_ends)?;
         let failed = |error| DatabaseError::Unusable(format!("cannot start a thread: {error}"));
         let runtime = Builder::new_current_thread().enable_all().build().map_err(failed)?;
         let handle = runtime.handle().clone();
@@ -88,10 +93,12 @@ impl Client {
         Ok(Arc::new(Self {
             servers,
             primary: AtomicUsize::new(0),
-            schema: format!("\"{}\"", config.schema),
-            has_tables: AtomicBool::new(false),
+            schema: config.schema.clone(),
+            admitted: Mutex::default(),
+            lineage: Mutex::default(),
+            rivals: Mutex::default(),
             runtime: handle,
-            permits: Semaphore::new(config.connections_max),
+            late_ends,
             outage: watch::Sender::new(None),
             suspicion: Notify::new(),
             refusals: Refusals::default(),
@@ -119,9 +126,8 @@ impl Client {
     /// Runs a statement. It fails at once during an outage, and goes on if the future is dropped.
     pub(super) fn query(
         self: &Arc<Self>,
-        mut statement: Statement,
+        statement: Statement,
     ) -> impl Future<Output = Result<Vec<Row>, DatabaseError>> + Send + use<> {
-        statement.text = statement.text.replace("{s}", &self.schema);
         let client = Arc::clone(self);
         self.on_own_thread(async move { client.run_with_retries(&statement).await })
     }
@@ -171,137 +177,154 @@ impl Client {
     /// Begins a transaction that reads one state of the database.
     pub(super) async fn snapshot(self: &Arc<Self>) -> Result<Snapshot, DatabaseError> {
         let client = Arc::clone(self);
-        let begin = Statement::script("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY");
+        // the server ends a statement that waits, because no permit counts it
+        let begin = Statement::script(
+            "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL lock_timeout = '15s'",
+        );
         self.on_own_thread(async move {
             let connect = async {
-                let connection = client.server().connection().await?;
-                connection.run(&begin).await.map(|_| Arc::new(connection))
+                let mut lease = client.server().lease(None).await?;
+                client.check_connection(client.server(), &mut lease).await?;
+                lease.run(&begin, None).await?;
+                Ok(Arc::new(tokio::sync::Mutex::new(lease)))
             };
-            let connection = client.watched(PROBE_TIME_MAX, connect).await?;
-            Ok(Snapshot { client, connection })
+            let lease = client.watched(PROBE_TIME_MAX, connect).await?;
+            Ok(Snapshot { client, lease })
         })
         .await
     }
 
-    /// Finds the server that accepts writes, and uses it from then on.
-    ///
-    /// # Errors
-    /// What is wrong with each server. It is [`DatabaseError::Away`] unless one refuses the login.
-    pub(super) async fn find_primary(self: &Arc<Self>) -> Result<(), DatabaseError> {
-        let client = Arc::clone(self);
-        self.on_own_thread(async move {
-            let errors = parking_lot::Mutex::new(Vec::new());
-            let probes = client.servers.iter().enumerate().map(|(index, server)| {
-                let (client, errors) = (&client, &errors);
-                Box::pin(async move {
-                    let probed = client.probe(server).await;
-                    probed.map(|()| index).map_err(|error| errors.lock().push((index, error)))
-                })
-            });
-            let found = select_ok(probes).await.map(|(index, _)| index);
-            if let Ok(index) = found {
-                client.primary.store(index, Ordering::Relaxed);
-                return Ok(());
-            }
-            let mut errors = errors.into_inner();
-            errors.sort_by_key(|(index, _)| *index);
-            let named =
-                errors.iter().map(|(at, error)| format!("{}: {error}", client.servers[*at].name()));
-            let text = named.collect::<Vec<_>>().join("; ");
-            Err(match errors.iter().all(|(_, error)| error.is_temporary()) {
-                true => DatabaseError::Away(text),
-                false => DatabaseError::Unusable(text),
-            })
-        })
-        .await
+    pub(super) fn server(&self) -> &Arc<Server> {
+        &self.servers[self.primary.load(Ordering::Relaxed)]
     }
 
-    /// Starts to probe the primary regularly, and to end outages.
-    pub(super) fn start_watching(self: &Arc<Self>) {
-        self.runtime.spawn(critical("probes of the database", Arc::clone(self).watch()));
-    }
-
-    /// Makes the probes read from the tables. A distributed database then counts as away for as
-    /// long as one of its workers is, and not only from each failed statement to the next probe.
-    pub(super) fn probe_tables(&self) {
-        self.has_tables.store(true, Ordering::Relaxed);
-    }
-
-    /// Checks that a server answers, and accepts writes.
-    async fn probe(&self, server: &Server) -> Result<(), DatabaseError> {
-        let statement = |text: &str| Statement::new("upkeep", text, []);
-        let ask = async {
-            let connection = server.connection().await?;
-            let is_standby = statement("SELECT current_setting('transaction_read_only')");
-            if connection.run(&is_standby).await?.first_mut().is_none_or(|row| row.text() != "off")
-            {
-                return Err(DatabaseError::Away("it is a standby, or accepts no writes".into()));
-            }
-            if self.has_tables.load(Ordering::Relaxed) {
-                // finds nothing, in the index of each shard
-                let all_shards =
-                    format!("SELECT version FROM {}.owners WHERE owner < ''", self.schema);
-                connection.run(&statement(&all_shards)).await?;
-            }
-            connection.release();
-            Ok(())
-        };
-        timeout(PROBE_TIME_MAX, ask).await.unwrap_or_else(|_| Err(no_answer()))
-    }
-
-    async fn watch(self: Arc<Self>) {
-        loop {
-            let _ = timeout(PROBE_INTERVAL, self.suspicion.notified()).await;
-            // lets old ones expire
-            self.refusals.latest();
-            if !self.is_away() {
-                let mut probed = self.probe(self.server()).await;
-                if probed.as_ref().is_err_and(|error| *error != no_answer()) {
-                    // a single connection may have been cut
-                    self.server().close_idle();
-                    probed = self.probe(self.server()).await;
-                }
-                match probed {
-                    Ok(()) => continue,
-                    Err(error) => self.begin_outage(&error),
-                }
-            }
-            let mut pauses = SEARCH_PAUSES;
-            self.servers.iter().for_each(Server::close_idle);
-            while let Err(error) = self.find_primary().await {
-                self.outage.send_if_modified(|outage| {
-                    outage.iter_mut().for_each(|outage| outage.reason = error.to_string());
-                    false
-                });
-                sleep(Jitter::Shorten.apply(pauses.next_pause(), rand::random())).await;
-            }
-            let seconds =
-                self.outage.send_replace(None).map(|outage| outage.began.elapsed().as_secs());
-            metrics::AWAY.set(0);
-            info!(server = self.server_name(), seconds, "the database is back");
+    /// Makes the server with this index the primary.
+    pub(super) fn choose(&self, index: usize) {
+        let before = self.primary.swap(index, Ordering::Relaxed);
+        if before != index {
+            self.servers[before].close_idle();
         }
     }
 
-    fn begin_outage(&self, error: &DatabaseError) {
-        let reason = format!("{}: {error}", self.server_name());
+    pub(super) fn admitted(&self) -> Option<Arc<Inspection>> {
+        self.admitted.lock().clone()
+    }
+
+    /// Lets statements run on what was found on the primary.
+    pub(super) fn admit(&self, found: Inspection) {
+        self.lineage.lock().follow(found.timeline);
+        let fingerprint = found.fingerprint();
+        let before = self.admitted.lock().replace(Arc::new(found));
+        if before.is_none_or(|before| before.fingerprint() != fingerprint) {
+            self.server().note_loss();
+            self.outage.send_modify(|_| {});
+        }
+    }
+
+    /// Refuses a server that has another database than the admitted one, or an older timeline.
+    pub(super) fn judge(&self, server: &Server, found: &Inspection) -> Result<(), DatabaseError> {
+        self.admitted().map_or(Ok(()), |used| found.check_successor_of(&used))?;
+        let objection = self.lineage.lock().objection(found.timeline);
+        objection.filter(|_| !found.state.is_empty()).map_or(Ok(()), |objection| {
+            Err(DatabaseError::Away(format!(
+                "{objection}; if the later changes are lost, run `jabiru store accept {}`",
+                server.name()
+            )))
+        })
+    }
+
+    /// Changes the lineage, and leaves the primary if it has become a former one.
+    pub(super) fn change_lineage(&self, change: impl FnOnce(&mut Lineage)) {
+        change(&mut self.lineage.lock());
+        if let Some(Err(error)) = self.admitted().map(|used| self.judge(self.server(), &used)) {
+            self.begin_outage(error);
+        }
+    }
+
+    /// Inspects a connection that is new, or older than what is admitted.
+    pub(super) async fn check_connection(
+        &self,
+        server: &Server,
+        lease: &mut Lease,
+    ) -> Result<(), DatabaseError> {
+        let Some(used) = self.admitted() else { return Ok(()) };
+        if *lease.fingerprint() == used.fingerprint() {
+            return Ok(());
+        }
+        let found = Inspection::of(lease, &self.schema, Some(&used)).await.map_err(away)?;
+        self.judge(server, &found)?;
+        if found.fingerprint() != used.fingerprint() {
+            return Err(DatabaseError::Away("it has been restarted, replaced or restored".into()));
+        }
+        Ok(())
+    }
+
+    /// Commits a write that leaves nothing. It waits for the same locks and standbys as a change,
+    /// and for each worker of a distributed database. The standbys then have all earlier commits.
+    pub(super) async fn write_nothing(
+        &self,
+        server: &Server,
+        lease: &mut Lease,
+    ) -> Result<(), DatabaseError> {
+        let losses = server.losses();
+        let name = format!("'probe {:016x}'", rand::random::<u64>());
+        let script = Statement::script(format!(
+            "{SHORT_LOCKS}; \
+             LOCK TABLE {{s}}.owners, {{s}}.items, {{s}}.records IN ROW EXCLUSIVE MODE; \
+             SELECT version FROM {{s}}.owners WHERE owner < ''; \
+             INSERT INTO {{s}}.state VALUES ({name}, ''); DELETE FROM {{s}}.state WHERE name = {name}"
+        ));
+        let probe = Statement { reason: "probe", ..script };
+        let result = lease.run(&probe, None).await.map_err(explained);
+        self.refusals.note(&probe, &result);
+        match result {
+            Err(error) if error.is_temporary() => return Err(error),
+            // a server with a full disk is still read, and its refusal is an alarm
+            _ => server.confirm(losses),
+        }
+        Ok(())
+    }
+
+    /// Puts the name of the primary before the text of a temporary error.
+    pub(super) fn named(&self, mut error: DatabaseError) -> DatabaseError {
+        if let DatabaseError::Away(text) | DatabaseError::Busy(text) = &mut error {
+            *text = format!("{}: {text}", self.server_name());
+        }
+        error
+    }
+
+    fn begin_outage(&self, error: DatabaseError) {
+        if !self.is_away() {
+            self.note_outage(&self.named(error));
+        }
+    }
+
+    /// Begins an outage, or replaces its reason.
+    pub(super) fn note_outage(&self, error: &DatabaseError) {
         let is_new = self.outage.send_if_modified(|outage| {
-            let is_new = outage.is_none();
-            let (began, since_millis) = (Instant::now(), now_millis());
-            outage.get_or_insert_with(|| Outage { began, since_millis, reason: reason.clone() });
-            is_new
+            let before = outage.take();
+            *outage = Some(Outage {
+                began: before.as_ref().map_or_else(Instant::now, |before| before.began),
+                since_millis: before.as_ref().map_or_else(now_millis, |before| before.since_millis),
+                reason: error.to_string(),
+                allows_loads: matches!(error, DatabaseError::Busy(_)),
+            });
+            before.is_none()
         });
         if is_new {
             metrics::AWAY.set(1);
-            error!(%reason, "the database is away: chat goes on, and changes wait for it");
+            error!(reason = %error, "the database is away: chat goes on, and changes wait for it");
             self.suspicion.notify_one();
         }
     }
 
-    fn server(&self) -> &Server {
-        &self.servers[self.primary.load(Ordering::Relaxed)]
+    pub(super) fn end_outage(&self) {
+        let seconds = self.outage.send_replace(None).map(|outage| outage.began.elapsed().as_secs());
+        metrics::AWAY.set(0);
+        info!(server = self.server_name(), seconds, "the database is back");
     }
 
-    fn on_own_thread<T, F>(
+    pub(super) fn on_own_thread<T, F>(
         &self,
         work: F,
     ) -> impl Future<Output = Result<T, DatabaseError>> + Send + use<T, F>
@@ -317,17 +340,24 @@ impl Client {
     }
 
     async fn run_with_retries(&self, statement: &Statement) -> Result<Vec<Row>, DatabaseError> {
-        // the deadline begins afterwards: a queue on this node says nothing about the server
-        let _permit = self.permits.acquire().await;
         let mut tries = 0;
         loop {
-            if let Some(outage) = self.outage() {
+            let server = self.server();
+            let is_setup = statement.is_setup || self.admitted().is_none();
+            let may_load =
+                || statement.is_load() && server.is_confirmed() && !server.is_exhausted();
+            if let Some(outage) = self.outage().filter(|_| !is_setup)
+                && !(outage.allows_loads && may_load())
+            {
                 return Err(DatabaseError::Away(outage.reason));
             }
             tries += 1;
             metrics::STATEMENTS.count(statement.reason);
-            let server = self.server();
-            let result = self.watched(statement.time_max, run_at(server, statement)).await;
+            let result = if is_setup {
+                run_unchecked(server, statement).await
+            } else {
+                self.run_at(server, statement).await
+            };
             self.refusals.note(statement, &result);
             let error = match result {
                 Ok(rows) => return Ok(rows),
@@ -336,8 +366,8 @@ impl Client {
             metrics::ERRORS.add(1);
             let is_away = matches!(error, DatabaseError::Away(_));
             if !error.is_temporary() || tries == TRIES_MAX || error == no_answer() {
-                if is_away {
-                    self.begin_outage(&error);
+                if is_away && !is_setup {
+                    self.begin_outage(error.clone());
                 }
                 return Err(error);
             }
@@ -346,6 +376,48 @@ impl Client {
             }
             sleep(Jitter::Shorten.apply(RETRY_PAUSES.pause_after(tries), rand::random())).await;
         }
+    }
+
+    async fn run_at(
+        &self,
+        server: &Arc<Server>,
+        statement: &Statement,
+    ) -> Result<Vec<Row>, DatabaseError> {
+        // without a deadline: a queue on this node says nothing about the server
+        let permit = async { Ok(server.permit(statement.is_load()).await) };
+        let permit = self.watched(Duration::MAX, permit).await?;
+        let run = async {
+            let mut lease = server.lease(Some(permit)).await.map_err(away)?;
+            let checked = async {
+                self.check_connection(server, &mut lease).await?;
+                if !server.is_confirmed() {
+                    self.write_nothing(server, &mut lease).await?;
+                }
+                self.run_guarded(&mut lease, statement).await
+            };
+            let result = checked.await;
+            lease.release(result)
+        };
+        self.watched(statement.time_max, run).await
+    }
+
+    /// Runs a statement, and fails if the tables are being restored, which closes no connection.
+    async fn run_guarded(
+        &self,
+        lease: &mut Lease,
+        statement: &Statement,
+    ) -> Result<Vec<Row>, DatabaseError> {
+        let used = self.admitted().ok_or_else(|| incomplete("tables or keys"))?;
+        let rows = lease.run(statement, Some(&used.keys)).await.map_err(explained)?;
+        // tables that were emptied still have their keys
+        if rows.is_empty() && statement.reads_rows() {
+            let text = "SELECT name FROM {s}.state WHERE name = 'id' AND value = $1";
+            let id = Statement::new("upkeep", text, [Parameter::Text(used.value("id").into())]);
+            if lease.run(&id, None).await.map_err(explained)?.is_empty() {
+                return Err(incomplete("its id"));
+            }
+        }
+        Ok(rows)
     }
 
     /// Runs `work` until it ends, its time is over, or an outage begins.
@@ -370,29 +442,38 @@ impl Client {
 }
 
 impl Snapshot {
-    pub(super) async fn query(&self, mut statement: Statement) -> Result<Vec<Row>, DatabaseError> {
-        statement.text = statement.text.replace("{s}", &self.client.schema);
+    pub(super) async fn query(&self, statement: Statement) -> Result<Vec<Row>, DatabaseError> {
         metrics::STATEMENTS.count(statement.reason);
-        let (client, connection) = (Arc::clone(&self.client), Arc::clone(&self.connection));
-        let run =
-            async move { client.watched(statement.time_max, connection.run(&statement)).await };
+        let client = Arc::clone(&self.client);
+        let lease = Arc::clone(&self.lease);
+        let run = async move {
+            let mut lease = lease.lock().await;
+            client.watched(statement.time_max, client.run_guarded(&mut lease, &statement)).await
+        };
         self.client.on_own_thread(run).await
     }
 }
 
-fn no_answer() -> DatabaseError {
+pub(super) fn no_answer() -> DatabaseError {
     DatabaseError::Away("it does not answer".into())
 }
 
-async fn run_at(server: &Server, statement: &Statement) -> Result<Vec<Row>, DatabaseError> {
-    // a refused login is a fault of the connection, not of the statement
-    let connection =
-        server.connection().await.map_err(|error| DatabaseError::Away(error.to_string()))?;
-    let result = connection.run(statement).await;
-    if !matches!(result, Err(DatabaseError::Away(_))) {
-        connection.release();
-    }
-    result
+/// A refused login or inspection is a fault of the connection, not of the statement.
+fn away(error: DatabaseError) -> DatabaseError {
+    if error.is_temporary() { error } else { DatabaseError::Away(error.to_string()) }
+}
+
+/// Runs a statement on a server whose schema need not be complete.
+async fn run_unchecked(
+    server: &Arc<Server>,
+    statement: &Statement,
+) -> Result<Vec<Row>, DatabaseError> {
+    let run = async {
+        let mut lease = server.lease(Some(server.permit(false).await)).await.map_err(away)?;
+        let result = lease.run(statement, None).await;
+        lease.release(result)
+    };
+    timeout(statement.time_max, run).await.unwrap_or_else(|_| Err(no_answer()))
 }
 
 struct ThreadWaker(std::thread::Thread);

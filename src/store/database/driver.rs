@@ -3,134 +3,132 @@
 //! Statements have no names and sessions have no state, so a pooler may give each transaction
 //! another server connection.
 
+use std::error::Error;
+use std::future::poll_fn;
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use deadpool_postgres::{
-    ConfigConnectImpl, Connect, Manager, ManagerConfig, Object, Pool, PoolError,
-};
-use futures::future::BoxFuture;
+use bytes::BytesMut;
 use jabiru_util::error_chain::error_chain;
-use parking_lot::Mutex;
-use tokio::sync::Notify;
-use tokio::task::JoinHandle;
-use tokio::time::{Instant, timeout};
+use jabiru_util::supervision::spawn;
+use tokio::task::AbortHandle;
 use tokio_postgres::error::SqlState;
-use tokio_postgres::types::{ToSql, Type};
+use tokio_postgres::types::{Format, IsNull, ToSql, Type, to_sql_checked};
+use tokio_postgres::{AsyncMessage, Client, SimpleQueryMessage};
 
-use super::config::Config;
-use super::endpoint::{Endpoint, with_advice};
-use super::sql::{Cell, DatabaseError, Parameter, Row, Statement};
+pub(super) use super::endpoint::Endpoint;
+use super::endpoint::with_advice;
+use super::sql::{Cell, DatabaseError, Parameter, Row};
 
-/// Connections beyond `connections_max`: one to probe the server, and those of backups.
-const SPARE_CONNECTIONS: usize = 4;
+/// The function of the server that warns of a commit whose wait for the standbys was cancelled. The
+/// warning has no code of its own, and its text may be translated.
+const STANDBY_WAIT: &str = "SyncRepWaitForLSN";
 
-/// For how long statements share the open connections after the server has refused a further one.
-const FULL_TIME: Duration = Duration::from_secs(5);
-
-/// One host of the URL. Each has a pool of its own, because the driver would wait for a frozen
-/// host for ever and never try the next.
-pub(super) struct Server {
-    name: String,
-    pool: Pool,
-    /// Until when no further connection is opened.
-    full_until: Mutex<Instant>,
-    /// Told of each connection that is released or closed.
-    freed: Arc<Notify>,
+/// A connection. It is closed when it is dropped.
+pub(super) struct Connection {
+    client: Client,
+    task: AbortHandle,
+    /// Whether the server has reported a commit as done that the standbys may lack.
+    is_unreplicated: Arc<AtomicBool>,
 }
 
-/// A connection. It is closed when it is dropped, unless it was released.
-pub(super) struct Connection(Option<Object>, Arc<Notify>);
+/// An array of names as a parameter that no statement uses. The server looks them up all the same,
+/// after it has locked the statement's tables, and fails if one is missing.
+#[derive(Debug)]
+struct Relations<'a>(&'a str);
 
-fn unusable(text: impl Into<String>) -> DatabaseError {
-    DatabaseError::Unusable(text.into())
-}
-
-impl Connect for Endpoint {
-    fn connect(
-        &self,
-        _: &tokio_postgres::Config,
-    ) -> BoxFuture<'_, Result<(tokio_postgres::Client, JoinHandle<()>), tokio_postgres::Error>>
-    {
-        let (settings, tls) = self.settings();
-        Box::pin(async move { ConfigConnectImpl { tls }.connect(&settings).await })
-    }
-}
-
-impl Server {
-    /// The servers of the URL, in its order. Connects to none.
-    pub(super) fn all(config: &Config) -> Result<Vec<Self>, DatabaseError> {
-        let server = |endpoint: Endpoint| {
-            let name = endpoint.name().to_owned();
-            let unused = tokio_postgres::Config::new();
-            let pool =
-                Pool::builder(Manager::from_connect(unused, endpoint, ManagerConfig::default()))
-                    .max_size(config.connections_max + SPARE_CONNECTIONS)
-                    .build();
-            let pool = pool.map_err(|error| unusable(error.to_string()))?;
-            Ok(Self { name, pool, full_until: Mutex::new(Instant::now()), freed: Arc::default() })
-        };
-        Endpoint::all(config)?.into_iter().map(server).collect()
+impl ToSql for Relations<'_> {
+    fn to_sql(&self, _: &Type, out: &mut BytesMut) -> Result<IsNull, Box<dyn Error + Sync + Send>> {
+        out.extend_from_slice(self.0.as_bytes());
+        Ok(IsNull::No)
     }
 
-    /// Host and port.
-    pub(super) fn name(&self) -> &str {
-        &self.name
+    fn accepts(kind: &Type) -> bool {
+        *kind == Type::REGCLASS_ARRAY
     }
 
-    /// An idle connection or a new one. If the server allows no more, waits for one of those in use.
-    pub(super) async fn connection(&self) -> Result<Connection, DatabaseError> {
-        loop {
-            let (status, is_full) = (self.pool.status(), Instant::now() < *self.full_until.lock());
-            if is_full && status.size > 0 && status.available == 0 {
-                let _ = timeout(FULL_TIME, self.freed.notified()).await;
-                continue;
-            }
-            match self.pool.get().await {
-                Ok(object) => return Ok(Connection(Some(object), Arc::clone(&self.freed))),
-                Err(PoolError::Backend(error))
-                    if error.code() == Some(&SqlState::TOO_MANY_CONNECTIONS)
-                        && self.pool.status().size > 0 =>
-                {
-                    *self.full_until.lock() = Instant::now() + FULL_TIME;
-                    // a connection may have become idle during the attempt
-                    self.freed.notify_waiters();
-                }
-                Err(PoolError::Backend(error)) => return Err(convert(&error)),
-                Err(error) => return Err(DatabaseError::Away(error.to_string())),
-            }
-        }
+    fn encode_format(&self, _: &Type) -> Format {
+        Format::Text
     }
 
-    pub(super) fn close_idle(&self) {
-        drop(self.pool.retain(|_, _| false));
-    }
+    to_sql_checked!();
 }
 
 impl Connection {
-    pub(super) async fn run(&self, statement: &Statement) -> Result<Vec<Row>, DatabaseError> {
-        let client = self.0.as_ref().expect("only `release` and `drop` take it");
-        let rows = match &statement.parameters {
-            Some(parameters) => {
-                let parameters: Vec<_> = parameters.iter().map(typed).collect();
-                client.query_typed(&statement.text, &parameters).await
+    /// Connects. `losses` is incremented if the server ends the connection, or cuts a commit short.
+    ///
+    /// # Errors
+    /// [`DatabaseError::Busy`] if the server allows no further connection.
+    pub(super) async fn open(
+        endpoint: &Endpoint,
+        losses: Arc<AtomicU64>,
+    ) -> Result<Self, DatabaseError> {
+        let (settings, tls) = endpoint.settings();
+        let (client, mut socket) = settings.connect(tls).await.map_err(|error| {
+            if error.code() == Some(&SqlState::TOO_MANY_CONNECTIONS) {
+                return DatabaseError::Busy(convert(&error).to_string());
             }
-            None => client.batch_execute(&statement.text).await.map(|()| Vec::new()),
-        };
-        rows.and_then(|rows| rows.iter().map(cells).collect()).map_err(|error| convert(&error))
+            convert(&error)
+        })?;
+        let is_unreplicated = Arc::new(AtomicBool::new(false));
+        let is_warned = Arc::clone(&is_unreplicated);
+        let task = spawn(async move {
+            while let Some(Ok(message)) = poll_fn(|context| socket.poll_message(context)).await {
+                if let AsyncMessage::Notice(notice) = message
+                    && notice.routine() == Some(STANDBY_WAIT)
+                {
+                    losses.fetch_add(1, Ordering::SeqCst);
+                    is_warned.store(true, Ordering::SeqCst);
+                }
+            }
+            losses.fetch_add(1, Ordering::SeqCst);
+        });
+        Ok(Self { client, task: task.abort_handle(), is_unreplicated })
     }
 
-    /// Gives the connection back for further statements.
-    pub(super) fn release(mut self) {
-        drop(self.0.take());
+    pub(super) fn is_closed(&self) -> bool {
+        self.client.is_closed()
+    }
+
+    /// Runs a statement or, without `parameters`, a script. A statement fails unless the `relations`
+    /// exist.
+    pub(super) async fn run(
+        &self,
+        text: &str,
+        parameters: Option<&[Parameter]>,
+        relations: Option<&str>,
+    ) -> Result<Vec<Row>, DatabaseError> {
+        let relations = relations.map(Relations);
+        let rows = if let Some(parameters) = parameters {
+            let mut parameters: Vec<_> = parameters.iter().map(typed).collect();
+            if let Some(relations) = &relations {
+                parameters.push((relations, Type::REGCLASS_ARRAY));
+            }
+            let rows = self.client.query_typed(text, &parameters).await;
+            rows.and_then(|rows| rows.iter().map(cells).collect())
+        } else {
+            let messages = self.client.simple_query(text).await;
+            messages.map(|messages| messages.iter().filter_map(text_cells).collect())
+        };
+        if self.is_unreplicated.swap(false, Ordering::SeqCst) && rows.is_ok() {
+            return Err(DatabaseError::Busy("the wait for a standby was cancelled".into()));
+        }
+        rows.map_err(|error| convert(&error))
     }
 }
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        drop(self.0.take().map(Object::take));
-        self.1.notify_one();
+        self.task.abort();
     }
+}
+
+fn text_cells(message: &SimpleQueryMessage) -> Option<Row> {
+    let SimpleQueryMessage::Row(row) = message else { return None };
+    let cell = |index: usize| {
+        row.try_get(index).ok().flatten().map_or(Cell::Null, |text| Cell::Text(text.into()))
+    };
+    Some(Row(Vec::from_iter((0..row.len()).map(cell)).into_iter()))
 }
 
 fn typed(parameter: &Parameter) -> (&(dyn ToSql + Sync), Type) {

@@ -207,9 +207,23 @@ pub(super) fn write(
 
 /// The result is 1 if `update` is this process's last committed change of its owner, and else 0.
 pub(super) fn was_written(update: &OwnerUpdate) -> Statement {
-    let text =
-        "SELECT count(*) FROM {s}.owners WHERE owner = $1 AND (change = $2 OR $2 = ANY(earlier))";
-    let parameters = [Parameter::Bytes(owner_id(&update.owner)), Parameter::Int(update.to.change)];
+    confirm(&update.owner, update.to, "(change = $2 OR $2 = ANY(earlier))")
+}
+
+/// The result is 1 if the owner has this version, and else 0.
+pub(super) fn has_version(owner: &[u8], version: Version) -> Statement {
+    confirm(owner, version, "change = $2")
+}
+
+/// Tests the row of an owner by writing it. A read also sees a commit that was interrupted while
+/// it waited for a standby, and that a failover would undo.
+fn confirm(owner: &[u8], version: Version, test: &str) -> Statement {
+    let text = format!(
+        "WITH confirmed AS (UPDATE {{s}}.owners SET version = version \
+             WHERE owner = $1 AND {test} RETURNING 1) \
+         SELECT count(*) FROM confirmed"
+    );
+    let parameters = [Parameter::Bytes(owner_id(owner)), Parameter::Int(version.change)];
     Statement::new("versions", text, parameters)
 }
 
@@ -276,16 +290,6 @@ pub(super) fn write_terms(
     let mut parameters = vec![owners, of_keys(|key| split_key(key).0.to_vec()), of_keys(tail_hash)];
     parameters.extend(term_columns(&items));
     Statement::new("upkeep", text, parameters)
-}
-
-/// Deletes at most [`DELETED_MAX`] expired tombstones. The result is their number.
-pub(super) fn delete_expired(now_millis: u64) -> Statement {
-    let text = "WITH deleted AS (DELETE FROM {s}.items WHERE expires < $1 \
-                    AND (owner, key, tail_hash) IN \
-                    (SELECT owner, key, tail_hash FROM {s}.items WHERE expires < $1 LIMIT $2) \
-                    RETURNING 1) \
-                SELECT count(*) FROM deleted";
-    Statement::new("upkeep", text, [Parameter::count(now_millis), Parameter::Int(DELETED_MAX)])
 }
 
 #[cfg(test)]

@@ -13,13 +13,12 @@ use jabiru_cluster::members::ClusterMembers;
 use jabiru_cluster::node::NodeId;
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::supervision::spawn;
-use jabiru_util::warn;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use super::owner_copy::OwnerCopy;
-use super::sql::{DatabaseError, single_int};
-use super::{Database, items, metrics};
+use super::sql::DatabaseError;
+use super::{Database, metrics};
 
 const TICK: Duration = Duration::from_secs(1);
 
@@ -110,6 +109,11 @@ impl Database {
             let is_open = tokio::select! {
                 changed = members.changed() => changed.is_ok(),
                 changed = outages.changed() => changed.is_ok(),
+                () = self.client.late_ends.notified() => {
+                    // it may have been a change, of which no node has heard
+                    self.doubt_all_nodes();
+                    continue;
+                }
             };
             if !is_open {
                 return;
@@ -174,7 +178,7 @@ impl Database {
         }
     }
 
-    /// Deletes expired tombstones: each node from its copies, and one node from the database.
+    /// Deletes expired tombstones from this node's copies.
     pub(super) async fn expire_tombstones(self: Arc<Self>) {
         loop {
             sleep(EXPIRY_INTERVAL).await;
@@ -187,17 +191,6 @@ impl Database {
                 }
             })
             .await;
-            // during a move, scans rely on the database having every row of a moved owner
-            while self.is_in_use() && !self.is_moving() && self.does_upkeep() {
-                match self.client.query(items::delete_expired(now)).await.map(single_int) {
-                    Ok(items::DELETED_MAX) => {}
-                    Ok(_) => break,
-                    Err(error) => {
-                        warn!(%error, "cannot delete expired rows from the database");
-                        break;
-                    }
-                }
-            }
         }
     }
 }

@@ -33,6 +33,16 @@ pub(super) const REFUSING: Metric = metric(
     "1 if the database answers, but has refused this node's last statement of some kind, else 0.",
 );
 
+pub(super) const ABANDONED: Metric = metric(
+    "jabiru_database_abandoned_total",
+    "Statements that this node has stopped waiting for. Each keeps its connection until it ends.",
+);
+
+pub(super) const OTHER_PRIMARIES: Metric = metric(
+    "jabiru_database_other_primaries",
+    "Servers of the URL that accept writes besides the one in use.",
+);
+
 pub(super) const CACHE_BYTES: Metric =
     metric("jabiru_database_cache_bytes", "Memory that this node's copies of rows take.");
 
@@ -52,6 +62,8 @@ pub const ALL: &[Metric] = &[
     BLOCKING_LOADS,
     AWAY,
     REFUSING,
+    ABANDONED,
+    OTHER_PRIMARIES,
     CACHE_BYTES,
     SPOOL_BYTES,
     SPOOL_BYTES_MAX,

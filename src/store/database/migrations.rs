@@ -32,7 +32,7 @@ fn is_collision(error: &DatabaseError) -> bool {
 
 async fn count(client: &Arc<Client>, text: &str, schema: &str) -> Result<i64, DatabaseError> {
     let statement = Statement::new("upkeep", text, [Parameter::Text(schema.into())]);
-    client.query(statement).await.map(single_int)
+    client.query(statement.for_setup()).await.map(single_int)
 }
 
 pub(super) async fn has_schema(client: &Arc<Client>, schema: &str) -> Result<bool, DatabaseError> {
@@ -54,7 +54,7 @@ pub(super) async fn version(
         return Ok(None);
     }
     let statement = Statement::new("upkeep", "SELECT max(version) FROM {s}.migrations", []);
-    match single_int(client.query(statement).await?) {
+    match single_int(client.query(statement.for_setup()).await?) {
         version if version > VERSION => Err(DatabaseError::Unusable(format!(
             "the schema {schema} has version {version}, and is newer than this program, which \
              knows version {VERSION}: upgrade Jabiru"
@@ -112,11 +112,11 @@ async fn next_step(client: &Arc<Client>, schema: &str) -> Result<Option<String>,
     Ok(None)
 }
 
-/// Brings the schema to [`VERSION`].
+/// Brings the schema to [`VERSION`], and gives a new database its random id.
 pub(super) async fn migrate(client: &Arc<Client>, schema: &str) -> Result<(), DatabaseError> {
     let mut collisions = 0;
     while let Some(script) = next_step(client, schema).await? {
-        match client.query(Statement::script(script)).await {
+        match client.query(Statement::script(script).for_setup()).await {
             Ok(_) => {}
             Err(error) if is_collision(&error) && collisions < COLLISIONS_MAX => {
                 collisions += 1;
@@ -125,5 +125,8 @@ pub(super) async fn migrate(client: &Arc<Client>, schema: &str) -> Result<(), Da
             Err(error) => return Err(error),
         }
     }
-    Ok(())
+    let text = "INSERT INTO {s}.state SELECT 'id', $1 FROM {s}.state \
+                WHERE name = 'phase' AND value = 'unused' ON CONFLICT DO NOTHING";
+    let id = Parameter::Text(format!("{:032x}", rand::random::<u128>()));
+    client.query(Statement::new("upkeep", text, [id]).for_setup()).await.map(drop)
 }

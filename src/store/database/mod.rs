@@ -4,7 +4,8 @@
 //! version. Nodes read from copies of owners in memory (`cache`, `loading`, `reads`), check the
 //! version with each change (`changes`), and tell each other of the changes (`updates`). The
 //! records of archives are in another table, with the log as their spool (`records`, `spool`).
-//! `phase` and `moving` take a cluster from the embedded store to the database.
+//! `phase` and `moving` take a cluster from the embedded store to the database. `client` sends the
+//! statements to the server that `probes` has found.
 //!
 //! Only the table of nodes stays in the embedded store.
 
@@ -24,21 +25,29 @@ mod changes;
 mod check;
 mod client;
 mod index;
+mod inspection;
 mod items;
 mod keeping;
+mod lineage;
 mod loading;
 mod migrations;
 mod moving;
+mod opening;
 mod owner_copy;
 mod phase;
+mod pool;
+mod probes;
 mod reads;
 mod record_table;
 mod records;
 mod refusals;
+mod rewinds;
 mod seam;
+mod shared_lineage;
 mod sizes;
 mod spool;
 mod updates;
+mod upkeep;
 #[cfg(test)]
 mod wire_format;
 
@@ -51,7 +60,6 @@ use jabiru_cluster::handle::Cluster;
 use jabiru_util::backoff::Backoff;
 use jabiru_util::supervision::spawn_critical;
 use jabiru_util::unix_time::now_millis;
-use jabiru_util::warn;
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, mpsc, watch};
@@ -63,11 +71,14 @@ pub use self::check::{CheckedDatabase, check};
 use self::client::Client;
 pub(crate) use self::client::wait_in_place;
 use self::config::Config;
+pub use self::lineage::Lineage;
 use self::loading::Loads;
+pub use self::opening::OpeningDatabase;
 pub use self::phase::DatabaseMark;
 use self::phase::StoredPhase;
 pub use self::record_table::{DescribeRecord, RecordDetails};
 pub use self::records::Records;
+pub use self::shared_lineage::LINEAGE;
 pub use self::sql::DatabaseError;
 use self::updates::Doubts;
 use crate::DurableTables;
@@ -116,6 +127,9 @@ pub struct DatabaseStatus {
     pub away_since: Option<u64>,
     /// Why the database is away, or cannot be used.
     pub fault: Option<String>,
+    /// Further servers of the URL that accept writes.
+    #[serde(default)]
+    pub other_primaries: Vec<String>,
     /// Memory of the copies.
     pub cache_bytes: u64,
     /// Size of the messages that the node has spooled and that are not in the database yet.
@@ -220,46 +234,6 @@ impl std::fmt::Debug for OpenDatabase {
     }
 }
 
-impl OpenDatabase {
-    /// Connects to the database and migrates its schema. Waits for as long as no primary server
-    /// answers. `store` is the node's embedded store.
-    ///
-    /// # Errors
-    /// What an operator has to correct, such as a wrong password or a newer schema.
-    pub async fn open(config: &Config, store: &dyn Store) -> Result<Self, DatabaseError> {
-        let client = Client::new(config)?;
-        let mut pauses = CONNECT_PAUSES;
-        while let Err(error) = client.find_primary().await {
-            if !error.is_temporary() {
-                return Err(error);
-            }
-            metrics::AWAY.set(1);
-            warn!(%error, "waiting for the database");
-            sleep(pauses.next_pause()).await;
-        }
-        metrics::AWAY.set(0);
-        client.start_watching();
-        loop {
-            let opened = async {
-                check::check_encoding(&client).await?;
-                migrations::migrate(&client, &config.schema).await?;
-                Ok((phase::database_id(&client).await?, StoredPhase::read(&client).await?))
-            };
-            match opened.await {
-                Ok((id, phase)) => {
-                    phase::check_belonging(store, &id, phase)?;
-                    client.probe_tables();
-                    return Ok(Self { client, config: config.clone(), id, phase });
-                }
-                Err::<_, DatabaseError>(error) if error.is_temporary() => {
-                    sleep(pauses.next_pause()).await;
-                }
-                Err(error) => return Err(error),
-            }
-        }
-    }
-}
-
 impl Database {
     pub(crate) fn new(open: OpenDatabase, parts: EmbeddedParts) -> Arc<Self> {
         let EmbeddedParts { durable, cluster, store, tables, tombstones_kept, counters, commits } =
@@ -316,6 +290,8 @@ impl Database {
         spawn_critical("phase of the database", Arc::clone(self).watch_phase());
         spawn_critical("comparisons with the database", Arc::clone(self).compare_copies());
         spawn_critical("events for the database", Arc::clone(self).watch_events());
+        spawn_critical("lineage of the database", Arc::clone(self).share_lineage());
+        spawn_critical("upkeep of the database", Arc::clone(self).keep_up());
         spawn_critical("cache", Arc::clone(self).limit_cache());
         spawn_critical("tombstones in the database", Arc::clone(self).expire_tombstones());
         let mut pauses = CONNECT_PAUSES;
@@ -388,6 +364,7 @@ impl Database {
                 .map(|outage| outage.reason)
                 .or_else(|| self.fault.lock().clone())
                 .or_else(|| self.client.refusals.latest()),
+            other_primaries: self.client.rivals.lock().clone(),
             cache_bytes: self.cache.bytes() as u64,
             spool_bytes: self.spooled_bytes.load(Ordering::Relaxed),
             spool_bytes_max: self.spool_bytes_max,

@@ -84,7 +84,12 @@ impl StoredPhase {
     }
 
     pub(super) async fn read(client: &Arc<Client>) -> Result<Self, DatabaseError> {
-        let text = read_state(client, "phase").await?;
+        let text = "SELECT value FROM {s}.state WHERE name = 'phase'";
+        let mut rows = client.query(Statement::new("upkeep", text, [])).await?;
+        Self::parse(&rows.pop().unwrap_or_default().text())
+    }
+
+    pub(super) fn parse(text: &str) -> Result<Self, DatabaseError> {
         let attempt = text.strip_prefix("preparing ").and_then(|number| number.parse().ok());
         let mut phases = [Self::Unused, Self::Embedded, Self::Moving, Self::Database].into_iter();
         let phase = phases.find(|phase| phase.text() == text).or(attempt.map(Self::Preparing));
@@ -103,21 +108,6 @@ impl StoredPhase {
         let phases = [self, next].map(|phase| Parameter::Text(phase.text()));
         Ok(single_int(client.query(Statement::new("upkeep", text, phases)).await?) == 1)
     }
-}
-
-async fn read_state(client: &Arc<Client>, name: &str) -> Result<String, DatabaseError> {
-    let text = "SELECT value FROM {s}.state WHERE name = $1";
-    let mut rows =
-        client.query(Statement::new("upkeep", text, [Parameter::Text(name.into())])).await?;
-    Ok(rows.first_mut().map(|row| row.text()).unwrap_or_default())
-}
-
-/// The random id of the database. The first node that asks chooses it.
-pub(super) async fn database_id(client: &Arc<Client>) -> Result<String, DatabaseError> {
-    let text = "INSERT INTO {s}.state VALUES ('id', $1) ON CONFLICT DO NOTHING";
-    let id = Parameter::Text(format!("{:032x}", rand::random::<u128>()));
-    client.query(Statement::new("upkeep", text, [id])).await?;
-    read_state(client, "id").await
 }
 
 /// The mark, unless it is the claim of an empty node that had not met the nodes with data yet.
@@ -175,6 +165,7 @@ impl Database {
     /// the embedded rows of the other nodes.
     pub(super) async fn follow_phase(self: &Arc<Self>) -> Result<Phase, DatabaseError> {
         let mut preparation = self.preparation.lock().await;
+        self.learn_lineage()?;
         let mut stored = StoredPhase::read(&self.client).await?;
         check_belonging(&*self.embedded, &self.id, stored)?;
         if stored == StoredPhase::Unused {
@@ -233,6 +224,8 @@ impl Database {
         if before != phase {
             info!(server = self.client.server_name(), "{}", phase.description());
             self.phase_due.notify_one();
+            // from the next probe on, an earlier phase is refused
+            self.client.suspicion.notify_one();
         }
     }
 

@@ -59,8 +59,17 @@ fn key_columns(records: &[&OwnedRecord]) -> Vec<Parameter> {
 
 /// Inserts the records that have values. A record whose id is taken, even by a removal, is skipped.
 pub(super) fn insert(records: &[OwnedRecord], describe: DescribeRecord) -> Statement {
-    let mut statement = insert_new(records, describe);
-    statement.text.push_str(" ON CONFLICT DO NOTHING");
+    let mut seen = BTreeSet::new();
+    // an upsert must not name a key twice
+    let distinct = records.iter().filter(|owned| {
+        owned.record.value.is_some() && seen.insert((&owned.owner, owned.record.id))
+    });
+    let mut statement = insert_new(distinct, describe);
+    // Unlike `DO NOTHING`, this locks the row, which is a write. So the commit waits until the
+    // standbys have a record that an interrupted commit has left.
+    statement.text.push_str(
+        " ON CONFLICT (owner, micros, dedup) DO UPDATE SET value = excluded.value WHERE false",
+    );
     statement
 }
 
@@ -68,8 +77,12 @@ pub(super) fn insert(records: &[OwnedRecord], describe: DescribeRecord) -> State
 /// database a search in the index, and a record in its log, for each row.
 ///
 /// [`DatabaseError::is_duplicate`]: super::sql::DatabaseError::is_duplicate
-pub(super) fn insert_new(records: &[OwnedRecord], describe: DescribeRecord) -> Statement {
-    let records: Vec<_> = records.iter().filter(|owned| owned.record.value.is_some()).collect();
+pub(super) fn insert_new<'a>(
+    records: impl IntoIterator<Item = &'a OwnedRecord>,
+    describe: DescribeRecord,
+) -> Statement {
+    let records: Vec<_> =
+        records.into_iter().filter(|owned| owned.record.value.is_some()).collect();
     let values = records.iter().map(|owned| owned.record.value.as_deref());
     let details: Vec<_> = values.clone().map(|value| details_of(value?, describe)).collect();
     let texts = |column: fn(&RecordDetails) -> Option<&str>| {
@@ -142,7 +155,14 @@ pub(super) fn read(
     Statement::new("archive-read", text, parameters)
 }
 
-/// The result of [`read`].
+/// Reads the ids of those of `records` that the database has.
+pub(super) fn existing(records: &[OwnedRecord]) -> Statement {
+    let text = "SELECT micros, dedup FROM {s}.records \
+                JOIN unnest($1, $2, $3) AS given (owner, micros, dedup) USING (owner, micros, dedup)";
+    Statement::new("upkeep", text, key_columns(&records.iter().collect::<Vec<_>>()))
+}
+
+/// The result of [`read`] or [`existing`].
 pub(super) fn found(rows: Vec<Row>) -> Vec<LogRecord> {
     let record =
         |mut row: Row| LogRecord { id: read_id(&mut row), value: row.bytes().map(Into::into) };

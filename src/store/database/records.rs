@@ -1,7 +1,7 @@
 //! The records of archives, wherever they are: in the log alone, or in the database with the log as
 //! its spool. A read asks the log first, so a record that moves meanwhile is not missed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use super::client::wait_in_place;
 use super::record_table::{self, DescribeRecord, Wanted};
 use super::spool::Spool;
 use super::sql::{DatabaseError, single_int};
-use super::{Database, Phase};
+use super::{Database, Phase, rewinds};
 use crate::DurableTables;
 use crate::engine::StoreError;
 use crate::log::driver::{ReplicatedLog, RetentionPolicy};
@@ -134,6 +134,11 @@ impl Records {
         let Some(database) = self.database() else { return Ok(logged) };
         let stored = wait_in_place(read(database, owner, range, Wanted::All, limit))?;
         Ok(merged(logged, stored).take(limit).collect())
+    }
+
+    /// The times, in microseconds since 1970, whose records were lost by a restore of the database.
+    pub fn rewinds(&self) -> BTreeSet<u64> {
+        self.database().map(|database| rewinds::times(&database.client)).unwrap_or_default()
     }
 
     /// An upper bound for the size of the values from `from` on. Blocks.

@@ -1,5 +1,5 @@
-//! Remembers that a server which answers refuses statements: its disk is full, rights were revoked,
-//! or a table is gone. No probe finds that, and an operator must know.
+//! Remembers that a server which answers refuses statements: its disk is full, or rights were
+//! revoked. That is no outage, but an operator must know.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

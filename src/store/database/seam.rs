@@ -28,6 +28,10 @@ const PARALLEL_LOADS_MAX: usize = 64;
 /// Time between two attempts of a starting node to find out where the data is.
 const DECISION_PAUSE: Duration = Duration::from_millis(250);
 
+fn unconfigured() -> DatabaseError {
+    DatabaseError::Unusable("this node was started without [database]".into())
+}
+
 impl DurableTables {
     /// The database, if it has the rows.
     pub(crate) fn used_database(&self) -> Option<&Arc<Database>> {
@@ -70,9 +74,15 @@ impl DurableTables {
     /// # Errors
     /// Why the move cannot begin. The data then stays where it is.
     pub async fn begin_move(self: &Arc<Self>) -> Result<(), DatabaseError> {
-        let unconfigured =
-            || DatabaseError::Unusable("this node was started without [database]".into());
         self.database.as_ref().ok_or_else(unconfigured)?.begin_move(self).await
+    }
+
+    /// Makes all nodes use `server`, a host and port of the URL, even if it has an older timeline.
+    ///
+    /// # Errors
+    /// Why the server cannot be used.
+    pub async fn accept_database_server(&self, server: &str) -> Result<(), DatabaseError> {
+        self.database.as_ref().ok_or_else(unconfigured)?.client.accept(server).await
     }
 
     /// Waits until this node knows where the data is, and can read it. The node must have the

@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::items::DELETED_MAX;
 use super::record_table::{self, DescribeRecord};
+use super::rewinds::Witnesses;
 use super::sql::{DatabaseError, single_int};
 use super::{Database, metrics};
 use crate::engine::StoreError;
@@ -64,6 +65,7 @@ pub(super) struct Spool {
     pub(super) policy: Arc<dyn RetentionPolicy>,
     describe: DescribeRecord,
     appends: mpsc::Sender<Append>,
+    witnesses: Witnesses,
 }
 
 fn encoded_bytes(records: &[OwnedRecord]) -> usize {
@@ -82,7 +84,9 @@ impl Spool {
     ) -> Arc<Self> {
         let (appends, waiting) = mpsc::channel(APPENDS_MAX);
         database.is_spool_empty.store(false, Ordering::Relaxed);
-        let spool = Arc::new(Self { database, log, policy, describe, appends });
+        let witnesses = Witnesses::default();
+        let spool = Arc::new(Self { database, log, policy, describe, appends, witnesses });
+        spawn_critical("rewinds of the database", Arc::clone(&spool).watch_rewinds());
         spawn_critical("archives in the database", Arc::clone(&spool).write_appends(waiting));
         spawn_critical("spool", Arc::clone(&spool).drain());
         spawn_critical("age of archives in the database", Arc::clone(&spool).expire());
@@ -138,6 +142,9 @@ impl Spool {
                     Ok(result) => is_inserted = result.is_ok(),
                     Err(_) => slow_until = Instant::now() + SLOW_PAUSE,
                 }
+            }
+            if is_inserted {
+                self.witnesses.note(&records);
             }
             let result = match is_inserted {
                 true => Ok(DATABASE_DISKS),
@@ -195,6 +202,8 @@ impl Spool {
             let (has_caught_up, position) = (self.log.has_caught_up(), self.log.log().position());
             let since = drained.as_ref().filter(|(_, known)| *known == members).map(|(at, _)| *at);
             if since != Some(position) {
+                // also for what other nodes have spooled here
+                database.is_spool_empty.store(false, Ordering::Relaxed);
                 match self.drain_changes(since, &members).await {
                     Ok(0) => {}
                     Ok(count) => {
@@ -274,6 +283,7 @@ impl Spool {
         let count = records.len();
         if count > 0 {
             self.database.client.query(record_table::insert(&records, self.describe)).await?;
+            self.witnesses.note(&records);
             let removal = |OwnedRecord { owner, record }| OwnedRecord {
                 owner,
                 record: LogRecord { id: record.id, value: None },
@@ -290,6 +300,18 @@ impl Spool {
     ) -> Result<T, StoreError> {
         let this = Arc::clone(self);
         spawn_blocking(move || read(&this)).await.map_err(|_| failure("a read was aborted"))?
+    }
+
+    async fn watch_rewinds(self: Arc<Self>) {
+        let client = &self.database.client;
+        let mut outages = client.watch_outages();
+        while outages.changed().await.is_ok() {
+            client.wait_until_back().await;
+            let expired = self.policy.deletion_time().saturating_sub(self.policy.kept());
+            if let Err(error) = self.witnesses.check(client, expired).await {
+                warn!(%error, "cannot check that the database has the latest messages");
+            }
+        }
     }
 
     async fn expire(self: Arc<Self>) {

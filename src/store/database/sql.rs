@@ -23,9 +23,11 @@ pub(super) struct Statement {
     pub(super) reason: &'static str,
     /// The text, with `{s}` for the schema.
     pub(super) text: String,
-    /// `None` for a script: several statements in one transaction, without a result.
+    /// `None` for a script: several statements in one transaction, whose results are texts.
     pub(super) parameters: Option<Vec<Parameter>>,
     pub(super) time_max: Duration,
+    /// Whether it prepares the schema, and so runs while the database counts as away.
+    pub(super) is_setup: bool,
 }
 
 /// A parameter of a statement.
@@ -49,7 +51,7 @@ pub(super) enum Cell {
 }
 
 /// A row of a result, which is read from left to right.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Row(pub(super) std::vec::IntoIter<Cell>);
 
 /// Why the database did not do something. The texts have neither secrets nor values of rows.
@@ -80,11 +82,30 @@ impl Statement {
         text: impl Into<String>,
         parameters: impl Into<Vec<Parameter>>,
     ) -> Self {
-        Self { reason, text: text.into(), parameters: Some(parameters.into()), time_max: TIME_MAX }
+        Self {
+            reason,
+            text: text.into(),
+            parameters: Some(parameters.into()),
+            time_max: TIME_MAX,
+            is_setup: false,
+        }
     }
 
     pub(super) fn script(text: impl Into<String>) -> Self {
-        Self { reason: "upkeep", text: text.into(), parameters: None, time_max: LONG_TIME_MAX }
+        Self { parameters: None, ..Self::new("upkeep", text, []).long() }
+    }
+
+    pub(super) fn for_setup(self) -> Self {
+        Self { is_setup: true, ..self }
+    }
+
+    pub(super) fn is_load(&self) -> bool {
+        self.reason == "load"
+    }
+
+    /// Whether an empty result says that an account, a room or the like does not exist.
+    pub(super) fn reads_rows(&self) -> bool {
+        matches!(self.reason, "load" | "versions" | "scan")
     }
 
     /// Gives the statement time to read a whole table.
@@ -155,7 +176,8 @@ impl DatabaseError {
     pub(super) fn of_code(code: &str, text: String) -> Self {
         match code {
             // 40003, an unknown outcome, is no different, because statements may be repeated
-            "40001" | "40003" | "40P01" | "55P03" | "57014" => Self::Busy(text),
+            "40001" | "40003" | "40P01" | "57014" => Self::Busy(text),
+            "55P03" => Self::Busy("statements wait for a lock".into()),
             // a standby, too many connections, a server that starts or stops
             "25006" | "53300" | "57P01" | "57P02" | "57P03" | "57P05" => Self::Away(text),
             code if code.starts_with("08") => Self::Away(text),

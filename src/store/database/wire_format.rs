@@ -4,12 +4,13 @@
 use jabiru_util::wire_format::WireFormatTest;
 use serde::Serialize;
 
+use super::lineage::{Lineage, Timeline};
 use super::loading::CopyRequest;
 use super::moving::MoveStep;
 use super::owner_copy::{OwnerCopy, OwnerUpdate, Version};
 use super::phase::MarkState;
 use super::sql::owner_id;
-use super::{DatabaseMark, Phase};
+use super::{DatabaseMark, LINEAGE, Phase};
 
 fn encoded(value: &impl Serialize) -> Vec<u8> {
     postcard::to_stdvec(value).expect("plain data")
@@ -35,5 +36,9 @@ fn encodings_stay() {
         .map(|state| DatabaseMark { id: "1f".into(), state });
     test.check_encoding("marks", &encoded(&marks));
     test.check_encoding("owner", &owner_id(b"a@b"));
+    let mut lineage = Lineage::default();
+    lineage.follow(Timeline { system: 1, accepted: 3, number: 4 });
+    test.check_encoding("lineage", &encoded(&lineage));
+    test.check_encoding("lineage-key", &LINEAGE.stored_key("", &()));
     test.finish();
 }

@@ -91,8 +91,8 @@ fn node_refuses_a_database_that_is_not_its_own() {
     let used = Schema::anywhere();
     let empty = Schema::at(&used.url);
     let mut owner = start(1, &used.sections, &["romeo"]);
-    // the mark is the second row, after that of the node
-    wait_for("the node has its mark", || owner.list[0].metric("jabiru_store_rows") == 2.0);
+    // the rows of the node, the lineage and the mark
+    wait_for("the node has its mark", || owner.list[0].metric("jabiru_store_rows") == 3.0);
     let mut other = start(1, "[archive]\n[database]\n", &["juliet"]);
     for (node, (from, to), why) in [
         (&mut owner.list[0], (&*used.name, &*empty.name), "its data in another database or schema"),
