@@ -1,8 +1,14 @@
 //! Decides whether this node can stop, even lose its disk, without loss of data or service.
 
+use jabiru_store::database::Phase;
+
 use crate::Admin;
 use crate::cluster_faults::SEES_OTHER_NODES;
+use crate::node_report::request_reports;
 use crate::report::ClusterStatus;
+
+/// The words in the answer by which a command recognises that it waits for the database.
+pub const SPOOL_IN_USE: &str = "may have messages that are not in the database";
 
 /// Why this node should not stop now.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -14,7 +20,7 @@ pub(super) enum StopObstacle {
 }
 
 /// Asks all nodes. It is safe if all others run and work, one of them takes clients, and no node
-/// lacks a copy.
+/// lacks a copy or has a spool.
 pub(super) async fn check(admin: &Admin) -> Result<(), StopObstacle> {
     let status = ClusterStatus::collect(admin).await;
     let others = || status.nodes.iter().filter(|node| node.node != status.from);
@@ -34,6 +40,7 @@ pub(super) async fn check(admin: &Admin) -> Result<(), StopObstacle> {
     repairs.extend(views.map(|alarm| alarm.words.clone()));
     let events = admin.modules.accounts.events.late_count();
     repairs.extend((events > 0).then(|| format!("{events} events of webhooks are not stored yet")));
+    repairs.extend(spools(admin).await);
     if !repairs.is_empty() {
         return Err(StopObstacle::Repair([repairs, lasting].concat().join("; ")));
     }
@@ -41,4 +48,17 @@ pub(super) async fn check(admin: &Admin) -> Result<(), StopObstacle> {
         lasting.push("no other node serves".into());
     }
     if lasting.is_empty() { Ok(()) } else { Err(StopObstacle::Lasting(lasting.join("; "))) }
+}
+
+/// The spools that are in use. A spool has copies, but nodes without volumes lose them one after
+/// the other, and their successors do not start while the database is away.
+async fn spools(admin: &Admin) -> Vec<String> {
+    let Some(own) = admin.durable.database_status() else { return Vec::new() };
+    let others = request_reports(admin, b"").await.into_iter();
+    let others = others.filter_map(|one| Some((one.report.name, one.report.database?)));
+    let all = others.chain([(admin.cluster.me().name.to_string(), own)]);
+    all.filter(|(_, database)| matches!(database.phase, Phase::Moving | Phase::Database))
+        .filter(|(_, database)| database.away_since.is_some() || !database.is_spool_empty)
+        .map(|(node, _)| format!("the spool of {node} {SPOOL_IN_USE}"))
+        .collect()
 }

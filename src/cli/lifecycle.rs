@@ -15,7 +15,7 @@ use crate::cli::control_socket::{
     LONG_REQUEST_TIME_MAX, LoadConfig, SocketArgs, print_response, send_request,
     send_request_within,
 };
-use crate::cli::safe_to_stop::wait_for_copies;
+use crate::cli::safe_to_stop::{wait_for_copies, wait_for_spools};
 use crate::config::Config;
 
 /// How long `jabiru stop` and `jabiru leave` wait for the process of the stopped node to end.
@@ -41,7 +41,8 @@ pub struct DrainArgs {
     /// deadline the command returns at once, and connected clients stay.
     #[arg(long, value_name = "TIME")]
     deadline: Option<Span>,
-    /// First wait, at most this long, while nodes make missing copies of data.
+    /// First wait, at most this long, while nodes make missing copies of data, or have messages
+    /// that the database lacks.
     #[arg(long, value_name = "TIME")]
     wait_for_copies: Option<Span>,
 }
@@ -100,13 +101,22 @@ fn ready_by_socket(socket: &SocketArgs, load: LoadConfig<'_>) -> Option<Exit> {
 
 /// Tells the node to drain, that is, to send new clients to other nodes.
 pub fn drain(args: &DrainArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit {
+    let begun = Instant::now();
     if let Some(time_max) = args.wait_for_copies {
         wait_for_copies(&args.socket, &load, time_max);
     }
     let wait = args.deadline.map_or(Duration::ZERO, Span::get);
     let request = ControlRequest::Drain { deadline: args.deadline };
-    send_request_within(&args.socket, &load, &request, LONG_REQUEST_TIME_MAX.saturating_add(wait))
-        .map_or_else(|exit| exit, print_response)
+    let drained = send_request_within(
+        &args.socket,
+        &load,
+        &request,
+        LONG_REQUEST_TIME_MAX.saturating_add(wait),
+    );
+    if let Some(time_max) = args.wait_for_copies.filter(|_| drained.is_ok()) {
+        wait_for_spools(&args.socket, &load, time_max.get().saturating_sub(begun.elapsed()));
+    }
+    drained.map_or_else(|exit| exit, print_response)
 }
 
 /// Ends the drain of the node, so that it accepts new clients again.

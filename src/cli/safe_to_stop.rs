@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use jabiru_admin::control_protocol::{ControlRequest, ControlResponse};
+use jabiru_admin::safe_to_stop::SPOOL_IN_USE;
 use jabiru_util::units::Span;
 
 use crate::cli::Exit;
@@ -64,5 +65,15 @@ pub(super) fn wait_for_copies(socket: &SocketArgs, load: LoadConfig<'_>, time_ma
         ask_until(socket, load, time_max.get(), is_final)
     {
         eprintln!("jabiru: copies are still missing after {time_max}: {message}");
+    }
+}
+
+/// Waits at most `time_max` for the messages that were spooled during a drain.
+pub(super) fn wait_for_spools(socket: &SocketArgs, load: LoadConfig<'_>, time_max: Duration) {
+    fn is_final(response: &ControlResponse) -> bool {
+        !matches!(response, ControlResponse::Again { message } if message.contains(SPOOL_IN_USE))
+    }
+    if ask_until(socket, load, time_max, is_final).is_ok_and(|response| !is_final(&response)) {
+        eprintln!("jabiru: keep the data directory of this node: it {SPOOL_IN_USE}");
     }
 }
