@@ -49,6 +49,11 @@ pub trait ArchiveEntries {
         limit: usize,
     ) -> Result<Vec<ArchiveEntry>, StoreError>;
 
+    /// The times after which the numbers of messages may jump, in microseconds since 1970.
+    fn rewinds(&self) -> BTreeSet<u64> {
+        BTreeSet::new()
+    }
+
     /// The first and the last message, if there are any.
     ///
     /// # Errors
@@ -282,18 +287,31 @@ fn count_by_numbers(
     range: ArchiveIdRange,
     (first, last): (Option<&ArchiveEntry>, Option<&ArchiveEntry>),
 ) -> Result<u64, StoreError> {
-    let number = |entries: Vec<ArchiveEntry>| {
-        entries.first().filter(|entry| range.contains(entry.id)).map(|entry| entry.record.number)
+    let place = |entry: &ArchiveEntry| (entry.id.micros, entry.record.number);
+    let found = |entries: Vec<ArchiveEntry>| {
+        entries.first().filter(|entry| range.contains(entry.id)).map(place)
     };
     let first = match first {
-        Some(first) => Some(first.record.number),
-        None => number(rows.after(range.after, 1)?),
+        Some(first) => Some(place(first)),
+        None => found(rows.after(range.after, 1)?),
     };
     let last = match last {
-        Some(last) => Some(last.record.number),
-        None => number(rows.before(range.before, 1)?),
+        Some(last) => Some(place(last)),
+        None => found(rows.before(range.before, 1)?),
     };
-    Ok(first.zip(last).map_or(0, |(first, last)| last.saturating_sub(first) + 1))
+    let Some(((mut start, mut first), (end, last))) = first.zip(last) else { return Ok(0) };
+    let mut count = 0;
+    for micros in rows.rewinds() {
+        let rewind = Some(ArchiveId { micros, dedup_id: u64::MAX });
+        if (start..end).contains(&micros)
+            && let Some((_, before)) = found(rows.before(rewind, 1)?)
+            && let Some(next) = found(rows.after(rewind, 1)?)
+        {
+            count += before.saturating_sub(first) + 1;
+            (start, first) = next;
+        }
+    }
+    Ok(count + last.saturating_sub(first) + 1)
 }
 
 fn count_matching(

@@ -1,5 +1,6 @@
 //! Reads the messages of one archive from this node's log and the database.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use jabiru_router::archive::ArchivePosition;
@@ -75,11 +76,12 @@ impl ArchiveReader<'_> {
     }
 
     /// Whether numbers may be left out between two messages that follow each other: one of them
-    /// has a number from elsewhere, or a message between them was removed.
+    /// has a number from elsewhere, or a message between them was removed or lost.
     pub(crate) fn explains_gap(&self, one: ArchiveId, next: ArchiveId) -> Result<bool, StoreError> {
         let both =
             self.log.records_with_removals(self.owner, record_id(one)..=record_id(next), 3)?;
-        Ok(both.len() > 2 || self.keeps_place(one)? || self.keeps_place(next)?)
+        let is_rewound = self.rewinds().iter().any(|at| (one.micros..next.micros).contains(at));
+        Ok(both.len() > 2 || is_rewound || self.keeps_place(one)? || self.keeps_place(next)?)
     }
 
     /// Reads the next batch of messages, starting at the id `from`. It is empty only at the end.
@@ -110,6 +112,10 @@ impl ArchiveReader<'_> {
 }
 
 impl ArchiveEntries for ArchiveReader<'_> {
+    fn rewinds(&self) -> BTreeSet<u64> {
+        self.log.rewinds()
+    }
+
     fn after(
         &self,
         after: Option<ArchiveId>,
