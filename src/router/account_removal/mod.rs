@@ -23,6 +23,7 @@ use jabiru_store::change::{
     CHANGE_BYTES_MAX, ChangeConfirmation, ChangeError, DurableChange, Precondition,
 };
 use jabiru_store::engine::StoreError;
+use jabiru_store::log::record::RecordId;
 use jabiru_store::node_registry::NodeRegistry;
 use jabiru_store::row_owners::AccountIncarnation;
 use jabiru_util::backoff::Backoff;
@@ -202,7 +203,11 @@ impl AccountRemoval {
             .map_err(|_| ChangeError::Store("the roster cannot be read".into()))?;
         self.router.apply_effects(effects);
         self.router.apply_effects(vec![Effect::CloseSessions(account.clone())]);
-        self.delete_account_data(account).await
+        // the removal hides archived messages from clients, but not from the views of a database
+        let now =
+            RecordId::first_at(self.modules.durable.cluster_time_millis().saturating_mul(1_000));
+        self.delete_account_data(account).await?;
+        Ok(self.modules.durable.delete_records_before(account.as_str(), now).await?)
     }
 
     /// Frees the name of a marked account whose end the listeners have heard of. `is_complete` says
