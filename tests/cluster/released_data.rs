@@ -7,6 +7,7 @@ use std::process::Command;
 use jabiru::sasl::hash::HashFunction;
 
 use crate::support::files::get;
+use crate::support::postgres::Postgres;
 use crate::support::raw::{HEADER, Raw};
 use crate::support::wire::element_end;
 use crate::support::{Node, Nodes};
@@ -175,7 +176,6 @@ fn check_further_data(node: &Node) {
 
 fn check_third_release(node: &Node) {
     check_common_data(node, &["keep-a", "keep-b", "keep-c", "keep-d", "pest"]);
-    check_further_data(node);
     let pubsub = |command| -> serde_json::Value {
         let words = ["pubsub", command, "pubsub.sut.lab", "keepnews", "--json"];
         serde_json::from_str(&node.jabiru(&words, "")).expect("JSON")
@@ -223,6 +223,7 @@ fn data_of_the_third_release_opens() {
     let _addresses = lock_shared_addresses();
     let nodes = open_data(THIRD);
     check_third_release(&nodes.list[1]);
+    check_further_data(&nodes.list[1]);
     check_file_and_token(&nodes);
 }
 
@@ -271,4 +272,29 @@ fn backup_of_the_second_release_is_restored() {
 fn backup_of_the_third_release_is_restored() {
     let nodes = restore_backup(THIRD);
     check_third_release(&nodes.list[0]);
+    check_further_data(&nodes.list[0]);
+}
+
+#[test]
+fn database_of_the_third_release_opens() {
+    let dump = std::fs::File::open(samples(THIRD).join("database.sql.zst")).expect("readable");
+    let dump = String::from_utf8(zstd::decode_all(dump).expect("zstd")).expect("SQL");
+    // older releases of psql lack these two commands
+    let is_known =
+        |line: &&str| !line.starts_with("\\restrict") && !line.starts_with("\\unrestrict");
+    let server = Postgres::start();
+    server.sql(&Vec::from_iter(dump.lines().filter(is_known)).join("\n"));
+    let views = || {
+        let rows = |view| format!("SELECT v::text FROM jabiru.{view} AS v ORDER BY 1;");
+        server.sql(&["accounts", "contacts", "rooms", "messages"].map(rows).concat())
+    };
+    let before = views();
+    let mut nodes = Nodes::prepare(1, &format!("{CONFIG}\n[database]\nurl = \"{}\"", server.url()));
+    nodes.list[0].configure("other.localhost", DOMAIN);
+    nodes.list[0].start();
+    nodes.wait_until_all_agree();
+    check_third_release(&nodes.list[0]);
+    assert_eq!(views(), before);
+    let version = server.sql("SELECT max(version) FROM jabiru.migrations");
+    assert_eq!(version, "3", "nodes of that release do not start with another");
 }

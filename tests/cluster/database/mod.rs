@@ -8,7 +8,10 @@ mod logins;
 mod lost_answers;
 mod moves;
 mod outages;
+mod restores;
 mod rooms;
+mod standbys;
+mod upkeep;
 
 use crate::support::postgres::{self, Postgres};
 use crate::support::raw::Raw;

@@ -6,7 +6,7 @@ use super::*;
 use crate::support::raw::HEADER;
 use crate::support::{deadline, wait_for};
 
-fn wait_until_away(nodes: &Nodes, is_away: bool) {
+pub(super) fn wait_until_away(nodes: &Nodes, is_away: bool) {
     for node in &nodes.list {
         let state = || node.metric("jabiru_database_away") > 0.0;
         wait_for("the node knows the state of the database", || state() == is_away);
