@@ -1,12 +1,8 @@
-//! Guests (SASL ANONYMOUS), and the page that builds a support chat with them.
-
-use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::{env, fs};
+//! Guests (SASL ANONYMOUS).
 
 use crate::chat_api::online;
 use crate::support::raw::{HEADER, Raw};
-use crate::support::{Node, Nodes, deadline, free_port, wait_for};
+use crate::support::{Node, Nodes, wait_for};
 
 const AUTH: &str = "<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl' mechanism='ANONYMOUS'/>";
 
@@ -119,78 +115,4 @@ fn a_guest_chats_within_limits_and_leaves_nothing() {
     assert_eq!(nodes.list[0].accounts(), ["romeo@localhost"]);
     wait_for("the guest's rights have ended", || rights() == [false; 2]);
     assert!(guest(&nodes.list[0]).1.contains("<jid>"), "its place is free");
-}
-
-/// Runs "Chat in your product" as it is written, with free ports. `visitor` is run between its
-/// last two steps, with the ports of the web page and of WebSocket.
-fn run_the_page(visitor: &str, packages: &Path) {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut page = fs::read_to_string(root.join("docs/chat-in-your-product.md")).expect("readable");
-    let ports = ["8080", "5280", "5282", "8000"].map(|port| (port, free_port()));
-    for (number, (port, _)) in ports.iter().enumerate() {
-        page = page.replace(port, &format!("@PORT{number}@"));
-    }
-    for (number, (_, free)) in ports.iter().enumerate() {
-        page = page.replace(&format!("@PORT{number}@"), &free.to_string());
-    }
-    let blocks = |language: &str| -> Vec<&str> {
-        let begin = format!("```{language}\n");
-        page.split(&begin).skip(1).filter_map(|rest| rest.split("```").next()).collect()
-    };
-    let folder = tempfile::tempdir().expect("a folder");
-    fs::create_dir(folder.path().join("web")).expect("writable");
-    for (language, name) in
-        [("toml", "jabiru.toml"), ("python", "receiver.py"), ("html", "web/index.html")]
-    {
-        fs::write(folder.path().join(name), blocks(language).concat()).expect("writable");
-    }
-    assert!(blocks("python").concat().lines().count() <= 20, "the receiver is short");
-    let modules = packages.join("node_modules");
-    std::os::unix::fs::symlink(modules, folder.path().join("node_modules")).expect("a link");
-
-    let steps = blocks("sh");
-    let (last, first) = steps.split_last().expect("steps");
-    let (web, socket) = (ports[0].1, ports[1].1);
-    let script = format!(
-        "set -e\ntrap 'kill $(jobs -p); wait; tail -n 20 *.log >&2' EXIT\n{}\
-         until curl -fs -o /dev/null http://127.0.0.1:{web}/; do sleep 0.1; done\n\
-         node {:?} {packages:?} {web} {socket}\n{last}",
-        first.concat(),
-        root.join("tests/operator/guests").join(visitor),
-    );
-    let program = Path::new(env!("CARGO_BIN_EXE_jabiru")).parent().expect("a folder").to_owned();
-    let path = env::var_os("PATH").unwrap_or_default();
-    let folders = [program, root.join(".venv/bin")].into_iter().chain(env::split_paths(&path));
-    let mut shell = Command::new("bash");
-    shell
-        .args(["-c", &script])
-        .current_dir(folder.path())
-        .env("PATH", env::join_paths(folders).expect("paths"))
-        // ports that the page does not use
-        .env("JABIRU_CLUSTER__LISTEN", format!("127.0.0.1:{}", free_port()))
-        .envs(
-            ["COMPONENT__LISTEN", "ADMIN__HTTP_LISTEN"].map(|key| (format!("JABIRU_{key}"), "[]")),
-        );
-    let output = deadline::succeed(&mut shell, "");
-    for expected in
-        ["\"body\":\"Where is my parcel?\"", "\"body\":\"We will look into: Where", "\"token\":"]
-    {
-        assert_eq!(output.matches(expected).count(), 1, "{expected} in {output}");
-    }
-}
-
-fn node_packages() -> PathBuf {
-    let usual = || Path::new(env!("CARGO_MANIFEST_DIR")).join(".node");
-    env::var_os("JABIRU_NODE_PACKAGES").map_or_else(usual, Into::into)
-}
-
-#[test]
-fn chat_in_your_product_works_as_written() {
-    run_the_page("visitor.mjs", &node_packages());
-}
-
-#[test]
-#[ignore = "needs Chromium and Converse.js: scripts/test --long"]
-fn chat_in_your_product_in_a_browser() {
-    run_the_page("browser.mjs", &node_packages());
 }

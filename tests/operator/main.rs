@@ -35,6 +35,7 @@ mod imported_rooms;
 mod large_imports;
 mod old_servers;
 mod packaging;
+mod pages;
 mod purge;
 mod pubsub_pages;
 mod released_json;
