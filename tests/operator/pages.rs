@@ -136,7 +136,7 @@ fn first_steps_with_the_api_rooms_pubsub_and_the_help_desk() {
             "jabiru init . --domain example.org; cat api.toml >> jabiru.toml\n",
             EXAMPLE_ORG,
             blocks(&api, "sh")[0],
-            &lines_behind(&section("docs/groups.md", "Commands"), "    "),
+            &lines_behind(&section("docs/rooms.md", "Commands"), "    "),
             &blocks(&section("docs/pubsub.md", "Commands"), "sh").concat(),
             &lines_behind(&section("docs/help-desk.md", "The help desk page"), "    "),
             &lines_behind(&section("docs/help-desk.md", "A forgotten password"), "    "),
