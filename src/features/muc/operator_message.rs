@@ -1,7 +1,6 @@
 //! Messages of the server's operator to a room. The operator is no occupant, so the room says them
 //! under its own address. They enter its history and its archive like other messages.
 
-use jabiru_cluster::protocol::Protocol;
 use jabiru_router::extension::Modules;
 use jabiru_session_manager::dedup::DedupId;
 use jabiru_xml::element::Element;
@@ -11,7 +10,7 @@ use jabiru_xmpp::kind::{Kind, MessageType};
 use jabiru_xmpp::namespaces::{CLIENT, STANZA_ID};
 use jabiru_xmpp::stanza::Stanza;
 
-use crate::muc::actions::{self, RoomAdminAction, RoomError};
+use crate::muc::actions::RoomError;
 use crate::muc::handler::{Origin, RoomHandler, RoomInput};
 use crate::muc::messages::{MessageEffect, sets_subject};
 use crate::muc::requests::{self, RoomAnswer, RoomRequest};
@@ -21,15 +20,11 @@ use crate::muc::requests::{self, RoomAnswer, RoomRequest};
 /// # Errors
 /// [`RoomError`].
 pub async fn send(modules: &Modules, room: &BareJid, message: &Stanza) -> Result<(), RoomError> {
-    let members = modules.cluster.members();
-    let home = members.home_node(room.as_str().as_bytes());
-    if members.protocol_of(home).is_some_and(|protocol| protocol < Protocol::V4) {
-        let reason = "its home node runs an older version: upgrade it first";
-        return Err(RoomError::Unable(reason.into()));
-    }
     let payload = String::from_utf8_lossy(&message.payload).into_owned();
     let dedup_id = rand::random::<DedupId>().max(1);
-    actions::send(modules, room.as_str(), RoomAdminAction::Say { payload, dedup_id }).await
+    post(modules, room, &input(room, payload, dedup_id).stanza, dedup_id, Origin::Operator)
+        .await
+        .map(drop)
 }
 
 /// Posts `message` to `room` in the name of its `from`, which must be allowed to enter and to speak.
