@@ -128,3 +128,35 @@ fn rooms_of_an_account_include_those_that_named_it_among_many_before_it_existed(
         assert!(has_room(&nodes.list[0], number));
     }
 }
+
+#[test]
+fn many_users_are_added_to_a_pubsub_node_in_few_changes_and_are_found() {
+    const PUBSUB: &str = "http://jabber.org/protocol/pubsub";
+    let schema = Schema::anywhere();
+    let nodes = start(1, &schema.sections, &["romeo", &user(0)]);
+    let node = &nodes.list[0];
+    let ask = |user: &str, kind: &str, namespace: &str, action: &str| {
+        let attributes = format!("type='{kind}' to='pubsub.localhost'");
+        let payload = format!("<pubsub xmlns='{PUBSUB}{namespace}'>{action}</pubsub>");
+        let answer = Person::online(node, user).ask(&attributes, &payload);
+        assert!(!answer.contains("<error"), "{answer}");
+        answer
+    };
+    let lists = [("subscription", "subscribed"), ("affiliation", "publisher")];
+    for (list, state) in lists {
+        ask("romeo", "set", "", &format!("<create node='{state}'/>"));
+        let entry = |number| format!("<{list} jid='{}' {list}='{state}'/>", jid(number));
+        let entries: String = (0..200).map(entry).collect();
+        let before = statements(&nodes, &["change"]);
+        ask("romeo", "set", "#owner", &format!("<{list}s node='{state}'>{entries}</{list}s>"));
+        let changes = statements(&nodes, &["change"]) - before;
+        assert!(changes < 20.0, "{changes} changes");
+        let own = ask(&user(0), "get", "", &format!("<{list}s/>"));
+        assert!(own.contains(&format!("<{list}s><{list} ")), "{own}");
+    }
+    node.jabiru(&["user", "remove", &jid(0)], "");
+    for (list, state) in lists {
+        let all = ask("romeo", "get", "#owner", &format!("<{list}s node='{state}'/>"));
+        assert!(all.contains(&jid(1)) && !all.contains(&jid(0)), "{all}");
+    }
+}

@@ -17,7 +17,7 @@ use jabiru_xmpp::jid::BareJid;
 
 use crate::pubsub::affiliation::Affiliation;
 use crate::pubsub::options::NodeOptions;
-use crate::pubsub::service::ledger::{CHANGE_TIME_MAX, LINKS, USAGE};
+use crate::pubsub::service::ledger::{CHANGE_TIME_MAX, LINKS, USAGE, indexed_nodes};
 use crate::pubsub::service::{Pubsub, orphans};
 use crate::pubsub::store::RowOwner;
 
@@ -39,8 +39,9 @@ impl AccountEndListener for Pubsub {
         Box::pin(async move {
             let mut nodes: BTreeMap<String, EndedAccounts> = BTreeMap::new();
             for (account, millis) in &ended.0 {
+                let indexed = indexed_nodes(&modules, account).await?;
                 let rows = modules.durable.load(account.as_str()).await?;
-                let linked = rows.all(&LINKS)?.into_iter().map(|(node, _)| node);
+                let linked = rows.all(&LINKS)?.into_iter().map(|(node, _)| node).chain(indexed);
                 for node in linked.chain(rows.all(&USAGE)?.into_iter().map(|(node, _)| node)) {
                     nodes.entry(node).or_default().0.insert(account.clone(), *millis);
                 }

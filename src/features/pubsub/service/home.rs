@@ -433,6 +433,7 @@ async fn change(
         request,
         R::Publish { .. } | R::Retract { .. } | R::Purge { .. } | R::Configure { .. }
     );
+    ledger::spare_links(modules, &mut gains)?;
     let links = stream::iter(gains)
         .map(|(user, by)| async move { ledger::link(modules, &user, owner, by).await });
     let result = match links.buffer_unordered(PARALLEL_LINKS_MAX).try_collect::<()>().await {

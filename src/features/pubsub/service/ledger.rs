@@ -2,6 +2,7 @@
 //! transaction covers both. Links and reservations are written before a node needs them and removed
 //! afterwards; their readers, and those of the directory, check them against the node.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,9 +11,11 @@ use jabiru_cluster::services::{Codec, Service};
 use jabiru_router::Router;
 use jabiru_router::extension::Modules;
 use jabiru_session_manager::access_model::AccessModel;
+use jabiru_session_manager::guests::is_guest;
 use jabiru_store::budget::{Cost, Need, Payer, Purpose};
 use jabiru_store::change::{ChangeError, DurableChange};
 use jabiru_store::engine::StoreError;
+use jabiru_store::node_registry::NodeRegistry;
 use jabiru_store::table::{OwnerTable, PostcardValue};
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::BareJid;
@@ -23,7 +26,7 @@ use crate::pubsub::errors::pubsub_error;
 use crate::pubsub::node::NodeContext;
 use crate::pubsub::options::NodeOptions;
 use crate::pubsub::service::Pubsub;
-use crate::pubsub::store::RowOwner;
+use crate::pubsub::store::{OF_SERVICES, RowOwner};
 
 /// For each service, its open nodes. The row with the empty key says that it has had a node.
 pub(in crate::pubsub) const DIRECTORY: OwnerTable<str, ()> =
@@ -51,7 +54,11 @@ const RESERVE: Service<Reservation, Result<Option<u64>, ChangeError>> =
 const GRANULE_BYTES: u64 = 32 << 10;
 
 /// Maximum number of a user's links of each kind. This is an unmeasured default.
-const LINKS_MAX: usize = 5_000;
+pub(super) const LINKS_MAX: usize = 5_000;
+
+/// If an owner adds more users at once, they get no links: each costs a change of its own. This is
+/// an unmeasured default.
+const LINKED_AT_ONCE_MAX: usize = 100;
 
 /// Who has brought a link about. Each kind has its own limit, so that owners cannot use up
 /// that of a user.
@@ -183,6 +190,35 @@ pub(super) async fn reserve(
         false => call(modules, payer, node, Some(rounded(least))).await?,
     };
     Ok(usize::try_from(after).unwrap_or(usize::MAX))
+}
+
+/// Leaves those users of a large request without links whom [`indexed_nodes`] finds. Nodes of
+/// protocol 4 know only links, and so does the search for departed guests.
+pub(super) fn spare_links(
+    modules: &Modules,
+    gains: &mut Vec<(BareJid, Link)>,
+) -> Result<(), StoreError> {
+    if gains.len() > LINKED_AT_ONCE_MAX
+        && modules.cluster.members().version() >= Protocol::V5
+        && NodeRegistry::are_all_members(&modules.durable)?
+    {
+        gains.retain(|(user, _)| user.local().is_none() || is_guest(user.as_str()));
+    }
+    Ok(())
+}
+
+/// The nodes in which `user` may have an affiliation or a subscription according to the store's
+/// index, by [`RowOwner::name`].
+pub(super) async fn indexed_nodes(
+    modules: &Modules,
+    user: &BareJid,
+) -> Result<BTreeSet<String>, StoreError> {
+    let names = [user.as_str()];
+    let mut nodes =
+        modules.durable.find_by_address(&OF_SERVICES.subscribers, &names).await?.owners();
+    nodes
+        .extend(modules.durable.find_by_address(&OF_SERVICES.affiliations, &names).await?.owners());
+    Ok(nodes)
 }
 
 /// Notes that `user` is about to get an affiliation or a subscription in `node`.

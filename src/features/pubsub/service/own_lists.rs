@@ -14,7 +14,7 @@ use crate::pubsub::node::{own_affiliations, own_subscriptions};
 use crate::pubsub::pages::PageRequest;
 use crate::pubsub::request::PubsubRequest;
 use crate::pubsub::service::Pubsub;
-use crate::pubsub::service::ledger::LINKS;
+use crate::pubsub::service::ledger::{LINKS, LINKS_MAX, indexed_nodes};
 use crate::pubsub::store::RowOwner;
 
 /// With more nodes than this, a page does not say how long the list is. This is an unmeasured
@@ -30,12 +30,23 @@ pub(super) async fn linked_names(
 ) -> Result<Arc<[String]>, StoreError> {
     modules.cluster.barrier().await;
     modules.durable.flush().await;
+    let indexed = indexed_nodes(modules, user).await?;
     let rows = modules.durable.load(user.as_str()).await?;
     let prefix = format!("{service}/");
-    Pubsub::of(modules).links.get(&format!("{prefix}{user}"), rows.write_count(&LINKS), || {
+    let read = || -> Result<_, StoreError> {
         let links = rows.starting_with(&LINKS, prefix.as_bytes())?;
         Ok(links.into_iter().map(|(mut name, _)| name.split_off(prefix.len())).collect())
-    })
+    };
+    let linked: Arc<[String]> = Pubsub::of(modules).links.get(
+        &format!("{prefix}{user}"),
+        rows.write_count(&LINKS),
+        read,
+    )?;
+    let indexed = indexed.iter().filter_map(|name| name.strip_prefix(&prefix).map(String::from));
+    let unlinked = indexed.filter(|name| linked.binary_search(name).is_err()).take(LINKS_MAX);
+    let mut names: Vec<String> = linked.iter().cloned().chain(unlinked).collect();
+    names.sort();
+    Ok(names.into())
 }
 
 /// Answers a request for one of the two lists.
