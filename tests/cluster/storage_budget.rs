@@ -153,6 +153,14 @@ fn kinds() -> Vec<Kind> {
             };
             ["member", "none"].map(request).into()
         }),
+        // the index has the room's name once for each of them
+        kind("admins", &[create_room(&"r".repeat(900))], |name| {
+            let item = |at| {
+                format!("<item jid='{at}.{}@other.invalid' affiliation='admin'/>", &name[897..])
+            };
+            let room = format!("{}@conference.localhost", "r".repeat(900));
+            vec![query(&room, &format!("{MUC}#admin"), &String::from_iter((0..8).map(item)))]
+        }),
         kind("push", &[], |name| {
             let request = |verb| {
                 set(

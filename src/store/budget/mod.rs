@@ -29,7 +29,7 @@ pub(crate) use self::charging::Budgets;
 pub(crate) use self::ledger::RowPlace;
 pub use self::ledger::{Purpose, TABLES, Usage};
 pub use self::rules::{Cost, Need};
-pub(crate) use self::rules::{KEY_COPIES, ROW_BYTES};
+pub(crate) use self::rules::{KEY_COPIES, ROW_BYTES, SHORT_KEY_BYTES_MAX};
 
 /// Counts refusals.
 pub const REFUSED: Metric = Metric {

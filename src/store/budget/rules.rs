@@ -6,7 +6,7 @@ use super::ledger::{Purpose, RowPlace, Usage};
 use crate::change::DurableChange;
 use crate::fields::without_field_times;
 use crate::row::DurableRow;
-use crate::schema::TableRegistry;
+use crate::schema::{IndexedRow, TableRegistry};
 use crate::table::OwnerTable;
 
 /// How often a key is on a disk, in either store: in its row and in two indexes. A row
@@ -15,6 +15,10 @@ pub(crate) const KEY_COPIES: usize = 3;
 
 /// What a row takes besides its key and value: its header, and the engine's entries. An estimate.
 pub(crate) const ROW_BYTES: usize = 96;
+
+/// The index has a row's key once for each of its labels, such as the administrators of a room.
+/// That counts only for keys longer than this, so that ordinary rows need not be decoded.
+pub(crate) const SHORT_KEY_BYTES_MAX: usize = 80;
 
 /// An existing row that grows by at most this is [`Need::Essential`], such as renewed OMEMO keys or
 /// a room with another ban. Unmeasured default.
@@ -57,6 +61,17 @@ pub(super) fn row_bytes(key_bytes: usize, value_bytes: usize) -> i64 {
     i64::try_from(KEY_COPIES * key_bytes + value_bytes + ROW_BYTES).unwrap_or(i64::MAX)
 }
 
+/// What the labels of a row count. `value` is without field times.
+pub(super) fn label_bytes(tables: &TableRegistry, stored_key: &[u8], value: &[u8]) -> usize {
+    let labels = || {
+        let table = tables.table_of(stored_key)?;
+        let (owner, key) = table.split(stored_key)?;
+        let row = IndexedRow { owner: str::from_utf8(owner).ok()?, key, value, written_millis: 0 };
+        Some(table.indexer?(&row).labels.len())
+    };
+    (stored_key.len() > SHORT_KEY_BYTES_MAX).then(labels).flatten().unwrap_or(0) * stored_key.len()
+}
+
 impl Cost {
     /// The cost of no rows.
     pub fn new(need: Need) -> Self {
@@ -89,14 +104,12 @@ impl Cost {
             let key = change.stored_key();
             let table = tables.table_of(key);
             let has_fields = table.is_some_and(|table| table.fields.is_some());
-            let bytes = |value: &Option<bytes::Bytes>| {
-                let value = value.as_deref().unwrap_or_default();
-                row_bytes(
-                    key.len(),
-                    if has_fields { without_field_times(value) } else { value }.len(),
-                )
+            let bytes = |value: Option<&[u8]>| {
+                let value = value.map(|it| if has_fields { without_field_times(it) } else { it });
+                row_bytes(key.len(), value.map_or(0, |it| it.len() + label_bytes(tables, key, it)))
             };
-            let growth = bytes(&change.value) - old.as_ref().map_or(0, |old| bytes(&old.value));
+            let old_bytes = old.as_ref().map_or(0, |old| bytes(old.value.as_deref()));
+            let growth = bytes(change.value.as_deref()) - old_bytes;
             *cost.places.entry(RowPlace::of(key)).or_default() += growth;
             let need = table.map_or(Need::Essential, |table| table.need);
             is_required |= need == Need::Required;

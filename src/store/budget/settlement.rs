@@ -10,11 +10,13 @@ use jabiru_util::warn;
 use serde::{Deserialize, Serialize};
 
 use super::ledger::{Charges, LEDGERS, RowPlace, SUMS, Usage};
-use super::rules::row_bytes;
+use super::rules::{label_bytes, row_bytes};
 use crate::DurableTables;
 use crate::change::ChangeError;
 use crate::engine::StoreError;
+use crate::fields::without_field_times;
 use crate::layout::{KeySpace, row_key};
+use crate::row::DurableRow;
 
 /// The deadline is longer than a change waits for a database by default.
 const SETTLE: Service<Settlement, Result<Usage, ChangeError>> =
@@ -105,7 +107,13 @@ impl DurableTables {
     }
 
     fn size_on_disk(&self, RowPlace(place): &RowPlace, enough: u64) -> Result<u64, StoreError> {
-        let size = |key: &[u8], row: &[u8]| row_bytes(key.len(), row.len()).cast_unsigned();
+        let size = |key: &[u8], row: &[u8]| {
+            let value =
+                self.tables.may_have_terms(key).then(|| DurableRow::decode(row)?.value).flatten();
+            let labels =
+                value.map_or(0, |it| label_bytes(&self.tables, key, without_field_times(&it)));
+            row_bytes(key.len(), row.len() + labels).cast_unsigned()
+        };
         let mut bytes = self.store.get(place)?.map_or(0, |row| size(place, &row));
         let prefix = [place, &[0][..]].concat();
         let mut from = Vec::new();

@@ -8,7 +8,7 @@ use super::Database;
 use super::owner_copy::Extent;
 use super::sql::{DatabaseError, Parameter, Statement, owner_id};
 use crate::DurableTables;
-use crate::budget::{KEY_COPIES, ROW_BYTES, RowPlace};
+use crate::budget::{KEY_COPIES, ROW_BYTES, RowPlace, SHORT_KEY_BYTES_MAX};
 use crate::engine::StoreError;
 use crate::layout::{KeySpace, owner_in};
 
@@ -26,7 +26,9 @@ impl Database {
         }
         let text = format!(
             "SELECT owner, substring(key FROM 1 FOR 1), \
-                 sum({KEY_COPIES} * (length(key) + length(tail)) + length(value) + {ROW_BYTES})::bigint \
+                 sum({KEY_COPIES} * (length(key) + length(tail)) + length(value) + {ROW_BYTES} \
+                     + CASE WHEN length(key) > {SHORT_KEY_BYTES_MAX} AND labels IS NOT NULL \
+                         THEN length(key) * cardinality(labels) ELSE 0 END)::bigint \
              FROM {{s}}.items WHERE owner = ANY($1) AND (expires IS NULL OR expires > $2) GROUP BY 1, 2"
         );
         let mut sizes = HashMap::new();
