@@ -25,7 +25,7 @@ use jabiru_xmpp::namespaces::VCARD;
 use crate::account_data::{self, NewVcard, check_roster_item};
 use crate::actions::account_lookup::look_up;
 use crate::actions::accounts::{self, AccountFilter};
-use crate::actions::purge::StoredMessageKind;
+use crate::actions::purge::{StoredMessageKind, young_record_warning};
 use crate::actions::sessions;
 use crate::control_protocol::{ControlResponse, NEEDS_RESTART};
 use crate::messages::TextMessageType;
@@ -171,7 +171,9 @@ pub fn purge_request(words: &[String]) -> Option<PurgeRequest> {
 
 /// Runs a command. `words` are its name and its arguments.
 pub async fn run(admin: &Admin, words: &[String]) -> ControlResponse {
-    let mut warning = None;
+    let of_accounts = purge_request(words).filter(|purge| purge.messages.is_none());
+    let mut warning =
+        of_accounts.and_then(|purge| young_record_warning(&admin.modules, purge.age.get()).ok()?);
     let outcome = match words {
         [] => Err(help(&[])),
         [name, parts @ ..] if name == "help" => Ok(help(parts)),

@@ -96,6 +96,9 @@ pub fn purge(args: &PurgeArgs, load: impl Fn() -> Result<Config, Exit>) -> Exit 
     if args.json {
         return print_json(&total);
     }
+    if let Some(warning) = &total.warning {
+        eprintln!("jabiru: {warning}");
+    }
     let verb = if args.dry_run { "would be deleted" } else { "deleted" };
     // not on standard output, where scripts read the names
     match request.messages {
@@ -150,6 +153,7 @@ fn send_until_complete(
         purged.owners.iter().for_each(&show);
         total.owners.extend(purged.owners);
         total.messages += purged.messages;
+        total.warning = purged.warning;
         next = purged.next;
     }
     Ok(total)

@@ -215,7 +215,11 @@ impl AccountUses {
             return Ok(());
         }
         let change = match self.durable.global().get(&RECORDED_SINCE, &())? {
-            None if is_upgraded => RECORDED_SINCE.put(&(), &self.time_of(since)),
+            None if is_upgraded => {
+                // a clock that is ahead would put all purges off
+                let time = self.time_of(since).min(self.durable.deletion_time_millis());
+                RECORDED_SINCE.put(&(), &time)
+            }
             Some(_) if !is_upgraded => RECORDED_SINCE.remove(&()),
             _ => return Ok(()),
         };

@@ -114,6 +114,7 @@ fn use_without_presence_is_stored_and_hidden_from_contacts() {
     let last = nodes.list[0].jabiru(&["ctl", "get_last", "script", "localhost"], "");
     assert!(last.contains("didn't login"), "{last}");
     // the record does not reach back that far
-    let purged = nodes.list[1].jabiru(&["purge", "accounts", "--older-than", "1d"], "");
+    let purged = nodes.list[1].jabiru(&["purge", "accounts", "--older-than=1d", "--json"], "");
+    assert!(purged.contains("recorded only since"), "{purged}");
     assert_eq!(nodes.list[1].accounts().len(), 2, "{purged}");
 }

@@ -15,7 +15,6 @@ use jabiru_store::DurableTables;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_util::unix_time::{micros, system_time};
-use jabiru_util::warn;
 use jabiru_xmpp::date::utc;
 use jabiru_xmpp::jid::BareJid;
 use serde::{Deserialize, Serialize};
@@ -76,6 +75,21 @@ pub struct PurgeResult {
     /// The position at which to continue: pass it as `from` in the next request. It is null if the
     /// purge is complete.
     pub next: Option<String>,
+    /// Why accounts that seem unused are kept.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
+}
+
+/// Says why no account can be purged, if the record of uses is younger than `age`.
+pub(crate) fn young_record_warning(
+    modules: &Modules,
+    age: Duration,
+) -> Result<Option<String>, StoreError> {
+    let since = system_time(Duration::from_millis(modules.uses.recorded_since()?));
+    let is_young = !age.is_zero() && modules.durable.purge_cutoff(age) <= since;
+    Ok(is_young.then(|| {
+        format!("all accounts are kept: their uses are recorded only since {}", utc(since))
+    }))
 }
 
 /// Deletes the accounts that were certainly not used for `options.age`; with the age zero, all that
@@ -91,11 +105,9 @@ pub async fn purge_accounts(
     let started = Instant::now();
     let cutoff = modules.durable.purge_cutoff(options.age);
     let cutoff_millis = micros(cutoff) / 1_000;
-    let recorded_since = modules.uses.recorded_since()?;
-    if !options.age.is_zero() && cutoff_millis <= recorded_since {
-        let since = utc(system_time(Duration::from_millis(recorded_since)));
-        warn!(%since, "no account is purged: the record of uses is younger than the given age");
-        return Ok(PurgeResult::default());
+    let warning = young_record_warning(modules, options.age)?;
+    if warning.is_some() {
+        return Ok(PurgeResult { warning, ..PurgeResult::default() });
     }
     let domain = options.domain;
     let inactive_since = Some(cutoff);

@@ -177,7 +177,8 @@ fn purge_outcome(
             .filter(|owner| values_of(values, PURGED_OWNERS).last() != Some(owner)),
     );
     owners.truncate(LISTED_MAX);
-    let note = format!("{what} {verb}: {count}");
+    let warning = purged.warning.map(|text| format!(" ({text})")).unwrap_or_default();
+    let note = format!("{what} {verb}: {count}{warning}");
     match purged.next {
         Some(next) => {
             let mut next_values = values.clone();
@@ -203,6 +204,7 @@ mod tests {
         let submitted =
             FormValues::from([("days", vec!["30".into()]), ("dry_run", vec!["no".into()])]);
         let purged = |owners: &[&str], next: Option<&str>| PurgeResult {
+            warning: None,
             owners: owners.iter().map(|owner| (*owner).to_owned()).collect(),
             messages: 10,
             next: next.map(ToOwned::to_owned),
