@@ -224,7 +224,12 @@ impl DurableTables {
         let cost = Cost::of_changes(&self.tables, &rows);
         drop(rows);
         let purpose = self.charge(&payer, &cost).await?;
-        write(changes).await.inspect_err(|_| self.refund(&payer, cost, purpose))
+        write(changes).await.inspect_err(|error| {
+            // a failed write may have been made; if it was not, a recount lowers the charge
+            if !matches!(error, ChangeError::Store(_)) || cost.bytes() < 0 {
+                self.refund(&payer, cost, purpose);
+            }
+        })
     }
 
     async fn admit(

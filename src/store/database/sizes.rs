@@ -19,7 +19,7 @@ impl Database {
     /// What the rows and tombstones of places take. It loads no owner, and leaves out empty places.
     pub(crate) async fn sizes(
         &self,
-        places: Vec<RowPlace>,
+        mut places: Vec<RowPlace>,
     ) -> Result<HashMap<RowPlace, u64>, DatabaseError> {
         if self.is_moving() {
             return Err(DatabaseError::Unusable("the rows are being moved into it".into()));
@@ -29,14 +29,23 @@ impl Database {
                  sum({KEY_COPIES} * (length(key) + length(tail)) + length(value) + {ROW_BYTES} \
                      + CASE WHEN length(key) > {SHORT_KEY_BYTES_MAX} AND labels IS NOT NULL \
                          THEN length(key) * cardinality(labels) ELSE 0 END)::bigint \
-             FROM {{s}}.items WHERE owner = ANY($1) AND (expires IS NULL OR expires > $2) GROUP BY 1, 2"
+             FROM {{s}}.items WHERE owner = ANY($1) AND key >= $3 AND key < $4 \
+                 AND (expires IS NULL OR expires > $2) GROUP BY 1, 2"
         );
         let mut sizes = HashMap::new();
+        places.sort_unstable();
         for places in places.chunks(PLACES_MAX) {
+            let KeySpace(last) = KeySpace::of(&places[places.len() - 1].0);
+            let KeySpace(first) = KeySpace::of(&places[0].0);
             let id = |place: &RowPlace| (owner_id(owner_in(&place.0)), KeySpace::of(&place.0));
             let wanted: HashMap<_, _> = places.iter().map(|place| (id(place), place)).collect();
             let owners = wanted.keys().map(|(owner, _)| Some(owner.clone())).collect();
-            let parameters = [Parameter::ByteStrings(owners), Parameter::count(self.now_millis())];
+            let parameters = [
+                Parameter::ByteStrings(owners),
+                Parameter::count(self.now_millis()),
+                Parameter::Bytes(vec![first]),
+                Parameter::Bytes(vec![last.saturating_add(1)]),
+            ];
             for mut row in
                 self.client.query(Statement::new("upkeep", &text, parameters).long()).await?
             {
