@@ -49,7 +49,7 @@ pub async fn check(config: &Config) -> Result<CheckedDatabase, DatabaseError> {
     };
     let mut warnings = Vec::new();
     if version > 0 {
-        for rival in client.find_rivals().await {
+        for (rival, _) in client.find_rivals().await {
             warnings.push(format!("{rival} accepts writes too: stop it, or make it a standby"));
         }
         for mut view in client.query(Statement::new("upkeep", MISSING_VIEWS, [])).await? {

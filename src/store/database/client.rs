@@ -280,7 +280,8 @@ impl Client {
         match result {
             Err(error) if error.is_temporary() => return Err(error),
             // a server with a full disk is still read, and its refusal is an alarm
-            _ => server.confirm(losses),
+            Err(_) => {}
+            Ok(_) => server.confirm(losses),
         }
         Ok(())
     }

@@ -77,7 +77,7 @@ impl Client {
     }
 
     /// The other servers that have this database and accept writes.
-    pub(super) async fn find_rivals(self: &Arc<Self>) -> Vec<String> {
+    pub(super) async fn find_rivals(self: &Arc<Self>) -> Vec<(String, Timeline)> {
         let client = Arc::clone(self);
         let find = async move {
             let mut rivals = Vec::new();
@@ -85,11 +85,11 @@ impl Client {
                 if !Arc::ptr_eq(server, client.server())
                     && let Ok(found) = client.inspect(server).await
                     && let Some(used) = client.admitted()
-                    && found.value("id") == used.value("id")
+                    && found.check_successor_of(&used).is_ok()
                     // several poolers may lead to one server
                     && found.fingerprint() != used.fingerprint()
                 {
-                    rivals.push(server.name().to_owned());
+                    rivals.push((server.name().to_owned(), found.timeline));
                 }
             }
             Ok(rivals)
@@ -295,6 +295,14 @@ impl Client {
         loop {
             sleep(PROBE_INTERVAL).await;
             let rivals = if self.is_away() { Vec::new() } else { self.find_rivals().await };
+            for (_, timeline) in &rivals {
+                // A promotion is a failover. The next search would choose that server anyway, and
+                // undo all that has been confirmed until then.
+                if self.admitted().is_some_and(|used| used.timeline.system == timeline.system) {
+                    self.change_lineage(|known| known.follow(*timeline));
+                }
+            }
+            let rivals: Vec<String> = rivals.into_iter().map(|(name, _)| name).collect();
             metrics::OTHER_PRIMARIES.set(rivals.len());
             let before = std::mem::replace(&mut *self.rivals.lock(), rivals.clone());
             for server in rivals.iter().filter(|rival| !before.contains(rival)) {

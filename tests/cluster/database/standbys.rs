@@ -171,6 +171,17 @@ fn statements_that_wait_keep_their_connections_and_raise_an_alarm() {
     assert_eq!(schema.sql("SELECT count(*) FROM S.contacts"), "12");
 }
 
+#[test]
+fn promoted_standby_is_used_although_the_primary_goes_on() {
+    let pair = Pair::start();
+    let nodes = start(1, &Schema::at(&pair.url()).sections, &["romeo"]);
+    pair.primary.set("synchronous_standby_names", "");
+    pair.standby.promote();
+    let moved = format!("127.0.0.1:{} answers", pair.standby.port);
+    wait_for("the node moves", || command(&nodes.list[0], &["store", "status"]).1.contains(&moved));
+    assert!(logs_in(&nodes.list[0], "secret"));
+}
+
 /// Starts a proxy that leads each new connection to the port in `target`. Returns its own port.
 fn start_balancer(target: &'static AtomicU16) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
