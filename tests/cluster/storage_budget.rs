@@ -166,7 +166,7 @@ fn kinds() -> Vec<Kind> {
                 set(
                     "",
                     &format!(
-                        "<{verb} xmlns='urn:xmpp:push:0' jid='{name}@localhost' node='{name}'/>"
+                        "<{verb} xmlns='urn:xmpp:push:0' jid='{name}@localhost/p' node='{name}'/>"
                     ),
                 )
             };
