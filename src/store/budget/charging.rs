@@ -14,9 +14,10 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::ledger::{Charges, Purpose, RowPlace, SUMS, Usage};
+use super::metrics::REFUSED;
 use super::rules::{Cost, Limits, Need};
 use super::settlement::Settlement;
-use super::{CURRENT, Payer, REFUSED};
+use super::{CURRENT, Payer};
 use crate::DurableTables;
 use crate::change::{ChangeError, DurableChange};
 use crate::row::DurableRow;

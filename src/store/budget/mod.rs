@@ -17,12 +17,12 @@
 
 mod charging;
 mod ledger;
+mod metrics;
 mod rules;
 mod settlement;
 
 use std::cell::Cell;
 
-use jabiru_util::metrics::Metric;
 use jabiru_xmpp::jid::Jid;
 
 pub(crate) use self::charging::Budgets;
@@ -30,13 +30,6 @@ pub(crate) use self::ledger::RowPlace;
 pub use self::ledger::{Purpose, TABLES, Usage};
 pub use self::rules::{Cost, Need};
 pub(crate) use self::rules::{KEY_COPIES, ROW_BYTES, SHORT_KEY_BYTES_MAX};
-
-/// Counts refusals.
-pub const REFUSED: Metric = Metric {
-    name: "jabiru_storage_refused_total",
-    description: "Writes that were refused because the account that caused them is at its budget.",
-    reasons: &[],
-};
 
 tokio::task_local! {
     static CURRENT: Scope;

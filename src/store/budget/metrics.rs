@@ -1,0 +1,9 @@
+//! The metrics of budgets.
+
+use jabiru_util::metrics::Metric;
+
+pub(super) const REFUSED: Metric = Metric {
+    name: "jabiru_storage_refused_total",
+    description: "Writes that were refused because the account that caused them is at its budget.",
+    reasons: &[],
+};
