@@ -106,10 +106,27 @@ impl AccountQueues {
     where
         F: Future<Output = ()> + Send + 'static,
     {
+        self.push_within(account, (order, WAITING_MAX), value, job)
+    }
+
+    /// Like [`Self::push_ordered`], for a job that is refused if `waiting_max` others wait.
+    ///
+    /// # Errors
+    /// [`AccountQueueFull`].
+    pub fn push_within<V, F>(
+        self: &Arc<Self>,
+        account: &str,
+        (order, waiting_max): (JobOrder, usize),
+        value: V,
+        job: impl FnOnce(V) -> F,
+    ) -> Result<(), AccountQueueFull<V>>
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
         match self.queues.entry(account.into()) {
             Entry::Occupied(mut queue) => {
                 let waiting = queue.get_mut().get_mut();
-                if waiting.jobs.len() >= WAITING_MAX {
+                if waiting.jobs.len() >= waiting_max {
                     return Err(AccountQueueFull(value));
                 }
                 waiting.jobs.push_back((order, Box::pin(job(value))));

@@ -29,7 +29,7 @@ use jabiru_router::extension::HookVerdict;
 use jabiru_router::route_context::RouteContext;
 use jabiru_session_manager::delivery_token::{DeliveryToken, Duty, Transit};
 use jabiru_session_manager::guests::is_guest;
-use jabiru_util::account_queues::AccountQueueFull;
+use jabiru_util::account_queues::{AccountQueueFull, JobOrder};
 use jabiru_util::flow_order::{FlowGuard, FlowOrder, FlowWaiter};
 use jabiru_util::supervision::spawn;
 use jabiru_util::{debug, warn};
@@ -55,6 +55,12 @@ const ARCHIVE_RETRIES_MAX: usize = 10_000;
 /// This is an unmeasured default, chosen to be far longer than it takes to detect a lost node and
 /// resend its messages.
 const WAIT_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// How many messages of one account are held back in that way. Further ones are refused. The limit
+/// for short ones is above what the default rate limit lets a client send in [`WAIT_TIME_MAX`].
+const HELD_SHORT_MAX: usize = 10_000;
+const HELD_LONG_MAX: usize = 1_000;
+const SHORT_BYTES_MAX: usize = 8 << 10;
 
 /// A list of messages that were sent again to one account's archive. The archive may already
 /// contain them.
@@ -259,8 +265,11 @@ impl ArchiveRouter {
             token: context.token.with_queue_duty(router.recovery(), &stanza),
             ..context
         };
-        let queued = router.account_queues.push_with(
+        let is_short = stanza.write().len() <= SHORT_BYTES_MAX;
+        let held_max = if is_short { HELD_SHORT_MAX } else { HELD_LONG_MAX };
+        let queued = router.account_queues.push_within(
             &queue,
+            (JobOrder::default(), held_max),
             (stanza, context),
             |(stanza, context)| async move {
                 let router = shared;
