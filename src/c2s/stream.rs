@@ -190,6 +190,9 @@ impl C2sStream<'_> {
     async fn end_stream(bound: BoundClient<'_>, end: C2sStreamEnd) {
         let (mut client, mut connection) = *bound;
         client.listener.note_stream_end(&client.session, false);
+        if let Some(state) = &client.stream_management {
+            state.client_tokens.forget_refusals();
+        }
         // from here on, the router sends no more stanzas to this session
         client.listener.sessions.release(&client.session);
         client.listener.router.presence.send_unavailable(&client.session);
@@ -207,7 +210,7 @@ impl C2sStream<'_> {
                         let tokens = Arc::clone(&state.client_tokens);
                         return client.close_when_safe(connection, &tokens).await;
                     }
-                    client.send_element(ack::answer(safe_count));
+                    client.send_element(ack::answer(state.client_tokens.last_count()));
                 }
                 client.session.outbox().finish("</stream:stream>".into());
             }
@@ -253,7 +256,7 @@ impl C2sStream<'_> {
         self.listener.router.reroute_unwritten(unwritten);
         if can_write {
             let _ = timeout(LAST_ACK_TIME_MAX, tokens.wait_until_safe()).await;
-            let answer = ack::answer(tokens.safe_count());
+            let answer = ack::answer(tokens.last_count());
             let outbox = Outbox::new(self.session.outbox().bytes_max());
             // cannot fail: the outbox is open and empty
             let _ = outbox.push(answer, DeliveryToken::default());

@@ -316,6 +316,9 @@ impl Router {
         let is_temporary = matches!(stanza.kind, Kind::Message(_)) && error.kind == ErrorType::Wait;
         if !is_temporary || !context.token.needs_ack() {
             self.bounce(stanza, error);
+            if is_temporary {
+                context.token.note_refused();
+            }
             return context.token.returned();
         }
         // Acknowledgements between nodes overtake envelopes. A client that leaves as soon as its

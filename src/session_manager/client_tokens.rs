@@ -101,6 +101,8 @@ struct StanzaCounts {
     mirrored: Option<u64>,
     /// Set while the client may send messages that another node has handled: when it has resumed.
     resending_since: Option<Instant>,
+    /// The first message that was refused for the moment, since [`ClientTokens::forget_refusals`].
+    first_refused: Option<u64>,
     /// Dropped when all stanzas are safe.
     on_all_safe: Option<oneshot::Sender<()>>,
 }
@@ -195,6 +197,19 @@ impl ClientTokens {
     /// The number of stanzas before the first one that is not safe.
     pub fn safe_count(&self) -> u32 {
         to_wire_count(self.lock().safe)
+    }
+
+    /// To be called when errors cease to reach the client: see [`Self::last_count`].
+    pub fn forget_refusals(&self) {
+        self.lock().first_refused = None;
+    }
+
+    /// The count for the end of the stream. It leaves out a message that the client should send
+    /// again, but whose error it does not get.
+    pub fn last_count(&self) -> u32 {
+        let count = self.lock();
+        let taken = count.first_refused.map_or(count.safe, |first| count.safe.min(first - 1));
+        to_wire_count(taken.max(count.acknowledged))
     }
 
     /// Waits until all stanzas are safe, or until another caller waits for that.
@@ -388,6 +403,11 @@ impl ClientToken {
         {
             self.client_tokens.delivery_time.record(since.elapsed());
         }
+    }
+
+    pub(super) fn note_refused(&self) {
+        let mut count = self.client_tokens.lock();
+        count.first_refused = Some(count.first_refused.unwrap_or(u64::MAX).min(self.number));
     }
 
     /// Whether the client still waits for an acknowledgement of the message, because the message

@@ -400,6 +400,20 @@ impl DeliveryToken {
         }
     }
 
+    /// Notes that the message is refused for the moment, if a client of this node has sent it.
+    pub fn note_refused(&self) {
+        match self.duty() {
+            Some(Duty::Client(client_token)) => client_token.note_refused(),
+            Some(
+                Duty::WithDedupId(_, token)
+                | Duty::RecipientArchive(_, token)
+                | Duty::Component(_, token)
+                | Duty::InTransit(_, token),
+            ) => token.note_refused(),
+            _ => {}
+        }
+    }
+
     /// Whether a client waits for the acknowledgement of the message.
     pub fn is_awaited(&self) -> bool {
         match self.duty() {
