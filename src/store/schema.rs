@@ -1,6 +1,5 @@
 //! What the store knows about a declared table (`table`), and the registry of all of them.
 
-use crate::budget::Need;
 use crate::fields::FieldCodec;
 use crate::layout::KeySpace;
 use crate::owner_of;
@@ -93,6 +92,17 @@ pub struct TableSchema {
     pub(super) place: Place,
     /// `false` if each owner has one row.
     pub(super) has_key: bool,
+}
+
+/// What happens to rows that do not fit into their payer's budget.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Need {
+    /// They are refused. This is for what users choose to store.
+    Optional,
+    /// They go into the payer's reserve, and are refused when that is full too.
+    Essential,
+    /// They go into the reserve even if it is full.
+    Required,
 }
 
 /// Who owns the rows of a table.

@@ -16,12 +16,11 @@ use jabiru_xmpp::jid::BareJid;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::budget::Need;
 use crate::change::DurableChange;
 use crate::engine::StoreError;
 use crate::fields::{FieldCodec, FieldValues};
 use crate::schema::{
-    AccountEntries, Arrivals, BackupPolicy, GrantTest, Indexer, OwnerKind, Place, RowDetails,
+    AccountEntries, Arrivals, BackupPolicy, GrantTest, Indexer, Need, OwnerKind, Place, RowDetails,
     TableSchema, key_names_account,
 };
 

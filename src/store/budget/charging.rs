@@ -15,12 +15,13 @@ use tokio::time::timeout;
 
 use super::ledger::{Charges, Purpose, RowPlace, SUMS, Usage};
 use super::metrics::REFUSED;
-use super::rules::{Cost, Limits, Need};
+use super::rules::{Cost, Limits};
 use super::settlement::Settlement;
 use super::{CURRENT, Payer};
 use crate::DurableTables;
 use crate::change::{ChangeError, DurableChange};
 use crate::row::DurableRow;
+use crate::schema::Need;
 
 /// Has a node pass on its charges to this payer.
 const PASS_ON: Service<String, ()> =

@@ -28,8 +28,9 @@ use jabiru_xmpp::jid::Jid;
 pub(crate) use self::charging::Budgets;
 pub(crate) use self::ledger::RowPlace;
 pub use self::ledger::{Purpose, TABLES, Usage};
-pub use self::rules::{Cost, Need};
+pub use self::rules::Cost;
 pub(crate) use self::rules::{KEY_COPIES, ROW_BYTES, SHORT_KEY_BYTES_MAX};
+pub use crate::schema::Need;
 
 tokio::task_local! {
     static CURRENT: Scope;

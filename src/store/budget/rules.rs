@@ -6,7 +6,7 @@ use super::ledger::{Purpose, RowPlace, Usage};
 use crate::change::DurableChange;
 use crate::fields::without_field_times;
 use crate::row::DurableRow;
-use crate::schema::{IndexedRow, TableRegistry};
+use crate::schema::{IndexedRow, Need, TableRegistry};
 use crate::table::OwnerTable;
 
 /// How often a key is on a disk, in either store: in its row and in two indexes. A row
@@ -28,17 +28,6 @@ const SMALL_EDIT_BYTES_MAX: i64 = 512;
 /// its limits by. Unmeasured default: of 512 MiB, more than any request writes.
 const RESERVE_PARTS: u64 = 8;
 const RESERVE_BYTES_MIN: u64 = 256 << 10;
-
-/// What happens to rows that do not fit into their payer's budget.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Need {
-    /// They are refused. This is for what users choose to store.
-    Optional,
-    /// They go into the payer's reserve, and are refused when that is full too.
-    Essential,
-    /// They go into the reserve even if it is full.
-    Required,
-}
 
 /// By how much some rows make the tables grow.
 #[derive(Debug, Clone)]
