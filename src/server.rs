@@ -244,7 +244,8 @@ pub async fn serve(
     let offline = OfflineStore::new(tables, &config.session_manager, recovery);
     shared.insert(Arc::clone(&cluster_secret));
     shared.insert(webhooks);
-    shared.insert(Guests::new(config.guests.clone()));
+    let component_domains = config.component.all_domains().map(|(domain, _)| domain.clone());
+    shared.insert(Guests::new(config.guests.clone(), component_domains.collect()));
     let modules = Arc::new(extension::Modules {
         domains: domains.accounts.clone(),
         muc_domains: domains.rooms.clone(),

@@ -14,7 +14,7 @@ use jabiru_session_manager::session::{BoundSession, SessionNumber};
 use jabiru_util::units::{Size, Span};
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
-use jabiru_xmpp::jid::{BareJid, Jid};
+use jabiru_xmpp::jid::{BareJid, Domain, Jid};
 use jabiru_xmpp::kind::{IqType, Kind};
 use jabiru_xmpp::namespaces::{
     BLOCKING, CARBONS, DISCO_INFO, DISCO_ITEMS, EXTERNAL_SERVICES, MAM, MUC_ADMIN, MUC_USER, PING,
@@ -23,8 +23,6 @@ use jabiru_xmpp::namespaces::{
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-
-use crate::abuse::AbuseFilter;
 
 /// What a guest may ask of the server, an account, a room or a service with an IQ `get`.
 const QUERIES: [&str; 14] = [
@@ -104,6 +102,8 @@ impl Config {
 #[derive(Debug)]
 pub struct Guests {
     config: Config,
+    /// The domains of all components.
+    components: Vec<Domain>,
     logins: AddressRateLimiter,
     /// The sessions of each domain's guests. Those that have ended go when the list is full.
     sessions: Mutex<HashMap<Box<str>, Vec<SessionNumber>>>,
@@ -111,10 +111,10 @@ pub struct Guests {
 
 impl Guests {
     /// The state of a node without guests.
-    pub fn new(config: Config) -> Arc<Self> {
+    pub fn new(config: Config, components: Vec<Domain>) -> Arc<Self> {
         let logins =
             AddressRateLimiter::new(config.per_address_max, config.per_address_interval.get());
-        Arc::new(Self { config, logins, sessions: Mutex::default() })
+        Arc::new(Self { config, components, logins, sessions: Mutex::default() })
     }
 
     /// The state in [`Modules::shared`].
@@ -173,7 +173,7 @@ impl Guests {
         if stanza.to.iter().chain(&invited(stanza)).any(|to| !belongs_to(modules, to, domain)) {
             return refusal(StanzaCondition::NotAllowed, "a guest cannot write to other domains");
         }
-        match is_allowed(modules, stanza) {
+        match is_allowed(&self.components, stanza) {
             true => None,
             false => refusal(StanzaCondition::NotAllowed, "this needs an account"),
         }
@@ -194,10 +194,10 @@ fn invited(stanza: &Stanza) -> Vec<Jid> {
     requests.filter_map(|request| Jid::parse(request.attribute("to")?).ok()).collect()
 }
 
-fn is_allowed(modules: &Modules, stanza: &Stanza) -> bool {
+fn is_allowed(components: &[Domain], stanza: &Stanza) -> bool {
     // a component decides for itself what it does for guests
-    let components = &AbuseFilter::of(modules).local.components;
-    if stanza.kind.is_request() && stanza.to.iter().any(|to| components.contains(to.domain())) {
+    let is_component = |to: &Jid| components.iter().any(|one| one.as_str() == to.domain());
+    if stanza.kind.is_request() && stanza.to.iter().any(is_component) {
         return true;
     }
     // clients answer requests to a full JID, such as those that set up a call
