@@ -181,7 +181,22 @@ impl ScenarioRun<'_> {
         });
         section.lines.iter().try_for_each(|line| {
             self.run_step(line).map_err(|why| format!("line {}: {why}", line.number))
-        })
+        })?;
+        if section.title == "log in" && self.open_connections.contains_key(&0) {
+            self.wait_until_routable(0)?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the node that chooses the sessions for an account's messages knows that this
+    /// session is available. The echo of its presence does not show that, because it comes from
+    /// the session's own node. A message to itself passes both nodes, behind the presence.
+    fn wait_until_routable(&mut self, participant: ParticipantIndex) -> Result<(), StepError> {
+        let connection = self.connection(participant)?;
+        let to = escape(&connection.jid);
+        connection.queue(&format!("<message xmlns='jabber:client' to='{to}' id='routable'/>"));
+        let is_back = |tree: &Tree| tree.attribute("id") == Some("routable");
+        connection.wait_for("its message to itself", is_back).map(drop)
     }
 
     fn run_step(&mut self, line: &ScenarioLine) -> Result<(), StepError> {
@@ -584,7 +599,8 @@ impl ScenarioRun<'_> {
             "<presence id='{id}3'><c xmlns='http://jabber.org/protocol/caps' hash='sha-1' \
              node='urn:example:any' ver='{hash}'/></presence>"
         ));
-        connection.wait_for("its own presence", answers(format!("{id}3"))).map(drop)
+        connection.wait_for("its own presence", answers(format!("{id}3")))?;
+        self.wait_until_routable(participant)
     }
 
     /// Subscribes two accounts to each other's presence. The sessions are closed afterwards.
