@@ -209,21 +209,28 @@ fn stanza_that_is_too_large_for_the_other_server_is_returned() {
 
 #[test]
 fn server_that_does_not_read_fills_only_its_queue() {
-    let fixture = fixture("queue_bytes_max = '64KiB'\nwrite_timeout = '5s'");
-    let mut juliet = Person::online(&fixture.service, 0, "juliet");
-    juliet.send(&message(0));
+    let fixture = fixture("queue_bytes_max = '64KiB'\nwrite_timeout = '8s'");
+    let [mut juliet, mut nurse, mut tybalt] =
+        ["juliet", "nurse", "tybalt"].map(|user| Person::online(&fixture.service, 0, user));
+    let body = "x".repeat(40_000);
+    let large = |number: u32| {
+        format!("<message to='romeo@b.example' id='l{number}'><body>{body}</body></message>")
+    };
+    // others use up what may be unacknowledged: a client that adds more than one such message to
+    // a crowded queue is slowed, and would not get to overflow it
+    nurse.send(&large(0));
     let mut peer = fixture.accept(SM);
-    peer.read_until("<body>0.</body></message>");
-    // 4 MB, far more than the sockets can buffer: what exceeds the queue is returned at once
-    let large = "x".repeat(40_000);
+    peer.read_until("</body></message>");
+    tybalt.send(&large(0));
+    peer.read_until("</body></message>");
+    // 4 MB: the first message is queued, and the others are returned at once
     for number in 1..=100 {
-        juliet.send(&format!(
-            "<message to='romeo@b.example' id='l{number}'><body>{large}</body></message>"
-        ));
+        juliet.send(&large(number));
     }
     juliet.read_until("id='l100' type='error'");
     juliet.read_until("<resource-constraint");
-    // the queued messages are returned when the link has timed out
+    // the queued message is returned when the link has timed out
+    juliet.read_until("id='l1' type='error'");
     juliet.read_until("<remote-server-timeout");
     let node = &fixture.service.nodes.list[0];
     support::wait_for("the link has failed", || node.jabiru(&["s2s"], "").contains("failed"));
