@@ -18,7 +18,7 @@
 //! `database-file`. They all have message archives.
 //!
 //! If `JABIRU_BEFORE` is the path of another optimized build of Jabiru, that build is measured in
-//! turn with the other servers.
+//! turn with the other servers. `default-before` compares only the two builds.
 //!
 //! All servers have message archives, unless `JABIRU_ARCHIVES` is `off`; `default` and `quiet`
 //! measure with and without them in any case. The archives have the defaults of each server:
@@ -329,6 +329,7 @@ fn main() {
         ("memory", |setup, table| memory(setup, false, table)),
         ("memory-tls", |setup, table| memory(setup, true, table)),
         ("default", default::default),
+        ("default-before", default::before),
         ("default-nodes", default::nodes),
         ("default-calls", default::calls),
         ("default-tasks", single_tasks::shares),

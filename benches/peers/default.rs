@@ -79,6 +79,37 @@ pub fn default(_: &Setup, table: &mut Table) {
     }
 }
 
+/// Runs the part `default-before`: this build and that of `JABIRU_BEFORE` in turn, and the ratio
+/// of their costs in each run.
+pub fn before(setup: &Setup, table: &mut Table) {
+    if std::env::var_os("JABIRU_BEFORE").is_none() {
+        return eprintln!("  no figure, because JABIRU_BEFORE names no other build");
+    }
+    for run in 0..setup.runs {
+        for load @ (name, subcommand, options) in [SATURATED, CALM] {
+            // new nodes each time, so that no build rewrites its files while the other is measured
+            let mut measure = |is_before: bool| {
+                let placements = setup.placements(NODES);
+                let nodes = if is_before {
+                    Ours::start_before(placements, ours::ARCHIVES).expect("the variable is set")
+                } else {
+                    Ours::start_with(placements, ours::ARCHIVES)
+                };
+                let args = [&["--managed", "--warm", "1", "--seconds", "6"], options].concat();
+                let results = setup.load_with_accounts(0, subcommand, &nodes, &args);
+                add(table, load, nodes.name(), &results);
+                results["messages_a_cpu_second"].as_f64().expect("a figure")
+            };
+            let is_before_first = run % 2 == 0;
+            let first = measure(is_before_first);
+            let second = measure(!is_before_first);
+            let ratio = if is_before_first { first / second } else { second / first };
+            let row = format!("{name}, cost in percent of the build before");
+            table.add(&row, "Jabiru", &(100.0 * ratio).into());
+        }
+    }
+}
+
 /// Runs the part `default-nodes`: three nodes and nine, with as many people on each.
 pub fn nodes(setup: &Setup, table: &mut Table) {
     for _ in 0..setup.runs {
