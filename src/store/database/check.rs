@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::client::Client;
 use super::config::Config;
-use super::migrations::{self, SHARDED_TABLES, VERSION};
+use super::migrations::{self, ADDITION, SHARDED_TABLES, VERSION};
 use super::sql::{DatabaseError, Parameter, Statement, single_int};
 
 /// Finds the lowest of the server's limits for the connections of this user.
@@ -34,7 +34,9 @@ pub async fn check(config: &Config) -> Result<CheckedDatabase, DatabaseError> {
     let found = client.find_primary().await?;
     let schema = &config.schema;
     let version = migrations::version(&client, schema).await?.unwrap_or(0);
-    check_rights(&client, schema, version).await?;
+    let addition = if version > 0 { migrations::addition(&client).await? } else { 0 };
+    let is_current = version == VERSION && addition >= ADDITION;
+    check_rights(&client, schema, version, is_current).await?;
     if version > 0 {
         client.try_write(found).await.map_err(|error| client.named(error))?;
         if let Some(refusal) = client.refusals.latest() {
@@ -84,7 +86,8 @@ pub async fn check(config: &Config) -> Result<CheckedDatabase, DatabaseError> {
     }
     let state = match version {
         0 => "is created at the first start".into(),
-        VERSION => format!("has version {VERSION}"),
+        VERSION if is_current => format!("has version {VERSION} with addition {addition}"),
+        VERSION => format!("has version {VERSION}, and gets addition {ADDITION} at the next start"),
         older => format!("is upgraded from version {older} to {VERSION} at the next start"),
     };
     let citus = if migrations::has_citus(&client).await? { " with Citus" } else { "" };
@@ -98,18 +101,19 @@ async fn check_rights(
     client: &Arc<Client>,
     schema: &str,
     version: i64,
+    is_current: bool,
 ) -> Result<(), DatabaseError> {
     let mut needed = Vec::new();
     if !migrations::has_schema(client, schema).await? {
         let test = "has_database_privilege(current_database(), 'CREATE')".to_owned();
         needed.push((test, "CREATE on the database".to_owned()));
     } else {
-        for right in ["USAGE"].into_iter().chain((version < VERSION).then_some("CREATE")) {
+        for right in ["USAGE"].into_iter().chain((!is_current).then_some("CREATE")) {
             let test = format!("has_schema_privilege('{schema}', '{right}')");
             needed.push((test, format!("{right} on the schema {schema}")));
         }
     }
-    if (1..VERSION).contains(&version) {
+    if version > 0 && !is_current {
         let test = "pg_has_role((SELECT relowner FROM pg_class \
                     WHERE oid = '{s}.owners'::regclass), 'USAGE')";
         needed.push((

@@ -275,10 +275,13 @@ pub(super) fn write_terms(
 ) -> Statement {
     let owners = Parameter::ByteStrings(rows.iter_mut().map(Row::bytes).collect());
     let rows = scanned(rows);
-    let text = "UPDATE {s}.items AS item \
-                SET labels = given.labels::bigint[], due = given.due, indexed = given.indexed \
-                FROM unnest($1, $2, $3, $4, $5, $6) \
-                    AS given (owner, key, tail_hash, labels, due, indexed) \
+    // Citus refuses the cast within the update
+    let text = "WITH given AS MATERIALIZED \
+                    (SELECT owner, key, tail_hash, labels::bigint[], due, indexed \
+                     FROM unnest($1, $2, $3, $4, $5, $6) \
+                         AS sent (owner, key, tail_hash, labels, due, indexed)) \
+                UPDATE {s}.items AS item \
+                SET labels = given.labels, due = given.due, indexed = given.indexed FROM given \
                 WHERE item.owner = given.owner AND item.key = given.key \
                     AND item.tail_hash = given.tail_hash \
                     AND item.indexed IS DISTINCT FROM substring(item.value FROM 2 FOR 8)";
@@ -298,6 +301,6 @@ mod tests {
 
     #[test]
     fn unindexed_rows_are_read_with_the_condition_of_their_index() {
-        assert!(include_str!("index.sql").contains(UNINDEXED));
+        assert!(include_str!("addition_1.sql").contains(UNINDEXED));
     }
 }

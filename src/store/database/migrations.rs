@@ -2,6 +2,9 @@
 //!
 //! A migration is one transaction that begins by inserting its number. If several nodes start at
 //! once, the others wait at that row, fail, and then find the migration done.
+//!
+//! An **addition** is a migration that programs without it can ignore. Its number is stored as a
+//! negative one, because a program refuses a schema whose highest number it does not know.
 
 use std::sync::Arc;
 
@@ -17,6 +20,19 @@ const MIGRATIONS: &[&str] =
 
 /// The version of the schema that this program uses.
 pub(super) const VERSION: i64 = MIGRATIONS.len() as i64;
+
+/// The additions, which follow the migrations; the first has the number 1. Each can be repeated.
+const ADDITIONS: &[&str] = &[include_str!("addition_1.sql")];
+
+/// The last addition that this program needs.
+pub(super) const ADDITION: i64 = ADDITIONS.len() as i64;
+
+/// The indexes of the first addition, which an administrator may build beforehand.
+const INDEXES: [&str; 3] = ["items_by_label", "items_by_due", "items_unindexed"];
+
+/// A step may take longer than the user's statements are allowed to. But while it waits for a table,
+/// as during a dump, running nodes wait behind it. Autovacuum gives way after a second.
+const TIME_LIMITS: &str = "SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = '2s'";
 
 /// The tables that have the column `owner`.
 pub(super) const SHARDED_TABLES: [&str; 3] = ["owners", "items", "records"];
@@ -63,6 +79,21 @@ pub(super) async fn version(
     }
 }
 
+/// The last addition of a schema that has a [`version`]; 0 if it has none.
+pub(super) async fn addition(client: &Arc<Client>) -> Result<i64, DatabaseError> {
+    let text = "SELECT -min(version) FROM {s}.migrations WHERE version < 0";
+    client.query(Statement::new("upkeep", text, []).for_setup()).await.map(single_int)
+}
+
+/// Outside a block, Citus sends its workers the whole script in place of one of its statements.
+fn in_block(script: &str) -> String {
+    format!("{TIME_LIMITS}; DO $step$ BEGIN\n{script}\nEND $step$")
+}
+
+fn numbered(number: i64, script: &str) -> String {
+    format!("INSERT INTO {{s}}.migrations VALUES ({number}); {}", in_block(script))
+}
+
 /// Whether the database has the extension Citus.
 pub(super) async fn has_citus(client: &Arc<Client>) -> Result<bool, DatabaseError> {
     let text = "SELECT count(*) FROM pg_catalog.pg_extension WHERE extname = $1";
@@ -80,22 +111,25 @@ async fn next_step(client: &Arc<Client>, schema: &str) -> Result<Option<String>,
     };
     if let Some(script) = usize::try_from(version).ok().and_then(|index| MIGRATIONS.get(index)) {
         info!(version = version + 1, "migrating the schema of the database");
-        return Ok(Some(format!(
-            "INSERT INTO {{s}}.migrations VALUES ({});\n{script}",
-            version + 1
-        )));
+        return Ok(Some(numbered(version + 1, script)));
     }
-    // It has no number, because older versions ignore its columns, but would refuse to start.
-    for index in ["items_by_label", "items_by_due", "items_unindexed"] {
+    let mut lacks_index = false;
+    for index in INDEXES {
         let name = format!("\"{schema}\".{index}");
         let text = "SELECT count(*) FROM pg_catalog.pg_index WHERE indexrelid = to_regclass($1)";
-        if count(client, text, &name).await? == 0 {
-            return Ok(Some(include_str!("index.sql").into()));
-        }
+        lacks_index |= count(client, text, &name).await? == 0;
         // an administrator's concurrent build was interrupted
         if count(client, &format!("{text} AND NOT indisvalid"), &name).await? > 0 {
-            return Ok(Some(format!("DROP INDEX IF EXISTS {{s}}.{index}")));
+            return Ok(Some(in_block(&format!("DROP INDEX IF EXISTS {{s}}.{index};"))));
         }
+    }
+    let addition = addition(client).await?;
+    if let Some(script) = usize::try_from(addition).ok().and_then(|index| ADDITIONS.get(index)) {
+        info!(addition = addition + 1, "adding to the schema of the database");
+        return Ok(Some(numbered(-(addition + 1), script)));
+    }
+    if lacks_index {
+        return Ok(Some(in_block(ADDITIONS[0])));
     }
     if !has_citus(client).await? {
         return Ok(None);
@@ -106,13 +140,14 @@ async fn next_step(client: &Arc<Client>, schema: &str) -> Result<Option<String>,
         if count(client, text, &format!("\"{schema}\".{table}")).await? == 0 {
             info!(table, "distributing a table by its owners");
             // tables with the same type of column share their shards, so a change has one worker
-            return Ok(Some(format!("SELECT create_distributed_table('{{s}}.{table}', 'owner')")));
+            let distribute = format!("SELECT create_distributed_table('{{s}}.{table}', 'owner')");
+            return Ok(Some(format!("{TIME_LIMITS}; {distribute}")));
         }
     }
     Ok(None)
 }
 
-/// Brings the schema to [`VERSION`], and gives a new database its random id.
+/// Brings the schema to [`VERSION`] and [`ADDITION`], and gives a new database its random id.
 pub(super) async fn migrate(client: &Arc<Client>, schema: &str) -> Result<(), DatabaseError> {
     let mut collisions = 0;
     while let Some(script) = next_step(client, schema).await? {

@@ -6,6 +6,7 @@ mod contents;
 mod index;
 mod logins;
 mod lost_answers;
+mod managed;
 mod moves;
 mod outages;
 mod restores;
