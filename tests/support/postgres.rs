@@ -401,7 +401,7 @@ impl Pgbouncer {
         let settings = format!(
             "[databases]\npostgres = host=127.0.0.1 port={} user=jabiru\n[pgbouncer]\n\
              listen_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\nauth_type = any\n\
-             pool_mode = transaction\nmax_client_conn = 500\nlog_connections = 0\n",
+             pool_mode = transaction\nmax_client_conn = 500\nlog_connections = 0\nadmin_users = jabiru\n",
             postgres.port
         );
         fs::write(process.folder.join("pgbouncer.ini"), settings).expect("writable");

@@ -75,13 +75,13 @@ pub async fn check(config: &Config) -> Result<CheckedDatabase, DatabaseError> {
     }
     let standbys = Statement::new("upkeep", "SELECT count(*) FROM pg_stat_replication", []);
     // other engines have no such view
-    let has_standby = client.query(standbys).await.map_or(0, single_int) > 0;
+    let has_standby = client.query(standbys).await.ok().map(|rows| single_int(rows) > 0);
     let is_synchronous = !setting("synchronous_standby_names").await?.is_empty()
         && setting("synchronous_commit").await? != "local";
-    if has_standby && !is_synchronous {
+    if has_standby == Some(true) && !is_synchronous {
         warnings.push("no standby is synchronous: a failover loses confirmed changes".into());
     }
-    if is_synchronous && !has_standby {
+    if is_synchronous && has_standby == Some(false) {
         warnings.push("no standby is connected, and commits wait for a synchronous one".into());
     }
     let state = match version {

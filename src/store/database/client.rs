@@ -179,7 +179,8 @@ impl Client {
         let client = Arc::clone(self);
         // the server ends a statement that waits, because no permit counts it
         let begin = Statement::script(
-            "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL lock_timeout = '15s'",
+            "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL lock_timeout = '15s'; \
+             SET LOCAL idle_in_transaction_session_timeout = 0",
         );
         self.on_own_thread(async move {
             let connect = async {

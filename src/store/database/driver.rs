@@ -65,7 +65,11 @@ impl Connection {
     ) -> Result<Self, DatabaseError> {
         let (settings, tls) = endpoint.settings();
         let (client, mut socket) = settings.connect(tls).await.map_err(|error| {
-            if error.code() == Some(&SqlState::TOO_MANY_CONNECTIONS) {
+            // pgbouncer has one code for all its errors
+            let is_pooler_full = error
+                .as_db_error()
+                .is_some_and(|error| error.message().starts_with("no more connections allowed"));
+            if is_pooler_full || error.code() == Some(&SqlState::TOO_MANY_CONNECTIONS) {
                 return DatabaseError::Busy(convert(&error).to_string());
             }
             convert(&error)

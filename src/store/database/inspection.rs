@@ -24,7 +24,7 @@ const CATALOG: &str = "\
         FROM named WHERE relname IN ('items', 'migrations', 'owners', 'records', 'state')), \
     running AS (SELECT left(query, 29) AS tag, wait_event, wait_event_type, \
             query_start < now() - interval '3s' AS is_late \
-        FROM pg_stat_get_activity(NULL) WHERE state = 'active' AND query LIKE '/* jabiru %') \
+        FROM {activity} WHERE state = 'active' AND query LIKE '/* jabiru %') \
     SELECT current_setting('transaction_read_only'), current_setting('server_encoding'), \
         (SELECT count(*) FROM named JOIN pg_attribute ON attrelid = named.oid \
          WHERE relname = 'items' AND attname = 'tail_hash'), \
@@ -40,6 +40,10 @@ const CATALOG: &str = "\
         (SELECT string_agg(tag, '') FROM running), \
         (SELECT count(*) FROM running WHERE is_late AND wait_event = 'SyncRep'), \
         (SELECT count(*) FROM running WHERE is_late AND wait_event_type = 'Lock')";
+
+/// Stands in for the list of statements on a server that refuses it.
+const NO_ACTIVITY: &str = "(VALUES ('', '', '', '', now())) \
+    AS hidden (query, state, wait_event, wait_event_type, query_start)";
 
 /// What an inspection has found on a server that accepts writes.
 #[derive(Debug, Clone)]
@@ -57,6 +61,8 @@ pub(super) struct Inspection {
     pub(super) state: BTreeMap<String, String>,
     /// The tags of the statements in progress, if the server tells.
     pub(super) running: Option<String>,
+    /// Whether the user may not list them. It is not asked again, since the server logs each refusal.
+    hides_activity: bool,
     /// Whether a commit of some node has been waiting for a standby for seconds.
     pub(super) waits_for_standby: bool,
     /// The same for a statement and a lock.
@@ -76,6 +82,12 @@ pub(super) fn explained(error: DatabaseError) -> DatabaseError {
         }
         error => error,
     }
+}
+
+fn catalog(schema: &str, hides_activity: bool) -> Statement {
+    let activity = if hides_activity { NO_ACTIVITY } else { "pg_stat_get_activity(NULL)" };
+    let text = CATALOG.replace("{activity}", activity);
+    Statement::new("upkeep", text, [Parameter::Text(schema.into())])
 }
 
 /// A value that not all hosted servers give; empty for those.
@@ -102,8 +114,13 @@ impl Inspection {
         schema: &str,
         earlier: Option<&Self>,
     ) -> Result<Self, DatabaseError> {
-        let catalog = Statement::new("upkeep", CATALOG, [Parameter::Text(schema.into())]);
-        let mut row = lease.run(&catalog, None).await?.pop().unwrap_or_default();
+        let mut hides_activity = earlier.is_some_and(|earlier| earlier.hides_activity);
+        let mut rows = lease.run(&catalog(schema, hides_activity), None).await;
+        if matches!(&rows, Err(DatabaseError::Refused { code, .. }) if code == "42501") {
+            hides_activity = true;
+            rows = lease.run(&catalog(schema, hides_activity), None).await;
+        }
+        let mut row = rows?.pop().unwrap_or_default();
         if row.text() != "off" {
             return Err(DatabaseError::Away("it is a standby, or accepts no writes".into()));
         }
@@ -128,7 +145,8 @@ impl Inspection {
             tables: row.text(),
             has_last_index: row.int() > 0,
             started: row.text(),
-            running: (row.text() == "on").then_some(row.text()),
+            running: (row.text() == "on" && !hides_activity).then_some(row.text()),
+            hides_activity,
             waits_for_standby: row.int() > 0,
             waits_for_lock: row.int() > 0,
             timeline: Timeline::default(),

@@ -28,8 +28,24 @@ pub struct Lineage(Vec<Timeline>);
 impl PostcardValue for Lineage {}
 
 impl Lineage {
+    /// Takes what the server does not tell for unchanged. A right can be revoked at any time.
+    fn completed(&self, mut found: Timeline) -> Timeline {
+        let is_same = |known: &&Timeline| found.system == 0 || found.system == known.system;
+        if let Some(known) = self.0.iter().find(is_same) {
+            found.system = known.system;
+            if found.number == 0 && found.accepted == known.accepted {
+                found.number = known.number;
+            }
+        }
+        found
+    }
+
     /// Why a server must not be used, if so.
     pub(super) fn objection(&self, found: Timeline) -> Option<String> {
+        self.conflict(self.completed(found))
+    }
+
+    fn conflict(&self, found: Timeline) -> Option<String> {
         let at = self.0.iter().position(|known| known.system == found.system)?;
         let known = self.0[at];
         if found.accepted > known.accepted {
@@ -51,7 +67,8 @@ impl Lineage {
 
     /// Makes `found` the current timeline, unless there is an objection.
     pub(super) fn follow(&mut self, found: Timeline) {
-        if self.objection(found).is_none() {
+        let found = self.completed(found);
+        if self.conflict(found).is_none() {
             self.0.retain(|known| known.system != found.system);
             self.0.truncate(FORMER_MAX);
             self.0.insert(0, found);
@@ -61,7 +78,7 @@ impl Lineage {
     /// Takes over what the cluster has stored, unless this node is ahead of it.
     pub(super) fn merge(&mut self, stored: &Self) {
         let refuses = |one: &Self, other: &Self| {
-            other.0.first().is_none_or(|current| one.objection(*current).is_some())
+            other.0.first().is_none_or(|current| one.conflict(*current).is_some())
         };
         if !refuses(self, stored) || refuses(stored, self) {
             self.clone_from(stored);
@@ -95,6 +112,10 @@ mod tests {
             (&[(1, 0, 2)], (1, 0, 2), true),
             (&[(1, 0, 2)], (1, 0, 3), true),
             (&[(1, 0, 2)], (1, 0, 1), false),
+            (&[(1, 0, 2)], (1, 0, 0), true),
+            (&[(1, 0, 2), (0, 0, 0)], (1, 0, 2), true),
+            (&[(1, 0, 2), (1, 0, 0)], (1, 0, 1), false),
+            (&[(0, 0, 0), (1, 0, 2)], (0, 0, 0), true),
             (&[(1, 0, 2)], (1, 5, 1), true),
             (&[(1, 0, 2), (1, 5, 1)], (1, 0, 2), false),
             (&[(1, 5, 2)], (2, 0, 1), true),

@@ -2,6 +2,7 @@
 
 use super::checks::check;
 use super::*;
+use crate::support::postgres::Pgbouncer;
 use crate::support::wait_for;
 
 /// A schema of a user who may only create schemas.
@@ -48,4 +49,52 @@ fn addition_has_a_number_gives_way_to_readers_and_has_no_time_limit() {
     nodes.list[0].kill();
     nodes.list[0].start();
     assert!(check(&nodes, &[]).1.contains("has version 3 with addition 999"));
+}
+
+#[test]
+fn node_starts_while_functions_are_revoked_and_when_they_are_granted_again() {
+    let server = Postgres::start();
+    let mut nodes = start(1, &schema_of_tenant(&server).sections, &["romeo"]);
+    for (change, user) in [
+        ("REVOKE ALL ON FUNCTION pg_current_wal_lsn FROM PUBLIC", "juliet"),
+        ("REVOKE ALL ON FUNCTION pg_control_system, pg_stat_get_activity FROM PUBLIC", "nurse"),
+        ("GRANT ALL ON FUNCTION pg_current_wal_lsn, pg_control_system TO PUBLIC", "tybalt"),
+    ] {
+        nodes.list[0].stop();
+        server.sql(change);
+        let (is_well, text) = check(&nodes, &[]);
+        assert!(is_well, "{text}");
+        nodes.list[0].start();
+        nodes.account(user, "secret");
+    }
+}
+
+#[test]
+fn backup_outlasts_the_limit_for_idle_transactions() {
+    let server = Postgres::start();
+    let schema = schema_of_tenant(&server);
+    server.sql("ALTER USER tenant SET idle_in_transaction_session_timeout = '1ms'");
+    let nodes = start(1, &schema.sections, &[]);
+    crate::support::population::import(&nodes.list[0], 0..crate::support::population::CIRCLE);
+    let backup = nodes.folder.path().join("backup").display().to_string();
+    nodes.list[0].jabiru(&["backup", &backup], "");
+}
+
+#[test]
+fn statements_share_the_connections_that_a_pooler_allows() {
+    let server = Postgres::start();
+    let pooler = Pgbouncer::start(&server);
+    let console = format!("postgres://jabiru@127.0.0.1:{}/pgbouncer", pooler.port);
+    postgres::psql(&console, "SET max_client_conn = 2");
+    let schema = Schema::at(&postgres::url(pooler.port));
+    let nodes = start(1, &schema.sections, &[]);
+    let names = numbered("user", 4);
+    names.iter().for_each(|name| nodes.account(name, "secret"));
+    let mut people = Vec::from_iter(names.iter().map(|name| Person::online(&nodes.list[0], name)));
+    std::thread::scope(|scope| {
+        for person in &mut people {
+            scope.spawn(|| numbered("c", 5).iter().for_each(|one| person.add_contact(one)));
+        }
+    });
+    assert_eq!(nodes.list[0].metric("jabiru_database_errors_total"), 0.0);
 }
