@@ -1,6 +1,6 @@
 //! Connections to PostgreSQL servers. Only this file and `endpoint` know the driver.
 //!
-//! Statements have no names and sessions have no state, so a pooler may give each transaction
+//! Statements have no names and need no state of a session, so a pooler may give each transaction
 //! another server connection.
 
 use std::error::Error;

@@ -39,7 +39,8 @@ const CATALOG: &str = "\
         current_setting('track_activities'), \
         (SELECT string_agg(tag, '') FROM running), \
         (SELECT count(*) FROM running WHERE is_late AND wait_event = 'SyncRep'), \
-        (SELECT count(*) FROM running WHERE is_late AND wait_event_type = 'Lock')";
+        (SELECT count(*) FROM running WHERE is_late AND wait_event_type = 'Lock'), \
+        current_setting('client_min_messages')";
 
 /// Stands in for the list of statements on a server that refuses it.
 const NO_ACTIVITY: &str = "(VALUES ('', '', '', '', now())) \
@@ -152,6 +153,10 @@ impl Inspection {
             timeline: Timeline::default(),
             state: BTreeMap::new(),
         };
+        if row.text() == "error" {
+            // only a warning says that a commit's wait for the standbys was cancelled
+            lease.run(&Statement::script("SET client_min_messages = warning"), None).await?;
+        }
         found.timeline = match earlier.filter(|earlier| earlier.started == found.started) {
             Some(earlier) => earlier.timeline,
             None => read_timeline(lease).await?,

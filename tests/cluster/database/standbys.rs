@@ -113,6 +113,7 @@ fn confirmed_password_outlasts_a_failover_and_the_return_of_the_former_primary()
 #[test]
 fn message_stays_in_the_spool_if_its_wait_for_the_standby_is_cancelled() {
     let mut pair = Pair::start();
+    pair.primary.sql("ALTER USER jabiru SET client_min_messages = error");
     let schema = Schema::at(&pair.url());
     let nodes = start(1, &schema.sections, &["romeo"]);
     let node = &nodes.list[0];
