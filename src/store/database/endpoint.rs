@@ -218,11 +218,14 @@ impl Login {
         let newest = newest.filter(|url| url.hosts().is_ok_and(|all| all.contains(entry)));
         let url = newest.as_ref().unwrap_or(&self.url);
         let in_passfile = || {
-            let host = if entry.host.starts_with('/') { "localhost" } else { &entry.host };
+            let alias = if entry.host.starts_with('/') { "localhost" } else { &entry.host };
             let user = url.get("user").unwrap_or_default();
             let port = entry.port.to_string();
-            let wanted = [host, &port, url.get("dbname").unwrap_or(user), user];
-            self.passfile.as_ref()?.all().iter().find_map(|line| password_in_line(line, wanted))
+            let database = url.get("dbname").unwrap_or(user);
+            self.passfile.as_ref()?.all().iter().find_map(|line| {
+                password_in_line(line, [&entry.host, &port, database, user])
+                    .or_else(|| password_in_line(line, [alias, &port, database, user]))
+            })
         };
         let password = self.password_file.as_ref().map(SecretFile::first);
         let password = password.or_else(|| Some(Zeroizing::new(url.get("password")?.to_owned())));

@@ -34,7 +34,7 @@ fn server_with_tls(folder: &Path) -> Postgres {
     server.configure(
         "pg_hba.conf",
         "host all plain all scram-sha-256\nhostssl all certified all cert\n\
-         host all certified all reject\n",
+         host all certified all reject\nlocal all plain scram-sha-256\n",
     );
     for name in ["server.crt", "server.key", "ca.crt"] {
         server.configure(name, &fs::read_to_string(folder.join(name)).expect("readable"));
@@ -51,6 +51,8 @@ fn url_has_the_forms_and_the_parameters_of_libpq() {
     let server = server_with_tls(folder);
     let port = server.port;
     let passfile = format!("*:*:*:other:wrong\n127.0.0.1:{port}:*:plain:{PASSWORD}\n");
+    let sockets = server.socket_folder();
+    let passfile = format!("{passfile}{sockets}:*:*:plain:{PASSWORD}\n");
     fs::write(folder.join("pgpass"), passfile).expect("writable");
     let url =
         |query: &str| format!("postgresql://plain:{PASSWORD}@127.0.0.1:{port}/postgres?{query}");
@@ -61,7 +63,8 @@ fn url_has_the_forms_and_the_parameters_of_libpq() {
         (url("target_session_attrs=primary&gssencmode=disable&client_encoding=UTF8"), works),
         (url("connect_timeout=9&keepalives_count=3&sslmode=allow"), works),
         (pairs("hostaddr=127.0.0.1 user=plain passfile=pgpass"), works),
-        (pairs(&format!("host={} user=jabiru", server.socket_folder())), works),
+        (pairs(&format!("host={sockets} user=jabiru")), works),
+        (pairs(&format!("host={sockets} user=plain passfile=pgpass")), works),
         (url("sslmode=require&sslrootcert=ca.crt&ssl_max_protocol_version=TLSv1.2"), works),
         (tls("require_auth=scram-sha-256&sslcrl=empty.crl"), works),
         (tls("user=certified&sslcert=client.crt&sslkey=client.key"), works),
