@@ -15,6 +15,16 @@ pub const ANSWER_BYTES_MAX: usize = 512 << 10;
 /// all. That list has the latest item first, and goes on so for a client that sends such an id back.
 const LATEST_FIRST: &str = "latest-first:";
 
+/// Begins the `<first/>` of a page that goes backwards, which names both ends of the page: the length
+/// of the latest id, a colon, that id, and the earliest.
+const BOTH_ENDS: &str = "page:";
+
+/// The latest and the earliest id in such a `<first/>`.
+fn both_ends(cursor: &str) -> Option<(&str, &str)> {
+    let (length, ids) = cursor.strip_prefix(BOTH_ENDS)?.split_once(':')?;
+    ids.split_at_checked(length.parse().ok()?)
+}
+
 /// The part of a list that a client asks for.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PageRequest {
@@ -84,7 +94,8 @@ impl PageRequest {
     ///
     /// `<after/>` leads to later items, and `<before/>` to earlier ones. A page begins with the item
     /// next to that id, so its `<last/>` is where to go on in both directions, as Movim expects from
-    /// ejabberd. A request without a `<set/>` gets the latest items.
+    /// ejabberd. Other clients go backwards from its `<first/>` (XEP-0059 §2.3), which leads to the
+    /// same page. A request without a `<set/>` gets the latest items.
     pub(super) fn select_items<T>(
         &self,
         mut all: Vec<T>,
@@ -100,6 +111,14 @@ impl PageRequest {
             }
         }
         if !is_latest_first {
+            let is_no_id = |cursor: &&str| all.iter().all(|item| id(item) != *cursor);
+            if let Some((latest, _)) = self.after.as_deref().filter(is_no_id).and_then(both_ends) {
+                request.after = Some(latest.into());
+            }
+            if let Some((_, earliest)) = self.before.as_deref().filter(is_no_id).and_then(both_ends)
+            {
+                request.before = Some(earliest.into());
+            }
             all.reverse();
             if !self.is_explicit {
                 request.before = Some(String::new());
@@ -108,12 +127,20 @@ impl PageRequest {
         let count = all.len();
         let mut range = request.range(&all, &id, bytes)?;
         let mut page = Vec::from_iter(all.drain(range.clone()));
-        if !is_latest_first && request.before.is_some() {
+        let goes_backwards = !is_latest_first && request.before.is_some();
+        if goes_backwards {
             page.reverse();
             range = count - range.end..count - range.start;
         }
         let cursor = |item| [if is_latest_first { LATEST_FIRST } else { "" }, id(item)].concat();
-        let ends = page.first().zip(page.last()).map(|(first, last)| [first, last].map(cursor));
+        let mut ends = page.first().zip(page.last()).map(|(first, last)| [first, last].map(cursor));
+        if let Some([first, last]) = &mut ends
+            && goes_backwards
+            && self.is_explicit
+            && first != last
+        {
+            *first = format!("{BOTH_ENDS}{}:{first}{last}", first.len());
+        }
         let set = self.describe(ends, range, count);
         Ok((page, set))
     }

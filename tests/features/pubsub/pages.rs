@@ -42,6 +42,17 @@ fn pages_of_items_follow_the_time() {
                 request = three(&format!("<{direction}>{last}</{direction}>"));
             }
         }
+        // XEP-0059 §2.3 goes backwards from `<first/>`, and Movim forwards
+        let mut first = String::new();
+        for (direction, expected) in
+            [("before", "987"), ("before", "654"), ("before", "321"), ("after", "456")]
+        {
+            let request = three(&format!("<{direction}>{first}</{direction}>"));
+            assert_eq!(read(&mut romeo, to, &request, "<item id='").0, expected, "{to}");
+            let answer = romeo.succeed("get", to, &request);
+            let element = between(&answer, "<first ", "<").expect("a set");
+            first = element.split_once('>').expect("a tag").1.to_owned();
+        }
     }
 }
 
