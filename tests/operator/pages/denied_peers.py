@@ -14,7 +14,8 @@ USERNAME, INTEGRITY, ERROR, PEER, REALM, NONCE, FAMILY, TRANSPORT = 6, 8, 9, 0x1
 
 DENIED = """10.1.2.3 100.64.0.1 169.254.1.1 172.16.0.1 192.0.0.1 192.168.0.1 198.18.0.1 240.0.0.1
     ::ffff:10.1.2.3 ::ffff:127.0.0.1 ::ffff:0:10.1.2.3 ::10.1.2.3 64:ff9b::10.1.2.3 64:ff9b:1::10.1.2.3
-    2002:a01:203::1 2001::f5fe:fdfc fd00::1 fe80::1 fec0::1""".split()
+    2002:a01:203::1 2001::f5fe:fdfc fd00::1 fe80::1 fec0::1
+    ::ffff:10.1.2.0 ::ffff:0.0.0.0 ::ffff:0:10.1.2.0 ::10.1.2.0 ::10.0.0.0 64:ff9b::10.1.2.0 64:ff9b:1:a01:2:300::""".split()
 # addresses for documentation stand in for public ones
 ALLOWED = ["203.0.113.7", "2001:db8::1"]
 
