@@ -26,8 +26,8 @@ use crate::page_size::PageSize;
 use crate::pending::{FetchedPage, PendingIntent, PendingRowRequest};
 use crate::requests::{
     BucketChecksumsAnswer, BucketChecksumsRequest, BucketRowsAnswer, BucketRowsRequest,
-    GroupChecksumsAnswer, GroupChecksumsRequest, KeyRangesAnswer, KeyRangesRequest, StoreSummary,
-    decode, decode_with_addition, encode, topic,
+    DeletionTime, GroupChecksumsAnswer, GroupChecksumsRequest, KeyRangesAnswer, KeyRangesRequest,
+    StoreSummary, decode, decode_group_checksums, encode, topic,
 };
 use crate::row_announcement::RowAnnouncement;
 use crate::sync_history::{FreshnessRank, NodeFreshness, StaleNode};
@@ -108,7 +108,8 @@ impl DurableCore {
                     horizon: self.horizon(at),
                     groups: checksums.groups().to_vec(),
                 };
-                Some(encode(&(answer, StoreSummary { rows: checksums.row_count() })))
+                let time = DeletionTime { millis: self.deletion_clock.time };
+                Some(encode(&(answer, StoreSummary { rows: checksums.row_count() }, time)))
             }
             topic::BUCKET_CHECKSUMS => {
                 let BucketChecksumsRequest { groups } = decode(body)?;
@@ -136,8 +137,11 @@ impl DurableCore {
         let step = std::mem::replace(&mut comparison.step, ComparisonStep::Rows(None));
         let action = match (step, answer) {
             (_, None) | (ComparisonStep::Rows(None), _) => None,
-            (ComparisonStep::GroupChecksums, Some(answer)) => decode_with_addition(&answer)
-                .and_then(|(answer, summary)| {
+            (ComparisonStep::GroupChecksums, Some(answer)) => decode_group_checksums(&answer)
+                .and_then(|(answer, summary, time)| {
+                    if let Some(time) = time {
+                        self.meet_deletion_clock(at, comparison.node, time.millis);
+                    }
                     comparison.peer_summary = summary;
                     self.handle_group_checksums(at, checksums, &mut comparison, answer)
                 }),
@@ -263,6 +267,14 @@ impl DurableCore {
             return None;
         }
         comparison.stale_node = self.freshness(at).stale_node(&freshness);
+        if freshness.rank != FreshnessRank::New && horizon > self.history.peer_horizon {
+            let before = self.horizon(at);
+            self.history.peer_horizon = horizon;
+            if self.horizon(at) > before {
+                // stored before the tombstones go
+                self.history_saved_at = None;
+            }
+        }
         comparison.peer_freshness = Some(freshness);
         comparison.horizon = horizon;
         let groups = checksums.differing_groups(&groups);

@@ -84,6 +84,8 @@ pub struct DurableCore {
     pub(super) members: Arc<ClusterMembers>,
     pub(super) clock: ClusterClock,
     pub(super) deletion_clock: DeletionClock,
+    /// Whether this node had never been in sync with another one when it started.
+    pub(super) has_started_new: bool,
     pub(super) history: SyncHistory,
     pub(super) comparisons: Comparisons,
     last_number: u64,
@@ -119,6 +121,7 @@ impl DurableCore {
             me: members.me(),
             name,
             deletion_clock: DeletionClock::new(at.steady, history.deletion_time.unwrap_or(at.wall)),
+            has_started_new: history.last_in_sync.is_none(),
             history,
             clock: ClusterClock::new(
                 (settings.tombstones_kept / CLOCK_DEVIATION_DIVISOR).max(AHEAD_MAX),

@@ -4,6 +4,9 @@
 //! example between a boot and the first answer of a time server. A node cannot tell that from a
 //! long downtime. So this clock does not leap: it follows cluster time at a limited speed, also
 //! across restarts. Readers hide expired data by cluster time, which a corrected clock undoes.
+//!
+//! A node with an empty disk has only the system clock to begin with. It takes the time from where
+//! it takes its data: from the other nodes, or from the database.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -19,7 +22,7 @@ const SPEED_MAX: u64 = 10;
 
 /// For how long cluster time must differ from this clock to be believed. Unmeasured default: time
 /// for an operator to correct it.
-const DOUBT_MILLIS_MAX: u64 = 86_400_000;
+pub(super) const DOUBT_MILLIS_MAX: u64 = 86_400_000;
 
 /// How far cluster time may be from the last reading and still be believed. Longer than the time
 /// between two readings.
@@ -32,7 +35,7 @@ const REPORTED_LAG: Duration = Duration::from_secs(3_600);
 #[derive(Debug)]
 pub(super) struct DeletionClock {
     /// In milliseconds since 1970.
-    time: u64,
+    pub(super) time: u64,
     /// The monotonic clock at the last reading.
     read_at: u64,
     /// The monotonic clock when cluster time was last believed.

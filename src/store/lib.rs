@@ -241,7 +241,13 @@ impl DurableTables {
         info!(rows = checksums.row_count(), "durable tables are open");
         let history = store.get(HISTORY_KEY)?;
         let at = ClockReading { steady: 0, wall: now_millis() };
-        let core = DurableCore::new(me.name, cluster.members(), settings, history.as_deref(), at);
+        let mut core =
+            DurableCore::new(me.name, cluster.members(), settings, history.as_deref(), at);
+        if history.is_none()
+            && let Some(time) = database.as_ref().and_then(OpenDatabase::deletion_time)
+        {
+            core.inherit_deletion_time(at, time);
+        }
         let checksums = Arc::new(RwLock::new(checksums));
         let health = StoreHealth::new({
             let cluster = Arc::clone(&cluster);

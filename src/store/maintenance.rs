@@ -9,6 +9,7 @@ use jabiru_cluster::node::NodeId;
 
 use crate::clock::ClockReading;
 use crate::core::{ANSWER_TIME_MAX, DurableCore};
+use crate::deletion_clock::{DOUBT_MILLIS_MAX, DeletionClock};
 use crate::engine::StoredRows;
 use crate::events::{DurableAction, DurableLogMessage};
 use crate::intent::{IncomingRows, Intent};
@@ -65,6 +66,27 @@ impl DurableCore {
         if self.expired_horizon != Some(horizon) {
             self.expired_horizon = Some(horizon);
             self.expire_tombstones(at, out);
+        }
+    }
+
+    /// Sets the deletion clock back to `time`, that of a source of this node's data. A node that
+    /// was in a cluster before its start, or has run for long, keeps its own time.
+    pub(super) fn inherit_deletion_time(&mut self, at: ClockReading, time: u64) {
+        let inherited = DeletionClock::new(at.steady, time);
+        if self.has_started_new
+            && at.steady < DOUBT_MILLIS_MAX
+            && inherited.time_max() < self.deletion_clock.time
+        {
+            self.deletion_clock = inherited;
+            self.history.deletion_time = Some(time);
+            self.history_saved_at = None;
+        }
+    }
+
+    /// Takes note of the deletion clock of `node`, before rows are fetched from it.
+    pub(super) fn meet_deletion_clock(&mut self, at: ClockReading, node: NodeId, time: u64) {
+        if self.members.get(node).is_some_and(|member| !self.history.knows(&member.node.name)) {
+            self.inherit_deletion_time(at, time);
         }
     }
 

@@ -151,6 +151,13 @@ pub struct StoreSummary {
     pub rows: u64,
 }
 
+/// The time of the answering node's deletion clock, appended to the [`StoreSummary`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeletionTime {
+    /// Milliseconds since 1970.
+    pub millis: u64,
+}
+
 /// The size of the page of rows that a node requests, appended to a [`BucketRowsRequest`] or a
 /// [`KeyRangesRequest`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -260,4 +267,13 @@ pub fn decode_with_addition<'a, T: Deserialize<'a>, A: Deserialize<'a>>(
 ) -> Option<(T, Option<A>)> {
     let (message, rest) = postcard::take_from_bytes(bytes).ok()?;
     Some((message, decode(rest)))
+}
+
+/// Decodes a [`GroupChecksumsAnswer`] and what the answering node's version appends to it.
+pub(super) fn decode_group_checksums(
+    bytes: &[u8],
+) -> Option<(GroupChecksumsAnswer, Option<StoreSummary>, Option<DeletionTime>)> {
+    let (answer, rest) = postcard::take_from_bytes(bytes).ok()?;
+    let (summary, time) = decode_with_addition::<StoreSummary, DeletionTime>(rest).unzip();
+    Some((answer, summary, time.flatten()))
 }

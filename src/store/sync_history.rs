@@ -58,6 +58,10 @@ pub struct SyncHistory {
     /// the other fields, where older versions ignore it.
     #[serde(skip)]
     pub deletion_time: Option<u64>,
+    /// The latest [`Self::horizon`] that another node has reported. It is encoded behind
+    /// `deletion_time`.
+    #[serde(skip)]
+    pub peer_horizon: u64,
 }
 
 /// A period in which a node did not run.
@@ -157,7 +161,7 @@ impl SyncHistory {
     /// Encodes the history for the store.
     pub fn encode(&self) -> Vec<u8> {
         let encoded = match self.deletion_time {
-            Some(time) => postcard::to_stdvec(&(self, time)),
+            Some(time) => postcard::to_stdvec(&(self, time, self.peer_horizon)),
             None => postcard::to_stdvec(self),
         };
         encoded.expect("the history has only fields that postcard knows")
@@ -165,8 +169,8 @@ impl SyncHistory {
 
     fn decode(stored: &[u8]) -> Option<Self> {
         let (history, rest): (Self, _) = postcard::take_from_bytes(stored).ok()?;
-        let deletion_time = postcard::from_bytes(rest).unwrap_or(history.last_running);
-        Some(Self { deletion_time: Some(deletion_time), ..history })
+        let (time, peer_horizon) = postcard::from_bytes(rest).unwrap_or((history.last_running, 0));
+        Some(Self { deletion_time: Some(time), peer_horizon, ..history })
     }
 
     /// Records that the node is running at `now`.
@@ -175,6 +179,10 @@ impl SyncHistory {
     /// method clears the mark once the node has been running for a full retention period.
     pub fn record_running(&mut self, now: u64, tombstones_kept: Duration) {
         self.last_running = now;
+        if self.peer_horizon > hlc_from_millis(now) {
+            // the clocks were corrected
+            self.peer_horizon = 0;
+        }
         // a node that has run for this long without meeting a more current one counts as current
         if self.downtime.is_some_and(|downtime| has_elapsed(downtime.until, now, tombstones_kept)) {
             (self.downtime, self.last_running_before_start) = (None, None);
@@ -204,6 +212,9 @@ impl SyncHistory {
     /// not know of its last removals. The cutoff then stops advancing, normally until this node is
     /// in sync again. Tombstones are kept for at most `ISOLATED_KEPT_FACTOR` extra retention
     /// periods.
+    ///
+    /// The retention period must also have passed by the deletion clock. That lags after a
+    /// downtime, so the cutoff of another node counts too: all nodes must have the same tombstones.
     pub fn horizon(&self, now: u64, tombstones_kept: Duration) -> u64 {
         let kept = millis(tombstones_kept);
         let step = (kept / EXPIRY_STEPS).max(1);
@@ -215,7 +226,14 @@ impl SyncHistory {
         let until = until
             .max(believed.min(now).saturating_sub(kept.saturating_mul(ISOLATED_KEPT_FACTOR)))
             .min(now);
-        hlc_from_millis(until.saturating_sub(kept.saturating_add(kept / 8)) / step * step)
+        let rounded = |millis: u64| hlc_from_millis(millis / step * step);
+        let guarded = rounded(believed.saturating_sub(kept)).max(self.peer_horizon);
+        rounded(until.saturating_sub(kept.saturating_add(kept / 8))).min(guarded)
+    }
+
+    /// Whether this node has been in sync with the node `name`.
+    pub(super) fn knows(&self, name: &NodeName) -> bool {
+        self.known_nodes.contains(&stable_hash(name.as_str().as_bytes()))
     }
 
     /// Remembers that this node has been in sync with the node `name`.
@@ -330,6 +348,14 @@ mod tests {
         history.last_in_sync = Some(107 * DAY);
         assert_eq!(
             history.horizon(108 * DAY, TOMBSTONES_KEPT),
+            hlc_from_millis(83 * DAY),
+            "a leap"
+        );
+        history.peer_horizon = hlc_from_millis(99 * DAY);
+        assert_eq!(history.horizon(108 * DAY, TOMBSTONES_KEPT), history.peer_horizon);
+        history.deletion_time = Some(118 * DAY);
+        assert_eq!(
+            history.horizon(108 * DAY, TOMBSTONES_KEPT),
             hlc_from_millis(100 * DAY + 3 * HOUR)
         );
         assert_eq!(
@@ -352,7 +378,7 @@ mod tests {
     fn deletion_time_is_stored_behind_the_fields_of_older_versions() {
         let former = [7, 0, 0, 0];
         let stored = SyncHistory::at_start(Some(&former), 100, TOMBSTONES_KEPT).encode();
-        assert_eq!(stored, [100, 0, 0, 0, 7]);
+        assert_eq!(stored, [100, 0, 0, 0, 7, 0]);
         assert_eq!(
             SyncHistory::at_start(Some(&stored), 101, TOMBSTONES_KEPT).deletion_time,
             Some(7)

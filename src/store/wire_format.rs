@@ -97,6 +97,7 @@ fn store_layout_stays_the_same() {
         known_nodes: [1, u64::MAX].into(),
         last_running_before_start: None,
         deletion_time: None,
+        peer_horizon: 0,
     };
     format_test.check_codec("marks", &history, SyncHistory::encode, |bytes| decode(bytes));
     let delta = ChecksumDelta { buckets: [(300, u64::MAX), (2, 1)].into(), rows: -2 };

@@ -8,8 +8,9 @@ use serde_json::{Value, json};
 use crate::chat_api::text;
 use crate::domains::has;
 use crate::http_api::{ALL_SCOPES, check, nodes, token};
+use crate::support::postgres::{self, Postgres};
 use crate::support::raw::Raw;
-use crate::support::{Nodes, files};
+use crate::support::{Node, Nodes, files, wait_for};
 
 const ROOM: &str = "hall@conference.localhost";
 
@@ -102,4 +103,74 @@ fn corrected_clocks_end_the_trouble_with_passwords_and_archives() {
         assert_eq!(read(owner, &format!("from={id}")), "one two", "{owner} catches up");
         assert_eq!(read(owner, &format!("start={end}")), "ahead", "{owner}");
     }
+}
+
+fn leave_message(nodes: &Nodes) {
+    nodes.account("romeo", "secret");
+    nodes.list[0]
+        .jabiru(&["ctl", "send_message", "chat", "localhost", "romeo@localhost", "", "kept"], "");
+    wait_for("the message is stored", || has_message(&nodes.list[0]));
+}
+
+fn has_message(node: &Node) -> bool {
+    node.jabiru(&["offline", "romeo@localhost", "count"], "") == "1\n"
+}
+
+#[test]
+fn empty_node_takes_the_time_from_the_other_nodes() {
+    let mut nodes = Nodes::prepare(2, "");
+    nodes.list[0].start();
+    leave_message(&nodes);
+    nodes.list[0].stop();
+    for node in &mut nodes.list {
+        node.placement.shift_clock("+366d");
+        node.start();
+    }
+    nodes.wait_until_all_agree();
+    nodes.list[1].jabiru(&["purge", "offline", "--older-than", "30d"], "");
+    restart(&mut nodes, None);
+    assert!(nodes.list.iter().all(has_message));
+}
+
+#[test]
+fn empty_node_takes_the_time_from_the_database() {
+    let server = Postgres::start();
+    let (section, schema) = postgres::section(&server.url());
+    let mut nodes = Nodes::start_with(1, &section);
+    leave_message(&nodes);
+    let state = format!("SELECT name FROM {schema}.state");
+    wait_for("the first upkeep", || server.sql(&state).contains("swept"));
+    let node = &mut nodes.list[0];
+    for shift in ["+366d", "+0d"] {
+        node.kill();
+        std::fs::remove_dir_all(node.folder.join("data")).expect("removable");
+        node.placement.shift_clock(shift);
+        node.start();
+        node.jabiru(&["purge", "offline", "--older-than", "30d"], "");
+    }
+    assert!(has_message(node));
+}
+
+#[test]
+fn removal_outlasts_clocks_that_were_ahead_while_a_node_was_away() {
+    let mut nodes = Nodes::start(3);
+    nodes.account("romeo", "secret");
+    let block = |node: &Node, args: &[&str]| node.jabiru(&[&["block"], args].concat(), "");
+    block(&nodes.list[0], &["spam.example"]);
+    nodes.wait_until_all_agree();
+    nodes.list[2].kill();
+    let mut away = nodes.list.pop().expect("a node");
+    nodes.list[0].jabiru(&["unblock", "spam.example"], "");
+    // each leap is too short to count as a long downtime
+    for shift in ["+5d", "+10d"] {
+        restart(&mut nodes, Some(shift));
+        for node in &nodes.list {
+            node.jabiru(&["user", "password", "romeo@localhost"], shift);
+        }
+    }
+    restart(&mut nodes, None);
+    away.start();
+    nodes.list.push(away);
+    nodes.wait_until_all_agree();
+    has(&block(&nodes.list[2], &[]), &[], &["spam.example"]);
 }

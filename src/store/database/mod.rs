@@ -24,6 +24,7 @@ mod cache;
 mod changes;
 mod check;
 mod client;
+mod deletion_time;
 mod index;
 mod inspection;
 mod items;

@@ -36,6 +36,9 @@ impl Database {
         }
         loop {
             if self.does_upkeep() {
+                if let Err(error) = self.store_deletion_time().await {
+                    warn!(%error, "cannot store the time of the deletion clock in the database");
+                }
                 if let Err(error) = self.delete_expired().await {
                     warn!(%error, "cannot delete expired rows from the database");
                 }
