@@ -173,4 +173,12 @@ fn expired_item_is_neither_served_nor_counted() {
     let mut juliet = log_in(&nodes.list[0], "juliet", "balcony");
     configure(&mut juliet, "notes", "item_expire=max");
     assert!(!items(&mut juliet, "notes").contains("<item "));
+
+    // the clock was wrong, and nothing is lost
+    nodes.list[0].kill();
+    nodes.list[0].placement.environment.clear();
+    nodes.list[0].start();
+    let is_served =
+        |(user, node)| items(&mut log_in(&nodes.list[0], user, "a"), node).contains("<item ");
+    assert_eq!([("romeo", "stories"), ("juliet", "notes")].map(is_served), [true, true]);
 }

@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::pubsub::item_index::{ItemIndex, ItemIndexes};
+use crate::pubsub::lapse;
 use crate::pubsub::store::{EXPIRING, NodeStore, RowOwner, Tables};
 
 // Unmeasured defaults.
@@ -111,9 +112,10 @@ impl ItemKeeper {
         let _rows = modules.durable.load(account).await?;
         let store = owner.store(&modules.durable);
         let mut index = self.indexes.take(&store)?;
-        index.remove_expired(&store, modules.durable.deletion_time_micros()).await?;
+        let now = modules.durable.deletion_time_micros();
+        index.remove_expired(&store, now).await?;
         self.keep(&store, index);
-        Ok(())
+        lapse::forget_ended(&store, now).await
     }
 }
 

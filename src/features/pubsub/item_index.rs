@@ -8,7 +8,7 @@ use jabiru_store::engine::StoreError;
 use jabiru_xmpp::jid::BareJid;
 use parking_lot::Mutex;
 
-use crate::pubsub::options::NodeOptions;
+use crate::pubsub::options::{Lapse, NodeOptions};
 use crate::pubsub::store::{Item, NodeStore};
 
 /// Maximum approximate size of all indexes in memory. If one more would exceed it, the others are
@@ -40,6 +40,7 @@ struct NodeItems {
     id_bytes: usize,
     /// [`NodeOptions::item_micros`].
     item_micros: Option<u64>,
+    lapse: Option<Lapse>,
 }
 
 /// An item without its payload.
@@ -116,7 +117,9 @@ impl ItemIndex {
     fn read(store: &NodeStore<'_>, write_count: u64) -> Result<Self, StoreError> {
         let mut index = Self { write_count, ..Self::default() };
         for (node, options) in store.nodes()? {
-            index.nodes.entry(node).or_default().item_micros = options.item_micros();
+            let items = index.nodes.entry(node).or_default();
+            items.item_micros = options.item_micros();
+            items.lapse = options.lapse;
         }
         for item in store.item_metadata()?.into_iter().rev() {
             let entry = ItemEntry {
@@ -159,6 +162,17 @@ impl ItemIndex {
         self.nodes.get(node).map_or(0, |node| node.bytes)
     }
 
+    /// The part of [`Self::bytes`] that has expired at `now`.
+    pub(super) fn expired_bytes(&self, now: u64) -> usize {
+        self.nodes.values().flat_map(|node| node.expired(now)).map(|item| item.bytes).sum()
+    }
+
+    /// What keeps the items of `node` that have expired at `now` from coming back.
+    pub(super) fn lapse(&self, node: &str, now: u64) -> Option<Lapse> {
+        let latest = self.nodes.get(node)?.expired(now).last()?;
+        Some(Lapse { before: latest.time.saturating_add(1), at: now })
+    }
+
     /// The time of a new item: `now`, but later than those of the node's other items.
     pub(super) fn next_time(&self, node: &str, now: u64) -> u64 {
         self.items(node).next().map_or(now, |last| now.max(last.time.saturating_add(1)))
@@ -188,9 +202,7 @@ impl ItemIndex {
     ) -> Result<(), ChangeError> {
         let mut expired: Vec<(String, Vec<String>)> = Vec::new();
         for (name, node) in &self.nodes {
-            let is_expired = |item: &&ItemEntry| node.expiry(item).is_some_and(|at| at <= now);
-            let ids = node.items.iter().rev().take_while(is_expired).map(|item| item.id.clone());
-            let ids: Vec<String> = ids.collect();
+            let ids: Vec<String> = node.expired(now).map(|item| item.id.clone()).collect();
             if !ids.is_empty() {
                 expired.push((name.clone(), ids));
             }
@@ -253,7 +265,17 @@ impl NodeItems {
     }
 
     fn expiry(&self, item: &ItemEntry) -> Option<u64> {
-        Some(item.time.saturating_add(self.item_micros?))
+        let by_age = self.item_micros.map(|lifetime| item.time.saturating_add(lifetime));
+        let by_lapse = self.lapse.filter(|lapse| item.time < lapse.before).map(|lapse| lapse.at);
+        by_age.into_iter().chain(by_lapse).min()
+    }
+
+    /// The items that have expired at `now`, the oldest first.
+    fn expired(&self, now: u64) -> impl Iterator<Item = &ItemEntry> {
+        self.items
+            .iter()
+            .rev()
+            .take_while(move |item| self.expiry(item).is_some_and(|at| at <= now))
     }
 }
 

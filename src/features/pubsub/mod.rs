@@ -11,6 +11,7 @@ pub mod creator_mark;
 pub(crate) mod errors;
 pub(crate) mod expiry;
 mod item_index;
+mod lapse;
 mod metrics;
 pub(crate) mod node;
 pub mod options;

@@ -112,6 +112,18 @@ pub struct NodeOptions {
     /// Who has created a node whose payer is the service: an operator, or a removed account.
     #[serde(skip)]
     pub creator: Option<CreatorMark>,
+    /// Items that had expired when [`Self::item_seconds`] was raised, and are still stored.
+    #[serde(skip)]
+    pub lapse: Option<Lapse>,
+}
+
+/// An end of some items, whatever their lifetime. Times are in microseconds since 1970.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Lapse {
+    /// It applies to the items that are earlier than this.
+    pub before: u64,
+    /// When they expire.
+    pub at: u64,
 }
 
 /// Who may publish, besides owners and publishers.
@@ -204,6 +216,7 @@ impl Default for NodeOptions {
             delivery: Delivery::default(),
             origin: None,
             creator: None,
+            lapse: None,
         }
     }
 }
@@ -372,12 +385,17 @@ impl NodeOptions {
             (self.item_seconds, self.names_publisher, self.notify_sub, self.description.clone());
         let sharing: SharingOptions =
             (self.needs_approval, self.publish_model, self.delivery, self.origin.clone());
-        match (later == LaterOptions::default(), sharing == SharingOptions::default()) {
+        match (
+            later == LaterOptions::default(),
+            sharing == SharingOptions::default() && self.lapse.is_none(),
+        ) {
             (true, true) => encode(self),
             (false, true) => encode(&(self, later)),
             (_, false) => {
                 let mut row = encode(&(self, later, sharing));
                 row.extend(self.creator.iter().flat_map(|mark| mark.0));
+                let times = self.lapse.iter().flat_map(|lapse| [lapse.before, lapse.at]);
+                row.extend(times.flat_map(u64::to_le_bytes));
                 row
             }
         }
@@ -386,8 +404,11 @@ impl NodeOptions {
     /// Decodes the value of a row; `None` if it is invalid.
     pub fn decode(row: &[u8]) -> Option<Self> {
         let (options, rest) = Self::decode_start(row)?;
-        let creator = without_field_times(rest).first_chunk().copied().map(CreatorMark);
-        Some(Self { creator, ..options })
+        let (words, _) = without_field_times(rest).as_chunks::<8>();
+        // one word for the creator, and two for the lapse
+        let creator = words.first().copied().filter(|_| words.len() != 2).map(CreatorMark);
+        let times = words.last_chunk::<2>().map(|times| times.map(u64::from_le_bytes));
+        Some(Self { creator, lapse: times.map(|[before, at]| Lapse { before, at }), ..options })
     }
 
     /// Also returns the bytes from [`Self::creator`] on, which all versions merge as one part.
@@ -441,6 +462,18 @@ impl NodeOptions {
         let mut row = it.encode();
         row.extend(parts.get(b"z".as_slice()).into_iter().flatten());
         Some(row)
+    }
+
+    /// Whether any items expire.
+    pub(super) fn has_expiry(&self) -> bool {
+        self.item_seconds.is_some() || self.lapse.is_some()
+    }
+
+    /// The time of the oldest item that has not expired at `now`.
+    pub(super) fn live_since(&self, now: u64) -> u64 {
+        let by_age = self.item_micros().map(|lifetime| (now + 1).saturating_sub(lifetime));
+        let by_lapse = self.lapse.filter(|lapse| lapse.at <= now).map(|lapse| lapse.before);
+        by_age.max(by_lapse).unwrap_or(0)
     }
 
     /// [`Self::item_seconds`] in microseconds, the unit of an item's time.

@@ -77,8 +77,8 @@ pub(crate) const OF_SERVICES: Tables = Tables {
 pub(crate) const EXPIRING: &str = "expiring";
 
 fn node_terms(row: &IndexedRow<'_>) -> IndexTerms {
-    let item_seconds = NodeOptions::decode(row.value).and_then(|options| options.item_seconds);
-    IndexTerms::label_if(item_seconds.is_some(), EXPIRING)
+    let has_expiry = NodeOptions::decode(row.value).is_some_and(|options| options.has_expiry());
+    IndexTerms::label_if(has_expiry, EXPIRING)
 }
 
 /// Maximum size of the changes in one transaction, a little below `CHANGE_BYTES_MAX`.
@@ -359,8 +359,7 @@ impl<'a> NodeStore<'a> {
 
     /// The time of the oldest item of a node that has not expired.
     pub(super) fn live_since(&self, node: &str) -> Result<u64, StoreError> {
-        let lifetime = self.node(node)?.and_then(|options| options.item_micros());
-        Ok(lifetime.map_or(0, |lifetime| (micros(SystemTime::now()) + 1).saturating_sub(lifetime)))
+        Ok(self.node(node)?.map_or(0, |options| options.live_since(micros(SystemTime::now()))))
     }
 
     /// The items of a node that have not expired, with their ids, the latest first.

@@ -107,11 +107,7 @@ impl NodeContext<'_> {
     ) -> Result<(), StanzaError> {
         let (store, node, now) = (&self.store, self.node, micros(self.now));
         let Publication { options, is_new, affiliation, id } = *publication;
-        // items that only a leap of the clock has ended stay, unless their space is needed
-        let needed = index.bytes() + store.item_bytes(node, id, &item.payload);
-        let is_full = needed > self.limits.bytes.min(self.limits.node_bytes);
-        let expired_at = if is_full { now } else { self.modules.durable.deletion_time_micros() };
-        index.remove_expired(store, expired_at).await?;
+        index.remove_expired(store, self.modules.durable.deletion_time_micros()).await?;
         let items_max = options.stored_items_max(self.limits.items);
         // also removes items left by a former node of this name
         let (removed, freed) = index.surplus(node, id, if is_new { 0 } else { items_max });
@@ -128,7 +124,11 @@ impl NodeContext<'_> {
         }
         // a store that is above its limit can still replace its items
         if items_max > 0 && added > freed {
-            let exceeds = |bytes: usize, bytes_max: usize| bytes + (added - freed) > bytes_max;
+            // while the deletion clock lags, expired items stay. Up to a second quota is theirs
+            let expired = index.expired_bytes(now);
+            let exceeds = |bytes: usize, bytes_max: usize| {
+                bytes + (added - freed) > bytes_max.saturating_add(expired.min(bytes_max))
+            };
             // others leave room for the account's own keys and bookmarks
             let is_guest = store.is_account() && !self.is_host();
             if exceeds(index.bytes(), self.limits.bytes)

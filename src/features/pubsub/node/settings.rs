@@ -86,20 +86,15 @@ impl NodeContext<'_> {
     pub(super) async fn configure(&self, form: Option<&Element>) -> NodeResult {
         let (store, node) = (&self.store, self.node);
         let before = self.owned_node()?;
-        let after = self.apply_form(&before, form)?;
+        let mut after = self.apply_form(&before, form)?;
         if after == before {
             return Ok(Outcome::default());
         }
         self.check_known_to_all(&after)?;
         // expired items go first: with a longer lifetime they would be served again
         let mut index = self.keeper.indexes.take(store)?;
-        let lifetimes = [&before, &after].map(|options| options.item_micros().unwrap_or(u64::MAX));
-        let expired_at = if lifetimes[1] > lifetimes[0] {
-            micros(self.now)
-        } else {
-            self.modules.durable.deletion_time_micros()
-        };
-        index.remove_expired(store, expired_at).await?;
+        index.remove_expired(store, self.modules.durable.deletion_time_micros()).await?;
+        after.lapse = index.lapse(node, micros(self.now));
         let surplus = index.items(node).skip(after.stored_items_max(self.limits.items));
         let removed: Vec<String> = surplus.map(|item| item.id.clone()).collect();
         let (mut changes, mut messages) = (Vec::new(), Vec::new());
@@ -121,7 +116,7 @@ impl NodeContext<'_> {
         }
         changes.push(store.update_node(node, &after)?);
         store.apply_changes(changes, node, &removed).await?;
-        if after.item_seconds.is_some() {
+        if after.has_expiry() {
             self.keeper.note(store.owner, 0);
         }
         if !after.delivery.notify_config {
