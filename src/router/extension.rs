@@ -187,7 +187,7 @@ pub enum Effect {
         node: Box<str>,
         /// The access model of the PEP node: who may read it.
         access: AccessModel,
-        /// The event, with the account as `from` and without `to`.
+        /// The event, with the account as `from`. If another user has caused it, `to` is that user.
         event: Stanza,
     },
     /// Closes all sessions of an account.

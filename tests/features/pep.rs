@@ -1,6 +1,6 @@
 //! Personal Eventing Protocol (XEP-0163).
 
-use crate::client::{Client, log_in};
+use crate::client::{Client, log_in, online, wait_for_sessions};
 use crate::support::{Nodes, wait_for};
 
 fn pubsub(inside: &str) -> String {
@@ -181,4 +181,43 @@ fn expired_item_is_neither_served_nor_counted() {
     let is_served =
         |(user, node)| items(&mut log_in(&nodes.list[0], user, "a"), node).contains("<item ");
     assert_eq!([("romeo", "stories"), ("juliet", "notes")].map(is_served), [true, true]);
+}
+
+#[test]
+fn blocked_user_does_not_reach_the_blocker_through_a_third_account() {
+    const NURSE: &str = "nurse@localhost";
+    let nodes = Nodes::start(2);
+    for user in ["romeo", "juliet", "nurse", "paris"] {
+        nodes.account(user, "secret");
+    }
+    let mut nurse = log_in(&nodes.list[0], "nurse", "a");
+    let mut romeo = log_in(&nodes.list[0], "romeo", "a");
+    let options = "access_model=open publish_model=open max_items=max notification_type=normal";
+    nurse.succeed("set", "", &publication("n", "first", "", options));
+    romeo.succeed("set", NURSE, &publication("n", "of-romeo-1", "", ""));
+    let block = "<block xmlns='urn:xmpp:blocking'><item jid='romeo@localhost'/></block>";
+    let subscription = |jid| pubsub(&format!("<subscribe node='n' jid='{jid}'/>"));
+    // Paris is not available, so his events are stored
+    let mut paris = log_in(&nodes.list[0], "paris", "a");
+    paris.succeed("set", "", block);
+    let mut devices =
+        [(0, "a"), (1, "b")].map(|(at, name)| online(&nodes.list[at], "juliet", name));
+    devices[0].succeed("set", "", block);
+    nodes.wait_until_all_agree();
+    paris.succeed("set", NURSE, &subscription("paris@localhost"));
+    devices[0].succeed("set", NURSE, &subscription("juliet@localhost/a"));
+    devices[1].succeed("set", NURSE, &subscription("juliet@localhost/b"));
+    drop(paris);
+    wait_for_sessions(&nodes, 4);
+    nodes.wait_until_all_agree();
+    romeo.succeed("set", NURSE, &publication("n", "of-romeo-2", "", ""));
+    nurse.succeed("set", "", &publication("n", "last", "", ""));
+    for device in &mut devices {
+        let heard = device.read_until("<item id='last'");
+        assert!(!heard.contains("of-romeo"), "{heard}");
+    }
+    let mut paris = log_in(&nodes.list[0], "paris", "b");
+    paris.send("<presence/>");
+    let heard = paris.read_until("<item id='last'");
+    assert!(!heard.contains("of-romeo"), "{heard}");
 }

@@ -61,6 +61,12 @@ impl Pep {
         actor: &BareJid,
     ) -> NodeContext<'a> {
         let (limits, shared) = (&self.limits, Pubsub::config_of(cx.modules, account.domain()));
+        let IqContext { modules, extensions, .. } = *cx;
+        let filter = move |stanza: &Stanza| {
+            let hooks = extensions.iter().filter_map(|extension| extension.stanza_hooks());
+            let mut verdicts = hooks.map(|hooks| hooks.filter_arriving(modules, stanza));
+            verdicts.find(|verdict| *verdict != HookVerdict::Pass).unwrap_or(HookVerdict::Pass)
+        };
         NodeContext {
             modules: cx.modules,
             store: NodeStore::of_account(&cx.modules.durable, account),
@@ -76,6 +82,7 @@ impl Pep {
                 affiliations: USERS_MAX,
                 writer: (shared.writer_items_max, shared.writer_bytes_max.bytes()),
             },
+            filter: Box::new(filter),
             keeper: &self.items,
             subscriber_counts: None,
             user_lists: &Pubsub::of(cx.modules).user_lists,
@@ -135,14 +142,9 @@ impl Pep {
             _ => {}
         }
         let context = self.context(cx, (account, &node), actor);
-        let filter = |stanza: &Stanza| {
-            let hooks = cx.extensions.iter().filter_map(|extension| extension.stanza_hooks());
-            let mut verdicts = hooks.map(|hooks| hooks.filter_arriving(cx.modules, stanza));
-            verdicts.find(|verdict| *verdict != HookVerdict::Pass).unwrap_or(HookVerdict::Pass)
-        };
-        context.check_newcomers(&filter, &request).await?;
+        context.check_newcomers(&request).await?;
         let mut outcome = context.run_paid(request).await?;
-        context.withhold_blocked(&filter, &mut outcome.messages);
+        context.withhold_blocked(&mut outcome.messages);
         // who gets an event without its payload reads the item at once, on any cluster node
         let is_fetched = outcome.event.is_some()
             && store.node(&node)?.is_some_and(|it| !it.delivery.has_payloads);
@@ -150,7 +152,7 @@ impl Pep {
             settle(cx.modules).await;
         }
         let has_event = outcome.event.is_some();
-        let mut reply = into_reply(cx, (account, &node), outcome);
+        let mut reply = into_reply(&context, outcome);
         match node.as_str() {
             BOOKMARKS if has_event => {
                 reply.effects_after.push(bookmarks::old_notification(&store)?)
@@ -200,18 +202,23 @@ impl Pep {
     }
 }
 
-fn into_reply(cx: &IqContext<'_>, (account, node): (&BareJid, &str), outcome: Outcome) -> IqReply {
+fn into_reply(cx: &NodeContext<'_>, outcome: Outcome) -> IqReply {
+    let account = cx.store.address;
+    let node = cx.node;
     let mut effects_after: Vec<Effect> = outcome.messages.into_iter().map(Effect::Route).collect();
     if let Some((event, access)) = outcome.event {
         if event.kind == Kind::Message(MessageType::Normal) {
             // the cluster nodes deliver the event only to clients that are online
             let subscribers = notifier::subscribers(cx.modules, account, node, &access).into_iter();
             let absent = subscribers.filter(|jid| {
-                cx.modules.serves(jid.domain()) && !cx.modules.is_online(&jid.bare())
+                cx.modules.serves(jid.domain())
+                    && !cx.modules.is_online(&jid.bare())
+                    && cx.is_welcome(&cx.actor, jid)
             });
             effects_after
                 .extend(absent.map(|jid| Effect::Route(Stanza { to: Some(jid), ..event.clone() })));
         }
+        let event = Stanza { to: (cx.actor != *account).then(|| cx.actor.clone().into()), ..event };
         effects_after.push(Effect::SendPepEvent { node: node.into(), access, event });
     }
     IqReply { payload: outcome.payload, effects_after, ..IqReply::default() }

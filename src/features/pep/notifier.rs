@@ -312,13 +312,19 @@ pub(super) fn subscribers(
 }
 
 /// Whether an event may be sent to `reader`: neither the publishing account nor the reader has
-/// blocked the other.
+/// blocked the other. The same holds for another user who has caused the event, and is its `to`.
 pub(super) fn is_event_allowed(
     router: &dyn RouterHandle,
     event: &Stanza,
     reader: &BareJid,
 ) -> bool {
-    router.is_allowed(&Stanza { to: Some(reader.clone().into()), ..event.clone() })
+    event.from.iter().chain(&event.to).all(|from| {
+        router.is_allowed(&Stanza {
+            from: Some(from.clone()),
+            to: Some(reader.clone().into()),
+            ..event.clone()
+        })
+    })
 }
 
 /// Builds the event for the last item of a PEP node. Returns `None` if the node has no items, or if
@@ -332,7 +338,8 @@ pub(super) fn last_event(
     let store = PepStore::of(&router.modules().durable, account);
     let (items, options) = (store.visible_items(node)?, store.node(node)?.unwrap_or_default());
     let event = items.first().filter(|_| options.delivery.is_on).map(|(id, item)| {
-        xml::event(account, node, NodeEvent::published(account, &options, id, item))
+        let event = xml::event(account, node, NodeEvent::published(account, &options, id, item));
+        Stanza { to: item.publisher.as_ref().map(|by| by.jid.clone().into()), ..event }
     });
     Ok(event.filter(|event| is_event_allowed(router, event, reader)))
 }

@@ -40,11 +40,7 @@ pub(crate) fn check(
 impl NodeContext<'_> {
     /// Refuses an owner's request that brings a user who has blocked the owner into the node. A user
     /// who is there already can be managed, and every user can be banned.
-    pub(crate) async fn check_newcomers(
-        &self,
-        filter: Filter<'_>,
-        request: &PubsubRequest,
-    ) -> Result<(), StanzaError> {
+    pub(crate) async fn check_newcomers(&self, request: &PubsubRequest) -> Result<(), StanzaError> {
         let grants = |it: Affiliation| !matches!(it, Affiliation::None | Affiliation::Outcast);
         let mut users: Vec<BareJid> = match request {
             PubsubRequest::SetSubscribers { entries, .. } => {
@@ -63,7 +59,7 @@ impl NodeContext<'_> {
         self.modules.durable.load_all(names).await;
         let actor = Jid::from(self.actor.clone());
         for user in users {
-            if let Err(error) = check(self.modules, filter, &actor, &user.clone().into())
+            if let Err(error) = check(self.modules, &self.filter, &actor, &user.clone().into())
                 && self.store.subscriber(self.node, &user)?.is_none()
                 && self.store.pending(self.node, &user)?.is_none()
                 && !(matches!(request, PubsubRequest::SetAffiliates { .. })
@@ -76,9 +72,12 @@ impl NodeContext<'_> {
     }
 
     /// Removes the messages for users who have blocked the actor.
-    pub(crate) fn withhold_blocked(&self, filter: Filter<'_>, messages: &mut Vec<Stanza>) {
-        let actor = Jid::from(self.actor.clone());
-        let is_welcome = |to: &Jid| check(self.modules, filter, &actor, to).is_ok();
-        messages.retain(|message| message.to.as_ref().is_none_or(is_welcome));
+    pub(crate) fn withhold_blocked(&self, messages: &mut Vec<Stanza>) {
+        messages.retain(|it| it.to.as_ref().is_none_or(|to| self.is_welcome(&self.actor, to)));
+    }
+
+    /// Whether `to` takes what `user` has caused.
+    pub(crate) fn is_welcome(&self, user: &BareJid, to: &Jid) -> bool {
+        check(self.modules, &self.filter, &user.clone().into(), to).is_ok()
     }
 }

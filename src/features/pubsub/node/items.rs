@@ -7,6 +7,7 @@ use jabiru_store::engine::StoreError;
 use jabiru_util::unix_time::micros;
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
+use jabiru_xmpp::jid::Jid;
 use jabiru_xmpp::stanza::Stanza;
 
 use crate::pubsub::affiliation::Affiliation;
@@ -262,18 +263,25 @@ impl NodeContext<'_> {
         Ok(xml::items(self.store.address, (self.node, &options), &items, set).into())
     }
 
-    /// The latest item, as an event without a recipient.
-    pub(crate) fn last_event(&self, options: &NodeOptions) -> Result<Option<Stanza>, StanzaError> {
+    /// The latest item, as an event for `to`. `None` if `to` has blocked its publisher.
+    pub(crate) fn last_event(
+        &self,
+        options: &NodeOptions,
+        to: &Jid,
+    ) -> Result<Option<Stanza>, StanzaError> {
         let first = PageRequest { max: Some(1), ..PageRequest::default() };
         let Some((id, item)) = self.read_items(options, &[], &first)?.0.pop() else {
             return Ok(None);
         };
+        if item.publisher.as_ref().is_some_and(|by| !self.is_welcome(&by.jid, to)) {
+            return Ok(None);
+        }
         let event = NodeEvent::published(self.store.address, options, &id, &item);
         let mut event = self.announce(options, event).event.map(|(event, _)| event);
         if let Some(event) = event.as_mut().filter(|_| !self.store.is_account()) {
             xml::add_delay(event, item.time);
         }
-        Ok(event)
+        Ok(event.map(|event| Stanza { to: Some(to.clone()), ..event }))
     }
 
     /// One page of the items with these ids, or of all items.

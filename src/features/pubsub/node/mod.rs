@@ -14,7 +14,7 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use jabiru_cluster::protocol::Capability;
-use jabiru_router::extension::Modules;
+use jabiru_router::extension::{HookVerdict, Modules};
 use jabiru_session_manager::access_model::AccessModel;
 use jabiru_session_manager::row_cache::AccountRowCache;
 use jabiru_store::engine::StoreError;
@@ -78,6 +78,9 @@ pub(crate) struct NodeLimits {
     pub(crate) writer: (usize, usize),
 }
 
+/// The extensions' verdict on a stanza that arrives for an account.
+pub(crate) type OwnedFilter<'a> = Box<dyn Fn(&Stanza) -> HookVerdict + Send + Sync + 'a>;
+
 /// One request to a node.
 pub(crate) struct NodeContext<'a> {
     pub(crate) modules: &'a Modules,
@@ -85,6 +88,8 @@ pub(crate) struct NodeContext<'a> {
     pub(crate) node: &'a str,
     pub(crate) rules: &'a dyn NodeRules,
     pub(crate) limits: NodeLimits,
+    /// Applies the block lists.
+    pub(crate) filter: OwnedFilter<'a>,
     pub(crate) keeper: &'a ItemKeeper,
     /// The number of subscribers of the nodes of services, each as a list with one entry.
     pub(crate) subscriber_counts: Option<&'a AccountRowCache<usize>>,

@@ -157,7 +157,7 @@ impl NodeContext<'_> {
         if options.send_last == SendLastItem::Never {
             return Ok(None);
         }
-        Ok(self.last_event(options)?.map(|event| Stanza { to: Some(jid.clone()), ..event }))
+        self.last_event(options, jid)
     }
 
     fn news_for_owners(

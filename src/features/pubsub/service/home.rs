@@ -293,6 +293,7 @@ async fn carry_out(
             affiliations: AFFILIATIONS_MAX,
             writer: (config.writer_items_max, config.writer_bytes_max.bytes()),
         },
+        filter: Box::new(move |stanza: &Stanza| router.local_router.filter_arriving(stanza)),
         keeper: &pubsub.keeper,
         subscriber_counts: Some(&pubsub.subscriber_counts),
         user_lists: &pubsub.user_lists,
@@ -317,8 +318,7 @@ async fn carry_out(
             if is_local_user && !router.account_exists(&cx.actor.clone().into())? {
                 return Err(StanzaCondition::Forbidden.into());
             }
-            let filter = |stanza: &Stanza| router.local_router.filter_arriving(stanza);
-            cx.check_newcomers(&filter, &request).await?;
+            cx.check_newcomers(&request).await?;
             let (mut outcome, audience) = match call.purpose {
                 Purpose::User => {
                     let payer = Some(ledger::payer(&cx)?);
@@ -326,7 +326,7 @@ async fn carry_out(
                 }
                 _ => change(router, &mut cx, owner, request).await?,
             };
-            cx.withhold_blocked(&filter, &mut outcome.messages);
+            cx.withhold_blocked(&mut outcome.messages);
             return Ok((outcome, audience));
         }
     };
@@ -340,8 +340,7 @@ fn last_item(cx: &NodeContext<'_>, client: &Jid) -> NodeResult {
         && subscribed.reaches(client)
         && access::may_read(cx.modules, &cx.store, (cx.node, &options), &cx.actor)?
     {
-        let event = cx.last_event(&options)?;
-        outcome.messages.extend(event.map(|event| Stanza { to: Some(client.clone()), ..event }));
+        outcome.messages.extend(cx.last_event(&options, client)?);
     }
     Ok(outcome)
 }
