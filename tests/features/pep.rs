@@ -221,3 +221,24 @@ fn blocked_user_does_not_reach_the_blocker_through_a_third_account() {
     let heard = paris.read_until("<item id='last'");
     assert!(!heard.contains("of-romeo"), "{heard}");
 }
+
+#[test]
+fn last_item_follows_publications_and_retractions() {
+    let nodes = Nodes::start(1);
+    nodes.account("romeo", "secret");
+    let mut romeo = log_in(&nodes.list[0], "romeo", "publisher");
+    let publish = |id| publication("n", id, "", "max_items=max");
+    let retraction = pubsub("<retract node='n'><item id='a'/></retract>");
+    for (request, last) in [(publish("b"), "b"), (publish("a"), "a"), (retraction, "b")] {
+        romeo.succeed("set", "", &request);
+        let mut reader = log_in(&nodes.list[0], "romeo", "reader");
+        let target = "node='n' jid='romeo@localhost/reader'";
+        reader.send(&format!(
+            "<iq type='set' id='s'>{}</iq>",
+            pubsub(&format!("<subscribe {target}/>"))
+        ));
+        let heard = reader.read_until("</event>");
+        assert!(heard.contains(&format!("<item id='{last}'")), "{heard}");
+        reader.succeed("set", "", &pubsub(&format!("<unsubscribe {target}/>")));
+    }
+}

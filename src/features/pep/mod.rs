@@ -276,7 +276,8 @@ impl PresenceHooks for Pep {
 impl Pep {
     /// Creates the extension with these limits for each account.
     pub fn new(limits: PepLimits) -> Self {
-        Self { limits, notifier: Arc::default(), items: Arc::default() }
+        let notifier = Arc::<PepNotifier>::default();
+        Self { limits, items: Arc::clone(&notifier.items), notifier }
     }
 }
 

@@ -28,6 +28,7 @@ use crate::pep::avatar::AvatarHashes;
 use crate::pep::bookmarks;
 use crate::pep::store::PepStore;
 use crate::pubsub::access::may_read;
+use crate::pubsub::expiry::ItemKeeper;
 use crate::pubsub::options::{NodeOptions, SendLastItem};
 use crate::pubsub::xml::{self, NodeEvent};
 
@@ -54,6 +55,7 @@ pub(super) struct PepNotifier {
     /// The hashes of accounts' avatars, which are added to presence. When an account publishes a
     /// new avatar, its presence is sent again with the new hash.
     pub(super) avatar_hashes: AvatarHashes,
+    pub(super) items: Arc<ItemKeeper>,
 }
 
 /// Clients on other servers that get events from one account.
@@ -74,6 +76,7 @@ impl Default for PepNotifier {
             capabilities: DashMap::new(),
             remote_clients: DashMap::new(),
             avatar_hashes: AvatarHashes::default(),
+            items: Arc::default(),
         }
     }
 }
@@ -188,7 +191,7 @@ impl PepNotifier {
             // the lock is held while the item is read and written, so that an event of a later item
             // follows it
             let _interests = session.pep_interests();
-            if let Some(event) = last_event(router, account, &node, &reader)? {
+            if let Some(event) = last_event(router, &self.items, account, &node, &reader)? {
                 let to = session.jid.as_jid();
                 router.write_to_session(session, Circular::new(&event).to(to));
             }
@@ -331,13 +334,18 @@ pub(super) fn is_event_allowed(
 /// either `account` or `reader` has blocked the other.
 pub(super) fn last_event(
     router: &dyn RouterHandle,
+    keeper: &ItemKeeper,
     account: &BareJid,
     node: &str,
     reader: &BareJid,
 ) -> Result<Option<Stanza>, StoreError> {
     let store = PepStore::of(&router.modules().durable, account);
-    let (items, options) = (store.visible_items(node)?, store.node(node)?.unwrap_or_default());
-    let event = items.first().filter(|_| options.delivery.is_on).map(|(id, item)| {
+    let options = store.node(node)?.unwrap_or_default();
+    let latest = match bookmarks::default_options(node) {
+        Some(_) => store.visible_items(node)?.into_iter().next(),
+        None => keeper.latest_item(&store, (node, &options))?,
+    };
+    let event = latest.as_ref().filter(|_| options.delivery.is_on).map(|(id, item)| {
         let event = xml::event(account, node, NodeEvent::published(account, &options, id, item));
         Stanza { to: item.publisher.as_ref().map(|by| by.jid.clone().into()), ..event }
     });

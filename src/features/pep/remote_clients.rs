@@ -168,7 +168,7 @@ impl PepNotifier {
         let reader = client.bare();
         let (modules, when) = (router.modules(), SendLastItem::Online);
         for node in self.nodes_to_send(modules, (account, &reader), nodes, when)? {
-            if let Some(event) = last_event(router, account, &node, &reader)? {
+            if let Some(event) = last_event(router, &self.items, account, &node, &reader)? {
                 let to = Some(client.clone());
                 router.apply_effects(vec![Effect::Route(Stanza { to, ..event })]);
             }

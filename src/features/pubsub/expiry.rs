@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jabiru_router::extension::{Modules, RouterHandle};
+use jabiru_store::engine::StoreError;
 use jabiru_util::aligned_sleep::aligned_sleep;
 use jabiru_util::warn;
 use jabiru_xmpp::error::StanzaError;
@@ -17,7 +18,9 @@ use tokio::time::Instant;
 
 use crate::pubsub::item_index::{ItemIndex, ItemIndexes};
 use crate::pubsub::lapse;
-use crate::pubsub::store::{EXPIRING, NodeStore, RowOwner, Tables};
+use crate::pubsub::latest_items::LatestItems;
+use crate::pubsub::options::NodeOptions;
+use crate::pubsub::store::{EXPIRING, Item, NodeStore, RowOwner, Tables};
 
 // Unmeasured defaults.
 
@@ -36,11 +39,21 @@ const NOTES_MAX: usize = 100_000;
 #[derive(Debug, Default)]
 pub(crate) struct ItemKeeper {
     pub(super) indexes: ItemIndexes,
+    latest: LatestItems,
     /// Times in microseconds since 1970 at which an item of an account expires.
     notes: Mutex<BTreeSet<(u64, String)>>,
 }
 
 impl ItemKeeper {
+    /// The latest item of an account's node, and its id.
+    pub(crate) fn latest_item(
+        &self,
+        store: &NodeStore<'_>,
+        node: (&str, &NodeOptions),
+    ) -> Result<Option<(String, Item)>, StoreError> {
+        self.latest.read(&self.indexes, store, node)
+    }
+
     /// Puts an account's index back, and notes when its next item expires.
     pub(super) fn keep(&self, store: &NodeStore<'_>, index: ItemIndex) {
         if let Some(time) = index.next_expiry() {

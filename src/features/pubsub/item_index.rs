@@ -100,6 +100,13 @@ impl ItemIndexes {
         Ok(result)
     }
 
+    /// The id of a node's latest item, if an index in memory has it and is current.
+    pub(super) fn latest_id(&self, owner: &str, write_count: u64, node: &str) -> Option<String> {
+        let kept = self.0.lock();
+        let index = kept.0.get(owner).filter(|index| index.write_count == write_count)?;
+        index.items(node).next().map(|item| item.id.clone())
+    }
+
     /// Puts an index back.
     pub(super) fn keep(&self, owner: &str, index: ItemIndex) {
         let (indexes, bytes) = &mut *self.0.lock();

@@ -12,6 +12,7 @@ pub(crate) mod errors;
 pub(crate) mod expiry;
 mod item_index;
 mod lapse;
+mod latest_items;
 mod metrics;
 pub(crate) mod node;
 pub mod options;

@@ -270,7 +270,14 @@ impl NodeContext<'_> {
         to: &Jid,
     ) -> Result<Option<Stanza>, StanzaError> {
         let first = PageRequest { max: Some(1), ..PageRequest::default() };
-        let Some((id, item)) = self.read_items(options, &[], &first)?.0.pop() else {
+        let latest = match self.rules.generated_items(&self.store, self.node)? {
+            Some(items) => items.into_iter().next(),
+            None if self.store.is_account() => {
+                self.keeper.latest_item(&self.store, (self.node, options))?
+            }
+            None => self.read_items(options, &[], &first)?.0.pop(),
+        };
+        let Some((id, item)) = latest else {
             return Ok(None);
         };
         if item.publisher.as_ref().is_some_and(|by| !self.is_welcome(&by.jid, to)) {
