@@ -174,3 +174,36 @@ fn removal_outlasts_clocks_that_were_ahead_while_a_node_was_away() {
     nodes.wait_until_all_agree();
     has(&block(&nodes.list[2], &[]), &[], &["spam.example"]);
 }
+
+#[test]
+fn queries_by_time_find_messages_behind_many_from_the_future() {
+    let (mut nodes, ports) = nodes(1, "requests_per_second_max = 0\n[archive]");
+    let all = &token(&nodes, "all", ALL_SCOPES);
+    nodes.account("romeo", "secret");
+    nodes.list[0].jabiru(&["room", "create", ROOM], "");
+    let archives = [("accounts", "romeo@localhost"), ("rooms", ROOM)];
+    let send = |bodies: &[&str]| {
+        for body in bodies {
+            for (_, to) in archives {
+                check(ports[0], "POST /messages", all, Some(&text("localhost", to, body)), 201);
+            }
+        }
+    };
+    send(&["before"]);
+    restart(&mut nodes, Some("+2h"));
+    send(&["ahead"; 70]);
+    restart(&mut nodes, None);
+    send(&["one", "two", "three"]);
+    nodes.list[0].stop();
+    nodes.list[0].placement.shift_clock("+3h");
+    nodes.list[0].start();
+    send(&["later"]);
+    let end = utc(SystemTime::now() + Duration::from_secs(600));
+    for (kind, owner) in archives {
+        let page =
+            check(ports[0], &format!("GET /{kind}/{owner}/messages?end={end}"), all, None, 200);
+        let messages = page["messages"].as_array().expect("messages").iter();
+        let bodies = Vec::from_iter(messages.filter_map(|message| message["body"].as_str()));
+        assert_eq!(bodies, ["before", "one", "two", "three"], "{owner}");
+    }
+}

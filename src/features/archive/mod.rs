@@ -52,6 +52,7 @@ pub const TABLES: &[TableSchema] = &[
     store::imported_ids::INDEX.schema(),
     quota::COUNTERS.schema(),
     store::late_messages::OVERLAPS.schema(),
+    store::displaced_runs::RUNS.schema(),
     store::storage::ERASURES.schema(),
     store::retractions::RETRACTIONS.schema(),
 ];

@@ -33,6 +33,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 
+use crate::archive::store::displaced_runs::RUNS;
 use crate::archive::store::overlaps::Overlap;
 use crate::archive::store::paging::ArchiveEntries;
 use crate::archive::store::record::archive_id;
@@ -250,12 +251,16 @@ impl ArchiveStore {
         Ok(found)
     }
 
-    /// Removes the rows of overlaps whose messages are all before the time `since`.
+    /// Removes the rows of overlaps and of displaced runs whose messages are before the time `since`.
     pub(super) async fn remove_overlaps(&self, owner: &str, since: u64) -> Result<(), ChangeError> {
         let rows = self.durable.load(owner).await?.all(&OVERLAPS)?;
+        let runs = self.durable.load(owner).await?.all(&RUNS)?;
         let is_old = |key: &[u8]| Overlap::of_key(key).is_some_and(|old| old.last.micros < since);
         let old = rows.iter().filter(|(key, ())| is_old(key));
-        let removals: Vec<_> = old.map(|(key, ())| OVERLAPS.remove(owner, key)).collect();
+        let mut removals: Vec<_> = old.map(|(key, ())| OVERLAPS.remove(owner, key)).collect();
+        for (id, ()) in runs {
+            removals.extend((id.micros < since).then(|| RUNS.remove(owner, &id)));
+        }
         if !removals.is_empty() {
             self.durable.change(removals).await?;
         }
@@ -266,7 +271,8 @@ impl ArchiveStore {
     pub(super) async fn remove_expired_overlaps(&self) -> Result<(), ChangeError> {
         let kept = self.by_domain.values().map(Config::keep_micros).max().unwrap_or_default();
         let since = self.durable.deletion_time_micros().saturating_sub(kept);
-        let owners = self.durable.find_by_time(&OVERLAPS, 0..since / 1_000).await?.owners();
+        let mut owners = self.durable.find_by_time(&OVERLAPS, 0..since / 1_000).await?.owners();
+        owners.extend(self.durable.find_by_time(&RUNS, 0..since / 1_000).await?.owners());
         for owner in owners.iter().filter(|owner| self.storage.is_home(owner)) {
             self.remove_overlaps(owner, since).await?;
         }

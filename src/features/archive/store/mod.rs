@@ -12,6 +12,7 @@
 
 mod account_data;
 pub mod chat_retraction;
+pub(super) mod displaced_runs;
 pub mod imported_ids;
 pub(super) mod late_messages;
 mod online_accounts;
@@ -25,6 +26,7 @@ mod rooms;
 mod separations;
 pub mod sequence;
 pub(super) mod storage;
+mod time_spans;
 mod write_queue;
 mod writer;
 
@@ -62,7 +64,7 @@ use tokio::time::timeout;
 
 use crate::archive::metrics;
 use crate::archive::store::late_messages::LateMessages;
-use crate::archive::store::record::{ArchiveRecord, RESENT_MICROS_MAX};
+use crate::archive::store::record::{ArchiveRecord, RESENT_MICROS_MAX, message_time};
 use crate::archive::store::sequence::may_lack_messages;
 use crate::archive::store::storage::ArchiveStorage;
 use crate::archive::store::write_queue::{ArchiveWrite, ArchiveWriteQueue};
@@ -147,6 +149,8 @@ pub struct Tail {
     last_position: u64,
     /// The latest position that this node has assigned.
     last_assigned: u64,
+    /// When this node has last noted a displaced message, in milliseconds since 1970.
+    run_noted_millis: u64,
     /// The ids, as clients know them, of the messages that this node has recently added.
     own_ids: VecDeque<ArchiveId>,
     /// The latest sequence number assigned in this archive. An archive's messages are numbered
@@ -310,6 +314,13 @@ impl ArchiveStore {
             metrics::ARCHIVE_REFUSED.add(1);
             write.token.returned();
             return false;
+        }
+        let millis = write.record.archived_millis;
+        if message_time(write.id.micros, millis) != write.id.micros
+            && millis.abs_diff(tail.run_noted_millis) >= displaced_runs::CHECK_MILLIS
+        {
+            tail.run_noted_millis = millis;
+            displaced_runs::note(&self.durable, write.owner.clone(), write.id);
         }
         tail.queued_count = self.write_queue.enqueue(write);
         tail.remember_own_id(known_id);

@@ -9,6 +9,7 @@
 //! Both home nodes continue the archive's sequence numbers from the same message, so the numbers
 //! show the stretch to any node that has all its messages.
 
+use std::collections::BTreeSet;
 use std::collections::HashMap;
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -152,6 +153,10 @@ impl<Rows> EntriesInRanges<'_, Rows> {
 }
 
 impl<Rows: ArchiveEntries> ArchiveEntries for EntriesInRanges<'_, Rows> {
+    fn displaced_runs(&self) -> Result<BTreeSet<u64>, StoreError> {
+        self.rows.displaced_runs()
+    }
+
     fn after(
         &self,
         after: Option<ArchiveId>,

@@ -10,6 +10,7 @@ use jabiru_store::engine::StoreError;
 use jabiru_xmpp::jid::Jid;
 
 use crate::archive::store::record::ArchiveEntry;
+use crate::archive::store::time_spans::spans;
 
 /// Approximate maximum size of the messages on a page, in bytes. It is a quarter of the default
 /// limit on a client's send queue (`c2s.outbox_bytes_max`).
@@ -52,6 +53,14 @@ pub trait ArchiveEntries {
     /// The times after which the numbers of messages may jump, in microseconds since 1970.
     fn rewinds(&self) -> BTreeSet<u64> {
         BTreeSet::new()
+    }
+
+    /// A position in each run of displaced messages that was noted.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    fn displaced_runs(&self) -> Result<BTreeSet<u64>, StoreError> {
+        Ok(BTreeSet::new())
     }
 
     /// The first and the last message, if there are any.
@@ -160,6 +169,10 @@ impl<Rows: ArchiveEntries> SelectedEntries<'_, Rows> {
 }
 
 impl<Rows: ArchiveEntries> ArchiveEntries for SelectedEntries<'_, Rows> {
+    fn displaced_runs(&self) -> Result<BTreeSet<u64>, StoreError> {
+        self.rows.displaced_runs()
+    }
+
     fn after(&self, after: Option<ArchiveId>, _: usize) -> Result<Vec<ArchiveEntry>, StoreError> {
         self.first_of(self.ids.range((after.map_or(Unbounded, Excluded), Unbounded)))
     }
@@ -198,20 +211,18 @@ pub(super) fn read_page(
     rows: &impl ArchiveEntries,
     query: &ArchiveQuery,
 ) -> Result<ArchivePage, ArchivePageError> {
-    let query_range = ArchiveIdRange::of(rows, query)?;
-    let (range, direction) = match query.page {
-        RsmPosition::First => (query_range, Direction::Forward),
-        RsmPosition::After(id) => (
-            ArchiveIdRange { after: max(query_range.after, Some(id)), ..query_range },
-            Direction::Forward,
-        ),
-        RsmPosition::Last => (query_range, Direction::Back),
-        RsmPosition::Before(id) => (
-            ArchiveIdRange { before: earlier(query_range.before, Some(id)), ..query_range },
-            Direction::Back,
-        ),
+    let ranges = ArchiveIdRange::all_of(rows, query)?;
+    let (after, before, direction) = match query.page {
+        RsmPosition::First => (None, None, Direction::Forward),
+        RsmPosition::After(id) => (Some(id), None, Direction::Forward),
+        RsmPosition::Last => (None, None, Direction::Back),
+        RsmPosition::Before(id) => (None, Some(id), Direction::Back),
     };
-    let (mut entries, is_last) = read_matching(rows, query, range, direction)?;
+    let mut unread: Vec<_> = ranges.iter().map(|range| range.between(after, before)).collect();
+    if direction == Direction::Back {
+        unread.reverse();
+    }
+    let (mut entries, is_last) = read_matching(rows, query, unread, direction)?;
     if direction == Direction::Back {
         entries.reverse();
     }
@@ -223,9 +234,15 @@ pub(super) fn read_page(
         let least = page.entries.len() as u64;
         let first = page.entries.first().filter(|_| query.page == RsmPosition::First);
         let last = page.entries.last().filter(|_| query.page == RsmPosition::Last);
-        page.count = Some(count_by_numbers(rows, query_range, (first, last))?.max(least));
+        let mut count = 0;
+        for range in ranges {
+            let ends = [first, last].map(|end| end.filter(|entry| range.contains(entry.id)));
+            count += count_by_numbers(rows, range, ends.into())?;
+        }
+        page.count = Some(max(count, least));
     } else if query.max == 0 {
-        page.count = Some(count_matching(rows, query, query_range)?);
+        let counts = ranges.into_iter().map(|range| count_matching(rows, query, range));
+        page.count = Some(counts.sum::<Result<u64, StoreError>>()?);
     }
     Ok(page)
 }
@@ -238,44 +255,47 @@ pub(super) fn find_entry(
     Ok(rows.after(id.previous(), 1)?.into_iter().next().filter(|entry| entry.id == id))
 }
 
-/// Reads up to one page of the messages in `range` that match `query`. Returns the messages in the
+/// Reads up to one page of the messages in `ranges` that match `query`. Returns the messages in the
 /// order in which they were read. The returned flag is `true` if there are no more matches in
 /// `direction`.
 fn read_matching(
     rows: &impl ArchiveEntries,
     query: &ArchiveQuery,
-    mut range: ArchiveIdRange,
+    ranges: Vec<ArchiveIdRange>,
     direction: Direction,
 ) -> Result<(Vec<ArchiveEntry>, bool), StoreError> {
     let (mut found, mut bytes) = (Vec::new(), 0);
     // one more than requested, to find out whether others follow
     let limit = if query.selects_by_address() { READ_MAX } else { (query.max + 1).min(READ_MAX) };
-    loop {
-        let entries = match direction {
-            Direction::Forward => rows.after(range.after, limit)?,
-            Direction::Back => rows.before(range.before, limit)?,
-        };
-        if entries.is_empty() {
-            return Ok((found, true));
-        }
-        for entry in entries {
-            if !range.contains(entry.id) {
-                return Ok((found, true));
+    'ranges: for mut range in ranges {
+        loop {
+            let entries = match direction {
+                Direction::Forward => rows.after(range.after, limit)?,
+                Direction::Back => rows.before(range.before, limit)?,
+            };
+            if entries.is_empty() {
+                continue 'ranges;
             }
-            match direction {
-                Direction::Forward => range.after = Some(entry.id),
-                Direction::Back => range.before = Some(entry.id),
+            for entry in entries {
+                if !range.contains(entry.id) {
+                    continue 'ranges;
+                }
+                match direction {
+                    Direction::Forward => range.after = Some(entry.id),
+                    Direction::Back => range.before = Some(entry.id),
+                }
+                if !query.matches(&entry) {
+                    continue;
+                }
+                bytes += entry.record.message.len();
+                if found.len() >= query.max || (bytes > PAGE_BYTES && !found.is_empty()) {
+                    return Ok((found, false));
+                }
+                found.push(entry);
             }
-            if !query.matches(&entry) {
-                continue;
-            }
-            bytes += entry.record.message.len();
-            if found.len() >= query.max || (bytes > PAGE_BYTES && !found.is_empty()) {
-                return Ok((found, false));
-            }
-            found.push(entry);
         }
     }
+    Ok((found, true))
 }
 
 /// Counts the messages in a range without reading all of them. The count is computed from the
@@ -346,12 +366,29 @@ impl ArchiveQuery {
 }
 
 impl ArchiveIdRange {
-    /// The range that contains all messages that can match `query`, whichever page it asks for.
-    fn of(rows: &impl ArchiveEntries, query: &ArchiveQuery) -> Result<Self, StoreError> {
-        let start = query.start.and_then(|micros| ArchiveId { micros, dedup_id: 0 }.previous());
-        let end =
-            query.end.map(|end| last_id_until(rows, end)).transpose()?.and_then(ArchiveId::next);
-        Ok(Self { after: max(start, query.after), before: earlier(end, query.before) })
+    /// The ranges that contain all messages that can match `query`, whichever page it asks for.
+    fn all_of(rows: &impl ArchiveEntries, query: &ArchiveQuery) -> Result<Vec<Self>, StoreError> {
+        let by_ids = Self { after: query.after, before: query.before };
+        if query.start.is_none() && query.end.is_none() {
+            return Ok(vec![by_ids]);
+        }
+        let mut runs = rows.displaced_runs()?;
+        if let Some(end) = query.end {
+            runs.extend(unnoted_runs(rows, end)?);
+        }
+        let period = query.start.unwrap_or(0)..query.end.unwrap_or(u64::MAX).saturating_add(1);
+        let spans = spans(period, runs, |id| Ok(rows.after(id, 1)?.into_iter().next()))?;
+        let first_at = |micros| ArchiveId { micros, dedup_id: 0 };
+        let ranges = spans.into_iter().map(|span| {
+            let before = (span.end < u64::MAX).then(|| first_at(span.end));
+            by_ids.between(first_at(span.start).previous(), before)
+        });
+        Ok(ranges.collect())
+    }
+
+    /// The part of this range within further bounds.
+    fn between(self, after: Option<ArchiveId>, before: Option<ArchiveId>) -> Self {
+        Self { after: max(self.after, after), before: earlier(self.before, before) }
     }
 
     fn contains(&self, id: ArchiveId) -> bool {
@@ -359,35 +396,14 @@ impl ArchiveIdRange {
     }
 }
 
-/// The last id that a message with a time up to `end` has. Displaced messages have later ids than
-/// their times. They are found if the archive ends with one, or if fewer than [`READ_MAX`] messages
-/// of the wrong clock precede them.
-fn last_id_until(rows: &impl ArchiveEntries, end: u64) -> Result<ArchiveId, StoreError> {
-    let mut last = ArchiveId { micros: end, dedup_id: u64::MAX };
-    let Some(newest) = rows.before(None, 1)?.into_iter().next() else { return Ok(last) };
-    if newest.time() <= end {
-        return Ok(last.max(newest.id));
+/// Positions of displaced messages at the end of the archive, and shortly behind the position
+/// `end`. Their run may have just begun, or be from an import or an older version.
+fn unnoted_runs(rows: &impl ArchiveEntries, end: u64) -> Result<Vec<u64>, StoreError> {
+    let mut entries = rows.before(None, 1)?;
+    if entries.first().is_some_and(|newest| newest.id.micros > end) {
+        entries.extend(rows.after(Some(ArchiveId { micros: end, dedup_id: u64::MAX }), READ_MAX)?);
     }
-    let mut after = last;
-    let mut skipped = 0;
-    while skipped < READ_MAX || newest.is_displaced() {
-        let entries = rows.after(Some(after), READ_MAX)?;
-        if entries.is_empty() {
-            break;
-        }
-        for entry in entries {
-            after = entry.id;
-            if entry.time() <= end {
-                last = entry.id;
-                skipped = 0;
-            } else if entry.is_displaced() {
-                return Ok(last);
-            } else {
-                skipped += 1;
-            }
-        }
-    }
-    Ok(last)
+    Ok(entries.iter().filter(|entry| entry.is_displaced()).map(|entry| entry.id.micros).collect())
 }
 
 /// The earlier of two upper bounds; `None` means unbounded.
@@ -537,6 +553,60 @@ mod tests {
         check("ids=50,10,30 after=10 with=b", "30 50 last ?");
         check("ids=50,10 max=0", "more 2");
         check("ids=40,15", UNKNOWN);
+    }
+
+    /// An archive that counts the messages that are read, and has noted a run.
+    struct Counted(Archive, u64, std::cell::Cell<usize>);
+
+    impl ArchiveEntries for Counted {
+        fn displaced_runs(&self) -> Result<BTreeSet<u64>, StoreError> {
+            Ok([self.1].into())
+        }
+
+        fn after(
+            &self,
+            id: Option<ArchiveId>,
+            limit: usize,
+        ) -> Result<Vec<ArchiveEntry>, StoreError> {
+            self.2.set(self.2.get() + limit);
+            self.0.after(id, limit)
+        }
+
+        fn before(
+            &self,
+            id: Option<ArchiveId>,
+            limit: usize,
+        ) -> Result<Vec<ArchiveEntry>, StoreError> {
+            self.2.set(self.2.get() + limit);
+            self.0.before(id, limit)
+        }
+    }
+
+    #[test]
+    fn archive_pages_by_time_do_not_read_the_messages_of_a_wrong_clock() {
+        const SECOND: u64 = 1_000_000;
+        let mut archive = Archive::of(['a'; 4_000]);
+        let seconds = (1..1_001).chain(8_000..9_000).chain(2_000..3_000).chain(9_000..10_000);
+        let mut position = 0;
+        for (entry, second) in archive.0.iter_mut().zip(seconds) {
+            position = max(position + 1, second * SECOND);
+            entry.id = id(position);
+            entry.record.archived_millis = second * 1_000;
+        }
+        let rows = Counted(archive, 8_999 * SECOND + 7, 0.into());
+        for (start, end) in [(999, 2_500), (2_500, 2_501), (2_999, 9_001), (8_999, 9_500), (0, 5)] {
+            for place in ["", "before="] {
+                let query =
+                    query(&format!("max=4 start={} end={} {place}", start * SECOND, end * SECOND));
+                let all: Vec<_> = rows.0.0.iter().filter(|it| query.matches(it)).cloned().collect();
+                let expected =
+                    if place.is_empty() { all.chunks(4).next() } else { all.rchunks(4).next() };
+                let page = select_page(&rows, &query).expect("a page");
+                assert_eq!(Some(&page.entries[..]), expected, "{query:?}");
+                assert_eq!(page.count, Some(all.len() as u64), "{query:?}");
+                assert!(rows.2.take() < 200, "{query:?}");
+            }
+        }
     }
 
     #[test]

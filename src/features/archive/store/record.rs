@@ -63,7 +63,7 @@ pub const RESENT_MICROS_MAX: u64 = 600_000_000;
 
 /// How far a position may be ahead of the clock for ordinary reasons, in microseconds. This is an
 /// unmeasured default.
-const DISPLACED_MICROS_MIN: u64 = 10_000_000;
+pub(super) const DISPLACED_MICROS_MIN: u64 = 10_000_000;
 
 /// Begins the [`ArchiveRecord::imported_id`] of a resent message. No id in XML can contain it.
 const RESENT_MARK: char = '\0';

@@ -5,10 +5,12 @@ use std::sync::Arc;
 
 use jabiru_router::archive::ArchivePosition;
 use jabiru_router::archive::id::ArchiveId;
+use jabiru_store::DurableTables;
 use jabiru_store::database::Records;
 use jabiru_store::engine::StoreError;
 use jabiru_store::log::record::RecordId;
 
+use crate::archive::store::displaced_runs::RUNS;
 use crate::archive::store::paging::ArchiveEntries;
 use crate::archive::store::record::{ArchiveEntry, LoggedMessage, record_id};
 use crate::archive::store::storage::ArchiveStorage;
@@ -20,6 +22,7 @@ const SKIPPED_RECORDS: usize = 256;
 /// Reads the messages of one account or room, without those that have expired.
 pub(crate) struct ArchiveReader<'a> {
     log: &'a Records,
+    durable: &'a DurableTables,
     owner: &'a str,
     view: ArchiveView,
     /// Earlier messages were deleted or have expired.
@@ -31,7 +34,7 @@ impl ArchiveStorage {
     pub(crate) fn reader<'a>(&'a self, owner: &'a str) -> Result<ArchiveReader<'a>, StoreError> {
         let (log, view) = (self.records()?, self.deletions.view(owner)?);
         let first_id = view.first_id().max(self.deletions.first_unexpired_of(owner));
-        Ok(ArchiveReader { log, owner, view, first_id })
+        Ok(ArchiveReader { log, durable: &self.durable, owner, view, first_id })
     }
 
     /// Runs `read` with a reader, on a thread that may block.
@@ -112,6 +115,16 @@ impl ArchiveReader<'_> {
 }
 
 impl ArchiveEntries for ArchiveReader<'_> {
+    fn displaced_runs(&self) -> Result<BTreeSet<u64>, StoreError> {
+        Ok(self
+            .durable
+            .loaded(self.owner)?
+            .all(&RUNS)?
+            .into_iter()
+            .map(|(id, ())| id.micros)
+            .collect())
+    }
+
     fn rewinds(&self) -> BTreeSet<u64> {
         self.log.rewinds()
     }
