@@ -312,6 +312,7 @@ pub async fn serve(
         acme: Arc::clone(&acme),
         cluster: Arc::clone(&cluster),
         sessions: Arc::clone(&sessions),
+        session_listings: Default::default(),
         durable: Arc::clone(&durable),
         modules,
         router: Arc::clone(&router),

@@ -65,6 +65,7 @@ use jabiru_cluster::protocol::Protocol;
 use jabiru_component::delivery::ComponentService;
 use jabiru_component::registry::Components;
 use jabiru_features::REGISTERED;
+use jabiru_features::listings::Listings;
 use jabiru_features::muc::service::MucService;
 use jabiru_features::operator::catalog::Catalog;
 use jabiru_features::operator::function::NodeParts;
@@ -143,6 +144,8 @@ pub struct Admin {
     pub cluster: Arc<Cluster>,
     /// Client sessions of this node.
     pub sessions: Arc<SessionRegistry>,
+    /// The addresses of all sessions, while a caller reads them in pages.
+    pub session_listings: Listings<sessions::SessionListFilter>,
     /// The tables that are replicated to all nodes and stored on disk.
     pub durable: Arc<DurableTables>,
     /// The accounts, offline messages, sessions and other data on which the operations in the

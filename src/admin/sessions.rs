@@ -6,6 +6,7 @@ use clap::Args;
 use jabiru_cluster::ephemeral_rows::SessionRow;
 use jabiru_cluster::ephemeral_table::TableEntry;
 use jabiru_cluster::node::NodeId;
+use jabiru_features::listings::Listing;
 use jabiru_features::operator::catalog::Catalog;
 use jabiru_features::operator::command::Printed;
 use jabiru_features::operator::reach::Reach;
@@ -16,6 +17,7 @@ use jabiru_router::extension::Modules;
 use jabiru_session_manager::all_nodes::{self, AllNodesResult};
 use jabiru_session_manager::session::{DISCONNECTED, SessionNumber, SessionRef};
 use jabiru_session_manager::sessions::bound_at;
+use jabiru_store::metrics::ROWS_SEARCHED;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -214,11 +216,30 @@ pub struct SessionListFilter {
     pub from: String,
 }
 
+impl SessionListFilter {
+    fn admits(&self, jid: &str) -> bool {
+        *jid >= *self.from
+            && self.domain.as_deref().is_none_or(|domain| is_in_domain(bare_jid(jid), domain))
+    }
+}
+
+fn scan(admin: &Admin, visit: impl FnMut(TableEntry<SessionRow>)) {
+    let table = &admin.cluster.tables().sessions;
+    ROWS_SEARCHED.add(table.len());
+    table.for_each(visit);
+}
+
+fn listing_of(admin: &Admin, filter: &SessionListFilter) -> Listing {
+    let mut jids = Vec::new();
+    scan(admin, |entry| jids.extend(Some(entry.row.jid).filter(|jid| filter.admits(jid))));
+    Listing::new(jids)
+}
+
 /// Lists one page of the sessions that match the filter, sorted by full JID. Returns three values:
 ///
 /// - the first `limit` matching sessions;
 /// - the full JID at which the next page begins, or `None` if this is the last page;
-/// - the number of matching sessions on this page and all later pages.
+/// - for a first page, the number of all matching sessions.
 ///
 /// # Errors
 ///
@@ -232,9 +253,7 @@ pub async fn list(
     let mut rows: BTreeMap<SessionSortKey, TableEntry<SessionRow>> = BTreeMap::new();
     let mut add_entry = |entry: TableEntry<SessionRow>| {
         let jid = &entry.row.jid;
-        let of_domain =
-            filter.domain.as_deref().is_none_or(|domain| is_in_domain(bare_jid(jid), domain));
-        if !of_domain || **jid < *filter.from {
+        if !filter.admits(jid) {
             return;
         }
         count += 1;
@@ -246,14 +265,35 @@ pub async fn list(
             rows.pop_last();
         }
     };
+    let mut listing = None;
     match &filter.account {
-        None => admin.cluster.tables().sessions.for_each(add_entry),
+        // most callers want no further page, and so need no listing
+        None if filter.from.is_empty() => scan(admin, add_entry),
+        None => {
+            let kept = admin.session_listings.take(filter);
+            let (_, jids) = listing
+                .insert(kept.unwrap_or_else(|| listing_of(admin, filter)))
+                .split_at(&filter.from);
+            let found = jids.iter().flat_map(|jid| {
+                let of_account = admin.cluster.tables().sessions.find(bare_jid(jid));
+                of_account.into_iter().filter(move |entry| entry.row.jid == *jid)
+            });
+            found.take(limit.saturating_add(1)).for_each(add_entry);
+        }
         Some(account) => {
             let account = parse_account(account)?;
             admin.sessions.of(account.as_str()).into_iter().for_each(&mut add_entry);
         }
     }
     let next = (rows.len() > limit).then(|| rows.pop_last()).flatten();
+    if let Some(((jid, ..), _)) = &next {
+        let next = SessionListFilter { from: jid.to_string(), ..filter.clone() };
+        match listing {
+            Some(listing) => admin.session_listings.keep(next, listing),
+            // it would be older than this first page
+            None => drop(admin.session_listings.take(&next)),
+        }
+    }
     let session_ref =
         |entry: &TableEntry<SessionRow>| SessionRef { owner: entry.owner, number: entry.number };
     let addresses =

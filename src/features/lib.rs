@@ -18,6 +18,7 @@ pub mod feature;
 pub mod guests;
 pub mod invitations;
 pub mod last_activity;
+pub mod listings;
 pub mod muc;
 pub mod offline;
 pub mod operator;

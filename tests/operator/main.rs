@@ -33,6 +33,7 @@ mod imported_files;
 mod imported_ids;
 mod imported_rooms;
 mod large_imports;
+mod list_pages;
 mod old_servers;
 mod packaging;
 mod pages;

@@ -70,6 +70,13 @@ impl ClosedRoom {
             && Self::decode(stored, now).is_none()
     }
 
+    /// When a row that holds no persistent room can be removed, in milliseconds since 1970.
+    pub(super) fn expiry_millis(stored: &[u8]) -> u64 {
+        let seconds =
+            Self::decode(stored, 0).map(|it| it.closed_at.saturating_add(RETENTION_SECONDS));
+        seconds.unwrap_or(0).saturating_mul(1_000)
+    }
+
     fn is_expired(&self, now: u64) -> bool {
         now.saturating_sub(self.closed_at) > RETENTION_SECONDS
     }

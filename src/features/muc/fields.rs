@@ -24,12 +24,26 @@ pub const ROOMS: OwnerTable<(), Bytes> = OwnerTable::of_names(13, "rooms")
     .with_account_entries(AFFILIATIONS)
     .indexed(terms);
 
-/// The labels of a room are the addresses that have an entry other than a ban.
+/// The labels of a room are the addresses that have an entry other than a ban, and
+/// [`public_label`]. The record of a closed room has the time of its end.
 fn terms(row: &IndexedRow<'_>) -> IndexTerms {
-    let room = super::closed_room::persistent_room(row.value);
-    let entries = room.iter().flat_map(|room| &room.affiliations);
+    let Some(room) = super::closed_room::persistent_room(row.value) else {
+        return IndexTerms::time(Some(super::closed_room::ClosedRoom::expiry_millis(row.value)));
+    };
+    let entries = room.affiliations.iter();
     let unbanned = entries.filter(|(_, entry)| entry.affiliation != Affiliation::Outcast);
-    IndexTerms::labels(unbanned.map(|(jid, _)| jid.as_str()))
+    let mut terms = IndexTerms::labels(unbanned.map(|(jid, _)| jid.as_str()));
+    if let Some((_, domain)) = row.owner.split_once('@')
+        && room.settings.is_public
+    {
+        terms.labels.push(public_label(domain));
+    }
+    terms
+}
+
+/// The label of the public rooms of a domain. No bare address has a space.
+pub(super) fn public_label(domain: &str) -> String {
+    format!("public {domain}")
 }
 
 /// What the view `rooms` of a database shows.

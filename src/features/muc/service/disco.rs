@@ -11,7 +11,6 @@ use jabiru_cluster::services::{CallError, Codec, Service};
 use jabiru_store::engine::StoreError;
 use jabiru_store::fields::without_field_times;
 use jabiru_util::supervision::spawn;
-use jabiru_util::unix_time::now_seconds;
 use jabiru_util::{debug, warn};
 use jabiru_xml::element::Element;
 use jabiru_xmpp::error::{StanzaCondition, StanzaError};
@@ -21,13 +20,13 @@ use jabiru_xmpp::namespaces::{CLIENT, DISCO_INFO, DISCO_ITEMS, PING};
 use jabiru_xmpp::stanza::Stanza;
 use serde::{Deserialize, Serialize};
 
+use crate::listings::Listing;
 use crate::muc::closed_room::ClosedRoom;
 use crate::muc::disco;
-use crate::muc::fields::ROOMS;
+use crate::muc::fields::{ROOMS, public_label};
 use crate::muc::pages::{PAGE_MAX, PagePlace, PageRequest, answer_set};
 use crate::muc::room_parts::StoredRoom;
 use crate::muc::service::MucService;
-use crate::muc::service::room_rows::scan_rooms;
 use crate::muc::state::RoomState;
 
 /// Maximum size in bytes of the XML list of rooms that a client receives. The list must fit both
@@ -40,7 +39,7 @@ pub(super) const PUBLIC_ROOMS: Service<String, RoomNames> =
     Service::new(41, "public rooms", Codec::TEXT, Codec::POSTCARD);
 
 /// Asks a node for its part of a page of public rooms. The answer also has the number of all its
-/// temporary public rooms in that domain.
+/// temporary public rooms in that domain, if the page has the limit 1.
 pub(super) const PUBLIC_PAGE: Service<PublicPage, (RoomNames, usize)> =
     Service::new(47, "page of public rooms", Codec::POSTCARD, Codec::POSTCARD).since(Protocol::V4);
 
@@ -112,10 +111,10 @@ impl MucService {
         let PageRequest { place, max } = request.unwrap_or(PageRequest::first(PAGE_MAX));
         let domain = stanza.to.as_ref().map(|to| to.domain().to_owned()).unwrap_or_default();
         let (page, cluster) = (PublicPage { domain, place, limit: max + 1 }, &self.modules.cluster);
-        let (reader, own) = (Arc::clone(self), page.clone());
-        let read = tokio::task::spawn_blocking(move || reader.public_page_on_disk(&own, max == 0));
-        let (mut names, mut count) =
-            read.await.map_err(|_| StanzaCondition::InternalServerError)??;
+        let unreadable = |error: &StoreError| warn!(%error, "cannot read the rows of rooms");
+        let listing = self.public_listing(&page).await.inspect_err(unreadable)?;
+        let mut names = self.public_page_on_disk(&page, &listing).await.inspect_err(unreadable)?;
+        let mut count = listing.names().len();
         for (node, answer) in cluster.call_all(PUBLIC_PAGE, &page).await {
             let (more, temporary) = match answer {
                 Err(CallError::OlderVersion) => {
@@ -133,6 +132,16 @@ impl MucService {
         };
         let ends = listed.keys().next().zip(listed.keys().next_back());
         let ends = ends.map(|(first, last)| (first.as_str(), last.as_str()));
+        if let Some((first, last)) = ends
+            && listed.len() < found
+        {
+            let next = if page.place.is_backward() {
+                PagePlace::Before(Some(first.into()))
+            } else {
+                PagePlace::From(format!("{last}\0"))
+            };
+            self.public_listings.keep((page.domain, next), listing);
+        }
         let set = answer_set(ends, (max == 0).then_some(count));
         let set = (is_paged || listed.len() < found).then_some(set);
         Ok(set.into_iter().fold(disco::room_items(listed), Element::child).to_bytes(CLIENT))
@@ -147,50 +156,76 @@ impl MucService {
 
     pub(super) fn public_page_here(&self, page: PublicPage) -> (RoomNames, usize) {
         let (mut names, mut temporary) = (RoomNames::new(), 0);
-        self.replicas.for_each(|state| {
+        let from = match &page.place {
+            PagePlace::From(from) if page.limit > 1 => Some(from.as_str()),
+            _ => None,
+        };
+        self.replicas.visit_from(from.unwrap_or_default(), |state| {
             let settings = &state.stored.settings;
             if settings.is_public && state.exists() && state.jid.domain() == page.domain {
                 page.add(&mut names, state.jid.clone(), state.title().into());
                 temporary += usize::from(!settings.is_persistent);
             }
+            if from.is_some() && names.len() >= page.limit {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            }
         });
         (names, temporary)
     }
 
-    /// Reads a page of public persistent rooms from disk, including those without occupants. If
-    /// `is_counted`, the second value is the number of all of them.
-    fn public_page_on_disk(
+    /// The addresses of the public persistent rooms, including those without occupants.
+    async fn public_listing(&self, page: &PublicPage) -> Result<Listing, StoreError> {
+        if let Some(kept) = self.public_listings.take(&(page.domain.clone(), page.place.clone())) {
+            return Ok(kept);
+        }
+        let durable = &self.modules.durable;
+        for closed in
+            durable.find_by_time(&ROOMS, 0..durable.deletion_time_millis()).await?.owners()
+        {
+            if let Ok(room) = BareJid::parse(&closed) {
+                self.remove_expired_closed_room(room);
+            }
+        }
+        let label = public_label(&page.domain);
+        let rooms = durable.find_by_label(&ROOMS, &[label.as_str()]).await?.0;
+        Ok(Listing::new(rooms.into_iter().map(|(room, ())| room.into()).collect()))
+    }
+
+    /// Reads the rooms of `listing` that are on a page.
+    async fn public_page_on_disk(
         &self,
         page: &PublicPage,
-        is_counted: bool,
-    ) -> Result<(RoomNames, usize), StoreError> {
-        let (mut names, mut count, now) = (RoomNames::new(), 0, now_seconds());
-        let from = match &page.place {
-            PagePlace::From(from) if !is_counted => from.as_str(),
-            _ => "",
+        listing: &Listing,
+    ) -> Result<RoomNames, StoreError> {
+        let batches: Vec<&[Box<str>]> = match &page.place {
+            PagePlace::From(from) => listing.split_at(from).1.chunks(page.limit).collect(),
+            PagePlace::Before(Some(end)) => listing.split_at(end).0.rchunks(page.limit).collect(),
+            PagePlace::Before(None) => listing.names().rchunks(page.limit).collect(),
         };
-        let scanned = scan_rooms(&self.modules.durable, from, |jid, row| {
-            let is_past = match page.place.is_backward() {
-                true => !page.place.admits(jid.as_str()),
-                false => names.len() >= page.limit,
-            };
-            if is_past && !is_counted {
-                return ControlFlow::Break(());
+        let mut names = RoomNames::new();
+        for batch in batches {
+            let rooms: Vec<&str> = batch.iter().map(|room| &**room).collect();
+            self.modules.durable.load_all(rooms.clone()).await;
+            for room in rooms {
+                tokio::task::consume_budget().await;
+                if let Ok(jid) = BareJid::parse(room)
+                    && jid.domain() == page.domain
+                    && let Some((_, row)) = self.read_row(&jid).await?
+                    && let Some(settings) = StoredRoom::decode_settings(without_field_times(&row))
+                    && settings.is_public
+                {
+                    let state =
+                        RoomState::new(jid, StoredRoom { settings, ..StoredRoom::default() });
+                    page.add(&mut names, state.jid.clone(), state.title().into());
+                }
             }
-            if ClosedRoom::is_expired_row(row, now) {
-                self.remove_expired_closed_room(jid);
-            } else if let Some(settings) = StoredRoom::decode_settings(row)
-                && settings.is_public
-                && jid.domain() == page.domain
-            {
-                let state = RoomState::new(jid, StoredRoom { settings, ..StoredRoom::default() });
-                page.add(&mut names, state.jid.clone(), state.title().into());
-                count += 1;
+            if names.len() >= page.limit {
+                break;
             }
-            ControlFlow::Continue(())
-        });
-        scanned.inspect_err(|error| warn!(%error, "cannot read the rows of rooms"))?;
-        Ok((names, count))
+        }
+        Ok(names)
     }
 
     /// Deletes the expired record of a closed (destroyed) room, if this is its home node. The

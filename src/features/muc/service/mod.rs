@@ -67,11 +67,13 @@ use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use crate::listings::Listings;
 use crate::muc::actions;
 use crate::muc::config::Config;
 use crate::muc::fields::ROOMS;
 use crate::muc::handler::{Origin, RoomContext, RoomInput};
 use crate::muc::metrics;
+use crate::muc::pages::PagePlace;
 use crate::muc::requests::ROOM_REQUEST;
 use crate::muc::retraction;
 use crate::muc::row_refresh::restore_owner;
@@ -112,6 +114,8 @@ pub struct MucService {
     modules: Arc<Modules>,
     secret: Arc<ClusterSecret>,
     replicas: Replicas<Self>,
+    /// The stored public rooms of a domain, while a client reads them in pages.
+    public_listings: Listings<(String, PagePlace)>,
     /// For each room with stanzas in transit, the node to which they were sent. Later stanzas go to
     /// the same node even if the room's home node has changed, so that they arrive in order.
     routes: Arc<FlowOrder<BareJid, NodeId>>,
@@ -166,6 +170,7 @@ impl MucService {
             router: Arc::clone(router),
             modules: Arc::clone(&router.modules),
             secret,
+            public_listings: Listings::default(),
             replicas: Replicas::new(Weak::clone(this), network.clone()),
             routes: Arc::default(),
             resent_routes: Arc::default(),
