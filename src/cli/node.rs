@@ -13,6 +13,7 @@ use jabiru_admin::accounts::{
 };
 use jabiru_admin::control_protocol::{ControlRequest, ControlResponse};
 use jabiru_features::operator::command::CommandResult;
+use jabiru_net::secret_file::{parse_secrets, read_secret_text};
 use jabiru_store::backup;
 use jabiru_xmpp::jid::Domain;
 
@@ -290,7 +291,7 @@ fn report_file_error(path: &Path, error: &io::Error) -> Exit {
 fn read_password(args: &PasswordArgs, is_new: bool) -> Result<String, Exit> {
     let read = || -> io::Result<String> {
         if let Some(path) = &args.password_file {
-            return first_line(std::fs::File::open(path)?);
+            return password_in(path);
         }
         if !io::stdin().is_terminal() {
             return first_line(io::stdin());
@@ -313,6 +314,19 @@ impl PasswordArgs {
     pub(super) fn read_existing_password(&self) -> Result<String, Exit> {
         read_password(self, false)
     }
+}
+
+/// A file is read like those of all secrets. A pipe comes from a program, and is taken as it is.
+fn password_in(path: &Path) -> io::Result<String> {
+    if !path.is_file() {
+        return first_line(File::open(path)?);
+    }
+    let text = read_secret_text(path)?;
+    let password = parse_secrets(&text).first().map_or_else(String::new, |it| it.as_str().into());
+    if text.contains(&format!("{password} ")) || text.contains(&format!(" {password}")) {
+        eprintln!("jabiru: spaces around the password are ignored; standard input keeps them");
+    }
+    Ok(password)
 }
 
 fn first_line(from: impl Read) -> io::Result<String> {

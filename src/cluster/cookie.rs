@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hkdf::Hkdf;
+use jabiru_net::secret_file::read_secret_text;
 use jabiru_util::shell::{shell_operand, shell_word};
 use rand::TryRngCore;
 use sha2::Sha256;
@@ -114,7 +115,7 @@ impl Cookie {
         if mode & 0o077 != 0 {
             return Err(CookieError::NotPrivate { path: path.to_owned(), mode });
         }
-        fs::read_to_string(path).map(Zeroizing::new).map_err(read_error)
+        read_secret_text(path).map_err(read_error)
     }
 
     /// Text of the cookie, to be written to a file or shown to the operator.

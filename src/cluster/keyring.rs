@@ -5,11 +5,13 @@
 
 use std::fmt;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 
 use chacha20poly1305::aead::{Aead, KeyInit, Payload};
 use chacha20poly1305::{XChaCha20Poly1305, XNonce};
 use data_encoding::HEXLOWER;
+use jabiru_net::secret_file::parse_secrets;
+use jabiru_util::warn;
 use parking_lot::RwLock;
 use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
@@ -161,8 +163,26 @@ impl Keyring {
     }
 }
 
+/// Reads cookies as other secrets are read, with one exception. Released versions take invisible
+/// marks for a part of the cookie. They stay, because other nodes and stored secrets depend on it.
 fn parse_cookies(text: &str) -> Result<Vec<Cookie>, CookieError> {
-    let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
+    let secrets = parse_secrets(text);
+    let clean = secrets.iter().map(|secret| secret.as_str());
+    let Ok(marked) = cookies_of(text.lines().filter(|line| !line.trim().is_empty())) else {
+        return cookies_of(clean);
+    };
+    if marked.iter().map(Cookie::text).ne(clean) {
+        // the file is read every few seconds
+        static WARNING: Once = Once::new();
+        WARNING.call_once(|| { warn!(
+            "a cookie has an invisible character, such as a byte-order mark: it differs from one \
+             that looks the same. Give all nodes exact copies of one file"
+        );});
+    }
+    Ok(marked)
+}
+
+fn cookies_of<'a>(lines: impl Iterator<Item = &'a str>) -> Result<Vec<Cookie>, CookieError> {
     let cookies = lines.map(Cookie::new).collect::<Result<Vec<_>, _>>()?;
     match cookies.len() {
         0 => Err(CookieError::TooShort),

@@ -3,15 +3,20 @@
 //! Each line that is not blank is a secret, without the white space around it. A file is read at
 //! each use, so a secret that has been replaced needs neither a reload nor a restart.
 
+use std::fs::File;
+use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, io};
 
 use jabiru_util::text_lines::{lines, trim};
-use jabiru_util::units::read_text;
+use jabiru_util::units::utf8;
 use jabiru_util::{info, warn};
 use parking_lot::Mutex;
 use zeroize::Zeroizing;
+
+/// A larger file is refused. Unmeasured default, enough for hundreds of public keys.
+const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The secrets of one file, in its order.
 pub type Secrets = Arc<[Zeroizing<String>]>;
@@ -34,12 +39,36 @@ pub fn parse_secrets(text: &str) -> Secrets {
     filled.map(|line| Zeroizing::new(line.to_owned())).collect()
 }
 
+/// The content of a file with secrets, as it is.
+///
+/// # Errors
+/// The file cannot be read, or is too large.
+pub fn read_secret_bytes(path: &Path) -> io::Result<Zeroizing<Vec<u8>>> {
+    let mut bytes = Zeroizing::new(Vec::new());
+    if File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "it has more than 1 MiB"));
+    }
+    Ok(bytes)
+}
+
+/// The text of a file with secrets, for [`parse_secrets`]. A file in UTF-8 is returned as it is.
+///
+/// # Errors
+/// The file cannot be read, or is not text.
+pub fn read_secret_text(path: &Path) -> io::Result<Zeroizing<String>> {
+    let bytes = std::mem::take(&mut *read_secret_bytes(path)?);
+    let text =
+        String::from_utf8(bytes).or_else(|error| String::from_utf8(utf8(error.into_bytes())));
+    text.map(Zeroizing::new)
+        .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "it is not text: save it as UTF-8"))
+}
+
 /// The secrets that a file has, if any.
 ///
 /// # Errors
 /// The file cannot be read, or is not text.
 pub fn read_secrets(path: &Path) -> io::Result<Secrets> {
-    read_text(path).map(|text| parse_secrets(&Zeroizing::new(text)))
+    read_secret_text(path).map(|text| parse_secrets(&text))
 }
 
 fn read_usable(path: &Path, is_valid: fn(&str) -> bool) -> io::Result<Secrets> {

@@ -42,6 +42,7 @@ mod purge;
 mod released_json;
 mod reload;
 mod round_trip;
+mod saved_secrets;
 mod secret_files;
 mod send;
 mod shared_groups;

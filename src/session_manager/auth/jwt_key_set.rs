@@ -5,6 +5,8 @@
 //! page, must never become one, because anyone could then sign tokens.
 
 use jabiru_net::pem_blocks;
+use jabiru_net::secret_file::parse_secrets;
+use jabiru_util::text_lines::trim;
 use jsonwebtoken::jwk::Jwk;
 use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey};
 use serde_json::Value;
@@ -75,7 +77,7 @@ impl JwtKeySet {
     pub(super) fn parse(bytes: &[u8], algorithms: &[Algorithm]) -> Result<Self, String> {
         // without its zeros, UTF-16 that lacks a byte-order mark is recognised as well
         let text = String::from_utf8_lossy(bytes).replace('\0', "");
-        let text = text.trim();
+        let text = trim(&text);
         let json = serde_json::from_str::<Value>(text);
         let structured = |keys| (keys, KeyForm::Structured);
         let (mut keys, form) = match json {
@@ -130,9 +132,16 @@ fn secret(bytes: &[u8], text: &str) -> Result<(Vec<JwtKey>, KeyForm), String> {
             "it is neither JSON nor PEM, and a shared secret needs 32 characters or more".into()
         );
     }
-    let key = DecodingKey::from_secret(bytes).map_err(|error| error.to_string())?;
+    let key = |bytes: &[u8]| DecodingKey::from_secret(bytes).map_err(|error| error.to_string());
+    // an issuer that reads the same file may take invisible marks for a part of the secret
+    let mut keys = vec![key(bytes)?];
+    if let [clean] = &*parse_secrets(std::str::from_utf8(bytes).unwrap_or_default())
+        && (SECRET_BYTES_MIN..bytes.len()).contains(&clean.len())
+    {
+        keys.push(key(clean.as_bytes())?);
+    }
     let form = if is_text && has_spaces { KeyForm::Phrase } else { KeyForm::Secret };
-    Ok((without_ids(vec![key]), form))
+    Ok((without_ids(keys), form))
 }
 
 /// Reads a key set, a list of keys, one key, or an object with a certificate for each key id.
@@ -223,6 +232,18 @@ mod tests {
 
     fn parse(bytes: &[u8]) -> Result<JwtKeySet, String> {
         JwtKeySet::parse(bytes, &[Algorithm::EdDSA, Algorithm::HS256])
+    }
+
+    #[test]
+    fn shared_secret_is_valid_with_and_without_invisible_marks() {
+        let clean = "0123456789abcdef0123456789abcdef";
+        for end in ["\u{a0}", "\u{200b}", "\r\n\x1a"] {
+            let marked = format!("{clean}{end}");
+            let set = parse(marked.as_bytes()).expect("a secret");
+            let found: Vec<_> =
+                set.keys.iter().map(|one| one.key.try_get_as_bytes().ok()).collect();
+            assert!(found == [Some(marked.as_bytes()), Some(clean.as_bytes())], "{end:?}");
+        }
     }
 
     #[test]

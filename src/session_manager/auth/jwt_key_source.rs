@@ -1,14 +1,14 @@
 //! Keeps the keys of an issuer of signed tokens current, from a file or from a URL. Whatever is not
 //! a usable set of keys leaves the old ones in use.
 
-use std::fs::{self, File};
-use std::io::Read;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use jabiru_net::http_client::{HttpClient, HttpLimits, Method, Repeat};
+use jabiru_net::secret_file::read_secret_bytes;
 use jabiru_util::units::utf8;
 use jabiru_util::unix_time::now_millis;
 use jabiru_util::{info, warn};
@@ -241,11 +241,6 @@ fn file_version(path: &Path) -> KeyFileVersion {
 }
 
 fn read_file(path: &Path, algorithms: &[Algorithm]) -> Result<JwtKeySet, ServiceError> {
-    let mut bytes = Vec::new();
-    let read = File::open(path)
-        .and_then(|file| file.take(KEYS_BYTES_MAX as u64 + 1).read_to_end(&mut bytes));
-    if read.map_err(|error| unreadable(path, &error))? > KEYS_BYTES_MAX {
-        return Err(unreadable(path, &"it has more than 1 MiB"));
-    }
+    let bytes = read_secret_bytes(path).map_err(|error| unreadable(path, &error))?.to_vec();
     JwtKeySet::parse(&utf8(bytes), algorithms).map_err(|error| unreadable(path, &error))
 }

@@ -1,0 +1,45 @@
+//! Cookies and passwords in files, as editors save them.
+
+use std::fs;
+
+use jabiru::cluster::cookie::Cookie;
+use jabiru::cluster::keyring::Keyring;
+
+use crate::support::Nodes;
+use crate::support::raw::Raw;
+
+fn utf_16(text: &str) -> Vec<u8> {
+    format!("\u{feff}{text}\r\n").encode_utf16().flat_map(u16::to_le_bytes).collect()
+}
+
+#[test]
+fn password_file_gives_the_password_of_the_clean_file() {
+    let nodes = Nodes::start(1);
+    let (node, file) = (&nodes.list[0], nodes.folder.path().join("password"));
+    let texts = ["a bö  \n", "\r\na bö\u{200b}\r\n", "a bö\rold\r", "a bö\x1a"];
+    for (number, bytes) in texts.map(Vec::from).into_iter().chain([utf_16("a bö")]).enumerate() {
+        fs::write(&file, bytes).expect("writable");
+        let account = format!("u{number}@localhost");
+        node.jabiru(&["user", "add", &account, "--password-file", &file.to_string_lossy()], "");
+        assert!(Raw::direct(node).can_log_in(&format!("u{number}"), "a bö"), "{number}");
+    }
+    node.jabiru(&["user", "add", "piped@localhost"], " a \n");
+    assert!(Raw::direct(node).can_log_in("piped", " a "));
+}
+
+#[test]
+fn cookie_file_gives_the_cookie_of_released_versions_or_else_of_the_clean_file() {
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    let cookie = "0123456789abcdef";
+    let marked = format!("\u{feff}{cookie}");
+    for (bytes, expected) in [
+        (utf_16(cookie), cookie),
+        (format!("\u{feff}\r\n {cookie} \r\n\x1a").into(), cookie),
+        (format!("{marked}\r\n").into(), marked.as_str()),
+    ] {
+        fs::write(&file, bytes).expect("writable");
+        let expected = Keyring::of(&Cookie::new(expected).expect("long enough"));
+        let read = Keyring::read(file.path()).expect("a cookie");
+        assert_eq!(read.fingerprints(), expected.fingerprints());
+    }
+}
