@@ -56,7 +56,8 @@ pub struct ClusterStatus {
     /// Summary in one line.
     pub verdict: String,
     /// Whether the cluster is healthy. True if all nodes run, none is stuck at startup, their
-    /// reports show no cluster-wide fault, and no certificate has expired. Draining is not a fault.
+    /// reports show no cluster-wide fault, no certificate has expired, and the database, the bucket
+    /// and the receivers of webhooks take their data. Draining is not a fault.
     pub is_well: bool,
     /// Nodes that belong to the cluster but do not run.
     #[serde(default)]
@@ -253,6 +254,9 @@ impl ClusterStatus {
         let has_ended = certificates.iter().any(|certificate| certificate.fault.has_ended);
         let is_well = faults.is_empty() && gone.is_empty() && !is_waiting && !has_ended;
         let is_well = is_well && !reports().any(copy_status::has_failing_engine);
+        let is_well = is_well && reports().all(|report| report.webhook_faults.is_empty());
+        let is_well =
+            is_well && !reports().flat_map(alarms::database_alarms).any(|it| it.is_critical);
         let (from, mut notes) = (own.name.clone(), notes(own, received));
         let data = copy_status::placements(&own.copies, nodes.len() + gone.len());
         notes.extend(copy_status::engine_note(&data));

@@ -399,11 +399,12 @@ fn a_receiver_that_is_gone_or_asks_for_a_pause_gets_no_request_and_is_an_alarm()
         send("romeo@localhost");
         wait_for("the alarm", || has_alarm(&answer[..7]));
         wait_for("the events wait", || node.metric("jabiru_webhook_outbox_age_seconds") >= 2.0);
-        assert!(node.jabiru(&["status"], "").contains("cannot deliver to the webhook"));
+        crate::check(&["status", "--socket", &node.socket()], 1, "cannot deliver to the webhook");
         assert_eq!(receiver.taken.lock().unwrap().len(), 0);
         node.jabiru(&["reload"], "");
         wait_for("both events", || receiver.taken.lock().unwrap().len() == 2);
         assert!(!has_alarm("webhook"));
+        node.jabiru(&["status"], "");
     }
 }
 
