@@ -40,6 +40,7 @@ use jabiru_c2s::domain_settings::ClientDomains;
 use jabiru_c2s::listener::{C2sListener, C2sModules};
 use jabiru_c2s::negotiation::domain_settings::DomainLookup;
 use jabiru_c2s::negotiation::{ClientStreamSettings, ExternalAccountDomain};
+use jabiru_cluster::admission::is_database_used;
 use jabiru_cluster::driver::{self, ClusterThread};
 use jabiru_cluster::handle::Cluster;
 use jabiru_cluster::history::ClusterHistoryEvent;
@@ -197,7 +198,8 @@ pub async fn serve(
         config.database.is_on().then(|| OpeningDatabase::new(&config.database)).transpose()?;
     let mut database = None;
     if let Some(opening) = &opening {
-        let opened = database_wait::answering(&control, opening, opening.open(&store));
+        let ask_seeds = || is_database_used(&me, &keyring, protocol, &config.cluster.seeds);
+        let opened = database_wait::answering(&control, opening, opening.open(&store, ask_seeds));
         let Some(opened) = opened.await else { return Ok(()) };
         database = Some(opened?);
     }

@@ -84,6 +84,23 @@ pub async fn request_admission(
     }
 }
 
+/// Whether a running node at `seeds` has the cluster's data in a database.
+pub async fn is_database_used(
+    me: &ClusterNode,
+    ring: &Arc<Keyring>,
+    newest: Protocol,
+    seeds: &[String],
+) -> bool {
+    // the request for admission has reported this error
+    let Ok(handshaker) = Handshaker::new(me.clone(), Arc::clone(ring), newest) else {
+        return false;
+    };
+    let addresses = resolve_seeds(seeds).await;
+    let answer =
+        ask_seeds(&Arc::new(handshaker), addresses, HandshakeRequest::AskForDatabase).await;
+    matches!(answer, Admission::Refused { verdict: AdmissionVerdict::UsesDatabase, .. })
+}
+
 async fn ask_seeds(
     handshaker: &Arc<Handshaker>,
     addresses: BTreeSet<SocketAddr>,
@@ -120,6 +137,7 @@ fn stronger_answer(
     answer: Result<NodeName, AdmissionVerdict>,
 ) -> Admission {
     let weight = |verdict| match verdict {
+        AdmissionVerdict::UsesDatabase => 6,
         AdmissionVerdict::NameTaken => 5,
         AdmissionVerdict::NormaliserDiffers => 4,
         AdmissionVerdict::Admitted => 3,

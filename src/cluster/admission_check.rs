@@ -27,6 +27,9 @@ pub(super) async fn decide_admission(
     if node.id == me.id {
         return AdmissionVerdict::SameNode;
     }
+    if request == HandshakeRequest::AskForDatabase && cluster.readiness.uses_database() {
+        return AdmissionVerdict::UsesDatabase;
+    }
     if request != HandshakeRequest::Link
         && (node.name == me.name || cluster.is_name_in_use(&node.name, node.id))
     {

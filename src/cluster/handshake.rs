@@ -125,10 +125,9 @@ impl Handshaker {
                 (AdmissionVerdict::Admitted, HandshakeRequest::Link) => {
                     Ok(AuthenticatedPeer { node: peer_proof.node, tls, protocol })
                 }
-                (
-                    AdmissionVerdict::Admitted,
-                    HandshakeRequest::Inquire | HandshakeRequest::Return,
-                ) => Err(HandshakeError::InquiryOnly),
+                (AdmissionVerdict::Admitted | AdmissionVerdict::UsesDatabase, _) => {
+                    Err(HandshakeError::InquiryOnly)
+                }
                 (verdict, _) => Err(HandshakeError::NotAdmitted(verdict)),
             }
         };

@@ -65,6 +65,8 @@ pub(super) enum HandshakeRequest {
     /// Like [`Self::Inquire`], but also ask the other node to revoke the sender's removal from the
     /// cluster, if there is one.
     Return,
+    /// Only ask whether the other node uses a database. A node of protocol 4 does not answer.
+    AskForDatabase,
 }
 
 /// Answer of the listening node: whether it admits the dialing node, and if not, why.
@@ -90,6 +92,9 @@ pub enum AdmissionVerdict {
     /// could not write the readmission to the store.
     #[error("the readmission of the node could not be stored; try again")]
     ReturnNotStored,
+    /// The listening node uses a database. Only a node that has asked for this is told.
+    #[error("it uses a database")]
+    UsesDatabase,
     /// The other node speaks no supported protocol. This node finds that out itself, so the verdict
     /// is never sent.
     #[error(
@@ -114,7 +119,9 @@ impl HandshakeRequest {
     }
 
     pub(super) fn from_code(code: u8) -> Option<Self> {
-        [Self::Link, Self::Inquire, Self::Return].into_iter().find(|request| request.code() == code)
+        [Self::Link, Self::Inquire, Self::Return, Self::AskForDatabase]
+            .into_iter()
+            .find(|request| request.code() == code)
     }
 }
 
@@ -131,6 +138,7 @@ impl AdmissionVerdict {
             Self::NormaliserDiffers,
             Self::SameNode,
             Self::ReturnNotStored,
+            Self::UsesDatabase,
         ];
         all.into_iter().find(|verdict| verdict.code() == code)
     }

@@ -2,6 +2,7 @@
 //! may serve.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use jabiru_util::warn;
 use tokio::sync::watch;
@@ -13,11 +14,16 @@ pub struct Readiness {
     obstacle: watch::Sender<Option<Arc<str>>>,
     /// Whether an operator has declared this node the first of a new cluster.
     pub is_first: watch::Sender<bool>,
+    uses_database: AtomicBool,
 }
 
 impl Default for Readiness {
     fn default() -> Self {
-        Self { obstacle: watch::Sender::new(None), is_first: watch::Sender::new(false) }
+        Self {
+            obstacle: watch::Sender::new(None),
+            is_first: watch::Sender::new(false),
+            uses_database: AtomicBool::new(false),
+        }
     }
 }
 
@@ -42,6 +48,15 @@ impl Readiness {
     /// Whether [`Readiness::set_first`] was called.
     pub fn is_declared_first(&self) -> bool {
         *self.is_first.borrow()
+    }
+
+    /// Records that this node has the cluster's data in a database. Starting nodes ask for that.
+    pub fn set_uses_database(&self) {
+        self.uses_database.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn uses_database(&self) -> bool {
+        self.uses_database.load(Ordering::Relaxed)
     }
 
     /// Records what keeps this node from serving clients, or that nothing does.

@@ -242,6 +242,8 @@ fn handshake_keeps_its_format() {
     ];
     let name = "verdicts: welcome, name taken, removed, normaliser, yourself, failed";
     format_test.check_encoding(name, &verdicts.map(AdmissionVerdict::code));
+    let codes = [HandshakeRequest::AskForDatabase.code(), AdmissionVerdict::UsesDatabase.code()];
+    format_test.check_encoding("database: question, answer", &codes);
     format_test.finish();
 }
 

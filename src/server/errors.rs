@@ -118,6 +118,7 @@ fn advice(verdict: AdmissionVerdict) -> &'static str {
         | AdmissionVerdict::NormaliserDiffers
         | AdmissionVerdict::TooOld
         | AdmissionVerdict::SameNode
+        | AdmissionVerdict::UsesDatabase
         | AdmissionVerdict::ReturnNotStored => "",
     }
 }

@@ -262,17 +262,34 @@ impl Database {
         if !self.is_in_use() || !self.cluster.members().is_home_candidate() {
             return Ok(false);
         }
-        // the rows that the node has received since its start may be those of another cluster
-        check_belonging(&*self.embedded, &self.id, StoredPhase::Database)?;
-        let is_move = |mark: DatabaseMark| mark.id == self.id && mark.state != MarkState::Claimed;
-        let is_moved = read_mark(&*self.embedded)?.is_some_and(is_move);
-        let state = if is_moved { MarkState::Moved } else { MarkState::Claimed };
-        self.write_mark(durable, state).await?;
+        let state = self.mark_as_used(durable).await?;
         match phase {
-            Phase::Database if !is_moved => Ok(true),
+            Phase::Database if state == MarkState::Claimed => Ok(true),
             Phase::Database => self.erase_embedded(durable).await,
             _ => self.move_all().await.map(|()| false),
         }
+    }
+
+    /// Stores which database and timeline this node is about to confirm changes on.
+    pub(super) async fn remember_database(&self) {
+        let Some(durable) = self.durable.upgrade().filter(|_| self.is_in_use()) else { return };
+        // a node with a full disk still serves, and both writes are repeated
+        if let Err(error) = self.mark_as_used(&durable).await {
+            debug!(%error, "cannot store the mark of the database yet");
+        }
+        if let Ok(Some(known)) = self.learn_lineage() {
+            self.store_lineage(&known).await;
+        }
+    }
+
+    async fn mark_as_used(&self, durable: &Arc<DurableTables>) -> Result<MarkState, DatabaseError> {
+        // the rows that the node has received since its start may be those of another cluster
+        check_belonging(&*self.embedded, &self.id, StoredPhase::Database)?;
+        self.cluster.readiness.set_uses_database();
+        let is_move = |mark: DatabaseMark| mark.id == self.id && mark.state != MarkState::Claimed;
+        let is_moved = read_mark(&*self.embedded)?.is_some_and(is_move);
+        let state = if is_moved { MarkState::Moved } else { MarkState::Claimed };
+        self.write_mark(durable, state).await.map(|()| state)
     }
 
     pub(super) async fn write_mark(

@@ -188,10 +188,11 @@ impl Client {
         let named =
             errors.iter().map(|(at, error)| format!("{}: {error}", self.servers[*at].name()));
         let text = named.collect::<Vec<_>>().join("; ");
-        if errors.iter().all(|(_, error)| error.is_temporary()) {
-            return Err(DatabaseError::Away(text));
-        }
-        Err(DatabaseError::Unusable(text))
+        Err(match errors.into_iter().find(|(_, error)| !error.is_temporary()) {
+            None => DatabaseError::Away(text),
+            Some((_, DatabaseError::Refused { code, .. })) => DatabaseError::Refused { code, text },
+            Some(_) => DatabaseError::Unusable(text),
+        })
     }
 
     async fn take_up(self: &Arc<Self>, mut found: Inspection) -> Result<(), DatabaseError> {

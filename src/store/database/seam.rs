@@ -92,7 +92,7 @@ impl DurableTables {
             let obstacle = match &self.database {
                 Some(database) => match database.follow_phase().await {
                     Ok(Phase::Frozen) => Phase::Frozen.description().to_owned(),
-                    Ok(_) => return,
+                    Ok(_) => return database.remember_database().await,
                     Err(error) => format!("it cannot use the database: {error}"),
                 },
                 None if read_mark(&*self.store).is_ok_and(|mark| mark.is_some_and(|one| one.is_in_use())) => {

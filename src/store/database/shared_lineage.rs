@@ -38,6 +38,14 @@ impl Database {
         Ok((known != stored).then_some(known))
     }
 
+    pub(super) async fn store_lineage(&self, known: &Lineage) {
+        if let Some(durable) = self.durable.upgrade()
+            && let Err(error) = durable.change_embedded(vec![LINEAGE.put(&(), known)]).await
+        {
+            debug!(%error, "cannot store the timeline of the database yet");
+        }
+    }
+
     pub(super) async fn share_lineage(self: Arc<Self>) {
         let mut outages = self.client.watch_outages();
         loop {
@@ -46,10 +54,8 @@ impl Database {
             if let Ok(Some(known)) = self.learn_lineage()
                 && self.is_in_use()
                 && self.cluster.members().is_home_candidate()
-                && let Some(durable) = self.durable.upgrade()
-                && let Err(error) = durable.change_embedded(vec![LINEAGE.put(&(), &known)]).await
             {
-                debug!(%error, "cannot store the timeline of the database yet");
+                self.store_lineage(&known).await;
             }
         }
     }

@@ -89,13 +89,16 @@ fn running_cluster_moves_and_goes_on_after_a_kill() {
 #[test]
 fn node_refuses_a_database_that_is_not_its_own() {
     let used = Schema::anywhere();
-    let empty = Schema::at(&used.url);
+    let foreign = Schema::at(&used.url);
+    drop(start(1, &foreign.sections, &[]));
     let mut owner = start(1, &used.sections, &["romeo"]);
-    // the rows of the node, the lineage and the mark
-    wait_for("the node has its mark", || owner.list[0].metric("jabiru_store_rows") == 3.0);
     let mut other = start(1, "[archive]\n[database]\n", &["juliet"]);
     for (node, (from, to), why) in [
-        (&mut owner.list[0], (&*used.name, &*empty.name), "its data in another database or schema"),
+        (
+            &mut owner.list[0],
+            (&*used.name, &*foreign.name),
+            "its data in another database or schema",
+        ),
         (
             &mut other.list[0],
             ("[archive]\n[database]\n", &*used.sections),

@@ -83,3 +83,49 @@ fn drain_waits_for_the_spool_and_a_waiting_node_answers_commands() {
     node.jabiru(&["stop"], "");
     assert_eq!(node.wait(), Some(0));
 }
+
+/// Starts a node, and waits until it says that it waits for the database, with these words.
+#[track_caller]
+fn start_waiting(node: &mut Node, words: &str) {
+    node.spawn();
+    wait_for(words, || {
+        let (_, status) = command(node, &["status"]);
+        status.contains("it waits for the database") && status.contains(words)
+    });
+}
+
+#[track_caller]
+fn wait_until_ready(node: &Node) {
+    wait_for("the node is ready", || command(node, &["ready"]).0);
+}
+
+#[test]
+fn nodes_that_start_during_a_restore_wait_for_it() {
+    let server = Postgres::start();
+    let schema = Schema::at(&server.url());
+    let mut nodes = Nodes::prepare(2, &schema.sections);
+    let [first, empty] = &mut nodes.list[..] else { unreachable!() };
+    first.spawn();
+    wait_until_ready(first);
+    // it knows its database from the moment at which it serves
+    first.kill();
+    let dump = server.dump(&schema.name);
+    let drop_schema = format!("DROP SCHEMA {} CASCADE", schema.name);
+    server.sql(&drop_schema);
+    let missing_database = schema.url.replace("/postgres", "/dropped");
+    first.configure(&schema.url, &missing_database);
+    start_waiting(first, "does not exist");
+    first.kill();
+    first.configure(&missing_database, &schema.url);
+    start_waiting(first, "is missing or empty");
+    server.restore(&dump, &["--single-transaction"]);
+    wait_until_ready(first);
+
+    first.jabiru(&["user", "add", "romeo@localhost"], "secret");
+    let dump = server.dump(&schema.name);
+    server.sql(&format!("ALTER SCHEMA {} RENAME TO former", schema.name));
+    start_waiting(empty, "is missing or empty");
+    server.restore(&dump, &["--single-transaction"]);
+    wait_until_ready(empty);
+    assert_eq!(empty.accounts(), ["romeo@localhost"]);
+}
