@@ -22,6 +22,9 @@ use super::sql::{DatabaseError, Row, Statement};
 /// For how long statements share the open connections after the server has refused a further one.
 const FULL_TIME: Duration = Duration::from_secs(5);
 
+/// How long a further connection stays open without a statement. Unmeasured default.
+const IDLE_TIME_MAX: Duration = Duration::from_secs(10);
+
 /// From this number of connections on, one is left to loads, so that logins work while writes wait.
 const RESERVING_MIN: usize = 4;
 
@@ -59,6 +62,7 @@ struct Pooled {
     tag: String,
     /// The fingerprint of the last inspection on this connection.
     fingerprint: String,
+    leased_at: Instant,
     _open: Arc<()>,
 }
 
@@ -127,7 +131,7 @@ impl Server {
             let idle = self.idle.lock().pop();
             match idle {
                 Some(idle) if idle.connection.is_closed() => continue,
-                Some(idle) => break idle,
+                Some(idle) => break Pooled { leased_at: Instant::now(), ..idle },
                 None => {}
             }
             let full_until = *self.full_until.lock();
@@ -141,6 +145,7 @@ impl Server {
                         connection,
                         tag: format!("/* jabiru {:016x} */", rand::random::<u64>()),
                         fingerprint: String::new(),
+                        leased_at: Instant::now(),
                         _open: Arc::clone(&self.open),
                     };
                 }
@@ -152,6 +157,15 @@ impl Server {
             }
         };
         Ok(Lease { server: Arc::clone(self), pooled: Some(pooled), permit, is_running: false })
+    }
+
+    /// Closes the connections that a burst has left, because other nodes may get none. The last one
+    /// stays, so that a crash of the server is noticed.
+    pub(super) fn close_unused(&self) {
+        let mut idle = self.idle.lock();
+        let last = idle.pop();
+        idle.retain(|pooled| pooled.leased_at.elapsed() < IDLE_TIME_MAX);
+        idle.extend(last);
     }
 
     pub(super) fn close_idle(&self) {

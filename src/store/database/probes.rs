@@ -272,6 +272,7 @@ impl Client {
             let _ = timeout(PROBE_INTERVAL, self.suspicion.notified()).await;
             // lets old ones expire
             self.refusals.latest();
+            self.server().close_unused();
             if !self.is_away() {
                 match self.probe().await {
                     Ok(()) => continue,

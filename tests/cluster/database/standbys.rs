@@ -223,3 +223,22 @@ fn statements_at_a_frozen_server_are_given_up_when_its_address_leads_to_another(
     people.iter_mut().for_each(|person| person.hear("id='late'"));
     assert_eq!(schema.sql("SELECT count(*) FROM S.contacts"), "2");
 }
+
+#[test]
+#[ignore = "waits until connections have been unused for 10 s"]
+fn connections_of_a_burst_are_left_to_other_nodes() {
+    let server = Postgres::start();
+    let schema = Schema::at(&server.url());
+    let users = ["romeo", "juliet", "nurse"];
+    let nodes = start(1, &schema.sections, &users);
+    let mut people = users.map(|user| Person::online(&nodes.list[0], user));
+    let lock = server.begin(&format!("SELECT FROM {}.owners FOR UPDATE", schema.name));
+    let item = "<query xmlns='jabber:iq:roster'><item jid='tybalt@localhost'/></query>";
+    people.iter_mut().for_each(|one| one.send(&format!("<iq type='set' id='late'>{item}</iq>")));
+    let count = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'jabiru'";
+    let connections = || server.sql(count).parse::<u32>().expect("a number");
+    wait_for("the node has many connections", || connections() >= 4);
+    drop(lock);
+    people.iter_mut().for_each(|person| person.hear("id='late'"));
+    wait_for("it closes them", || connections() <= 2);
+}
