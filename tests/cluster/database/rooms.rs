@@ -122,3 +122,35 @@ fn others_talk_on_while_a_change_of_their_room_waits_for_the_database() {
     tybalt.send(&format!("<presence to='{ROOM}/tybalt' id='in'><x xmlns='{MUC}'/></presence>"));
     assert!(tybalt.hear_error("in").contains("<forbidden"));
 }
+
+#[test]
+fn open_room_and_restored_database_agree() {
+    let server = Postgres::start();
+    let schema = Schema::at(&server.url());
+    let nodes = start(1, &schema.sections, &["romeo", "juliet"]);
+    let [mut romeo, mut juliet] =
+        ["romeo", "juliet"].map(|user| Person::online(&nodes.list[0], user));
+    let set = format!("type='set' to='{ROOM}'");
+    let without_room = server.dump(&schema.name);
+    romeo.create_room();
+    romeo.ask(&set, &affiliate("juliet", "outcast"));
+    let with_ban = server.dump(&schema.name);
+    romeo.ask(&set, &affiliate("juliet", "none"));
+    romeo.ask(&set, &configure("roomname", "Later"));
+    juliet.enter_room("juliet");
+    let get = format!("type='get' to='{ROOM}'");
+    let mut has_first_name =
+        || romeo.ask(&get, &format!("<query xmlns='{MUC}#owner'/>")).contains("The hall");
+    assert!(!has_first_name());
+
+    server.sql(&format!("ALTER SCHEMA {} RENAME TO first", schema.name));
+    server.restore(&with_ban, &["--single-transaction"]);
+    wait_for("the room is that of the dump", &mut has_first_name);
+    juliet.hear("code='301'");
+
+    server.sql(&format!("ALTER SCHEMA {} RENAME TO second", schema.name));
+    server.restore(&without_room, &["--single-transaction"]);
+    wait_for("the room is stored again", || {
+        has_first_name() && schema.sql("SELECT name FROM S.rooms") == "The hall"
+    });
+}

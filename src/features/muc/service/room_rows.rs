@@ -253,6 +253,31 @@ impl MucService {
         store(change).await
     }
 
+    /// Stores an open, persistent room that a restore of the database has left without a row.
+    /// Otherwise the room would go on, and vanish with its new messages when it is empty.
+    async fn store_again_if_lost(&self, name: &BareJid) {
+        let durable = &self.modules.durable;
+        let is_kept =
+            |state: &RoomState| state.stored.settings.is_persistent && state.locked_since.is_none();
+        if !durable.is_in_database() || self.read_room(name, is_kept) != Some(true) {
+            return;
+        }
+        let row = durable.load(name.as_str()).await.and_then(|rows| rows.stored_row(&ROOMS, &()));
+        let Ok(removed) = row.map(|row| row.map(|row| row.stamp)) else { return };
+        let is_lost = self.replicas.update(name.as_str(), |home| {
+            let is_lost = removed.is_none_or(|stamp| home.local.row.is_applied(stamp));
+            if is_lost {
+                // so all its members are indexed again
+                home.local.row.content = None;
+            }
+            is_lost
+        });
+        if is_lost == Some(true) {
+            let step = RoomStep { row_action: RoomRowAction::Write, ..RoomStep::default() };
+            self.store_room_row(name, &step).await;
+        }
+    }
+
     /// Applies changes that another node has made to the room's row, and informs the occupants.
     ///
     /// A data import can store a persistent room and its archive under the name of a running
@@ -274,9 +299,15 @@ impl MucService {
         let stored = self.read_row(name).await;
         let (stamp, row) = match stored {
             Ok(Some(stored)) => stored,
-            Ok(None) => return,
+            Ok(None) => return self.store_again_if_lost(name).await,
             Err(error) => return warn!(%error, room = %name, "cannot read a room's row"),
         };
+        // a database that was restored is right, unlike a disk with an older row
+        let is_in_database = self.modules.durable.is_in_database();
+        let is_rewound = is_in_database
+            && self.replicas.update(name.as_str(), |home| {
+                home.local.row.stamp.take_if(|known| *known > stamp).is_some()
+            }) == Some(true);
         // after each of this node's own writes; decoding a large room takes milliseconds
         if self.replicas.read(name.as_str(), |home| home.local.row.is_applied(stamp)) != Some(false)
         {
@@ -293,9 +324,11 @@ impl MucService {
                     if state.stored == room {
                         state.home.affiliations_mark = Some(stamp.time);
                     }
-                    if !is_persistent {
+                    if !is_persistent || is_rewound && state.stored != room {
                         return Some(become_stored_room(state, &room, dedup_id));
                     }
+                    // the former home node may have passed the room on without noticing a restore
+                    let known = known.or_else(|| is_in_database.then(|| state.stored.clone()));
                     let known = state.merge_base().or(known).filter(|known| *known != room)?;
                     Some(merge_row(state, &known, &room, dedup_id))
                 }
