@@ -24,6 +24,11 @@ struct State {
     refuses_writes: bool,
     refused_writes: usize,
     busy_until: Option<Instant>,
+    /// Whether it has room only for probes.
+    is_full: bool,
+    deletions: usize,
+    /// How many further requests for a key fail.
+    throttled: usize,
 }
 
 struct Mock {
@@ -70,6 +75,10 @@ impl State {
             && head.contains(&format!("x-amz-security-token: token-{}\r", self.key));
         let has_identity = head.contains(&format!(": {IDENTITY}\r"));
         match (words[0], path) {
+            ("POST", "/sts") if self.throttled > 0 => {
+                self.throttled -= 1;
+                error(400, "Throttling")
+            }
             ("POST", "/sts") => {
                 let token = format!("WebIdentityToken={IDENTITY}");
                 let wanted = ["Action=AssumeRoleWithWebIdentity", "RoleArn=arn%3Afiles", &token];
@@ -88,11 +97,13 @@ impl State {
                 self.refused_writes += 1;
                 error(403, "AccessDenied")
             }
+            ("PUT", _) if self.is_full && !path.contains("probe") => error(403, "QuotaExceeded"),
             ("PUT", _) => {
                 self.objects.insert(path.to_owned(), body);
                 (200, String::new())
             }
             ("DELETE", _) => {
+                self.deletions += 1;
                 self.objects.remove(path);
                 (204, String::new())
             }
@@ -213,6 +224,7 @@ fn bucket_that_refuses_writes_is_an_alarm_and_a_busy_one_is_waited_for() {
 #[test]
 fn bucket_gets_a_new_key_when_that_of_its_role_is_revoked() {
     let mock = Mock::start();
+    mock.state().throttled = 3;
     let mut nodes = mock.prepare(WEB_IDENTITY);
     nodes.list[0].start();
     nodes.account("romeo", "secret");
@@ -220,6 +232,26 @@ fn bucket_gets_a_new_key_when_that_of_its_role_is_revoked() {
     let uploads = upload(node, "romeo", &[5]);
     let url = slot(&mut log_in(node, "romeo"), 5);
     mock.state().key = 1;
-    wait_for("an upload passes", || put(node, &url, b"12345") == 201);
+    assert_eq!(put(node, &url, b"12345"), 201);
+    mock.state().key = 2;
     expect_files(node, &uploads);
+}
+
+#[test]
+fn bucket_with_room_only_for_probes_is_an_alarm() {
+    let mock = Mock::start();
+    mock.state().is_full = true;
+    let mut nodes = mock.prepare(OWN_KEY);
+    nodes.list[0].start();
+    nodes.account("romeo", "secret");
+    let node = &nodes.list[0];
+    wait_for("the first probe", || mock.state().deletions > 0);
+    let url = slot(&mut log_in(node, "romeo"), 5);
+    assert_eq!(put(node, &url, b"12345"), 503);
+    wait_for("a further probe passes", || mock.state().deletions > 1);
+    wait_for("the alarm", || has_alarm(node));
+    assert!(!node.log().contains("works again"));
+    mock.state().is_full = false;
+    assert_eq!(put(node, &url, b"12345"), 201);
+    wait_for("the alarm ends", || !has_alarm(node));
 }

@@ -460,7 +460,7 @@ impl StoredCopies for Uploads {
                 state.lost
             )
         });
-        let bucket_fault = self.bucket.as_ref().and_then(|bucket| bucket.fault());
+        let bucket_fault = self.bucket.as_ref().and_then(|bucket| bucket.alarm());
         CopyState {
             kind: "file".into(),
             copies: Some(COPIES as u32),

@@ -22,12 +22,13 @@ use object_store::{
 use parking_lot::Mutex;
 use rustls::ClientConfig;
 use tokio::fs::File;
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncReadExt, AsyncSeekExt};
 use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep};
 
 use crate::upload::bucket::BucketError;
 use crate::upload::bucket::config::S3Config;
-use crate::upload::bucket::keys::{Keys, error_code};
+use crate::upload::bucket::keys::{Keys, NO_KEY, RENEWAL_PAUSE, error_code};
 use crate::upload::slot::FileId;
 
 /// The size of the parts in which a larger file is sent: the least that S3 allows. Its 10,000 parts
@@ -52,6 +53,9 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// How often a request is repeated if the server is known to be down, and by `jabiru check`.
 const HASTY_RETRIES_MAX: usize = 3;
 
+/// For how long a refused file is an alarm if no other of its size is stored. Unmeasured default.
+const REFUSAL_KEPT: Duration = Duration::from_secs(600);
+
 const UNREACHABLE: &str = "the server cannot be reached";
 
 /// Number of files that are listed at a time: what S3 sends in one answer.
@@ -71,6 +75,14 @@ pub struct Bucket {
     part_permits: Semaphore,
     /// The last error, until a probe passes: a bucket that can be read may still refuse writes.
     fault: Mutex<Option<BucketError>>,
+    refusal: Mutex<Option<Refusal>>,
+}
+
+/// A file that the bucket has refused, although it may take the few bytes of a probe, as at its quota.
+struct Refusal {
+    error: BucketError,
+    bytes: u64,
+    at: Instant,
 }
 
 /// Gives the library our own HTTP client, which trusts what the rest of the server trusts.
@@ -112,6 +124,10 @@ fn http_client(config: &S3Config) -> Result<reqwest::Client, BucketError> {
         .map_err(mistake)
 }
 
+fn status_of(error: &Error) -> Option<u16> {
+    error_chain(error).split_once("status code: ")?.1.get(..3)?.parse().ok()
+}
+
 /// Says what is wrong. The library's own text has the URL, with the name of the file, and the whole
 /// answer, which may repeat the signed request.
 fn describe(error: &Error) -> BucketError {
@@ -120,9 +136,7 @@ fn describe(error: &Error) -> BucketError {
         return of_keys.clone();
     }
     let text = error_chain(error);
-    let status = text.split_once("status code: ").and_then(|(_, rest)| rest.get(..3));
-    let status = status.and_then(|digits| digits.parse::<u16>().ok());
-    BucketError(match (error_code(&text), status) {
+    BucketError(match (error_code(&text), status_of(error)) {
         (Some("NoSuchBucket"), _) => "the bucket does not exist: create it, or correct url".into(),
         (Some("InvalidAccessKeyId"), _) => "the server does not know access_key_id".into(),
         (Some("SignatureDoesNotMatch"), _) => {
@@ -208,6 +222,7 @@ impl Bucket {
             probe_name: format!(".probe-{:016x}", rand::random::<u64>()),
             part_permits: Semaphore::new(PARTS_MAX),
             fault: Mutex::default(),
+            refusal: Mutex::default(),
         })
     }
 
@@ -256,26 +271,42 @@ impl Bucket {
         self.fault.lock().clone()
     }
 
+    /// Why files cannot be stored: the fault, or the refusal of a file.
+    pub(crate) fn alarm(&self) -> Option<BucketError> {
+        self.fault().or_else(|| {
+            let refusal = self.refusal.lock();
+            refusal
+                .as_ref()
+                .filter(|one| one.at.elapsed() < REFUSAL_KEPT)
+                .map(|one| one.error.clone())
+        })
+    }
+
     /// Does what [`Self::check`] does, and sets or ends the fault. Fails only if the bucket cannot be
     /// listed: one that is full must still be tidied.
     pub(crate) async fn probe(&self) -> Result<(), BucketError> {
         if let Some(keys) = self.keys.as_ref().filter(|_| self.fault().is_some()) {
             keys.doubt().await;
         }
-        self.try_listing(self.store()).await.inspect_err(|error| self.note(error))?;
-        match self.try_object(self.store()).await {
-            Err(error) => self.note(&error),
-            Ok(()) if self.fault.lock().take().is_some() => {
+        let note = |error: &BucketError| {
+            self.note(error);
+            // probes see this fault, so they also see its end
+            *self.refusal.lock() = None;
+        };
+        self.try_listing(self.store()).await.inspect_err(note)?;
+        if self.try_object(self.store()).await.inspect_err(note).is_ok() {
+            let had_fault = self.fault.lock().take().is_some();
+            if had_fault && self.alarm().is_none() {
                 info!("the bucket for uploaded files works again");
             }
-            Ok(()) => {}
         }
         Ok(())
     }
 
     /// The size of a file, or `None` if the bucket does not have it.
     pub(crate) async fn size_of(&self, file: FileId) -> Result<Option<u64>, BucketError> {
-        match self.store().head(&self.path(&file.file_name())).await {
+        let path = self.path(&file.file_name());
+        match self.repeating(|| self.store().head(&path)).await {
             Err(error) if is_missing(&error) => Ok(None),
             found => self.noted(found).map(|object| Some(object.size)),
         }
@@ -285,16 +316,34 @@ impl Bucket {
     pub(crate) async fn put(
         &self,
         file: FileId,
-        mut content: File,
+        content: File,
         size: u64,
     ) -> Result<(), BucketError> {
         let path = self.path(&file.file_name());
+        let result = self.repeating(|| self.put_once(&path, &content, size)).await;
+        match &result {
+            Ok(()) => drop(self.refusal.lock().take_if(|refusal| refusal.bytes <= size)),
+            Err(error)
+                if matches!(status_of(error), Some(400 | 403 | 413 | 507))
+                    && self.fault().is_none() =>
+            {
+                let refusal = Refusal { error: describe(error), bytes: size, at: Instant::now() };
+                *self.refusal.lock() = Some(refusal);
+            }
+            Err(_) => {}
+        }
+        self.noted(result)
+    }
+
+    async fn put_once(&self, path: &Path, content: &File, size: u64) -> Result<(), Error> {
+        let mut content = content.try_clone().await.map_err(unreadable)?;
+        content.rewind().await.map_err(unreadable)?;
         if size <= PART_BYTES {
             let _permit = self.part_permits.acquire().await;
             let part = read_part(&mut content, size).await?;
-            return self.noted(self.store().put(&path, part).await).map(drop);
+            return self.store().put(path, part).await.map(drop);
         }
-        let mut upload = self.noted(self.store().put_multipart(&path).await)?;
+        let mut upload = self.store().put_multipart(path).await?;
         let result = self.put_parts(&mut *upload, content, size).await;
         if result.is_err() {
             // if this fails too, the parts stay until a lifecycle rule of the bucket removes them
@@ -308,14 +357,14 @@ impl Bucket {
         upload: &mut dyn MultipartUpload,
         mut content: File,
         mut bytes_left: u64,
-    ) -> Result<(), BucketError> {
+    ) -> Result<(), Error> {
         while bytes_left > 0 {
             let (_permit, bytes) = (self.part_permits.acquire().await, bytes_left.min(PART_BYTES));
             let part = read_part(&mut content, bytes).await?;
-            self.noted(upload.put_part(part).await)?;
+            upload.put_part(part).await?;
             bytes_left -= bytes;
         }
-        self.noted(upload.complete().await).map(drop)
+        upload.complete().await.map(drop)
     }
 
     /// Begins to read `range` of a file. Returns `None` if the bucket has no such file.
@@ -326,7 +375,8 @@ impl Bucket {
         range: Range<u64>,
     ) -> Result<Option<BoxStream<'static, io::Result<Bytes>>>, BucketError> {
         let options = GetOptions::new().with_range((range != (0..size)).then_some(range));
-        let object = match self.store().get_opts(&self.path(&file.file_name()), options).await {
+        let path = self.path(&file.file_name());
+        let object = match self.repeating(|| self.store().get_opts(&path, options.clone())).await {
             Err(error) if is_missing(&error) => return Ok(None),
             found => self.noted(found)?,
         };
@@ -370,6 +420,31 @@ impl Bucket {
         Ok(files)
     }
 
+    /// Repeats what the library does not. A refused request is made once more, because its key may
+    /// just have been replaced, and one without a key for as long as one to a busy server.
+    async fn repeating<T, F>(&self, request: impl Fn() -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let deadline = Instant::now() + RETRY_TIME_MAX;
+        let mut was_refused = false;
+        loop {
+            let error = match request().await {
+                Ok(answer) => return Ok(answer),
+                Err(error) => error,
+            };
+            if !was_refused && matches!(status_of(&error), Some(400 | 401 | 403)) {
+                was_refused = true;
+                if let Some(keys) = &self.keys {
+                    keys.doubt().await;
+                }
+            } else if !describe(&error).0.contains(NO_KEY) || Instant::now() >= deadline {
+                return Err(error);
+            }
+            sleep(RENEWAL_PAUSE).await;
+        }
+    }
+
     fn path(&self, name: &str) -> Path {
         child(&self.folder, name)
     }
@@ -391,10 +466,14 @@ impl Bucket {
     }
 }
 
-async fn read_part(content: &mut File, bytes: u64) -> Result<PutPayload, BucketError> {
-    let mut part = vec![0; usize::try_from(bytes).map_err(mistake)?];
-    let read = content.read_exact(&mut part).await;
-    read.map_err(|error| mistake(format!("cannot read a file on this node's disk: {error}")))?;
+fn unreadable(error: impl std::fmt::Display) -> Error {
+    let error = mistake(format!("cannot read a file on this node's disk: {error}"));
+    Error::Generic { store: "S3", source: error.into() }
+}
+
+async fn read_part(content: &mut File, bytes: u64) -> Result<PutPayload, Error> {
+    let mut part = vec![0; usize::try_from(bytes).map_err(unreadable)?];
+    content.read_exact(&mut part).await.map_err(unreadable)?;
     Ok(part.into())
 }
 

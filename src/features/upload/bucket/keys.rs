@@ -27,7 +27,10 @@ const LIMITS: HttpLimits =
     HttpLimits { time_max: Duration::from_secs(5), answer_bytes_max: 64 << 10, connections_max: 1 };
 
 /// The least time between two requests for a key.
-const RENEWAL_PAUSE: Duration = Duration::from_secs(1);
+pub(super) const RENEWAL_PAUSE: Duration = Duration::from_secs(1);
+
+/// The words for a service that fails.
+pub(super) const NO_KEY: &str = "gives no key";
 
 /// Maximum length of an error code that is taken from an answer.
 const CODE_BYTES_MAX: usize = 64;
@@ -61,6 +64,7 @@ pub(super) struct Role {
 /// The last answer of the service.
 struct Lease {
     key: Result<Arc<AwsCredential>, BucketError>,
+    begin: Instant,
     renewal: Instant,
     end: Instant,
 }
@@ -129,12 +133,12 @@ impl Keys {
         }))))
     }
 
-    /// Makes the next request ask for a new key, because this one may have been revoked.
+    /// Has the key renewed as soon as that is allowed, because this one may have been revoked.
     pub(super) async fn doubt(&self) {
         if let Self::Role(role) = self
             && let Some(lease) = &mut *role.lease.lock().await
         {
-            lease.renewal = Instant::now();
+            lease.renewal = lease.begin + RENEWAL_PAUSE;
         }
     }
 }
@@ -158,7 +162,7 @@ impl Role {
             return lease.key.clone();
         }
         let answer = self.ask().await;
-        let answer = answer.map_err(|why| format!("{} gives no key: {why}", self.setting));
+        let answer = answer.map_err(|why| format!("{} {NO_KEY}: {why}", self.setting));
         let now = Instant::now();
         let (key, end) = match (answer, lease.take().filter(|old| now < old.end)) {
             (Ok((key, time)), _) => (Ok(Arc::new(key)), now + time),
@@ -169,7 +173,7 @@ impl Role {
             (Err(error), None) => (Err(BucketError(error)), now),
         };
         let renewal = now + RENEWAL_PAUSE.max((end - now) / 2);
-        lease.insert(Lease { key, renewal, end }).key.clone()
+        lease.insert(Lease { key, begin: now, renewal, end }).key.clone()
     }
 
     async fn ask(&self) -> Result<(AwsCredential, Duration), String> {

@@ -32,6 +32,10 @@ impl Bucket {
         match *self {}
     }
 
+    pub(crate) fn alarm(&self) -> Option<BucketError> {
+        match *self {}
+    }
+
     pub(crate) fn fault(&self) -> Option<BucketError> {
         match *self {}
     }
