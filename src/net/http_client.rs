@@ -105,7 +105,8 @@ impl HttpClient {
         limits: HttpLimits,
     ) -> Result<Self, HttpSetupError> {
         let url: Uri = url.parse().map_err(|_| HttpSetupError::Url("this is not a valid URL"))?;
-        let (host, _) = server_of(&url).ok_or(HttpSetupError::Url("it names no host"))?;
+        let (host, _) = server_of(&url)
+            .ok_or(HttpSetupError::Url("it names no host, or a port that is not valid"))?;
         let tls = match url.scheme_str() {
             Some("https") => {
                 ServerName::try_from(host).map_err(|_| HttpSetupError::Url("no TLS name"))?;
@@ -219,7 +220,9 @@ impl HttpClient {
 fn server_of(url: &Uri) -> Option<(String, u16)> {
     let host = url.host()?.trim_start_matches('[').trim_end_matches(']');
     let usual_port = if url.scheme_str() == Some("https") { 443 } else { 80 };
-    Some((host.to_owned(), url.port_u16().unwrap_or(usual_port)))
+    // the parser takes a port that is not valid for none
+    let has_port = !url.authority()?.as_str().trim_end_matches(':').ends_with(url.host()?);
+    Some((host.to_owned(), url.port_u16().or((!has_port).then_some(usual_port))?))
 }
 
 /// Moves the host from the URL of a request to its header (RFC 9112 §3.2).
@@ -306,6 +309,20 @@ mod tests {
             }
         });
         (address.to_string(), seen)
+    }
+
+    #[test]
+    fn url_with_a_mistyped_port_does_not_lead_to_the_usual_one() {
+        for (url, port) in [
+            ("http://a", Some(80)),
+            ("https://u:p@[::1]:/b", Some(443)),
+            ("http://a:8080", Some(8080)),
+            ("http://a:80800", None),
+            ("http://a:80x", None),
+        ] {
+            let server = url.parse::<Uri>().ok().and_then(|url| server_of(&url));
+            assert_eq!(server.map(|(_, port)| port), port, "{url}");
+        }
     }
 
     fn client(host: &str, limits: HttpLimits) -> HttpClient {
