@@ -19,6 +19,7 @@ mod failed_reads;
 mod failed_writes;
 mod failover;
 mod faults;
+mod hanging_rooms;
 mod load_balancers;
 mod membership;
 mod released_data;

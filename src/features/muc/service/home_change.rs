@@ -85,7 +85,13 @@ impl Replicated for MucService {
         self.learn_occupants(&theirs).await;
         let merged = self.replicas.update(room, |home| {
             let missed = missed_messages(&home.state, &theirs, self.config_of(&theirs.jid));
+            let differ = theirs.stored != home.state.stored;
             let mut step = merge_replicas(&mut home.state, theirs, rand::random());
+            // Without a common state, the row says what was confirmed. A node that has waited for
+            // its disk may have confirmed a change after another node took the room over.
+            if differ && step.row_before.is_none() && home.state.stored.settings.is_persistent {
+                home.local.row.compare_with(&home.state.stored);
+            }
             step.outputs.extend(missed(&home.state));
             (home.state.jid.clone(), step)
         });

@@ -56,6 +56,13 @@ impl KnownRoomRow {
         self.stamp.is_some_and(|known| known >= stamp)
     }
 
+    /// Makes the next read of the row apply all in which it differs from `room`.
+    pub(super) fn compare_with(&mut self, room: &StoredRoom) {
+        if self.content.as_ref() != Some(room) {
+            *self = Self { content: Some(room.clone()), ..Self::default() };
+        }
+    }
+
     /// Records a version of the row that this node has just read from disk. `room` and `stamp` are
     /// the row's content and timestamp.
     ///
