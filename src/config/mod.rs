@@ -289,6 +289,14 @@ impl Config {
             let new = Vec::from_iter(new.map(|warning| format!("domain.\"{domain}\".{warning}")));
             warnings.extend(new);
         }
+        for entry in &self.storage.without_offline_store {
+            if !self.domains().iter().any(|domain| domain.as_str() == entry.as_jid().domain()) {
+                warnings.push(format!(
+                    "storage.without_offline_store: {entry} is neither a domain of this server nor \
+                     an account at one, and has no effect"
+                ));
+            }
+        }
         warnings
     }
 

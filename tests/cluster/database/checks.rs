@@ -69,6 +69,9 @@ fn check_names_each_fault_and_no_secret() {
     }
     assert_eq!(server.sql("SELECT count(*) FROM pg_namespace WHERE nspname LIKE 'test%'"), "0");
 
+    let mistyped = ["check", "--set=storage.without_offline_store=[\"support\"]"];
+    assert!(standbys::command(&nodes.list[0], &mistyped).1.contains("support is neither a domain"));
+
     start_all(&mut nodes);
     nodes.list[0].stop();
     assert!(check(&nodes, &[]).1.contains("has version 3"));

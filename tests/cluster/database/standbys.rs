@@ -86,6 +86,7 @@ fn confirmed_password_outlasts_a_failover_and_the_return_of_the_former_primary()
     pair.primary.stop();
     let objection = "it has timeline 1, and the cluster has used 2";
     nodes.list.iter().for_each(|node| wait_for_fault(node, objection));
+    wait_for("the check warns", || command(&nodes.list[0], &["check"]).1.contains(objection));
     assert!(logs_in(&nodes.list[0], "third") && !logs_in(&nodes.list[0], "second"));
 
     // an empty node hears of the timeline from the others, and has it on its disk from then on
