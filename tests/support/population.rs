@@ -12,10 +12,6 @@ use super::{Node, postgres};
 /// So many consecutive accounts are contacts of each other.
 pub const CIRCLE: usize = 5;
 
-/// Settings of PostgreSQL, with the usual cost for SSDs. With that for rotating disks, it reads a
-/// table of some thousand owners whole although it has an index.
-pub const SETTINGS: &str = "random_page_cost = 1.1\nfsync = off\n";
-
 const PUBSUB: &str = "http://jabber.org/protocol/pubsub";
 
 /// The name of an account: its circle, and its place in it.
@@ -85,27 +81,8 @@ pub fn import(node: &Node, numbers: Range<usize>) {
 
 /// SQL that copies the first circle under other names, until `schema` has `accounts` accounts.
 pub fn copies(schema: &str, accounts: usize) -> String {
-    let circles = format!(
-        "generate_series(1, {}) n, concat('c', lpad(n::text, 7, '0')) circle, \
-         replace(name, 'c0000000', circle) jid, substring(sha256(jid::bytea) FOR 16) id",
-        accounts / CIRCLE - 1
-    );
-    let first = |table| format!("(SELECT * FROM {schema}.{table} WHERE name LIKE 'c0000000%') one");
-    let copy = |table, columns| {
-        format!(
-            "INSERT INTO {schema}.{table} SELECT copy.* FROM {}, {circles}, \
-             jsonb_populate_record(one::{schema}.{table}, jsonb_build_object('owner', id, 'name', jid, \
-                 'peer', replace(one.peer, 'c0000000', circle){columns})) copy;",
-            first(table)
-        )
-    };
-    let key = ", 'key', decode(replace(encode(one.key, 'escape'), 'c0000000', circle), 'escape')";
-    format!(
-        "INSERT INTO {schema}.owners SELECT id, 1, 1 FROM {}, {circles} WHERE tbl = 1; {} {} ANALYZE",
-        first("items"),
-        copy("items", key),
-        copy("records", "")
-    )
+    let variables = format!("\\set schema {schema}\n\\set circles {}\n", accounts / CIRCLE);
+    variables + include_str!("population.sql")
 }
 
 /// The rows and index entries that the server has read in a schema. A connection reports its share

@@ -211,6 +211,10 @@ impl Client {
         self.admitted.lock().clone()
     }
 
+    pub(super) fn has_citus(&self) -> bool {
+        self.admitted().is_some_and(|found| found.has_citus)
+    }
+
     /// Lets statements run on what was found on the primary.
     pub(super) fn admit(&self, found: Inspection) {
         self.lineage.lock().follow(found.timeline);
@@ -272,7 +276,7 @@ impl Client {
         let script = Statement::script(format!(
             "{SHORT_LOCKS}; \
              LOCK TABLE {{s}}.owners, {{s}}.items, {{s}}.records IN ROW EXCLUSIVE MODE; \
-             SELECT version FROM {{s}}.owners WHERE owner < ''; \
+             SELECT version FROM {{s}}.owners WHERE owner < '' ORDER BY owner LIMIT 1; \
              INSERT INTO {{s}}.state VALUES ({name}, ''); DELETE FROM {{s}}.state WHERE name = {name}"
         ));
         let probe = Statement { reason: "probe", ..script };

@@ -25,7 +25,8 @@ const CATALOG: &str = "\
     running AS (SELECT left(query, 29) AS tag, wait_event, wait_event_type, \
             query_start < now() - interval '3s' AS is_late \
         FROM {activity} WHERE state = 'active' AND query LIKE '/* jabiru %') \
-    SELECT current_setting('transaction_read_only'), current_setting('server_encoding'), \
+    SELECT (SELECT count(*) FROM pg_extension WHERE extname = 'citus'), \
+        current_setting('transaction_read_only'), current_setting('server_encoding'), \
         (SELECT count(*) FROM named JOIN pg_attribute ON attrelid = named.oid \
          WHERE relname = 'items' AND attname = 'tail_hash'), \
         (SELECT min(relname) FROM named WHERE relname <> 'migrations' OR EXISTS \
@@ -52,6 +53,7 @@ pub(super) struct Inspection {
     /// When the server has started.
     started: String,
     pub(super) timeline: Timeline,
+    pub(super) has_citus: bool,
     /// The object ids of the tables, which a restore changes.
     pub(super) tables: String,
     /// The names of their primary keys, as an array. A restore makes these after the rows.
@@ -122,6 +124,7 @@ impl Inspection {
             rows = lease.run(&catalog(schema, hides_activity), None).await;
         }
         let mut row = rows?.pop().unwrap_or_default();
+        let has_citus = row.int() > 0;
         if row.text() != "off" {
             return Err(DatabaseError::Away("it is a standby, or accepts no writes".into()));
         }
@@ -148,6 +151,7 @@ impl Inspection {
             started: row.text(),
             running: (row.text() == "on" && !hides_activity).then_some(row.text()),
             hides_activity,
+            has_citus,
             waits_for_standby: row.int() > 0,
             waits_for_lock: row.int() > 0,
             timeline: Timeline::default(),

@@ -43,6 +43,17 @@ fn owner_ids<'a>(owners: impl IntoIterator<Item = &'a [u8]>) -> Parameter {
     Parameter::ByteStrings(owners.into_iter().map(|owner| Some(owner_id(owner))).collect())
 }
 
+/// What follows `FROM` to read the rows that the `count` owners in `$1` have in `table`.
+///
+/// For a list, the planner reads the table whole unless that has some hundred times as many owners.
+/// A join whose condition cannot be hashed makes it use the index. Citus needs the list to skip shards.
+fn of_owners(table: &str, count: usize, has_citus: bool) -> String {
+    if count == 1 || has_citus {
+        return format!("{{s}}.{table} WHERE owner = ANY($1)");
+    }
+    format!("unnest($1) AS given (id), {{s}}.{table} WHERE owner = ANY(ARRAY[given.id])")
+}
+
 fn tail_hash(key: &[u8]) -> Vec<u8> {
     match split_key(key).1 {
         [] => Vec::new(),
@@ -89,17 +100,24 @@ impl<'a> Item<'a> {
 }
 
 /// Reads the versions and rows of owners at one moment.
-pub(super) fn load(owners: &[&[u8]], extent: Extent, now_millis: u64) -> Statement {
+pub(super) fn load(
+    owners: &[&[u8]],
+    extent: Extent,
+    now_millis: u64,
+    has_citus: bool,
+) -> Statement {
     let value = match extent {
         Extent::Small => "CASE WHEN is_small THEN value END",
         Extent::Whole => "value",
     };
+    let [versions, rows] =
+        ["owners", "items"].map(|table| of_owners(table, owners.len(), has_citus));
     // unless the union is a subquery, Citus reads its two halves at different moments
     let text = format!(
         "SELECT * FROM (SELECT owner, NULL::bytea AS key, NULL::bytea AS value, version, change \
-             FROM {{s}}.owners WHERE owner = ANY($1) \
-             UNION ALL SELECT owner, key || tail, {value}, 0, 0 FROM {{s}}.items \
-             WHERE owner = ANY($1) AND (expires IS NULL OR expires > $2)) AS found"
+             FROM {versions} \
+             UNION ALL SELECT owner, key || tail, {value}, 0, 0 FROM {rows} \
+             AND (expires IS NULL OR expires > $2)) AS found"
     );
     Statement::new("load", text, [owner_ids(owners.iter().copied()), Parameter::count(now_millis)])
 }
@@ -117,8 +135,9 @@ pub(super) fn loaded(owners: &[&[u8]], rows: Vec<Row>) -> Vec<OwnerCopy> {
     owners.iter().map(|owner| copies.remove(&owner_id(owner)).unwrap_or_default()).collect()
 }
 
-pub(super) fn versions(owners: &[&[u8]]) -> Statement {
-    let text = "SELECT owner, version, change FROM {s}.owners WHERE owner = ANY($1)";
+pub(super) fn versions(owners: &[&[u8]], has_citus: bool) -> Statement {
+    let rows = of_owners("owners", owners.len(), has_citus);
+    let text = format!("SELECT owner, version, change FROM {rows}");
     Statement::new("versions", text, [owner_ids(owners.iter().copied())])
 }
 

@@ -130,7 +130,8 @@ impl Database {
             let pending: Vec<_> = owners.iter().map(|owner| self.cache.begin_load(owner)).collect();
             // asked before the statement: after the move, the embedded store is emptied
             let is_moving = self.is_moving();
-            let rows = self.client.query(items::load(&owners, extent, self.now_millis())).await?;
+            let load = items::load(&owners, extent, self.now_millis(), self.client.has_citus());
+            let rows = self.client.query(load).await?;
             let (copies, mut outdated) = (items::loaded(&owners, rows), Vec::new());
             for ((owner, pending), mut copy) in owners.iter().zip(&pending).zip(copies) {
                 if is_moving && !copy.version.is_stored() {

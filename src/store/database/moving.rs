@@ -166,8 +166,10 @@ impl Database {
     pub(super) async fn move_owners_of(&self, rows: &StoredRows) -> Result<(), DatabaseError> {
         let mut owners: Vec<&[u8]> = rows.iter().map(|(key, _)| owner_in(key)).collect();
         owners.dedup();
-        let versions =
-            items::found_versions(&owners, self.client.query(items::versions(&owners)).await?);
+        let versions = items::found_versions(
+            &owners,
+            self.client.query(items::versions(&owners, self.client.has_citus())).await?,
+        );
         let unmoved = owners.iter().zip(versions).filter(|(_, version)| !version.is_stored());
         let unmoved: Vec<&[u8]> = unmoved.map(|(owner, _)| *owner).collect();
         for owners in unmoved.chunks(PARALLEL_OWNERS_MAX) {

@@ -226,7 +226,8 @@ pub(super) fn delete_before(owner: &str, end: RecordId) -> Statement {
 pub(super) fn delete_expired(now: u64, kept: u64) -> Statement {
     let text = "WITH deleted AS (DELETE FROM {s}.records WHERE (owner, micros, dedup) IN \
                     (SELECT owner, micros, dedup FROM {s}.records WHERE micros < \
-                     least($1, (extract(epoch FROM now()) * 1000000)::bigint) - $2 LIMIT $3) \
+                     least($1, (extract(epoch FROM now()) * 1000000)::bigint) - $2 \
+                     ORDER BY micros LIMIT $3) \
                     RETURNING 1) \
                 SELECT count(*) FROM deleted";
     let parameters = [Parameter::count(now), Parameter::count(kept), Parameter::Int(DELETED_MAX)];

@@ -234,7 +234,7 @@ impl Database {
     async fn compare_all(self: &Arc<Self>) -> Result<(), DatabaseError> {
         for copies in self.cache.versions().chunks(COMPARED_MAX) {
             let owners: Vec<&[u8]> = copies.iter().map(|(owner, _)| &owner[..]).collect();
-            let rows = self.client.query(items::versions(&owners)).await?;
+            let rows = self.client.query(items::versions(&owners, self.client.has_citus())).await?;
             for ((owner, version), stored) in
                 copies.iter().zip(items::found_versions(&owners, rows))
             {

@@ -62,7 +62,7 @@ fn start_removal_and_erasure_read_few_rows_of_a_restored_embedded_store() {
 #[test]
 fn start_removal_and_erasure_read_few_rows_of_a_database() {
     const ACCOUNTS: usize = 2_000;
-    let server = Postgres::start_with(population::SETTINGS);
+    let server = Postgres::start();
     let schema = Schema::at(&server.url());
     let mut nodes = start(1, &schema.sections, &[]);
     let node = &mut nodes.list[0];
