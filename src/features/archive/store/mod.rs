@@ -56,7 +56,7 @@ use jabiru_store::engine::StoreError;
 use jabiru_store::log::record::VALUE_BYTES_MAX;
 use jabiru_store::row_owners::AccountIncarnation;
 use jabiru_util::debug;
-use jabiru_util::supervision::spawn_critical;
+use jabiru_util::supervision::{spawn, spawn_critical};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::stanza::Stanza;
 use parking_lot::Mutex;
@@ -153,6 +153,8 @@ pub struct Tail {
     run_noted_millis: u64,
     /// The ids, as clients know them, of the messages that this node has recently added.
     own_ids: VecDeque<ArchiveId>,
+    /// Those of them whose messages came as repetitions. The original may still be on its way.
+    resent_ids: VecDeque<ArchiveId>,
     /// The latest sequence number assigned in this archive. An archive's messages are numbered
     /// consecutively, so that this node can count them without reading them. A message that waits
     /// in the write queue may have no number yet.
@@ -269,6 +271,14 @@ impl ArchiveStore {
             token.returned();
             return None;
         }
+        if let Some(id) = tail.id_of_copy(origin) {
+            let stored = self.write_queue.wait_until_stored(tail.queued_count);
+            spawn(async move {
+                stored.await;
+                token.returned();
+            });
+            return Some(id);
+        }
         let now_millis = self.durable.cluster_time_millis();
         let sent_id = self.sent_id(origin, now_millis);
         let earliest = match sent_id.filter(|_| !origin.is_repeated) {
@@ -293,7 +303,11 @@ impl ArchiveStore {
         let incarnation = settings.first().map_or(0, |settings| settings.incarnation);
         let write =
             ArchiveWrite { owner: conversation.account.clone(), id, record, incarnation, token };
-        self.enqueue(tail, known_id, write).then_some(known_id)
+        let is_queued = self.enqueue(tail, known_id, write);
+        if is_queued && origin.is_repeated {
+            tail.resent_ids.push_back(known_id);
+        }
+        is_queued.then_some(known_id)
     }
 
     /// The id that any home node gives to a message. `None` if the message's time is implausible,
@@ -502,9 +516,17 @@ impl Tail {
     fn remember_own_id(&mut self, id: ArchiveId) {
         let is_old = |first: &ArchiveId| first.micros.saturating_add(RECENT_MICROS) < id.micros;
         while self.own_ids.len() >= OWN_IDS_MAX || self.own_ids.front().is_some_and(is_old) {
-            self.own_ids.pop_front();
+            let oldest = self.own_ids.pop_front();
+            self.resent_ids.pop_front_if(|resent| Some(*resent) == oldest);
         }
         self.own_ids.push_back(id);
+    }
+
+    /// The id that this node has recently given to another copy of a message. Copies can wait at
+    /// the same time and on different nodes, and then arrive in any order.
+    fn id_of_copy(&self, origin: MessageOrigin) -> Option<ArchiveId> {
+        let ids = if origin.is_repeated { &self.own_ids } else { &self.resent_ids };
+        ids.iter().copied().find(|id| id.dedup_id == origin.dedup_id)
     }
 
     /// Updates the tail for a message that has arrived from another node. Returns the latest
@@ -542,6 +564,19 @@ mod tests {
         assert_eq!((numbers, tail.count()), ([1, 2, 3, 4, 5], 6));
         tail.first_number = 5;
         assert_eq!(tail.count(), 1);
+    }
+
+    #[test]
+    fn original_is_recognised_after_its_repetition_while_that_is_recent() {
+        let origin = |dedup_id| MessageOrigin { dedup_id, sent_micros: 1, is_repeated: false };
+        let resent = ArchiveId { micros: 5, dedup_id: 7 };
+        let mut tail = Tail::default();
+        tail.remember_own_id(resent);
+        tail.resent_ids.push_back(resent);
+        assert_eq!(tail.id_of_copy(origin(7)), Some(resent));
+        assert_eq!(tail.id_of_copy(origin(8)), None);
+        tail.remember_own_id(ArchiveId { micros: RECENT_MICROS * 2, dedup_id: 8 });
+        assert_eq!(tail.id_of_copy(origin(7)), None);
     }
 
     #[test]

@@ -174,9 +174,12 @@ impl ArchiveWriteQueue {
 
     /// Waits until a message and all earlier ones are on disk. `count` is the number that
     /// [`Self::enqueue`] returned for the message.
-    pub(super) async fn wait_until_stored(&self, count: u64) {
-        // cannot fail: `self` holds the sender
-        let _ = self.stored_count.subscribe().wait_for(|stored| *stored >= count).await;
+    pub(super) fn wait_until_stored(&self, count: u64) -> impl Future<Output = ()> + use<> {
+        let mut stored_count = self.stored_count.subscribe();
+        async move {
+            // fails only when the process ends
+            let _ = stored_count.wait_for(|stored| *stored >= count).await;
+        }
     }
 }
 
