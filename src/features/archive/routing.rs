@@ -37,6 +37,7 @@ use jabiru_xmpp::error::{StanzaCondition, StanzaError};
 use jabiru_xmpp::jid::{BareJid, Jid};
 use jabiru_xmpp::kind::Kind;
 use jabiru_xmpp::stanza::Stanza;
+use tokio::sync::oneshot;
 
 use crate::archive::metrics;
 use crate::archive::store::chat_retraction::Retraction;
@@ -379,7 +380,13 @@ impl ArchiveRouter {
             let retries = this.retries.remove(account.as_str());
             retries.map(|(_, retries)| retries).unwrap_or_default()
         };
-        let queued = router.account_queues.push(name.as_str(), async move {
+        // In the account's own queue, a change that waits for the store would hold up the chat.
+        // Later jobs of that queue still follow the messages, unless it is full.
+        let (on_handled, handled) = oneshot::channel::<()>();
+        let _ = router.account_queues.push(name.as_str(), async move {
+            let _ = handled.await;
+        });
+        let queued = router.account_queues.push(&format!("resent {name}"), async move {
             let router = shared;
             let retries = take_retries(&this, &account);
             router.wait_for_lost_node_changes().await;
@@ -390,6 +397,7 @@ impl ArchiveRouter {
                 known_tokens.extend(known.map(|_| this.notices.share_with_archive(&mut context)));
                 this.archive_and_deliver(&router, stanza, party, context, known);
             }
+            drop(on_handled);
             if !known_tokens.is_empty() {
                 // these messages must be on another node's disk too, but neither their delivery
                 // nor later messages of the account wait for that
