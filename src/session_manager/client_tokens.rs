@@ -420,6 +420,11 @@ impl ClientToken {
         self.number > count.safe && !count.safe_out_of_order.contains(&self.number)
     }
 
+    /// Whether the client may send the message again, after it has resumed its stream.
+    pub fn may_be_repeated(&self) -> bool {
+        self.hash != 0
+    }
+
     /// Whether the client may have sent the message before it resumed its stream.
     pub fn is_repeated(&self) -> bool {
         self.is_repeated

@@ -465,10 +465,14 @@ impl ArchiveRouter {
         let is_reported =
             party == ArchiveParty::Recipient && router.hooks.wants_archived_messages(&account);
         let reported = is_reported.then(|| stanza.clone());
-        // sessions need not remember the id of a message that only this node has ever had, and
-        // whose token has the id too
+        // sessions need not remember the id of a message that only this node has ever had, whose
+        // token has the id too, and that its client cannot send again
+        let is_sent_once = |token: &DeliveryToken| match token.duty() {
+            Some(Duty::Client(client)) => !client.may_be_repeated(),
+            _ => false,
+        };
         let is_only_here = !context.is_repeated
-            && matches!(context.token.duty(), Some(Duty::RecipientArchive(..)))
+            && matches!(context.token.duty(), Some(Duty::RecipientArchive(_, it)) if is_sent_once(it))
             && context.token.dedup_id() == dedup_id;
         let archived_id = Cell::new(None);
         // the archive's share of the delivery token; ended below if the message is not archived

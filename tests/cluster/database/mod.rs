@@ -10,6 +10,7 @@ mod managed;
 mod moves;
 mod outages;
 mod restores;
+mod roaming;
 mod rooms;
 mod standbys;
 mod upkeep;
