@@ -55,3 +55,18 @@ pub(super) async fn agrees(admin: &Admin, other: NodeId) -> bool {
     };
     timeout(TIME_MAX, comparisons).await.unwrap_or(false)
 }
+
+#[cfg(test)]
+mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
+    use super::*;
+
+    #[test]
+    fn checksums_for_the_status_keep_their_wire_format() {
+        let mut wire_format = WireFormatTest::load("admin", "checksums for the status");
+        wire_format
+            .check_encoding("topic, request and answer", &CHECKSUMS.sample(&(), &vec![1, 300]));
+        wire_format.finish();
+    }
+}

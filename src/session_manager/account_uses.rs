@@ -256,6 +256,7 @@ impl AccountUses {
 #[cfg(test)]
 mod tests {
     use jabiru_store::table::RowValue;
+    use jabiru_util::wire_format::WireFormatTest;
 
     use super::*;
 
@@ -264,5 +265,15 @@ mod tests {
         assert!(USES.remove("a@b", &()).stored_key().starts_with(b"\x60a@b"));
         assert_eq!(RECORDED_SINCE.remove(&()).stored_key()[0], 139);
         assert_eq!(300_u64.to_row(), [0xac, 2][..]);
+    }
+
+    #[test]
+    fn unstored_uses_keep_their_wire_format() {
+        let mut wire_format = WireFormatTest::load("session_manager", "last use");
+        wire_format.check_encoding(
+            "topic, request and answer",
+            &UNSTORED.sample(&"a@b".to_owned(), &(1, 300)),
+        );
+        wire_format.finish();
     }
 }

@@ -136,3 +136,20 @@ fn add_up(answers: Vec<(ClusterNode, Result<u64, CallError>)>) -> AllNodesResult
     }
     result
 }
+
+#[cfg(test)]
+mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
+    use super::*;
+
+    #[test]
+    fn kick_with_a_reason_keeps_its_wire_format() {
+        let mut wire_format = WireFormatTest::load("session_manager", "kick with a reason");
+        wire_format.check_encoding(
+            "topic, request and answer",
+            &KICK_WITH_REASON.sample(&("a@b".to_owned(), "r".to_owned()), &2),
+        );
+        wire_format.finish();
+    }
+}

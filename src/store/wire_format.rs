@@ -15,9 +15,9 @@ use crate::layout::{self, KeySpace};
 use crate::node_registry::{NodeRow, Removal};
 use crate::requests::{
     BucketChecksumsAnswer, BucketChecksumsRequest, BucketRowsAnswer, BucketRowsRequest,
-    ChangeAnswer, ChangeRequest, FutureRowsReport, GroupChecksumsAnswer, GroupChecksumsRequest,
-    KeyRange, KeyRangesAnswer, KeyRangesRequest, MergeAnswer, MergeRequest, PageLimit,
-    StoreSummary, decode, decode_with_addition, encode, topic,
+    ChangeAnswer, ChangeRequest, DeletionTime, FutureRowsReport, GroupChecksumsAnswer,
+    GroupChecksumsRequest, KeyRange, KeyRangesAnswer, KeyRangesRequest, MergeAnswer, MergeRequest,
+    PageLimit, StoreSummary, decode, decode_group_checksums, decode_with_addition, encode, topic,
 };
 use crate::row::{DurableRow, RowTimestamp};
 use crate::sync_history::{Downtime, FreshnessRank, NodeFreshness, SyncHistory};
@@ -209,4 +209,29 @@ fn node_rows_keep_their_format() {
     format_test.check_codec("a member", &member, NodeRow::encode, NodeRow::decode);
     format_test.check_codec("one that was removed", &removed, NodeRow::encode, NodeRow::decode);
     format_test.finish();
+}
+
+#[test]
+fn deletion_time_keeps_its_wire_format() {
+    let mut wire_format = WireFormatTest::load("durable", "deletion time");
+    let history = SyncHistory {
+        last_running: 9,
+        deletion_time: Some(300),
+        peer_horizon: 5,
+        ..SyncHistory::default()
+    };
+    let read =
+        |bytes: &[u8]| Some(SyncHistory::at_start(Some(bytes), 9, std::time::Duration::ZERO));
+    wire_format.check_codec("behind the marks", &history, SyncHistory::encode, read);
+    let freshness = NodeFreshness { rank: FreshnessRank::Good, age: None, known_nodes: Vec::new() };
+    let sums = GroupChecksumsAnswer { wall: 9, freshness, horizon: 5, groups: vec![1] };
+    let answer = (sums, StoreSummary { rows: 2 }, DeletionTime { millis: 300 });
+    let read = |bytes: &[u8]| {
+        let (sums, summary, time) = decode_group_checksums(bytes)?;
+        Some((sums, summary?, time?))
+    };
+    wire_format.check_codec("behind the sums", &answer, |answer| encode(answer).to_vec(), read);
+    let older = decode_group_checksums(&encode(&(&answer.0, answer.1)));
+    assert!(matches!(older, Some((_, Some(_), None))));
+    wire_format.finish();
 }

@@ -180,6 +180,7 @@ async fn remove_expired(admin: &Arc<Admin>) -> Result<(), ChangeError> {
 #[cfg(test)]
 mod tests {
     use jabiru_store::table::RowValue;
+    use jabiru_util::wire_format::WireFormatTest;
     use jabiru_xmpp::jid::BareJid;
 
     use super::*;
@@ -200,7 +201,9 @@ mod tests {
         let keyed = KeyedMessage { key: "k".into(), request: vec![9], message };
         assert_eq!(postcard::to_stdvec(&keyed).unwrap(), [1, b'k', 1, 9, 1, b'm', 1, b'b', 3, 1]);
         let bytes = (KEYED_MESSAGE.encode)(&keyed);
-        assert_eq!(bytes[10..], [1]);
+        let mut wire_format = WireFormatTest::load("admin", "keyed messages");
+        wire_format.check_encoding("of an outsider", &bytes);
+        wire_format.finish();
         assert_eq!((KEYED_MESSAGE.decode)(bytes), Some(keyed));
     }
 }

@@ -120,6 +120,13 @@ impl<Q, A> Service<Q, A> {
     pub const fn topic(&self) -> u8 {
         self.terms.topic
     }
+
+    /// The topic, a request and its answer as they are encoded, for the samples in `tests/wire`.
+    pub fn sample(&self, request: &Q, answer: &A) -> Vec<u8> {
+        let request = (self.request.encode)(request);
+        let answer = (self.answer.encode)(answer);
+        [&[self.terms.topic][..], &request[..], &answer[..]].concat()
+    }
 }
 
 impl<Q, A> Clone for Service<Q, A> {

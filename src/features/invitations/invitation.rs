@@ -285,4 +285,12 @@ mod tests {
         );
         wire_format.finish();
     }
+
+    #[test]
+    fn invitation_for_a_user_keeps_its_wire_format() {
+        let mut wire_format = WireFormatTest::load("invites", "invitations for users");
+        let invitation = Invitation { is_for_user: true, ..invitation() };
+        wire_format.check_codec("one", &invitation, Invitation::encode, Invitation::decode);
+        wire_format.finish();
+    }
 }

@@ -244,3 +244,22 @@ pub async fn send(
         Err(_) => Err(RoomError::Silent),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
+    use super::*;
+
+    #[test]
+    fn posts_keep_their_wire_format() {
+        let mut wire_format = WireFormatTest::load("router", "posts to rooms");
+        let encode = |post: &RoomRequest| serde_json::to_vec(post).expect("plain");
+        for (name, is_outsider) in [("of an operator", false), ("of an outsider", true)] {
+            let post = RoomRequest::Post { message: "m".into(), dedup_id: 3, is_outsider };
+            wire_format
+                .check_codec(name, &post, encode, |bytes| serde_json::from_slice(bytes).ok());
+        }
+        wire_format.finish();
+    }
+}

@@ -680,7 +680,7 @@ mod tests {
     use jabiru_util::wire_format::WireFormatTest;
 
     use super::*;
-    use crate::pubsub::options::{Delivery, Origin, PublishModel, SendLastItem};
+    use crate::pubsub::options::{Delivery, Lapse, Origin, PublishModel, SendLastItem};
 
     #[test]
     fn pubsub_row_format() {
@@ -744,6 +744,20 @@ mod tests {
         let node = NodeOptions { creator: Some(CreatorMark(*b"abcdefgh")), ..node };
         let name = "a node of a service with its creator";
         wire_format.check_codec(name, &node, NodeOptions::encode, NodeOptions::decode);
+        let node = NodeOptions { lapse: Some(Lapse { before: 1, at: 2 }), ..node };
+        wire_format.check_codec(
+            "a node with its creator and a lapse",
+            &node,
+            NodeOptions::encode,
+            NodeOptions::decode,
+        );
+        let node = NodeOptions { creator: None, ..node };
+        wire_format.check_codec(
+            "a node with a lapse",
+            &node,
+            NodeOptions::encode,
+            NodeOptions::decode,
+        );
         let (write, read) = (
             |item: &Item| item.to_row().to_vec(),
             |bytes: &[u8]| Item::from_row(bytes.to_vec().into()),

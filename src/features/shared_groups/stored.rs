@@ -428,4 +428,18 @@ mod tests {
         }
         assert!(rows.is_empty());
     }
+
+    #[test]
+    fn group_of_a_host_keeps_its_wire_format() {
+        let mut wire_format = WireFormatTest::load("session_manager", "groups of hosts");
+        let group = GroupDefinition {
+            label: "L".into(),
+            host: "h".into(),
+            description: "d".into(),
+            ..GroupDefinition::default()
+        };
+        let rows = row_changes(&COMMANDS, "g", None, Some(&group));
+        wire_format.check_encoding("with a description", rows[0].value().expect("a value"));
+        wire_format.finish();
+    }
 }

@@ -105,6 +105,7 @@ impl AccountStore {
 mod tests {
     use jabiru_sasl::credentials::Credentials;
     use jabiru_store::table::RowValue;
+    use jabiru_util::wire_format::WireFormatTest;
 
     use super::*;
 
@@ -113,5 +114,13 @@ mod tests {
         let password = TemporaryPassword::derive("", &Credentials::without_keys());
         let row = StoredPassword { expires: 300, fingerprint: vec![7], password }.to_row();
         assert_eq!((&row[..7], row.len()), (&[0xac, 2, 1, 7, 32, 0xe3, 0xb0][..], 38));
+    }
+
+    #[test]
+    fn key_of_an_administrator_keeps_its_wire_format() {
+        let mut wire_format = WireFormatTest::load("session_manager", "temporary passwords");
+        let row = TEMPORARY_PASSWORDS.remove("a@b", &format!("{ADMINISTRATOR_MARK}1"));
+        wire_format.check_encoding("the key of an administrator", row.stored_key());
+        wire_format.finish();
     }
 }

@@ -68,3 +68,21 @@ async fn places_here(
         items.take(*count).map(|item| (item.time, item.id.clone())).collect()
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use jabiru_util::wire_format::WireFormatTest;
+
+    use super::*;
+
+    #[test]
+    fn pages_of_items_keep_their_wire_format() {
+        let mut wire_format = WireFormatTest::load("xep", "pages of items");
+        let query = ("s/n".to_owned(), (300, "a".to_owned()), 2);
+        wire_format.check_encoding(
+            "topic, request and answer",
+            &PLACES.sample(&query, &Some(vec![(301, "b".to_owned())])),
+        );
+        wire_format.finish();
+    }
+}
