@@ -1,7 +1,7 @@
 //! Nodes of an older build are replaced by this one, one after the other, while people chat, and
 //! one is replaced by an older node again. No message is lost, and all tables are equal.
 //!
-//! `JABIRU_BEFORE` is the path of the older program. `scripts/before` builds the one that the file
+//! `JABIRU_BEFORE` is the path of the older program. `scripts/before` builds those that the file
 //! `before` names. Without this variable, this build takes its place, and speaks the oldest
 //! protocol.
 
@@ -339,12 +339,13 @@ fn protocols_that_are_gone_count_as_the_oldest() {
     assert!(nodes.list[0].log().contains("this node speaks protocol 3"));
 }
 
-/// The older build stands in for one before the first release, by speaking protocol 2. This build
-/// cannot do that, so without the older one `cluster::handshake` has the only test.
+/// The older build stands in for one before the first release, by speaking protocol 2. Only 0.1
+/// can do that, so without such a build `cluster::handshake` has the only test.
 #[test]
 fn node_of_protocol_2_is_refused_with_advice() {
-    if std::env::var_os("JABIRU_BEFORE").is_none() {
-        return eprintln!("not tested: JABIRU_BEFORE is not set");
+    let version = |program: String| support::run_program(&program, &["--version"], "").stdout;
+    if !std::env::var("JABIRU_BEFORE").is_ok_and(|it| version(it).starts_with(b"jabiru 0.1.")) {
+        return eprintln!("not tested: JABIRU_BEFORE is not a build of version 0.1");
     }
     let _guard = lock_tests();
     let mut nodes = Nodes::prepare(2, "");
