@@ -26,7 +26,6 @@ use jabiru_store::budget::Need;
 use jabiru_store::change::{ChangeConfirmation, ChangeError, DurableChange, Precondition};
 use jabiru_store::engine::StoreError;
 use jabiru_store::fields::{FieldValues, without_field_times};
-use jabiru_store::index::{RECREATED, REMOVED};
 use jabiru_store::owner_rows::{OwnerRows, Page};
 use jabiru_store::restore::AccountLikeness;
 use jabiru_store::row_owners::AccountIncarnation;
@@ -455,23 +454,6 @@ impl AccountStore {
     /// [`StoreError`] if the store cannot be read.
     pub fn incarnation(&self, account: &BareJid) -> Result<Option<AccountIncarnation>, StoreError> {
         self.rows(account)?.incarnation()
-    }
-
-    /// The accounts that were removed, as long as their tombstones exist. Like all results of the
-    /// [index](jabiru_store::index), they must be checked. May block.
-    ///
-    /// # Errors
-    /// [`StoreError`] if the store cannot be read.
-    pub fn removed(&self) -> Result<Vec<BareJid>, StoreError> {
-        self.labelled(REMOVED, usize::MAX)
-    }
-
-    /// Like [`Self::removed`], for the accounts that have the name of a removed one.
-    ///
-    /// # Errors
-    /// [`StoreError`] if the store cannot be read.
-    pub fn recreated(&self) -> Result<Vec<BareJid>, StoreError> {
-        self.labelled(RECREATED, usize::MAX)
     }
 
     /// The accounts that are being removed. May block.

@@ -259,6 +259,11 @@ impl<T> PerDomain<T> {
         numbers.into_iter().map(|number| self.0.values.get(number))
     }
 
+    /// The names that do not get the value of their parent, with their values, in any order.
+    pub fn named_values(&self) -> impl Iterator<Item = (&str, &T)> {
+        self.0.names.current().map(|entry| (&*entry.name, self.get(&entry.name)))
+    }
+
     /// Replaces all values. `domains` has each name that must not get the value of its parent,
     /// with `None` if it has the general value. A reader gets the old value or the new one.
     pub fn replace<'a>(&self, general: T, domains: impl IntoIterator<Item = (&'a str, Option<T>)>)

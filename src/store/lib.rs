@@ -24,6 +24,7 @@ pub mod log;
 pub mod metrics;
 pub mod node_registry;
 pub mod readiness;
+pub mod recent_deletions;
 pub mod row;
 pub mod schema;
 pub mod table;

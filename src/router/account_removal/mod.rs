@@ -13,9 +13,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use jabiru_cluster::protocol::Protocol;
 use jabiru_session_manager::account_commands::AccountCommandError;
-use jabiru_session_manager::accounts::AccountStore;
 use jabiru_session_manager::accounts::removed_names::RemovedName;
+use jabiru_session_manager::accounts::{ACCOUNTS, AccountStore};
 use jabiru_session_manager::guests::is_guest;
 use jabiru_session_manager::server_events::ServerEvent;
 use jabiru_session_manager::sessions::bound_at;
@@ -23,14 +24,17 @@ use jabiru_store::change::{
     CHANGE_BYTES_MAX, ChangeConfirmation, ChangeError, DurableChange, Precondition,
 };
 use jabiru_store::engine::StoreError;
+use jabiru_store::index::{RECREATED, REMOVED};
 use jabiru_store::log::record::RecordId;
 use jabiru_store::node_registry::NodeRegistry;
+use jabiru_store::recent_deletions::{DeletionPass, RecentDeletions};
 use jabiru_store::row_owners::AccountIncarnation;
 use jabiru_util::backoff::Backoff;
 use jabiru_util::supervision::{for_each_caught, spawn};
 use jabiru_util::{info, warn};
 use jabiru_xmpp::error::{StreamCondition, StreamError};
 use jabiru_xmpp::jid::BareJid;
+use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
 use self::announcement::ADDRESSES_MAX;
@@ -77,6 +81,10 @@ struct RemovalSchedule {
     has_work: Notify,
     /// Whether nodes have joined that may have missed the end of accounts.
     may_have_missed: AtomicBool,
+    /// The removals of which all nodes have heard.
+    announced: RecentDeletions,
+    /// The removals that have left no data behind.
+    emptied: RecentDeletions,
 }
 
 /// Whether a session's account has been removed and created again since the session was bound.
@@ -250,7 +258,11 @@ impl AccountRemoval {
                     if let Err(error) = self.forget_expired_names().await {
                         warn!(%error, "cannot forget the names of removed accounts");
                     }
-                    continue;
+                    if !self.is_synced_with_all() {
+                        continue;
+                    }
+                    self.schedule.emptied.skip_if_undisturbed(&self.modules.durable);
+                    self.schedule.may_have_missed.store(true, Ordering::Relaxed);
                 }
             }
             tokio::time::sleep(BATCH_PAUSES.pause_after(failures + 1)).await;
@@ -305,9 +317,15 @@ impl AccountRemoval {
             // `finish_removals` asks again when that has changed
             return Ok(());
         }
-        for accounts in self.own_accounts(AccountStore::removed).await?.chunks(ADDRESSES_MAX) {
+        let pass = self.schedule.announced.begin(&self.modules.durable);
+        // with older nodes, the other home nodes have incomplete removals too
+        let mut are_all_complete = self.modules.cluster.members().version() >= Protocol::V4;
+        for accounts in self.ended_accounts(&pass, &[REMOVED]).await?.chunks(ADDRESSES_MAX) {
             let mut ended = EndedAccounts::default();
             for account in accounts {
+                if !self.is_removed(account)? {
+                    continue;
+                }
                 let removed = self.modules.accounts.removed_name(account)?;
                 if let Some(removed) = removed.filter(|removed| !removed.is_complete) {
                     ended.0.insert(account.clone(), removed.at_millis);
@@ -317,6 +335,7 @@ impl AccountRemoval {
                 continue;
             }
             let is_complete = self.announce_end(ended.clone()).await?;
+            are_all_complete &= is_complete;
             let change = |(account, at_millis): (&BareJid, &u64)| {
                 let removed = RemovedName { at_millis: *at_millis, is_complete };
                 AccountStore::removed_name_change(account, removed)
@@ -324,7 +343,31 @@ impl AccountRemoval {
             let changes: Vec<DurableChange> = ended.0.iter().map(change).collect();
             self.modules.durable.change(changes).await?;
         }
+        if are_all_complete {
+            self.schedule.announced.finish(pass);
+        }
         Ok(())
+    }
+
+    /// The removed and the recreated accounts of this home node that `pass` must look at. A review
+    /// gets all that have one of the labels.
+    async fn ended_accounts(
+        &self,
+        pass: &DeletionPass,
+        labels: &[&str],
+    ) -> Result<Vec<BareJid>, StoreError> {
+        let durable = &self.modules.durable;
+        let found = if pass.is_review {
+            durable.find_by_label(&ACCOUNTS, labels).await?
+        } else {
+            durable.find_by_time(&ACCOUNTS, pass.written()).await?
+        };
+        Ok(self
+            .at_home(found.0.iter().filter_map(|(name, ())| BareJid::parse(name).ok()).collect()))
+    }
+
+    fn is_removed(&self, account: &BareJid) -> Result<bool, StoreError> {
+        Ok(self.modules.durable.loaded(account.as_str())?.removed_millis(&ACCOUNTS, &())?.is_some())
     }
 
     async fn forget_expired_names(&self) -> Result<(), ChangeError> {
@@ -530,15 +573,23 @@ impl AccountRemoval {
         }
         self.schedule.may_have_missed.store(true, Ordering::Relaxed);
         self.schedule.has_work.notify_one();
-        for account in self.at_home(self.modules.accounts.removed()?) {
-            if self.has_account_rows(&account)? {
+        let pass = self.schedule.emptied.begin(&self.modules.durable);
+        let mut is_clean = true;
+        for account in
+            Handle::current().block_on(self.ended_accounts(&pass, &[REMOVED, RECREATED]))?
+        {
+            let is_removed = self.is_removed(&account)?;
+            if is_removed && self.has_account_rows(&account)? {
                 self.queue_leftover_deletion(account);
+                is_clean = false;
+            } else if !is_removed && self.has_former_rows(&account)? {
+                self.queue_former_data_deletion(account);
+                is_clean = false;
             }
         }
-        for account in self.at_home(self.modules.accounts.recreated()?) {
-            if self.has_former_rows(&account)? {
-                self.queue_former_data_deletion(account);
-            }
+        // a deletion may fail, so the next pass has to look again
+        if is_clean {
+            self.schedule.emptied.finish(pass);
         }
         Ok(())
     }

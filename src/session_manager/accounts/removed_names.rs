@@ -76,12 +76,16 @@ impl AccountStore {
     /// [`StoreError`].
     pub fn expired_name_changes(&self) -> Result<Vec<DurableChange>, StoreError> {
         let mut changes = Vec::new();
-        for (account, removed) in self.durable.global().all(&REMOVED_NAMES)? {
-            if !self.is_kept(removed)
-                && self.rows(&account)?.removed_millis(&ACCOUNTS, &())?.is_none()
+        let mut names = self.durable.global().all(&REMOVED_NAMES)?;
+        // tombstones expire in this order, so the later accounts need not be read
+        names.sort_by_key(|(_, removed)| removed.at_millis);
+        for (account, removed) in names {
+            if self.is_kept(removed)
+                || self.rows(&account)?.removed_millis(&ACCOUNTS, &())?.is_some()
             {
-                changes.push(REMOVED_NAMES.remove(&account));
+                break;
             }
+            changes.push(REMOVED_NAMES.remove(&account));
         }
         Ok(changes)
     }

@@ -8,7 +8,7 @@
 
 use std::fs::File;
 use std::io;
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -284,6 +284,24 @@ impl SegmentFile {
             owners.len() < limit
         })?;
         Ok(owners)
+    }
+
+    /// Calls `visit` with the owner of each part that may have records in `range`.
+    pub(super) fn visit_owners_within(
+        &self,
+        range: &Range<RecordId>,
+        mut visit: impl FnMut(&str),
+    ) -> io::Result<()> {
+        let overlaps = |first: RecordId, last: RecordId| first < range.end && last >= range.start;
+        if overlaps(self.contents.first, self.contents.last) {
+            self.visit_parts("", RecordId::MIN, |part| {
+                if overlaps(part.first, part.last) {
+                    visit(part.owner);
+                }
+                true
+            })?;
+        }
+        Ok(())
     }
 
     /// Returns the fraction of the file, from 0 to 1, that is taken up by obsolete parts.

@@ -18,10 +18,10 @@ mod integrity;
 
 mod erasure;
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::fs::{self, File};
 use std::io;
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -981,6 +981,28 @@ impl LocalLog {
         let Some(at) = at else { return false };
         let next = self.epochs.get(at + 1).map_or(u64::MAX, |epoch| epoch.first_journal);
         position.journal < next
+    }
+
+    /// The owners that may have records in `range`. Reads only the indexes of the files of that time.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn owners_within(&self, range: &Range<RecordId>) -> Result<BTreeSet<Box<str>>, StoreError> {
+        let mut owners: BTreeSet<Box<str>> = BTreeSet::new();
+        for file in self.files().iter() {
+            match &file {
+                LogFile::Journal(journal) => {
+                    let all = journal.owners_after("", usize::MAX).into_iter();
+                    owners.extend(
+                        all.filter(|(_, first)| *first < range.end).map(|(owner, _)| owner),
+                    );
+                }
+                LogFile::Segment(segment) => segment
+                    .visit_owners_within(range, |owner| _ = owners.insert(owner.into()))
+                    .map_err(|error| self.failed(&error))?,
+            }
+        }
+        Ok(owners)
     }
 
     /// Divides the owner's records in `range` into groups of consecutive ids, and returns the

@@ -5,14 +5,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use jabiru_cluster::members::ClusterMembers;
-use jabiru_router::archive::config::Config;
 use jabiru_router::archive::id::ArchiveId;
 use jabiru_store::change::ChangeError;
 use jabiru_store::engine::StoreError;
 use jabiru_store::log::record::RecordId;
-use jabiru_store::log::record_store::StorePosition;
+use jabiru_store::metrics::ROWS_SEARCHED;
 use jabiru_util::aligned_sleep::aligned_sleep;
+use jabiru_util::supervision::is_fault_wanted;
 use jabiru_util::{debug, warn};
 use jabiru_xmpp::jid::BareJid;
 use tokio::time::Instant;
@@ -21,6 +20,7 @@ use crate::archive::store::ArchiveStore;
 use crate::archive::store::paging::ArchiveEntries;
 use crate::archive::store::record::ArchiveEntry;
 use crate::archive::store::storage::ArchiveReader;
+use crate::archive::store::storage::limit_checks::{LimitChecks, limits_by_domain};
 
 /// How often the archives that have grown are checked against their limits. This is an unmeasured default. It can
 /// be long: expired messages are hidden from clients anyway, and an archive that grows far too
@@ -36,14 +36,6 @@ const OVERSIZED_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Number of messages that are read at a time to count them.
 const BATCH_MAX: usize = 256;
-
-/// What the last check of the limits has covered.
-struct CheckedArchives {
-    /// The end of the log at its beginning.
-    position: StorePosition,
-    /// The members and the settings. With others, all archives are checked again.
-    basis: (Arc<ClusterMembers>, Vec<Config>),
-}
 
 /// Returns the time of the oldest message to keep when an archive is cut to its newest
 /// `messages_max` messages. The time is in microseconds since 1970.
@@ -118,7 +110,7 @@ impl ArchiveStore {
     /// process ends.
     pub(super) async fn enforce_retention(self: Arc<Self>) {
         let mut next_round = Instant::now() + CHECK_INTERVAL;
-        let mut checked = None;
+        let mut checked_with = None;
         loop {
             aligned_sleep(OVERSIZED_INTERVAL).await;
             let oversized: Vec<Box<str>> =
@@ -127,9 +119,11 @@ impl ArchiveStore {
                 self.oversized.remove(&account);
                 self.shorten_if_home(&account).await;
             }
-            if Instant::now() >= next_round {
-                if let Err(error) = self.shorten_all(&mut checked).await {
-                    warn!(%error, "cannot check archives for old messages");
+            if Instant::now() >= next_round || is_fault_wanted("limits", b"soon") {
+                let members = Some(self.durable.cluster().members());
+                match self.shorten_all(members == checked_with).await {
+                    Ok(()) => checked_with = members,
+                    Err(error) => warn!(%error, "cannot check archives for old messages"),
                 }
                 next_round = Instant::now() + CHECK_INTERVAL;
             }
@@ -137,30 +131,37 @@ impl ArchiveStore {
     }
 
     /// Applies the limits to the archives of this home node that may exceed them.
-    async fn shorten_all(
-        self: &Arc<Self>,
-        checked: &mut Option<CheckedArchives>,
-    ) -> Result<(), ChangeError> {
+    async fn shorten_all(self: &Arc<Self>, has_same_members: bool) -> Result<(), ChangeError> {
         self.storage.tidy().await?;
         self.remove_expired_index_rows().await?;
         self.remove_expired_overlaps().await?;
-        let settings: Vec<Config> = self.by_domain.values().cloned().collect();
-        // if the times differ, messages expire before their files do
-        let has_one_time = settings.windows(2).all(|pair| pair[0].keep == pair[1].keep);
-        let basis = (self.durable.cluster().members(), settings);
-        let last = checked.as_ref().filter(|last| has_one_time && last.basis == basis);
-        let since = last.map(|last| last.position);
-        let position = self.storage.position()?;
+        let limits = limits_by_domain(&self.by_domain);
+        let earlier = self.storage.limit_checks().await.filter(|checks| checks.limits == limits);
+        // the last check of a former home node was between these two
+        let since = earlier
+            .as_ref()
+            .map(|checks| if has_same_members { checks.last } else { checks.before_last });
+        let start = self.storage.check_start()?;
         let mut after = Some(Box::default());
         while let Some(name) = after {
-            let mut page = self.storage.owners(since, &name).await?;
+            let mut page = self.storage.owners(since.map(|since| since.position), &name).await?;
+            ROWS_SEARCHED.add(page.owners.len());
             for (owner, _) in &page.owners {
                 self.shorten_if_home(owner).await;
             }
             after = page.owners.pop().filter(|_| !page.is_last).map(|(last, _)| last);
         }
-        *checked = Some(CheckedArchives { position, basis });
-        self.storage.remove_expired_early_in_database().await
+        if let Some(since) = since {
+            let owners = self.storage.owners_expired_early(&limits, since).await?;
+            ROWS_SEARCHED.add(owners.len());
+            for owner in owners.iter().filter(|owner| self.storage.is_home(owner)) {
+                self.storage.remove_expired_early(owner).await?;
+            }
+        }
+        self.storage.remove_expired_early_in_database().await?;
+        let before_last = earlier.map_or(start, |checks| checks.last);
+        let checks = LimitChecks { limits, last: start, before_last };
+        Ok(self.storage.save_limit_checks(&checks).await?)
     }
 
     async fn shorten_if_home(self: &Arc<Self>, account: &str) {

@@ -18,6 +18,7 @@ use jabiru_store::log::driver::RetentionPolicy;
 use jabiru_store::log::record::{LogRecord, OwnedRecord, RecordId};
 use jabiru_store::log::record_store::RecordStore;
 use jabiru_store::log::store::{ErasedRanges, Retention};
+use jabiru_store::recent_deletions::DeletionPass;
 use jabiru_store::schema::IndexTerms;
 use jabiru_store::table::OwnerTable;
 use jabiru_util::supervision::is_fault_wanted;
@@ -28,7 +29,6 @@ use tokio::time::sleep;
 use crate::archive::store::record::{ArchiveEntry, LoggedMessage, archive_id, record_id};
 use crate::archive::store::storage::ArchiveStorage;
 use crate::archive::store::storage::message_rows::message_row;
-use crate::archive::store::storage::recent_deletions::DeletionPass;
 
 /// The ranges of ids in which deleted messages are erased. A row has only a key: the last and the
 /// first id of a range. A range of one id is a retracted message.

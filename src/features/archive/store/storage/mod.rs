@@ -14,11 +14,12 @@ mod deletions;
 mod details;
 mod erasure;
 mod export;
+pub(super) mod limit_checks;
 mod message_rows;
 mod reader;
-mod recent_deletions;
 mod removal;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use jabiru_router::extension::Modules;
@@ -29,6 +30,7 @@ use jabiru_store::database::Records;
 use jabiru_store::engine::StoreError;
 use jabiru_store::log::driver::{ReceivedRecords, ReplicatedLog, STORE_NAME, refuse_requests};
 use jabiru_store::log::record::OwnedRecord;
+use jabiru_store::recent_deletions::RecentDeletions;
 use jabiru_util::supervision::is_fault_wanted;
 use jabiru_util::{debug, error};
 use tokio::sync::mpsc;
@@ -39,7 +41,6 @@ pub(crate) use self::erasure::ERASURES;
 use self::message_rows::RowMover;
 pub(crate) use self::message_rows::{MESSAGE_ROWS, message_row};
 pub(crate) use self::reader::ArchiveReader;
-use self::recent_deletions::RecentDeletions;
 use crate::archive::store::record::{ArchiveEntry, LoggedMessage, record_id};
 
 /// Name of the log's folder, inside the data directory.
@@ -62,6 +63,7 @@ pub(crate) struct ArchiveStorage {
     /// Whether this node has log files on its disk but does not use them. They may hold messages of
     /// any chat room, which must not reappear when the log is next opened if the room was closed.
     has_closed_log: bool,
+    folder: PathBuf,
     deletions: Arc<DeletionMarks>,
     tidied: RecentDeletions,
     erased: RecentDeletions,
@@ -104,6 +106,7 @@ impl ArchiveStorage {
             has_closed_log: log.is_none() && folder.exists(),
             log,
             log_error,
+            folder,
             deletions,
             tidied: RecentDeletions::default(),
             erased: RecentDeletions::default(),

@@ -11,6 +11,7 @@ use jabiru_store::index::REMOVED;
 use jabiru_store::log::driver::RetentionPolicy;
 use jabiru_store::log::record::{LogRecord, OwnedRecord, RecordId};
 use jabiru_store::log::record_store::{OwnerPage, RecordStore, StorePosition};
+use jabiru_store::recent_deletions::DeletionPass;
 use jabiru_util::warn;
 
 use crate::archive::store::paging::ArchiveEntries;
@@ -18,7 +19,6 @@ use crate::archive::store::record::{archive_id, record_id};
 use crate::archive::store::storage::ArchiveStorage;
 use crate::archive::store::storage::deletions::MARKS;
 use crate::archive::store::storage::message_rows::OWNERS_PAGE;
-use crate::archive::store::storage::recent_deletions::DeletionPass;
 
 /// Number of messages that are read at a time.
 const READ_MAX: usize = 256;
@@ -147,11 +147,6 @@ impl ArchiveStorage {
             }
         })
         .await
-    }
-
-    /// The present end of this node's log.
-    pub(crate) fn position(&self) -> Result<StorePosition, StoreError> {
-        Ok(self.open_log()?.log().position())
     }
 
     /// A page of the owners that have records on this node, after the name `after`. Owners whose
